@@ -18,8 +18,8 @@
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Upper bound on the time a heartbeat is in flight. Longer than the call timeout.
@@ -54,17 +54,13 @@ struct ClaimsState {
 pub(crate) struct Claims(Mutex<ClaimsState>);
 
 fn passed(since: Option<Instant>, limit: Duration) -> bool {
-    since.is_some_and(|at| clock::now().saturating_duration_since(at) >= limit)
+    since.is_some_and(|at| at.elapsed() >= limit)
 }
 
 impl Claims {
-    fn lock(&self) -> MutexGuard<'_, ClaimsState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if term > state.term {
             let now = Some(clock::now());
             *state = ClaimsState { term, since: now, saved: now, ..ClaimsState::default() };
@@ -73,7 +69,7 @@ impl Claims {
 
     /// Records a report from the holder. Its disk has `promised`; the rows say `saved`.
     pub(crate) fn heard(&self, id: ChunkserverId, promised: u64, saved: u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let known = state.known.entry(id).or_default();
         known.heard = Some(clock::now());
         known.promised = known.promised.max(promised);
@@ -82,7 +78,7 @@ impl Claims {
 
     /// `incarnation` has taken the identity from `before`.
     pub(crate) fn taken(&self, id: ChunkserverId, incarnation: u64, before: u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let known = state.known.entry(id).or_default();
         known.heard = Some(clock::now());
         known.newcomers.retain(|(other, _)| *other != incarnation);
@@ -93,25 +89,22 @@ impl Claims {
 
     /// The highest `promised` value that the holder has reported.
     pub(crate) fn promised(&self, id: ChunkserverId) -> u64 {
-        self.lock().known.get(&id).map_or(0, |known| known.promised)
+        self.0.lock().known.get(&id).map_or(0, |known| known.promised)
     }
 
     /// Whether this incarnation lost the identity to the current holder.
     pub(crate) fn was_replaced(&self, id: ChunkserverId, incarnation: u64) -> bool {
-        self.lock()
-            .known
-            .get(&id)
-            .is_some_and(|known| incarnation != 0 && known.replaced == incarnation)
+        incarnation != 0 && self.0.lock().known.get(&id).is_some_and(|k| k.replaced == incarnation)
     }
 
     /// Whether this node has led long enough to know which chunkservers are silent.
     pub(crate) fn is_informed(&self) -> bool {
-        passed(self.lock().since, HEARTBEAT_DOWN_AFTER)
+        passed(self.0.lock().since, HEARTBEAT_DOWN_AFTER)
     }
 
     /// Whether the holder is silent, as far as this leader can tell.
     pub(crate) fn is_silent(&self, id: ChunkserverId) -> bool {
-        let state = self.lock();
+        let state = self.0.lock();
         let heard = state.known.get(&id).and_then(|known| known.heard);
         passed(heard.or(state.since), HEARTBEAT_DOWN_AFTER)
     }
@@ -119,7 +112,7 @@ impl Claims {
     /// Records a call from `incarnation`, which does not hold the identity. Returns whether the
     /// holder was provably alive at the same time.
     pub(crate) fn lives_beside(&self, id: ChunkserverId, incarnation: u64) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let known = state.known.entry(id).or_default();
         let first = match known.newcomers.iter().find(|(other, _)| *other == incarnation) {
             Some((_, first)) => *first,
@@ -137,7 +130,7 @@ impl Claims {
 
     /// The promises to write to the log. Empty unless a save is due or a holder has fallen silent.
     pub(crate) fn unsaved(&self) -> Vec<(ChunkserverId, u64)> {
-        let state = self.lock();
+        let state = self.0.lock();
         let news = || state.known.iter().filter(|(_, known)| known.promised > known.saved);
         let is_due = passed(state.saved, SAVE_EVERY)
             || news().any(|(_, known)| passed(known.heard, HEARTBEAT_DOWN_AFTER));
@@ -149,7 +142,7 @@ impl Claims {
 
     /// Notes that these promises are in the log.
     pub(crate) fn saved(&self, promised: &[(ChunkserverId, u64)]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.saved = Some(clock::now());
         for (id, promised) in promised {
             let known = state.known.entry(*id).or_default();

@@ -11,7 +11,6 @@ use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::TlsConfig;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -87,30 +86,18 @@ pub struct PeerConfig {
 }
 
 /// Why a configuration was rejected.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
+    #[error("cannot be read: {0}")]
     Read(std::io::ErrorKind),
     /// Not TOML, a missing or unknown key, or a value of the wrong kind.
+    #[error("{}", .0.to_string().trim().replace('\n', " "))]
     Syntax(Box<toml::de::Error>),
     /// Some keys have invalid values.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid(Vec<ConfigProblem>),
 }
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read(kind) => write!(f, "cannot be read: {kind}"),
-            Self::Syntax(e) => f.write_str(&e.to_string().trim().replace('\n', " ")),
-            Self::Invalid(problems) => {
-                let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                f.write_str(&all.join("; "))
-            }
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// One wrong value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -152,7 +139,8 @@ pub enum ConfigProblem {
     PeerAddr(SocketAddr),
 }
 
-fn is_reachable(addr: SocketAddr) -> bool {
+/// Whether others can connect to this address.
+pub(crate) fn is_reachable(addr: SocketAddr) -> bool {
     addr.port() != 0 && !addr.ip().is_unspecified()
 }
 

@@ -45,14 +45,14 @@ pub(crate) async fn run(core: Arc<Core>) {
 
 async fn duty(core: &Core) -> Result<(), CallError> {
     core.lead_at_any_age().await?;
-    if core.read(|tx| Ok(tx.get::<ClusterRow>(&())?))?.is_none() {
+    if core.row::<ClusterRow>(&())?.is_none() {
         let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
         let cluster = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
         // Older builds cannot found a cluster together with this build.
         if core.nodes.known().nodes.values().all(|node| node.instance != [0; 16]) {
-            core.propose(None, Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
+            core.propose(Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
         }
-        core.propose(None, Command::FormCluster { cluster }).await?;
+        core.propose(Command::FormCluster { cluster }).await?;
         tracing::info!(target: "controlpath", "the cluster was given its identity");
     }
     core.begin_lead().await?;

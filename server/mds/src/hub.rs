@@ -14,9 +14,10 @@ use ogee_common::qos::VolumeLimits;
 use ogee_common::rng;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{AttachEvent, AttachState, Build, ClientSample, Empty, SampleOrder};
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -57,10 +58,8 @@ impl AttachSession {
 
     /// Sends an event. Drops the stream if it is full or closed.
     fn send(&mut self, event: Event) -> bool {
-        let sent = self
-            .stream
-            .as_ref()
-            .is_some_and(|(_, s)| s.try_send(Ok(AttachEvent { event: Some(event) })).is_ok());
+        let event = Ok(AttachEvent { event: Some(event) });
+        let sent = self.stream.as_ref().is_some_and(|(_, stream)| stream.try_send(event).is_ok());
         if !sent {
             self.stream = None;
             self.hold = None;
@@ -102,13 +101,9 @@ pub(crate) struct CurrentAttach {
 }
 
 impl Hub {
-    fn lock(&self) -> MutexGuard<'_, HubState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the MDS addresses sent to clients. Returns whether they changed.
     pub(crate) fn name_nodes(&self, addrs: Vec<String>) -> bool {
-        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.nodes.lock();
         let is_news = *nodes != addrs;
         *nodes = addrs;
         is_news
@@ -116,7 +111,7 @@ impl Hub {
 
     /// Builds a state event.
     fn told(&self, current: CurrentAttach) -> Event {
-        let mds = self.nodes.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mds = self.nodes.lock().clone();
         let CurrentAttach { seq, size_bytes, limits, complete, .. } = current;
         Event::State(AttachState { seq, size_bytes, limits: Some(limits.into()), complete, mds })
     }
@@ -124,7 +119,7 @@ impl Hub {
     /// Notes that this node leads in `term`. Discards state from earlier terms. A term that the
     /// node has left cannot be entered again.
     pub(crate) fn enter(&self, term: Term) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if term > state.term {
             let streams = state.streams;
             *state = HubState { term, since: Some(clock::now()), streams, ..HubState::default() };
@@ -133,21 +128,21 @@ impl Hub {
 
     /// Closes all streams, because this node no longer leads.
     pub(crate) fn leave(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.sessions.clear();
         state.since = None;
     }
 
     /// Closes all streams after a metadata recovery. Clients reconnect and get the new state.
     pub(crate) fn begin_again(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.sessions.clear();
         state.since = state.since.map(|_| clock::now());
     }
 
     /// Records a new attach and tells the volume's previous client that it is detached.
     pub(crate) fn attached(&self, volume: VolumeId, epoch: AttachEpoch) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch >= epoch) {
             return;
         }
@@ -158,7 +153,7 @@ impl Hub {
 
     /// Tells a client that its attach was ended by force. Ignores newer attaches.
     pub(crate) fn ended(&self, volume: VolumeId, epoch: AttachEpoch) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch <= epoch)
             && let Some(mut old) = state.sessions.remove(&volume)
         {
@@ -168,7 +163,7 @@ impl Hub {
 
     /// Forgets an attach that its own client ended. Sends no event.
     pub(crate) fn detached(&self, volume: VolumeId, epoch: AttachEpoch) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch <= epoch) {
             state.sessions.remove(&volume);
         }
@@ -176,8 +171,8 @@ impl Hub {
 
     /// Whether the client is connected or still within its grace period.
     pub(crate) fn is_alive(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {
-        let state = self.lock();
-        let recent = |at: Instant| clock::now().saturating_duration_since(at) < ATTACH_GRACE;
+        let state = self.state.lock();
+        let recent = |at: Instant| at.elapsed() < ATTACH_GRACE;
         match state.sessions.get(&volume) {
             Some(session) if session.epoch == epoch => session.is_open() || recent(session.seen),
             _ => state.since.is_none_or(recent),
@@ -186,7 +181,7 @@ impl Hub {
 
     /// Whether the client has an open stream.
     pub(crate) fn is_connected(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {
-        self.lock().sessions.get(&volume).is_some_and(|s| s.epoch == epoch && s.is_open())
+        self.state.lock().sessions.get(&volume).is_some_and(|s| s.epoch == epoch && s.is_open())
     }
 
     /// Opens the event stream of an attach, with the state from `read` as its first event. Returns
@@ -199,7 +194,7 @@ impl Hub {
         read: impl FnOnce() -> Option<CurrentAttach>,
     ) -> Option<EventStream> {
         let (sender, events) = mpsc::channel(EVENTS_MAX);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.since?;
         let current = read().filter(|c| c.epoch == epoch)?;
         state.streams += 1;
@@ -222,7 +217,7 @@ impl Hub {
         loop {
             let mut opened = std::pin::pin!(self.opened.notified());
             opened.as_mut().enable();
-            if self.lock().sessions.get(&volume).is_some_and(|s| s.epoch == epoch && s.is_open()) {
+            if self.is_connected(volume, epoch) {
                 return;
             }
             opened.await;
@@ -235,7 +230,7 @@ impl Hub {
         volume: VolumeId,
         epoch: AttachEpoch,
     ) -> Option<(u64, oneshot::Receiver<()>)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch)?;
         let token = rng::nonzero_u64();
         let (sender, receiver) = oneshot::channel();
@@ -245,7 +240,7 @@ impl Hub {
 
     /// Records the client's acknowledgement. Returns `false` if this hold is not pending.
     pub(crate) fn acknowledge(&self, volume: VolumeId, epoch: AttachEpoch, token: u64) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch);
         let Some(hold) = session.and_then(|s| s.hold.as_mut()).filter(|h| h.token == token) else {
             return false;
@@ -259,14 +254,14 @@ impl Hub {
 
     /// Whether a hold is still unbroken.
     pub(crate) fn is_held(&self, volume: VolumeId, token: u64) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let session = state.sessions.get(&volume);
         session.is_some_and(|s| s.is_open() && s.hold.as_ref().is_some_and(|h| h.token == token))
     }
 
     /// Sends the client the current state, which releases any hold.
     pub(crate) fn release(&self, volume: VolumeId, read: impl FnOnce() -> Option<CurrentAttach>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(current) = read() else { return };
         if let Some(session) = state.sessions.get_mut(&volume).filter(|s| s.epoch == current.epoch)
         {
@@ -277,35 +272,28 @@ impl Hub {
 
     /// Sends the client the current state. Does nothing during a hold, whose release will send it.
     pub(crate) fn refresh(&self, volume: VolumeId, read: impl FnOnce() -> Option<CurrentAttach>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(current) = read() else { return };
-        let session = state
-            .sessions
-            .get_mut(&volume)
-            .filter(|s| s.epoch == current.epoch && s.hold.is_none());
-        if let Some(session) = session {
+        let session = state.sessions.get_mut(&volume);
+        if let Some(session) = session.filter(|s| s.epoch == current.epoch && s.hold.is_none()) {
             session.send(self.told(current));
         }
     }
 
     /// Volumes whose clients have a stream.
     pub(crate) fn watched(&self) -> Vec<VolumeId> {
-        self.lock()
-            .sessions
-            .iter()
-            .filter(|(_, session)| session.is_open())
-            .map(|(volume, _)| *volume)
-            .collect()
+        let state = self.state.lock();
+        state.sessions.iter().filter(|(_, s)| s.is_open()).map(|(volume, _)| *volume).collect()
     }
 
     pub(crate) fn note_build(&self, volume: VolumeId, build: Option<Build>) {
-        if let Some(session) = self.lock().sessions.get_mut(&volume) {
+        if let Some(session) = self.state.lock().sessions.get_mut(&volume) {
             session.build = build;
         }
     }
 
     pub(crate) fn build(&self, volume: VolumeId) -> Option<Build> {
-        self.lock().sessions.get(&volume)?.build.clone()
+        self.state.lock().sessions.get(&volume)?.build.clone()
     }
 
     /// Asks a volume's client to watch its IO. `None` if there is no client that can.
@@ -314,7 +302,7 @@ impl Hub {
         volume: VolumeId,
         millis: u32,
     ) -> Option<oneshot::Receiver<ClientSample>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let session = state.sessions.get(&volume).filter(|s| s.build.is_some())?;
         // Leave room for holds: a full stream is closed.
         let (_, stream) = session.stream.as_ref().filter(|(_, s)| s.capacity() > EVENTS_MAX / 2)?;
@@ -328,7 +316,7 @@ impl Hub {
     }
 
     pub(crate) fn sampled(&self, sample: ClientSample) {
-        if let Some(waiting) = self.lock().samples.remove(&sample.token) {
+        if let Some(waiting) = self.state.lock().samples.remove(&sample.token) {
             // The caller may have given up.
             let _ = waiting.send(sample);
         }
@@ -336,7 +324,7 @@ impl Hub {
 
     /// A stream was dropped by its client or the network.
     fn stream_ended(&self, volume: VolumeId, number: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(session) = state.sessions.get_mut(&volume)
             && session.stream.as_ref().is_some_and(|(n, _)| *n == number)
         {

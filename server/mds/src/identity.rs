@@ -132,13 +132,8 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
         None => {
             let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
             let instance = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-            let new = Identity {
-                node: 0,
-                configured: config.node,
-                instance,
-                cluster: config.cluster.clone(),
-            };
-            new.become_member(dir, 0)
+            let (configured, cluster) = (config.node, config.cluster.clone());
+            Identity { node: 0, configured, instance, cluster }.become_member(dir, 0)
         }
     }
 }

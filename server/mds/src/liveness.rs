@@ -10,9 +10,9 @@ use crate::slow::{LoadBook, LoadHistory};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_proto::mds::{DiskLoad, ScrubOrder, ScrubReport};
+use ogee_proto::mds::{DiskLoad, Scrub, ScrubOrder, ScrubReport};
+use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A lagging replica that applies nothing for this long counts as stuck.
@@ -89,19 +89,6 @@ pub(crate) struct ReportedLeader {
     pub(crate) term: Term,
 }
 
-/// The scrub status of a chunkserver.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ScrubStatus {
-    /// The last scrub report, if any.
-    pub(crate) scrub: Option<ScrubReport>,
-    /// Id of the pending scrub order; 0 if none.
-    pub(crate) ordered: u64,
-    /// The last report on a single-volume verification, if any.
-    pub(crate) verify: Option<ScrubReport>,
-    /// Id of the pending verification order; 0 if none.
-    pub(crate) verify_ordered: u64,
-}
-
 #[derive(Debug, Default)]
 struct LivenessState {
     loads: LoadBook,
@@ -130,13 +117,9 @@ struct LivenessState {
 pub(crate) struct Liveness(Mutex<LivenessState>);
 
 impl Liveness {
-    fn lock(&self) -> MutexGuard<'_, LivenessState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if term > state.term {
             *state = LivenessState { term, since: Some(clock::now()), ..LivenessState::default() };
         }
@@ -144,17 +127,14 @@ impl Liveness {
 
     /// Resets the state after a metadata recovery. Every chunkserver gets a new grace period.
     pub(crate) fn begin_again(&self) {
-        let mut state = self.lock();
-        *state = LivenessState {
-            term: state.term,
-            since: Some(clock::now()),
-            ..LivenessState::default()
-        };
+        let mut state = self.0.lock();
+        let (term, since) = (state.term, Some(clock::now()));
+        *state = LivenessState { term, since, ..LivenessState::default() };
     }
 
     /// Records a heartbeat.
     pub(crate) fn heard(&self, id: ChunkserverId, vitals: Vitals) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let now = clock::now();
         let well = vitals.disk_error.is_empty();
         state.displaced.remove(&id);
@@ -174,17 +154,17 @@ impl Liveness {
 
     /// Records that a chunkserver has started. It is not steady, however short its absence was.
     pub(crate) fn restarted(&self, id: ChunkserverId) {
-        self.lock().steady.insert(id, clock::now());
+        self.0.lock().steady.insert(id, clock::now());
     }
 
     /// Whether a heartbeat of the chunkserver arrived after this moment.
     pub(crate) fn heard_after(&self, id: ChunkserverId, moment: Instant) -> bool {
-        self.lock().seen.get(&id).is_some_and(|(at, _)| *at > moment)
+        self.0.lock().seen.get(&id).is_some_and(|(at, _)| *at > moment)
     }
 
     /// Records a chunkserver's orphans.
     pub(crate) fn note_orphans(&self, id: ChunkserverId, orphans: &[(CopysetId, ReplicaId)]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if orphans.is_empty() {
             state.orphans.remove(&id);
         } else if state.orphans.insert(id, orphans.to_vec()).as_deref() != Some(orphans) {
@@ -194,25 +174,23 @@ impl Liveness {
 
     /// All orphans, sorted by chunkserver.
     pub(crate) fn orphans(&self) -> Vec<(ChunkserverId, CopysetId, ReplicaId)> {
-        let state = self.lock();
-        let all = state
-            .orphans
-            .iter()
-            .flat_map(|(id, all)| all.iter().map(|(copyset, replica)| (*id, *copyset, *replica)));
-        let mut all: Vec<_> = all.collect();
+        let mut all = vec![];
+        for (id, orphans) in &self.0.lock().orphans {
+            all.extend(orphans.iter().map(|(copyset, replica)| (*id, *copyset, *replica)));
+        }
         all.sort_unstable();
         all
     }
 
     /// Marks a chunkserver down until its next heartbeat, because another one took its address.
     pub(crate) fn displace(&self, id: ChunkserverId) {
-        self.lock().displaced.insert(id);
+        self.0.lock().displaced.insert(id);
     }
 
     /// Queues an order to start or cancel a scrub, or a verification if the order names layers.
     /// Replaces a pending order of the same kind.
     pub(crate) fn order_scrub(&self, id: ChunkserverId, order: ScrubOrder) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let orders =
             if order.layers.is_empty() { &mut state.scrubs } else { &mut state.verifications };
         orders.insert(id, order);
@@ -220,27 +198,26 @@ impl Liveness {
 
     /// The chunkserver's pending scrub order.
     pub(crate) fn scrub_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
-        self.lock().scrubs.get(&id).cloned()
+        self.0.lock().scrubs.get(&id).cloned()
     }
 
     /// The chunkserver's pending verification order.
     pub(crate) fn verify_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
-        self.lock().verifications.get(&id).cloned()
+        self.0.lock().verifications.get(&id).cloned()
     }
 
     /// A chunkserver's scrub reports and pending orders. Both are read under one lock, so an order
     /// always shows up in one of them.
-    pub(crate) fn scrubbing(&self, id: ChunkserverId) -> ScrubStatus {
-        let state = self.lock();
+    pub(crate) fn scrubbing(&self, id: ChunkserverId) -> Scrub {
+        let state = self.0.lock();
         let vitals = state.seen.get(&id).map(|(_, vitals)| vitals);
-        let number = |orders: &HashMap<ChunkserverId, ScrubOrder>| {
-            orders.get(&id).map_or(0, |order| order.id)
-        };
-        ScrubStatus {
-            scrub: vitals.map(|v| v.scrub),
-            ordered: number(&state.scrubs),
+        let number = |order: Option<&ScrubOrder>| order.map_or(0, |order| order.id);
+        Scrub {
+            chunkserver: id.0,
+            report: vitals.map(|v| v.scrub),
+            ordered: number(state.scrubs.get(&id)),
             verify: vitals.map(|v| v.verify),
-            verify_ordered: number(&state.verifications),
+            verify_ordered: number(state.verifications.get(&id)),
         }
     }
 
@@ -249,7 +226,7 @@ impl Liveness {
         if leader.chunkserver.0 == 0 {
             return;
         }
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let known = state.leaders.entry(copyset).or_default();
         if leader.term >= known.term {
             *known = leader;
@@ -258,7 +235,7 @@ impl Liveness {
 
     /// Records a replica's applied index.
     pub(crate) fn applies(&self, copyset: CopysetId, id: ChunkserverId, index: u64) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let before = state.applied.insert((copyset, id), index);
         let leader = state.leaders.get(&copyset).map(|leader| leader.chunkserver);
         let has_all = leader.is_none_or(|leader| {
@@ -275,37 +252,29 @@ impl Liveness {
 
     /// Whether a replica lags and has stopped making progress, although its chunkserver is up.
     pub(crate) fn is_stuck(&self, copyset: CopysetId, id: ChunkserverId) -> bool {
-        let since = self.lock().lagging.get(&(copyset, id)).copied();
-        since.is_some_and(|at| clock::now().saturating_duration_since(at) >= STUCK_AFTER)
-            && self.health(id) == Health::Up
+        let since = self.0.lock().lagging.get(&(copyset, id)).copied();
+        since.is_some_and(|at| at.elapsed() >= STUCK_AFTER) && self.is_up(id)
     }
 
     /// A replica's last reported applied index; 0 if it never reported.
     pub(crate) fn applied(&self, copyset: CopysetId, id: ChunkserverId) -> u64 {
-        self.lock().applied.get(&(copyset, id)).copied().unwrap_or(0)
+        self.0.lock().applied.get(&(copyset, id)).copied().unwrap_or(0)
     }
 
     /// Chunkservers that have been up for `least` or longer.
     pub(crate) fn steady(&self, least: Duration) -> HashSet<ChunkserverId> {
-        let state = self.lock();
-        let now = clock::now();
-        let silent = |id| {
-            let recent = state
-                .seen
-                .get(id)
-                .filter(|(at, _)| now.saturating_duration_since(*at) < HEARTBEAT_DOWN_AFTER);
-            recent.is_none() || state.displaced.contains(id)
+        let state = self.0.lock();
+        let reports = |id| {
+            let is_recent = |(at, _): &(Instant, _)| at.elapsed() < HEARTBEAT_DOWN_AFTER;
+            state.seen.get(id).is_some_and(is_recent) && !state.displaced.contains(id)
         };
-        let long = state
-            .steady
-            .iter()
-            .filter(|(id, at)| now.saturating_duration_since(**at) >= least && !silent(id));
+        let long = state.steady.iter().filter(|(id, at)| at.elapsed() >= least && reports(id));
         long.map(|(id, _)| *id).collect()
     }
 
     /// Queues leadership transfers for [`Liveness::hand_overs_of`]. They expire after `COOL_DOWN`.
     pub(crate) fn ask_hand_overs(&self, orders: Vec<HandOver>) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let now = clock::now();
         state.hand_overs.retain(|_, (_, at)| now.saturating_duration_since(*at) < COOL_DOWN);
         state.hand_overs.extend(orders.into_iter().map(|order| (order.copyset, (order, now))));
@@ -313,40 +282,31 @@ impl Liveness {
 
     /// Whether a leadership transfer was requested for this copyset recently.
     pub(crate) fn was_asked(&self, copyset: CopysetId) -> bool {
-        self.lock().hand_overs.contains_key(&copyset)
+        self.0.lock().hand_overs.contains_key(&copyset)
     }
 
     /// The transfers that a chunkserver should make now. Each is returned once; if it fails, the
     /// balancer requests it again later.
     pub(crate) fn hand_overs_of(&self, id: ChunkserverId) -> Vec<HandOver> {
-        let mut state = self.lock();
-        let own: Vec<CopysetId> = state
-            .hand_overs
-            .values()
-            .filter(|(o, _)| o.from == id)
-            .map(|(o, _)| o.copyset)
-            .collect();
         let mut orders = vec![];
-        for copyset in own {
-            if let Some((order, _)) = state.hand_overs.get_mut(&copyset) {
-                orders.push(*order);
-                // Keep the entry, without a source, until the cool-down ends.
-                order.from = ChunkserverId(0);
-            }
+        for (order, _) in self.0.lock().hand_overs.values_mut().filter(|(o, _)| o.from == id) {
+            orders.push(*order);
+            // Keep the entry, without a source, until the cool-down ends.
+            order.from = ChunkserverId(0);
         }
         orders
     }
 
     pub(crate) fn note_load(&self, id: ChunkserverId, pool: &str, total: DiskLoad) {
-        let LivenessState { loads, seen, .. } = &mut *self.lock();
+        let LivenessState { loads, seen, .. } = &mut *self.0.lock();
         let up = |id| seen.get(&id).is_some_and(|(at, _)| at.elapsed() < HEARTBEAT_DOWN_AFTER);
         loads.note(id, pool, total, up);
     }
 
     /// `None` if the chunkserver is not up, or too old to report its load.
     pub(crate) fn load(&self, id: ChunkserverId) -> Option<LoadHistory> {
-        let known = self.lock().loads.0.get(&id).cloned();
-        known.filter(|_| self.health(id) == Health::Up)
+        let known = self.0.lock().loads.0.get(&id).cloned();
+        known.filter(|_| self.is_up(id))
     }
 
     /// How a chunkserver is slower than its peers, if it is.
@@ -356,23 +316,26 @@ impl Liveness {
 
     /// Whether the chunkserver has reported in this term.
     pub(crate) fn heard_of(&self, id: ChunkserverId) -> bool {
-        self.lock().seen.contains_key(&id)
+        self.0.lock().seen.contains_key(&id)
     }
 
     /// Who leads a copyset, as last reported.
     pub(crate) fn leader(&self, copyset: CopysetId) -> ReportedLeader {
-        self.lock().leaders.get(&copyset).copied().unwrap_or_default()
+        self.0.lock().leaders.get(&copyset).copied().unwrap_or_default()
     }
 
     /// Copysets that a chunkserver leads, as last reported.
     pub(crate) fn led_by(&self, id: ChunkserverId) -> usize {
-        self.lock().leaders.values().filter(|l| l.chunkserver == id).count()
+        self.0.lock().leaders.values().filter(|l| l.chunkserver == id).count()
+    }
+
+    pub(crate) fn is_up(&self, id: ChunkserverId) -> bool {
+        matches!(self.health(id), Health::Up)
     }
 
     pub(crate) fn health(&self, id: ChunkserverId) -> Health {
-        let state = self.lock();
-        let silent =
-            |at: Instant| clock::now().saturating_duration_since(at) >= HEARTBEAT_DOWN_AFTER;
+        let state = self.0.lock();
+        let silent = |at: Instant| at.elapsed() >= HEARTBEAT_DOWN_AFTER;
         match state.seen.get(&id) {
             _ if state.displaced.contains(&id) => Health::Down,
             Some((_, vitals)) if !vitals.disk_error.is_empty() => Health::Failed,
@@ -386,23 +349,17 @@ impl Liveness {
     /// Chunkservers that are up and full. A silent one must not block writes: it catches up when it
     /// returns.
     pub(crate) fn full(&self) -> HashSet<ChunkserverId> {
-        let full: Vec<ChunkserverId> = self
-            .lock()
-            .seen
-            .iter()
-            .filter(|(_, (_, vitals))| vitals.full)
-            .map(|(id, _)| *id)
-            .collect();
-        full.into_iter().filter(|id| self.health(*id) == Health::Up).collect()
+        let full: Vec<ChunkserverId> =
+            self.0.lock().seen.iter().filter(|(_, (_, v))| v.full).map(|(id, _)| *id).collect();
+        full.into_iter().filter(|id| self.is_up(*id)).collect()
     }
 
     /// The last heartbeat and its age. Without a heartbeat, the age is how long this node has led.
     pub(crate) fn vitals(&self, id: ChunkserverId) -> (Option<Vitals>, Duration) {
-        let state = self.lock();
-        let ago = |at: Instant| clock::now().saturating_duration_since(at);
+        let state = self.0.lock();
         match state.seen.get(&id) {
-            Some((at, vitals)) => (Some(vitals.clone()), ago(*at)),
-            None => (None, state.since.map_or(Duration::ZERO, ago)),
+            Some((at, vitals)) => (Some(vitals.clone()), at.elapsed()),
+            None => (None, state.since.map_or(Duration::ZERO, |at| at.elapsed())),
         }
     }
 }

@@ -61,12 +61,8 @@ impl GroupLog {
                 let now = {
                     let s = state.borrow_and_update();
                     let stopped = s.status != ogee_raft::GroupStatus::Running;
-                    Lead {
-                        node: s.leader.process,
-                        term: s.leader.term,
-                        here: s.is_leader && !stopped,
-                        stopped,
-                    }
+                    let here = s.is_leader && !stopped;
+                    Lead { node: s.leader.process, term: s.leader.term, here, stopped }
                 };
                 sender.send_if_modified(|old| std::mem::replace(old, now) != now);
                 if now.stopped || state.changed().await.is_err() {

@@ -5,6 +5,7 @@
 use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow, VolumeRow};
 use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
+use crate::service::convert::count_of;
 use ogee_common::id::ChunkserverId;
 use ogee_metrics::{Figures, MetricsServer, Page};
 use ogee_proto::mds::DiskLoad;
@@ -22,13 +23,10 @@ pub(crate) struct Metrics {
 
 /// Starts the metrics server. If that fails, logs the error; the node runs without metrics.
 pub(crate) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
-    match MetricsServer::start(addr, Arc::new(metrics)) {
-        Ok(server) => Some(server),
-        Err(error) => {
-            tracing::error!(target: "controlpath", error = &error as &dyn std::error::Error, %addr, "there are no metrics");
-            None
-        }
-    }
+    let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
+        tracing::error!(target: "controlpath", error = error as &dyn std::error::Error, %addr, "there are no metrics");
+});
+    started.ok()
 }
 
 impl fmt::Debug for Metrics {
@@ -41,11 +39,8 @@ impl Figures for Metrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         let is_leader = self.group.state().borrow().is_leader;
         page.gauge("mds_leader", "1 if this node leads", is_leader.into())?;
-        page.counter(
-            "mds_commands",
-            "Log entries applied since the cluster was made",
-            self.group.applied_index(),
-        )?;
+        let meaning = "Log entries applied since the cluster was made";
+        page.counter("mds_commands", meaning, self.group.applied_index())?;
         let log = self.wal.stats();
         page.counter("wal_flushes", "Durable writes of the log, one batch each", log.flushes)?;
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
@@ -80,59 +75,33 @@ impl Metrics {
         self.disks(&scene, page)?;
         self.backups(page)?;
         let down = status.mds.iter().filter(|node| !node.up).count();
-        let figures = [
-            (
-                "mds_chunkservers_up",
-                "Chunkservers that report, as the leader sees it",
-                status.chunkservers_up.into(),
-            ),
-            (
-                "mds_chunkservers_full",
-                "Chunkservers that take no new data",
-                status.chunkservers_full.into(),
-            ),
-            (
-                "mds_copysets_stopped",
-                "Copysets without a leader or a majority: IO on them waits",
-                status.copysets_stopped.into(),
-            ),
-            (
-                "mds_copysets_at_risk",
-                "Copysets that stop if they lose one more replica",
-                status.copysets_at_risk.into(),
-            ),
-            (
-                "mds_copysets_degraded",
-                "Copysets that lack a replica",
-                status.copysets_degraded.into(),
-            ),
-            ("mds_replicas_stuck", "Replicas that do not catch up", status.replicas_stuck.into()),
-            ("mds_moves", "Replicas that move", status.moves.into()),
-            ("mds_moves_waiting", "Lost replicas without a move", status.moves_waiting.into()),
-            ("mds_nodes_down", "Nodes of the MDS that do not answer", down as u64),
-            (
-                "mds_nodes_may_fail",
-                "Nodes of the MDS that may still fail",
-                status.mds_may_fail.into(),
-            ),
-            (
-                "mds_outdated",
-                "1 if the metadata is older than the cluster",
-                u64::from(status.outdated_by > 0),
-            ),
-            ("mds_capacity_bytes", "Bytes of all disks that are in use", status.capacity_bytes),
-            ("mds_free_bytes", "Bytes that are free on them", status.free_bytes),
-            (
-                "mds_used_bytes",
-                "Bytes that are not",
-                status.capacity_bytes.saturating_sub(status.free_bytes),
-            ),
-            ("mds_promised_bytes", "Sizes of all volumes, times replicas", status.promised_bytes),
-            ("mds_move_left_bytes", "Bytes still to copy", self.core.moves_of(&scene).bytes_left),
-            ("mds_schedules_failing", "Schedules that fail", status.schedules_failing.into()),
-            ("mds_upgrading", "1 until an upgrade is finalised", status.upgrading.into()),
-        ];
-        figures.into_iter().try_for_each(|(name, meaning, value)| page.gauge(name, meaning, value))
+        let mut count = |name, meaning, n: u32| page.gauge(name, meaning, n.into());
+        let meaning = "Chunkservers that report, as the leader sees it";
+        count("mds_chunkservers_up", meaning, status.chunkservers_up)?;
+        let meaning = "Chunkservers that take no new data";
+        count("mds_chunkservers_full", meaning, status.chunkservers_full)?;
+        let meaning = "Copysets without a leader or a majority: IO on them waits";
+        count("mds_copysets_stopped", meaning, status.copysets_stopped)?;
+        let meaning = "Copysets that stop if they lose one more replica";
+        count("mds_copysets_at_risk", meaning, status.copysets_at_risk)?;
+        count("mds_copysets_degraded", "Copysets that lack a replica", status.copysets_degraded)?;
+        count("mds_replicas_stuck", "Replicas that do not catch up", status.replicas_stuck)?;
+        count("mds_moves", "Replicas that move", status.moves)?;
+        count("mds_moves_waiting", "Lost replicas without a move", status.moves_waiting)?;
+        count("mds_nodes_down", "Nodes of the MDS that do not answer", count_of(down))?;
+        count("mds_nodes_may_fail", "Nodes of the MDS that may still fail", status.mds_may_fail)?;
+        let outdated = status.outdated_by > 0;
+        page.gauge("mds_outdated", "1 if the metadata is older than the cluster", outdated.into())?;
+        let (capacity, free) = (status.capacity_bytes, status.free_bytes);
+        page.gauge("mds_capacity_bytes", "Bytes of all disks that are in use", capacity)?;
+        page.gauge("mds_free_bytes", "Bytes that are free on them", free)?;
+        page.gauge("mds_used_bytes", "Bytes that are not", capacity.saturating_sub(free))?;
+        let (promised, left) = (status.promised_bytes, self.core.moves_of(&scene).bytes_left);
+        page.gauge("mds_promised_bytes", "Sizes of all volumes, times replicas", promised)?;
+        page.gauge("mds_move_left_bytes", "Bytes still to copy", left)?;
+        let failing = status.schedules_failing;
+        page.gauge("mds_schedules_failing", "Schedules that fail", failing.into())?;
+        page.gauge("mds_upgrading", "1 until an upgrade is finalised", status.upgrading.into())
     }
 
     fn disks(&self, scene: &ClusterScene, page: &mut Page<'_>) -> fmt::Result {

@@ -29,24 +29,14 @@ pub(crate) struct Disk {
 /// Why no plan exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PlacementError {
-    /// Each replica needs its own zone.
+    /// Each replica needs its own zone, but only `zones` have a chunkserver.
     #[error("{replicas} replicas need {replicas} zones with chunkservers, there are {zones}")]
-    TooFewZones {
-        /// Zones that have a chunkserver.
-        zones: usize,
-        /// Replicas wanted.
-        replicas: u32,
-    },
-    /// A chunkserver would exceed its copyset limit.
+    TooFewZones { zones: usize, replicas: u32 },
+    /// The fullest chunkserver of the plan would exceed its copyset limit.
     #[error(
         "{needed} copysets on one chunkserver, at most {max} are allowed (copysets_per_chunkserver_max of the MDS); ask for fewer"
     )]
-    TooManyCopysets {
-        /// Copysets on the fullest chunkserver of the plan.
-        needed: usize,
-        /// The limit per chunkserver.
-        max: u32,
-    },
+    TooManyCopysets { needed: usize, max: u32 },
     /// Replicas outside 1 to 5.
     #[error("{0} replicas; 1 to {REPLICAS_MAX} are possible")]
     Replicas(u32),

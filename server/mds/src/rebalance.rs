@@ -96,19 +96,13 @@ impl DiskRoom {
     }
 
     fn with(self, bytes: u64) -> Self {
-        Self {
-            free_bytes: self.free_bytes.saturating_sub(bytes),
-            data_bytes: self.data_bytes + bytes,
-            ..self
-        }
+        let free_bytes = self.free_bytes.saturating_sub(bytes);
+        Self { free_bytes, data_bytes: self.data_bytes + bytes, ..self }
     }
 
     fn without(self, bytes: u64) -> Self {
-        Self {
-            free_bytes: self.free_bytes + bytes,
-            data_bytes: self.data_bytes.saturating_sub(bytes),
-            ..self
-        }
+        let data_bytes = self.data_bytes.saturating_sub(bytes);
+        Self { free_bytes: self.free_bytes + bytes, data_bytes, ..self }
     }
 }
 
@@ -143,11 +137,8 @@ impl ClusterScene {
         for (copyset, row) in &self.copysets {
             let moving = self.moves.get(copyset);
             for replica in &row.replicas {
-                let place = match moving {
-                    Some(moving) if moving.removed == replica.replica => moving.added.chunkserver,
-                    _ => replica.chunkserver,
-                };
-                *counts.entry(place).or_default() += 1;
+                let place = moving.map_or(*replica, |moving| moving.successor(*replica));
+                *counts.entry(place.chunkserver).or_default() += 1;
             }
         }
         counts
@@ -169,15 +160,12 @@ impl ClusterScene {
     }
 
     fn carry_out(&mut self, transfer: &Transfer) {
-        let rows = self.copysets.iter_mut().filter(|(id, _)| *id == transfer.copyset);
-        for replica in
-            rows.flat_map(|(_, row)| &mut row.replicas).filter(|r| r.replica == transfer.replica)
-        {
-            replica.chunkserver = transfer.to;
+        let &Transfer { copyset, replica, from, to, bytes } = transfer;
+        let rows = self.copysets.iter_mut().filter(|(id, _)| *id == copyset);
+        for moved in rows.flat_map(|(_, row)| &mut row.replicas).filter(|r| r.replica == replica) {
+            moved.chunkserver = to;
         }
-        for (id, freed, taken) in
-            [(transfer.from, transfer.bytes, 0), (transfer.to, 0, transfer.bytes)]
-        {
+        for (id, freed, taken) in [(from, bytes, 0), (to, 0, bytes)] {
             if let Some(room) = self.chunkservers.get_mut(&id).and_then(|c| c.room.as_mut()) {
                 *room = room.without(freed).with(taken);
             }
@@ -242,14 +230,9 @@ impl ClusterScene {
                 // Prefer followers: moving the leader briefly pauses the copyset.
                 let first =
                     fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
-                if let Some((copyset, _, replica)) = first {
-                    return Some(Transfer {
-                        copyset: *copyset,
-                        replica: replica.replica,
-                        from: giver.id,
-                        to: taker.id,
-                        bytes: sizes(*copyset),
-                    });
+                if let Some(&(copyset, _, &ReplicaRow { replica, .. })) = first {
+                    let (from, to, bytes) = (giver.id, taker.id, sizes(copyset));
+                    return Some(Transfer { copyset, replica, from, to, bytes });
                 }
             }
         }

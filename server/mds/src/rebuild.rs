@@ -63,21 +63,10 @@ pub(crate) struct ClusterScene {
 /// A planner's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MoveAction {
-    /// Begin a move.
-    Start {
-        copyset: CopysetId,
-        conf_epoch: u64,
-        /// The replica to replace.
-        removed: ReplicaId,
-        /// Host of the new replica.
-        to: ChunkserverId,
-    },
-    /// Cancel a move.
-    Cancel {
-        copyset: CopysetId,
-        /// The replica that the move was adding.
-        added: ReplicaId,
-    },
+    /// Begin to replace the replica `removed` with a new one on `to`.
+    Start { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId, to: ChunkserverId },
+    /// Cancel the move that was adding this replica.
+    Cancel { copyset: CopysetId, added: ReplicaId },
 }
 
 /// What a disk holds, and what is on its way there.
@@ -122,10 +111,8 @@ impl ClusterScene {
 
     /// Number of healthy replicas on chunkservers that are up.
     pub(crate) fn working(&self, row: &CopysetRow) -> usize {
-        row.replicas
-            .iter()
-            .filter(|r| self.is_up(r.chunkserver) && !self.failed.contains(&r.replica))
-            .count()
+        let up = row.replicas.iter().filter(|r| self.is_up(r.chunkserver));
+        up.filter(|r| !self.failed.contains(&r.replica)).count()
     }
 
     /// Whether a copyset has a replica that is down, damaged, or being rebuilt in place.
@@ -149,12 +136,8 @@ impl ClusterScene {
         // They do not merely wait for their turn.
         loads.values_mut().for_each(|load| (load.moves, load.incoming_bytes) = (0, 0));
         let without = self.copysets.iter().filter(|(id, _)| !self.moves.contains_key(id));
-        let count = |(id, row): &(CopysetId, CopysetRow)| {
-            self.to_replace(row)
-                .filter(|lost| self.target(*id, row, lost, &loads).is_none())
-                .count()
-        };
-        without.map(count).sum()
+        let lost = without.flat_map(|(id, row)| self.to_replace(row).map(move |r| (*id, row, r)));
+        lost.filter(|(id, row, lost)| self.target(*id, row, lost, &loads).is_none()).count()
     }
 
     /// The size of a replica; 0 until it is counted, so that a guess never holds up a rebuild.
@@ -195,26 +178,19 @@ impl ClusterScene {
         wanting.sort_by_key(|(id, row)| {
             (self.working(row), std::cmp::Reverse(self.missing(row)), *id)
         });
-        for (copyset, row) in wanting {
-            if self.moves.len()
-                + actions.iter().filter(|a| matches!(a, MoveAction::Start { .. })).count()
-                >= MOVES_MAX
-            {
+        let mut moves = self.moves.len();
+        for &(copyset, ref row) in wanting {
+            if moves >= MOVES_MAX {
                 break;
             }
             // Replace a failed replica first. One that is only out may still work.
-            let Some(lost) = self.to_replace(row).max_by_key(|r| self.failed.contains(&r.replica))
-            else {
-                continue;
-            };
-            let Some(to) = self.target(*copyset, row, lost, &loads) else { continue };
-            loads.entry(to).or_default().add(self.counted_bytes(*copyset));
-            actions.push(MoveAction::Start {
-                copyset: *copyset,
-                conf_epoch: row.conf_epoch,
-                removed: lost.replica,
-                to,
-            });
+            let lost = self.to_replace(row).max_by_key(|r| self.failed.contains(&r.replica));
+            let Some(lost) = lost else { continue };
+            let Some(to) = self.target(copyset, row, lost, &loads) else { continue };
+            loads.entry(to).or_default().add(self.counted_bytes(copyset));
+            let (conf_epoch, removed) = (row.conf_epoch, lost.replica);
+            actions.push(MoveAction::Start { copyset, conf_epoch, removed, to });
+            moves += 1;
         }
         actions
     }

@@ -10,40 +10,27 @@
 //! - Each chunk with data maps to its copyset, or [`RecoveryFindings::unknown`] names its volume.
 //! - Nothing is deleted: layers and replicas that are not in the copy are kept and reported.
 
+use crate::machine::command::Registration;
 use crate::machine::recovery::skip;
 use crate::machine::row::{
-    AttachRow, ChunkserverRow, ChunkserverUuidRow, CopysetRow, Counter, DeletedSnapshotRow,
-    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow,
-    ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
+    AttachRow, ChunkserverRow, CopysetRow, Counter, DeletedSnapshotRow, DeletedVolumeRow, Hold,
+    HostedRow, LayerRow, LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow, ReplicaRow, RetiredRow,
+    SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
 };
-use crate::machine::row::{Hold, TaskEffect, TaskKind};
 use crate::machine::tx::Tx;
-use crate::machine::{Step, clones, layers, namespace, snapshots, tasks, trash};
+use crate::machine::{Step, attach, clones, layers, namespace, snapshots, topology, trash};
 use ogee_common::geometry::segment_of;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex,
     VolumeId, VolumeSeq, VolumeSnapshotId,
 };
-use ogee_common::limits::CHUNKS_PER_SEGMENT;
-use ogee_common::limits::RECOVERY_IDS_SKIPPED;
+use ogee_common::limits::{CHUNKS_PER_SEGMENT, RECOVERY_IDS_SKIPPED};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How many 32-bit ids to skip. Few, because operators type them.
 const SHORT_IDS_SKIPPED: u64 = 10;
 /// Maximum snapshots recreated per layer. More are not expected between two copies.
 const LOST_SNAPSHOTS_MAX: u64 = 64;
-
-/// A chunkserver's registration details.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Host {
-    pub(crate) id: ChunkserverId,
-    pub(crate) uuid: [u8; 16],
-    pub(crate) addr: String,
-    pub(crate) pool: String,
-    pub(crate) zone: String,
-    pub(crate) host: String,
-    pub(crate) capacity_bytes: u64,
-}
 
 /// A replica as its chunkserver reports it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,7 +61,7 @@ pub(crate) struct Layer {
 /// One chunkserver's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ChunkserverFacts {
-    pub(crate) host: Host,
+    pub(crate) host: Registration,
     pub(crate) replicas: Vec<Replica>,
     pub(crate) layers: Vec<Layer>,
 }
@@ -151,34 +138,22 @@ pub(crate) fn reconcile(
 
 fn chunkserver(
     tx: &mut Tx<'_>,
-    host: &Host,
+    host: &Registration,
     now_unix_ms: u64,
     found: &mut RecoveryFindings,
 ) -> Step<()> {
     let known: Option<ChunkserverRow> = tx.get(&host.id)?;
+    let name = format!("{} at {}", host.id, host.addr);
     if known.as_ref().is_some_and(|row| row.uuid != host.uuid) {
-        found.unknown.push(format!(
-            "{} at {}: its number belongs to another disk; it must join as a new one",
-            host.id, host.addr
-        ));
+        let why = "its number belongs to another disk; it must join as a new one";
+        found.unknown.push(format!("{name}: {why}"));
         return Ok(());
     }
     if known.is_none() {
-        found
-            .changes
-            .push(format!("{} at {}: it had joined after the copy was made", host.id, host.addr));
+        found.changes.push(format!("{name}: it had joined after the copy was made"));
     }
-    let row = ChunkserverRow {
-        uuid: host.uuid,
-        addr: host.addr.clone(),
-        pool: host.pool.clone(),
-        zone: host.zone.clone(),
-        host: host.host.clone(),
-        capacity_bytes: host.capacity_bytes,
-        registered_unix_ms: known.map_or(now_unix_ms, |row| row.registered_unix_ms),
-    };
-    tx.put(&host.uuid, &ChunkserverUuidRow(host.id));
-    tx.put(&host.id, &row);
+    let registered_unix_ms = known.map_or(now_unix_ms, |row| row.registered_unix_ms);
+    topology::put_chunkserver(tx, host.id, host, registered_unix_ms);
     skip(tx, Counter::Chunkserver, host.id.0.into())
 }
 
@@ -195,20 +170,11 @@ fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFin
         }
     }
     for (id, report) in best {
-        let (old, pool) = match tx.get::<CopysetRow>(&id)? {
-            Some(row) => {
-                let pool = row.pool;
-                (Some(row), pool)
-            }
-            None => {
-                let name = report
-                    .voters
-                    .values()
-                    .find_map(|host| pools.get(host))
-                    .copied()
-                    .unwrap_or("default");
-                (None, pool_of(tx, name, report.voters.len())?)
-            }
+        let old = tx.get::<CopysetRow>(&id)?;
+        let name = report.voters.values().find_map(|host| pools.get(host)).unwrap_or(&"default");
+        let pool = match &old {
+            Some(row) => row.pool,
+            None => pool_of(tx, name, report.voters.len())?,
         };
         members(tx, id, pool, old, &report.voters, found)?;
     }
@@ -258,11 +224,7 @@ fn members(
         }
         tx.delete::<MoveRow>(&id);
     }
-    let replica = |(replica, host): (&ReplicaId, &ChunkserverId)| ReplicaRow {
-        replica: *replica,
-        chunkserver: *host,
-        created: true,
-    };
+    let replica = |(&replica, &chunkserver)| ReplicaRow { replica, chunkserver, created: true };
     let replicas: Vec<ReplicaRow> = voters.iter().map(replica).collect();
     for replica in &replicas {
         tx.put(&(replica.chunkserver, id), &HostedRow);
@@ -307,7 +269,7 @@ fn unknown_layer(tx: &Tx<'_>, id: LayerId, known: &LayerSummary) -> Step<String>
 
 fn path(tx: &Tx<'_>, volume: VolumeId) -> Step<String> {
     match tx.get::<VolumeRow>(&volume)? {
-        Some(row) => namespace::path_of(tx, row.directory, &row.name),
+        Some(row) => namespace::path_of(tx, &row),
         None => Ok(volume.to_string()),
     }
 }
@@ -361,9 +323,8 @@ fn deleted_snapshots(
 ) -> Step<()> {
     for (id, known) in known.iter().filter(|(_, known)| !known.merged.is_empty()) {
         let (from, to) = ((*id, VolumeSeq(0)), (*id, VolumeSeq(u64::MAX)));
-        for ((_, seq), LayerSnapshotRow(snapshot)) in
-            tx.scan_range::<LayerSnapshotRow>(&from, &to, usize::MAX)?
-        {
+        let all = tx.scan_range::<LayerSnapshotRow>(&from, &to, usize::MAX)?;
+        for ((_, seq), LayerSnapshotRow(snapshot)) in all {
             if !known.is_merged(seq) {
                 continue;
             }
@@ -397,13 +358,9 @@ fn heads_left_behind(
             continue;
         };
         let name = path(tx, row.volume)?;
-        let snapshots = tx.scan::<LayerSnapshotRow>(id, None, usize::MAX)?;
-        let newest = snapshots
-            .last()
-            .map(|(_, LayerSnapshotRow(snapshot))| tx.expect::<SnapshotRow>(snapshot))
-            .transpose()?;
-        let Some(snapshot) = newest.filter(|snapshot| snapshot.state == SnapshotState::Ready)
-        else {
+        let snapshots = tx.under::<LayerSnapshotRow>(id)?;
+        let newest = snapshots.last().map(|(_, row)| tx.expect::<SnapshotRow>(&row.0));
+        let Some(snapshot) = newest.transpose()?.filter(|s| s.state == SnapshotState::Ready) else {
             found.unknown.push(format!("{name}: it was rolled back after the copy was made; what it held is not known: ogee volume rm {name}"));
             continue;
         };
@@ -428,7 +385,7 @@ fn trash(
     now_unix_ms: u64,
     found: &mut RecoveryFindings,
 ) -> Step<()> {
-    for (id, deleted) in tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)? {
+    for (id, deleted) in tx.all::<DeletedVolumeRow>()? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
             // It was purged after the copy was made.
@@ -436,7 +393,7 @@ fn trash(
             Some(head) if head.fence > volume.epoch => {
                 let taken = namespace::volume(tx, &deleted.path).is_ok();
                 let path = if taken { format!("{}-{id}", deleted.path) } else { deleted.path };
-                namespace::name_again(tx, id, volume, &path)?;
+                namespace::name_again(tx, id, &path, true)?;
                 tx.delete::<DeletedVolumeRow>(&id);
                 found.changes.push(format!(
                     "{path}: it was brought back from the trash after the copy was made"
@@ -449,7 +406,7 @@ fn trash(
             }
         }
     }
-    for (id, deleted) in tx.scan::<DeletedSnapshotRow>(&(), None, usize::MAX)? {
+    for (id, deleted) in tx.all::<DeletedSnapshotRow>()? {
         let until_unix_ms =
             now_unix_ms + deleted.until_unix_ms.saturating_sub(deleted.deleted_unix_ms);
         tx.put(&id, &DeletedSnapshotRow { until_unix_ms, ..deleted });
@@ -524,32 +481,17 @@ fn segments(
             }
             continue;
         }
-        let all: Vec<CopysetId> = tx
-            .scan::<CopysetRow>(&(), None, usize::MAX)?
-            .into_iter()
-            .filter(|(_, c)| c.pool == row.pool)
-            .map(|(id, _)| id)
-            .collect();
+        let of_pool = tx.all::<CopysetRow>()?.into_iter().filter(|(_, c)| c.pool == row.pool);
+        let all: Vec<CopysetId> = of_pool.map(|(id, _)| id).collect();
         if all.is_empty() {
             found.unknown.push(format!("{name}: {index} lies in a pool without copysets"));
             continue;
         }
         let copyset = |at: usize| chunks.get(&at).copied().unwrap_or(all[at % all.len()]);
         let copysets: Vec<CopysetId> = (0..CHUNKS_PER_SEGMENT as usize).map(copyset).collect();
-        let distinct: BTreeSet<CopysetId> = copysets.iter().copied().collect();
-        let sealing = if row.min_seq.0 == 0 {
-            None
-        } else {
-            tasks::create(
-                tx,
-                id,
-                TaskKind::Seal(row.min_seq),
-                TaskEffect::SegmentOpen(index),
-                &distinct,
-            )?
-        };
-        // Seq 0 makes the placement visible to all children.
-        tx.put(&(id, index), &SegmentRow { copysets, seq: VolumeSeq(0), sealing });
+        let sealing =
+            attach::seal_segment(tx, id, row, index, &copysets.iter().copied().collect())?;
+        tx.put(&(id, index), &SegmentRow { sealing, ..SegmentRow::for_all_children(copysets) });
         row.segments += 1;
         placed += 1;
     }
@@ -568,7 +510,7 @@ fn attaches(
     ended: &BTreeSet<VolumeId>,
     found: &mut RecoveryFindings,
 ) -> Step<()> {
-    for (id, mut row) in tx.scan::<VolumeRow>(&(), None, usize::MAX)? {
+    for (id, mut row) in tx.all::<VolumeRow>()? {
         let fence = known.get(&row.layer).map_or(AttachEpoch(0), |layer| layer.fence);
         if ended.contains(&id) {
             row.attached = None;

@@ -161,7 +161,8 @@ pub(crate) enum CommandRefusal {
     NotInTrash,
 }
 
-fn list(names: &[String], more: bool) -> String {
+/// Joins names, and marks that there are `more`.
+pub(crate) fn list(names: &[String], more: bool) -> String {
     let dots = if more { ", ..." } else { "" };
     format!("{}{dots}", names.join(", "))
 }

@@ -24,7 +24,7 @@ use crate::nodes::book::{NodeBook, link_identity};
 use crate::nodes::{self, founding};
 use crate::service::rpc::MdsService;
 use crate::service::{Core, Trash};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::clock;
 use ogee_common::id::ReplicaId;
 use ogee_disk::{DataDir, MetaStore};
@@ -68,19 +68,7 @@ pub fn run<'a>(
     config: MdsConfig,
     shutdown: impl Future<Output = ()> + Send + 'a,
 ) -> BoxFuture<'a, Result<(), MdsError>> {
-    listen_and_run(config, Box::pin(shutdown))
-}
-
-fn listen_and_run(
-    config: MdsConfig,
-    shutdown: BoxFuture<'_, ()>,
-) -> BoxFuture<'_, Result<(), MdsError>> {
-    Box::pin(async move {
-        config.validate().map_err(MdsError::Config)?;
-        let listener =
-            net::listen(config.listen).await.map_err(MdsError::at(MdsErrorStage::Listen))?;
-        run_node(listener, config, shutdown).await
-    })
+    run_node(None, config, Box::pin(shutdown))
 }
 
 /// Like [`run()`], on an existing listener.
@@ -89,11 +77,11 @@ pub fn run_on<'a>(
     config: MdsConfig,
     shutdown: impl Future<Output = ()> + Send + 'a,
 ) -> BoxFuture<'a, Result<(), MdsError>> {
-    run_node(listener, config, Box::pin(shutdown))
+    run_node(Some(listener), config, Box::pin(shutdown))
 }
 
 fn run_node(
-    listener: Listener,
+    listener: Option<Listener>,
     config: MdsConfig,
     shutdown: BoxFuture<'_, ()>,
 ) -> BoxFuture<'_, Result<(), MdsError>> {
@@ -101,12 +89,15 @@ fn run_node(
 }
 
 async fn found_and_serve(
-    listener: Listener,
+    listener: Option<Listener>,
     config: MdsConfig,
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), MdsError> {
     config.validate().map_err(MdsError::Config)?;
-    let listener = Arc::new(listener);
+    let listener = Arc::new(match listener {
+        Some(listener) => listener,
+        None => net::listen(config.listen).await.map_err(MdsError::at(MdsErrorStage::Listen))?,
+    });
     let network =
         Network::new(config.tls.as_ref()).map_err(MdsError::at(MdsErrorStage::Certificate))?;
     let claimed = (config.clone(), network.clone());
@@ -162,17 +153,12 @@ async fn serve_calls(
     incoming: mpsc::Receiver<io::Result<Stream>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<(), tonic::transport::Error> {
+    let (service, incoming) = (MdsServer::new(service), ReceiverStream::new(incoming));
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .serve_with_incoming_shutdown(
-            MdsServer::new(service),
-            ReceiverStream::new(incoming),
-            async {
-                // A dropped sender also means stop.
-                let _ = stopped.await;
-            },
-        )
+        // A dropped sender also means stop.
+        .serve_with_incoming_shutdown(service, incoming, stopped.map(drop))
         .await
 }
 
@@ -229,23 +215,13 @@ impl Node {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<(), MdsError> {
         let rebuild_after = Duration::from_secs(config.rebuild_after_seconds.into());
-        let (log, copysets_max) =
-            (Arc::new(GroupLog::new(self.group.clone())), config.copysets_per_chunkserver_max);
-        let trash = Trash::new(Duration::from_secs(u64::from(config.trash_hours) * 3600));
-        let core = Core::new(
-            self.shared.clone(),
-            log,
-            self.nodes.clone(),
-            rebuild_after,
-            copysets_max,
-            trash,
-        );
+        let log = Arc::new(GroupLog::new(self.group.clone()));
+        let copysets_max = config.copysets_per_chunkserver_max;
+        let trash = Trash::new(Duration::from_hours(config.trash_hours.into()));
+        let (shared, nodes) = (self.shared.clone(), self.nodes.clone());
+        let core = Core::new(shared, log, nodes.clone(), rebuild_after, copysets_max, trash);
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
-        let door = Door {
-            nodes: self.nodes.clone(),
-            raft: Some(self.raft.clone()),
-            network: self.network.clone(),
-        };
+        let door = Door { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
         let (incoming, door) = door.open(listener);
         let mut tasks = JoinSet::new();
         tasks.spawn(door);

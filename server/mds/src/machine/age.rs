@@ -28,7 +28,7 @@ const LEADS_KEPT: u64 = 10_000;
 /// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its age with
 /// that of other copies.
 pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step<CommandOutcome> {
-    if tx.get::<OutdatedRow>(&())?.is_some() {
+    if tx.has::<OutdatedRow>(&())? {
         return Ok(CommandOutcome::Done);
     }
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
@@ -84,7 +84,7 @@ pub(crate) fn note_outdated(
     seen: Mark,
     now_unix_ms: u64,
 ) -> Step<CommandOutcome> {
-    if !knows(tx, &seen)? && tx.get::<OutdatedRow>(&())?.is_none() {
+    if !knows(tx, &seen)? && !tx.has::<OutdatedRow>(&())? {
         tx.put(&(), &OutdatedRow { chunkserver, seen, since_unix_ms: now_unix_ms });
     }
     Ok(CommandOutcome::Done)

@@ -6,7 +6,6 @@
 //! may succeed.
 
 use super::attach::WantedSegment;
-use super::clones::NewClone;
 use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
 use super::moves::NewMove;
 use super::namespace::NewVolume;
@@ -62,18 +61,25 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutcome> {
     age::admit(tx, command)?;
+    let empty_volume = |path, &size_bytes, owner: &String, &create_parents, options| NewVolume {
+        path,
+        create_parents,
+        owner: owner.clone(),
+        size_bytes,
+        pool: PoolId(0),
+        parent: String::new(),
+        now_unix_ms,
+        options,
+    };
     match command {
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
         Command::CreateVolume { path, size_bytes, owner, create_parents, pool } => {
-            let new = empty_volume(path, *size_bytes, owner, *create_parents, now_unix_ms);
+            let options = VolumeOptionsRow::default();
+            let new = empty_volume(path, size_bytes, owner, create_parents, options);
             namespace::create(tx, new, pool)
         }
         Command::CreateVolumeWith { path, size_bytes, owner, create_parents, pool, options } => {
-            let (options, create_parents) = (*options, *create_parents);
-            let new = NewVolume {
-                options,
-                ..empty_volume(path, *size_bytes, owner, create_parents, now_unix_ms)
-            };
+            let new = empty_volume(path, size_bytes, owner, create_parents, *options);
             namespace::create(tx, new, pool)
         }
         Command::CreateLazyVolume {
@@ -86,11 +92,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
             backup,
             placements,
         } => {
-            let (options, create_parents) = (*options, *create_parents);
-            let new = NewVolume {
-                options,
-                ..empty_volume(path, *size_bytes, owner, create_parents, now_unix_ms)
-            };
+            let new = empty_volume(path, size_bytes, owner, create_parents, *options);
             backups::create(tx, new, pool, backup, placements)
         }
         Command::CompleteBackup { layer } => backups::complete(tx, *layer),
@@ -100,8 +102,8 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
             namespace::rename(tx, path, new_path, *create_parents)
         }
         Command::ExtendVolume { path, size_bytes } => namespace::extend(tx, path, *size_bytes),
-        Command::CreateSnapshot { volume, name, expected, hold } => {
-            let (volume, name, expected, hold) = (*volume, name.as_deref(), *expected, *hold);
+        &Command::CreateSnapshot { volume, ref name, expected, hold } => {
+            let name = name.as_deref();
             snapshots::create(tx, &NewSnapshot { volume, name, expected, hold, now_unix_ms })
         }
         Command::CreateGroup { parts } => groups::create(tx, parts, now_unix_ms),
@@ -111,10 +113,8 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
         Command::SealSnapshot { snapshot } => snapshots::seal(tx, *snapshot),
         Command::DeleteSnapshot { path, name } => snapshots::delete(tx, path, name),
         Command::ReapSnapshot { snapshot } => snapshots::reap(tx, *snapshot),
-        Command::CloneVolume { snapshot, new_path, owner, create_parents } => {
-            let new =
-                NewClone { path: new_path, owner, create_parents: *create_parents, now_unix_ms };
-            clones::clone_volume(tx, *snapshot, &new)
+        &Command::CloneVolume { snapshot, ref new_path, ref owner, create_parents } => {
+            clones::clone_volume(tx, snapshot, new_path, owner, create_parents, now_unix_ms)
         }
         Command::RollbackVolume { path, snapshot, ends } => {
             clones::rollback(tx, path, snapshot, *ends).map(|(done, _)| done)
@@ -123,14 +123,12 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
             clones::rollback_for_readers(tx, path, snapshot, *ends)
         }
         Command::AttachVolume { path, client, description, takes_over } => {
-            attach::attach(tx, path, *client, description, *takes_over)
+            attach::attach(tx, namespace::volume(tx, path)?, *client, description, *takes_over)
         }
         Command::DetachVolume { volume, epoch } => attach::detach(tx, *volume, *epoch, false),
         Command::DetachUnclean { volume, epoch } => attach::detach(tx, *volume, *epoch, true),
-        Command::AllocateSegment { volume, epoch, layer, index, copysets } => {
-            let wanted =
-                WantedSegment { volume: *volume, epoch: *epoch, layer: *layer, index: *index };
-            attach::allocate(tx, wanted, copysets)
+        &Command::AllocateSegment { volume, epoch, layer, index, ref copysets } => {
+            attach::allocate(tx, WantedSegment { volume, epoch, layer, index }, copysets)
         }
         Command::RegisterChunkserver(new) => topology::register(tx, new, now_unix_ms),
         Command::ReplicasCreated { replicas } => topology::created(tx, replicas),
@@ -146,8 +144,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
         Command::SetOut { chunkserver, reason } => {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
         }
-        Command::StartMove { copyset, conf_epoch, removed, to } => {
-            let (copyset, conf_epoch, removed, to) = (*copyset, *conf_epoch, *removed, *to);
+        &Command::StartMove { copyset, conf_epoch, removed, to } => {
             moves::start(tx, &NewMove { copyset, conf_epoch, removed, to, now_unix_ms })
         }
         Command::CancelMove { copyset, added } => moves::cancel(tx, *copyset, *added),
@@ -183,25 +180,5 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutc
             Ok(CommandOutcome::Done)
         }
         Command::FlattenLayer { layer } => flatten::layer(tx, *layer, now_unix_ms),
-    }
-}
-
-/// A volume with no parent and default options.
-fn empty_volume<'a>(
-    path: &'a str,
-    size_bytes: u64,
-    owner: &str,
-    create_parents: bool,
-    now_unix_ms: u64,
-) -> NewVolume<'a> {
-    NewVolume {
-        path,
-        create_parents,
-        owner: owner.to_owned(),
-        size_bytes,
-        pool: PoolId(0),
-        parent: String::new(),
-        now_unix_ms,
-        options: VolumeOptionsRow::default(),
     }
 }

@@ -14,34 +14,22 @@
 
 use super::command::{CommandOutcome, ExpectedHead, Grant};
 use super::row::{
-    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotRow, SnapshotState,
-    TaskEffect, TaskKind, VolumeRow,
+    AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotState, TaskEffect,
+    TaskKind, VolumeRow,
 };
 use super::tx::Tx;
 use super::{Step, info, layers, namespace, snapshots, tasks};
 use crate::refusal::CommandRefusal;
-use ogee_common::id::{AttachEpoch, CopysetId, LayerId, SegmentIndex, VolumeId, VolumeSeq};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
 /// Attaches a volume for writing. `takes_over` names the attach that is dead or being stolen.
 ///
 /// # Errors
-/// `NotFound`; `Attached` if an attach other than `takes_over` holds the volume; `Unavailable`
-/// while copysets are still fencing a client that a rollback detached.
+/// `Attached` if an attach other than `takes_over` holds the volume; `Unavailable` while copysets
+/// are still fencing a client that a rollback detached.
 pub(crate) fn attach(
-    tx: &mut Tx<'_>,
-    path: &str,
-    client: u64,
-    description: &str,
-    takes_over: Option<AttachEpoch>,
-) -> Step<CommandOutcome> {
-    let found = namespace::volume(tx, path)?;
-    grant_to(tx, found, client, description, takes_over)
-}
-
-/// Like [`attach`], for a volume that the caller has looked up.
-pub(crate) fn grant_to(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),
     client: u64,
@@ -51,18 +39,12 @@ pub(crate) fn grant_to(
     // The old client must not get a write acknowledged after one of the new client. Checked here
     // because the MDS leader that waited for the fence may have died.
     if !layers::is_fenced(tx, id)? {
-        return Err(CommandRefusal::MaybeAttached {
-            by: "the client that a rollback took it from".to_owned(),
-        }
-        .into());
+        let by = "the client that a rollback took it from".to_owned();
+        return Err(CommandRefusal::MaybeAttached { by }.into());
     }
     if let Some(attached) = volume.attached.take() {
         if takes_over != Some(attached.epoch) {
-            return Err(CommandRefusal::Attached {
-                by: attached.description,
-                epoch: attached.epoch,
-            }
-            .into());
+            return Err(attached.refusal().into());
         }
         mark_unclean(tx, volume.layer)?;
     }
@@ -70,8 +52,7 @@ pub(crate) fn grant_to(
     volume.attached =
         Some(AttachRow { epoch: volume.epoch, client, description: description.to_owned() });
     tx.put(&id, &volume);
-    let seq = namespace::head_seq(tx, &volume)?;
-    let grant = grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes)?;
+    let grant = read_found(tx, (id, volume.clone()), None)?;
     Ok(CommandOutcome::Attached(Box::new(Grant { epoch: volume.epoch, ..grant })))
 }
 
@@ -101,8 +82,8 @@ pub(crate) fn read_found(
         let seq = namespace::head_seq(tx, &volume)?;
         return grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes);
     };
-    let path = namespace::path_of(tx, volume.directory, &volume.name)?;
-    let (_, row): (_, SnapshotRow) = snapshots::named(tx, id, &path, name)?;
+    let path = namespace::path_of(tx, &volume)?;
+    let (_, row) = snapshots::named(tx, id, &path, name)?;
     if row.state != SnapshotState::Ready {
         return Err(CommandRefusal::NotReady { name: row.name }.into());
     }
@@ -189,12 +170,8 @@ pub(crate) fn writes_to(
 
 /// The preconditions for a snapshot of the volume taken now.
 pub(crate) fn expected(tx: &Tx<'_>, volume: &VolumeRow) -> Step<ExpectedHead> {
-    let seq = namespace::head_seq(tx, volume)?;
-    Ok(ExpectedHead {
-        layer: volume.layer,
-        seq,
-        attached: volume.attached.as_ref().map(|a| a.epoch),
-    })
+    let attached = volume.attached.as_ref().map(|a| a.epoch);
+    Ok(ExpectedHead { layer: volume.layer, seq: namespace::head_seq(tx, volume)?, attached })
 }
 
 /// Which segment a writer wants placed.
@@ -239,24 +216,38 @@ pub(crate) fn allocate(
     }
     let mut layer: LayerRow = tx.expect(&wanted.layer)?;
     let distinct: BTreeSet<CopysetId> = copysets.iter().copied().collect();
-    for id in &distinct {
-        let row: Option<CopysetRow> = tx.get(id)?;
-        if row.is_none_or(|row| row.pool != layer.pool) {
-            return Err(CommandRefusal::ForeignCopyset(*id).into());
-        }
-    }
+    check_pool(tx, &distinct, layer.pool)?;
     if copysets.len() != CHUNKS_PER_SEGMENT as usize {
         return Err(CommandRefusal::PlanOutdated.into());
     }
     layer.segments += 1;
     tx.put(&wanted.layer, &layer);
-    let sealing = if layer.min_seq.0 == 0 {
-        None
-    } else {
-        let effect = TaskEffect::SegmentOpen(wanted.index);
-        tasks::create(tx, wanted.layer, TaskKind::Seal(layer.min_seq), effect, &distinct)?
-    };
+    let sealing = seal_segment(tx, wanted.layer, &layer, wanted.index, &distinct)?;
     let row = SegmentRow { copysets: copysets.to_vec(), seq: layer.seq, sealing };
     tx.put(&(wanted.layer, wanted.index), &row);
     Ok(CommandOutcome::Segment { copysets: row.copysets, sealing })
+}
+
+/// Refuses a copyset outside the pool.
+pub(crate) fn check_pool(tx: &Tx<'_>, copysets: &BTreeSet<CopysetId>, pool: PoolId) -> Step<()> {
+    for id in copysets {
+        if tx.get::<CopysetRow>(id)?.is_none_or(|row| row.pool != pool) {
+            return Err(CommandRefusal::ForeignCopyset(*id).into());
+        }
+    }
+    Ok(())
+}
+
+/// If the layer was ever sealed, starts to seal a new segment's copysets too. Returns the task.
+pub(crate) fn seal_segment(
+    tx: &mut Tx<'_>,
+    id: LayerId,
+    layer: &LayerRow,
+    index: SegmentIndex,
+    copysets: &BTreeSet<CopysetId>,
+) -> Step<Option<u64>> {
+    if layer.min_seq.0 == 0 {
+        return Ok(None);
+    }
+    tasks::create(tx, id, TaskKind::Seal(layer.min_seq), TaskEffect::SegmentOpen(index), copysets)
 }

@@ -17,13 +17,12 @@
 
 use super::command::CommandOutcome;
 use super::namespace::{self, NewVolume};
-use super::row::{BackupRow, CopysetRow, LayerRow, SegmentRow, VolumeRow};
+use super::row::{BackupRow, LayerRow, SegmentRow};
 use super::tx::Tx;
-use super::{Step, info, layers};
+use super::{Step, attach, info, layers};
 use crate::refusal::CommandRefusal;
-use ogee_common::id::{CopysetId, LayerId, SegmentIndex, VolumeSeq};
+use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
-use std::collections::BTreeSet;
 
 /// Segments cycle through at most this many placements, which bounds the size of the command.
 pub(crate) const PLACEMENTS_MAX: usize = 64;
@@ -46,12 +45,7 @@ pub(crate) fn create(
     if backup.size_bytes > new.size_bytes {
         return Err(CommandRefusal::BadSize { size_bytes: new.size_bytes }.into());
     }
-    let distinct: BTreeSet<CopysetId> = placements.iter().flatten().copied().collect();
-    for id in &distinct {
-        if tx.get::<CopysetRow>(id)?.is_none_or(|row| row.pool != pool) {
-            return Err(CommandRefusal::ForeignCopyset(*id).into());
-        }
-    }
+    attach::check_pool(tx, &placements.iter().flatten().copied().collect(), pool)?;
     if placements.is_empty() || placements.iter().any(|p| p.len() != CHUNKS_PER_SEGMENT as usize) {
         return Err(CommandRefusal::PlanOutdated.into());
     }
@@ -60,13 +54,10 @@ pub(crate) fn create(
     let (volume, layer) =
         namespace::insert(tx, new, |volume| LayerRow { segments, ..layers::first(volume, pool) })?;
     for (index, copysets) in (0..segments).map(SegmentIndex).zip(placements.iter().cycle()) {
-        tx.put(
-            &(layer, index),
-            &SegmentRow { copysets: copysets.clone(), seq: VolumeSeq(0), sealing: None },
-        );
+        tx.put(&(layer, index), &SegmentRow::for_all_children(copysets.clone()));
     }
     tx.put(&layer, backup);
-    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
+    info::volume_now(tx, volume)
 }
 
 /// The bottom layer of `layer`'s chain and its backup. `None` without a backup or if it is gone.
@@ -83,12 +74,8 @@ pub(crate) fn bottom(tx: &Tx<'_>, layer: LayerId) -> Step<Option<LayerId>> {
 
 /// Fails with `InUse` if the layer depends on a backup, so that missing pages never read as zeros.
 pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
-    match below(tx, layer)? {
-        Some((_, row)) => {
-            Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
-        }
-        None => Ok(()),
-    }
+    let Some((_, row)) = below(tx, layer)? else { return Ok(()) };
+    Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
 }
 
 /// Whether any layer depends on a backup.
@@ -110,11 +97,8 @@ pub(crate) fn list(tx: &Tx<'_>, after: LayerId, limit: usize) -> Step<Vec<Listed
     let rows = tx.scan::<BackupRow>(&(), Some(&after), limit)?;
     let described = |(layer, row): (LayerId, BackupRow)| -> Step<ListedBackup> {
         let volume = tx.expect::<LayerRow>(&layer)?.volume;
-        let path = match tx.get::<VolumeRow>(&volume)? {
-            Some(volume) => Some(namespace::path_of(tx, volume.directory, &volume.name)?),
-            None => None,
-        };
-        Ok((layer, row, path))
+        let path = tx.get(&volume)?.map(|volume| namespace::path_of(tx, &volume));
+        Ok((layer, row, path.transpose()?))
     };
     rows.into_iter().map(described).collect()
 }

@@ -7,9 +7,7 @@
 
 use super::command::CommandOutcome;
 use super::namespace::{self, NewVolume};
-use super::row::{
-    Counter, LayerRow, ParentRef, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow,
-};
+use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow};
 use super::tx::Tx;
 use super::{Step, info, layers, options, snapshots};
 use crate::refusal::CommandRefusal;
@@ -27,54 +25,43 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     if depth as usize > ANCESTRY_DEPTH_MAX {
         return Err(CommandRefusal::TooDeep { depth }.into());
     }
-    let parent = Some(ParentRef { layer: snapshot.layer, seq: snapshot.seq });
-    Ok(LayerRow {
-        parent,
-        depth,
-        inherited: snapshot.segments,
-        ..layers::first(volume, below.pool)
-    })
+    let (parent, inherited) = (Some(snapshot.as_parent()), snapshot.segments);
+    Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
 }
 
-/// Path and owner of a new clone.
-pub(crate) struct NewClone<'a> {
-    pub(crate) path: &'a str,
-    /// Empty to inherit the source's owner.
-    pub(crate) owner: &'a str,
-    pub(crate) create_parents: bool,
-    pub(crate) now_unix_ms: u64,
-}
-
-/// Creates a volume from a snapshot.
+/// Creates a volume from a snapshot. With an empty `owner` it inherits the source's.
 ///
 /// # Errors
 /// `NotFound`, `AlreadyExists`, `Limit`, `Unavailable` while the snapshot is not ready.
 pub(crate) fn clone_volume(
     tx: &mut Tx<'_>,
     id: VolumeSnapshotId,
-    new: &NewClone<'_>,
+    path: &str,
+    owner: &str,
+    create_parents: bool,
+    now_unix_ms: u64,
 ) -> Step<CommandOutcome> {
     let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
-    let source_path = namespace::path_of(tx, source.directory, &source.name)?;
+    let source_path = namespace::path_of(tx, &source)?;
     let parent =
         if snapshot.hidden { source_path } else { format!("{source_path}@{}", snapshot.name) };
-    let owner = if new.owner.is_empty() { source.owner } else { new.owner.to_owned() };
+    let owner = if owner.is_empty() { source.owner } else { owner.to_owned() };
     let layer = layer_on(tx, VolumeId(0), &snapshot)?;
     let sector_bytes = options::of(tx, snapshot.volume)?.sector_bytes;
     let volume = NewVolume {
-        path: new.path,
-        create_parents: new.create_parents,
+        path,
+        create_parents,
         owner,
         size_bytes: snapshot.size_bytes,
         pool: source.pool,
         parent,
-        now_unix_ms: new.now_unix_ms,
+        now_unix_ms,
         options: VolumeOptionsRow { sector_bytes, ..VolumeOptionsRow::default() },
     };
     let (volume, child) = namespace::insert(tx, volume, |volume| LayerRow { volume, ..layer })?;
-    layers::join_parent(tx, child, volume, ParentRef { layer: snapshot.layer, seq: snapshot.seq })?;
-    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, volume, &tx.expect(&volume)?)?)))
+    layers::join_parent(tx, child, volume, snapshot.as_parent())?;
+    info::volume_now(tx, volume)
 }
 
 /// Like [`rollback`], but also refuses readers of the old head and frees its unreachable data.
@@ -108,11 +95,7 @@ pub(crate) fn rollback(
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
     if let Some(attached) = volume.attached.take() {
         if ends != Some(attached.epoch) {
-            return Err(CommandRefusal::Attached {
-                by: attached.description,
-                epoch: attached.epoch,
-            }
-            .into());
+            return Err(attached.refusal().into());
         }
         volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     }
@@ -121,10 +104,7 @@ pub(crate) fn rollback(
         layers::fence_head(tx, old)?;
     }
     layers::retire_head(tx, old)?;
-    Ok((
-        CommandOutcome::Volume(Box::new(info::volume(tx, volume_id, &tx.expect(&volume_id)?)?)),
-        old,
-    ))
+    Ok((info::volume_now(tx, volume_id)?, old))
 }
 
 /// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the
@@ -145,6 +125,6 @@ pub(crate) fn stand_on(
     tx.put(&id, &volume);
     // Add the new child first. The old head may have the same parent snapshot, and retiring the
     // last child could delete it.
-    layers::join_parent(tx, child, id, ParentRef { layer: snapshot.layer, seq: snapshot.seq })?;
+    layers::join_parent(tx, child, id, snapshot.as_parent())?;
     Ok(old)
 }

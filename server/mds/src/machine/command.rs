@@ -78,9 +78,8 @@ pub(crate) struct Registration {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Command {
     /// Gives the cluster its identity, once.
-    FormCluster {
-        cluster: [u8; 16],
-    },
+    FormCluster { cluster: [u8; 16] },
+    /// Creates an empty volume with default options.
     CreateVolume {
         path: String,
         size_bytes: u64,
@@ -89,45 +88,21 @@ pub(crate) enum Command {
         pool: String,
     },
     /// Deletes a volume or an empty folder.
-    DeleteVolume {
-        path: String,
-        owner: String,
-    },
+    DeleteVolume { path: String, owner: String },
     /// Moves a volume.
-    RenameVolume {
-        path: String,
-        new_path: String,
-        create_parents: bool,
-    },
+    RenameVolume { path: String, new_path: String, create_parents: bool },
     /// Grows a volume.
-    ExtendVolume {
-        path: String,
-        size_bytes: u64,
-    },
+    ExtendVolume { path: String, size_bytes: u64 },
     /// Creates a snapshot. Without a name it is a hidden snapshot for a clone.
-    CreateSnapshot {
-        volume: VolumeId,
-        name: Option<String>,
-        expected: ExpectedHead,
-        hold: Hold,
-    },
+    CreateSnapshot { volume: VolumeId, name: Option<String>, expected: ExpectedHead, hold: Hold },
     /// The hold lasted until the snapshot was committed.
-    ConfirmSnapshot {
-        snapshot: VolumeSnapshotId,
-    },
+    ConfirmSnapshot { snapshot: VolumeSnapshotId },
     /// The hold may have broken, so seal the layer instead.
-    SealSnapshot {
-        snapshot: VolumeSnapshotId,
-    },
+    SealSnapshot { snapshot: VolumeSnapshotId },
     /// Deletes a snapshot by name.
-    DeleteSnapshot {
-        path: String,
-        name: String,
-    },
+    DeleteSnapshot { path: String, name: String },
     /// Removes a hidden snapshot that nothing refers to.
-    ReapSnapshot {
-        snapshot: VolumeSnapshotId,
-    },
+    ReapSnapshot { snapshot: VolumeSnapshotId },
     /// Creates a volume from a snapshot.
     CloneVolume {
         snapshot: VolumeSnapshotId,
@@ -136,23 +111,11 @@ pub(crate) enum Command {
         create_parents: bool,
     },
     /// Rolls a volume back to one of its snapshots and ends the attach `ends`.
-    RollbackVolume {
-        path: String,
-        snapshot: String,
-        ends: Option<AttachEpoch>,
-    },
+    RollbackVolume { path: String, snapshot: String, ends: Option<AttachEpoch> },
     /// Attaches for writing and replaces the attach `takes_over`.
-    AttachVolume {
-        path: String,
-        client: u64,
-        description: String,
-        takes_over: Option<AttachEpoch>,
-    },
+    AttachVolume { path: String, client: u64, description: String, takes_over: Option<AttachEpoch> },
     /// Ends an attach whose client has drained.
-    DetachVolume {
-        volume: VolumeId,
-        epoch: AttachEpoch,
-    },
+    DetachVolume { volume: VolumeId, epoch: AttachEpoch },
     /// Places a segment.
     AllocateSegment {
         volume: VolumeId,
@@ -164,72 +127,33 @@ pub(crate) enum Command {
     /// Registers a chunkserver.
     RegisterChunkserver(Registration),
     /// These replicas exist on their disks.
-    ReplicasCreated {
-        replicas: Vec<(CopysetId, ReplicaId)>,
-    },
+    ReplicasCreated { replicas: Vec<(CopysetId, ReplicaId)> },
     /// These copysets have done these tasks.
-    TasksDone {
-        done: Vec<(u64, CopysetId)>,
-    },
+    TasksDone { done: Vec<(u64, CopysetId)> },
     /// Creates a pool with these copysets.
-    CreatePool {
-        name: String,
-        replicas: u32,
-        copysets: Vec<Vec<ChunkserverId>>,
-    },
+    CreatePool { name: String, replicas: u32, copysets: Vec<Vec<ChunkserverId>> },
     /// Ends an attach whose client abandoned writes with an unknown outcome.
-    DetachUnclean {
-        volume: VolumeId,
-        epoch: AttachEpoch,
-    },
+    DetachUnclean { volume: VolumeId, epoch: AttachEpoch },
     /// Atomically snapshots several volumes as one cut.
-    CreateGroup {
-        parts: Vec<GroupPart>,
-    },
+    CreateGroup { parts: Vec<GroupPart> },
     /// Confirms that a group's cut is exact.
-    ConfirmGroup {
-        group: SnapshotGroupId,
-    },
+    ConfirmGroup { group: SnapshotGroupId },
     /// Deletes a group whose cut may not be exact. A no-op for a confirmed group.
-    DropGroup {
-        group: SnapshotGroupId,
-    },
+    DropGroup { group: SnapshotGroupId },
     /// Marks a chunkserver out, or back in with `None`.
-    SetOut {
-        chunkserver: ChunkserverId,
-        reason: Option<OutReason>,
-    },
+    SetOut { chunkserver: ChunkserverId, reason: Option<OutReason> },
     /// Starts to replace a replica with a new one on `to`.
-    StartMove {
-        copyset: CopysetId,
-        conf_epoch: u64,
-        removed: ReplicaId,
-        to: ChunkserverId,
-    },
+    StartMove { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId, to: ChunkserverId },
     /// Starts to cancel a move.
-    CancelMove {
-        copyset: CopysetId,
-        added: ReplicaId,
-    },
+    CancelMove { copyset: CopysetId, added: ReplicaId },
     /// The Raft group has committed the new membership.
-    FinishMove {
-        copyset: CopysetId,
-        added: ReplicaId,
-    },
+    FinishMove { copyset: CopysetId, added: ReplicaId },
     /// The Raft group is back to its old membership.
-    EndMove {
-        copyset: CopysetId,
-        added: ReplicaId,
-    },
+    EndMove { copyset: CopysetId, added: ReplicaId },
     /// Forgets a chunkserver that is out and has no replicas.
-    RemoveChunkserver {
-        chunkserver: ChunkserverId,
-    },
+    RemoveChunkserver { chunkserver: ChunkserverId },
     /// Starts or cancels flattening a volume's head.
-    FlattenVolume {
-        path: String,
-        cancels: bool,
-    },
+    FlattenVolume { path: String, cancels: bool },
     /// Creates a volume with non-default options.
     CreateVolumeWith {
         path: String,
@@ -240,11 +164,10 @@ pub(crate) enum Command {
         options: VolumeOptionsRow,
     },
     /// Sets some limits of a volume.
-    SetLimits {
-        path: String,
-        changes: LimitChanges,
-    },
+    SetLimits { path: String, changes: LimitChanges },
+    /// See [`super::service_tasks`].
     ServiceTask(ServiceTaskCommand),
+    /// See [`super::schedules`].
     Schedule(ScheduleCommand),
     /// Creates a volume based on a backup.
     CreateLazyVolume {
@@ -259,94 +182,61 @@ pub(crate) enum Command {
         placements: Vec<Vec<CopysetId>>,
     },
     /// A layer no longer needs its backup.
-    CompleteBackup {
-        layer: LayerId,
-    },
+    CompleteBackup { layer: LayerId },
     /// A node became leader. Its marks carry this random tag; see [`super::age`].
-    BeginLead {
-        tag: [u8; 16],
-    },
+    BeginLead { tag: [u8; 16] },
     /// A chunkserver has seen newer metadata than this.
-    NoteOutdated {
-        chunkserver: ChunkserverId,
-        seen: Mark,
-    },
+    NoteOutdated { chunkserver: ChunkserverId, seen: Mark },
     /// The operator allows an orphan replica to be deleted.
-    DeleteOrphan {
-        chunkserver: ChunkserverId,
-        copyset: CopysetId,
-        replica: ReplicaId,
-    },
+    DeleteOrphan { chunkserver: ChunkserverId, copyset: CopysetId, replica: ReplicaId },
+    /// See [`super::recovery`].
     Recovery(RecoveryCommand),
+    /// See [`super::identity`].
     Identity(IdentityCommand),
     /// Changes the MDS membership. Older builds cannot decode this; see `nodes::seed`.
     MdsNode(NodeCommand),
     /// Like `RollbackVolume`, but also refuses readers of the old head.
-    RollbackForReaders {
-        path: String,
-        snapshot: String,
-        ends: Option<AttachEpoch>,
-    },
+    RollbackForReaders { path: String, snapshot: String, ends: Option<AttachEpoch> },
+    /// See [`super::taking`].
     Taking(TakingCommand),
     /// Flattens this layer to shorten a long chain, if [`super::flatten::is_due`].
-    FlattenLayer {
-        layer: LayerId,
-    },
+    FlattenLayer { layer: LayerId },
     /// Like `RenameVolume`, but also updates the volume's schedules.
-    RenameWithSchedules {
-        path: String,
-        new_path: String,
-        create_parents: bool,
-    },
+    RenameWithSchedules { path: String, new_path: String, create_parents: bool },
     /// Raises the cluster's feature level. Older builds cannot apply this and stop.
-    RaiseLevel {
-        level: u32,
-    },
+    RaiseLevel { level: u32 },
+    /// See [`super::trash`].
     Trash(TrashCommand),
     /// Pauses or resumes rebalancing. Rebuilds continue.
-    PauseRebalance {
-        paused: bool,
-    },
+    PauseRebalance { paused: bool },
     /// Limits moves for balance and drains. 0 lifts the limit.
-    LimitRebalance {
-        bytes_per_second: u64,
-    },
+    LimitRebalance { bytes_per_second: u64 },
 }
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CommandOutcome {
+    /// There is nothing to return.
     Done,
     /// The volume as it is now.
     Volume(Box<VolumeInfo>),
     /// The snapshot as it is now.
     Snapshot(Box<SnapshotInfo>),
+    /// The new attach.
     Attached(Box<Grant>),
     /// The placement of the segment, and the seal that must be done before it is used.
-    Segment {
-        copysets: Vec<CopysetId>,
-        sealing: Option<u64>,
-    },
+    Segment { copysets: Vec<CopysetId>, sealing: Option<u64> },
     /// The chunkserver and its cluster.
-    Registered {
-        id: ChunkserverId,
-        cluster: [u8; 16],
-    },
+    Registered { id: ChunkserverId, cluster: [u8; 16] },
+    /// The new pool.
     Pool(PoolId),
     /// The snapshots of the group as they are now.
-    Group {
-        group: SnapshotGroupId,
-        snapshots: Vec<SnapshotInfo>,
-    },
+    Group { group: SnapshotGroupId, snapshots: Vec<SnapshotInfo> },
     /// The service task as it is now.
     ServiceTask(Box<(ServiceTaskId, ServiceTaskRow)>),
     /// The chunkserver and its cluster. If the disk was restored from an older copy, `older_than`
     /// is what it had promised before; otherwise 0.
-    Claimed {
-        id: ChunkserverId,
-        cluster: [u8; 16],
-        older_than: u64,
-    },
+    Claimed { id: ChunkserverId, cluster: [u8; 16], older_than: u64 },
     /// The number of the MDS node.
     MdsNode(u32),
 }

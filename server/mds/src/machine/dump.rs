@@ -88,8 +88,7 @@ impl Dump {
             }
         })?;
         // There is no applied row before the first entry, and nothing to send to a replica.
-        let applied = applied
-            .map_or(Ok(AppliedRow { pos: None, membership: vec![] }), |row| decode_row(&row))?;
+        let applied = applied.map_or(Ok(AppliedRow::default()), |row| decode_row(&row))?;
         Ok((Self { id: rng::nonzero_u64(), pages }, applied))
     }
 
@@ -134,9 +133,7 @@ pub(crate) fn pages(
 
 /// Decodes a page. Fails if it is corrupt or comes from an incompatible build.
 pub(crate) fn read_page(page: &[u8]) -> Result<Vec<Row>, DumpError> {
-    let rows: Vec<DumpRow> = decode(page)?;
-    known(&rows)?;
-    Ok(rows.into_iter().map(|r| Row { table: r.table, key: r.key, value: r.value }).collect())
+    checked(decode(page)?)
 }
 
 /// Answers a request for a page.
@@ -166,23 +163,19 @@ pub(super) async fn receive(
             rows
         }
     };
-    check(&rows).map_err(bad)?;
+    let rows = checked(rows).map_err(bad)?;
+    if !rows.iter().any(|r| r.table == AppliedRow::TABLE.number) {
+        return Err(bad(DumpError::NoPosition));
+    }
+    Ok(rows)
+}
+
+/// Refuses rows of a table that this build does not know.
+fn checked(rows: Vec<DumpRow>) -> Result<Vec<Row>, DumpError> {
+    if let Some(row) = rows.iter().find(|r| !TABLES.iter().any(|t| t.number == r.table)) {
+        return Err(DumpError::UnknownTable(row.table));
+    }
     Ok(rows.into_iter().map(|r| Row { table: r.table, key: r.key, value: r.value }).collect())
-}
-
-fn known(rows: &[DumpRow]) -> Result<(), DumpError> {
-    match rows.iter().find(|r| !TABLES.iter().any(|t| t.number == r.table)) {
-        Some(row) => Err(DumpError::UnknownTable(row.table)),
-        None => Ok(()),
-    }
-}
-
-fn check(rows: &[DumpRow]) -> Result<(), DumpError> {
-    known(rows)?;
-    match rows.iter().any(|r| r.table == AppliedRow::TABLE.number) {
-        true => Ok(()),
-        false => Err(DumpError::NoPosition),
-    }
 }
 
 #[cfg(test)]

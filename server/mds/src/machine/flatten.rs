@@ -48,21 +48,17 @@ pub(crate) fn volume(
     } else {
         start(tx, row.layer, now_unix_ms)?;
     }
-    let row: VolumeRow = tx.expect(&id)?;
-    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+    info::volume_now(tx, id)
 }
 
 /// Whether to flatten this layer because its chain is too long. True for one layer per chain at a
 /// time: flattening it also reduces the depth of its descendants.
 pub(crate) fn is_due(tx: &Tx<'_>, id: LayerId) -> Step<bool> {
     // `layer.depth` is the depth at creation, so it is only an upper bound.
-    let Some(layer) =
-        tx.get::<LayerRow>(&id)?.filter(|layer| layer.depth >= FLATTEN_DEPTH && !layer.dropping)
-    else {
-        return Ok(false);
-    };
+    let may_be_deep = |layer: &LayerRow| layer.depth >= FLATTEN_DEPTH && !layer.dropping;
+    let Some(layer) = tx.get(&id)?.filter(may_be_deep) else { return Ok(false) };
     Ok(layers::depth(tx, &layer)? == FLATTEN_DEPTH
-        && tx.get::<FlattenRow>(&id)?.is_none()
+        && !tx.has::<FlattenRow>(&id)?
         && backups::below(tx, id)?.is_none()
         // Leave room for flattens that users request.
         && tx.scan::<FlattenRow>(&(), None, FLATTENS_MAX)?.len() < FLATTENS_MAX / 2)
@@ -78,7 +74,7 @@ pub(crate) fn layer(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<Comm
 
 fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
     let layer: LayerRow = tx.expect(&id)?;
-    if layer.parent.is_none() || tx.get::<FlattenRow>(&id)?.is_some() {
+    if layer.parent.is_none() || tx.has::<FlattenRow>(&id)? {
         return Ok(());
     }
     backups::refuse_hydrating(tx, id)?;
@@ -115,12 +111,8 @@ pub(crate) fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let mut layer: LayerRow = tx.expect(&id)?;
     let Some(parent) = layer.parent else { return Ok(()) };
     for (index, row) in layers::placement(tx, id, &layer, SegmentIndex(0), u32::MAX)? {
-        if tx.get::<SegmentRow>(&(id, index))?.is_none() {
-            // Seq 0 keeps the placement visible to children at any seq.
-            tx.put(
-                &(id, index),
-                &SegmentRow { copysets: row.copysets, seq: VolumeSeq(0), sealing: None },
-            );
+        if !tx.has::<SegmentRow>(&(id, index))? {
+            tx.put(&(id, index), &SegmentRow::for_all_children(row.copysets));
             layer.segments += 1;
         }
     }

@@ -54,8 +54,7 @@ pub(crate) fn create(
 }
 
 fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMember> {
-    let GroupPart { volume, name, expected, hold } = part;
-    let (volume, expected, hold) = (*volume, *expected, *hold);
+    let &GroupPart { volume, ref name, expected, hold } = part;
     let new = NewSnapshot { volume, name: Some(name), expected, hold, now_unix_ms };
     let PendingSnapshot { id, mut row, mut layer } = snapshots::begin(tx, &new)?;
     if snapshots::needs_seal(hold, &layer) {
@@ -68,15 +67,9 @@ fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMemb
     row.state = SnapshotState::Confirming;
     layer.confirming += 1;
     tx.put(&row.layer, &layer);
-    put(tx, id, &row)?;
+    snapshots::put(tx, id, &row)?;
     let epoch = tx.expect::<VolumeRow>(&volume)?.epoch;
     Ok(GroupMember { snapshot: id, hold, epoch, sealing })
-}
-
-fn put(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
-    snapshots::settle(tx, id, row)?;
-    tx.put(&id, row);
-    Ok(())
 }
 
 fn infos(tx: &Tx<'_>, members: &[GroupMember]) -> Step<Vec<SnapshotInfo>> {
@@ -94,7 +87,7 @@ pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<b
     let Some(row) = tx.get::<SnapshotGroupRow>(&group)? else { return Ok(true) };
     for member in row.members.iter().filter(|m| m.hold == Hold::Bypassed) {
         if let Some(task) = member.sealing
-            && tx.get::<TaskRow>(&task)?.is_some()
+            && tx.has::<TaskRow>(&task)?
         {
             return Ok(false);
         }
@@ -124,10 +117,10 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<CommandOu
         }
         snapshots::end_confirming(tx, snapshot.layer)?;
         snapshot.state = match member.sealing {
-            Some(task) if tx.get::<TaskRow>(&task)?.is_some() => SnapshotState::Sealing(task),
+            Some(task) if tx.has::<TaskRow>(&task)? => SnapshotState::Sealing(task),
             _ => SnapshotState::Ready,
         };
-        put(tx, member.snapshot, &snapshot)?;
+        snapshots::put(tx, member.snapshot, &snapshot)?;
     }
     tx.delete::<SnapshotGroupRow>(&group);
     let snapshots = infos(tx, &row.members)?;

@@ -79,20 +79,18 @@ fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step<CommandOutcome
         return Err(CommandRefusal::PlanOutdated.into());
     }
     let known = row.promised.max(claim.remembered);
-    let is_older = claim.promised < known;
-    tx.put(
-        &id,
-        &IdentityRow { incarnation: claim.incarnation, promised: known.max(claim.promised) },
-    );
-    Ok(CommandOutcome::Claimed { id, cluster, older_than: if is_older { known } else { 0 } })
+    let older_than = if claim.promised < known { known } else { 0 };
+    let promised = known.max(claim.promised);
+    tx.put(&id, &IdentityRow { incarnation: claim.incarnation, promised });
+    Ok(CommandOutcome::Claimed { id, cluster, older_than })
 }
 
 /// Refuses an empty folder at a known address with `AddressTaken`: the disk may not be mounted.
 pub(crate) fn refuse_taken_address(tx: &Tx<'_>, new: &Registration) -> Step<()> {
-    if new.id.0 != 0 || tx.get::<ChunkserverUuidRow>(&new.uuid)?.is_some() {
+    if new.id.0 != 0 || tx.has::<ChunkserverUuidRow>(&new.uuid)? {
         return Ok(());
     }
-    let rows = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?;
+    let rows = tx.all::<ChunkserverRow>()?;
     match rows.into_iter().rfind(|(_, row)| row.addr == new.addr) {
         Some((id, row)) => {
             Err(CommandRefusal::AddressTaken { id, addr: row.addr, host: row.host }.into())

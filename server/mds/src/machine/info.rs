@@ -3,7 +3,7 @@
 //! Invariant: listings are in path order, with a folder before its contents. So the last path of a
 //! page is a valid cursor even if entries are created or deleted between pages.
 
-use super::command::{SnapshotInfo, VolumeInfo};
+use super::command::{CommandOutcome, SnapshotInfo, VolumeInfo};
 use super::row::{
     ChildRow, EntryRow, GroupedRow, LayerRow, SnapshotNameRow, SnapshotRow, SnapshotState,
     VolumeOptionsRow, VolumeRow,
@@ -37,7 +37,12 @@ fn depth(tx: &Tx<'_>, layer: &LayerRow, known: &mut Depths) -> Step<u32> {
 
 /// A volume as callers see it.
 pub(crate) fn volume(tx: &Tx<'_>, id: VolumeId, row: &VolumeRow) -> Step<VolumeInfo> {
-    volume_at(tx, (id, row), namespace::path_of(tx, row.directory, &row.name)?, &mut Depths::new())
+    volume_at(tx, (id, row), namespace::path_of(tx, row)?, &mut Depths::new())
+}
+
+/// The outcome of a command that returns the volume as it is now.
+pub(crate) fn volume_now(tx: &Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
+    Ok(CommandOutcome::Volume(Box::new(volume(tx, id, &tx.expect(&id)?)?)))
 }
 
 fn volume_at(
@@ -67,8 +72,7 @@ fn volume_at(
 
 /// A snapshot as callers see it.
 pub(crate) fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<SnapshotInfo> {
-    let volume: VolumeRow = tx.expect(&row.volume)?;
-    snapshot_of(tx, (id, row), namespace::path_of(tx, volume.directory, &volume.name)?)
+    snapshot_of(tx, (id, row), namespace::path_of(tx, &tx.expect(&row.volume)?)?)
 }
 
 fn snapshot_of(
@@ -96,9 +100,9 @@ fn snapshot_of(
 /// A volume's visible snapshots, oldest first. Omits unconfirmed groups, which may yet be dropped.
 pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
     let (volume, of) = namespace::volume(tx, path)?;
-    let path = namespace::path_of(tx, of.directory, &of.name)?;
+    let path = namespace::path_of(tx, &of)?;
     let mut list = vec![];
-    for (_, SnapshotNameRow(id)) in tx.scan::<SnapshotNameRow>(&volume, None, usize::MAX)? {
+    for (_, SnapshotNameRow(id)) in tx.under::<SnapshotNameRow>(&volume)? {
         let row: SnapshotRow = tx.expect(&id)?;
         if !row.hidden {
             list.push(snapshot_of(tx, (id, &row), path.clone())?);
@@ -112,15 +116,13 @@ pub(crate) fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
 /// The paths of a snapshot's first few clones, and whether there are more.
 pub(crate) fn users(tx: &Tx<'_>, row: &SnapshotRow) -> Step<(Vec<String>, bool)> {
     let mut names = vec![];
-    for ((_, _, child), ChildRow) in
-        tx.scan::<ChildRow>(&(row.layer, row.seq), None, 4 * USERS_SHOWN_MAX)?
-    {
+    let children = tx.scan::<ChildRow>(&(row.layer, row.seq), None, 4 * USERS_SHOWN_MAX)?;
+    for ((_, _, child), ChildRow) in children {
         let layer: LayerRow = tx.expect(&child)?;
-        if layer.volume == row.volume {
-            continue;
-        }
-        if let Some(volume) = tx.get::<VolumeRow>(&layer.volume)? {
-            names.push(namespace::path_of(tx, volume.directory, &volume.name)?);
+        if layer.volume != row.volume
+            && let Some(volume) = tx.get::<VolumeRow>(&layer.volume)?
+        {
+            names.push(namespace::path_of(tx, &volume)?);
         }
     }
     let more = row.clones as usize > names.len().min(USERS_SHOWN_MAX);
@@ -156,22 +158,19 @@ pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<ListingEntry
     let parts: Vec<&str> = listing.directory.split('/').filter(|p| !p.is_empty()).collect();
     let directory = namespace::folder(tx, &parts)?;
     let prefix = if parts.is_empty() { String::new() } else { format!("{}/", parts.join("/")) };
-    let after: Vec<&str> = match listing.start_after.strip_prefix(&prefix) {
-        Some(rest) => rest.split('/').filter(|p| !p.is_empty()).collect(),
-        None => vec![],
-    };
-    let mut walk = Walk {
-        tx,
-        recursive: listing.recursive,
-        limit: listing.limit + 1,
-        found: vec![],
-        depths: Depths::new(),
-    };
+    let after = listing.start_after.strip_prefix(&prefix).unwrap_or_default();
+    let after: Vec<&str> = after.split('/').filter(|p| !p.is_empty()).collect();
+    let (recursive, limit) = (listing.recursive, listing.limit + 1);
+    let mut walk = Walk { tx, recursive, limit, found: vec![], depths: Depths::new() };
     walk.folder(directory, &prefix, &after)?;
-    let mut found = walk.found;
-    let more = found.len() > listing.limit;
-    found.truncate(listing.limit);
-    Ok((found, more))
+    Ok(page(walk.found, listing.limit))
+}
+
+/// The first `limit` items, and whether there are more.
+pub(crate) fn page<T>(mut items: Vec<T>, limit: usize) -> (Vec<T>, bool) {
+    let more = items.len() > limit;
+    items.truncate(limit);
+    (items, more)
 }
 
 struct Walk<'a, 'tx> {
@@ -194,15 +193,13 @@ impl Walk<'_, '_> {
         }
         let mut last = after.first().map(|name| (id, (*name).to_owned()));
         while self.found.len() < self.limit {
-            let page =
+            let rows =
                 self.tx.scan::<EntryRow>(&id, last.as_ref(), self.limit - self.found.len())?;
-            for ((_, name), entry) in &page {
+            for ((_, name), entry) in &rows {
                 self.entry(&format!("{prefix}{name}"), *entry)?;
             }
-            match page.into_iter().next_back() {
-                Some((key, _)) => last = Some(key),
-                None => break,
-            }
+            let Some((key, _)) = rows.into_iter().next_back() else { break };
+            last = Some(key);
         }
         Ok(())
     }

@@ -60,21 +60,9 @@ macro_rules! ids {
 }
 
 integers!(u8, u32, u64);
-ids!(
-    AttachEpoch,
-    ChunkserverId,
-    CopysetId,
-    DirectoryId,
-    LayerId,
-    PoolId,
-    ReplicaId,
-    SegmentIndex,
-    ServiceTaskId,
-    SnapshotGroupId,
-    VolumeId,
-    VolumeSeq,
-    VolumeSnapshotId
-);
+ids!(ChunkserverId, CopysetId, PoolId, ReplicaId, ServiceTaskId);
+ids!(AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId, SnapshotGroupId);
+ids!(LayerId, SegmentIndex, VolumeSeq);
 
 impl KeyPart for () {
     fn put(&self, _out: &mut Vec<u8>) {}

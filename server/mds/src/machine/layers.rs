@@ -13,13 +13,12 @@
 //! its chunks in every copyset that may hold some, and then its rows. **INV** no rows of a layer
 //! remain after that task.
 
-use super::Step;
 use super::row::{
     BackupRow, ChildRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow, SegmentRow, SnapshotRow,
     TaskEffect, TaskKind, TaskRow,
 };
 use super::tx::Tx;
-use super::{flatten, level, snapshots, tasks, trash};
+use super::{Step, flatten, level, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,11 +103,8 @@ pub(crate) fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTree
         let mut after = None;
         loop {
             let page = tx.scan::<SegmentRow>(&source.layer, after.as_ref(), PAGE_ROWS)?;
-            for (_, row) in &page {
-                if row.seq <= source.seq {
-                    found.extend(row.copysets.iter().copied());
-                }
-            }
+            let visible = page.iter().filter(|(_, row)| row.seq <= source.seq);
+            found.extend(visible.flat_map(|(_, row)| &row.copysets));
             match page.last() {
                 // Once the whole pool is in, no further row can add anything.
                 Some((key, _)) if found.len() < all => after = Some(*key),
@@ -122,25 +118,31 @@ pub(crate) fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTree
     Ok(found)
 }
 
+/// Creates a task for every copyset of a layer.
+pub(crate) fn order(tx: &mut Tx<'_>, id: LayerId, kind: TaskKind, effect: TaskEffect) -> Step<()> {
+    let copysets = copysets(tx, id, &tx.expect(&id)?)?;
+    tasks::create(tx, id, kind, effect, &copysets).map(drop)
+}
+
+/// The layer, if it is no longer a head and is not being deleted.
+fn former_head(tx: &Tx<'_>, id: LayerId) -> Step<Option<LayerRow>> {
+    Ok(tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping))
+}
+
 /// Fences a head's client in every copyset. The client may be cut off from the MDS and keep
 /// writing, and acknowledged writes must not be lost with the head. The caller waits for
 /// [`is_fenced`].
 pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
-    let copysets = copysets(tx, id, &tx.expect(&id)?)?;
-    tasks::create(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::None, &copysets)?;
-    Ok(())
+    order(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::None)
 }
 
 /// Makes every copyset refuse live reads of a former head. The layer can never be attached again,
 /// so the permanent seal that fences writers works for this too.
 pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
-    let Some(layer) = tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping)
-    else {
+    if former_head(tx, id)?.is_none() {
         return Ok(());
-    };
-    let copysets = copysets(tx, id, &layer)?;
-    tasks::create(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::ReadersRefused, &copysets)?;
-    Ok(())
+    }
+    order(tx, id, TaskKind::Seal(SEALED_FOR_GOOD), TaskEffect::ReadersRefused)
 }
 
 /// Frees a former head's data after its newest snapshot, which is unreachable. Call this after
@@ -149,16 +151,11 @@ pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     if level::of(tx)? == 0 {
         return Ok(());
     }
-    let layer = tx
-        .get::<LayerRow>(&id)?
-        .filter(|layer| !layer.head && !layer.dropping && layer.snapshots > 0);
-    let Some(layer) = layer else { return Ok(()) };
-    let snapshots = tx.scan::<LayerSnapshotRow>(&id, None, usize::MAX)?;
+    let Some(layer) = former_head(tx, id)?.filter(|l| l.snapshots > 0) else { return Ok(()) };
+    let snapshots = tx.under::<LayerSnapshotRow>(&id)?;
     let after = snapshots.last().map_or(VolumeSeq(0), |((_, seq), _)| *seq);
-    let copysets = copysets(tx, id, &layer)?;
     let kind = TaskKind::DropVersion { after, seq: layer.seq, next: NOBODY_READS };
-    tasks::create(tx, id, kind, TaskEffect::None, &copysets)?;
-    Ok(())
+    order(tx, id, kind, TaskEffect::None)
 }
 
 /// Whether every [`fence_head`] task of the volume is done. Until then it cannot be attached.
@@ -202,10 +199,7 @@ pub(crate) fn drop_unused(tx: &mut Tx<'_>, id: LayerId, mut layer: LayerRow) -> 
     tx.put(&id, &layer);
     tx.delete::<BackupRow>(&id);
     tasks::create(tx, id, TaskKind::DropLayer, TaskEffect::LayerGone, &copysets)?;
-    match parent {
-        Some(parent) => leave_parent(tx, id, layer.volume, parent),
-        None => Ok(()),
-    }
+    parent.map_or(Ok(()), |parent| leave_parent(tx, id, layer.volume, parent))
 }
 
 /// Registers `child` with its parent snapshot.
@@ -223,9 +217,7 @@ pub(crate) fn join_parent(
         snapshot.clones += 1;
     }
     tx.put(&(parent.layer, parent.seq, child), &ChildRow);
-    snapshots::settle(tx, id, &snapshot)?;
-    tx.put(&id, &snapshot);
-    Ok(())
+    snapshots::put(tx, id, &snapshot)
 }
 
 /// Releases a child's reference to its parent snapshot. The last reference deletes a hidden
@@ -245,8 +237,7 @@ pub(crate) fn leave_parent(
     }
     tx.delete::<ChildRow>(&(parent.layer, parent.seq, child));
     tx.put(&id, &snapshot);
-    if snapshot.hidden && snapshot.clones + snapshot.rollbacks == 0 && !trash::has_snapshot(tx, id)?
-    {
+    if snapshots::is_unused(tx, id, &snapshot)? {
         snapshots::remove(tx, id, &snapshot)?;
     }
     Ok(())

@@ -66,12 +66,14 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use ogee_common::id::Term;
+use ogee_common::sim;
 use ogee_disk::meta::{Durability, MetaStore, StoreError, Table};
 use ogee_raft::{
     Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
     StateMachine, StateMachineError,
 };
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use parking_lot::{Mutex, RwLock};
+use std::sync::Arc;
 
 /// Why a command stopped early.
 #[derive(Debug)]
@@ -80,16 +82,6 @@ pub(crate) enum Halt {
     Refused(Box<CommandRefusal>),
     /// Fatal for this replica.
     Rows(RowError),
-}
-
-impl Halt {
-    /// Replaces a refusal with `refusal`. Row errors pass through.
-    fn replace_refusal(self, refusal: CommandRefusal) -> Self {
-        match self {
-            Self::Refused(_) => refusal.into(),
-            rows @ Self::Rows(_) => rows,
-        }
-    }
 }
 
 impl From<CommandRefusal> for Halt {
@@ -123,7 +115,7 @@ impl SharedRows {
 
     /// Reads rows as they are between two commands. `read` must not block or wait.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> T) -> T {
-        let _gate = self.gate.read().unwrap_or_else(PoisonError::into_inner);
+        let _gate = self.gate.read();
         read(&Tx::new(&*self.store))
     }
 
@@ -132,7 +124,7 @@ impl SharedRows {
         let shared = self.clone();
         let (dump, applied) = blocking("dump metadata", move || Dump::take(&*shared.store)).await?;
         let manifest = dump.manifest();
-        *self.dump.lock().unwrap_or_else(PoisonError::into_inner) = dump.keep();
+        *self.dump.lock() = dump.keep();
         Ok(RaftSnapshot { applied: applied.told(), manifest })
     }
 
@@ -143,9 +135,7 @@ impl SharedRows {
     ) -> Result<([u8; 16], Mark, Vec<Bytes>), StateMachineError> {
         blocking("copy metadata", move || {
             let told = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
-            let is_copied = |t: &Table| {
-                recovery::is_taken(t.number) || told.iter().any(|told| told.number == t.number)
-            };
+            let is_copied = |t: &Table| recovery::is_taken(t.number) || told.contains(t);
             let tables: Vec<Table> = row::TABLES.iter().copied().filter(is_copied).collect();
             let (mut cluster, mut lead, mut version) = (None, None, None);
             let pages = dump::pages(&*self.store, &tables, &mut |table, value| {
@@ -158,17 +148,10 @@ impl SharedRows {
                 };
                 *last = Some(value.to_vec());
             })?;
-            let cluster = cluster
-                .map(|row| decode_row::<ClusterRow>(&row))
-                .transpose()?
-                .map_or([0; 16], |row| row.cluster);
-            let lead = lead
-                .map(|row| decode_row::<LeadRow>(&row))
-                .transpose()?
-                .map_or([0; 16], |row| row.tag);
-            let version =
-                version.map(|row| decode_row::<VersionRow>(&row)).transpose()?.unwrap_or_default();
-            Ok((cluster, Mark { lead: version.lead, tag: lead, version: version.version }, pages))
+            let cluster = decode_found::<ClusterRow>(cluster)?.map_or([0; 16], |row| row.cluster);
+            let tag = decode_found::<LeadRow>(lead)?.map_or([0; 16], |row| row.tag);
+            let VersionRow { lead, version } = decode_found(version)?.unwrap_or_default();
+            Ok((cluster, Mark { lead, tag, version }, pages))
         })
         .await
     }
@@ -184,9 +167,13 @@ impl SharedRows {
     }
 }
 
+fn decode_found<R: Row>(value: Option<Vec<u8>>) -> Result<Option<R>, RowError> {
+    value.map(|value| decode_row(&value)).transpose()
+}
+
 impl FetchHandler for SharedRows {
     fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
-        let dump = self.dump.lock().unwrap_or_else(PoisonError::into_inner);
+        let dump = self.dump.lock();
         let page = dump::page(dump.as_ref(), &request)
             .map_err(|e| failed("serve a page of a snapshot", e));
         async move { page }.boxed()
@@ -217,7 +204,7 @@ pub(crate) struct MdsMachine {
 impl MdsMachine {
     /// The caller must call [`StateMachine::load`] next.
     pub(crate) fn new(shared: Arc<SharedRows>) -> Self {
-        Self { shared, applied: AppliedRow { pos: None, membership: vec![] } }
+        Self { shared, applied: AppliedRow::default() }
     }
 
     /// Applies one entry and returns its encoded answer.
@@ -247,7 +234,7 @@ impl MdsMachine {
         tx.put(&(), &applied);
         let batch = tx.into_batch();
         {
-            let _gate = shared.gate.write().unwrap_or_else(PoisonError::into_inner);
+            let _gate = shared.gate.write();
             shared.store.write(batch, Durability::Deferred)?;
         }
         self.applied = applied;
@@ -260,10 +247,8 @@ async fn blocking<T: Send + 'static>(
     verb: &'static str,
     call: impl FnOnce() -> Result<T, RowError> + Send + 'static,
 ) -> Result<T, StateMachineError> {
-    match ogee_common::sim::spawn_blocking(call).await {
-        Ok(result) => result.map_err(|e| failed(verb, e)),
-        Err(e) => Err(failed(verb, e)),
-    }
+    let result = sim::spawn_blocking(call).await.map_err(|e| failed(verb, e))?;
+    result.map_err(|e| failed(verb, e))
 }
 
 impl StateMachine for MdsMachine {
@@ -314,7 +299,7 @@ impl StateMachine for MdsMachine {
         let rows = dump::receive(snapshot.manifest, source).await?;
         let shared = self.shared.clone();
         let row = blocking("install metadata", move || {
-            let _gate = shared.gate.write().unwrap_or_else(PoisonError::into_inner);
+            let _gate = shared.gate.write();
             shared.store.replace_all(row::TABLES, rows)?;
             Tx::new(&*shared.store).expect::<AppliedRow>(&())
         });

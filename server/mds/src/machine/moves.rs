@@ -66,8 +66,8 @@ pub(crate) fn pause_rebalance(
 /// `NotFound`; `InUse` if it is not out, has replicas, or is the target of a move.
 pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step<CommandOutcome> {
     tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
-    let copysets = tx.scan::<HostedRow>(&id, None, usize::MAX)?.len();
-    if tx.get::<OutRow>(&id)?.is_none() || copysets > 0 {
+    let copysets = tx.under::<HostedRow>(&id)?.len();
+    if !tx.has::<OutRow>(&id)? || copysets > 0 {
         let copysets = u32::try_from(copysets).unwrap_or(u32::MAX);
         return Err(CommandRefusal::ChunkserverInUse { id, copysets }.into());
     }
@@ -97,7 +97,7 @@ pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<CommandOutcome> {
     let row: CopysetRow = tx.get(&new.copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
     let target: ChunkserverRow =
         tx.get(&new.to)?.ok_or(CommandRefusal::NoSuchChunkserver(new.to))?;
-    let busy = tx.get::<MoveRow>(&new.copyset)?.is_some() || tx.get::<OutRow>(&new.to)?.is_some();
+    let busy = tx.has::<MoveRow>(&new.copyset)? || tx.has::<OutRow>(&new.to)?;
     let outdated =
         row.conf_epoch != new.conf_epoch || row.replicas.iter().all(|r| r.replica != new.removed);
     let mut zones = vec![target.zone];
@@ -122,9 +122,7 @@ pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<CommandOutcome> {
 
 /// The new replica exists on its disk.
 pub(crate) fn created(tx: &mut Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<()> {
-    if let Some(mut row) = tx.get::<MoveRow>(&copyset)?
-        && row.added.replica == replica
-    {
+    if let Some(mut row) = of(tx, copyset, replica)? {
         row.added.created = true;
         tx.put(&copyset, &row);
     }
@@ -153,7 +151,7 @@ pub(crate) fn finish(
     let mut row: CopysetRow = tx.expect(&copyset)?;
     for replica in row.replicas.iter_mut().filter(|r| r.replica == ended.removed) {
         tx.delete::<HostedRow>(&(replica.chunkserver, copyset));
-        retire(tx, (copyset, replica.replica), replica.chunkserver)?;
+        retire(tx, copyset, *replica)?;
         // The replica is a member, so it exists.
         *replica = ReplicaRow { created: true, ..ended.added };
     }
@@ -177,7 +175,7 @@ pub(crate) fn end_cancelled(
         if row.replicas.iter().all(|r| r.chunkserver != ended.added.chunkserver) {
             tx.delete::<HostedRow>(&(ended.added.chunkserver, copyset));
         }
-        retire(tx, (copyset, added), ended.added.chunkserver)?;
+        retire(tx, copyset, ended.added)?;
         tx.delete::<MoveRow>(&copyset);
     }
     Ok(CommandOutcome::Done)
@@ -185,13 +183,9 @@ pub(crate) fn end_cancelled(
 
 /// Records that a replica was replaced. Older builds do not know this table, so at level 0 the
 /// replica is kept and later shows up as an orphan.
-fn retire(
-    tx: &mut Tx<'_>,
-    replica: (CopysetId, ReplicaId),
-    chunkserver: ChunkserverId,
-) -> Step<()> {
+fn retire(tx: &mut Tx<'_>, copyset: CopysetId, gone: ReplicaRow) -> Step<()> {
     if level::of(tx)? > 0 {
-        tx.put(&replica, &RetiredRow { chunkserver });
+        tx.put(&(copyset, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
     }
     Ok(())
 }
@@ -212,7 +206,7 @@ pub(crate) fn standing(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> S
     let in_group = tx
         .get::<CopysetRow>(&copyset)?
         .is_some_and(|row| row.replicas.iter().any(|r| r.replica == replica));
-    let joins = tx.get::<MoveRow>(&copyset)?.is_some_and(|row| row.added.replica == replica);
+    let joins = of(tx, copyset, replica)?.is_some();
     Ok(match tx.get::<RetiredRow>(&(copyset, replica))? {
         _ if in_group || joins => ReplicaStatus::Needed,
         Some(_) => ReplicaStatus::Retired,
@@ -239,11 +233,4 @@ pub(crate) fn delete_orphan(
 
 fn of(tx: &Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step<Option<MoveRow>> {
     Ok(tx.get::<MoveRow>(&copyset)?.filter(|row| row.added.replica == added))
-}
-
-/// The replicas of a copyset after its move completes.
-pub(crate) fn members_after(row: &CopysetRow, moving: &MoveRow) -> Vec<ReplicaId> {
-    let after =
-        |r: &ReplicaRow| if r.replica == moving.removed { moving.added.replica } else { r.replica };
-    row.replicas.iter().map(after).collect()
 }

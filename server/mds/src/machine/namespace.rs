@@ -4,14 +4,13 @@
 //! folder and name, so its id leads to its path; only empty folders are removed. The service has
 //! validated all paths.
 
-use super::command::{CommandOutcome, VolumeInfo};
-use super::info;
+use super::command::CommandOutcome;
 use super::row::{
-    AttachRow, Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow,
+    Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow,
     SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
 use super::tx::Tx;
-use super::{Step, layers, snapshots, trash};
+use super::{Halt, Step, info, layers, snapshots, trash};
 use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{
     AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
@@ -48,46 +47,37 @@ fn entry(tx: &Tx<'_>, directory: DirectoryId, name: &str) -> Step<Option<EntryRo
 /// # Errors
 /// `NotFound`; `InvalidArgument` when a volume is in the way.
 pub(crate) fn folder(tx: &Tx<'_>, parts: &[&str]) -> Step<DirectoryId> {
-    let mut at = ROOT;
-    for (depth, name) in parts.iter().enumerate() {
-        let path = || parts[..=depth].join("/");
-        at = match entry(tx, at, name)? {
-            Some(EntryRow::Directory(id)) => id,
-            Some(EntryRow::Volume(_)) => {
-                return Err(CommandRefusal::NotAFolder { path: path() }.into());
-            }
-            None => return Err(CommandRefusal::NoSuchFolder { path: path() }.into()),
-        };
-    }
-    Ok(at)
+    (0..parts.len()).try_fold(ROOT, |at, depth| subfolder(tx, at, parts, depth))
 }
 
-fn folder_or_make(tx: &mut Tx<'_>, parts: &[&str], create_parents: bool) -> Step<DirectoryId> {
+/// The folder `parts[depth]` in the folder `at`.
+fn subfolder(tx: &Tx<'_>, at: DirectoryId, parts: &[&str], depth: usize) -> Step<DirectoryId> {
+    let path = || parts[..=depth].join("/");
+    match entry(tx, at, parts[depth])? {
+        Some(EntryRow::Directory(id)) => Ok(id),
+        Some(EntryRow::Volume(_)) => Err(CommandRefusal::NotAFolder { path: path() }.into()),
+        None => Err(CommandRefusal::NoSuchFolder { path: path() }.into()),
+    }
+}
+
+/// The folder and name for a volume at `path`. With `create_parents`, creates missing folders.
+/// Refuses a path that is taken.
+fn free_place(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(DirectoryId, String)> {
+    let (parents, name) = split(path);
     let mut at = ROOT;
-    for (depth, name) in parts.iter().enumerate() {
+    for (depth, name) in parents.iter().enumerate() {
         if create_parents && entry(tx, at, name)?.is_none() {
             // Counters start at 1, which is the root's id.
             let id = DirectoryId(tx.next_id(Counter::Directory)? + 1);
             tx.put(&(at, (*name).to_owned()), &EntryRow::Directory(id));
             tx.put(&id, &DirectoryRow { parent: at, name: (*name).to_owned() });
-            at = id;
-        } else {
-            at = match entry(tx, at, name)? {
-                Some(EntryRow::Directory(id)) => id,
-                Some(EntryRow::Volume(_)) => {
-                    return Err(
-                        CommandRefusal::NotAFolder { path: parts[..=depth].join("/") }.into()
-                    );
-                }
-                None => {
-                    return Err(
-                        CommandRefusal::NoSuchFolder { path: parts[..=depth].join("/") }.into()
-                    );
-                }
-            };
         }
+        at = subfolder(tx, at, &parents, depth)?;
     }
-    Ok(at)
+    if entry(tx, at, name)?.is_some() {
+        return Err(CommandRefusal::PathTaken { path: path.to_owned() }.into());
+    }
+    Ok((at, name.to_owned()))
 }
 
 /// The volume at a path.
@@ -97,7 +87,10 @@ fn folder_or_make(tx: &mut Tx<'_>, parts: &[&str], create_parents: bool) -> Step
 pub(crate) fn volume(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
     let (parents, name) = split(path);
     let missing = || CommandRefusal::NoSuchVolume { path: path.to_owned() };
-    let directory = folder(tx, &parents).map_err(|e| e.replace_refusal(missing()))?;
+    let directory = match folder(tx, &parents) {
+        Err(Halt::Refused(_)) => return Err(missing().into()),
+        other => other?,
+    };
     match entry(tx, directory, name)? {
         Some(EntryRow::Volume(id)) => Ok((id, tx.expect(&id)?)),
         Some(EntryRow::Directory(_)) => {
@@ -125,19 +118,18 @@ impl VolumeSelector {
             Self::Number(id) => {
                 let row = tx.get(id)?.ok_or(CommandRefusal::VolumeGone)?;
                 if trash::has_volume(tx, *id)? {
-                    Err(CommandRefusal::VolumeGone.into())
-                } else {
-                    Ok((*id, row))
+                    return Err(CommandRefusal::VolumeGone.into());
                 }
+                Ok((*id, row))
             }
         }
     }
 }
 
-/// The path of a name in a folder.
-pub(crate) fn path_of(tx: &Tx<'_>, directory: DirectoryId, name: &str) -> Step<String> {
-    let mut names = vec![name.to_owned()];
-    let mut at = directory;
+/// The path of a volume.
+pub(crate) fn path_of(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
+    let mut names = vec![volume.name.clone()];
+    let mut at = volume.directory;
     while at != ROOT {
         let row: DirectoryRow = tx.expect(&at)?;
         names.push(row.name);
@@ -179,18 +171,14 @@ pub(crate) fn insert(
     new: NewVolume<'_>,
     layer: impl FnOnce(VolumeId) -> LayerRow,
 ) -> Step<(VolumeId, LayerId)> {
-    let (parents, name) = split(new.path);
-    let directory = folder_or_make(tx, &parents, new.create_parents)?;
-    if entry(tx, directory, name)?.is_some() {
-        return Err(CommandRefusal::PathTaken { path: new.path.to_owned() }.into());
-    }
+    let (directory, name) = free_place(tx, new.path, new.create_parents)?;
     let id = VolumeId(tx.next_id(Counter::Volume)?);
     let layer_id = LayerId(tx.next_id(Counter::Layer)?);
     tx.put(&layer_id, &layer(id));
-    tx.put(&(directory, name.to_owned()), &EntryRow::Volume(id));
+    tx.put(&(directory, name.clone()), &EntryRow::Volume(id));
     let row = VolumeRow {
         directory,
-        name: name.to_owned(),
+        name,
         owner: new.owner,
         size_bytes: new.size_bytes,
         pool: new.pool,
@@ -221,12 +209,7 @@ pub(crate) fn create(
     new.pool = pool(tx, pool_name)?;
     let pool = new.pool;
     let (id, _) = insert(tx, new, |volume| layers::first(volume, pool))?;
-    done(tx, id)
-}
-
-fn done(tx: &Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
-    let info: VolumeInfo = info::volume(tx, id, &tx.expect(&id)?)?;
-    Ok(CommandOutcome::Volume(Box::new(info)))
+    info::volume_now(tx, id)
 }
 
 /// Deletes an unused volume or an empty folder. Layers are deleted in the background.
@@ -267,8 +250,8 @@ pub(crate) fn refuse_deletion(
     if !row.owner.is_empty() && row.owner != owner {
         return Err(CommandRefusal::WrongOwner.into());
     }
-    if let Some(AttachRow { epoch, description, .. }) = row.attached.clone().filter(|_| !takes) {
-        return Err(CommandRefusal::Attached { by: description, epoch }.into());
+    if let Some(attached) = row.attached.clone().filter(|_| !takes) {
+        return Err(attached.refusal().into());
     }
     unused_snapshots(tx, id, false).map(drop)
 }
@@ -280,7 +263,7 @@ pub(crate) fn refuse_deletion(
 pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
     let unused = unused_snapshots(tx, id, true)?;
     // The volume's snapshots leave the trash. From now on only child layers keep them alive.
-    for (_, SnapshotNameRow(snapshot)) in tx.scan::<SnapshotNameRow>(&id, None, usize::MAX)? {
+    for (_, SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
         tx.clear::<DeletedSnapshotRow>(&snapshot)?;
     }
     for (snapshot, hidden) in unused {
@@ -297,25 +280,21 @@ pub(crate) fn forget_name(tx: &mut Tx<'_>, row: &VolumeRow) {
     tx.delete::<EntryRow>(&(row.directory, row.name.clone()));
 }
 
-/// Gives an unnamed volume a path, creating folders as needed.
+/// Gives a volume a new path. Does not remove the entry of its old one.
 ///
 /// # Errors
 /// `AlreadyExists`, `InvalidArgument`.
 pub(crate) fn name_again(
     tx: &mut Tx<'_>,
     id: VolumeId,
-    mut row: VolumeRow,
     path: &str,
-) -> Step<VolumeRow> {
-    let (parents, name) = split(path);
-    let directory = folder_or_make(tx, &parents, true)?;
-    if entry(tx, directory, name)?.is_some() {
-        return Err(CommandRefusal::PathTaken { path: path.to_owned() }.into());
-    }
-    tx.put(&(directory, name.to_owned()), &EntryRow::Volume(id));
-    (row.directory, row.name) = (directory, name.to_owned());
-    tx.put(&id, &row);
-    Ok(row)
+    create_parents: bool,
+) -> Step<()> {
+    let row = tx.expect(&id)?;
+    let (directory, name) = free_place(tx, path, create_parents)?;
+    tx.put(&(directory, name.clone()), &EntryRow::Volume(id));
+    tx.put(&id, &VolumeRow { directory, name, ..row });
+    Ok(())
 }
 
 /// A volume's hidden snapshots that have no children. Those with children in the same volume are
@@ -330,9 +309,7 @@ fn unused_snapshots(
 ) -> Step<Vec<(VolumeSnapshotId, SnapshotRow)>> {
     let (mut names, mut clones, mut unused) = (vec![], vec![], vec![]);
     let mut cloned = false;
-    for ((_, name), SnapshotNameRow(snapshot)) in
-        tx.scan::<SnapshotNameRow>(&id, None, usize::MAX)?
-    {
+    for ((_, name), SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
         let row: SnapshotRow = tx.expect(&snapshot)?;
         cloned |=
             row.hidden && if with_trash { row.clones > 0 } else { trash::has_clones(tx, &row)? };
@@ -344,17 +321,12 @@ fn unused_snapshots(
             unused.push((snapshot, row));
         }
     }
-    let shown = |mut list: Vec<String>| {
-        let more = list.len() > USERS_SHOWN_MAX;
-        list.truncate(USERS_SHOWN_MAX);
-        (list, more)
-    };
     if !names.is_empty() {
-        let (names, more) = shown(names);
+        let (names, more) = info::page(names, USERS_SHOWN_MAX);
         return Err(CommandRefusal::HasSnapshots { names, more }.into());
     }
     if cloned {
-        let (volumes, more) = shown(clones);
+        let (volumes, more) = info::page(clones, USERS_SHOWN_MAX);
         return Err(CommandRefusal::HasClones { volumes, more }.into());
     }
     Ok(unused)
@@ -370,17 +342,10 @@ pub(crate) fn rename(
     new_path: &str,
     create_parents: bool,
 ) -> Step<CommandOutcome> {
-    let (id, mut row) = volume(tx, path)?;
-    let (parents, name) = split(new_path);
-    let directory = folder_or_make(tx, &parents, create_parents)?;
-    if entry(tx, directory, name)?.is_some() {
-        return Err(CommandRefusal::PathTaken { path: new_path.to_owned() }.into());
-    }
-    tx.delete::<EntryRow>(&(row.directory, row.name));
-    tx.put(&(directory, name.to_owned()), &EntryRow::Volume(id));
-    (row.directory, row.name) = (directory, name.to_owned());
-    tx.put(&id, &row);
-    done(tx, id)
+    let (id, row) = volume(tx, path)?;
+    name_again(tx, id, new_path, create_parents)?;
+    forget_name(tx, &row);
+    info::volume_now(tx, id)
 }
 
 /// Grows a volume. Accepts the current size, so that a retry succeeds.
@@ -391,13 +356,12 @@ pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step<Comma
     let (id, mut row) = volume(tx, path)?;
     check_size(size_bytes)?;
     if size_bytes < row.size_bytes {
-        return Err(
-            CommandRefusal::Shrink { from_bytes: row.size_bytes, to_bytes: size_bytes }.into()
-        );
+        let (from_bytes, to_bytes) = (row.size_bytes, size_bytes);
+        return Err(CommandRefusal::Shrink { from_bytes, to_bytes }.into());
     }
     row.size_bytes = size_bytes;
     tx.put(&id, &row);
-    done(tx, id)
+    info::volume_now(tx, id)
 }
 
 /// The seq that the head of a volume writes with.

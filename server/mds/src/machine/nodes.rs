@@ -42,13 +42,13 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step<CommandOutcome
 
 /// The roster. Empty while an older build leads the cluster.
 pub(crate) fn roster(tx: &Tx<'_>) -> Result<Roster, RowError> {
-    Ok(tx.scan::<MdsNodeRow>(&(), None, usize::MAX)?.into_iter().collect())
+    Ok(tx.all::<MdsNodeRow>()?.into_iter().collect())
 }
 
 fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step<CommandOutcome> {
     if roster(tx)?.is_empty() {
         // Recovered metadata may lack the rows but still has the counter.
-        let known = tx.get::<CounterRow>(&(Counter::MdsNode as u8))?.map_or(0, |row| row.last);
+        let known = tx.last_id(Counter::MdsNode)?;
         let last = nodes.iter().map(|(node, _)| u64::from(*node)).fold(known, u64::max);
         tx.put(&(Counter::MdsNode as u8), &CounterRow { last });
         nodes.iter().for_each(|(node, row)| tx.put(node, row));
@@ -61,10 +61,8 @@ fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step<Comm
     if known.is_empty() {
         return Err(CommandRefusal::NotFormed.into());
     }
-    let (number, row) = match known
-        .iter()
-        .find(|(n, row)| row.instance == instance && (node == 0 || **n == node))
-    {
+    let own = known.iter().find(|(n, row)| row.instance == instance && (node == 0 || **n == node));
+    let (number, row) = match own {
         Some((number, row)) if row.removed => {
             return Err(CommandRefusal::MdsNodeRemoved(*number).into());
         }

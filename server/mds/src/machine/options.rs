@@ -6,7 +6,7 @@
 //! without any and a rollback keeps them. The service has validated all ranges.
 
 use super::command::CommandOutcome;
-use super::row::{VolumeOptionsRow, VolumeRow};
+use super::row::VolumeOptionsRow;
 use super::tx::Tx;
 use super::{Step, info, namespace};
 use ogee_common::id::VolumeId;
@@ -15,15 +15,6 @@ use ogee_common::qos::LimitChanges;
 /// The options of a volume.
 pub(crate) fn of(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeOptionsRow> {
     Ok(tx.get(&id)?.unwrap_or_default())
-}
-
-/// Sets the options of a volume.
-pub(crate) fn put(tx: &mut Tx<'_>, id: VolumeId, options: VolumeOptionsRow) {
-    if options == VolumeOptionsRow::default() {
-        tx.delete::<VolumeOptionsRow>(&id);
-    } else {
-        tx.put(&id, &options);
-    }
 }
 
 /// Changes some of a volume's limits. If it is attached, the leader notifies the client.
@@ -35,9 +26,13 @@ pub(crate) fn set_limits(
     path: &str,
     changes: &LimitChanges,
 ) -> Step<CommandOutcome> {
-    let (id, row): (VolumeId, VolumeRow) = namespace::volume(tx, path)?;
+    let (id, _) = namespace::volume(tx, path)?;
     let mut options = of(tx, id)?;
     options.limits = changes.apply(options.limits);
-    put(tx, id, options);
-    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+    if options == VolumeOptionsRow::default() {
+        tx.delete::<VolumeOptionsRow>(&id);
+    } else {
+        tx.put(&id, &options);
+    }
+    info::volume_now(tx, id)
 }

@@ -22,28 +22,12 @@ use std::collections::BTreeMap;
 /// A step of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecoveryCommand {
-    /// Stages a page. Page 0 first discards everything staged before.
-    Stage {
-        /// Number of the recovery.
-        recovery: u64,
-        /// Number of the page, from 0.
-        part: u32,
-        /// Rows as [`dump`] writes them.
-        page: Vec<u8>,
-    },
-    /// Replaces the metadata with the staged rows.
-    Install {
-        /// Number of the recovery.
-        recovery: u64,
-        /// Pages that were staged.
-        parts: u32,
-        /// Number of the new lead.
-        lead: u64,
-        /// The tag of that lead.
-        tag: [u8; 16],
-        /// The new metadata version.
-        version: u64,
-    },
+    /// Stages page `part`, from 0, of the recovery with this number. Page 0 first discards
+    /// everything staged before. `page` holds rows as [`dump`] writes them.
+    Stage { recovery: u64, part: u32, page: Vec<u8> },
+    /// Replaces the metadata with the `parts` staged pages. It gets a new lead, with this number
+    /// and tag, and a new version.
+    Install { recovery: u64, parts: u32, lead: u64, tag: [u8; 16], version: u64 },
 }
 
 /// Tables that a recovery does not clear: log position, roster, level, staged pages and counters.
@@ -80,9 +64,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<CommandOut
             for part in 0..*parts {
                 let staged: StagedRow =
                     tx.get(&(*recovery, part))?.ok_or(CommandRefusal::RecoveryGone)?;
-                rows.extend(
-                    dump::read_page(&staged.page).map_err(|_| CommandRefusal::RecoveryGone)?,
-                );
+                let page = dump::read_page(&staged.page);
+                rows.extend(page.map_err(|_| CommandRefusal::RecoveryGone)?);
             }
             install(tx, rows)?;
             tx.put(lead, &LeadRow { tag: *tag, version: *version });
@@ -94,18 +77,16 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<CommandOut
 }
 
 fn forget_staged(tx: &mut Tx<'_>) -> Step<()> {
-    for (key, _) in tx.scan::<StagedRow>(&(), None, usize::MAX)? {
+    for (key, _) in tx.all::<StagedRow>()? {
         tx.delete::<StagedRow>(&key);
     }
     Ok(())
 }
 
 fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {
-    let mut counters: BTreeMap<u8, u64> = BTreeMap::new();
-    for (kind, row) in tx.scan::<CounterRow>(&(), None, usize::MAX)? {
-        counters.insert(kind, row.last);
-    }
-    for table in TABLES.iter().filter(|t| !KEPT.iter().any(|kept| kept.number == t.number)) {
+    let mut counters: BTreeMap<u8, u64> =
+        tx.all::<CounterRow>()?.into_iter().map(|(kind, row)| (kind, row.last)).collect();
+    for table in TABLES.iter().filter(|table| !KEPT.contains(table)) {
         tx.clear_table(*table)?;
     }
     for row in rows {
@@ -128,10 +109,8 @@ fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {
 
 /// Raises a counter, so that no number up to `last` is given out again.
 pub(crate) fn skip(tx: &mut Tx<'_>, counter: Counter, last: u64) -> Step<()> {
-    let key = counter as u8;
-    let known = tx.get::<CounterRow>(&key)?.map_or(0, |row| row.last);
-    if last > known {
-        tx.put(&key, &CounterRow { last });
+    if last > tx.last_id(counter)? {
+        tx.put(&(counter as u8), &CounterRow { last });
     }
     Ok(())
 }

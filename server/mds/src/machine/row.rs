@@ -7,37 +7,16 @@
 //! in the modules that change them.
 
 use super::key::KeyPart;
+use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
     ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
+use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::qos::VolumeLimits;
 use ogee_disk::meta::Table;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-mod age;
-mod backups;
-mod groups;
-mod nodes;
-mod options;
-mod service_tasks;
-mod topology;
-mod trash;
-
-pub(crate) use age::{LeadRow, LevelRow, Mark, OutdatedRow, RetiredRow, StagedRow, VersionRow};
-pub(crate) use backups::BackupRow;
-pub(crate) use groups::{GroupMember, GroupedRow, SnapshotGroupRow};
-pub(crate) use nodes::MdsNodeRow;
-pub(crate) use options::VolumeOptionsRow;
-pub(crate) use service_tasks::{
-    EndedServiceTaskRow, OpenServiceTaskRow, ScheduleRow, ServiceTaskKeyRow, ServiceTaskRow,
-    ServiceTaskState,
-};
-pub(crate) use topology::{
-    ChunkserverRow, ChunkserverUuidRow, CopysetRow, HostedRow, IdentityRow, MoveRow, MoveState,
-    OutReason, OutRow, PoolNameRow, PoolRow, RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
-};
-pub(crate) use trash::{DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, TrashTimeRow};
 
 /// A row of a table.
 pub(crate) trait Row: Serialize + DeserializeOwned {
@@ -111,7 +90,7 @@ tables! {
 }
 
 /// How far the log is applied. Written in the batch of every entry.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedRow {
     /// Term and index of the last entry; `None` before the first.
     pub(crate) pos: Option<(u64, u64)>,
@@ -216,6 +195,13 @@ pub(crate) struct AttachRow {
     pub(crate) description: String,
 }
 
+impl AttachRow {
+    /// The refusal of a command that needs the volume detached.
+    pub(crate) fn refusal(self) -> CommandRefusal {
+        CommandRefusal::Attached { by: self.description, epoch: self.epoch }
+    }
+}
+
 /// Where a layer's unwritten blocks are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ParentRef {
@@ -266,6 +252,13 @@ pub(crate) struct SegmentRow {
     pub(crate) seq: VolumeSeq,
     /// A seal task that must finish before the layer's writer may see this placement.
     pub(crate) sealing: Option<u64>,
+}
+
+impl SegmentRow {
+    /// A placement with seq 0, which children at any seq inherit.
+    pub(crate) const fn for_all_children(copysets: Vec<CopysetId>) -> Self {
+        Self { copysets, seq: VolumeSeq(0), sealing: None }
+    }
 }
 
 /// How a snapshot was made exact.
@@ -320,6 +313,13 @@ pub(crate) struct SnapshotRow {
     pub(crate) clones: u32,
     /// Number of child layers in the same volume.
     pub(crate) rollbacks: u32,
+}
+
+impl SnapshotRow {
+    /// Where a child layer reads this snapshot.
+    pub(crate) const fn as_parent(&self) -> ParentRef {
+        ParentRef { layer: self.layer, seq: self.seq }
+    }
 }
 
 /// The snapshot with a name.
@@ -410,3 +410,415 @@ pub(crate) struct RequestRow {
 /// Request ids in arrival order, used to evict the oldest answers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestOrderRow(pub(crate) [u8; 16]);
+
+// Chunkservers, pools and copysets.
+
+/// A chunkserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChunkserverRow {
+    /// From its superblock.
+    pub(crate) uuid: [u8; 16],
+    /// Its data address, `ip:port`.
+    pub(crate) addr: String,
+    /// Name of its pool, which may not exist yet.
+    pub(crate) pool: String,
+    /// Its failure domain.
+    pub(crate) zone: String,
+    pub(crate) host: String,
+    /// Capacity at the last registration.
+    pub(crate) capacity_bytes: u64,
+    pub(crate) registered_unix_ms: u64,
+}
+
+/// The chunkserver with a uuid.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ChunkserverUuidRow(pub(crate) ChunkserverId);
+
+/// A pool.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolRow {
+    pub(crate) name: String,
+    /// Replicas of each copyset.
+    pub(crate) replicas: u32,
+    /// Number of copysets.
+    pub(crate) copysets: u32,
+}
+
+/// The pool with a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolNameRow(pub(crate) PoolId);
+
+/// A replica of a copyset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ReplicaRow {
+    /// Its id, never reused.
+    pub(crate) replica: ReplicaId,
+    pub(crate) chunkserver: ChunkserverId,
+    /// Whether its chunkserver has reported it. After that it is never created empty again (INV).
+    pub(crate) created: bool,
+}
+
+/// A copyset.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CopysetRow {
+    pub(crate) pool: PoolId,
+    /// Counts membership changes.
+    pub(crate) conf_epoch: u64,
+    pub(crate) replicas: Vec<ReplicaRow>,
+}
+
+/// Marks that a chunkserver has a replica of a copyset.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct HostedRow;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum MoveState {
+    /// The new replica is created, catches up and replaces the old one as a voter.
+    Adding,
+    /// The new replica must be removed from the group again.
+    Cancelling,
+}
+
+/// A move in progress: a new replica replaces an old one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MoveRow {
+    pub(crate) removed: ReplicaId,
+    pub(crate) added: ReplicaRow,
+    pub(crate) state: MoveState,
+    pub(crate) started_unix_ms: u64,
+}
+
+impl MoveRow {
+    /// The replica that has this one's place once the move is complete.
+    pub(crate) fn successor(&self, replica: ReplicaRow) -> ReplicaRow {
+        if replica.replica == self.removed { self.added } else { replica }
+    }
+}
+
+/// Why a chunkserver is out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum OutReason {
+    /// It was silent for too long. The MDS marks it in again when it reports.
+    Silent,
+    /// An operator marked it out.
+    Asked,
+}
+
+impl OutReason {
+    /// The name shown in listings.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Silent => "silent",
+            Self::Asked => "asked",
+        }
+    }
+}
+
+/// Marks a chunkserver as out: its replicas move away, and it gets no new ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OutRow {
+    pub(crate) reason: OutReason,
+    pub(crate) since_unix_ms: u64,
+}
+
+/// Present while rebalancing is paused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RebalancePausedRow {
+    pub(crate) since_unix_ms: u64,
+}
+
+/// Which process holds a chunkserver's identity. See [`crate::machine::identity`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(crate) struct IdentityRow {
+    /// The process that registered last; 0 for older builds, which send no incarnation.
+    pub(crate) incarnation: u64,
+    /// The highest value that the disk has reported. Up to a minute stale while the process runs.
+    pub(crate) promised: u64,
+}
+
+/// Bytes per second for all moves together, except rebuilds. 0 means no limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RebalanceLimitRow(pub(crate) u64);
+
+// Group snapshots. See `machine::groups`.
+
+/// A committed group. Confirming or dropping the group deletes the row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotGroupRow {
+    /// Its snapshots, in the order of the command.
+    pub(crate) members: Vec<GroupMember>,
+}
+
+/// One snapshot of an unconfirmed group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupMember {
+    pub(crate) snapshot: VolumeSnapshotId,
+    /// Whether the volume's client held its writes during the commit.
+    pub(crate) hold: Hold,
+    /// The volume's last attach epoch at the commit.
+    pub(crate) epoch: AttachEpoch,
+    /// The task that seals the layer after the snapshot, if one is needed.
+    pub(crate) sealing: Option<u64>,
+}
+
+/// The group that a snapshot belongs to. Lives as long as the snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct GroupedRow(pub(crate) SnapshotGroupId);
+
+// Volume options. See `machine::options`.
+
+/// A volume's options. Volumes without a row, which include all from older builds, use defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VolumeOptionsRow {
+    /// Bytes of a logical sector: 512 or 4,096. Never changes.
+    pub(crate) sector_bytes: u32,
+    /// Rate limits for its clients.
+    pub(crate) limits: VolumeLimits,
+}
+
+impl Default for VolumeOptionsRow {
+    fn default() -> Self {
+        Self { sector_bytes: SECTOR_BYTES, limits: VolumeLimits::NONE }
+    }
+}
+
+// Service tasks. See `machine::service_tasks`.
+
+/// The state of a service task.
+///
+/// ```text
+///                  Take
+///   Queued ────────────────────> Running ── End ──> Done, Failed
+///     │ ^                          │ │
+///     │ └──── End(Released) ───────┘ │ Cancel
+///     │                              v
+///     ├─ Cancel, taken before ──> Cancelling ── End ──> Cancelled; Done or Failed, if it was too late
+///     │                              │ ^
+///     │                              └─┘ Take by another, End(Released)
+///     └─ Cancel, never taken ──> Cancelled
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ServiceTaskState {
+    /// Waiting for an owner.
+    Queued,
+    /// Taken by an owner, which may have died since.
+    Running,
+    /// Cancellation was requested. An owner must undo the work done so far.
+    Cancelling,
+    /// Finished successfully.
+    Done,
+    /// Failed permanently.
+    Failed,
+    /// Cancelled on request.
+    Cancelled,
+}
+
+impl ServiceTaskState {
+    /// The name shown in listings.
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Queued => "queued",
+            Self::Running => "running",
+            Self::Cancelling => "cancelling",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Cancelled => "cancelled",
+        }
+    }
+
+    /// Whether there is something left to do.
+    pub(crate) const fn is_open(self) -> bool {
+        matches!(self, Self::Queued | Self::Running | Self::Cancelling)
+    }
+}
+
+/// A service task. Its strings are opaque to the MDS; the daemons interpret them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServiceTaskRow {
+    /// The type of task, as the daemons name it.
+    pub(crate) kind: String,
+    /// Name of the backup repository. Only daemons that know this repository take the task.
+    pub(crate) repository: String,
+    pub(crate) arguments: String,
+    pub(crate) state: ServiceTaskState,
+    /// The instance that took the task last; 0 if never taken or released.
+    pub(crate) owner: u64,
+    /// Incremented each time the task is taken; 0 if never taken.
+    pub(crate) fence: u64,
+    /// State that the next owner needs to resume the work.
+    pub(crate) note: String,
+    /// The result or the error.
+    pub(crate) result: String,
+    /// Last saved progress. The unit depends on `kind`.
+    pub(crate) done: u64,
+    /// Total work, in the unit of `done`; 0 if unknown.
+    pub(crate) total: u64,
+    pub(crate) created_unix_ms: u64,
+    /// When the task was first taken; 0 if not yet.
+    pub(crate) started_unix_ms: u64,
+    /// 0 while the task is open.
+    pub(crate) ended_unix_ms: u64,
+    /// The creator's idempotency key.
+    pub(crate) key: Option<[u8; 16]>,
+}
+
+/// Marks a service task that has not ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OpenServiceTaskRow;
+
+/// Ended service tasks, in the order in which they ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EndedServiceTaskRow(pub(crate) ServiceTaskId);
+
+/// Maps an idempotency key to its service task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ServiceTaskKeyRow(pub(crate) ServiceTaskId);
+
+/// A template for periodic service tasks. See [`crate::machine::schedules`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ScheduleRow {
+    pub(crate) kind: String,
+    pub(crate) repository: String,
+    pub(crate) arguments: String,
+    /// The interval. Due times are its multiples since 1970.
+    pub(crate) every_ms: u64,
+    /// The last due time that got a task, or that preceded the schedule.
+    pub(crate) last_due_unix_ms: u64,
+    /// The last task that was made; 0: none yet.
+    pub(crate) last_task: ServiceTaskId,
+    pub(crate) created_unix_ms: u64,
+}
+
+// Layers based on a backup. See `machine::backups`.
+
+/// The backup from which clients read pages that no version of the layer has. Layers without a
+/// backup, which include all from older builds, have no row.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BackupRow {
+    /// The repository's name in the clients' configuration.
+    pub(crate) repository: String,
+    /// The backup's identity: the number of its run.
+    pub(crate) backup: u64,
+    /// Its Merkle root.
+    pub(crate) root: [u8; 32],
+    /// SHA-256 over the locations of its leaves. Verifies on-demand reads before all leaves are
+    /// known.
+    pub(crate) leaves: [u8; 32],
+    /// Bytes that the backup covers, from the start of the volume.
+    pub(crate) size_bytes: u64,
+    /// The backup's block size.
+    pub(crate) block_bytes: u32,
+}
+
+// The metadata's version. See `machine::age`.
+
+/// A lead: one period in which an MDS node was leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LeadRow {
+    /// Random, so that diverged copies of the metadata have different tags.
+    pub(crate) tag: [u8; 16],
+    /// The first metadata version that contains this row.
+    pub(crate) version: u64,
+}
+
+/// The metadata's version. Every command that changes a row raises it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VersionRow {
+    /// Number of the last lead; 0 before the first.
+    pub(crate) lead: u64,
+    /// Number of commands that changed something.
+    pub(crate) version: u64,
+}
+
+/// The feature level that every node must support. See [`crate::machine::level`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LevelRow(pub(crate) u32);
+
+/// Identifies a state of the metadata. Chunkservers store the newest mark that they receive.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Mark {
+    /// The lead that issued the mark.
+    pub(crate) lead: u64,
+    /// That lead's tag.
+    pub(crate) tag: [u8; 16],
+    pub(crate) version: u64,
+}
+
+/// A chunkserver has seen newer metadata. The MDS refuses unsafe commands until an operator runs a
+/// recovery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OutdatedRow {
+    pub(crate) chunkserver: ChunkserverId,
+    pub(crate) seen: Mark,
+    pub(crate) since_unix_ms: u64,
+}
+
+/// A replica that was replaced, or that an operator allowed to be deleted. The MDS orders the
+/// deletion whenever a chunkserver reports the replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RetiredRow {
+    /// The replica's host. Informational.
+    pub(crate) chunkserver: ChunkserverId,
+}
+
+/// A page of recovered metadata that awaits installation. See [`crate::machine::recovery`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StagedRow {
+    /// Rows in the page format of [`crate::machine::dump`].
+    pub(crate) page: Vec<u8>,
+}
+
+// Nodes of the MDS. See `machine::nodes`.
+
+/// An MDS node, keyed by its number.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MdsNodeRow {
+    /// Where it listens, `ip:port`.
+    pub(crate) addr: String,
+    /// Random id of its data directory; all zeros if an older build created that.
+    pub(crate) instance: [u8; 16],
+    /// Removal is permanent.
+    pub(crate) removed: bool,
+}
+
+// The trash. See `machine::trash`.
+
+/// A volume in the trash. Its volume row and layers still exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeletedVolumeRow {
+    /// Its path before the deletion.
+    pub(crate) path: String,
+    pub(crate) deleted_unix_ms: u64,
+    /// When it will be purged.
+    pub(crate) until_unix_ms: u64,
+}
+
+/// Why a snapshot is in the trash.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum DeletedWhy {
+    /// It was deleted.
+    Deleted,
+    /// It holds the volume's contents from before a rollback.
+    RolledBack {
+        /// Name of the rollback's target snapshot at that time.
+        to: String,
+    },
+}
+
+/// A snapshot in the trash. Its snapshot row and data still exist.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DeletedSnapshotRow {
+    /// The name that it gets by default when it is recovered.
+    pub(crate) name: String,
+    pub(crate) why: DeletedWhy,
+    pub(crate) deleted_unix_ms: u64,
+    /// When it will be purged.
+    pub(crate) until_unix_ms: u64,
+}
+
+/// How long the trash keeps one volume and its snapshots. Overrides the cluster's default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TrashTimeRow {
+    /// At least 1.
+    pub(crate) hours: u32,
+}

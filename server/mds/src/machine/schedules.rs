@@ -41,7 +41,16 @@ pub(crate) fn run(
 ) -> Step<CommandOutcome> {
     match command {
         ScheduleCommand::Set { name, kind, repository, arguments, every_ms } => {
-            set(tx, name, (kind, repository, arguments), (*every_ms, now_unix_ms))?;
+            let row = ScheduleRow {
+                kind: kind.clone(),
+                repository: repository.clone(),
+                arguments: arguments.clone(),
+                every_ms: *every_ms,
+                last_due_unix_ms: before(*every_ms, now_unix_ms),
+                last_task: ServiceTaskId(0),
+                created_unix_ms: now_unix_ms,
+            };
+            set(tx, name, row)?;
         }
         ScheduleCommand::Delete { name } => {
             tx.get::<ScheduleRow>(name)?
@@ -70,8 +79,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
         let many = arguments.get("volumes").and_then(Value::as_array).map_or(0, Vec::len);
         let places = (0..many).map(|i| format!("/volumes/{i}")).chain(["/volume".to_owned()]);
         for place in places {
-            if let Some(volume) =
-                arguments.pointer_mut(&place).filter(|volume| volume.as_str() == Some(path))
+            if let Some(volume) = arguments.pointer_mut(&place).filter(|v| v.as_str() == Some(path))
             {
                 *volume = new_path.into();
                 is_changed = true;
@@ -80,7 +88,7 @@ pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
         if is_changed {
             // A single volume's schedule is named after the volume. Rename it too, unless another
             // schedule, such as a group's, has the new name.
-            let is_free = tx.get::<ScheduleRow>(&new_path.to_owned())?.is_none();
+            let is_free = !tx.has::<ScheduleRow>(&new_path.to_owned())?;
             let new_name = if name == path && is_free { new_path.to_owned() } else { name.clone() };
             tx.delete::<ScheduleRow>(&name);
             tx.put(&new_name, &ScheduleRow { arguments: arguments.to_string(), ..row });
@@ -124,29 +132,16 @@ fn before(every_ms: u64, now_unix_ms: u64) -> u64 {
     now_unix_ms - now_unix_ms % every_ms.max(1)
 }
 
-fn set(
-    tx: &mut Tx<'_>,
-    name: &String,
-    (kind, repository, arguments): (&str, &str, &str),
-    (every_ms, now_unix_ms): (u64, u64),
-) -> Step<()> {
-    let known = tx.get::<ScheduleRow>(name)?;
-    if known.is_none() && tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?.len() >= SCHEDULES_MAX {
+/// Stores a schedule. If it replaces one, it keeps that one's history.
+fn set(tx: &mut Tx<'_>, name: &String, mut row: ScheduleRow) -> Step<()> {
+    if let Some(known) = tx.get::<ScheduleRow>(name)? {
+        (row.last_task, row.created_unix_ms) = (known.last_task, known.created_unix_ms);
+        if known.every_ms == row.every_ms {
+            row.last_due_unix_ms = known.last_due_unix_ms;
+        }
+    } else if tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?.len() >= SCHEDULES_MAX {
         return Err(CommandRefusal::TooManySchedules.into());
     }
-    let last_due_unix_ms = before(every_ms, now_unix_ms);
-    let row = ScheduleRow {
-        kind: kind.to_owned(),
-        repository: repository.to_owned(),
-        arguments: arguments.to_owned(),
-        every_ms,
-        last_due_unix_ms: known
-            .as_ref()
-            .filter(|k| k.every_ms == every_ms)
-            .map_or(last_due_unix_ms, |k| k.last_due_unix_ms),
-        last_task: known.as_ref().map_or(ServiceTaskId(0), |k| k.last_task),
-        created_unix_ms: known.as_ref().map_or(now_unix_ms, |k| k.created_unix_ms),
-    };
     tx.put(name, &row);
     Ok(())
 }

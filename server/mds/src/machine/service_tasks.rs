@@ -48,35 +48,16 @@ pub(crate) enum TaskEnd {
 /// Commands on service tasks. Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServiceTaskCommand {
-    Create {
-        kind: String,
-        repository: String,
-        arguments: String,
-        key: Option<[u8; 16]>,
-    },
+    /// Creates a task. `key` makes this idempotent.
+    Create { kind: String, repository: String, arguments: String, key: Option<[u8; 16]> },
     /// Requests cancellation.
-    Cancel {
-        task: ServiceTaskId,
-    },
+    Cancel { task: ServiceTaskId },
     /// Takes a task if its fence still equals `fence`.
-    Take {
-        task: ServiceTaskId,
-        owner: u64,
-        fence: u64,
-    },
+    Take { task: ServiceTaskId, owner: u64, fence: u64 },
     /// Saves the progress and the state that the next owner needs.
-    Note {
-        holder: ServiceTaskHolder,
-        note: String,
-        done: u64,
-        total: u64,
-    },
+    Note { holder: ServiceTaskHolder, note: String, done: u64, total: u64 },
     /// Ends or releases a task.
-    End {
-        holder: ServiceTaskHolder,
-        end: TaskEnd,
-        result: String,
-    },
+    End { holder: ServiceTaskHolder, end: TaskEnd, result: String },
 }
 
 /// Carries out a command.
@@ -94,19 +75,16 @@ pub(crate) fn run(
             create(tx, (kind, repository, arguments), *key, now_unix_ms)?
         }
         ServiceTaskCommand::Cancel { task } => cancel(tx, *task, now_unix_ms)?,
-        ServiceTaskCommand::Take { task, owner, fence } => {
-            take(tx, *task, (*owner, *fence), now_unix_ms)?
+        &ServiceTaskCommand::Take { task, owner, fence } => {
+            take(tx, task, owner, fence, now_unix_ms)?
         }
-        ServiceTaskCommand::Note { holder, note, done, total } => {
-            let row = held(tx, *holder)?;
-            tx.put(
-                &holder.task,
-                &ServiceTaskRow { note: note.clone(), done: *done, total: *total, ..row },
-            );
+        &ServiceTaskCommand::Note { holder, ref note, done, total } => {
+            let row = held(tx, holder)?;
+            tx.put(&holder.task, &ServiceTaskRow { note: note.clone(), done, total, ..row });
             holder.task
         }
         ServiceTaskCommand::End { holder, end, result } => {
-            end_by(tx, *holder, (*end, result), now_unix_ms)?
+            end_by(tx, *holder, *end, result, now_unix_ms)?
         }
     };
     // A task that just ended still has its row, because the most recently ended tasks are kept.
@@ -151,17 +129,13 @@ pub(crate) fn create(
         && let Some(ServiceTaskKeyRow(task)) = tx.get(&key)?
     {
         let row: ServiceTaskRow = tx.expect(&task)?;
-        let is_same = (row.kind.as_str(), row.repository.as_str(), row.arguments.as_str())
-            == (kind, repository, arguments);
-        return if is_same {
-            Ok(task)
-        } else {
-            Err(CommandRefusal::ServiceTaskKeyTaken(task).into())
-        };
+        if row.kind != kind || row.repository != repository || row.arguments != arguments {
+            return Err(CommandRefusal::ServiceTaskKeyTaken(task).into());
+        }
+        return Ok(task);
     }
-    if tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?.len()
-        >= SERVICE_TASKS_OPEN_MAX
-    {
+    let open = tx.scan::<OpenServiceTaskRow>(&(), None, SERVICE_TASKS_OPEN_MAX)?;
+    if open.len() >= SERVICE_TASKS_OPEN_MAX {
         return Err(CommandRefusal::TooManyServiceTasks.into());
     }
     let task = ServiceTaskId(tx.next_id(Counter::ServiceTask)?);
@@ -191,15 +165,13 @@ pub(crate) fn create(
 
 /// Cancelling a task that has ended is a no-op.
 fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<ServiceTaskId> {
-    let mut row = find(tx, task)?;
+    let row = find(tx, task)?;
     match row.state {
         State::Queued if row.fence == 0 => {
-            row.state = State::Cancelled;
-            ended(tx, task, row, now_unix_ms)?;
+            ended(tx, task, ServiceTaskRow { state: State::Cancelled, ..row }, now_unix_ms)?;
         }
         State::Queued | State::Running => {
-            row.state = State::Cancelling;
-            tx.put(&task, &row);
+            tx.put(&task, &ServiceTaskRow { state: State::Cancelling, ..row });
         }
         State::Cancelling | State::Done | State::Failed | State::Cancelled => {}
     }
@@ -210,7 +182,8 @@ fn cancel(tx: &mut Tx<'_>, task: ServiceTaskId, now_unix_ms: u64) -> Step<Servic
 fn take(
     tx: &mut Tx<'_>,
     task: ServiceTaskId,
-    (owner, fence): (u64, u64),
+    owner: u64,
+    fence: u64,
     now_unix_ms: u64,
 ) -> Step<ServiceTaskId> {
     let mut row = find(tx, task)?;
@@ -234,7 +207,8 @@ fn take(
 fn end_by(
     tx: &mut Tx<'_>,
     holder: ServiceTaskHolder,
-    (end, result): (TaskEnd, &str),
+    end: TaskEnd,
+    result: &str,
     now_unix_ms: u64,
 ) -> Step<ServiceTaskId> {
     let wanted = match end {
@@ -266,14 +240,8 @@ fn end_by(
 }
 
 /// Records that a task has ended, and evicts the oldest ended task if there are too many.
-fn ended(
-    tx: &mut Tx<'_>,
-    task: ServiceTaskId,
-    mut row: ServiceTaskRow,
-    now_unix_ms: u64,
-) -> Step<()> {
-    row.ended_unix_ms = now_unix_ms;
-    tx.put(&task, &row);
+fn ended(tx: &mut Tx<'_>, task: ServiceTaskId, row: ServiceTaskRow, now_unix_ms: u64) -> Step<()> {
+    tx.put(&task, &ServiceTaskRow { ended_unix_ms: now_unix_ms, ..row });
     tx.delete::<OpenServiceTaskRow>(&task);
     let order = tx.next_id(Counter::EndedServiceTask)?;
     tx.put(&order, &EndedServiceTaskRow(task));

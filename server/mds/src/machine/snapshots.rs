@@ -76,9 +76,8 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
     let mut layer: LayerRow = tx.expect(&volume.layer)?;
     let attached = volume.attached.as_ref().map(|a| a.epoch);
     let hold_fits = (new.hold == Hold::Detached) == attached.is_none();
-    if new.expected != (ExpectedHead { layer: volume.layer, seq: layer.seq, attached })
-        || !hold_fits
-    {
+    let head = ExpectedHead { layer: volume.layer, seq: layer.seq, attached };
+    if new.expected != head || !hold_fits {
         return Err(CommandRefusal::Moved { layer: volume.layer, seq: layer.seq }.into());
     }
     if layer.snapshots >= SNAPSHOTS_PER_VOLUME_MAX || volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
@@ -86,8 +85,8 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
     }
     let id = VolumeSnapshotId(tx.next_id(Counter::Snapshot)?);
     let name = new.name.map_or_else(|| format!(".clone-{}", id.0), str::to_owned);
-    if tx.get::<SnapshotNameRow>(&(new.volume, name.clone()))?.is_some() {
-        let path = namespace::path_of(tx, volume.directory, &volume.name)?;
+    if tx.has::<SnapshotNameRow>(&(new.volume, name.clone()))? {
+        let path = namespace::path_of(tx, &volume)?;
         return Err(CommandRefusal::SnapshotTaken { path, name }.into());
     }
     let seq = layer.seq;
@@ -138,21 +137,30 @@ pub(crate) fn seal_layer(
     Ok(())
 }
 
-fn finish(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<CommandOutcome> {
-    settle(tx, id, row)?;
-    tx.put(&id, row);
+/// Like [`put`], and returns the snapshot as the command's outcome.
+pub(crate) fn finish(
+    tx: &mut Tx<'_>,
+    id: VolumeSnapshotId,
+    row: &SnapshotRow,
+) -> Step<CommandOutcome> {
+    put(tx, id, row)?;
     Ok(CommandOutcome::Snapshot(Box::new(info::snapshot(tx, id, row)?)))
 }
 
-/// Adds the snapshot to the leader's list of unsettled snapshots, or removes it.
-pub(crate) fn settle(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
-    let childless = row.hidden && row.clones + row.rollbacks == 0 && !trash::has_snapshot(tx, id)?;
-    if childless || row.state == SnapshotState::Confirming {
+/// Writes a snapshot's row. Adds it to the leader's list of unsettled snapshots, or removes it.
+pub(crate) fn put(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
+    if is_unused(tx, id, row)? || row.state == SnapshotState::Confirming {
         tx.put(&id, &UnsettledRow);
     } else {
         tx.clear::<UnsettledRow>(&id)?;
     }
+    tx.put(&id, row);
     Ok(())
+}
+
+/// Whether a snapshot is hidden, has no children and is not in the trash.
+pub(crate) fn is_unused(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<bool> {
+    Ok(row.hidden && row.clones + row.rollbacks == 0 && !trash::has_snapshot(tx, id)?)
 }
 
 /// Decrements the layer's count of snapshots that await confirmation.
@@ -235,17 +243,13 @@ pub(crate) fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) 
     row.name = format!(".rollback-{}", id.0);
     row.hidden = true;
     tx.put(&(row.volume, row.name.clone()), &SnapshotNameRow(id));
-    settle(tx, id, &row)?;
-    tx.put(&id, &row);
-    Ok(())
+    put(tx, id, &row)
 }
 
-/// Removes a snapshot if it is hidden, has no children and is not in the trash.
+/// Removes a snapshot if it [`is_unused`].
 pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
     if let Some(row) = tx.get::<SnapshotRow>(&id)?
-        && row.hidden
-        && row.clones + row.rollbacks == 0
-        && !trash::has_snapshot(tx, id)?
+        && is_unused(tx, id, &row)?
     {
         remove(tx, id, &row)?;
     }
@@ -286,27 +290,20 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     if !layer.head && layer.snapshots == 0 {
         return layers::drop_unused(tx, row.layer, layer);
     }
-    let (after, next) = neighbours(tx, row.layer, &layer, row.seq)?;
+    let (after, next) = neighbours(tx, row.layer, row.seq)?;
+    let next = next.unwrap_or(layer.seq);
     if !layer.head && next == layer.seq && level::of(tx)? > 0 {
         layers::refuse_readers(tx, row.layer)?;
         return layers::free_unread(tx, row.layer);
     }
     let kind = TaskKind::DropVersion { after, seq: row.seq, next };
-    let copysets = layers::copysets(tx, row.layer, &layer)?;
-    tasks::create(tx, row.layer, kind, TaskEffect::None, &copysets)?;
-    Ok(())
+    layers::order(tx, row.layer, kind, TaskEffect::None)
 }
 
-/// The needed seqs around `seq`: the previous snapshot's (0 if none), and the next snapshot's or
-/// the layer's own.
-fn neighbours(
-    tx: &Tx<'_>,
-    id: LayerId,
-    layer: &LayerRow,
-    seq: VolumeSeq,
-) -> Step<(VolumeSeq, VolumeSeq)> {
+/// The seqs of the snapshots before `seq` (0 if none) and after it.
+fn neighbours(tx: &Tx<'_>, id: LayerId, seq: VolumeSeq) -> Step<(VolumeSeq, Option<VolumeSeq>)> {
     let behind = tx.scan::<LayerSnapshotRow>(&id, Some(&(id, seq)), 1)?;
-    let next = behind.first().map_or(layer.seq, |((_, s), _)| *s);
+    let next = behind.first().map(|((_, s), _)| *s);
     let before = tx.scan_range::<LayerSnapshotRow>(&(id, VolumeSeq(0)), &(id, seq), usize::MAX)?;
     let after = before.last().map_or(VolumeSeq(0), |((_, s), _)| *s);
     Ok((after, next))

@@ -29,7 +29,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TakingCommand) -> Step<CommandOutco
         TakingCommand::Delete { path, owner } => delete(tx, path, owner),
         TakingCommand::Attach { volume, client, description, takes_over } => {
             let found = VolumeSelector::Number(*volume).find(tx)?;
-            attach::grant_to(tx, found, *client, description, *takes_over)
+            attach::attach(tx, found, *client, description, *takes_over)
         }
     }
 }

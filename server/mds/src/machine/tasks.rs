@@ -49,7 +49,7 @@ pub(crate) fn create(
 
 /// Records that a copyset finished a task. Ignores stale reports.
 pub(crate) fn done(tx: &mut Tx<'_>, id: u64, copyset: CopysetId) -> Step<()> {
-    if tx.get::<TaskTodoRow>(&(copyset, id))?.is_none() {
+    if !tx.has::<TaskTodoRow>(&(copyset, id))? {
         return Ok(());
     }
     tx.delete::<TaskTodoRow>(&(copyset, id));
@@ -84,8 +84,7 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
                 && id.is_none_or(|id| row.state == SnapshotState::Sealing(id))
             {
                 row.state = SnapshotState::Ready;
-                snapshots::settle(tx, snapshot, &row)?;
-                tx.put(&snapshot, &row);
+                snapshots::put(tx, snapshot, &row)?;
             }
             Ok(())
         }

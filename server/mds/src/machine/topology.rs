@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// Sets the cluster id, unless it is already set.
 pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step<CommandOutcome> {
-    if tx.get::<ClusterRow>(&())?.is_none() {
+    if !tx.has::<ClusterRow>(&())? {
         tx.put(&(), &ClusterRow { cluster, created_unix_ms: now_unix_ms });
     }
     Ok(CommandOutcome::Done)
@@ -53,18 +53,21 @@ pub(crate) fn register(
     {
         return Err(CommandRefusal::PlaceFixed(id).into());
     }
-    let row = ChunkserverRow {
-        uuid: new.uuid,
-        addr: new.addr.clone(),
-        pool: new.pool.clone(),
-        zone: new.zone.clone(),
-        host: new.host.clone(),
-        capacity_bytes: new.capacity_bytes,
-        registered_unix_ms: old.map_or(now_unix_ms, |old| old.registered_unix_ms),
-    };
-    tx.put(&new.uuid, &ChunkserverUuidRow(id));
-    tx.put(&id, &row);
+    put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms));
     Ok(CommandOutcome::Registered { id, cluster: cluster.cluster })
+}
+
+/// Writes the rows of a chunkserver that first registered at `registered_unix_ms`.
+pub(crate) fn put_chunkserver(
+    tx: &mut Tx<'_>,
+    id: ChunkserverId,
+    new: &Registration,
+    registered_unix_ms: u64,
+) {
+    let Registration { uuid, addr, pool, zone, host, capacity_bytes, .. } = new.clone();
+    let row = ChunkserverRow { uuid, addr, pool, zone, host, capacity_bytes, registered_unix_ms };
+    tx.put(&uuid, &ChunkserverUuidRow(id));
+    tx.put(&id, &row);
 }
 
 /// The row of a chunkserver, if `uuid` matches.
@@ -81,7 +84,7 @@ pub(crate) fn chunkservers_of(
     tx: &Tx<'_>,
     pool: &str,
 ) -> Step<Vec<(ChunkserverId, ChunkserverRow)>> {
-    let mut rows = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?;
+    let mut rows = tx.all::<ChunkserverRow>()?;
     rows.retain(|(_, row)| row.pool == pool);
     Ok(rows)
 }
@@ -97,7 +100,7 @@ pub(crate) fn create_pool(
     replicas: u32,
     copysets: &[Vec<ChunkserverId>],
 ) -> Step<CommandOutcome> {
-    if tx.get::<PoolNameRow>(&name.to_owned())?.is_some() {
+    if tx.has::<PoolNameRow>(&name.to_owned())? {
         return Err(CommandRefusal::PoolTaken { name: name.to_owned() }.into());
     }
     let pool = PoolId(tx.next_id32(Counter::Pool)?);
@@ -145,9 +148,6 @@ pub(crate) fn created(
 
 /// The copysets that have a replica on a chunkserver or are moving one there.
 pub(crate) fn hosted(tx: &Tx<'_>, id: ChunkserverId) -> Step<Vec<(CopysetId, CopysetRow)>> {
-    let mut rows = vec![];
-    for ((_, copyset), HostedRow) in tx.scan::<HostedRow>(&id, None, usize::MAX)? {
-        rows.push((copyset, tx.expect(&copyset)?));
-    }
-    Ok(rows)
+    let hosted = tx.under::<HostedRow>(&id)?.into_iter();
+    hosted.map(|((_, copyset), _)| Ok((copyset, tx.expect(&copyset)?))).collect()
 }

@@ -13,7 +13,7 @@
 //! the trash does not block discarding its parent, which is then purged after the clone. Everything
 //! that keeps data for the trash has a row here, so it is eventually purged.
 
-use super::command::{CommandOutcome, ExpectedHead};
+use super::command::CommandOutcome;
 use super::row::{
     ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, Hold, LayerRow,
     SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
@@ -79,19 +79,19 @@ pub(crate) fn run(
             let (id, mut row) = namespace::volume(tx, path)?;
             row.epoch = AttachEpoch(row.epoch.0 + 1);
             tx.put(&id, &row);
-            Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+            info::volume_now(tx, id)
         }
         TrashCommand::RecoverVolume { volume, path } => recover_volume(tx, *volume, path),
         TrashCommand::RecoverSnapshot { snapshot, name } => recover_snapshot(tx, *snapshot, name),
         TrashCommand::PurgeVolume { volume } => purge_volume(tx, *volume),
         TrashCommand::PurgeSnapshot { snapshot } => purge_snapshot(tx, *snapshot),
         TrashCommand::SetTime { path, hours } => {
-            let (id, row) = namespace::volume(tx, path)?;
+            let (id, _) = namespace::volume(tx, path)?;
             match *hours {
                 Some(hours) => tx.put(&id, &TrashTimeRow { hours }),
                 None => tx.delete::<TrashTimeRow>(&id),
             }
-            Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+            info::volume_now(tx, id)
         }
     }
 }
@@ -111,12 +111,12 @@ pub(crate) fn hours_of(tx: &Tx<'_>, volume: VolumeId) -> Step<Option<u32>> {
 
 /// Whether a volume is in the trash.
 pub(crate) fn has_volume(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
-    Ok(tx.get::<DeletedVolumeRow>(&volume)?.is_some())
+    Ok(tx.has::<DeletedVolumeRow>(&volume)?)
 }
 
 /// Whether a snapshot is in the trash.
 pub(crate) fn has_snapshot(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<bool> {
-    Ok(tx.get::<DeletedSnapshotRow>(&snapshot)?.is_some())
+    Ok(tx.has::<DeletedSnapshotRow>(&snapshot)?)
 }
 
 /// Whether a snapshot has a clone that is not in the trash.
@@ -124,7 +124,7 @@ pub(crate) fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
     if row.clones == 0 {
         return Ok(false);
     }
-    for ((_, _, child), ChildRow) in tx.scan::<ChildRow>(&(row.layer, row.seq), None, usize::MAX)? {
+    for ((_, _, child), ChildRow) in tx.under::<ChildRow>(&(row.layer, row.seq))? {
         let of: VolumeId = tx.expect::<LayerRow>(&child)?.volume;
         if of != row.volume && !has_volume(tx, of)? {
             return Ok(true);
@@ -166,15 +166,8 @@ fn discard_snapshot(
         let (volumes, more) = info::users(tx, &row)?;
         return Err(CommandRefusal::HasClones { volumes, more }.into());
     }
-    tx.put(
-        &id,
-        &DeletedSnapshotRow {
-            name: name.to_owned(),
-            why: DeletedWhy::Deleted,
-            deleted_unix_ms,
-            until_unix_ms,
-        },
-    );
+    let (name, why) = (name.to_owned(), DeletedWhy::Deleted);
+    tx.put(&id, &DeletedSnapshotRow { name, why, deleted_unix_ms, until_unix_ms });
     snapshots::hide(tx, id, row)?;
     Ok(CommandOutcome::Done)
 }
@@ -190,42 +183,37 @@ fn keep_head(
     if layer.snapshots.max(row.snapshots) >= SNAPSHOTS_PER_VOLUME_MAX {
         return Ok(());
     }
-    let attached = row.attached.as_ref().map(|a| a.epoch);
+    let expected = attach::expected(tx, &row)?;
     // An attached client may keep writing until every copyset refuses it.
-    let hold = if attached.is_some() { Hold::Bypassed } else { Hold::Detached };
-    let expected = ExpectedHead { layer: row.layer, seq: layer.seq, attached };
+    let hold = if expected.attached.is_some() { Hold::Bypassed } else { Hold::Detached };
     let made =
         snapshots::create(tx, &NewSnapshot { volume, name: None, expected, hold, now_unix_ms })?;
     let CommandOutcome::Snapshot(kept) = made else { return Ok(()) };
-    let (name, why) = (
-        format!("before-{to}-{}", now_unix_ms / 1000),
-        DeletedWhy::RolledBack { to: to.to_owned() },
-    );
-    tx.put(
-        &kept.id,
-        &DeletedSnapshotRow { name, why, deleted_unix_ms: now_unix_ms, until_unix_ms },
-    );
-    snapshots::settle(tx, kept.id, &tx.expect(&kept.id)?)
+    let name = format!("before-{to}-{}", now_unix_ms / 1000);
+    let why = DeletedWhy::RolledBack { to: to.to_owned() };
+    let deleted = DeletedSnapshotRow { name, why, deleted_unix_ms: now_unix_ms, until_unix_ms };
+    tx.put(&kept.id, &deleted);
+    snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)
 }
 
 fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<CommandOutcome> {
     let deleted: DeletedVolumeRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
     let path = if path.is_empty() { &deleted.path } else { path };
-    let row = namespace::name_again(tx, id, tx.expect(&id)?, path)?;
+    namespace::name_again(tx, id, path, true)?;
     tx.delete::<DeletedVolumeRow>(&id);
-    Ok(CommandOutcome::Volume(Box::new(info::volume(tx, id, &row)?)))
+    info::volume_now(tx, id)
 }
 
 fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<CommandOutcome> {
     let deleted: DeletedSnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
     let mut row: SnapshotRow = tx.expect(&id)?;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
-    let path = namespace::path_of(tx, volume.directory, &volume.name)?;
+    let path = namespace::path_of(tx, &volume)?;
     if has_volume(tx, row.volume)? {
         return Err(CommandRefusal::NoSuchVolume { path }.into());
     }
     let name = if name.is_empty() { deleted.name } else { name.to_owned() };
-    if tx.get::<SnapshotNameRow>(&(row.volume, name.clone()))?.is_some() {
+    if tx.has::<SnapshotNameRow>(&(row.volume, name.clone()))? {
         return Err(CommandRefusal::SnapshotTaken { path, name }.into());
     }
     if volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
@@ -237,14 +225,12 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<C
     tx.put(&(row.volume, name.clone()), &SnapshotNameRow(id));
     (row.name, row.hidden) = (name, false);
     tx.delete::<DeletedSnapshotRow>(&id);
-    snapshots::settle(tx, id, &row)?;
-    tx.put(&id, &row);
-    Ok(CommandOutcome::Snapshot(Box::new(info::snapshot(tx, id, &row)?)))
+    snapshots::finish(tx, id, &row)
 }
 
 /// Idempotent.
 fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
-    if tx.get::<DeletedVolumeRow>(&id)?.is_some() {
+    if tx.has::<DeletedVolumeRow>(&id)? {
         let row: VolumeRow = tx.expect(&id)?;
         namespace::remove(tx, id, row.layer)?;
         tx.delete::<DeletedVolumeRow>(&id);
@@ -254,7 +240,7 @@ fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
 
 /// Idempotent. Child layers keep the snapshot alive, as after an immediate deletion.
 fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
-    if tx.get::<DeletedSnapshotRow>(&id)?.is_some() {
+    if tx.has::<DeletedSnapshotRow>(&id)? {
         tx.delete::<DeletedSnapshotRow>(&id);
         let row: SnapshotRow = tx.expect(&id)?;
         if row.clones + row.rollbacks == 0 {

@@ -8,7 +8,7 @@
 
 use super::key::KeyPart;
 use super::row::{Counter, CounterRow, Row};
-use ogee_disk::meta::{Batch, MetaStore, StoreError, Table, prefix_end};
+use ogee_disk::meta::{Batch, KeyValue, MetaStore, StoreError, Table, prefix_end};
 use ogee_proto::FEATURE_LEVEL;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -42,10 +42,7 @@ pub(crate) enum RowError {
     #[error(
         "the cluster was upgraded to level {level}, and this build knows {FEATURE_LEVEL}: start a newer ogee"
     )]
-    TooOld {
-        /// The level of the cluster.
-        level: u32,
-    },
+    TooOld { level: u32 },
     /// A command of the log cannot be read by this build.
     #[error("decode command of the log")]
     Command(#[from] super::command::DecodeError),
@@ -74,6 +71,14 @@ pub(crate) fn decode_row<R: Row>(value: &[u8]) -> Result<R, RowError> {
     if rest.is_empty() { Ok(row) } else { Err(RowError::Malformed { table }) }
 }
 
+fn decode_rows<R: Row>(rows: Vec<KeyValue>) -> Result<Vec<(R::Key, R)>, RowError> {
+    let decode = |(key, value): KeyValue| {
+        let key = R::Key::from_key(&key).ok_or(RowError::Malformed { table: R::TABLE.name })?;
+        Ok((key, decode_row(&value)?))
+    };
+    rows.into_iter().map(decode).collect()
+}
+
 impl<'a> Tx<'a> {
     /// A view of the store without changes.
     pub(crate) fn new(store: &'a dyn MetaStore) -> Self {
@@ -94,6 +99,11 @@ impl<'a> Tx<'a> {
         value.map(decode_row).transpose()
     }
 
+    /// Whether there is a row with this key.
+    pub(crate) fn has<R: Row>(&self, key: &R::Key) -> Result<bool, RowError> {
+        Ok(self.get::<R>(key)?.is_some())
+    }
+
     /// Gets a row that must exist because another row refers to it.
     pub(crate) fn expect<R: Row>(&self, key: &R::Key) -> Result<R, RowError> {
         self.get(key)?.ok_or(RowError::Missing { table: R::TABLE.name })
@@ -101,8 +111,7 @@ impl<'a> Tx<'a> {
 
     /// Sets a row.
     pub(crate) fn put<R: Row>(&mut self, key: &R::Key, row: &R) {
-        self.tables.insert(R::TABLE.number, R::TABLE);
-        self.changes.insert((R::TABLE.number, key.to_key()), Some(encode_row(row)));
+        self.put_bytes(R::TABLE, key.to_key(), encode_row(row));
     }
 
     /// Removes a row.
@@ -120,7 +129,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Sets an already encoded row, from a metadata copy.
+    /// Sets an already encoded row.
     pub(crate) fn put_bytes(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
         self.tables.insert(table.number, table);
         self.changes.insert((table.number, key), Some(value));
@@ -135,6 +144,19 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
+    /// Every row of a table, in key order.
+    pub(crate) fn all<R: Row>(&self) -> Result<Vec<(R::Key, R)>, RowError> {
+        self.under(&())
+    }
+
+    /// Every row whose key begins with `prefix`, in key order.
+    pub(crate) fn under<R: Row>(
+        &self,
+        prefix: &impl KeyPart,
+    ) -> Result<Vec<(R::Key, R)>, RowError> {
+        self.scan(prefix, None, usize::MAX)
+    }
+
     /// Up to `limit` rows whose key begins with `prefix`, in key order, starting after `after`.
     pub(crate) fn scan<R: Row>(
         &self,
@@ -147,13 +169,7 @@ impl<'a> Tx<'a> {
             Some(key) => Bound::Excluded(&key[..]),
             None => Bound::Included(&prefix[..]),
         };
-        let rows = self.scan_bytes(R::TABLE, from, prefix_end(&prefix).as_deref(), limit)?;
-        let table = R::TABLE.name;
-        let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-            let key = R::Key::from_key(&key).ok_or(RowError::Malformed { table })?;
-            Ok((key, decode_row(&value)?))
-        };
-        rows.into_iter().map(decode).collect()
+        decode_rows(self.scan_bytes(R::TABLE, from, prefix_end(&prefix).as_deref(), limit)?)
     }
 
     /// Up to `limit` rows with keys in `[from, to)`, in key order.
@@ -163,14 +179,8 @@ impl<'a> Tx<'a> {
         to: &R::Key,
         limit: usize,
     ) -> Result<Vec<(R::Key, R)>, RowError> {
-        let table = R::TABLE.name;
-        let rows =
-            self.scan_bytes(R::TABLE, Bound::Included(&from.to_key()), Some(&to.to_key()), limit)?;
-        let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-            let key = R::Key::from_key(&key).ok_or(RowError::Malformed { table })?;
-            Ok((key, decode_row(&value)?))
-        };
-        rows.into_iter().map(decode).collect()
+        let (from, to) = (from.to_key(), to.to_key());
+        decode_rows(self.scan_bytes(R::TABLE, Bound::Included(&from), Some(&to), limit)?)
     }
 
     fn scan_bytes(
@@ -179,7 +189,7 @@ impl<'a> Tx<'a> {
         from: Bound<&[u8]>,
         to: Option<&[u8]>,
         limit: usize,
-    ) -> Result<Vec<ogee_disk::meta::KeyValue>, RowError> {
+    ) -> Result<Vec<KeyValue>, RowError> {
         let start = match from {
             Bound::Included(key) => Bound::Included((table.number, key.to_vec())),
             Bound::Excluded(key) => Bound::Excluded((table.number, key.to_vec())),
@@ -207,12 +217,16 @@ impl<'a> Tx<'a> {
         Ok(rows.into_iter().take(limit).collect())
     }
 
+    /// The last id of a kind that was given out; 0 if none.
+    pub(crate) fn last_id(&self, counter: Counter) -> Result<u64, RowError> {
+        Ok(self.get::<CounterRow>(&(counter as u8))?.map_or(0, |row| row.last))
+    }
+
     /// The next id of a kind; the first is 1.
     pub(crate) fn next_id(&mut self, counter: Counter) -> Result<u64, RowError> {
-        let key = counter as u8;
-        let last = self.get::<CounterRow>(&key)?.map_or(0, |row| row.last);
-        self.put(&key, &CounterRow { last: last + 1 });
-        Ok(last + 1)
+        let last = self.last_id(counter)? + 1;
+        self.put(&(counter as u8), &CounterRow { last });
+        Ok(last)
     }
 
     /// As [`Tx::next_id`] for ids of 32 bits.

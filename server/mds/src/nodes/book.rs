@@ -18,10 +18,10 @@ use ogee_disk::{DataDir, DiskError};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use ogee_raft::AddressBook;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 
 const NAME: &str = "roster";
@@ -97,6 +97,13 @@ impl StoredRoster {
     }
 }
 
+impl MdsNodeRow {
+    /// Whether a message describes this node's data directory.
+    pub(super) fn is(&self, node: &mds::MdsNode) -> bool {
+        self.instance[..] == node.instance[..]
+    }
+}
+
 /// Whether `known` contains every entry of `rows`.
 pub(crate) fn covers(known: &Roster, rows: &Roster) -> bool {
     rows.iter().all(|(node, row)| known.get(node) == Some(row))
@@ -133,7 +140,7 @@ pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
     bytes.fold(OFFSET, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME)).to_be_bytes()
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct BookState {
     known: StoredRoster,
     /// Addresses that nodes reported themselves and that are newer than `known`.
@@ -178,29 +185,13 @@ impl NodeBook {
         dir: Option<DataDir>,
         known: StoredRoster,
     ) -> Self {
-        let state = BookState {
-            known,
-            found: BTreeMap::new(),
-            heard: Roster::new(),
-            gone: BTreeSet::new(),
-            met: None,
-            stranger: None,
-            is_renewed: false,
-        };
+        let state = BookState { known, ..BookState::default() };
         Self { own, configured, callers, dir, state: RwLock::new(state) }
-    }
-
-    fn read(&self) -> RwLockReadGuard<'_, BookState> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, BookState> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The durable roster.
     pub(crate) fn known(&self) -> StoredRoster {
-        self.read().known.clone()
+        self.state.read().known.clone()
     }
 
     /// Persists the roster from the rows, then adopts it. Returns whether it changed.
@@ -214,7 +205,7 @@ impl NodeBook {
             *known != new
                 && (known.founding || known.nodes.keys().all(|node| nodes.contains_key(node)))
         };
-        if !is_news(&self.read().known) {
+        if !is_news(&self.state.read().known) {
             return Ok(false);
         }
         if let Some(dir) = self.dir.clone() {
@@ -224,7 +215,7 @@ impl NodeBook {
             let Ok(result) = written else { return Ok(false) };
             result?;
         }
-        let mut state = self.write();
+        let mut state = self.state.write();
         state.heard.retain(|node, _| !nodes.contains_key(node));
         let old = std::mem::replace(&mut state.known, new);
         // Keep a self-reported address until the node's address in the rows changes.
@@ -236,24 +227,21 @@ impl NodeBook {
 
     /// Notes which removed nodes are out of the group.
     pub(crate) fn expel(&self, gone: BTreeSet<u32>) {
-        self.write().gone = gone;
+        self.state.write().gone = gone;
     }
 
     /// Removed nodes that are out of the group.
     pub(crate) fn gone(&self) -> BTreeSet<u32> {
-        self.read().gone.clone()
+        self.state.read().gone.clone()
     }
 
     /// Records a node's self-reported address, if its instance matches its number.
     pub(crate) fn learn(&self, node: &mds::MdsNode) {
-        let state = &mut *self.write();
-        if let Some(heard) =
-            state.heard.get_mut(&node.id).filter(|row| row.instance[..] == node.instance[..])
-        {
+        let state = &mut *self.state.write();
+        if let Some(heard) = state.heard.get_mut(&node.id).filter(|row| row.is(node)) {
             heard.addr.clone_from(&node.addr);
         }
-        let known =
-            state.known.nodes.get(&node.id).filter(|row| row.instance[..] == node.instance[..]);
+        let known = state.known.nodes.get(&node.id).filter(|row| row.is(node));
         let (Some(row), Ok(addr)) = (known, node.addr.parse()) else { return };
         if row.addr == node.addr {
             state.found.remove(&node.id)
@@ -270,20 +258,17 @@ impl NodeBook {
             row.instance == self.own.instance && row.addr == self.own.addr.to_string()
         };
         if reply.member && !reply.founding && theirs.get(&self.own.number).is_some_and(is_own) {
-            let state = &mut *self.write();
-            state.heard.extend(
-                theirs.into_iter().filter(|(node, _)| !state.known.nodes.contains_key(node)),
-            );
+            let state = &mut *self.state.write();
+            let new = theirs.into_iter().filter(|(node, _)| !state.known.nodes.contains_key(node));
+            state.heard.extend(new);
         }
     }
 
     /// The address of a member that called this node and is still unknown to it.
     pub(crate) fn stranger(&self) -> Option<SocketAddr> {
-        let state = self.read();
+        let state = self.state.read();
         let stranger = state.stranger.as_ref()?;
-        let is_known =
-            state.known.nodes.contains_key(&stranger.id) || state.heard.contains_key(&stranger.id);
-        if is_known { None } else { stranger.addr.parse().ok() }
+        if state.row(stranger.id).is_some() { None } else { stranger.addr.parse().ok() }
     }
 
     /// Answers a peer's identity probe.
@@ -291,11 +276,11 @@ impl NodeBook {
         if let Some(from) = &r.from {
             self.learn(from);
             if r.member && !self.knows(from) {
-                self.write().stranger = Some(from.clone());
+                self.state.write().stranger = Some(from.clone());
             }
         }
         self.belongs();
-        let state = self.read();
+        let state = self.state.read();
         mds::MeetMdsReply {
             own: Some(self.own.message()),
             member: self.own.number != 0,
@@ -312,30 +297,26 @@ impl NodeBook {
     /// Prevents older builds from opening this directory after an upgrade, because they could not
     /// read its log.
     pub(crate) async fn leave_older_builds(&self) -> Result<(), MdsError> {
-        if self.own.instance != [0; 16] || self.write().is_renewed {
+        if self.own.instance != [0; 16] || self.state.write().is_renewed {
             return Ok(());
         }
         if let Some(dir) = self.dir.clone() {
             let renewed = ogee_common::sim::spawn_blocking(move || identity::renew(&dir)).await;
             renewed.map_err(MdsError::at(MdsErrorStage::Identity))??;
         }
-        self.write().is_renewed = true;
+        self.state.write().is_renewed = true;
         Ok(())
     }
 
     fn knows(&self, node: &mds::MdsNode) -> bool {
-        self.read()
-            .known
-            .nodes
-            .get(&node.id)
-            .is_some_and(|row| row.instance[..] == node.instance[..])
+        self.state.read().known.nodes.get(&node.id).is_some_and(|row| row.is(node))
     }
 
     /// If this node is alone in its cluster, the address of a caller from another cluster with the
     /// same name. This happens when a wiped node has no peers configured.
     pub(crate) fn rival(&self) -> Option<String> {
         let stranger = {
-            let state = self.read();
+            let state = self.state.read();
             state.stranger.clone().filter(|_| state.known.nodes.len() == 1)?
         };
         (!self.knows(&stranger)).then_some(stranger.addr)
@@ -343,18 +324,17 @@ impl NodeBook {
 
     /// Notes that the peers still treat this node as a member.
     pub(crate) fn belongs(&self) {
-        self.write().met = Some(clock::now());
+        self.state.write().met = Some(clock::now());
     }
 
     /// Whether a peer probed this node, or this node led, within `limit`.
     pub(crate) fn was_met(&self, limit: Duration) -> bool {
-        let met = self.read().met;
-        met.is_some_and(|at| clock::now().saturating_duration_since(at) < limit)
+        self.state.read().met.is_some_and(|at| at.elapsed() < limit)
     }
 
     /// The distinct addresses of all nodes that were not removed.
     pub(crate) fn addrs(&self) -> Vec<String> {
-        let state = self.read();
+        let state = self.state.read();
         let mut addrs = vec![];
         for (_, row) in state.known.nodes.iter().filter(|(_, row)| !row.removed) {
             if !addrs.contains(&row.addr) {
@@ -366,7 +346,7 @@ impl NodeBook {
 
     /// Every address at which a peer may listen.
     pub(crate) fn everywhere(&self) -> BTreeSet<SocketAddr> {
-        let state = self.read();
+        let state = self.state.read();
         let known = state.known.nodes.values().filter_map(|row| row.addr.parse().ok());
         let all = known.chain(state.found.values().copied()).chain(self.configured.iter().copied());
         all.filter(|addr| *addr != self.own.addr).collect()
@@ -375,13 +355,13 @@ impl NodeBook {
 
 impl AddressBook for NodeBook {
     fn addr(&self, process: u32) -> Option<SocketAddr> {
-        let state = self.read();
+        let state = self.state.read();
         let row = state.row(process).filter(|_| !state.gone.contains(&process))?;
         state.found.get(&process).copied().or_else(|| row.addr.parse().ok())
     }
 
     fn identity(&self, process: u32) -> Option<[u8; 16]> {
-        let state = self.read();
+        let state = self.state.read();
         Some(link_identity(&self.own.cluster, &state.row(process)?.instance))
     }
 }

@@ -7,9 +7,9 @@ use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::mds::{JoinMdsReply, JoinMdsRequest, MeetMdsReply, MeetMdsRequest};
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -47,7 +47,7 @@ impl Callers {
     }
 
     fn client(&self, addr: SocketAddr) -> Option<MdsClient<Channel>> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         if let Some(client) = clients.get(&addr) {
             return Some(client.clone());
         }
@@ -99,11 +99,8 @@ impl Callers {
                 Ok(Ok(reply)) => return Ok(reply.into_inner()),
                 Ok(Err(status)) if is_final(&status) => return Err(status),
                 Ok(Err(status)) => {
-                    let leader: Option<SocketAddr> = status
-                        .metadata()
-                        .get(LEADER_METADATA)
-                        .and_then(|v| v.to_str().ok()?.parse().ok());
-                    next.extend(leader);
+                    let leader = status.metadata().get(LEADER_METADATA);
+                    next.extend(leader.and_then(|v| v.to_str().ok()?.parse::<SocketAddr>().ok()));
                     last = status;
                 }
                 Err(_) => last = Status::deadline_exceeded("the MDS does not answer"),

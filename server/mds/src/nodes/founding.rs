@@ -50,59 +50,39 @@ enum FoundingStep {
 /// Decides the next step from the peers' answers. Pure.
 fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]) -> FoundingStep {
     let met = || {
-        answers.iter().filter_map(
-            |(peer, m)| if let ProbeResult::Met(m) = m { Some((peer, m)) } else { None },
-        )
+        answers.iter().filter_map(|(peer, answer)| match answer {
+            ProbeResult::Met(reply) => Some((peer, reply)),
+            _ => None,
+        })
     };
-    let members: Vec<_> = met()
-        .filter(|(_, m)| m.member)
-        .map(|(peer, m)| (peer.addr, m, roster_of(&m.nodes)))
-        .collect();
-    for (_, reply, nodes) in &members {
-        match nodes.iter().find(|(_, row)| row.instance == own.instance) {
+    let mut members = BTreeSet::new();
+    for (peer, reply) in met().filter(|(_, reply)| reply.member) {
+        let (founding, nodes) = (reply.founding, roster_of(&reply.nodes));
+        let number = match nodes.iter().find(|(_, row)| row.instance == own.instance) {
             Some((number, row)) if row.removed => return FoundingStep::Removed(*number),
-            Some((number, _)) => {
-                return FoundingStep::Take(
-                    *number,
-                    StoredRoster { founding: reply.founding, nodes: nodes.clone() },
-                );
-            }
+            Some((number, _)) => *number,
             None if sim::planted(Canary::EmptyVoter) && nodes.contains_key(&own.configured) => {
-                return FoundingStep::Take(
-                    own.configured,
-                    StoredRoster { founding: reply.founding, nodes: nodes.clone() },
-                );
+                own.configured
             }
-            None => {}
-        }
+            None => {
+                members.insert(peer.addr);
+                members.extend(nodes.values().filter_map(|r| r.addr.parse::<SocketAddr>().ok()));
+                continue;
+            }
+        };
+        return FoundingStep::Take(number, StoredRoster { founding, nodes });
     }
     if !members.is_empty() {
-        let listed = members
-            .iter()
-            .flat_map(|(_, _, nodes)| nodes.values().filter_map(|row| row.addr.parse().ok()));
-        return FoundingStep::Join(
-            members
-                .iter()
-                .map(|(addr, ..)| *addr)
-                .chain(listed)
-                .filter(|a| *a != own.addr)
-                .collect(),
-        );
+        members.remove(&own.addr);
+        return FoundingStep::Join(members);
     }
-    for (peer, meeting) in answers {
-        let addr = peer.addr;
-        match meeting {
-            ProbeResult::Silent => return FoundingStep::Wait(format!("{addr} does not answer")),
-            ProbeResult::Older => {
-                return FoundingStep::Wait(format!(
-                    "{addr} runs an older version; upgrade it first"
-                ));
-            }
-            ProbeResult::Refused(why) => {
-                return FoundingStep::Wait(format!("{addr} refuses: {why}"));
-            }
-            ProbeResult::Met(_) => {}
-        }
+    for (PeerConfig { addr, .. }, answer) in answers {
+        return FoundingStep::Wait(match answer {
+            ProbeResult::Silent => format!("{addr} does not answer"),
+            ProbeResult::Older => format!("{addr} runs an older version; upgrade it first"),
+            ProbeResult::Refused(why) => format!("{addr} refuses: {why}"),
+            ProbeResult::Met(_) => continue,
+        });
     }
     // No peer is a member yet.
     let peers = config.nodes();
@@ -119,22 +99,22 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     found(own, met().map(|(peer, m)| (peer, m.own.clone().unwrap_or_default())))
 }
 
+fn node_row(addr: SocketAddr, instance: [u8; 16]) -> MdsNodeRow {
+    MdsNodeRow { addr: addr.to_string(), instance, removed: false }
+}
+
 /// Builds the roster of a new cluster.
 fn found<'a>(
     own: &OwnNode,
     others: impl Iterator<Item = (&'a PeerConfig, MdsNode)>,
 ) -> FoundingStep {
-    let row = MdsNodeRow { addr: own.addr.to_string(), instance: own.instance, removed: false };
-    let mut nodes = Roster::from([(own.configured, row)]);
-    for (peer, node) in others {
-        let instance = node.instance[..].try_into().ok().filter(|_| node.id == peer.id);
-        let Some(instance) = instance else {
-            return FoundingStep::Wait(format!(
-                "{} says that it is node {}, not {}",
-                peer.addr, node.id, peer.id
-            ));
+    let mut nodes = Roster::from([(own.configured, node_row(own.addr, own.instance))]);
+    for (&PeerConfig { id, addr }, node) in others {
+        let Some(instance) = node.instance[..].try_into().ok().filter(|_| node.id == id) else {
+            let why = format!("{addr} says that it is node {}, not {id}", node.id);
+            return FoundingStep::Wait(why);
         };
-        nodes.insert(peer.id, MdsNodeRow { addr: peer.addr.to_string(), instance, removed: false });
+        nodes.insert(id, node_row(addr, instance));
     }
     FoundingStep::Take(own.configured, StoredRoster { founding: true, nodes })
 }
@@ -155,15 +135,8 @@ pub(crate) fn open(
         Some(known) => known,
         // Older builds wrote no roster. Use the configuration until the rows have one.
         None => {
-            let row = |p: &PeerConfig| MdsNodeRow {
-                addr: p.addr.to_string(),
-                instance: [0; 16],
-                removed: false,
-            };
-            StoredRoster {
-                founding: true,
-                nodes: config.nodes().iter().map(|p| (p.id, row(p))).collect(),
-            }
+            let nodes = config.nodes().iter().map(|p| (p.id, node_row(p.addr, [0; 16]))).collect();
+            StoredRoster { founding: true, nodes }
         }
     };
     let book = book_of(&identity, dir, config, network, known);
@@ -234,14 +207,10 @@ pub(crate) async fn settle(
 
 async fn ask(book: &NodeBook, config: &MdsConfig) -> Vec<(PeerConfig, ProbeResult)> {
     let own = &book.own;
-    let others = config
-        .nodes()
-        .into_iter()
-        .filter(|p| p.addr != own.addr && (p.id == 0 || p.id != own.configured));
-    join_all(
-        others.map(|peer| async move { (peer.clone(), book.callers.meet(peer.addr, own).await) }),
-    )
-    .await
+    let is_other = |p: &PeerConfig| p.addr != own.addr && (p.id == 0 || p.id != own.configured);
+    let probe =
+        |peer: PeerConfig| async move { (peer.clone(), book.callers.meet(peer.addr, own).await) };
+    join_all(config.nodes().into_iter().filter(is_other).map(probe)).await
 }
 
 /// Requests a number from the cluster. The inner error is a reason to retry.

@@ -31,7 +31,8 @@ use crate::service::status::CallError;
 use futures_util::future::join_all;
 use ogee_common::id::ReplicaId;
 use ogee_common::sim::{self, Canary};
-use ogee_raft::{MembershipError, RaftGroup};
+use ogee_proto::mds::{DaemonVersion, JoinMdsRequest, MdsNode};
+use ogee_raft::{AddressBook as _, Members, MembershipError, RaftGroup};
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
@@ -45,6 +46,11 @@ const ALONE: Duration = Duration::from_secs(3);
 /// A node at most this many entries behind may become a voter: it catches up quickly.
 const CAUGHT_UP_ENTRIES: u64 = 256;
 
+/// A node's id in the Raft group.
+pub(crate) fn replica(node: u32) -> ReplicaId {
+    ReplicaId(node.into())
+}
+
 /// Follows the rows until the node is removed.
 ///
 /// # Errors
@@ -52,8 +58,7 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result<(), MdsError> {
     let mut change: Option<JoinHandle<()>> = None;
     loop {
-        let rows = core.shared.read(roster);
-        match rows {
+        match core.shared.read(roster) {
             Ok(rows) if !rows.is_empty() => {
                 follow(&core, &group, &rows).await?;
                 core.nodes.leave_older_builds().await?;
@@ -74,10 +79,8 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
         {
             return Err(MdsError::Removed { node: own, dir: dir.to_owned() });
         }
-        if let Some(addr) = core
-            .nodes
-            .rival()
-            .filter(|_| core.shared.count::<ChunkserverRow>().is_ok_and(|n| n == 0))
+        if let Some(addr) = core.nodes.rival()
+            && core.shared.count::<ChunkserverRow>().is_ok_and(|n| n == 0)
         {
             return Err(MdsError::SecondCluster { addr, dir: dir.to_owned() });
         }
@@ -101,22 +104,15 @@ async fn follow(core: &Arc<Core>, group: &RaftGroup, rows: &Roster) -> Result<()
         core.tell_addresses();
     }
     if let Some((voters, learners)) = group.settled_members() {
-        let part = |n: &u32| {
-            voters.contains_key(&ReplicaId((*n).into()))
-                || learners.contains_key(&ReplicaId((*n).into()))
-        };
-        book.expel(
-            rows.iter().filter(|(n, row)| row.removed && !part(n)).map(|(n, _)| *n).collect(),
-        );
+        let is_member = |id| voters.contains_key(&id) || learners.contains_key(&id);
+        let gone = rows.iter().filter(|(n, row)| row.removed && !is_member(replica(**n)));
+        book.expel(gone.map(|(n, _)| *n).collect());
     }
     let own = &book.own;
     let is_elsewhere =
         rows.get(&own.number).is_some_and(|row| !row.removed && row.addr != own.addr.to_string());
     if is_elsewhere {
-        let request = ogee_proto::mds::JoinMdsRequest {
-            cluster: own.cluster.clone(),
-            node: Some(own.message()),
-        };
+        let request = JoinMdsRequest { cluster: own.cluster.clone(), node: Some(own.message()) };
         let told = if core.log.lead().borrow().here {
             core.join_mds(request).await.map(drop).map_err(tonic::Status::from)
         } else {
@@ -144,8 +140,7 @@ async fn is_forgotten(core: &Core) -> bool {
             book.learn(node);
         }
         book.hear(&reply);
-        let other =
-            |n: &ogee_proto::mds::MdsNode| n.id == own.number && n.instance[..] != own.instance[..];
+        let other = |n: &MdsNode| n.id == own.number && n.instance[..] != own.instance[..];
         forgotten |=
             reply.gone.contains(&own.number) || (!reply.founding && reply.nodes.iter().any(other));
     }
@@ -170,14 +165,12 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<MembershipStep, Cal
         return Ok(MembershipStep::Wait);
     }
     // Only older builds make directories without an instance.
-    let older: Vec<u32> = others
-        .into_iter()
-        .filter(|n| known.get(n).is_some_and(|row| row.instance == [0; 16]))
-        .collect();
+    let is_older = |n: &u32| known.get(n).is_some_and(|row| row.instance == [0; 16]);
+    let older: Vec<u32> = others.into_iter().filter(is_older).collect();
     if core.watch.may_seed(&older) {
         let nodes: Vec<_> = known.into_iter().collect();
         tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");
-        core.propose(None, Command::MdsNode(NodeCommand::Seed { nodes })).await?;
+        core.propose(Command::MdsNode(NodeCommand::Seed { nodes })).await?;
     }
     Ok(MembershipStep::Wait)
 }
@@ -196,7 +189,6 @@ fn begin(group: &RaftGroup, step: MembershipStep) -> Option<JoinHandle<()>> {
 }
 
 async fn take(group: &RaftGroup, step: MembershipStep) -> Result<(), MembershipError> {
-    let replica = |node: u32| ReplicaId(node.into());
     match step {
         MembershipStep::Add(node) => group.add_learner(replica(node), node).await,
         MembershipStep::Vote(nodes) => {
@@ -210,18 +202,15 @@ async fn take(group: &RaftGroup, step: MembershipStep) -> Result<(), MembershipE
 impl Core {
     /// Probes a node and records its answer.
     async fn ask_node(&self, node: u32) {
-        use ogee_raft::AddressBook as _;
         let book = &self.nodes;
         let Some(addr) = book.addr(node) else { return };
         match book.callers.meet(addr, &book.own).await {
             ProbeResult::Met(reply) => {
                 let known = book.known();
-                let instance = known.nodes.get(&node).map(|row| row.instance);
-                let is_it = |own: &ogee_proto::mds::MdsNode| {
-                    own.id == node && instance.is_some_and(|i| own.instance[..] == i)
-                };
+                let row = known.nodes.get(&node);
+                let is_it = |own: &MdsNode| own.id == node && row.is_some_and(|row| row.is(own));
                 if reply.member && reply.own.as_ref().is_some_and(is_it) {
-                    let build = ogee_proto::mds::DaemonVersion {
+                    let build = DaemonVersion {
                         version: reply.version,
                         level: reply.level,
                         protocol_min: reply.protocol_min,
@@ -246,9 +235,9 @@ impl Core {
                 return NodeHealth { up: true, lost: false, caught_up: true, informed };
             }
             let seen = self.watch.seen(node);
-            let behind = group.behind(ReplicaId(node.into()));
+            let behind = group.behind(replica(node));
             // A node restored from an older copy never catches up, and its vote cannot be trusted.
-            let short = short_logs.contains(&ReplicaId(node.into()));
+            let short = short_logs.contains(&replica(node));
             NodeHealth {
                 up: seen.is_up() && !short,
                 lost: seen.is_lost() || short,
@@ -256,15 +245,11 @@ impl Core {
                 informed: seen.knows.as_ref().is_some_and(|known| book::covers(known, rows)),
             }
         };
-        let numbers =
-            |members: ogee_raft::Members| members.into_values().collect::<BTreeSet<u32>>();
+        let numbers = |members: Members| members.into_values().collect::<BTreeSet<u32>>();
+        let staying = rows.iter().filter(|(_, row)| !row.removed);
         NodeScene {
             own,
-            nodes: rows
-                .iter()
-                .filter(|(_, row)| !row.removed)
-                .map(|(n, _)| (*n, standing(*n)))
-                .collect(),
+            nodes: staying.map(|(n, _)| (*n, standing(*n))).collect(),
             voters: numbers(group.members()),
             quorums: group.quorum_sets(),
             learners: numbers(group.learners()),

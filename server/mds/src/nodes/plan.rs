@@ -117,12 +117,9 @@ pub(crate) fn is_settled(scene: &NodeScene, all_follow: bool) -> bool {
 /// The missing nodes that block the removal of `node`, because the rest would have no majority.
 /// Empty if it can be removed.
 pub(crate) fn needed_to_remove(scene: &NodeScene, node: u32) -> Vec<u32> {
-    let (ready, missing): (Vec<u32>, Vec<u32>) = scene
-        .nodes
-        .keys()
-        .copied()
-        .filter(|n| *n != node)
-        .partition(|n| scene.nodes[n].up && scene.is_usable(*n));
+    let others = scene.nodes.keys().copied().filter(|n| *n != node);
+    let (ready, missing): (Vec<u32>, Vec<u32>) =
+        others.partition(|n| scene.nodes[n].up && scene.is_usable(*n));
     if ready.len() > missing.len() { vec![] } else { missing }
 }
 

@@ -7,8 +7,8 @@ use crate::machine::nodes::Roster;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_proto::mds::DaemonVersion;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// A node that is silent for this long is down.
@@ -50,13 +50,9 @@ struct WatchState {
 pub(crate) struct NodeWatch(Mutex<WatchState>);
 
 impl NodeWatch {
-    fn lock(&self) -> MutexGuard<'_, WatchState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.since.is_none() || term > state.term {
             *state = WatchState { term, since: Some(clock::now()), ..WatchState::default() };
         }
@@ -64,7 +60,7 @@ impl NodeWatch {
 
     /// Records a node's answer: its roster and its build.
     pub(crate) fn answered(&self, node: u32, knows: Roster, build: DaemonVersion) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.older.remove(&node);
         state.builds.insert(node, build);
         state.answers.insert(node, (clock::now(), knows));
@@ -72,7 +68,7 @@ impl NodeWatch {
 
     /// Records that a node's build does not implement the probe.
     pub(crate) fn is_older(&self, node: u32) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         // The node may have been downgraded.
         state.answers.remove(&node);
         state.builds.remove(&node);
@@ -81,24 +77,20 @@ impl NodeWatch {
 
     /// A node's build, if it has reported it.
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {
-        self.lock().builds.get(&node).cloned()
+        self.0.lock().builds.get(&node).cloned()
     }
 
     pub(crate) fn seen(&self, node: u32) -> SeenNode {
-        let state = self.lock();
-        let ago = |at: Instant| clock::now().saturating_duration_since(at);
-        match state.answers.get(&node) {
-            Some((at, knows)) => SeenNode { silent: ago(*at), knows: Some(knows.clone()) },
-            None => {
-                let last = state.older.get(&node).copied().or(state.since);
-                SeenNode { silent: last.map_or(Duration::ZERO, ago), knows: None }
-            }
-        }
+        let state = self.0.lock();
+        let answer = state.answers.get(&node);
+        let last = answer.map(|(at, _)| *at).or(state.older.get(&node).copied()).or(state.since);
+        let silent = last.map_or(Duration::ZERO, |at| at.elapsed());
+        SeenNode { silent, knows: answer.map(|(_, knows)| knows.clone()) }
     }
 
     /// Whether each of these nodes can decode roster commands or is lost.
     pub(crate) fn may_seed(&self, nodes: &[u32]) -> bool {
-        let older = self.lock().older.clone();
+        let older = self.0.lock().older.clone();
         let seen = nodes.iter().map(|node| self.seen(*node));
         nodes.iter().all(|node| !older.contains_key(node))
             && seen.into_iter().all(|s| s.knows.is_some() || s.is_lost())

@@ -8,7 +8,7 @@
 //! silent ones count as down. It gives no orders to a chunkserver that has seen newer metadata.
 
 use super::Core;
-use super::status::CallError;
+use super::status::{CallError, Result};
 use crate::machine::age;
 use crate::machine::command::Command;
 use crate::machine::row::{ChunkserverRow, ClusterRow, Mark, OutRow, OutdatedRow, VolumeRow};
@@ -19,8 +19,8 @@ use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_common::rng;
 use ogee_common::sim::{self, Canary};
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -39,7 +39,7 @@ struct LeadState {
 }
 
 /// Tracks whether the metadata was confirmed as current in this term.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct AgeWatch {
     lead: Mutex<LeadState>,
     /// The last term in which the metadata was found to be current.
@@ -47,36 +47,22 @@ pub(crate) struct AgeWatch {
     beginning: tokio::sync::Mutex<()>,
 }
 
-impl Default for AgeWatch {
-    fn default() -> Self {
-        Self {
-            lead: Mutex::default(),
-            confirmed: watch::Sender::new(Term(0)),
-            beginning: tokio::sync::Mutex::default(),
-        }
-    }
-}
-
 impl AgeWatch {
-    fn lock(&self) -> MutexGuard<'_, LeadState> {
-        self.lead.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The node leads in `term`.
     pub(super) fn enter(&self, term: Term) {
-        let mut lead = self.lock();
+        let mut lead = self.lead.lock();
         if term > lead.term {
             *lead = LeadState { term, since: Some(clock::now()), ..LeadState::default() };
         }
     }
 
     fn is_confirmed(&self) -> bool {
-        *self.confirmed.borrow() >= self.lock().term
+        *self.confirmed.borrow() >= self.lead.lock().term
     }
 
     /// Marks the metadata as current for this term.
     pub(crate) fn confirm(&self) {
-        let term = self.lock().term;
+        let term = self.lead.lock().term;
         self.confirmed.send_if_modified(|known| std::mem::replace(known, term) != term);
     }
 }
@@ -110,17 +96,14 @@ impl Core {
     ///
     /// # Errors
     /// `NotLeader`, `Unavailable`.
-    pub(crate) async fn begin_lead(&self) -> Result<(), CallError> {
-        if self.age.lock().begun {
-            return Ok(());
-        }
+    pub(crate) async fn begin_lead(&self) -> Result<()> {
         // Until the upgrade is finalised, older nodes may exist that cannot decode this command.
-        if self.level()? == 0 {
+        if self.age.lead.lock().begun || self.level()? == 0 {
             return Ok(());
         }
         let _one = self.age.beginning.lock().await;
         let term = {
-            let lead = self.age.lock();
+            let lead = self.age.lead.lock();
             if lead.begun {
                 return Ok(());
             }
@@ -128,8 +111,8 @@ impl Core {
         };
         let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
         let tag = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-        self.propose(None, Command::BeginLead { tag }).await?;
-        let mut lead = self.age.lock();
+        self.propose(Command::BeginLead { tag }).await?;
+        let mut lead = self.age.lead.lock();
         lead.begun |= lead.term == term;
         Ok(())
     }
@@ -138,17 +121,14 @@ impl Core {
     ///
     /// # Errors
     /// `Outdated` if it is older than the cluster; `Unavailable` if that is not known yet.
-    pub(super) async fn wait_until_current(&self) -> Result<(), CallError> {
+    pub(super) async fn wait_until_current(&self) -> Result<()> {
         self.read(age::refuse_outdated)?;
         if self.age.is_confirmed() || self.in_use()? == 0 {
             return Ok(());
         }
         let (term, led_for) = {
-            let lead = self.age.lock();
-            (
-                lead.term,
-                lead.since.map_or(Duration::ZERO, |at| clock::now().saturating_duration_since(at)),
-            )
+            let lead = self.age.lead.lock();
+            (lead.term, lead.since.map_or(Duration::ZERO, |at| at.elapsed()))
         };
         let left = HEARTBEAT_DOWN_AFTER.saturating_sub(led_for);
         let mut confirmed = self.age.confirmed.subscribe();
@@ -168,10 +148,9 @@ impl Core {
     }
 
     /// Number of chunkservers that are not out.
-    fn in_use(&self) -> Result<usize, CallError> {
+    fn in_use(&self) -> Result<usize> {
         self.read(|tx| {
-            let all = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?.len();
-            Ok(all - tx.scan::<OutRow>(&(), None, usize::MAX)?.len().min(all))
+            Ok(tx.all::<ChunkserverRow>()?.len().saturating_sub(tx.all::<OutRow>()?.len()))
         })
     }
 
@@ -179,7 +158,7 @@ impl Core {
     ///
     /// # Errors
     /// `WrongCluster`; `Unavailable`.
-    pub(super) async fn may_order(&self, witness: &Witness<'_>) -> Result<bool, CallError> {
+    pub(super) async fn may_order(&self, witness: &Witness<'_>) -> Result<bool> {
         if sim::planted(Canary::NumberFromTheFuture) {
             return Ok(true);
         }
@@ -191,7 +170,7 @@ impl Core {
                 && tx.scan::<VolumeRow>(&(), None, 1)?.is_empty();
             // Empty metadata may come from a wiped MDS. Then it is outdated, and the chunkserver is
             // not in the wrong cluster.
-            if foreign && !unused && tx.get::<OutdatedRow>(&())?.is_none() {
+            if foreign && !unused && !tx.has::<OutdatedRow>(&())? {
                 return Err(CommandRefusal::WrongCluster.into());
             }
             Ok((!foreign && age::knows(tx, &witness.seen)?, foreign, cluster))
@@ -199,15 +178,15 @@ impl Core {
         if !known {
             let id = witness.id;
             let seen = if foreign { beyond(witness.seen) } else { witness.seen };
-            if self.read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?.is_none() {
+            if self.row::<OutdatedRow>(&())?.is_none() {
                 tracing::error!(
                     target: "controlpath", chunkserver = %id, ?seen, cluster = ?own,
                     "this metadata is older than the cluster: no orders, no changes; mend it with: ogee mds recover"
                 );
-                self.propose(None, Command::NoteOutdated { chunkserver: id, seen }).await?;
+                self.propose(Command::NoteOutdated { chunkserver: id, seen }).await?;
             }
         }
-        let outdated = self.read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?.is_some();
+        let outdated = self.row::<OutdatedRow>(&())?.is_some();
         if outdated {
             self.recovery.meet(witness.id, witness.addr);
         }
@@ -215,13 +194,13 @@ impl Core {
     }
 
     /// Records that a chunkserver has seen nothing newer. A majority confirms the metadata.
-    pub(super) fn confirmed_by(&self, id: ChunkserverId) -> Result<(), CallError> {
+    pub(super) fn confirmed_by(&self, id: ChunkserverId) -> Result<()> {
         if self.age.is_confirmed() {
             return Ok(());
         }
         let in_use = self.in_use()?;
         let heard = {
-            let mut lead = self.age.lock();
+            let mut lead = self.age.lead.lock();
             lead.confirmed_by.insert(id);
             lead.confirmed_by.len()
         };

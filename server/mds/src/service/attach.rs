@@ -1,21 +1,22 @@
 //! Calls of attached clients: attach, detach, watch, acknowledge, layout, segments.
 
-use super::status::CallError;
-use super::topology::weigh;
+use super::status::{CallError, Result};
 use super::{Core, convert, names};
 use crate::hub::EventStream;
 use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};
 use crate::machine::namespace::{self, VolumeSelector};
-use crate::machine::row::{AttachRow, ChunkserverRow, CopysetRow, LayerRow, SegmentRow, VolumeRow};
+use crate::machine::row::{ChunkserverRow, CopysetRow, LayerRow, VolumeRow};
 use crate::machine::taking::TakingCommand;
+use crate::machine::tx::Tx;
 use crate::machine::{layers, options};
 use crate::refusal::CommandRefusal;
-use crate::segments;
-use ogee_common::id::{AttachEpoch, LayerId, PoolId, SegmentIndex, VolumeId};
-use ogee_common::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX};
+use crate::segments::{self, CandidateCopyset};
+use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId};
+use ogee_common::limits::{SEGMENT_BYTES, VOLUME_BYTES_MAX, space_reserve_bytes};
 use ogee_common::rng;
 use ogee_proto::mds;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// Maximum segments per call: the layout of 4 TiB, a reply of about 1 MiB.
@@ -40,22 +41,16 @@ impl Core {
     pub(crate) async fn attach_volume(
         &self,
         r: mds::AttachVolumeRequest,
-    ) -> Result<mds::AttachGrant, CallError> {
+    ) -> Result<mds::AttachGrant> {
         let which = match r.volume {
             0 => VolumeSelector::Path(names::path("path", &r.path)?),
             number => VolumeSelector::Number(VolumeId(number)),
         };
         let description = names::description(&r.description)?;
-        let snapshot =
-            if r.snapshot.is_empty() { None } else { Some(names::snapshot(&r.snapshot)?) };
+        let snapshot = names::optional_snapshot(&r.snapshot)?;
         self.lead().await?;
         if r.read_only || snapshot.is_some() {
-            if !r.read_only {
-                return Err(CallError::Argument {
-                    what: "read_only",
-                    wanted: "a snapshot is attached read-only",
-                });
-            }
+            names::require(r.read_only, "read_only", "a snapshot is attached read-only")?;
             let grant =
                 self.read(|tx| attach::read_found(tx, which.find(tx)?, snapshot.as_deref()))?;
             return match unreadable(&grant, r.reads_backups) {
@@ -83,15 +78,13 @@ impl Core {
                 VolumeSelector::Path(path) => {
                     Command::AttachVolume { path, client, description, takes_over }
                 }
-                VolumeSelector::Number(volume) => Command::Taking(TakingCommand::Attach {
-                    volume,
-                    client,
-                    description,
-                    takes_over,
-                }),
+                VolumeSelector::Number(volume) => {
+                    let attach = TakingCommand::Attach { volume, client, description, takes_over };
+                    Command::Taking(attach)
+                }
             };
             attempts -= 1;
-            match self.propose(None, command).await {
+            match self.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.hub.attached(grant.volume.id, grant.epoch);
                     let error = if expected.is_some_and(|epoch| epoch != grant.epoch) {
@@ -104,17 +97,14 @@ impl Core {
                         return self.granted(*grant);
                     };
                     let (volume, epoch) = (grant.volume.id, grant.epoch);
-                    self.propose(None, Command::DetachVolume { volume, epoch }).await?;
+                    self.propose(Command::DetachVolume { volume, epoch }).await?;
                     self.hub.detached(volume, epoch);
                     return Err(error);
                 }
-                Ok(_) => {
-                    return Err(CallError::Answer(crate::machine::command::DecodeError::Trailing));
-                }
+                Ok(_) => return Err(CallError::OTHER_OUTCOME),
                 // Another client attached or detached between the check and the command.
-                Err(e)
-                    if attempts > 0
-                        && e.is_refusal(|r| matches!(r, CommandRefusal::Attached { .. })) => {}
+                Err(CallError::Refused(r))
+                    if attempts > 0 && matches!(*r, CommandRefusal::Attached { .. }) => {}
                 Err(e) => return Err(e),
             }
         }
@@ -122,31 +112,22 @@ impl Core {
 
     /// Resolves the volume to its current path. If another volume takes that path before the
     /// command is applied, the client detects it in the grant.
-    fn by_path(&self, which: &VolumeSelector) -> Result<VolumeSelector, CallError> {
-        self.read(|tx| {
-            let (_, row) = which.find(tx)?;
-            Ok(VolumeSelector::Path(namespace::path_of(tx, row.directory, &row.name)?))
-        })
+    fn by_path(&self, which: &VolumeSelector) -> Result<VolumeSelector> {
+        self.read(|tx| Ok(VolumeSelector::Path(namespace::path_of(tx, &which.find(tx)?.1)?)))
     }
 
     /// The epoch of this client's own attach, and the epoch that the next attach gets.
-    fn own(
-        &self,
-        which: &VolumeSelector,
-        client: u64,
-    ) -> Result<(AttachEpoch, AttachEpoch), CallError> {
+    fn own(&self, which: &VolumeSelector, client: u64) -> Result<(AttachEpoch, AttachEpoch)> {
         let (_, row) = self.read(|tx| which.find(tx))?;
         let next = AttachEpoch(row.epoch.0 + 1);
         match row.attached {
-            Some(AttachRow { epoch, client: holder, .. }) if holder == client => Ok((epoch, next)),
-            Some(AttachRow { epoch, description, .. }) => {
-                Err(CommandRefusal::Attached { by: description, epoch }.into())
-            }
+            Some(attached) if attached.client == client => Ok((attached.epoch, next)),
+            Some(attached) => Err(attached.refusal().into()),
             None => Err(CallError::NotHeld),
         }
     }
 
-    fn granted(&self, grant: Grant) -> Result<mds::AttachGrant, CallError> {
+    fn granted(&self, grant: Grant) -> Result<mds::AttachGrant> {
         let options = self.read(|tx| options::of(tx, grant.volume.id))?;
         Ok(convert::grant(grant, options))
     }
@@ -157,51 +138,40 @@ impl Core {
         which: &VolumeSelector,
         client: u64,
         steal: bool,
-    ) -> Result<Option<AttachEpoch>, CallError> {
+    ) -> Result<Option<AttachEpoch>> {
         let (volume, row) = self.read(|tx| which.find(tx))?;
-        let Some(AttachRow { epoch, client: holder, description }) = row.attached else {
-            return Ok(None);
-        };
-        if steal || holder == client || !self.hub.is_alive(volume, epoch) {
-            return Ok(Some(epoch));
+        let Some(attached) = row.attached else { return Ok(None) };
+        if steal || attached.client == client || !self.hub.is_alive(volume, attached.epoch) {
+            return Ok(Some(attached.epoch));
         }
-        if self.hub.is_connected(volume, epoch) {
-            return Err(CommandRefusal::Attached { by: description, epoch }.into());
+        if self.hub.is_connected(volume, attached.epoch) {
+            return Err(attached.refusal().into());
         }
         // The holder's host may have died. A retry succeeds after the grace period, so no lock
         // outlives a power cut.
-        Err(CommandRefusal::MaybeAttached { by: description }.into())
+        Err(CommandRefusal::MaybeAttached { by: attached.description }.into())
     }
 
-    pub(crate) async fn detach_volume(
-        &self,
-        r: mds::DetachVolumeRequest,
-    ) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn detach_volume(&self, r: mds::DetachVolumeRequest) -> Result<mds::Empty> {
         let volume = VolumeId(names::id("volume", r.volume)?);
         let epoch = AttachEpoch(names::id("epoch", r.epoch)?);
         self.lead().await?;
         let unclean = Command::DetachUnclean { volume, epoch };
-        self.propose(
-            None,
-            if r.unclean { unclean } else { Command::DetachVolume { volume, epoch } },
-        )
-        .await?;
+        let clean = Command::DetachVolume { volume, epoch };
+        self.propose(if r.unclean { unclean } else { clean }).await?;
         self.hub.detached(volume, epoch);
         Ok(mds::Empty {})
     }
 
     /// Like [`Core::lead`], for an attached client. Metadata without any chunkserver comes from a
     /// wiped MDS, which must not tell a guest that its disk is gone.
-    async fn lead_for_guest(&self) -> Result<(), CallError> {
+    async fn lead_for_guest(&self) -> Result<()> {
         self.lead().await?;
         let is_new = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()))?;
         if is_new { Err(CallError::AgeUnknown) } else { Ok(()) }
     }
 
-    pub(crate) async fn watch_attach(
-        &self,
-        r: mds::WatchAttachRequest,
-    ) -> Result<EventStream, CallError> {
+    pub(crate) async fn watch_attach(&self, r: mds::WatchAttachRequest) -> Result<EventStream> {
         let (volume, epoch) = (VolumeId(r.volume), AttachEpoch(r.epoch));
         self.lead_for_guest().await?;
         let row = self.read(|tx| attach::current(tx, volume, epoch))?;
@@ -216,22 +186,14 @@ impl Core {
         Ok(stream)
     }
 
-    pub(crate) async fn ack_hold(&self, r: mds::AckHoldRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn ack_hold(&self, r: mds::AckHoldRequest) -> Result<mds::Empty> {
         self.lead_for_guest().await?;
-        if self.hub.acknowledge(VolumeId(r.volume), AttachEpoch(r.epoch), r.token) {
-            Ok(mds::Empty {})
-        } else {
-            Err(CallError::NoSuchHold)
-        }
+        let is_pending = self.hub.acknowledge(VolumeId(r.volume), AttachEpoch(r.epoch), r.token);
+        if is_pending { Ok(mds::Empty {}) } else { Err(CallError::NoSuchHold) }
     }
 
-    pub(crate) async fn get_layout(
-        &self,
-        r: mds::GetLayoutRequest,
-    ) -> Result<mds::Layout, CallError> {
-        if r.count as usize > LAYOUT_SEGMENTS_MAX {
-            return Err(CallError::TooMany { what: "segments", max: LAYOUT_SEGMENTS_MAX });
-        }
+    pub(crate) async fn get_layout(&self, r: mds::GetLayoutRequest) -> Result<mds::Layout> {
+        names::at_most(LAYOUT_SEGMENTS_MAX, "segments", r.count as usize)?;
         let layer = LayerId(names::id("layer", r.layer)?);
         self.lead_for_guest().await?;
         let rows = self.read(|tx| {
@@ -240,9 +202,7 @@ impl Core {
             } else if r.live {
                 // After a rollback, a live reader must not read the old layer's gaps as zeros.
                 let volume: Option<VolumeRow> = tx.get(&VolumeId(r.volume))?;
-                volume
-                    .filter(|volume| volume.layer == layer)
-                    .ok_or(CommandRefusal::NoSuchLayer(layer))?;
+                volume.filter(|v| v.layer == layer).ok_or(CommandRefusal::NoSuchLayer(layer))?;
             }
             let row: Option<LayerRow> = tx.get(&layer)?;
             let row = row.filter(|l| !l.dropping).ok_or(CommandRefusal::NoSuchLayer(layer))?;
@@ -255,7 +215,7 @@ impl Core {
     pub(crate) async fn allocate_segment(
         &self,
         r: mds::AllocateSegmentRequest,
-    ) -> Result<mds::Layout, CallError> {
+    ) -> Result<mds::Layout> {
         let wanted = WantedSegment {
             volume: VolumeId(names::id("volume", r.volume)?),
             epoch: AttachEpoch(names::id("epoch", r.epoch)?),
@@ -263,52 +223,55 @@ impl Core {
             index: SegmentIndex(r.index),
         };
         self.lead_for_guest().await?;
-        let row = match self.read(|tx| attach::placed(tx, wanted))? {
-            Some(row) => row,
+        let (mut copysets, sealing) = match self.read(|tx| attach::placed(tx, wanted))? {
+            Some(row) => (row.copysets, row.sealing),
             None => self.place(wanted).await?,
         };
-        let copysets = match row.sealing {
-            None => row.copysets,
-            Some(_) => {
-                let open = |tx: &crate::machine::tx::Tx<'_>| {
-                    let row = attach::placed(tx, wanted)?;
-                    Ok(row.filter(|row| row.sealing.is_none()).map(|row| row.copysets))
-                };
-                self.wait_for_tasks("sealing the new segment", SEAL_TIMEOUT, open).await?
-            }
-        };
+        if sealing.is_some() {
+            let open = |tx: &Tx<'_>| {
+                let row = attach::placed(tx, wanted)?;
+                Ok(row.filter(|row| row.sealing.is_none()).map(|row| row.copysets))
+            };
+            copysets = self.wait_for_tasks("sealing the new segment", SEAL_TIMEOUT, open).await?;
+        }
         Ok(convert::layout(wanted.layer, [(wanted.index, copysets)]))
     }
 
-    async fn place(&self, wanted: WantedSegment) -> Result<SegmentRow, CallError> {
+    /// Returns the segment's copysets, and the seal that must be done before it is used.
+    async fn place(&self, wanted: WantedSegment) -> Result<(Vec<CopysetId>, Option<u64>)> {
         let pool = self.read(|tx| Ok(tx.expect::<LayerRow>(&wanted.layer)?.pool))?;
         let candidates = self.candidates(pool)?;
         let copysets =
             segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom)?;
         let WantedSegment { volume, epoch, layer, index } = wanted;
-        match self
-            .propose(None, Command::AllocateSegment { volume, epoch, layer, index, copysets })
-            .await?
-        {
-            CommandOutcome::Segment { copysets, sealing } => {
-                Ok(SegmentRow { copysets, sealing, seq: ogee_common::id::VolumeSeq(0) })
-            }
-            _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
+        let command = Command::AllocateSegment { volume, epoch, layer, index, copysets };
+        match self.propose(command).await? {
+            CommandOutcome::Segment { copysets, sealing } => Ok((copysets, sealing)),
+            _ => Err(CallError::OTHER_OUTCOME),
         }
     }
 
-    /// The reachable copysets of a pool, weighted by free space.
-    ///
-    /// # Errors
-    /// `Unavailable` when none is reachable.
-    pub(super) fn candidates(
-        &self,
-        pool: PoolId,
-    ) -> Result<Vec<segments::CandidateCopyset>, CallError> {
-        let rows = self.read(|tx| Ok(tx.scan::<CopysetRow>(&(), None, usize::MAX)?))?;
-        let disks = self.disks()?;
-        let of_pool = rows.iter().filter(|(_, row)| row.pool == pool);
-        let reachable: Vec<_> = of_pool.filter_map(|(id, row)| weigh(*id, row, &disks)).collect();
+    /// The copysets of a pool that have a majority up, each weighted by the room for new data on
+    /// its fullest disk. Fails with `Unavailable` if there is none.
+    pub(super) fn candidates(&self, pool: PoolId) -> Result<Vec<CandidateCopyset>> {
+        let rows = self.rows::<CopysetRow>()?;
+        let mut disks = HashMap::new();
+        for (id, row) in self.rows::<ChunkserverRow>()? {
+            let room_bytes = match self.live.vitals(id).0 {
+                Some(v) if v.full => 0,
+                Some(v) => v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes)),
+                None => row.capacity_bytes,
+            };
+            disks.insert(id, (self.live.is_up(id), room_bytes));
+        }
+        let mut reachable = vec![];
+        for (id, row) in rows.into_iter().filter(|(_, row)| row.pool == pool) {
+            let hosts = || row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
+            if 2 * hosts().filter(|(up, _)| *up).count() > row.replicas.len() {
+                let weight = hosts().map(|(_, room_bytes)| *room_bytes).fold(u64::MAX, u64::min);
+                reachable.push(CandidateCopyset { id, weight });
+            }
+        }
         if reachable.is_empty() { Err(CallError::NoCopyset) } else { Ok(reachable) }
     }
 }

@@ -1,14 +1,13 @@
 //! Calls that create, list and complete volumes based on backups.
 
-use super::status::CallError;
-use super::volumes::volume;
-use super::{Core, names};
-use crate::liveness::Health;
+use super::status::{CallError, Result};
+use super::{Core, RequestId, names};
 use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
 use crate::machine::command::{Command, CommandOutcome};
+use crate::machine::info::page;
 use crate::machine::namespace;
 use crate::machine::row::{
-    BackupRow, ChunkserverRow, ClusterRow, CopysetRow, PoolNameRow, VolumeOptionsRow, VolumeRow,
+    BackupRow, ChunkserverRow, ClusterRow, CopysetRow, PoolNameRow, VolumeRow,
 };
 use crate::refusal::CommandRefusal;
 use crate::segments;
@@ -16,7 +15,6 @@ use ogee_common::id::{ChunkserverId, LayerId, PoolId};
 use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, SEGMENT_BYTES, VOLUME_BYTES_MAX,
 };
-use ogee_common::qos::VolumeLimits;
 use ogee_common::rng;
 use ogee_proto::data::PASTE_SINCE;
 use ogee_proto::mds;
@@ -40,20 +38,15 @@ pub(super) fn message((layer, row, path): ListedBackup) -> mds::BackupParent {
 }
 
 /// Validates the backup in a request. Fails with `InvalidArgument`.
-fn row_of(parent: &mds::BackupParent) -> Result<BackupRow, CallError> {
-    let digest = |what, bytes: &[u8]| -> Result<[u8; 32], CallError> {
+fn row_of(parent: &mds::BackupParent) -> Result<BackupRow> {
+    let digest = |what, bytes: &[u8]| -> Result<[u8; 32]> {
         bytes.try_into().map_err(|_| CallError::Argument { what, wanted: "32 bytes" })
     };
     let blocks = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
-    if !blocks.contains(&parent.block_bytes) || !parent.block_bytes.is_power_of_two() {
-        return Err(CallError::Argument {
-            what: "block size",
-            wanted: "256 KiB, 512 KiB or 1 MiB",
-        });
-    }
-    if parent.size_bytes == 0 || parent.size_bytes > VOLUME_BYTES_MAX {
-        return Err(CallError::Argument { what: "size of the backup", wanted: "1 byte to 64 TiB" });
-    }
+    let is_block = blocks.contains(&parent.block_bytes) && parent.block_bytes.is_power_of_two();
+    names::require(is_block, "block size", "256 KiB, 512 KiB or 1 MiB")?;
+    let is_size = (1..=VOLUME_BYTES_MAX).contains(&parent.size_bytes);
+    names::require(is_size, "size of the backup", "1 byte to 64 TiB")?;
     Ok(BackupRow {
         repository: names::name("repository", &parent.repository)?,
         backup: names::id("backup", parent.backup)?,
@@ -68,18 +61,14 @@ impl Core {
     /// Creates a volume based on a backup.
     pub(crate) async fn create_lazy_volume(
         &self,
-        id: Option<[u8; 16]>,
+        id: RequestId,
         r: mds::CreateLazyVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let missing = |what| CallError::Argument { what, wanted: "there must be one" };
         let (wish, parent) =
             (r.volume.ok_or(missing("volume"))?, r.backup.ok_or(missing("backup"))?);
         let (path, owner) = (names::path("path", &wish.path)?, names::owner(&wish.owner)?);
-        let pool =
-            if wish.pool.is_empty() { String::new() } else { names::name("pool", &wish.pool)? };
-        let limits = names::limit_changes(wish.limits.as_ref())?.apply(VolumeLimits::NONE);
-        let options =
-            VolumeOptionsRow { sector_bytes: names::sector_bytes(wish.sector_bytes)?, limits };
+        let (pool, options) = names::pool_and_options(&wish)?;
         let backup = row_of(&parent)?;
         self.lead().await?;
         let pool_id = self.read(|tx| namespace::pool(tx, &pool))?;
@@ -101,7 +90,7 @@ impl Core {
             backup,
             placements,
         };
-        self.described(volume(self.propose(id, command).await?)?)
+        self.described(self.change_volume(id, command).await?)
     }
 
     /// Refuses a pool in which a chunkserver does not support pastes and masking zeroings. As a
@@ -116,14 +105,14 @@ impl Core {
     /// # Errors
     /// `InvalidArgument` for an older chunkserver; `Unavailable` if one with replicas has not
     /// reported.
-    fn check_protocol(&self, pool: PoolId) -> Result<(), CallError> {
+    fn check_protocol(&self, pool: PoolId) -> Result<()> {
         let (hosts, members) = self.read(|tx| {
-            let copysets = tx.scan::<CopysetRow>(&(), None, usize::MAX)?;
+            let copysets = tx.all::<CopysetRow>()?;
             let of_pool = copysets.into_iter().filter(|(_, row)| row.pool == pool);
             let hosts: BTreeSet<ChunkserverId> =
                 of_pool.flat_map(|(_, row)| row.replicas).map(|r| r.chunkserver).collect();
             let mut members = vec![];
-            for (id, row) in tx.scan::<ChunkserverRow>(&(), None, usize::MAX)? {
+            for (id, row) in tx.all::<ChunkserverRow>()? {
                 if tx.get::<PoolNameRow>(&row.pool)?.is_some_and(|PoolNameRow(id)| id == pool) {
                     members.push(id);
                 }
@@ -134,7 +123,7 @@ impl Core {
         for id in members.into_iter().chain(hosts.iter().copied()).collect::<BTreeSet<_>>() {
             match self.live.vitals(id).0.map(|v| v.protocol) {
                 Some(version) if version >= u32::from(PASTE_SINCE) => {}
-                _ if !hosts.contains(&id) && self.live.health(id) != Health::Up => {}
+                _ if !hosts.contains(&id) && !self.live.is_up(id) => {}
                 Some(_) => old.push(id),
                 None => unheard.push(id),
             }
@@ -149,15 +138,13 @@ impl Core {
     pub(crate) async fn complete_backup_parent(
         &self,
         r: mds::CompleteBackupParentRequest,
-    ) -> Result<mds::Empty, CallError> {
+    ) -> Result<mds::Empty> {
         let layer = LayerId(names::id("layer", r.layer)?);
-        match self.propose(None, Command::CompleteBackup { layer }).await? {
-            CommandOutcome::Done => {
-                self.tell_complete(layer);
-                Ok(mds::Empty {})
-            }
-            _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
+        if self.propose(Command::CompleteBackup { layer }).await? != CommandOutcome::Done {
+            return Err(CallError::OTHER_OUTCOME);
         }
+        self.tell_complete(layer);
+        Ok(mds::Empty {})
     }
 
     /// Notifies the writers of this layer and its descendants. This is only an optimization: a
@@ -178,39 +165,27 @@ impl Core {
     pub(crate) async fn list_backup_parents(
         &self,
         r: mds::ListBackupParentsRequest,
-    ) -> Result<mds::BackupParentList, CallError> {
+    ) -> Result<mds::BackupParentList> {
         self.lead().await?;
-        let (mut listed, cluster) = self.read(|tx| {
+        let (listed, cluster) = self.read(|tx| {
             let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
             Ok((backups::list(tx, LayerId(r.after), LISTED_MAX + 1)?, cluster.cluster))
         })?;
-        let more = listed.len() > LISTED_MAX;
-        listed.truncate(LISTED_MAX);
-        Ok(mds::BackupParentList {
-            parents: listed.into_iter().map(message).collect(),
-            more,
-            cluster: cluster.to_vec().into(),
-        })
+        let (listed, more) = page(listed, LISTED_MAX);
+        let parents = listed.into_iter().map(message).collect();
+        Ok(mds::BackupParentList { parents, more, cluster: cluster.to_vec().into() })
     }
 
     /// The backup that a layer depends on, if any.
-    pub(super) fn backup_below(
-        &self,
-        layer: LayerId,
-    ) -> Result<Option<mds::BackupParent>, CallError> {
-        self.read(|tx| {
-            Ok(backups::below(tx, layer)?.map(|(layer, row)| message((layer, row, None))))
-        })
+    pub(super) fn backup_below(&self, layer: LayerId) -> Result<Option<mds::BackupParent>> {
+        let below = self.read(|tx| backups::below(tx, layer))?;
+        Ok(below.map(|(layer, row)| message((layer, row, None))))
     }
 
     /// For clients that cannot read backups: fails with `InvalidArgument` if the layer needs one.
-    pub(super) fn check_reads_backups(&self, layer: LayerId) -> Result<(), CallError> {
-        match self.backup_below(layer)? {
-            Some(parent) => {
-                Err(CommandRefusal::NeedsBackup { repository: parent.repository }.into())
-            }
-            None => Ok(()),
-        }
+    pub(super) fn check_reads_backups(&self, layer: LayerId) -> Result<()> {
+        let Some(parent) = self.backup_below(layer)? else { return Ok(()) };
+        Err(CommandRefusal::NeedsBackup { repository: parent.repository }.into())
     }
 }
 

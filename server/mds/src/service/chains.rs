@@ -5,12 +5,12 @@
 //! Invariant: a leader crash loses no work, because the next leader scans all layers again.
 
 use super::Core;
-use super::status::CallError;
+use super::status::Result;
 use crate::machine::command::Command;
 use crate::machine::flatten;
 use crate::machine::row::LayerRow;
 use ogee_common::id::LayerId;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// Layers scanned per call. With 100,000 snapshots a full pass takes a few minutes.
 const LAYERS_PER_TURN: usize = 512;
@@ -22,11 +22,11 @@ pub(crate) struct Chains(Mutex<Option<LayerId>>);
 impl Core {
     /// Scans the next layers and flattens those that are due. After an error, the next pass
     /// retries.
-    pub(crate) async fn cut_long_chains(&self) -> Result<(), CallError> {
+    pub(crate) async fn cut_long_chains(&self) -> Result<()> {
         if self.level()? == 0 {
             return Ok(());
         }
-        let after = *self.chains.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let after = *self.chains.0.lock();
         let (last, due) = self.read(|tx| {
             let page = tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_TURN)?;
             let mut due = vec![];
@@ -38,9 +38,9 @@ impl Core {
             let is_full = page.len() == LAYERS_PER_TURN;
             Ok((page.last().map(|(id, _)| *id).filter(|_| is_full), due))
         })?;
-        *self.chains.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+        *self.chains.0.lock() = last;
         for layer in due {
-            self.propose(None, Command::FlattenLayer { layer }).await?;
+            self.propose(Command::FlattenLayer { layer }).await?;
             tracing::info!(target: "controlpath", %layer, "a long chain of layers is cut: this one is flattened");
         }
         Ok(())

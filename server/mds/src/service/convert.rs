@@ -2,17 +2,24 @@
 
 use super::backups::message;
 use crate::machine::command::{Grant, SnapshotInfo, VolumeInfo};
-use crate::machine::flatten::FlattenProgress;
 use crate::machine::info::ListingEntry;
-use crate::machine::row::{Hold, ParentRef, TaskKind, TaskRow, VolumeOptionsRow};
-use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
+use crate::machine::row::{Hold, ReplicaRow, VolumeOptionsRow};
+use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};
 use ogee_proto::mds;
+use std::collections::HashMap;
 
-pub(crate) fn volume(
-    v: VolumeInfo,
-    options: VolumeOptionsRow,
-    flatten: FlattenProgress,
-) -> mds::Volume {
+/// A count as messages carry it.
+pub(crate) fn count_of(n: usize) -> u32 {
+    u32::try_from(n).unwrap_or(u32::MAX)
+}
+
+/// `addrs` has the addresses of the chunkservers.
+pub(crate) fn replica(r: &ReplicaRow, addrs: &HashMap<ChunkserverId, String>) -> mds::Replica {
+    let addr = addrs.get(&r.chunkserver).cloned().unwrap_or_default();
+    mds::Replica { replica: r.replica.0, chunkserver: r.chunkserver.0, addr }
+}
+
+pub(crate) fn volume(v: VolumeInfo, options: VolumeOptionsRow) -> mds::Volume {
     mds::Volume {
         id: v.id.0,
         path: v.path,
@@ -27,24 +34,18 @@ pub(crate) fn volume(
         attach_epoch: v.epoch.0,
         attached: v.attached_by.is_some(),
         depth: v.depth,
-        directory: false,
         attached_by: v.attached_by.unwrap_or_default(),
         pool: v.pool.0,
-        flatten_done: flatten.done,
-        flatten_total: flatten.total,
         limits: Some(options.limits.into()),
         sector_bytes: options.sector_bytes,
-        backup: None,
-        trash_hours: None,
+        ..mds::Volume::default()
     }
 }
 
 impl From<ListingEntry> for mds::Volume {
     fn from(listed: ListingEntry) -> Self {
         match listed {
-            ListingEntry::Volume(info, options) => {
-                volume(*info, options, FlattenProgress::default())
-            }
+            ListingEntry::Volume(info, options) => volume(*info, options),
             ListingEntry::Folder(path) => Self { path, directory: true, ..Self::default() },
         }
     }
@@ -75,17 +76,14 @@ impl From<SnapshotInfo> for mds::Snapshot {
 }
 
 pub(crate) fn grant(g: Grant, options: VolumeOptionsRow) -> mds::AttachGrant {
+    let ancestor = |(l, s): (LayerId, VolumeSeq)| mds::Ancestor { layer: l.0, seq: s.0 };
     mds::AttachGrant {
-        volume: Some(volume(g.volume, options, FlattenProgress::default())),
+        volume: Some(volume(g.volume, options)),
         layer: g.layer.0,
         seq: g.seq.0,
         epoch: g.epoch.0,
         size_bytes: g.size_bytes,
-        ancestry: g
-            .ancestry
-            .into_iter()
-            .map(|(l, s)| mds::Ancestor { layer: l.0, seq: s.0 })
-            .collect(),
+        ancestry: g.ancestry.into_iter().map(ancestor).collect(),
         cluster: g.cluster.to_vec().into(),
         backup: g.backup.map(|(layer, row)| message((layer, row, None))),
     }
@@ -100,29 +98,4 @@ pub(crate) fn layout(
         copysets: copysets.into_iter().map(|c| c.0).collect(),
     };
     mds::Layout { layer: layer.0, segments: segments.into_iter().map(segment).collect() }
-}
-
-/// Converts a task for a chunkserver. `ancestry` is its layer's current ancestry; `steps` allows an
-/// incremental merge.
-pub(crate) fn task(
-    id: u64,
-    row: &TaskRow,
-    copysets: Vec<u32>,
-    ancestry: &[ParentRef],
-    steps: bool,
-) -> mds::LayerTask {
-    use mds::layer_task::Kind;
-    let kind = match row.kind {
-        TaskKind::Seal(seq) => Kind::Seal(seq.0),
-        TaskKind::DropLayer => Kind::DropLayer(mds::Empty {}),
-        TaskKind::DropVersion { after, seq, next } => {
-            Kind::DropVersion(mds::DropVersion { after: after.0, seq: seq.0, next: next.0, steps })
-        }
-        TaskKind::Flatten { needed } => {
-            let chain =
-                ancestry.iter().map(|p| mds::Ancestor { layer: p.layer.0, seq: p.seq.0 }).collect();
-            Kind::Flatten(mds::Flatten { needed: needed.0, chain })
-        }
-    };
-    mds::LayerTask { id, layer: row.layer.0, copysets, kind: Some(kind) }
 }

@@ -4,7 +4,8 @@
 //! current, so a chunkserver's copy never goes back in time. Copying takes at most a few percent of
 //! the leader's time, however many volumes there are.
 
-use super::status::CallError;
+use super::convert::count_of;
+use super::status::{CallError, Result};
 use super::{Core, age};
 use crate::machine::row::Mark;
 use bytes::Bytes;
@@ -12,8 +13,9 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A chunkserver gets a copy at most this often.
@@ -47,20 +49,12 @@ struct CopiesState {
 pub(crate) struct Copies(Mutex<CopiesState>);
 
 impl Copies {
-    fn lock(&self) -> MutexGuard<'_, CopiesState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether a chunkserver should fetch a copy now. `rank` is its position in its pool, by id.
     pub(super) fn is_due(&self, id: ChunkserverId, rank: usize, has: Mark, now: Mark) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let slower = if rank < KEEPERS { 1 } else { OTHERS_SLOWER };
         let interval = INTERVAL_MIN.max(state.took * SHARE) * slower;
-        let due = state
-            .given
-            .get(&id)
-            .is_none_or(|at| clock::now().saturating_duration_since(*at) >= interval);
-        if has == now || !due {
+        if has == now || state.given.get(&id).is_some_and(|at| at.elapsed() < interval) {
             return false;
         }
         state.given.insert(id, clock::now());
@@ -72,22 +66,19 @@ impl Core {
     pub(crate) async fn copy_metadata(
         &self,
         r: mds::CopyMetadataRequest,
-    ) -> Result<mds::CopyMetadataReply, CallError> {
+    ) -> Result<mds::CopyMetadataReply> {
         self.lead().await?;
         let copy = match r.copy {
             0 => self.newest_copy().await?,
-            id => self
-                .copies
-                .lock()
-                .last
-                .clone()
-                .filter(|copy| copy.id == id)
-                .ok_or(CallError::CopyGone)?,
+            id => {
+                let last = self.copies.0.lock().last.clone();
+                last.filter(|copy| copy.id == id).ok_or(CallError::CopyGone)?
+            }
         };
         let page = copy.pages.get(r.page as usize).cloned().ok_or(CallError::CopyGone)?;
         Ok(mds::CopyMetadataReply {
             copy: copy.id,
-            pages: u32::try_from(copy.pages.len()).unwrap_or(u32::MAX),
+            pages: count_of(copy.pages.len()),
             page,
             mark: Some(age::message(copy.mark)),
             cluster: copy.cluster.to_vec().into(),
@@ -99,9 +90,9 @@ impl Core {
     ///
     /// # Errors
     /// `Unavailable`.
-    pub(super) async fn newest_copy(&self) -> Result<Arc<Copy>, CallError> {
+    pub(super) async fn newest_copy(&self) -> Result<Arc<Copy>> {
         let now = self.read(crate::machine::age::mark)?;
-        if let Some(copy) = self.copies.lock().last.clone().filter(|copy| copy.mark == now) {
+        if let Some(copy) = self.copies.0.lock().last.clone().filter(|copy| copy.mark == now) {
             return Ok(copy);
         }
         let began = clock::now();
@@ -109,8 +100,8 @@ impl Core {
         let copy =
             Copy { id: rng::nonzero_u64(), cluster, mark, taken_unix_ms: clock::unix_ms(), pages };
         let copy = Arc::new(copy);
-        let mut state = self.copies.lock();
-        state.took = clock::now().saturating_duration_since(began);
+        let mut state = self.copies.0.lock();
+        state.took = began.elapsed();
         state.last = Some(copy.clone());
         Ok(copy)
     }

@@ -15,14 +15,14 @@
 //! - If the leader dies before it confirms, the next leader's `duties` or the next snapshot of one
 //!   of the volumes drops the group. An unfinished group is never mistaken for a complete one.
 
-use super::Core;
 use super::hold::{ATTEMPTS, Held};
-use super::names;
 use super::ops::VolumeOpGuard;
 use super::snapshots::detached;
-use super::status::CallError;
-use crate::machine::command::{Command, CommandOutcome, DecodeError, GroupPart, SnapshotInfo};
+use super::status::{CallError, Result};
+use super::{Core, names};
+use crate::machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
 use crate::machine::row::{Hold, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
+use crate::machine::tx::Tx;
 use crate::machine::{attach, groups};
 use crate::refusal::CommandRefusal;
 use futures_util::future::join_all;
@@ -50,10 +50,10 @@ struct GroupClient {
 
 type Group = (SnapshotGroupId, Vec<SnapshotInfo>);
 
-fn group(outcome: CommandOutcome) -> Result<Group, CallError> {
+fn group(outcome: CommandOutcome) -> Result<Group> {
     match outcome {
         CommandOutcome::Group { group, snapshots } => Ok((group, snapshots)),
-        _ => Err(CallError::Answer(DecodeError::Trailing)),
+        _ => Err(CallError::OTHER_OUTCOME),
     }
 }
 
@@ -69,14 +69,14 @@ impl Core {
     pub(crate) async fn create_snapshot_group(
         self: &Arc<Self>,
         r: mds::CreateSnapshotGroupRequest,
-    ) -> Result<mds::SnapshotGroup, CallError> {
+    ) -> Result<mds::SnapshotGroup> {
         let members = names::group(&r.members)?;
         self.lead().await?;
         let wanted = members.into_iter().map(|(path, name)| {
             let volume = self.volume_at(&path)?;
             Ok(GroupVolume { volume, path, name })
         });
-        let wanted = wanted.collect::<Result<Vec<_>, CallError>>()?;
+        let wanted = wanted.collect::<Result<Vec<_>>>()?;
         let core = self.clone();
         let taken = detached(async move {
             let mut volumes: Vec<VolumeId> = wanted.iter().map(|w| w.volume).collect();
@@ -88,17 +88,15 @@ impl Core {
             core.snapshot_group(&wanted, &turns).await
         });
         let (group, snapshots) = taken.await?;
-        Ok(mds::SnapshotGroup {
-            group: group.0,
-            snapshots: snapshots.into_iter().map(Into::into).collect(),
-        })
+        let snapshots = snapshots.into_iter().map(Into::into).collect();
+        Ok(mds::SnapshotGroup { group: group.0, snapshots })
     }
 
     async fn snapshot_group(
         &self,
         wanted: &[GroupVolume],
         turns: &[VolumeOpGuard],
-    ) -> Result<Group, CallError> {
+    ) -> Result<Group> {
         let mut attempts = ATTEMPTS;
         let until = clock::now() + HOLD_RELEASE_AFTER;
         loop {
@@ -114,31 +112,22 @@ impl Core {
         }
     }
 
-    async fn group_once(&self, wanted: &[GroupVolume]) -> Result<Group, CallError> {
+    async fn group_once(&self, wanted: &[GroupVolume]) -> Result<Group> {
         let mut parts = vec![];
         for GroupVolume { volume, path, name } in wanted {
-            let expected = self.read(|tx| {
-                let row: VolumeRow = tx
-                    .get(volume)?
-                    .ok_or_else(|| CommandRefusal::NoSuchVolume { path: path.clone() })?;
-                attach::expected(tx, &row)
-            })?;
-            parts.push(GroupPart {
-                volume: *volume,
-                name: name.clone(),
-                expected,
-                hold: Hold::Detached,
-            });
+            let missing = || CommandRefusal::NoSuchVolume { path: path.clone() };
+            let expected =
+                self.read(|tx| attach::expected(tx, &tx.get(volume)?.ok_or_else(missing)?))?;
+            let (volume, name) = (*volume, name.clone());
+            parts.push(GroupPart { volume, name, expected, hold: Hold::Detached });
         }
-        let attached =
-            parts.iter().filter_map(|p| p.expected.attached.map(|epoch| (p.volume, epoch)));
+        let attached = parts.iter().filter_map(|p| Some((p.volume, p.expected.attached?)));
         let clients = join_all(attached.map(|(volume, epoch)| async move {
             GroupClient { volume, held: self.hold_client(volume, epoch).await }
         }));
         let clients = clients.await;
-        for (part, client) in
-            parts.iter_mut().filter(|p| p.expected.attached.is_some()).zip(&clients)
-        {
+        let attached = parts.iter_mut().filter(|p| p.expected.attached.is_some());
+        for (part, client) in attached.zip(&clients) {
             part.hold = if client.held.is_some() { Hold::Held } else { Hold::Bypassed };
         }
         let cut = self.cut(wanted, parts, &clients).await;
@@ -156,7 +145,7 @@ impl Core {
         wanted: &[GroupVolume],
         parts: Vec<GroupPart>,
         clients: &[GroupClient],
-    ) -> Result<Cut, CallError> {
+    ) -> Result<Cut> {
         let bypassed: Vec<VolumeId> =
             clients.iter().filter(|c| c.held.is_none()).map(|c| c.volume).collect();
         if bypassed.len() > 1 {
@@ -165,7 +154,7 @@ impl Core {
                 volumes: wanted.iter().filter(of).map(|w| w.path.clone()).collect(),
             });
         }
-        let (group, _) = group(self.propose(None, Command::CreateGroup { parts }).await?)?;
+        let (group, _) = group(self.propose(Command::CreateGroup { parts }).await?)?;
         let Some(bypassed) = bypassed.first() else {
             return Ok(Cut { group, sound: self.all_hold(clients) });
         };
@@ -176,25 +165,21 @@ impl Core {
             clients.iter().filter_map(|c| c.held).map(Held::lasts_until).fold(latest, Instant::min);
         let limit = until.saturating_duration_since(clock::now());
         let what = "sealing off a client that does not answer, while the others hold,";
-        let sealed = self
-            .wait_for_tasks(what, limit, |tx| {
-                Ok(groups::bypassed_are_sealed(tx, group)?.then_some(()))
-            })
-            .await;
-        if let Err(error) = sealed {
+        let sealed = |tx: &Tx<'_>| Ok(groups::bypassed_are_sealed(tx, group)?.then_some(()));
+        if let Err(error) = self.wait_for_tasks(what, limit, sealed).await {
             self.drop_group(group).await;
             return Err(error);
         }
         Ok(Cut { group, sound: self.all_hold(clients) })
     }
 
-    async fn end_group(&self, cut: Cut) -> Result<Group, CallError> {
+    async fn end_group(&self, cut: Cut) -> Result<Group> {
         let Cut { group: id, sound } = cut;
         if !sound {
             self.drop_group(id).await;
             return Err(CallError::HoldBroken);
         }
-        let confirmed = self.propose(None, Command::ConfirmGroup { group: id }).await;
+        let confirmed = self.propose(Command::ConfirmGroup { group: id }).await;
         if matches!(confirmed, Err(CallError::Refused(_))) {
             self.drop_group(id).await;
         }
@@ -203,10 +188,8 @@ impl Core {
 
     /// Whether every acknowledged hold is still unbroken. Ignores a bypassed client.
     fn all_hold(&self, clients: &[GroupClient]) -> bool {
-        let unbroken = |(volume, held): (VolumeId, Held)| {
-            self.hub.is_held(volume, held.token) && clock::now() < held.lasts_until()
-        };
-        clients.iter().filter_map(|c| c.held.map(|held| (c.volume, held))).all(unbroken)
+        let mut holds = clients.iter().filter_map(|c| Some((c.volume, c.held?)));
+        holds.all(|(volume, h)| self.hub.is_held(volume, h.token) && clock::now() < h.lasts_until())
     }
 
     fn let_go(&self, volume: VolumeId) {
@@ -215,29 +198,27 @@ impl Core {
 
     /// Best effort: `duties` drops the group later if this fails.
     async fn drop_group(&self, group: SnapshotGroupId) {
-        if let Err(error) = self.propose(None, Command::DropGroup { group }).await {
+        if let Err(error) = self.propose(Command::DropGroup { group }).await {
             tracing::info!(target: "controlpath", %group, error = %error, "a group is left to be dropped later");
         }
     }
 
     /// Drops unfinished groups of the locked volumes. No such group can still be in progress.
-    pub(super) async fn drop_leftovers(&self, turns: &[VolumeOpGuard]) -> Result<(), CallError> {
+    pub(super) async fn drop_leftovers(&self, turns: &[VolumeOpGuard]) -> Result<()> {
         let volumes: Vec<VolumeId> = turns.iter().map(VolumeOpGuard::volume).collect();
         let left = self.read(|tx| {
             let (mut left, mut may_be) = (BTreeSet::new(), false);
             for volume in &volumes {
                 // Fast check: the head counts unconfirmed snapshots. `duties` cleans up former
                 // heads.
-                let row = tx
-                    .get::<VolumeRow>(volume)?
-                    .map(|row| tx.expect::<LayerRow>(&row.layer))
-                    .transpose()?;
-                may_be |= row.is_some_and(|layer| layer.confirming > 0);
+                if let Some(row) = tx.get::<VolumeRow>(volume)? {
+                    may_be |= tx.expect::<LayerRow>(&row.layer)?.confirming > 0;
+                }
             }
             if !may_be {
                 return Ok(left);
             }
-            for (id, UnsettledRow) in tx.scan::<UnsettledRow>(&(), None, usize::MAX)? {
+            for (id, UnsettledRow) in tx.all::<UnsettledRow>()? {
                 let of_ours =
                     tx.get::<SnapshotRow>(&id)?.is_some_and(|row| volumes.contains(&row.volume));
                 left.extend(if of_ours { groups::under_way(tx, id)? } else { None });
@@ -245,7 +226,7 @@ impl Core {
             Ok(left)
         })?;
         for group in left {
-            self.propose(None, Command::DropGroup { group }).await?;
+            self.propose(Command::DropGroup { group }).await?;
         }
         Ok(())
     }

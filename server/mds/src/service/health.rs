@@ -1,8 +1,8 @@
 //! The health of the cluster as its MDS leader sees it, for `ogee status` and the metrics.
 
 use super::Core;
-use super::status::CallError;
-use crate::liveness::Health;
+use super::convert::count_of;
+use super::status::Result;
 use crate::machine::Step;
 use crate::machine::row::{
     ClusterRow, CopysetRow, DeletedVolumeRow, OutdatedRow, PoolRow, TaskRow, VolumeRow,
@@ -10,7 +10,7 @@ use crate::machine::row::{
 use crate::machine::tx::Tx;
 use crate::rebuild::ClusterScene;
 use crate::refusal::CommandRefusal;
-use ogee_common::id::{ChunkserverId, CopysetId};
+use ogee_common::id::CopysetId;
 use ogee_proto::{FEATURE_LEVEL, mds};
 use std::collections::HashMap;
 
@@ -42,26 +42,21 @@ impl CopysetHealth {
     }
 }
 
-fn count(n: usize) -> u32 {
-    u32::try_from(n).unwrap_or(u32::MAX)
-}
-
 /// The part of the status that is in the tables.
 fn recorded(tx: &Tx<'_>) -> Step<mds::ClusterStatusReply> {
     let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
-    let deleted: HashMap<_, _> =
-        tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)?.into_iter().collect();
-    let pools: HashMap<_, _> = tx.scan::<PoolRow>(&(), None, usize::MAX)?.into_iter().collect();
-    let mut volumes = tx.scan::<VolumeRow>(&(), None, usize::MAX)?;
+    let deleted: HashMap<_, _> = tx.all::<DeletedVolumeRow>()?.into_iter().collect();
+    let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
+    let mut volumes = tx.all::<VolumeRow>()?;
     volumes.retain(|(id, _)| !deleted.contains_key(id));
     let promised = volumes.iter().map(|(_, volume)| {
         volume.size_bytes * u64::from(pools.get(&volume.pool).map_or(1, |pool| pool.replicas))
     });
     Ok(mds::ClusterStatusReply {
         cluster: cluster.cluster.to_vec().into(),
-        volumes: count(volumes.len()),
+        volumes: count_of(volumes.len()),
         promised_bytes: promised.fold(0, u64::saturating_add),
-        tasks: count(tx.scan::<TaskRow>(&(), None, usize::MAX)?.len()),
+        tasks: count_of(tx.all::<TaskRow>()?.len()),
         outdated_by: tx.get::<OutdatedRow>(&())?.map_or(0, |row| row.chunkserver.0),
         ..mds::ClusterStatusReply::default()
     })
@@ -70,7 +65,7 @@ fn recorded(tx: &Tx<'_>) -> Step<mds::ClusterStatusReply> {
 impl Core {
     /// In the order of `scene.copysets`.
     pub(super) fn copyset_health(&self, scene: &ClusterScene) -> Vec<CopysetHealth> {
-        let is_up = |id: ChunkserverId| self.live.health(id) == Health::Up;
+        let is_up = |id| self.live.is_up(id);
         let full = self.live.full();
         let judge = |(id, row): &(CopysetId, CopysetRow)| {
             let hosts = || row.replicas.iter().map(|r| r.chunkserver);
@@ -93,56 +88,50 @@ impl Core {
         scene.copysets.iter().map(judge).collect()
     }
 
-    pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply, CallError> {
+    pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
         self.lead_at_any_age().await?;
         self.known_status(&self.scene()?)
     }
 
     /// The status as this node knows it, without a check that it still leads.
-    pub(crate) fn known_status(
-        &self,
-        scene: &ClusterScene,
-    ) -> Result<mds::ClusterStatusReply, CallError> {
+    pub(crate) fn known_status(&self, scene: &ClusterScene) -> Result<mds::ClusterStatusReply> {
         let term = self.log.lead().borrow().term;
         let (mut nodes, mds_may_fail) = self.mds_nodes()?;
         nodes.retain(|node| node.role != "removed");
         let health = self.copyset_health(scene);
         let copysets =
-            |test: fn(&CopysetHealth) -> bool| count(health.iter().filter(|h| test(h)).count());
+            |test: fn(&CopysetHealth) -> bool| count_of(health.iter().filter(|h| test(h)).count());
         let up = || scene.chunkservers.iter().filter(|(_, c)| c.up).map(|(id, _)| *id);
         let in_use = || scene.chunkservers.iter().filter(|(_, c)| !c.out);
         let rooms = || in_use().filter_map(|(id, c)| Some((id.0, c.room?)));
+        let nearly_full = rooms().filter(|(_, room)| room.is_nearly_full());
         let daemons = self.daemon_versions()?;
+        let older = daemons.iter().filter(|d| d.up && d.level < FEATURE_LEVEL);
         Ok(mds::ClusterStatusReply {
             mds: nodes,
             mds_may_fail,
             applied: self.log.applied(),
             term: term.0,
-            copysets: count(health.len()),
+            copysets: count_of(health.len()),
             copysets_with_leader: copysets(|h| h.led),
             copysets_degraded: copysets(|h| h.degraded),
             copysets_stopped: copysets(|h| h.stopped),
             copysets_at_risk: copysets(|h| h.at_risk),
-            replicas_stuck: count(health.iter().map(|h| h.stuck).sum()),
-            chunkservers: count(scene.chunkservers.len()),
-            chunkservers_up: count(up().count()),
-            chunkservers_unheard: count(up().filter(|id| !self.live.heard_of(*id)).count()),
-            chunkservers_full: count(self.live.full().len()),
+            replicas_stuck: count_of(health.iter().map(|h| h.stuck).sum()),
+            chunkservers: count_of(scene.chunkservers.len()),
+            chunkservers_up: count_of(up().count()),
+            chunkservers_unheard: count_of(up().filter(|id| !self.live.heard_of(*id)).count()),
+            chunkservers_full: count_of(self.live.full().len()),
             slow: up().filter(|id| self.live.slow(*id).is_some()).map(|id| id.0).collect(),
-            nearly_full: rooms()
-                .filter(|(_, room)| room.is_nearly_full())
-                .map(|(id, _)| id)
-                .collect(),
+            nearly_full: nearly_full.map(|(id, _)| id).collect(),
             capacity_bytes: rooms().map(|(_, room)| room.capacity_bytes).sum(),
             free_bytes: rooms().map(|(_, room)| room.free_bytes).sum(),
-            moves: count(scene.moves.len()),
-            moves_waiting: count(scene.waiting()),
-            orphans: count(self.live.orphans().len()),
-            schedules_failing: count(self.schedules_failing()?),
+            moves: count_of(scene.moves.len()),
+            moves_waiting: count_of(scene.waiting()),
+            orphans: count_of(self.live.orphans().len()),
+            schedules_failing: count_of(self.schedules_failing()?),
             upgrading: self.level()? < FEATURE_LEVEL,
-            daemons_older: count(
-                daemons.iter().filter(|d| d.up && d.level < FEATURE_LEVEL).count(),
-            ),
+            daemons_older: count_of(older.count()),
             ..self.read(recorded)?
         })
     }

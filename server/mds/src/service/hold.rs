@@ -18,10 +18,10 @@
 
 use super::Core;
 use super::ops::VolumeOpGuard;
-use super::status::CallError;
+use super::status::{CallError, Result};
 use crate::machine::attach;
 use crate::machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
-use crate::machine::row::{Hold, VolumeRow};
+use crate::machine::row::Hold;
 use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{AttachEpoch, VolumeId};
@@ -51,13 +51,10 @@ impl Held {
 }
 
 /// Extracts the snapshot from a command's outcome.
-///
-/// # Errors
-/// As [`super::volumes::volume`].
-pub(crate) fn snapshot(outcome: CommandOutcome) -> Result<SnapshotInfo, CallError> {
+pub(crate) fn snapshot(outcome: CommandOutcome) -> Result<SnapshotInfo> {
     match outcome {
         CommandOutcome::Snapshot(info) => Ok(*info),
-        _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
+        _ => Err(CallError::OTHER_OUTCOME),
     }
 }
 
@@ -67,21 +64,19 @@ impl Core {
         &self,
         turn: &VolumeOpGuard,
         name: Option<&str>,
-    ) -> Result<SnapshotInfo, CallError> {
+    ) -> Result<SnapshotInfo> {
         let volume = turn.volume();
         let mut attempts = ATTEMPTS;
         loop {
             self.lead().await?;
             self.drop_leftovers(std::slice::from_ref(turn)).await?;
             let expected = self.read(|tx| {
-                let row: VolumeRow = tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
-                attach::expected(tx, &row)
+                attach::expected(tx, &tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?)
             })?;
             attempts -= 1;
             match self.snapshot_once(turn, name, expected).await {
-                Err(e)
-                    if attempts > 0
-                        && e.is_refusal(|r| matches!(r, CommandRefusal::Moved { .. })) => {}
+                Err(CallError::Refused(r))
+                    if attempts > 0 && matches!(*r, CommandRefusal::Moved { .. }) => {}
                 other => return other,
             }
         }
@@ -92,7 +87,7 @@ impl Core {
         turn: &VolumeOpGuard,
         name: Option<&str>,
         expected: ExpectedHead,
-    ) -> Result<SnapshotInfo, CallError> {
+    ) -> Result<SnapshotInfo> {
         let volume = turn.volume();
         let held = match expected.attached {
             Some(epoch) => self.hold_client(volume, epoch).await,
@@ -105,7 +100,7 @@ impl Core {
         };
         let name = name.map(str::to_owned);
         let committed =
-            self.propose(None, Command::CreateSnapshot { volume, name, expected, hold }).await;
+            self.propose(Command::CreateSnapshot { volume, name, expected, hold }).await;
         let unbroken = held.is_some_and(|h| self.hub.is_held(volume, h.token));
         self.hub.release(volume, || self.current(volume));
         let info = snapshot(committed?)?;
@@ -119,7 +114,7 @@ impl Core {
             tracing::warn!(target: "controlpath", %volume, snapshot = %info.id, "the hold broke; sealing instead");
             Command::SealSnapshot { snapshot: info.id }
         };
-        snapshot(self.propose(None, settle).await?)
+        snapshot(self.propose(settle).await?)
     }
 
     /// Asks the client to hold and waits for its acknowledgement. Returns `None` if the client is
@@ -128,8 +123,7 @@ impl Core {
         if !self.hub.is_alive(volume, epoch) {
             return None;
         }
-        let began = clock::now();
-        let deadline = began + HOLD_TIMEOUT;
+        let deadline = clock::now() + HOLD_TIMEOUT;
         tokio::time::timeout_at(deadline, self.hub.stream_open(volume, epoch)).await.ok()?;
         let since = clock::now();
         let (token, acknowledged) = self.hub.hold(volume, epoch)?;

@@ -8,8 +8,8 @@
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ServiceTaskId, Term};
 use ogee_common::limits::SERVICE_TASK_LEASE;
+use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The progress that an owner reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -38,13 +38,9 @@ struct LeasesState {
 pub(crate) struct Leases(Mutex<LeasesState>);
 
 impl Leases {
-    fn lock(&self) -> MutexGuard<'_, LeasesState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes that this node leads in `term`. Discards state from earlier terms.
     pub(crate) fn enter(&self, term: Term) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if term > state.term {
             *state = LeasesState { term, since: Some(clock::now()), ..LeasesState::default() };
         }
@@ -53,7 +49,7 @@ impl Leases {
     /// Renews the lease of the owner with this fence.
     pub(crate) fn heard(&self, task: ServiceTaskId, fence: u64, far: TaskProgress) {
         let lease = Lease { fence, heard: clock::now(), far };
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         // A call from the previous owner may arrive late.
         if state.leases.get(&task).is_none_or(|known| known.fence <= fence) {
             state.leases.insert(task, lease);
@@ -62,20 +58,20 @@ impl Leases {
 
     /// Whether the owner with this fence was silent for so long that another may take the task.
     pub(crate) fn has_lapsed(&self, task: ServiceTaskId, fence: u64) -> bool {
-        let state = self.lock();
+        let state = self.0.lock();
         let heard =
             state.leases.get(&task).filter(|l| l.fence == fence).map(|l| l.heard).or(state.since);
-        heard.is_some_and(|at| clock::now().saturating_duration_since(at) >= SERVICE_TASK_LEASE)
+        heard.is_some_and(|at| at.elapsed() >= SERVICE_TASK_LEASE)
     }
 
     /// The last progress that the owner with this fence reported, if any.
     pub(crate) fn far(&self, task: ServiceTaskId, fence: u64) -> Option<TaskProgress> {
-        self.lock().leases.get(&task).filter(|l| l.fence == fence).map(|l| l.far)
+        self.0.lock().leases.get(&task).filter(|l| l.fence == fence).map(|l| l.far)
     }
 
     /// Forgets all tasks but these.
     pub(crate) fn keep(&self, open: &HashSet<ServiceTaskId>) {
-        self.lock().leases.retain(|task, _| open.contains(task));
+        self.0.lock().leases.retain(|task, _| open.contains(task));
     }
 }
 

@@ -47,7 +47,7 @@ use self::ops::VolumeOps;
 use self::recovery::Recovery;
 use self::sightings::Sightings;
 use self::space::Spaces;
-use self::status::CallError;
+use self::status::{CallError, Result};
 pub(crate) use self::trash::Trash;
 use crate::claims::Claims;
 use crate::hub::{CurrentAttach, Hub};
@@ -56,14 +56,15 @@ use crate::liveness::Liveness;
 use crate::log::ReplicatedLog;
 use crate::machine::backups::below;
 use crate::machine::command::{Command, CommandOutcome, Envelope, decode_answer};
-use crate::machine::row::{RequestRow, VolumeRow};
+use crate::machine::row::{AttachRow, RequestRow, Row, VolumeRow};
 use crate::machine::tx::Tx;
 use crate::machine::{SharedRows, Step, level, namespace, options};
 use crate::nodes::book::NodeBook;
 use crate::nodes::watch::NodeWatch;
+use futures_util::future::BoxFuture;
 use ogee_common::clock;
 use ogee_common::id::VolumeId;
-use ogee_raft::{AddressBook as _, LeaderHint, RaftError};
+use ogee_raft::{AddressBook as _, RaftError};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -71,6 +72,9 @@ use tokio::sync::watch;
 
 /// Timeout for a command, after which its outcome is unknown. Longer than an election.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The id by which a client marks the retries of one request, if it does.
+type RequestId = Option<[u8; 16]>;
 
 /// The state that all calls share.
 pub(crate) struct Core {
@@ -150,7 +154,7 @@ impl Core {
     ///
     /// # Errors
     /// `NotLeader`, `Outdated`, `Unavailable`.
-    pub(crate) async fn lead(&self) -> Result<(), CallError> {
+    pub(crate) async fn lead(&self) -> Result<()> {
         self.lead_at_any_age().await?;
         self.wait_until_current().await
     }
@@ -159,11 +163,8 @@ impl Core {
     ///
     /// # Errors
     /// `NotLeader`, `Unavailable`.
-    pub(crate) async fn lead_at_any_age(&self) -> Result<(), CallError> {
-        let barrier = tokio::time::timeout(PROPOSE_TIMEOUT, self.log.read_barrier()).await;
-        let what = "the check who leads";
-        let barrier = barrier.map_err(|_| CallError::TimedOut { what, limit: PROPOSE_TIMEOUT })?;
-        let term = barrier.map_err(|e| self.raft_error(e))?;
+    pub(crate) async fn lead_at_any_age(&self) -> Result<()> {
+        let term = self.in_time("the check who leads", self.log.read_barrier()).await?;
         self.hub.enter(term);
         self.live.enter(term);
         self.claims.enter(term);
@@ -173,20 +174,35 @@ impl Core {
     }
 
     fn raft_error(&self, error: RaftError) -> CallError {
-        match error {
-            RaftError::NotLeader(LeaderHint { process, .. }) => {
-                let addr = self.nodes.addr(process);
-                CallError::NotLeader {
-                    leader: addr.map_or_else(String::new, |addr| addr.to_string()),
-                }
-            }
-            other => CallError::Raft(other),
-        }
+        let RaftError::NotLeader(hint) = error else { return CallError::Raft(error) };
+        let leader = self.nodes.addr(hint.process).map(|addr| addr.to_string());
+        CallError::NotLeader { leader: leader.unwrap_or_default() }
+    }
+
+    /// Waits for the log, at most for [`PROPOSE_TIMEOUT`].
+    async fn in_time<T>(
+        &self,
+        what: &'static str,
+        step: BoxFuture<'_, Result<T, RaftError>>,
+    ) -> Result<T> {
+        let result = tokio::time::timeout(PROPOSE_TIMEOUT, step).await;
+        let result = result.map_err(|_| CallError::TimedOut { what, limit: PROPOSE_TIMEOUT })?;
+        result.map_err(|e| self.raft_error(e))
     }
 
     /// Reads rows. Call [`Core::lead`] first.
-    pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> Step<T>) -> Result<T, CallError> {
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> Step<T>) -> Result<T> {
         self.shared.read(|tx| read(tx)).map_err(CallError::from)
+    }
+
+    /// Reads one row.
+    pub(crate) fn row<R: Row>(&self, key: &R::Key) -> Result<Option<R>> {
+        Ok(self.shared.read(|tx| tx.get(key))?)
+    }
+
+    /// Reads a whole table.
+    pub(crate) fn rows<R: Row>(&self) -> Result<Vec<(R::Key, R)>> {
+        Ok(self.shared.read(|tx| tx.all())?)
     }
 
     /// Proposes a command and waits until it is applied.
@@ -194,11 +210,12 @@ impl Core {
     /// # Errors
     /// The state machine's refusal; `NotFinalised`; `NotLeader`; `Unavailable`, after which the
     /// command may still be applied.
-    pub(crate) async fn propose(
-        &self,
-        request: Option<[u8; 16]>,
-        command: Command,
-    ) -> Result<CommandOutcome, CallError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<CommandOutcome> {
+        self.propose_once(None, command).await
+    }
+
+    /// Like [`Core::propose`], but a retry of the request gets the original answer.
+    async fn propose_once(&self, request: RequestId, command: Command) -> Result<CommandOutcome> {
         if crate::machine::age::is_of_client(&command) {
             self.lead().await?;
         }
@@ -207,28 +224,17 @@ impl Core {
             return Err(CallError::NotFinalised);
         }
         let envelope = Envelope { now_unix_ms: clock::unix_ms(), request, command };
-        let proposed = self.log.propose(envelope.encode().into());
-        let reply = match tokio::time::timeout(PROPOSE_TIMEOUT, proposed).await {
-            Ok(reply) => reply.map_err(|e| self.raft_error(e))?,
-            Err(_) => {
-                return Err(CallError::TimedOut { what: "the command", limit: PROPOSE_TIMEOUT });
-            }
-        };
+        let reply = self.in_time("the command", self.log.propose(envelope.encode().into())).await?;
         last_step::carried_out(&envelope.command);
         Ok(decode_answer(&reply)??)
     }
 
     /// The cached outcome of a retried request. Call this before any check, because the effects of
     /// the first attempt would make the check fail.
-    pub(crate) fn answered(
-        &self,
-        request: Option<[u8; 16]>,
-    ) -> Result<Option<CommandOutcome>, CallError> {
+    fn answered(&self, request: RequestId) -> Result<Option<CommandOutcome>> {
         let Some(request) = request else { return Ok(None) };
-        match self.read(|tx| Ok(tx.get::<RequestRow>(&request)?))? {
-            Some(row) => Ok(Some(decode_answer(&row.reply)??)),
-            None => Ok(None),
-        }
+        let Some(row) = self.row::<RequestRow>(&request)? else { return Ok(None) };
+        Ok(Some(decode_answer(&row.reply)??))
     }
 
     /// Runs `check` whenever layer tasks make progress, until it returns a value.
@@ -240,7 +246,7 @@ impl Core {
         what: &'static str,
         limit: Duration,
         check: impl Fn(&Tx<'_>) -> Step<Option<T>>,
-    ) -> Result<T, CallError> {
+    ) -> Result<T> {
         let mut progress = self.progress.subscribe();
         let wait = async {
             loop {
@@ -263,20 +269,9 @@ impl Core {
             let seq = namespace::head_seq(tx, &row)?.0;
             let limits = options::of(tx, volume)?.limits;
             let complete = below(tx, row.layer)?.is_none();
-            Ok(row.attached.map(|a| CurrentAttach {
-                epoch: a.epoch,
-                seq,
-                size_bytes: row.size_bytes,
-                limits,
-                complete,
-            }))
+            let Some(AttachRow { epoch, .. }) = row.attached else { return Ok(None) };
+            Ok(Some(CurrentAttach { epoch, seq, size_bytes: row.size_bytes, limits, complete }))
         });
         read.ok().flatten()
-    }
-}
-
-impl From<crate::refusal::CommandRefusal> for tonic::Status {
-    fn from(refusal: crate::refusal::CommandRefusal) -> Self {
-        CallError::from(refusal).into()
     }
 }

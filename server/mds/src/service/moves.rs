@@ -6,12 +6,12 @@
 //! committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only if
 //! the rows show it as replaced or being rebuilt in place. Unknown replicas are kept and listed.
 
-use super::status::CallError;
-use super::{Core, names};
+use super::convert::count_of;
+use super::status::{CallError, Result};
+use super::{Core, convert, names};
 use crate::balance::{self, LedCopyset};
-use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
-use crate::machine::moves::{self as machine_moves, ReplicaStatus, members_after};
+use crate::machine::moves::{ReplicaStatus, standing};
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
     RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
@@ -20,9 +20,9 @@ use crate::machine::tx::Tx;
 use crate::machine::{Step, backups, level};
 use crate::rebalance::{DiskRoom, Transfer};
 use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
-use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
+use ogee_common::{clock, sim};
 use ogee_proto::data::PASTE_SINCE;
 use ogee_proto::mds;
 use std::collections::{BTreeSet, HashMap};
@@ -32,52 +32,39 @@ use std::time::Duration;
 /// Minimum uptime before a chunkserver takes part in leadership transfers or rebalancing.
 pub(super) const STEADY_FOR: Duration = Duration::from_secs(10);
 
-/// The move-related part of a heartbeat reply.
-#[derive(Debug, Default)]
-pub(super) struct MoveOrders {
-    pub(super) join: Vec<mds::Join>,
-    pub(super) moves: Vec<mds::MoveOrder>,
-    pub(super) drop: Vec<mds::HeldReplica>,
-}
-
 impl Core {
     /// Collects the planners' input.
-    pub(crate) fn scene(&self) -> Result<ClusterScene, CallError> {
+    pub(crate) fn scene(&self) -> Result<ClusterScene> {
         self.read(|tx| {
-            let out: HashMap<ChunkserverId, OutRow> =
-                tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
             let mut scene = ClusterScene {
-                copysets: tx.scan::<CopysetRow>(&(), None, usize::MAX)?,
-                moves: tx.scan::<MoveRow>(&(), None, usize::MAX)?.into_iter().collect(),
+                copysets: tx.all::<CopysetRow>()?,
+                moves: tx.all::<MoveRow>()?.into_iter().collect(),
                 copysets_max: self.copysets_max,
                 ..ClusterScene::default()
             };
             let has_pastes = backups::is_any(tx)?;
             let steady = self.live.steady(STEADY_FOR);
             // Do not rebalance until the upgrade is finalised.
-            scene.rebalance_paused =
-                level::of(tx)? == 0 || tx.get::<RebalancePausedRow>(&())?.is_some();
+            scene.rebalance_paused = level::of(tx)? == 0 || tx.has::<RebalancePausedRow>(&())?;
             let leaders =
                 scene.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
             scene.leaders = leaders.collect();
-            for (id, row) in tx.scan::<ChunkserverRow>(&(), None, usize::MAX)? {
+            for (id, row) in tx.all::<ChunkserverRow>()? {
                 let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
-                let up = self.live.health(id) == Health::Up;
+                let up = self.live.is_up(id);
                 let vitals = self.live.vitals(id).0;
                 let understands = !has_pastes
                     || vitals.as_ref().is_some_and(|v| v.protocol >= u32::from(PASTE_SINCE));
-                let room = vitals.as_ref().filter(|v| v.capacity_bytes > 0);
-                let free = |v: &Vitals| if v.full { 0 } else { v.free_bytes };
-                let room = room.map(|v| DiskRoom {
-                    capacity_bytes: v.capacity_bytes,
-                    free_bytes: free(v),
-                    data_bytes: self
-                        .spaces
-                        .data_bytes(id)
-                        .unwrap_or(v.capacity_bytes.saturating_sub(v.free_bytes)),
+                let room = vitals.as_ref().filter(|v| v.capacity_bytes > 0).map(|v| {
+                    let used_bytes = v.capacity_bytes.saturating_sub(v.free_bytes);
+                    DiskRoom {
+                        capacity_bytes: v.capacity_bytes,
+                        free_bytes: if v.full { 0 } else { v.free_bytes },
+                        data_bytes: self.spaces.data_bytes(id).unwrap_or(used_bytes),
+                    }
                 });
                 scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
-                let (steady, out) = (steady.contains(&id), out.contains_key(&id));
+                let (steady, out) = (steady.contains(&id), tx.has::<OutRow>(&id)?);
                 let candidate =
                     CandidateDisk { zone: row.zone, pool, up, steady, out, understands, room };
                 scene.chunkservers.insert(id, candidate);
@@ -89,16 +76,14 @@ impl Core {
     }
 
     /// Marks silent chunkservers out and returning ones in, then starts and cancels moves.
-    pub(crate) async fn look_after_replicas(&self) -> Result<(), CallError> {
+    pub(crate) async fn look_after_replicas(&self) -> Result<()> {
         let mut scene = self.scene()?;
-        let out = self.read(|tx| Ok(tx.scan::<OutRow>(&(), None, usize::MAX)?))?;
-        let reason_of: HashMap<ChunkserverId, OutReason> =
-            out.into_iter().map(|(id, row)| (id, row.reason)).collect();
+        let out: HashMap<_, _> = self.rows::<OutRow>()?.into_iter().collect();
         let ids: Vec<ChunkserverId> = scene.chunkservers.keys().copied().collect();
         for id in ids {
             let (_, silent) = self.live.vitals(id);
-            let up = self.live.health(id) == Health::Up;
-            let reason = match reason_of.get(&id) {
+            let up = self.live.is_up(id);
+            let reason = match out.get(&id).map(|row| row.reason) {
                 Some(OutReason::Silent) if up && self.live.heard_of(id) => None,
                 None if !up && silent >= self.rebuild_after && scene.may_give_up(id) => {
                     Some(OutReason::Silent)
@@ -106,7 +91,7 @@ impl Core {
                 _ => continue,
             };
             tracing::warn!(target: "controlpath", chunkserver = %id, out = reason.is_some(), "a chunkserver is given up or taken back");
-            self.propose(None, Command::SetOut { chunkserver: id, reason }).await?;
+            self.propose(Command::SetOut { chunkserver: id, reason }).await?;
             if let Some(known) = scene.chunkservers.get_mut(&id) {
                 known.out = reason.is_some();
             }
@@ -115,7 +100,7 @@ impl Core {
         if actions.is_empty() {
             actions.extend(scene.rebalance());
         }
-        let limit = self.read(|tx| Ok(tx.get::<RebalanceLimitRow>(&())?))?;
+        let limit = self.row::<RebalanceLimitRow>(&())?;
         // Lift it for all moves, because rebuilds may wait for their slots.
         let limit = limit.filter(|_| !scene.lacks_replicas()).map_or(0, |row| row.0);
         let moves = (scene.moves.len() + actions.len()).max(1);
@@ -128,7 +113,7 @@ impl Core {
                 }
                 MoveAction::Cancel { copyset, added } => Command::CancelMove { copyset, added },
             };
-            match self.propose(None, command).await {
+            match self.propose(command).await {
                 // A refusal means that the plan was stale. The next round plans again.
                 Ok(_) | Err(CallError::Refused(_)) => {}
                 Err(error) => return Err(error),
@@ -138,28 +123,19 @@ impl Core {
     }
 
     /// Requests leadership transfers to even out the number of leaders per chunkserver.
-    pub(crate) fn balance_leads(&self) -> Result<(), CallError> {
+    pub(crate) fn balance_leads(&self) -> Result<()> {
         let scene = self.scene()?;
-        let leads = scene.copysets.iter().filter_map(|(copyset, row)| {
-            let leader = self.live.leader(*copyset).chunkserver;
-            let applied = row
-                .replicas
-                .iter()
-                .map(|r| (r.chunkserver, self.live.applied(*copyset, r.chunkserver)));
-            let fixed = scene.moves.contains_key(copyset) || self.live.was_asked(*copyset);
-            let known = row.replicas.iter().any(|r| r.chunkserver == leader);
-            known.then(|| LedCopyset {
-                copyset: *copyset,
-                row,
-                leader,
-                applied: applied.collect(),
-                fixed,
-            })
-        });
-        let leads: Vec<LedCopyset<'_>> = leads.collect();
-        if leads.len() < scene.copysets.len() {
-            // An election is in progress, or some chunkservers have not reported yet.
-            return Ok(());
+        let mut leads = vec![];
+        for &(copyset, ref row) in &scene.copysets {
+            let leader = self.live.leader(copyset).chunkserver;
+            let hosts = || row.replicas.iter().map(|r| r.chunkserver);
+            if hosts().all(|host| host != leader) {
+                // An election is in progress, or some chunkservers have not reported yet.
+                return Ok(());
+            }
+            let applied = hosts().map(|host| (host, self.live.applied(copyset, host))).collect();
+            let fixed = scene.moves.contains_key(&copyset) || self.live.was_asked(copyset);
+            leads.push(LedCopyset { copyset, row, leader, applied, fixed });
         }
         let disks = || scene.chunkservers.iter().map(|(id, c)| (*id, c));
         let out =
@@ -181,7 +157,7 @@ impl Core {
         id: ChunkserverId,
         hosted: &[(CopysetId, CopysetRow)],
         reported: &HashMap<u32, u64>,
-    ) -> Result<Vec<(CopysetId, ReplicaId)>, CallError> {
+    ) -> Result<Vec<(CopysetId, ReplicaId)>> {
         self.read(|tx| {
             let mut joined = vec![];
             for (copyset, _) in hosted {
@@ -203,7 +179,7 @@ impl Core {
         &self,
         id: ChunkserverId,
         reports: &[mds::CopysetReport],
-    ) -> Result<(), CallError> {
+    ) -> Result<()> {
         let failed = self.live.vitals(id).0.map(|vitals| vitals.failed).unwrap_or_default();
         let commands = self.read(|tx| {
             let mut commands = vec![];
@@ -224,7 +200,7 @@ impl Core {
         })?;
         for command in commands {
             tracing::info!(target: "controlpath", ?command, "replica move ends");
-            self.propose(None, command).await?;
+            self.propose(command).await?;
         }
         Ok(())
     }
@@ -238,13 +214,13 @@ impl Core {
             let (vitals, silent) = self.live.vitals(r.chunkserver);
             r.replica != moving.removed
                 && silent < age
-                && self.live.health(r.chunkserver) == Health::Up
+                && self.live.is_up(r.chunkserver)
                 && vitals.is_some_and(|vitals| !vitals.failed.contains(&r.replica))
         };
         2 * row.replicas.iter().filter(works).count() > row.replicas.len()
     }
 
-    /// What to tell a chunkserver about moves.
+    /// The part of a heartbeat reply that is about moves: `join`, `moves` and `drop`.
     pub(super) fn move_orders(
         &self,
         tx: &Tx<'_>,
@@ -252,8 +228,8 @@ impl Core {
         hosted: &[(CopysetId, CopysetRow)],
         r: &mds::HeartbeatRequest,
         addrs: &HashMap<ChunkserverId, String>,
-    ) -> Step<MoveOrders> {
-        let mut orders = MoveOrders::default();
+    ) -> Step<mds::HeartbeatReply> {
+        let mut orders = mds::HeartbeatReply::default();
         let mut own: BTreeSet<(u32, u64)> = BTreeSet::new();
         let mut rebuilt: BTreeSet<(u32, u64)> = BTreeSet::new();
         for (copyset, row) in hosted {
@@ -269,52 +245,33 @@ impl Core {
             let replaced = moving.as_ref().filter(|m| m.added.chunkserver == id).map(|m| m.removed);
             rebuilt.extend(replaced.map(|replica| (copyset.0, replica.0)));
             let of_row = row.replicas.iter().filter(|r| r.chunkserver == id).map(|r| r.replica);
-            own.extend(
-                of_row.filter(|r| Some(*r) != replaced).map(|replica| (copyset.0, replica.0)),
-            );
+            own.extend(of_row.filter(|r| Some(*r) != replaced).map(|r| (copyset.0, r.0)));
             let Some(moving) = moving else { continue };
             if moving.added.chunkserver == id {
                 own.insert((copyset.0, moving.added.replica.0));
                 if moving.state == MoveState::Adding {
                     let (replica, create) = (moving.added.replica.0, !moving.added.created);
                     let bytes_per_second = self.move_limit.load(Ordering::Relaxed);
-                    orders.join.push(mds::Join {
-                        copyset: copyset.0,
-                        replica,
-                        create,
-                        bytes_per_second,
-                    });
+                    let copyset = copyset.0;
+                    orders.join.push(mds::Join { copyset, replica, create, bytes_per_second });
                 }
             }
         }
-        for report in r.copysets.iter().filter(|c| c.leader == id.0) {
-            let Some(moving) = tx.get::<MoveRow>(&CopysetId(report.copyset))? else { continue };
+        for copyset in r.copysets.iter().filter(|c| c.leader == id.0).map(|c| c.copyset) {
+            let Some(moving) = tx.get::<MoveRow>(&CopysetId(copyset))? else { continue };
             let cancel = moving.state == MoveState::Cancelling;
             // A replica that does not exist yet cannot answer.
             if moving.added.created || cancel {
-                let chunkserver = moving.added.chunkserver;
-                let addr = addrs.get(&chunkserver).cloned().unwrap_or_default();
-                let added = mds::Replica {
-                    replica: moving.added.replica.0,
-                    chunkserver: chunkserver.0,
-                    addr,
-                };
+                let added = Some(convert::replica(&moving.added, addrs));
                 let removed = moving.removed.0;
-                orders.moves.push(mds::MoveOrder {
-                    copyset: report.copyset,
-                    added: Some(added),
-                    removed,
-                    cancel,
-                });
+                orders.moves.push(mds::MoveOrder { copyset, added, removed, cancel });
             }
         }
         let mut orphans = vec![];
         for held in r.held.iter().filter(|held| !own.contains(&(held.copyset, held.replica))) {
             let (copyset, replica) = (CopysetId(held.copyset), ReplicaId(held.replica));
             let is_rebuilt = rebuilt.contains(&(held.copyset, held.replica));
-            if is_rebuilt
-                || machine_moves::standing(tx, copyset, replica)? == ReplicaStatus::Retired
-            {
+            if is_rebuilt || standing(tx, copyset, replica)? == ReplicaStatus::Retired {
                 orders.drop.push(*held);
             } else {
                 orphans.push((copyset, replica));
@@ -324,23 +281,23 @@ impl Core {
         Ok(orders)
     }
 
-    pub(crate) async fn set_out(&self, r: mds::SetOutRequest) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn set_out(&self, r: mds::SetOutRequest) -> Result<mds::Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let reason = r.out.then_some(OutReason::Asked);
-        self.propose(None, Command::SetOut { chunkserver, reason }).await?;
+        self.propose(Command::SetOut { chunkserver, reason }).await?;
         Ok(mds::Empty {})
     }
 
     pub(crate) async fn remove_chunkserver(
         &self,
         r: mds::RemoveChunkserverRequest,
-    ) -> Result<mds::Empty, CallError> {
+    ) -> Result<mds::Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
-        self.propose(None, Command::RemoveChunkserver { chunkserver }).await?;
+        self.propose(Command::RemoveChunkserver { chunkserver }).await?;
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn list_orphans(&self) -> Result<mds::OrphanList, CallError> {
+    pub(crate) async fn list_orphans(&self) -> Result<mds::OrphanList> {
         self.lead_at_any_age().await?;
         let orphan = |(chunkserver, copyset, replica): (ChunkserverId, CopysetId, ReplicaId)| {
             mds::Orphan { chunkserver: chunkserver.0, copyset: copyset.0, replica: replica.0 }
@@ -348,44 +305,40 @@ impl Core {
         Ok(mds::OrphanList { orphans: self.live.orphans().into_iter().map(orphan).collect() })
     }
 
-    pub(crate) async fn delete_orphan(&self, r: mds::Orphan) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn delete_orphan(&self, r: mds::Orphan) -> Result<mds::Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let (copyset, replica) = (CopysetId(r.copyset), ReplicaId(r.replica));
         self.lead().await?;
         if !self.live.orphans().contains(&(chunkserver, copyset, replica)) {
             return Err(CallError::NoSuchOrphan { chunkserver, replica });
         }
-        self.propose(None, Command::DeleteOrphan { chunkserver, copyset, replica }).await?;
+        self.propose(Command::DeleteOrphan { chunkserver, copyset, replica }).await?;
         Ok(mds::Empty {})
     }
 
     pub(crate) async fn limit_rebalance(
         &self,
         r: mds::LimitRebalanceRequest,
-    ) -> Result<mds::Empty, CallError> {
-        if (1..MOVE_BYTES_PER_SECOND_MIN).contains(&r.bytes_per_second) {
-            return Err(CallError::Argument {
-                what: "limit",
-                wanted: "at least 1MiB, or 0 for none",
-            });
-        }
-        self.propose(None, Command::LimitRebalance { bytes_per_second: r.bytes_per_second })
-            .await?;
+    ) -> Result<mds::Empty> {
+        let bytes_per_second = r.bytes_per_second;
+        let is_valid = bytes_per_second == 0 || bytes_per_second >= MOVE_BYTES_PER_SECOND_MIN;
+        names::require(is_valid, "limit", "at least 1MiB, or 0 for none")?;
+        self.propose(Command::LimitRebalance { bytes_per_second }).await?;
         Ok(mds::Empty {})
     }
 
     pub(crate) async fn pause_rebalance(
         &self,
         r: mds::PauseRebalanceRequest,
-    ) -> Result<mds::Empty, CallError> {
-        self.propose(None, Command::PauseRebalance { paused: r.paused }).await?;
+    ) -> Result<mds::Empty> {
+        self.propose(Command::PauseRebalance { paused: r.paused }).await?;
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn show_rebalance(&self) -> Result<mds::Rebalance, CallError> {
+    pub(crate) async fn show_rebalance(&self) -> Result<mds::Rebalance> {
         self.lead_at_any_age().await?;
         let scene = self.scene()?;
-        let preview = ogee_common::sim::spawn_blocking(move || (scene.rebalance_preview(), scene));
+        let preview = sim::spawn_blocking(move || (scene.rebalance_preview(), scene));
         let (planned, scene) = preview.await.map_err(|_| CallError::Ending)?;
         let disk = |(id, replicas): (ChunkserverId, u64)| {
             let count = |of: fn(&Transfer) -> ChunkserverId| {
@@ -408,41 +361,38 @@ impl Core {
             bytes: t.bytes,
             ..mds::Move::default()
         };
-        let limit = self.read(|tx| Ok(tx.get::<RebalanceLimitRow>(&())?))?;
+        let limit = self.row::<RebalanceLimitRow>(&())?;
         Ok(mds::Rebalance {
             plan: planned.iter().map(step).collect(),
             limit_bytes_per_second: limit.map_or(0, |row| row.0),
             waits: scene.rebalance_waits(),
             paused: scene.rebalance_paused,
             disks: scene.replicas_per_disk().into_iter().map(disk).collect(),
-            moves: u32::try_from(planned.len()).unwrap_or(u32::MAX),
+            moves: count_of(planned.len()),
             bytes: planned.iter().map(|t| t.bytes).sum(),
-            running: u32::try_from(scene.moves.len()).unwrap_or(u32::MAX),
+            running: count_of(scene.moves.len()),
         })
     }
 
-    pub(crate) async fn list_moves(&self) -> Result<mds::MoveList, CallError> {
+    pub(crate) async fn list_moves(&self) -> Result<mds::MoveList> {
         self.lead_at_any_age().await?;
         Ok(self.moves_of(&self.scene()?))
     }
 
     pub(crate) fn moves_of(&self, scene: &ClusterScene) -> mds::MoveList {
         let sizes = scene.sizes();
-        let copysets: HashMap<CopysetId, &CopysetRow> =
-            scene.copysets.iter().map(|(id, row)| (*id, row)).collect();
-        let mut moves: Vec<mds::Move> = scene
-            .moves
-            .iter()
-            .map(|(id, row)| self.show(*id, row, copysets.get(id).copied(), sizes(*id)))
-            .collect();
+        let copysets: HashMap<_, _> = scene.copysets.iter().map(|(id, row)| (id, row)).collect();
+        let show =
+            |(id, row): (&CopysetId, _)| self.show(*id, row, copysets.get(id).copied(), sizes(*id));
+        let mut moves: Vec<mds::Move> = scene.moves.iter().map(show).collect();
         moves.sort_by_key(|m| (m.started_unix_ms, m.copyset));
         let queued = scene.copysets.iter().filter(|(id, _)| !scene.moves.contains_key(id));
         let queued = queued.map(|(id, row)| sizes(*id) * scene.to_replace(row).count() as u64);
         let loads = scene.chunkservers.keys().filter_map(|id| self.live.load(*id));
         let rate = loads.map(|load| load.copy_rate).sum();
         mds::MoveList {
-            waiting: u32::try_from(scene.waiting()).unwrap_or(u32::MAX),
-            stranded: u32::try_from(scene.stranded()).unwrap_or(u32::MAX),
+            waiting: count_of(scene.waiting()),
+            stranded: count_of(scene.stranded()),
             bytes_left: moves.iter().map(|m| m.bytes - m.copied_bytes).chain(queued).sum(),
             bytes_per_second: if moves.is_empty() { 0 } else { rate },
             moves,
@@ -490,7 +440,7 @@ fn settled(
 ) -> Option<Command> {
     let voters: BTreeSet<ReplicaId> = report.voters.iter().map(|v| ReplicaId(*v)).collect();
     let added = moving.added.replica;
-    if voters == members_after(row, moving).into_iter().collect() {
+    if voters == row.replicas.iter().map(|r| moving.successor(*r).replica).collect() {
         // Finish even a cancelled move: the cancellation came too late.
         return Some(Command::FinishMove { copyset, added });
     }

@@ -1,57 +1,62 @@
 //! Validates request fields: paths, names, ids and lengths. Pure. Bad input fails with
 //! `InvalidArgument`. The rest of the MDS relies on these checks.
 
-use super::status::CallError;
+use super::status::{CallError, Result};
+use crate::config::is_reachable;
+use crate::machine::row::VolumeOptionsRow;
 use ogee_common::limits::{
     NAME_BYTES_MAX, OWNER_BYTES_MAX, PAGE_BYTES, SECTOR_BYTES, SNAPSHOT_GROUP_VOLUMES_MAX,
 };
 use ogee_common::name::{NameError, VolumePath, check_name};
-use ogee_common::qos::{LimitChanges, LimitKind, LimitProblem};
+use ogee_common::qos::{LimitChanges, VolumeLimits};
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+
+/// Fails unless the field `what` is valid. `wanted` tells the user what is.
+pub(crate) fn require(is_valid: bool, what: &'static str, wanted: &'static str) -> Result<()> {
+    if is_valid { Ok(()) } else { Err(CallError::Argument { what, wanted }) }
+}
+
+/// Fails with `Limit` if a call names more than `max` things.
+pub(crate) fn at_most(max: usize, what: &'static str, count: usize) -> Result<()> {
+    if count > max { Err(CallError::TooMany { what, max }) } else { Ok(()) }
+}
 
 /// A volume path, without leading slash.
-pub(crate) fn path(what: &'static str, text: &str) -> Result<String, CallError> {
+pub(crate) fn path(what: &'static str, text: &str) -> Result<String> {
     let path = VolumePath::parse(text).map_err(|source| CallError::Name { what, source })?;
     Ok(path.as_str().to_owned())
 }
 
 /// A folder's path; empty for the root.
-pub(crate) fn folder(text: &str) -> Result<String, CallError> {
+pub(crate) fn folder(text: &str) -> Result<String> {
     let text = text.trim_end_matches('/');
     if text.is_empty() { Ok(String::new()) } else { path("directory", text) }
 }
 
-pub(crate) fn name(what: &'static str, text: &str) -> Result<String, CallError> {
+pub(crate) fn name(what: &'static str, text: &str) -> Result<String> {
     check_name(text).map_err(|source| CallError::Name { what, source })?;
     Ok(text.to_owned())
 }
 
 /// A snapshot's name. Names that begin with a dot are reserved for the MDS.
-pub(crate) fn snapshot(text: &str) -> Result<String, CallError> {
-    if text.starts_with('.') {
-        return Err(CallError::Argument {
-            what: "snapshot name",
-            wanted: "it must not begin with a dot",
-        });
-    }
+pub(crate) fn snapshot(text: &str) -> Result<String> {
+    require(!text.starts_with('.'), "snapshot name", "it must not begin with a dot")?;
     name("snapshot name", text)
+}
+
+/// A snapshot's name; `None` if it is empty.
+pub(crate) fn optional_snapshot(text: &str) -> Result<Option<String>> {
+    if text.is_empty() { Ok(None) } else { snapshot(text).map(Some) }
 }
 
 /// The `(path, snapshot name)` pairs of a group, in request order.
 ///
 /// # Errors
 /// `InvalidArgument`, also for an empty group or a duplicate volume; `Limit`.
-pub(crate) fn group(
-    members: &[mds::CreateSnapshotRequest],
-) -> Result<Vec<(String, String)>, CallError> {
-    if members.is_empty() {
-        return Err(CallError::Argument { what: "group", wanted: "at least one volume" });
-    }
-    if members.len() > SNAPSHOT_GROUP_VOLUMES_MAX {
-        return Err(CallError::TooMany { what: "volumes", max: SNAPSHOT_GROUP_VOLUMES_MAX });
-    }
+pub(crate) fn group(members: &[mds::CreateSnapshotRequest]) -> Result<Vec<(String, String)>> {
+    require(!members.is_empty(), "group", "at least one volume")?;
+    at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", members.len())?;
     let mut seen = BTreeSet::new();
     let mut list = vec![];
     for member in members {
@@ -65,7 +70,7 @@ pub(crate) fn group(
 }
 
 /// An owner; may be empty.
-pub(crate) fn owner(text: &str) -> Result<String, CallError> {
+pub(crate) fn owner(text: &str) -> Result<String> {
     if text.is_empty() {
         return Ok(String::new());
     }
@@ -76,20 +81,16 @@ pub(crate) fn owner(text: &str) -> Result<String, CallError> {
 }
 
 /// Changes to a volume's limits. The error names the invalid limit.
-pub(crate) fn limit_changes(
-    message: Option<&mds::VolumeLimits>,
-) -> Result<LimitChanges, CallError> {
+pub(crate) fn limit_changes(message: Option<&mds::VolumeLimits>) -> Result<LimitChanges> {
     let changes = ogee_proto::limit_changes(message);
-    let wrong = |(kind, problem): (LimitKind, LimitProblem)| CallError::Argument {
-        what: kind.as_str(),
-        wanted: problem.wanted(),
-    };
-    changes.check().map_err(wrong)?;
+    if let Err((kind, problem)) = changes.check() {
+        return Err(CallError::Argument { what: kind.as_str(), wanted: problem.wanted() });
+    }
     Ok(changes)
 }
 
 /// The logical sector size of a new volume; 0 selects the default.
-pub(crate) fn sector_bytes(bytes: u32) -> Result<u32, CallError> {
+pub(crate) fn sector_bytes(bytes: u32) -> Result<u32> {
     match bytes {
         0 => Ok(SECTOR_BYTES),
         SECTOR_BYTES | PAGE_BYTES => Ok(bytes),
@@ -97,43 +98,42 @@ pub(crate) fn sector_bytes(bytes: u32) -> Result<u32, CallError> {
     }
 }
 
+/// The pool, which may be empty, and the options of a new volume.
+pub(crate) fn pool_and_options(r: &mds::CreateVolumeRequest) -> Result<(String, VolumeOptionsRow)> {
+    let pool = if r.pool.is_empty() { String::new() } else { name("pool", &r.pool)? };
+    let limits = limit_changes(r.limits.as_ref())?.apply(VolumeLimits::NONE);
+    Ok((pool, VolumeOptionsRow { sector_bytes: sector_bytes(r.sector_bytes)?, limits }))
+}
+
 /// Display text, no longer than a name.
-pub(crate) fn description(text: &str) -> Result<String, CallError> {
-    if text.len() > NAME_BYTES_MAX || text.chars().any(char::is_control) {
-        let wanted = "at most 255 bytes without control characters";
-        return Err(CallError::Argument { what: "description", wanted });
-    }
+pub(crate) fn description(text: &str) -> Result<String> {
+    let is_valid = text.len() <= NAME_BYTES_MAX && !text.chars().any(char::is_control);
+    require(is_valid, "description", "at most 255 bytes without control characters")?;
     Ok(text.to_owned())
 }
 
 /// An `ip:port` that others can connect to.
-pub(crate) fn addr(text: &str) -> Result<String, CallError> {
-    match text.parse::<SocketAddr>() {
-        Ok(addr) if addr.port() != 0 && !addr.ip().is_unspecified() => Ok(text.to_owned()),
-        _ => {
-            Err(CallError::Argument { what: "addr", wanted: "ip:port that others can connect to" })
-        }
-    }
+pub(crate) fn addr(text: &str) -> Result<String> {
+    require(text.parse().is_ok_and(is_reachable), "addr", "ip:port that others can connect to")?;
+    Ok(text.to_owned())
 }
 
-pub(crate) fn uuid(what: &'static str, bytes: &[u8]) -> Result<[u8; 16], CallError> {
+pub(crate) fn uuid(what: &'static str, bytes: &[u8]) -> Result<[u8; 16]> {
     bytes.try_into().map_err(|_| CallError::Argument { what, wanted: "16 bytes" })
 }
 
 /// An id, which is never 0.
-pub(crate) fn id<T: PartialEq + Default>(what: &'static str, id: T) -> Result<T, CallError> {
+pub(crate) fn id<T: PartialEq + Default>(what: &'static str, id: T) -> Result<T> {
     if id == T::default() { Err(CallError::Argument { what, wanted: "not 0" }) } else { Ok(id) }
 }
 
 /// The request id of a call, if the client sent one.
-pub(crate) fn request<T>(call: &tonic::Request<T>) -> Result<Option<[u8; 16]>, CallError> {
+pub(crate) fn request<T>(call: &tonic::Request<T>) -> Result<Option<[u8; 16]>> {
     let Some(value) = call.metadata().get(REQUEST_METADATA) else { return Ok(None) };
-    let bad = || CallError::Argument { what: REQUEST_METADATA, wanted: "32 hex digits" };
-    let text = value.to_str().map_err(|_| bad())?;
-    if text.len() != 32 || !text.bytes().all(|b| b.is_ascii_hexdigit()) {
-        return Err(bad());
-    }
-    let number = u128::from_str_radix(text, 16).map_err(|_| bad())?;
+    let is_hex = |text: &&str| text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit());
+    let number = value.to_str().ok().filter(is_hex).and_then(|t| u128::from_str_radix(t, 16).ok());
+    let number =
+        number.ok_or(CallError::Argument { what: REQUEST_METADATA, wanted: "32 hex digits" })?;
     Ok(Some(number.to_be_bytes()))
 }
 

@@ -3,15 +3,19 @@
 //! These calls also work on outdated metadata, because a recovery may require replacing nodes. A
 //! number may then be assigned twice, to two instances; only the later one counts.
 
-use super::status::CallError;
+use super::convert::count_of;
+use super::status::{CallError, Result};
 use super::{Core, names};
-use crate::machine::command::{Command, CommandOutcome, DecodeError};
+use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::nodes::{NodeCommand, Roster, roster};
+use crate::machine::row::MdsNodeRow;
 use crate::nodes::book::{NodeBook, messages};
 use crate::nodes::callers::ProbeResult;
 use crate::nodes::plan::{self, NodeScene};
+use crate::nodes::replica;
 use ogee_common::clock;
 use ogee_proto::mds;
+use ogee_raft::RaftGroup;
 use std::time::Duration;
 
 /// Time for all live nodes to answer a new leader.
@@ -21,32 +25,24 @@ const GROUP_TIMEOUT: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Refuses a node of another cluster.
-fn check_cluster(book: &NodeBook, cluster: &str) -> Result<(), CallError> {
-    if cluster == book.own.cluster {
-        return Ok(());
-    }
-    Err(CallError::Argument { what: "cluster", wanted: "this MDS node belongs to another cluster" })
+fn check_cluster(book: &NodeBook, cluster: &str) -> Result<()> {
+    let wanted = "this MDS node belongs to another cluster";
+    names::require(cluster == book.own.cluster, "cluster", wanted)
 }
 
 /// Answers an identity probe, even before this node is a member.
-pub(crate) fn meet(
-    book: &NodeBook,
-    r: &mds::MeetMdsRequest,
-) -> Result<mds::MeetMdsReply, CallError> {
+pub(crate) fn meet(book: &NodeBook, r: &mds::MeetMdsRequest) -> Result<mds::MeetMdsReply> {
     check_cluster(book, &r.cluster)?;
     Ok(book.meet(r))
 }
 
 /// The roster. Empty if an older build has led so far, or while the cluster is being formed.
-fn rows_of(core: &Core) -> Result<Roster, CallError> {
+fn rows_of(core: &Core) -> Result<Roster> {
     core.read(|tx| Ok(roster(tx)?))
 }
 
 impl Core {
-    pub(crate) async fn join_mds(
-        &self,
-        r: mds::JoinMdsRequest,
-    ) -> Result<mds::JoinMdsReply, CallError> {
+    pub(crate) async fn join_mds(&self, r: mds::JoinMdsRequest) -> Result<mds::JoinMdsReply> {
         check_cluster(&self.nodes, &r.cluster)?;
         let asking = r.node.ok_or(CallError::Argument { what: "node", wanted: "who asks" })?;
         let instance: Option<[u8; 16]> = asking.instance[..].try_into().ok();
@@ -55,38 +51,29 @@ impl Core {
             instance.ok_or(CallError::Argument { what: "instance", wanted: "16 random bytes" })?;
         let addr = names::addr(&asking.addr)?;
         self.lead_at_any_age().await?;
-        let known = rows_of(self)?
-            .into_iter()
-            .find(|(n, row)| row.instance == instance && [0, *n].contains(&asking.id));
-        if known.as_ref().is_none_or(|(_, row)| row.removed || row.addr != addr) {
-            self.check_reachable(&addr, &instance).await?;
-        }
-        let id = match known {
+        let is_asking =
+            |(n, row): &(u32, MdsNodeRow)| row.instance == instance && [0, *n].contains(&asking.id);
+        let id = match rows_of(self)?.into_iter().find(is_asking) {
             Some((number, row)) if !row.removed && row.addr == addr => number,
-            _ => match self
-                .propose(
-                    None,
-                    Command::MdsNode(NodeCommand::Join { node: asking.id, instance, addr }),
-                )
-                .await?
-            {
-                CommandOutcome::MdsNode(number) => number,
-                _ => return Err(CallError::Answer(DecodeError::Trailing)),
-            },
+            _ => {
+                self.check_reachable(&addr, &instance).await?;
+                let join = NodeCommand::Join { node: asking.id, instance, addr };
+                match self.propose(Command::MdsNode(join)).await? {
+                    CommandOutcome::MdsNode(number) => number,
+                    _ => return Err(CallError::OTHER_OUTCOME),
+                }
+            }
         };
         Ok(mds::JoinMdsReply { id, nodes: messages(&rows_of(self)?) })
     }
 
     /// Checks that the joining node, and no other, answers at its address.
-    async fn check_reachable(&self, addr: &str, instance: &[u8; 16]) -> Result<(), CallError> {
+    async fn check_reachable(&self, addr: &str, instance: &[u8; 16]) -> Result<()> {
         let unreachable = || CallError::UnreachableNode { addr: addr.to_owned() };
         let to = addr.parse().map_err(|_| unreachable())?;
+        let is_it = |own: &mds::MdsNode| own.instance[..] == instance[..];
         match self.nodes.callers.meet(to, &self.nodes.own).await {
-            ProbeResult::Met(reply)
-                if reply.own.as_ref().is_some_and(|own| own.instance[..] == instance[..]) =>
-            {
-                Ok(())
-            }
+            ProbeResult::Met(reply) if reply.own.as_ref().is_some_and(is_it) => Ok(()),
             _ => Err(unreachable()),
         }
     }
@@ -98,62 +85,47 @@ impl Core {
 
     /// All nodes including removed ones, and how many more may fail. Call [`Core::lead_at_any_age`]
     /// first.
-    pub(crate) fn mds_nodes(&self) -> Result<(Vec<mds::MdsPeer>, u32), CallError> {
+    pub(crate) fn mds_nodes(&self) -> Result<(Vec<mds::MdsPeer>, u32)> {
         let rows = rows_of(self)?;
         let rows = if rows.is_empty() { self.nodes.known().nodes } else { rows };
         let scene = self.scene_of_nodes(&rows);
         let own = self.nodes.own.number;
-        let in_group = |n: &u32, voters: bool| {
-            scene
-                .as_ref()
-                .is_some_and(|s| if voters { s.voters.contains(n) } else { s.learners.contains(n) })
-        };
-        let short_logs = self.log.group().map(ogee_raft::RaftGroup::short_logs).unwrap_or_default();
-        let is_older = |id: &u32| short_logs.contains(&ogee_common::id::ReplicaId((*id).into()));
-        let peer = |(id, row): (&u32, &crate::machine::row::MdsNodeRow)| {
-            let role = match id {
+        let short_logs = self.log.group().map(RaftGroup::short_logs).unwrap_or_default();
+        let peer = |(&id, row): (&u32, &MdsNodeRow)| {
+            let (leader, is_older) = (id == own, short_logs.contains(&replica(id)));
+            let role = match &scene {
                 _ if row.removed => "removed",
-                id if *id == own => "leader",
-                id if is_older(id) => "older-copy",
-                id if in_group(id, true) => "voter",
-                id if in_group(id, false) => "standby",
+                _ if leader => "leader",
+                _ if is_older => "older-copy",
+                Some(scene) if scene.voters.contains(&id) => "voter",
+                Some(scene) if scene.learners.contains(&id) => "standby",
                 _ => "joining",
             };
-            let seen = self.watch.seen(*id);
-            let silent_ms = if *id == own {
-                0
-            } else {
-                u64::try_from(seen.silent.as_millis()).unwrap_or(u64::MAX)
-            };
-            let behind = self
-                .log
-                .group()
-                .and_then(|group| group.behind(ogee_common::id::ReplicaId((*id).into())));
+            let seen = self.watch.seen(id);
+            let silent_ms = u64::try_from(seen.silent.as_millis()).unwrap_or(u64::MAX);
+            let behind = self.log.group().and_then(|group| group.behind(replica(id)));
             mds::MdsPeer {
-                id: *id,
+                id,
                 addr: row.addr.clone(),
-                leader: *id == own,
+                leader,
                 role: role.to_owned(),
-                up: !row.removed && (*id == own || (seen.is_up() && !is_older(id))),
-                silent_ms,
-                behind: if *id == own { 0 } else { behind.unwrap_or(0) },
+                up: !row.removed && (leader || (seen.is_up() && !is_older)),
+                silent_ms: if leader { 0 } else { silent_ms },
+                behind: if leader { 0 } else { behind.unwrap_or(0) },
             }
         };
         let may_fail = scene.as_ref().map_or(0, plan::may_fail);
-        Ok((rows.iter().map(peer).collect(), u32::try_from(may_fail).unwrap_or(u32::MAX)))
+        Ok((rows.iter().map(peer).collect(), count_of(may_fail)))
     }
 
     /// Also works on outdated metadata, so that the operator can see which nodes are left.
-    pub(crate) async fn list_mds_nodes(&self) -> Result<mds::MdsNodeList, CallError> {
+    pub(crate) async fn list_mds_nodes(&self) -> Result<mds::MdsNodeList> {
         self.lead_at_any_age().await?;
         let (nodes, may_fail) = self.mds_nodes()?;
         Ok(mds::MdsNodeList { nodes, may_fail })
     }
 
-    pub(crate) async fn remove_mds_node(
-        &self,
-        r: mds::RemoveMdsNodeRequest,
-    ) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn remove_mds_node(&self, r: mds::RemoveMdsNodeRequest) -> Result<mds::Empty> {
         let node = names::id("MDS node", r.id)?;
         self.lead_at_any_age().await?;
         let rows = rows_of(self)?;
@@ -164,7 +136,7 @@ impl Core {
                 return Err(CallError::NeedsMdsNode { node, missing: needed });
             }
         }
-        self.propose(None, Command::MdsNode(NodeCommand::Remove { node })).await?;
+        self.propose(Command::MdsNode(NodeCommand::Remove { node })).await?;
         tracing::info!(target: "controlpath", node, "an MDS node is removed");
         Ok(mds::Empty {})
     }
@@ -172,7 +144,7 @@ impl Core {
     /// Removes the nodes that are down before a metadata recovery. Such a node could win an
     /// election when it returns and undo the recovery. This runs first, so that an interrupted and
     /// retried recovery cannot skip it.
-    pub(crate) async fn retire_absent_nodes(&self) -> Result<(), CallError> {
+    pub(crate) async fn retire_absent_nodes(&self) -> Result<()> {
         let own = self.nodes.own.number;
         let known = rows_of(self)?.into_iter().filter(|(id, row)| *id != own && !row.removed);
         let others: Vec<u32> = known.map(|(id, _)| id).collect();
@@ -189,7 +161,7 @@ impl Core {
             others.into_iter().filter(|node| !self.watch.seen(*node).is_up()).collect();
         for node in absent.iter().copied() {
             tracing::warn!(target: "controlpath", node, "an MDS node is down while the metadata is recovered: it is removed and may join anew");
-            self.propose(None, Command::MdsNode(NodeCommand::Remove { node })).await?;
+            self.propose(Command::MdsNode(NodeCommand::Remove { node })).await?;
         }
         self.wait_for_group(!absent.is_empty()).await
     }
@@ -197,21 +169,17 @@ impl Core {
     /// Waits until removed nodes have left the group. With `all_follow`, also waits until all
     /// others have caught up: a node that misses the voter change could still elect a removed node.
     /// A retried recovery skips that, so a node that never catches up cannot block it.
-    async fn wait_for_group(&self, all_follow: bool) -> Result<(), CallError> {
+    async fn wait_for_group(&self, all_follow: bool) -> Result<()> {
         let deadline = clock::now() + GROUP_TIMEOUT;
         loop {
             let rows = rows_of(self)?;
-            if self
-                .scene_of_nodes(&rows)
-                .is_none_or(|scene| rows.is_empty() || plan::is_settled(&scene, all_follow))
-            {
+            let scene = self.scene_of_nodes(&rows);
+            if scene.is_none_or(|scene| rows.is_empty() || plan::is_settled(&scene, all_follow)) {
                 return Ok(());
             }
             if clock::now() >= deadline {
-                return Err(CallError::TimedOut {
-                    what: "the change of the MDS nodes",
-                    limit: GROUP_TIMEOUT,
-                });
+                let what = "the change of the MDS nodes";
+                return Err(CallError::TimedOut { what, limit: GROUP_TIMEOUT });
             }
             tokio::time::sleep(LOOK).await;
         }

@@ -5,8 +5,9 @@
 //! does not rely on these locks, because each command carries its preconditions.
 
 use ogee_common::id::VolumeId;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 type Locks = Arc<Mutex<HashMap<VolumeId, Arc<AsyncMutex<()>>>>>;
@@ -25,7 +26,7 @@ pub(crate) struct VolumeOpGuard {
 
 impl VolumeOps {
     fn of(&self, volume: VolumeId) -> Arc<AsyncMutex<()>> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.0.lock();
         locks.entry(volume).or_default().clone()
     }
 
@@ -56,7 +57,7 @@ impl VolumeOpGuard {
 impl Drop for VolumeOpGuard {
     fn drop(&mut self) {
         self.guard = None;
-        let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut locks = self.locks.lock();
         // Each waiter holds a reference, and no new waiter can appear while the map is locked.
         if locks.get(&self.volume).is_some_and(|lock| Arc::strong_count(lock) == 1) {
             locks.remove(&self.volume);
@@ -78,6 +79,6 @@ mod tests {
         let (second, ()) = tokio::join!(waiting, async { drop(first) });
         assert!(ops.try_now(VolumeId(1)).is_none());
         drop(second);
-        assert!(ops.0.lock().expect("lock").is_empty());
+        assert!(ops.0.lock().is_empty());
     }
 }

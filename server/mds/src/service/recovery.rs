@@ -6,28 +6,30 @@
 //! The reports exist only in this leader's memory. Invariant: nothing changes before the last
 //! command of [`crate::machine::recovery`], so after any crash the operator can simply retry.
 
-use super::status::CallError;
+use super::convert::count_of;
+use super::status::{CallError, Result};
 use super::{Core, age, names};
-use crate::machine::command::Command;
+use crate::machine::command::{Command, Registration};
 use crate::machine::recovery::{RecoveryCommand, is_taken};
 use crate::machine::row::{
     ChunkserverRow, CopysetRow, CounterRow, Mark, OutRow, OutdatedRow, Row as _, SnapshotRow,
     TABLES, VolumeRow,
 };
-use crate::machine::tx::Tx;
-use crate::machine::{Halt, dump};
-use crate::recover::{self, ChunkserverFacts, Host, Layer, RecoveryFindings, Replica};
+use crate::machine::tx::{RowError, Tx};
+use crate::machine::{Step, dump};
+use crate::recover::{self, ChunkserverFacts, Layer, RecoveryFindings, Replica};
+use crate::refusal::CommandRefusal;
 use bytes::{Bytes, BytesMut};
-use ogee_common::clock;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, VolumeSeq,
 };
-use ogee_common::rng;
+use ogee_common::{clock, rng, sim};
 use ogee_disk::meta::{Durability, MemStore, MetaStore as _, Row, Table};
 use ogee_proto::mds;
 use ogee_proto::metadata_copy::MetadataCopy;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Maximum size of an offered copy: more than any cluster's metadata.
 const COPY_BYTES_MAX: u64 = 16 << 30;
@@ -58,6 +60,12 @@ struct RecoveryReports {
     finished: Option<(u64, mds::RecoveryResult)>,
 }
 
+impl RecoveryReports {
+    fn has_reported(&self, id: ChunkserverId) -> bool {
+        self.reports.get(&id).is_some_and(|(_, done)| *done)
+    }
+}
+
 /// The recovery that is under way in this leader's memory.
 #[derive(Default)]
 pub(crate) struct Recovery {
@@ -67,24 +75,15 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    fn lock(&self) -> MutexGuard<'_, RecoveryReports> {
-        self.gathering.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a live chunkserver, which the metadata may not know.
     pub(super) fn meet(&self, id: ChunkserverId, addr: &str) {
-        self.met.lock().unwrap_or_else(PoisonError::into_inner).insert(id, addr.to_owned());
-    }
-
-    fn met(&self) -> BTreeMap<ChunkserverId, String> {
-        self.met.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.met.lock().insert(id, addr.to_owned());
     }
 
     /// The number of the recovery that needs this chunkserver's report; 0 if none.
     pub(super) fn wanted_from(&self, id: ChunkserverId) -> u64 {
-        let gathering = self.lock();
-        let done = gathering.reports.get(&id).is_some_and(|(_, done)| *done);
-        if done { 0 } else { gathering.number }
+        let gathering = self.gathering.lock();
+        if gathering.has_reported(id) { 0 } else { gathering.number }
     }
 }
 
@@ -92,17 +91,12 @@ impl Core {
     pub(crate) async fn gather_recovery(
         &self,
         r: mds::GatherRecoveryRequest,
-    ) -> Result<mds::RecoveryState, CallError> {
+    ) -> Result<mds::RecoveryState> {
         self.lead_at_any_age().await?;
-        let own = self.read(|tx| {
-            let out = tx.scan::<OutRow>(&(), None, usize::MAX)?;
-            let rows = tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?;
-            let used = rows.into_iter().filter(|(id, _)| out.iter().all(|(gone, _)| gone != id));
-            Ok(used.map(|(id, row)| (id, row.addr)).collect::<BTreeMap<_, _>>())
-        })?;
-        let outdated = self.read(|tx| Ok(tx.get::<OutdatedRow>(&())?))?.is_some();
-        let met = self.recovery.met();
-        let mut gathering = self.recovery.lock();
+        let own = self.read(members_of)?;
+        let outdated = self.row::<OutdatedRow>(&())?.is_some();
+        let met = self.recovery.met.lock().clone();
+        let mut gathering = self.recovery.gathering.lock();
         // Reports from an earlier attempt may be stale.
         if r.recovery == 0 || r.recovery != gathering.number {
             *gathering =
@@ -110,33 +104,26 @@ impl Core {
         }
         let mut members = gathering.copy.as_ref().map_or(own, |copy| copy.members.clone());
         members.extend(met);
-        let reported =
-            |id: &ChunkserverId| gathering.reports.get(id).is_some_and(|(_, done)| *done);
+        let member = |(id, addr): (ChunkserverId, String)| mds::RecoveryMember {
+            chunkserver: id.0,
+            addr,
+            reported: gathering.has_reported(id),
+        };
         Ok(mds::RecoveryState {
             recovery: gathering.number,
-            members: members
-                .iter()
-                .map(|(id, addr)| mds::RecoveryMember {
-                    chunkserver: id.0,
-                    addr: addr.clone(),
-                    reported: reported(id),
-                })
-                .collect(),
+            members: members.into_iter().map(member).collect(),
             copy_unix_ms: gathering.copy.as_ref().map_or(0, |copy| copy.taken_unix_ms),
             copy_from: gathering.copy.as_ref().map_or(0, |copy| copy.from),
             outdated,
         })
     }
 
-    pub(crate) async fn report_to_recovery(
-        &self,
-        r: mds::RecoveryFacts,
-    ) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn report_to_recovery(&self, r: mds::RecoveryFacts) -> Result<mds::Empty> {
         self.lead_at_any_age().await?;
         let id = ChunkserverId(r.identity.as_ref().map_or(0, |i| i.id));
-        let mut gathering = self.recovery.lock();
+        let mut gathering = self.recovery.gathering.lock();
         if r.recovery != gathering.number || id.0 == 0 {
-            return Err(crate::refusal::CommandRefusal::RecoveryGone.into());
+            return Err(CommandRefusal::RecoveryGone.into());
         }
         let (parts, done) = gathering.reports.entry(id).or_default();
         if r.identity.as_ref().is_some_and(|i| !i.addr.is_empty()) {
@@ -148,15 +135,12 @@ impl Core {
         Ok(mds::Empty {})
     }
 
-    pub(crate) async fn offer_copy(
-        &self,
-        r: mds::CopyPiece,
-    ) -> Result<mds::OfferCopyReply, CallError> {
+    pub(crate) async fn offer_copy(&self, r: mds::CopyPiece) -> Result<mds::OfferCopyReply> {
         self.lead_at_any_age().await?;
         let whole = {
-            let mut gathering = self.recovery.lock();
+            let mut gathering = self.recovery.gathering.lock();
             if r.recovery != gathering.number {
-                return Err(crate::refusal::CommandRefusal::RecoveryGone.into());
+                return Err(CommandRefusal::RecoveryGone.into());
             }
             if r.offset == 0 {
                 let head = MetadataCopy::decode_head(&r.bytes).map_err(CallError::BadCopy)?;
@@ -166,11 +150,9 @@ impl Core {
                 }
                 gathering.pieces.insert(r.chunkserver, BytesMut::new());
             }
-            let Some(pieces) =
-                gathering.pieces.get_mut(&r.chunkserver).filter(|p| p.len() as u64 == r.offset)
-            else {
-                return Err(CallError::CopyGone);
-            };
+            let pieces = gathering.pieces.get_mut(&r.chunkserver);
+            let pieces =
+                pieces.filter(|p| p.len() as u64 == r.offset).ok_or(CallError::CopyGone)?;
             if r.offset + r.bytes.len() as u64 > COPY_BYTES_MAX {
                 return Err(CallError::CopyGone);
             }
@@ -179,9 +161,9 @@ impl Core {
         };
         if let Some(bytes) = whole {
             let from = r.chunkserver;
-            let offered = ogee_common::sim::spawn_blocking(move || read_copy(from, &bytes)).await;
+            let offered = sim::spawn_blocking(move || read_copy(from, &bytes)).await;
             let offered = offered.map_err(|_| CallError::Ending)??;
-            let mut gathering = self.recovery.lock();
+            let mut gathering = self.recovery.gathering.lock();
             let order = |copy: &OfferedCopy| (copy.mark.lead, copy.mark.version);
             if gathering.copy.as_deref().map(order) < Some(order(&offered)) {
                 gathering.copy = Some(Arc::new(offered));
@@ -193,34 +175,32 @@ impl Core {
     pub(crate) async fn finish_recovery(
         &self,
         r: mds::FinishRecoveryRequest,
-    ) -> Result<mds::RecoveryResult, CallError> {
+    ) -> Result<mds::RecoveryResult> {
         self.lead_at_any_age().await?;
         let (copy, reports) = {
-            let gathering = self.recovery.lock();
-            if let Some((_, result)) =
-                gathering.finished.as_ref().filter(|(number, _)| *number == r.recovery)
+            let gathering = self.recovery.gathering.lock();
+            if let Some((number, result)) = &gathering.finished
+                && *number == r.recovery
             {
                 return Ok(result.clone());
             }
             if r.recovery != gathering.number {
-                return Err(crate::refusal::CommandRefusal::RecoveryGone.into());
+                return Err(CommandRefusal::RecoveryGone.into());
             }
-            let done = gathering
-                .reports
-                .values()
-                .filter(|(_, done)| *done)
-                .map(|(parts, _)| parts.clone());
-            (gathering.copy.clone(), done.collect::<Vec<_>>())
+            let done = gathering.reports.values().filter(|(_, done)| *done);
+            (gathering.copy.clone(), done.map(|(parts, _)| parts.clone()).collect::<Vec<_>>())
         };
         let (outdated, own) =
             self.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::age::mark(tx)?)))?;
         // Current metadata is newer than any copy.
-        let Some(outdated) = outdated else {
-            return Err(crate::refusal::CommandRefusal::NotOutdated.into());
-        };
+        let outdated = outdated.ok_or(CommandRefusal::NotOutdated)?;
+        // Without a copy, start from this node's rows.
         let base = match &copy {
             Some(copy) => copy.rows.clone(),
-            None => self.own_rows().await?,
+            None => {
+                let (_, _, pages) = self.shared.clone().copy().await.map_err(CallError::Copy)?;
+                read_pages(&pages)?
+            }
         };
         let seen = reports.iter().flatten().map(|part| age::mark(part.seen.as_ref()));
         let marks = seen.chain(copy.iter().map(|c| c.mark)).chain([outdated.seen, own]);
@@ -228,24 +208,17 @@ impl Core {
         let versions = marks.filter(|m| m.version != u64::MAX);
         let (lead, version) = versions.fold((0, 0), |(l, v), m| (m.lead.max(l), m.version.max(v)));
         let now = clock::unix_ms();
-        let built = ogee_common::sim::spawn_blocking(move || build(base, &reports, now)).await;
+        let built = sim::spawn_blocking(move || build(base, &reports, now)).await;
         let (pages, result) = built.map_err(|_| CallError::Ending)??;
         if !r.dry_run {
             self.retire_absent_nodes().await?;
             self.install(r.recovery, pages, lead + LEADS_SKIPPED, version + VERSIONS_SKIPPED)
                 .await?;
-            *self.recovery.lock() = RecoveryReports {
-                finished: Some((r.recovery, result.clone())),
-                ..RecoveryReports::default()
-            };
+            let finished = Some((r.recovery, result.clone()));
+            *self.recovery.gathering.lock() =
+                RecoveryReports { finished, ..RecoveryReports::default() };
         }
         Ok(result)
-    }
-
-    /// This node's current rows, used if no copy was offered.
-    async fn own_rows(&self) -> Result<Vec<Row>, CallError> {
-        let (_, _, pages) = self.shared.clone().copy().await.map_err(CallError::Copy)?;
-        read_pages(&pages)
     }
 
     async fn install(
@@ -254,19 +227,18 @@ impl Core {
         pages: Vec<Bytes>,
         lead: u64,
         version: u64,
-    ) -> Result<(), CallError> {
-        let parts = u32::try_from(pages.len()).unwrap_or(u32::MAX);
+    ) -> Result<()> {
+        let parts = count_of(pages.len());
         for (part, page) in (0..).zip(pages) {
-            let page = page.to_vec();
-            self.propose(None, Command::Recovery(RecoveryCommand::Stage { recovery, part, page }))
-                .await?;
+            let stage = RecoveryCommand::Stage { recovery, part, page: page.to_vec() };
+            self.propose(Command::Recovery(stage)).await?;
         }
         let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
         let tag = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
         let install = RecoveryCommand::Install { recovery, parts, lead, tag, version };
-        self.propose(None, Command::Recovery(install)).await?;
+        self.propose(Command::Recovery(install)).await?;
         tracing::warn!(target: "controlpath", lead, version, "the metadata was recovered");
-        self.recovery.met.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.recovery.met.lock().clear();
         self.age.confirm();
         self.live.begin_again();
         // Make clients reconnect and fetch the new state.
@@ -275,7 +247,7 @@ impl Core {
     }
 }
 
-fn read_pages(pages: &[Bytes]) -> Result<Vec<Row>, CallError> {
+fn read_pages(pages: &[Bytes]) -> Result<Vec<Row>> {
     let mut rows = vec![];
     for page in pages {
         rows.extend(dump::read_page(page).map_err(CallError::BadPage)?);
@@ -283,29 +255,31 @@ fn read_pages(pages: &[Bytes]) -> Result<Vec<Row>, CallError> {
     Ok(rows)
 }
 
-fn read_copy(from: u32, bytes: &Bytes) -> Result<OfferedCopy, CallError> {
+fn read_copy(from: u32, bytes: &Bytes) -> Result<OfferedCopy> {
     let copy = MetadataCopy::decode(bytes).map_err(CallError::BadCopy)?;
     let rows = read_pages(&copy.pages)?;
-    let store = store_of(rows.clone())?;
-    let tx = Tx::new(&store);
-    let out = tx.scan::<OutRow>(&(), None, usize::MAX).map_err(Halt::from)?;
-    let all = tx.scan::<ChunkserverRow>(&(), None, usize::MAX).map_err(Halt::from)?;
-    let used = all.into_iter().filter(|(id, _)| out.iter().all(|(gone, _)| gone != id));
-    let members = used.map(|(id, row)| (id, row.addr)).collect();
-    Ok(OfferedCopy {
-        from,
-        mark: age::mark(Some(&copy.mark)),
-        taken_unix_ms: copy.taken_unix_ms,
-        rows,
-        members,
-    })
+    let members = members_of(&Tx::new(&store_of(rows.clone())?))?;
+    let mark = age::mark(Some(&copy.mark));
+    Ok(OfferedCopy { from, mark, taken_unix_ms: copy.taken_unix_ms, rows, members })
 }
 
-fn store_of(rows: Vec<Row>) -> Result<MemStore, CallError> {
+/// The addresses of the chunkservers that are not out.
+fn members_of(tx: &Tx<'_>) -> Step<BTreeMap<ChunkserverId, String>> {
+    let out = tx.all::<OutRow>()?;
+    let all = tx.all::<ChunkserverRow>()?.into_iter();
+    let used = all.filter(|(id, _)| out.iter().all(|(gone, _)| gone != id));
+    Ok(used.map(|(id, row)| (id, row.addr)).collect())
+}
+
+/// Whether a recovery stages this table.
+fn is_staged(table: u8) -> bool {
+    is_taken(table) || table == CounterRow::TABLE.number
+}
+
+fn store_of(rows: Vec<Row>) -> Result<MemStore> {
     let store = MemStore::new();
-    let kept = |row: &Row| is_taken(row.table) || row.table == CounterRow::TABLE.number;
-    let rows = rows.into_iter().filter(kept).collect();
-    store.replace_all(TABLES, rows).map_err(|e| CallError::from(Halt::Rows(e.into())))?;
+    let rows = rows.into_iter().filter(|row| is_staged(row.table)).collect();
+    store.replace_all(TABLES, rows).map_err(RowError::from)?;
     Ok(store)
 }
 
@@ -314,43 +288,30 @@ fn build(
     base: Vec<Row>,
     reports: &[Vec<mds::RecoveryFacts>],
     now_unix_ms: u64,
-) -> Result<(Vec<Bytes>, mds::RecoveryResult), CallError> {
+) -> Result<(Vec<Bytes>, mds::RecoveryResult)> {
     let store = store_of(base)?;
     let facts: Vec<ChunkserverFacts> = reports.iter().filter_map(|parts| facts(parts)).collect();
     let mut tx = Tx::new(&store);
     let RecoveryFindings { changes, unknown } = recover::reconcile(&mut tx, &facts, now_unix_ms)?;
-    let batch = tx.into_batch();
-    store.write(batch, Durability::Deferred).map_err(|e| CallError::from(Halt::Rows(e.into())))?;
+    store.write(tx.into_batch(), Durability::Deferred).map_err(RowError::from)?;
     let tx = Tx::new(&store);
-    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    let rows = |e| CallError::from(Halt::Rows(e));
     let result = mds::RecoveryResult {
-        volumes: count(tx.scan::<VolumeRow>(&(), None, usize::MAX).map_err(rows)?.len()),
-        snapshots: count(
-            tx.scan::<SnapshotRow>(&(), None, usize::MAX)
-                .map_err(rows)?
-                .iter()
-                .filter(|(_, s)| !s.hidden)
-                .count(),
-        ),
-        copysets: count(tx.scan::<CopysetRow>(&(), None, usize::MAX).map_err(rows)?.len()),
-        chunkservers: count(tx.scan::<ChunkserverRow>(&(), None, usize::MAX).map_err(rows)?.len()),
+        volumes: count_of(tx.all::<VolumeRow>()?.len()),
+        snapshots: count_of(tx.all::<SnapshotRow>()?.iter().filter(|(_, s)| !s.hidden).count()),
+        copysets: count_of(tx.all::<CopysetRow>()?.len()),
+        chunkservers: count_of(tx.all::<ChunkserverRow>()?.len()),
         changes,
         unknown,
     };
-    let tables: Vec<Table> = TABLES
-        .iter()
-        .copied()
-        .filter(|t| is_taken(t.number) || t.number == CounterRow::TABLE.number)
-        .collect();
-    let pages = dump::pages(&store, &tables, &mut |_, _| {}).map_err(rows)?;
-    Ok((pages, result))
+    let tables: Vec<Table> = TABLES.iter().copied().filter(|t| is_staged(t.number)).collect();
+    Ok((dump::pages(&store, &tables, &mut |_, _| {})?, result))
 }
 
 fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
     let identity =
         parts.iter().find_map(|part| part.identity.as_ref().filter(|i| !i.addr.is_empty()))?;
-    let host = Host {
+    let host = Registration {
+        cluster: None,
         id: ChunkserverId(identity.id),
         uuid: names::uuid("uuid", &identity.uuid).ok()?,
         addr: identity.addr.clone(),
@@ -359,15 +320,12 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
         host: identity.host.clone(),
         capacity_bytes: identity.capacity_bytes,
     };
+    let voter = |v: &mds::GroupMember| (ReplicaId(v.replica), ChunkserverId(v.chunkserver));
     let replica = |r: &mds::ReplicaFacts| Replica {
         copyset: CopysetId(r.copyset),
         replica: ReplicaId(r.replica),
         standing: (r.leads, r.term, r.applied),
-        voters: r
-            .voters
-            .iter()
-            .map(|v| (ReplicaId(v.replica), ChunkserverId(v.chunkserver)))
-            .collect(),
+        voters: r.voters.iter().map(voter).collect(),
     };
     let layer = |l: &mds::LayerFacts| Layer {
         copyset: CopysetId(l.copyset),

@@ -5,21 +5,22 @@
 //! orders, ignores its reports, and gives its address to no other chunkserver.
 
 use super::age::{self, Witness};
-use super::status::CallError;
+use super::status::{CallError, Result};
 use super::{Core, names};
-use crate::liveness::Health;
-use crate::machine::command::{Command, CommandOutcome, DecodeError, Registration};
+use crate::machine::command::{Command, CommandOutcome, Registration};
 use crate::machine::identity::{self, Claim, IdentityCommand};
 use crate::machine::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, CounterRow, IdentityRow,
-    Mark, ReplicaRow,
+    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow, Mark,
+    ReplicaRow,
 };
 use crate::machine::topology;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_common::sim::{self, Canary};
-use ogee_proto::mds;
+use ogee_proto::mds::{
+    self, RegisterChunkserverReply as Reply, RegisterChunkserverRequest as Request,
+};
 use std::collections::BTreeMap;
 
 /// More than a disk can promise while it is out of contact.
@@ -34,18 +35,13 @@ struct IdentityHolder {
 }
 
 impl Core {
-    pub(crate) async fn register_chunkserver(
-        &self,
-        r: mds::RegisterChunkserverRequest,
-    ) -> Result<mds::RegisterChunkserverReply, CallError> {
+    pub(crate) async fn register_chunkserver(&self, r: Request) -> Result<Reply> {
         let new = Registration {
             uuid: names::uuid("uuid", &r.uuid)?,
             id: ChunkserverId(r.id),
-            cluster: if r.cluster.is_empty() {
-                None
-            } else {
-                Some(names::uuid("cluster", &r.cluster)?)
-            },
+            cluster: (!r.cluster.is_empty())
+                .then(|| names::uuid("cluster", &r.cluster))
+                .transpose()?,
             addr: names::addr(&r.addr)?,
             pool: names::name("pool", &r.pool)?,
             zone: names::name("zone", &r.zone)?,
@@ -71,7 +67,7 @@ impl Core {
             return refused(taken, r.incarnation);
         }
         if r.ask_only {
-            return Ok(mds::RegisterChunkserverReply::default());
+            return Ok(Reply::default());
         }
         let holder = self.read(|tx| {
             // A new disk may have crashed after it was registered and before it wrote its id down.
@@ -91,10 +87,8 @@ impl Core {
 
     /// The mark that a disk has seen. If this metadata never issued the disk's id, newer metadata
     /// did.
-    fn seen_of_disk(&self, id: u32, seen: Option<&mds::MetadataMark>) -> Result<Mark, CallError> {
-        let last = self.read(|tx| {
-            Ok(tx.get::<CounterRow>(&(Counter::Chunkserver as u8))?.map_or(0, |row| row.last))
-        })?;
+    fn seen_of_disk(&self, id: u32, seen: Option<&mds::MetadataMark>) -> Result<Mark> {
+        let last = self.read(|tx| Ok(tx.last_id(Counter::Chunkserver)?))?;
         let seen = age::mark(seen);
         Ok(if u64::from(id) <= last { seen } else { age::beyond(seen) })
     }
@@ -104,10 +98,10 @@ impl Core {
         &self,
         new: &Registration,
         holder: &IdentityHolder,
-        r: &mds::RegisterChunkserverRequest,
-    ) -> Result<Option<mds::RegisterChunkserverReply>, CallError> {
+        r: &Request,
+    ) -> Result<Option<Reply>> {
         let (id, incarnation) = (holder.id, holder.identity.incarnation);
-        let wait = || Ok(Some(mds::RegisterChunkserverReply { wait: true, ..Default::default() }));
+        let wait = || Ok(Some(Reply { wait: true, ..Default::default() }));
         if r.accept_older && (!self.claims.is_informed() || self.may_have_died()?) {
             // It is too early to tell which copysets have a majority without this disk.
             return wait();
@@ -135,17 +129,15 @@ impl Core {
         }
         if self.claims.lives_beside(id, r.incarnation) {
             let holder = Some(holder_of(id, row));
-            return Ok(Some(mds::RegisterChunkserverReply { holder, ..Default::default() }));
+            return Ok(Some(Reply { holder, ..Default::default() }));
         }
         wait()
     }
 
     /// Whether a chunkserver that still counts as up has missed several heartbeats.
-    pub(super) fn may_have_died(&self) -> Result<bool, CallError> {
-        let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
-        let is_unsure = |id| {
-            self.live.health(id) == Health::Up && self.live.vitals(id).1 > 4 * HEARTBEAT_INTERVAL
-        };
+    pub(super) fn may_have_died(&self) -> Result<bool> {
+        let rows = self.rows::<ChunkserverRow>()?;
+        let is_unsure = |id| self.live.is_up(id) && self.live.vitals(id).1 > 4 * HEARTBEAT_INTERVAL;
         Ok(rows.into_iter().any(|(id, _)| is_unsure(id)))
     }
 
@@ -153,8 +145,8 @@ impl Core {
         &self,
         new: Registration,
         holder: &IdentityHolder,
-        r: &mds::RegisterChunkserverRequest,
-    ) -> Result<mds::RegisterChunkserverReply, CallError> {
+        r: &Request,
+    ) -> Result<Reply> {
         let (id, identity) = (holder.id, holder.identity);
         let remembered = self.claims.promised(id);
         let is_known =
@@ -167,22 +159,11 @@ impl Core {
         {
             // A keepalive, or a retry after a lost reply. There is nothing to write.
             self.claims.heard(id, r.promised, identity.promised);
-            let cluster = self.read(|tx| {
-                Ok(tx.get::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster)
-            })?;
-            let (id, cluster) = (id.0, cluster.to_vec().into());
-            return Ok(mds::RegisterChunkserverReply {
-                id,
-                cluster,
-                accepted,
-                ..Default::default()
-            });
+            let cluster = self.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster;
+            return Ok(Reply { accepted, ..granted(id, cluster) });
         }
-        let promised = if sim::planted(Canary::ClonedIdentity) {
-            identity.promised.max(remembered)
-        } else {
-            0
-        };
+        let is_cloned = sim::planted(Canary::ClonedIdentity);
+        let promised = if is_cloned { identity.promised.max(remembered) } else { 0 };
         let claim = Claim {
             registration: new,
             incarnation: r.incarnation,
@@ -191,19 +172,16 @@ impl Core {
             instead_of: identity.incarnation,
             new_disk: r.new_disk,
         };
-        let outcome = match self
-            .propose(None, Command::Identity(IdentityCommand::Claim(claim)))
-            .await
-        {
+        let outcome = match self.propose(Command::Identity(IdentityCommand::Claim(claim))).await {
             Err(error) if error.is_refusal(|refusal| *refusal == CommandRefusal::PlanOutdated) => {
                 // Another process won the race. Wait to see which one is alive.
-                return Ok(mds::RegisterChunkserverReply { wait: true, ..Default::default() });
+                return Ok(Reply { wait: true, ..Default::default() });
             }
             Err(error) => return refused(error, r.incarnation),
             Ok(outcome) => outcome,
         };
         let CommandOutcome::Claimed { id, cluster, older_than } = outcome else {
-            return Err(CallError::Answer(DecodeError::Trailing));
+            return Err(CallError::OTHER_OUTCOME);
         };
         if older_than > 0 {
             let (promised, addr) = (r.promised, &r.addr);
@@ -212,36 +190,25 @@ impl Core {
         self.claims.taken(id, r.incarnation, identity.incarnation);
         self.displace_others(id)?;
         self.confirmed_by(id)?;
-        let (id, cluster) = (id.0, cluster.to_vec().into());
-        Ok(mds::RegisterChunkserverReply {
-            id,
-            cluster,
-            promised: older_than,
-            accepted,
-            ..Default::default()
-        })
+        Ok(Reply { promised: older_than, accepted, ..granted(id, cluster) })
     }
 
     /// Registers without an incarnation: the chunkserver sent none, or the cluster is at level 0.
-    async fn register_older_build(
-        &self,
-        new: Registration,
-    ) -> Result<mds::RegisterChunkserverReply, CallError> {
-        match self.propose(None, Command::RegisterChunkserver(new)).await? {
+    async fn register_older_build(&self, new: Registration) -> Result<Reply> {
+        match self.propose(Command::RegisterChunkserver(new)).await? {
             CommandOutcome::Registered { id, cluster } => {
                 self.displace_others(id)?;
                 self.confirmed_by(id)?;
-                let (id, cluster) = (id.0, cluster.to_vec().into());
-                Ok(mds::RegisterChunkserverReply { id, cluster, ..Default::default() })
+                Ok(granted(id, cluster))
             }
-            _ => Err(CallError::Answer(DecodeError::Trailing)),
+            _ => Err(CallError::OTHER_OUTCOME),
         }
     }
 
     /// Marks other chunkservers with the same address as down: their disk or directory was
     /// replaced.
-    fn displace_others(&self, id: ChunkserverId) -> Result<(), CallError> {
-        let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
+    fn displace_others(&self, id: ChunkserverId) -> Result<()> {
+        let rows = self.rows::<ChunkserverRow>()?;
         let addr = rows.iter().find(|(other, _)| *other == id).map(|(_, row)| &row.addr);
         let others = rows.iter().filter(|(other, row)| *other != id && Some(&row.addr) == addr);
         others.for_each(|(other, _)| self.live.displace(*other));
@@ -251,23 +218,17 @@ impl Core {
     /// Marks absent disks as older copies, so that they are rebuilt when they return. A majority
     /// that includes an accepted older copy may diverge from them. Call this before the accepted
     /// replicas open.
-    async fn go_on_without_absent(
-        &self,
-        id: ChunkserverId,
-        accepted: &[u32],
-    ) -> Result<(), CallError> {
+    async fn go_on_without_absent(&self, id: ChunkserverId, accepted: &[u32]) -> Result<()> {
         let mut absent = BTreeMap::new();
         for (copyset, row) in self.read(|tx| topology::hosted(tx, id))? {
             let others =
                 row.replicas.iter().map(|replica| replica.chunkserver).filter(|other| *other != id);
             let (working, away): (Vec<_>, Vec<_>) =
-                others.partition(|other| self.live.health(*other) == Health::Up);
+                others.partition(|other| self.live.is_up(*other));
             if accepted.contains(&copyset.0) && 2 * (working.len() + 1) > row.replicas.len() {
                 for other in away {
-                    let promised = self
-                        .read(|tx| identity::of(tx, other))?
-                        .promised
-                        .max(self.claims.promised(other));
+                    let saved = self.read(|tx| identity::of(tx, other))?.promised;
+                    let promised = saved.max(self.claims.promised(other));
                     absent.insert(other, promised.saturating_add(LEAP));
                 }
             }
@@ -275,16 +236,16 @@ impl Core {
         if !absent.is_empty() {
             tracing::warn!(target: "controlpath", away = ?absent.keys(), accepted = %id, "older copies are accepted: these disks are rebuilt when they come back");
             let promised = absent.into_iter().collect();
-            self.propose(None, Command::Identity(IdentityCommand::Promised { promised })).await?;
+            self.propose(Command::Identity(IdentityCommand::Promised { promised })).await?;
         }
         Ok(())
     }
 
     /// The chunkserver's copysets that cannot be rebuilt, because the other working replicas are
     /// not a majority.
-    fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>, CallError> {
+    fn without_majority(&self, id: ChunkserverId) -> Result<Vec<u32>> {
         let scene = self.scene()?;
-        let is_up = |id| self.live.health(id) == Health::Up;
+        let is_up = |id| self.live.is_up(id);
         let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
             let moving = scene.moves.get(copyset).filter(|moving| moving.added.created);
             // Hosts come back one by one, so a rebuild may have begun that can never go on. But a
@@ -319,7 +280,7 @@ impl Core {
         id: ChunkserverId,
         row: &ChunkserverRow,
         r: &mds::HeartbeatRequest,
-    ) -> Result<Option<mds::HeartbeatReply>, CallError> {
+    ) -> Result<Option<mds::HeartbeatReply>> {
         if sim::planted(Canary::ClonedIdentity) {
             return Ok(None);
         }
@@ -345,38 +306,31 @@ impl Core {
     }
 
     /// Updates the address of a chunkserver that runs an older build.
-    async fn moved(
-        &self,
-        id: ChunkserverId,
-        row: &ChunkserverRow,
-        addr: &str,
-    ) -> Result<(), CallError> {
-        let registration = Registration {
-            uuid: row.uuid,
-            id,
-            cluster: None,
-            addr: names::addr(addr)?,
-            pool: row.pool.clone(),
-            zone: row.zone.clone(),
-            host: row.host.clone(),
-            capacity_bytes: row.capacity_bytes,
-        };
-        self.propose(None, Command::RegisterChunkserver(registration)).await.map(|_| ())
+    async fn moved(&self, id: ChunkserverId, row: &ChunkserverRow, addr: &str) -> Result<()> {
+        let ChunkserverRow { uuid, pool, zone, host, capacity_bytes, .. } = row.clone();
+        let addr = names::addr(addr)?;
+        let registration =
+            Registration { uuid, id, cluster: None, addr, pool, zone, host, capacity_bytes };
+        self.propose(Command::RegisterChunkserver(registration)).await.map(|_| ())
     }
 
     /// Writes the disks' promises to the log, if a save is due.
-    pub(crate) async fn save_promises(&self) -> Result<(), CallError> {
+    pub(crate) async fn save_promises(&self) -> Result<()> {
         if self.level()? == 0 {
             return Ok(());
         }
         let promised = self.claims.unsaved();
         if !promised.is_empty() {
             let command = IdentityCommand::Promised { promised: promised.clone() };
-            self.propose(None, Command::Identity(command)).await?;
+            self.propose(Command::Identity(command)).await?;
             self.claims.saved(&promised);
         }
         Ok(())
     }
+}
+
+fn granted(id: ChunkserverId, cluster: [u8; 16]) -> Reply {
+    Reply { id: id.0, cluster: cluster.to_vec().into(), ..Default::default() }
 }
 
 fn holder_of(id: ChunkserverId, row: &ChunkserverRow) -> mds::Holder {
@@ -384,16 +338,13 @@ fn holder_of(id: ChunkserverId, row: &ChunkserverRow) -> mds::Holder {
 }
 
 /// Turns `AddressTaken` into a reply that names the previous holder, if the caller supports that.
-fn refused(error: CallError, incarnation: u64) -> Result<mds::RegisterChunkserverReply, CallError> {
-    match &error {
-        CallError::Refused(refusal) if incarnation != 0 => match &**refusal {
-            CommandRefusal::AddressTaken { id, addr, host } => {
-                let holder =
-                    mds::Holder { chunkserver: id.0, addr: addr.clone(), host: host.clone() };
-                Ok(mds::RegisterChunkserverReply { holder: Some(holder), ..Default::default() })
-            }
-            _ => Err(error),
-        },
-        _ => Err(error),
+fn refused(error: CallError, incarnation: u64) -> Result<Reply> {
+    if let CallError::Refused(refusal) = &error
+        && let CommandRefusal::AddressTaken { id, addr, host } = &**refusal
+        && incarnation != 0
+    {
+        let holder = mds::Holder { chunkserver: id.0, addr: addr.clone(), host: host.clone() };
+        return Ok(Reply { holder: Some(holder), ..Default::default() });
     }
+    Err(error)
 }

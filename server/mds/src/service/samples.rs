@@ -1,8 +1,8 @@
 //! Collects the facts for `ogee why`: what a volume's client and all chunkservers did during the
 //! same few seconds. It changes nothing, and draws no conclusions.
 
-use super::Core;
-use super::status::CallError;
+use super::status::Result;
+use super::{Core, names};
 use ogee_common::id::{ChunkserverId, VolumeId};
 use ogee_common::limits::IO_SAMPLE_MAX;
 use ogee_proto::mds;
@@ -13,14 +13,10 @@ use std::time::Duration;
 const REPORT_GRACE: Duration = Duration::from_secs(2);
 
 impl Core {
-    pub(crate) async fn sample_io(
-        &self,
-        r: mds::SampleIoRequest,
-    ) -> Result<mds::IoSample, CallError> {
+    pub(crate) async fn sample_io(&self, r: mds::SampleIoRequest) -> Result<mds::IoSample> {
         let time = Duration::from_millis(r.millis.into());
-        if !(Duration::from_secs(1)..=IO_SAMPLE_MAX).contains(&time) {
-            return Err(CallError::Argument { what: "time", wanted: "1 to 5 seconds" });
-        }
+        let is_valid = (Duration::from_secs(1)..=IO_SAMPLE_MAX).contains(&time);
+        names::require(is_valid, "time", "1 to 5 seconds")?;
         let volume = self.stat_volume(mds::StatVolumeRequest { path: r.path }).await?;
         let total = |id: u32| self.live.load(ChunkserverId(id)).map(|load| load.total);
         let mut chunkservers = self.list_chunkservers().await?.chunkservers;
@@ -40,10 +36,7 @@ impl Core {
         Ok(mds::IoSample { volume: Some(volume), client, chunkservers, copysets })
     }
 
-    pub(crate) async fn report_io(
-        &self,
-        sample: mds::ClientSample,
-    ) -> Result<mds::Empty, CallError> {
+    pub(crate) async fn report_io(&self, sample: mds::ClientSample) -> Result<mds::Empty> {
         self.lead_at_any_age().await?;
         self.hub.sampled(sample);
         Ok(mds::Empty {})

@@ -4,11 +4,15 @@
 //! machine creates one task per due time ([`crate::machine::schedules`]).
 
 use super::service_tasks::text;
-use super::status::CallError;
+use super::status::{CallError, Result};
 use super::{Core, names};
+use crate::machine::Step;
 use crate::machine::command::Command;
+use crate::machine::info::page;
 use crate::machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use crate::machine::schedules::{self, ScheduleCommand};
+use crate::machine::tx::Tx;
+use crate::refusal::CommandRefusal;
 use ogee_common::clock;
 use ogee_common::limits::{
     SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
@@ -25,17 +29,13 @@ pub(crate) struct BackupAge {
     pub(crate) every_ms: u64,
 }
 
-/// Converts a schedule to its message. `last` is its last task, if that is still kept.
-fn shown(
-    name: String,
-    row: ScheduleRow,
-    last: Option<ServiceTaskRow>,
-    now_unix_ms: u64,
-) -> mds::Schedule {
+/// Converts a schedule to its message. It shows the last task, if that is still kept.
+fn shown(tx: &Tx<'_>, name: String, row: ScheduleRow, now_unix_ms: u64) -> Step<mds::Schedule> {
+    let last = tx.get::<ServiceTaskRow>(&row.last_task)?;
     let failing = schedules::is_failing(&row, last.as_ref(), now_unix_ms);
     let (last_state, last_result) =
         last.map(|task| (task.state.as_str().to_owned(), task.result)).unwrap_or_default();
-    mds::Schedule {
+    Ok(mds::Schedule {
         name,
         kind: row.kind,
         repository: row.repository,
@@ -47,14 +47,14 @@ fn shown(
         last_state,
         last_result,
         failing,
-    }
+    })
 }
 
 impl Core {
-    pub(crate) fn backup_ages(&self) -> Result<Vec<BackupAge>, CallError> {
+    pub(crate) fn backup_ages(&self) -> Result<Vec<BackupAge>> {
         let (schedules, mut tasks) = self.read(|tx| {
             let schedules = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
-            Ok((schedules, tx.scan::<ServiceTaskRow>(&(), None, usize::MAX)?))
+            Ok((schedules, tx.all::<ServiceTaskRow>()?))
         })?;
         tasks.retain(|(_, task)| !task.state.is_open());
         let oldest = tasks.iter().map(|(_, task)| task.ended_unix_ms).min();
@@ -65,10 +65,8 @@ impl Core {
         let by_work: HashMap<_, _> =
             tasks.iter().map(|(_, task)| ((&task.repository, &task.arguments), task)).collect();
         let age = |(schedule, row): &(String, ScheduleRow)| {
-            let task = by_id
-                .get(&row.last_task)
-                .copied()
-                .or_else(|| by_work.get(&(&row.repository, &row.arguments)).copied());
+            let task = by_id.get(&row.last_task).copied();
+            let task = task.or_else(|| by_work.get(&(&row.repository, &row.arguments)).copied());
             let at = task.map_or(row.created_unix_ms.max(forgotten_until), |t| t.ended_unix_ms);
             BackupAge {
                 schedule: schedule.clone(),
@@ -80,7 +78,7 @@ impl Core {
     }
 
     /// Creates the tasks that are due.
-    pub(crate) async fn run_schedules(&self) -> Result<(), CallError> {
+    pub(crate) async fn run_schedules(&self) -> Result<()> {
         let now = clock::unix_ms();
         let due = self.read(|tx| {
             let rows = tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?;
@@ -92,7 +90,7 @@ impl Core {
             let Some(due_unix_ms) = due else { continue };
             let command =
                 Command::Schedule(ScheduleCommand::Run { name: name.clone(), due_unix_ms });
-            match self.propose(None, command).await {
+            match self.propose(command).await {
                 Ok(_) => {
                     tracing::info!(target: "controlpath", schedule = name, due_unix_ms, "a scheduled task is due")
                 }
@@ -106,85 +104,59 @@ impl Core {
         Ok(())
     }
 
-    pub(crate) async fn set_schedule(
-        &self,
-        r: mds::SetScheduleRequest,
-    ) -> Result<mds::Schedule, CallError> {
+    pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule> {
         let (name, kind) = (names::path("name", &r.name)?, names::name("kind", &r.kind)?);
         let (repository, arguments) =
             (names::name("repository", &r.repository)?, text("arguments", r.arguments)?);
         let range = SCHEDULE_EVERY_MIN.as_millis()..=SCHEDULE_EVERY_MAX.as_millis();
-        if !range.contains(&u128::from(r.every_ms)) {
-            return Err(CallError::Argument { what: "interval", wanted: "10 seconds to 366 days" });
-        }
+        let every_ms = r.every_ms;
+        names::require(range.contains(&every_ms.into()), "interval", "10 seconds to 366 days")?;
         self.lead().await?;
         // A volume and a group may have the same name.
-        if self
-            .read(|tx| Ok(tx.get::<ScheduleRow>(&name)?))?
-            .is_some_and(|known| known.kind != kind)
-        {
-            return Err(CallError::Argument {
-                what: "name",
-                wanted: "a schedule of another kind has it (a volume's, or a group's); remove that first",
-            });
-        }
-        let command = ScheduleCommand::Set {
-            name: name.clone(),
-            kind,
-            repository,
-            arguments,
-            every_ms: r.every_ms,
-        };
-        self.propose(None, Command::Schedule(command)).await?;
-        let found = self.read(|tx| {
-            let Some(row) = tx.get::<ScheduleRow>(&name)? else { return Ok(None) };
-            let last = tx.get::<ServiceTaskRow>(&row.last_task)?;
-            Ok(Some(shown(name.clone(), row, last, clock::unix_ms())))
-        })?;
-        // Another call may have deleted the schedule meanwhile.
-        found.ok_or_else(|| crate::refusal::CommandRefusal::NoSuchSchedule { name }.into())
+        let is_free = self.row::<ScheduleRow>(&name)?.is_none_or(|known| known.kind == kind);
+        let why = "a schedule of another kind has it (a volume's, or a group's); remove that first";
+        names::require(is_free, "name", why)?;
+        let command =
+            ScheduleCommand::Set { name: name.clone(), kind, repository, arguments, every_ms };
+        self.propose(Command::Schedule(command)).await?;
+        self.read(|tx| match tx.get(&name)? {
+            Some(row) => shown(tx, name, row, clock::unix_ms()),
+            // Another call may have deleted the schedule meanwhile.
+            None => Err(CommandRefusal::NoSuchSchedule { name }.into()),
+        })
     }
 
     pub(crate) async fn delete_schedule(
         &self,
         r: mds::DeleteScheduleRequest,
-    ) -> Result<mds::Empty, CallError> {
+    ) -> Result<mds::Empty> {
         let name = names::path("name", &r.name)?;
         self.lead().await?;
-        self.propose(None, Command::Schedule(ScheduleCommand::Delete { name })).await?;
+        self.propose(Command::Schedule(ScheduleCommand::Delete { name })).await?;
         Ok(mds::Empty {})
     }
 
     pub(crate) async fn list_schedules(
         &self,
         r: mds::ListSchedulesRequest,
-    ) -> Result<mds::ScheduleList, CallError> {
+    ) -> Result<mds::ScheduleList> {
         self.lead().await?;
         let after = Some(r.start_after).filter(|after| !after.is_empty());
-        let mut rows = self.schedules(after.as_ref(), SERVICE_TASKS_LISTED_MAX + 1)?;
-        let more = rows.len() > SERVICE_TASKS_LISTED_MAX;
-        rows.truncate(SERVICE_TASKS_LISTED_MAX);
-        Ok(mds::ScheduleList { schedules: rows, more })
+        let rows = self.schedules(after.as_ref(), SERVICE_TASKS_LISTED_MAX + 1)?;
+        let (schedules, more) = page(rows, SERVICE_TASKS_LISTED_MAX);
+        Ok(mds::ScheduleList { schedules, more })
     }
 
     /// Number of schedules that need the operator's attention.
-    pub(crate) fn schedules_failing(&self) -> Result<usize, CallError> {
+    pub(crate) fn schedules_failing(&self) -> Result<usize> {
         Ok(self.schedules(None, SCHEDULES_MAX)?.iter().filter(|schedule| schedule.failing).count())
     }
 
-    fn schedules(
-        &self,
-        after: Option<&String>,
-        limit: usize,
-    ) -> Result<Vec<mds::Schedule>, CallError> {
+    fn schedules(&self, after: Option<&String>, limit: usize) -> Result<Vec<mds::Schedule>> {
         let now = clock::unix_ms();
         self.read(|tx| {
             let rows = tx.scan::<ScheduleRow>(&(), after, limit)?.into_iter();
-            rows.map(|(name, row)| {
-                let last = tx.get::<ServiceTaskRow>(&row.last_task)?;
-                Ok(shown(name, row, last, now))
-            })
-            .collect()
+            rows.map(|(name, row)| shown(tx, name, row, now)).collect()
         })
     }
 }

@@ -6,9 +6,8 @@
 //! clocks, so a chunkserver runs each order once and never after a newer one. An id is the current
 //! time or the highest known id plus one, whichever is greater.
 
-use super::status::CallError;
+use super::status::Result;
 use super::{Core, names};
-use crate::liveness::ScrubStatus;
 use crate::machine::row::{ChunkserverRow, CopysetRow};
 use crate::machine::{attach, layers};
 use crate::refusal::CommandRefusal;
@@ -18,16 +17,12 @@ use ogee_proto::mds;
 use std::collections::BTreeSet;
 
 impl Core {
-    fn chunkservers(&self) -> Result<Vec<(ChunkserverId, ChunkserverRow)>, CallError> {
-        self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))
-    }
-
     pub(crate) async fn order_scrub(
         &self,
         r: mds::OrderScrubRequest,
-    ) -> Result<mds::OrderScrubReply, CallError> {
+    ) -> Result<mds::OrderScrubReply> {
         self.lead().await?;
-        let rows = self.chunkservers()?;
+        let rows = self.rows::<ChunkserverRow>()?;
         let mut wanted: BTreeSet<u32> = r.chunkservers.iter().copied().collect();
         for id in &wanted {
             let id = ChunkserverId(names::id("chunkserver", *id)?);
@@ -40,12 +35,8 @@ impl Core {
         }
         let mut layers = vec![];
         if !r.volume.is_empty() {
-            if !(wanted.is_empty() && r.pool.is_empty()) {
-                return Err(CallError::Argument {
-                    what: "chunkservers",
-                    wanted: "none, nor a pool, beside a volume",
-                });
-            }
+            let is_alone = wanted.is_empty() && r.pool.is_empty();
+            names::require(is_alone, "chunkservers", "none, nor a pool, beside a volume")?;
             (layers, wanted) = self.scope_of(&r.volume, &r.snapshot)?;
             if wanted.is_empty() {
                 // The volume was never written.
@@ -63,28 +54,21 @@ impl Core {
             rows.iter().filter(|(id, row)| named(id) && (r.pool.is_empty() || row.pool == r.pool));
         let chunkservers: Vec<u32> = meant.map(|(id, _)| id.0).collect();
         for id in &chunkservers {
-            self.live.order_scrub(
-                ChunkserverId(*id),
-                mds::ScrubOrder { id: order, cancel: r.cancel, layers: layers.clone() },
-            );
+            let order = mds::ScrubOrder { id: order, cancel: r.cancel, layers: layers.clone() };
+            self.live.order_scrub(ChunkserverId(*id), order);
         }
         tracing::info!(target: "controlpath", order, cancel = r.cancel, volume = r.volume, ?chunkservers, "scrub ordered");
         Ok(mds::OrderScrubReply { order, chunkservers })
     }
 
     /// The layers that a volume or snapshot reads, and the chunkservers that have replicas of it.
-    fn scope_of(
-        &self,
-        volume: &str,
-        snapshot: &str,
-    ) -> Result<(Vec<u64>, BTreeSet<u32>), CallError> {
+    fn scope_of(&self, volume: &str, snapshot: &str) -> Result<(Vec<u64>, BTreeSet<u32>)> {
         let path = names::path("volume", volume)?;
-        let snapshot = if snapshot.is_empty() { None } else { Some(names::snapshot(snapshot)?) };
+        let snapshot = names::optional_snapshot(snapshot)?;
         self.read(|tx| {
             let grant = attach::read_only(tx, &path, snapshot.as_deref())?;
-            let layers = std::iter::once(grant.layer.0)
-                .chain(grant.ancestry.iter().map(|(layer, _)| layer.0))
-                .collect();
+            let ancestors = grant.ancestry.iter().map(|(layer, _)| layer.0);
+            let layers = std::iter::once(grant.layer.0).chain(ancestors).collect();
             let mut chunkservers = BTreeSet::new();
             for copyset in layers::copysets(tx, grant.layer, &tx.expect(&grant.layer)?)? {
                 let row: CopysetRow = tx.expect(&copyset)?;
@@ -94,13 +78,10 @@ impl Core {
         })
     }
 
-    pub(crate) async fn list_scrubs(&self) -> Result<mds::ScrubList, CallError> {
+    pub(crate) async fn list_scrubs(&self) -> Result<mds::ScrubList> {
         self.lead().await?;
-        let show = |(id, _): (ChunkserverId, ChunkserverRow)| {
-            let ScrubStatus { scrub, ordered, verify, verify_ordered } = self.live.scrubbing(id);
-            mds::Scrub { chunkserver: id.0, report: scrub, ordered, verify, verify_ordered }
-        };
-        Ok(mds::ScrubList { scrubs: self.chunkservers()?.into_iter().map(show).collect() })
+        let rows = self.rows::<ChunkserverRow>()?;
+        Ok(mds::ScrubList { scrubs: rows.iter().map(|(id, _)| self.live.scrubbing(*id)).collect() })
     }
 }
 

@@ -6,9 +6,10 @@
 //! The state machine resolves concurrent takes.
 
 use super::leases::TaskProgress;
-use super::status::CallError;
+use super::status::{CallError, Result};
 use super::{Core, names};
-use crate::machine::command::{Command, CommandOutcome, DecodeError};
+use crate::machine::command::{Command, CommandOutcome};
+use crate::machine::info::page;
 use crate::machine::row::{OpenServiceTaskRow, ServiceTaskRow};
 use crate::machine::service_tasks::{self, ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use crate::refusal::CommandRefusal;
@@ -20,41 +21,31 @@ use ogee_common::limits::{
 use ogee_proto::mds;
 use std::collections::HashSet;
 
-fn task_id(id: u64) -> Result<ServiceTaskId, CallError> {
+fn task_id(id: u64) -> Result<ServiceTaskId> {
     Ok(ServiceTaskId(names::id("task", id)?))
 }
 
-fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder, CallError> {
+fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
     let wanted = "task, owner and fence";
     let holder = holder.ok_or(CallError::Argument { what: "holder", wanted })?;
     let owner = names::id("owner", holder.owner)?;
-    Ok(ServiceTaskHolder {
-        task: task_id(holder.id)?,
-        owner,
-        fence: names::id("fence", holder.fence)?,
-    })
+    let (task, fence) = (task_id(holder.id)?, names::id("fence", holder.fence)?);
+    Ok(ServiceTaskHolder { task, owner, fence })
 }
 
 /// Fails with `InvalidArgument` if `text` is too long.
-pub(crate) fn text(what: &'static str, text: String) -> Result<String, CallError> {
-    if text.len() > SERVICE_TASK_TEXT_BYTES_MAX {
-        return Err(CallError::Argument { what, wanted: "at most 4 KiB" });
-    }
+pub(crate) fn text(what: &'static str, text: String) -> Result<String> {
+    names::require(text.len() <= SERVICE_TASK_TEXT_BYTES_MAX, what, "at most 4 KiB")?;
     Ok(text)
 }
 
-fn choices(what: &'static str, list: Vec<String>) -> Result<HashSet<String>, CallError> {
-    if list.len() > SERVICE_TASK_CHOICES_MAX {
-        return Err(CallError::TooMany { what, max: SERVICE_TASK_CHOICES_MAX });
-    }
-    Ok(list.into_iter().collect())
+fn lost_race(refusal: &CommandRefusal) -> bool {
+    matches!(refusal, CommandRefusal::ServiceTaskTaken(_) | CommandRefusal::NoSuchServiceTask(_))
 }
 
-fn task_of(outcome: CommandOutcome) -> Result<(ServiceTaskId, ServiceTaskRow), CallError> {
-    match outcome {
-        CommandOutcome::ServiceTask(task) => Ok(*task),
-        _ => Err(CallError::Answer(DecodeError::Trailing)),
-    }
+fn choices(what: &'static str, list: Vec<String>) -> Result<HashSet<String>> {
+    names::at_most(SERVICE_TASK_CHOICES_MAX, what, list.len())?;
+    Ok(list.into_iter().collect())
 }
 
 impl Core {
@@ -81,31 +72,30 @@ impl Core {
         }
     }
 
-    async fn change(
-        &self,
-        command: ServiceTaskCommand,
-    ) -> Result<(ServiceTaskId, ServiceTaskRow), CallError> {
-        task_of(self.propose(None, Command::ServiceTask(command)).await?)
+    async fn change(&self, command: ServiceTaskCommand) -> Result<(ServiceTaskId, ServiceTaskRow)> {
+        match self.propose(Command::ServiceTask(command)).await? {
+            CommandOutcome::ServiceTask(task) => Ok(*task),
+            _ => Err(CallError::OTHER_OUTCOME),
+        }
     }
 
     pub(crate) async fn create_service_task(
         &self,
         r: mds::CreateServiceTaskRequest,
-    ) -> Result<mds::ServiceTask, CallError> {
+    ) -> Result<mds::ServiceTask> {
         let key = if r.key.is_empty() { None } else { Some(names::uuid("key", &r.key)?) };
         let (kind, repository) =
             (names::name("kind", &r.kind)?, names::name("repository", &r.repository)?);
         let arguments = text("arguments", r.arguments)?;
         self.lead().await?;
-        Ok(self.shown(
-            self.change(ServiceTaskCommand::Create { kind, repository, arguments, key }).await?,
-        ))
+        let command = ServiceTaskCommand::Create { kind, repository, arguments, key };
+        Ok(self.shown(self.change(command).await?))
     }
 
     pub(crate) async fn stat_service_task(
         &self,
         r: mds::ServiceTaskRequest,
-    ) -> Result<mds::ServiceTask, CallError> {
+    ) -> Result<mds::ServiceTask> {
         let id = task_id(r.id)?;
         self.lead().await?;
         let row = self.read(|tx| service_tasks::find(tx, id))?;
@@ -115,13 +105,13 @@ impl Core {
     pub(crate) async fn list_service_tasks(
         &self,
         r: mds::ListServiceTasksRequest,
-    ) -> Result<mds::ServiceTaskList, CallError> {
+    ) -> Result<mds::ServiceTaskList> {
         let limit = match r.limit as usize {
             0 => SERVICE_TASKS_LISTED_MAX,
             n => n.min(SERVICE_TASKS_LISTED_MAX),
         };
         self.lead().await?;
-        let mut tasks = self.read(|tx| {
+        let tasks = self.read(|tx| {
             let after = ServiceTaskId(r.start_after);
             if !r.open {
                 return Ok(tx.scan::<ServiceTaskRow>(&(), Some(&after), limit + 1)?);
@@ -129,18 +119,14 @@ impl Core {
             let ids = tx.scan::<OpenServiceTaskRow>(&(), Some(&after), limit + 1)?;
             ids.into_iter().map(|(id, _)| Ok((id, tx.expect(&id)?))).collect()
         })?;
-        let more = tasks.len() > limit;
-        tasks.truncate(limit);
-        Ok(mds::ServiceTaskList {
-            tasks: tasks.into_iter().map(|task| self.shown(task)).collect(),
-            more,
-        })
+        let (tasks, more) = page(tasks, limit);
+        Ok(mds::ServiceTaskList { tasks: tasks.into_iter().map(|t| self.shown(t)).collect(), more })
     }
 
     pub(crate) async fn cancel_service_task(
         &self,
         r: mds::ServiceTaskRequest,
-    ) -> Result<mds::ServiceTask, CallError> {
+    ) -> Result<mds::ServiceTask> {
         let task = task_id(r.id)?;
         self.lead().await?;
         Ok(self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?))
@@ -149,7 +135,7 @@ impl Core {
     pub(crate) async fn take_service_task(
         &self,
         r: mds::TakeServiceTaskRequest,
-    ) -> Result<mds::TakeServiceTaskReply, CallError> {
+    ) -> Result<mds::TakeServiceTaskReply> {
         let owner = names::id("owner", r.owner)?;
         let (kinds, repositories) =
             (choices("kinds", r.kinds)?, choices("repositories", r.repositories)?);
@@ -163,29 +149,16 @@ impl Core {
             let suits = |row: &ServiceTaskRow| {
                 kinds.contains(&row.kind) && repositories.contains(&row.repository)
             };
-            let Some((task, row)) =
-                open.into_iter().find(|(id, row)| suits(row) && is_free(*id, row))
-            else {
-                break;
-            };
+            let free = open.into_iter().find(|(id, row)| suits(row) && is_free(*id, row));
+            let Some((task, row)) = free else { break };
             match self.change(ServiceTaskCommand::Take { task, owner, fence: row.fence }).await {
                 Ok((task, row)) => {
-                    self.leases.heard(
-                        task,
-                        row.fence,
-                        TaskProgress { done: row.done, total: row.total },
-                    );
+                    let noted = TaskProgress { done: row.done, total: row.total };
+                    self.leases.heard(task, row.fence, noted);
                     tracing::info!(target: "controlpath", task = task.0, kind = row.kind, owner, fence = row.fence, "task taken");
                     return Ok(mds::TakeServiceTaskReply { task: Some(self.shown((task, row))) });
                 }
-                Err(e)
-                    if e.is_refusal(|r| {
-                        matches!(
-                            r,
-                            CommandRefusal::ServiceTaskTaken(_)
-                                | CommandRefusal::NoSuchServiceTask(_)
-                        )
-                    }) => {}
+                Err(e) if e.is_refusal(lost_race) => {}
                 Err(e) => return Err(e),
             }
         }
@@ -195,7 +168,7 @@ impl Core {
     pub(crate) async fn renew_service_task(
         &self,
         r: mds::RenewServiceTaskRequest,
-    ) -> Result<mds::ServiceTask, CallError> {
+    ) -> Result<mds::ServiceTask> {
         let holder = holder(r.holder)?;
         self.lead().await?;
         let row = self.read(|tx| service_tasks::held(tx, holder))?;
@@ -206,12 +179,11 @@ impl Core {
     pub(crate) async fn note_service_task(
         &self,
         r: mds::NoteServiceTaskRequest,
-    ) -> Result<mds::ServiceTask, CallError> {
+    ) -> Result<mds::ServiceTask> {
         let (holder, note) = (holder(r.holder)?, text("note", r.note)?);
         self.lead().await?;
-        let task = self
-            .change(ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total })
-            .await?;
+        let command = ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total };
+        let task = self.change(command).await?;
         self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
         Ok(self.shown(task))
     }
@@ -219,7 +191,7 @@ impl Core {
     pub(crate) async fn end_service_task(
         &self,
         r: mds::EndServiceTaskRequest,
-    ) -> Result<mds::ServiceTask, CallError> {
+    ) -> Result<mds::ServiceTask> {
         let (holder, result) = (holder(r.holder)?, text("result", r.result)?);
         let end = match r.end.as_str() {
             "done" => TaskEnd::Done,
@@ -227,10 +199,8 @@ impl Core {
             "cancelled" => TaskEnd::Cancelled,
             "released" => TaskEnd::Released,
             _ => {
-                return Err(CallError::Argument {
-                    what: "end",
-                    wanted: "done, failed, cancelled or released",
-                });
+                let wanted = "done, failed, cancelled or released";
+                return Err(CallError::Argument { what: "end", wanted });
             }
         };
         self.lead().await?;

@@ -6,13 +6,12 @@
 //! leader proves itself by its term. The MDS bases no decision on them.
 
 use super::Core;
-use super::status::CallError;
+use super::status::{CallError, Result};
 use ogee_common::clock::{self, Instant};
-use ogee_common::id::Term;
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// A heartbeat of a chunkserver that got no orders.
 #[derive(Debug)]
@@ -27,36 +26,28 @@ struct Sighting {
 pub(crate) struct Sightings(Mutex<BTreeMap<u32, Sighting>>);
 
 impl Sightings {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u32, Sighting>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes the heartbeat of a chunkserver that gets no orders because the metadata is too old.
     pub(super) fn note(&self, r: &mds::HeartbeatRequest) {
         let sighting =
             Sighting { at: clock::now(), addr: r.addr.clone(), copysets: r.copysets.clone() };
-        self.lock().insert(r.chunkserver, sighting);
+        self.0.lock().insert(r.chunkserver, sighting);
     }
 
     /// Discards the reports once the metadata is current again.
     pub(super) fn clear(&self) {
-        self.lock().clear();
+        self.0.lock().clear();
     }
 
     /// The copyset according to recent heartbeats; `None` if none reports it.
     fn copyset(&self, id: u32) -> Option<mds::Copyset> {
         let mut found = mds::Copyset { id, ..mds::Copyset::default() };
-        for (chunkserver, seen) in
-            self.lock().iter().filter(|(_, s)| s.at.elapsed() < HEARTBEAT_DOWN_AFTER)
-        {
+        let is_recent = |seen: &Sighting| seen.at.elapsed() < HEARTBEAT_DOWN_AFTER;
+        for (&chunkserver, seen) in self.0.lock().iter().filter(|(_, seen)| is_recent(seen)) {
             let Some(report) = seen.copysets.iter().find(|c| c.copyset == id) else { continue };
-            found.replicas.push(mds::Replica {
-                replica: report.replica,
-                chunkserver: *chunkserver,
-                addr: seen.addr.clone(),
-            });
+            let addr = seen.addr.clone();
+            found.replicas.push(mds::Replica { replica: report.replica, chunkserver, addr });
             found.conf_epoch = found.conf_epoch.max(report.conf_epoch);
-            if Term(report.term) > Term(found.term) {
+            if report.term > found.term {
                 (found.leader, found.term) = (report.leader, report.term);
             }
         }
@@ -67,11 +58,7 @@ impl Sightings {
 impl Core {
     /// Answers a copyset lookup from heartbeats. Fails with `refused` if they mention none of
     /// `ids`.
-    pub(super) fn sighted(
-        &self,
-        ids: &[u32],
-        refused: CallError,
-    ) -> Result<mds::CopysetList, CallError> {
+    pub(super) fn sighted(&self, ids: &[u32], refused: CallError) -> Result<mds::CopysetList> {
         let copysets: Vec<_> = ids.iter().filter_map(|id| self.sightings.copyset(*id)).collect();
         if copysets.is_empty() { Err(refused) } else { Ok(mds::CopysetList { copysets }) }
     }

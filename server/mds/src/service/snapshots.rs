@@ -2,11 +2,12 @@
 //! under the volume's operation lock.
 
 use super::hold::snapshot;
-use super::status::CallError;
-use super::{Core, names, volumes};
+use super::status::{CallError, Result};
+use super::{Core, RequestId, names, volumes};
 use crate::machine::command::Command;
-use crate::machine::row::{SnapshotRow, SnapshotState, VolumeRow};
+use crate::machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
 use crate::machine::trash::TrashCommand;
+use crate::machine::tx::Tx;
 use crate::machine::{groups, info, layers, namespace, snapshots};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
@@ -14,27 +15,27 @@ use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Maximum snapshots settled per round.
+const UNSETTLED_MAX: usize = 64;
 /// How long to wait for a snapshot's seal: ten heartbeats.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Id = Option<[u8; 16]>;
-
 /// Runs `work` to completion even if the caller is cancelled.
 pub(super) async fn detached<T: Send + 'static>(
-    work: impl Future<Output = Result<T, CallError>> + Send + 'static,
-) -> Result<T, CallError> {
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
     tokio::spawn(work).await.unwrap_or(Err(CallError::Ending))
 }
 
 impl Core {
-    pub(super) fn volume_at(&self, path: &str) -> Result<VolumeId, CallError> {
+    pub(super) fn volume_at(&self, path: &str) -> Result<VolumeId> {
         self.read(|tx| Ok(namespace::volume(tx, path)?.0))
     }
 
     pub(crate) async fn create_snapshot(
         self: &Arc<Self>,
         r: mds::CreateSnapshotRequest,
-    ) -> Result<mds::Snapshot, CallError> {
+    ) -> Result<mds::Snapshot> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
         self.lead().await?;
         let volume = self.volume_at(&path)?;
@@ -49,7 +50,7 @@ impl Core {
     pub(crate) async fn list_snapshots(
         &self,
         r: mds::ListSnapshotsRequest,
-    ) -> Result<mds::ListSnapshotsReply, CallError> {
+    ) -> Result<mds::ListSnapshotsReply> {
         let path = names::path("path", &r.path)?;
         self.lead().await?;
         let list = self.read(|tx| info::snapshots(tx, &path))?;
@@ -58,27 +59,23 @@ impl Core {
 
     pub(crate) async fn delete_snapshot(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::DeleteSnapshotRequest,
-    ) -> Result<mds::Empty, CallError> {
+    ) -> Result<mds::Empty> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
         self.lead().await?;
         let _turn = self.ops.wait(self.volume_at(&path)?).await;
-        self.propose(id, Command::DeleteSnapshot { path, name }).await?;
+        self.propose_once(id, Command::DeleteSnapshot { path, name }).await?;
         Ok(mds::Empty {})
     }
 
     pub(crate) async fn clone_volume(
         self: &Arc<Self>,
-        id: Id,
+        id: RequestId,
         r: mds::CloneVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let path = names::path("path", &r.path)?;
-        let named = if r.source_snapshot.is_empty() {
-            None
-        } else {
-            Some(names::snapshot(&r.source_snapshot)?)
-        };
+        let named = names::optional_snapshot(&r.source_snapshot)?;
         let new_path = names::path("new path", &r.new_path)?;
         let (owner, create_parents) = (names::owner(&r.owner)?, r.create_parents);
         self.lead().await?;
@@ -90,7 +87,7 @@ impl Core {
             let snapshot = self.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
             self.wait_ready(snapshot).await?;
             let command = Command::CloneVolume { snapshot, new_path, owner, create_parents };
-            return self.described(volumes::volume(self.propose(id, command).await?)?);
+            return self.described(self.change_volume(id, command).await?);
         }
         // Check the name first, to avoid taking a useless snapshot.
         self.refuse_taken(&new_path)?;
@@ -101,12 +98,12 @@ impl Core {
             core.wait_ready(hidden.id).await?;
             let command =
                 Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };
-            volumes::volume(core.propose(id, command).await?)
+            core.change_volume(id, command).await
         });
         self.described(info.await?)
     }
 
-    fn refuse_taken(&self, path: &str) -> Result<(), CallError> {
+    fn refuse_taken(&self, path: &str) -> Result<()> {
         match self.volume_at(path) {
             Ok(_) => Err(CommandRefusal::PathTaken { path: path.to_owned() }.into()),
             Err(e) if e.is_refusal(|r| matches!(r, CommandRefusal::NoSuchVolume { .. })) => Ok(()),
@@ -114,8 +111,8 @@ impl Core {
         }
     }
 
-    async fn wait_ready(&self, id: VolumeSnapshotId) -> Result<(), CallError> {
-        let ready = |tx: &crate::machine::tx::Tx<'_>| {
+    async fn wait_ready(&self, id: VolumeSnapshotId) -> Result<()> {
+        let ready = |tx: &Tx<'_>| {
             let row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
             Ok((row.state == SnapshotState::Ready).then_some(()))
         };
@@ -125,7 +122,7 @@ impl Core {
     pub(crate) async fn rollback_volume(
         self: &Arc<Self>,
         r: mds::RollbackVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.snapshot)?);
         self.lead().await?;
         let core = self.clone();
@@ -134,32 +131,24 @@ impl Core {
             let _turn = core.ops.wait(volume).await;
             let snapshot = core.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
             core.wait_ready(snapshot).await?;
-            let row: VolumeRow =
-                core.read(|tx| Ok(tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?))?;
+            let row: VolumeRow = core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
             let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
             let command = match core.trash_until(&path)? {
                 // Older builds may still be running.
                 _ if core.level()? == 0 => Command::RollbackVolume { path, snapshot: name, ends },
-                Some(until_unix_ms) => Command::Trash(TrashCommand::Rollback {
-                    path,
-                    snapshot: name,
-                    ends,
-                    until_unix_ms,
-                }),
+                Some(until_unix_ms) => {
+                    let rollback =
+                        TrashCommand::Rollback { path, snapshot: name, ends, until_unix_ms };
+                    Command::Trash(rollback)
+                }
                 None => Command::RollbackForReaders { path, snapshot: name, ends },
             };
-            let info = volumes::volume(core.propose(None, command).await?)?;
+            let info = core.change_volume(None, command).await?;
             if let Some(epoch) = ends {
                 core.hub.ended(volume, epoch);
-                let fenced = |tx: &crate::machine::tx::Tx<'_>| {
-                    Ok(layers::is_fenced(tx, volume)?.then_some(()))
-                };
-                core.wait_for_tasks(
-                    "fencing the detached client (the rollback is done)",
-                    READY_TIMEOUT,
-                    fenced,
-                )
-                .await?;
+                let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, volume)?.then_some(()));
+                let what = "fencing the detached client (the rollback is done)";
+                core.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
             }
             Ok(info)
         });
@@ -168,25 +157,21 @@ impl Core {
 
     /// Settles snapshots that a previous leader or a failed operation left unfinished. After an
     /// error, the next round retries.
-    pub(crate) async fn settle_snapshots(&self) -> Result<(), CallError> {
-        use crate::machine::row::UnsettledRow;
+    pub(crate) async fn settle_snapshots(&self) -> Result<()> {
         let unsettled = self.read(|tx| Ok(tx.scan::<UnsettledRow>(&(), None, UNSETTLED_MAX)?))?;
         for (id, UnsettledRow) in unsettled {
-            let Some(row) = self.read(|tx| Ok(tx.get::<SnapshotRow>(&id)?))? else { continue };
+            let Some(row) = self.row::<SnapshotRow>(&id)? else { continue };
             // An operation that is still taking the snapshot holds this lock.
             let Some(_turn) = self.ops.try_now(row.volume) else { continue };
-            let Some(row) = self.read(|tx| Ok(tx.get::<SnapshotRow>(&id)?))? else { continue };
+            let Some(row) = self.row::<SnapshotRow>(&id)? else { continue };
             if row.hidden && row.clones + row.rollbacks == 0 {
-                self.propose(None, Command::ReapSnapshot { snapshot: id }).await?;
+                self.propose(Command::ReapSnapshot { snapshot: id }).await?;
             } else if let Some(group) = self.read(|tx| groups::under_way(tx, id))? {
-                self.propose(None, Command::DropGroup { group }).await?;
+                self.propose(Command::DropGroup { group }).await?;
             } else if row.state == SnapshotState::Confirming {
-                snapshot(self.propose(None, Command::SealSnapshot { snapshot: id }).await?)?;
+                snapshot(self.propose(Command::SealSnapshot { snapshot: id }).await?)?;
             }
         }
         Ok(())
     }
 }
-
-/// Maximum snapshots settled per round.
-const UNSETTLED_MAX: usize = 64;

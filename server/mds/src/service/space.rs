@@ -4,7 +4,8 @@
 //! The counts are in memory only; a new leader has them after a few heartbeats. Invariant: every
 //! counted byte appears in exactly one total.
 
-use super::status::CallError;
+use super::convert::count_of;
+use super::status::Result;
 use super::{Core, names};
 use crate::machine::row::{
     ChunkserverRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
@@ -14,9 +15,9 @@ use crate::machine::tx::Tx;
 use crate::machine::{Step, layers};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Mutex, PoisonError};
 
 /// Layers looked up between two yields. The leader does nothing else during a batch.
 const LAYERS_AT_ONCE: usize = 100;
@@ -31,7 +32,7 @@ impl Spaces {
         &self,
         on: impl Fn(ChunkserverId) -> bool,
     ) -> HashMap<CopysetId, u64> {
-        let reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.0.lock();
         let mut sizes = HashMap::new();
         for (_, report) in reports.iter().filter(|(id, _)| on(**id)) {
             for (copyset, bytes) in &report.copyset_bytes {
@@ -43,19 +44,19 @@ impl Spaces {
     }
 
     pub(super) fn note(&self, id: ChunkserverId, report: &mds::SpaceReport) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id, report.clone());
+        self.0.lock().insert(id, report.clone());
     }
 
     /// Bytes of all chunks on a chunkserver, if it has counted them.
     pub(super) fn data_bytes(&self, id: ChunkserverId) -> Option<u64> {
-        let reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let reports = self.0.lock();
         let layers = &reports.get(&id)?.layers;
         Some(layers.iter().map(|l| l.newest_bytes + l.older_bytes + l.unread_bytes).sum())
     }
 
     /// Sums the reports of these chunkservers, overall and per layer.
     fn of(&self, ids: &[ChunkserverId]) -> (mds::Space, BTreeMap<LayerId, mds::LayerSpace>) {
-        let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reports = self.0.lock();
         reports.retain(|id, _| ids.contains(id));
         let mut layers: BTreeMap<LayerId, mds::LayerSpace> = BTreeMap::new();
         for space in reports.values().flat_map(|report| &report.layers) {
@@ -68,8 +69,8 @@ impl Spaces {
             log_bytes: reports.values().map(|r| r.log_bytes).sum(),
             metadata_bytes: reports.values().map(|r| r.metadata_bytes).sum(),
             counted_unix_ms: reports.values().map(|r| r.counted_unix_ms).min().unwrap_or(0),
-            counted: u32::try_from(reports.len()).unwrap_or(u32::MAX),
-            chunkservers: u32::try_from(ids.len()).unwrap_or(u32::MAX),
+            counted: count_of(reports.len()),
+            chunkservers: count_of(ids.len()),
             ..mds::Space::default()
         };
         (all, layers)
@@ -115,10 +116,9 @@ impl SpaceAccounts {
     /// What keeps this snapshot's data alive.
     fn need(&mut self, tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<SpaceOwner> {
         let row: SnapshotRow = tx.expect(&id)?;
-        let at = ParentRef { layer: row.layer, seq: row.seq };
         let chain = self.chain(tx, row.volume)?;
-        let (gone, stands_on_it) =
-            (chain.is_none(), chain.is_some_and(|chain| chain.contains(&at)));
+        let gone = chain.is_none();
+        let stands_on_it = chain.is_some_and(|chain| chain.contains(&row.as_parent()));
         Ok(match () {
             () if stands_on_it => SpaceOwner::Volume,
             () if has_clones(tx, &row)? => SpaceOwner::Snapshots,
@@ -141,9 +141,7 @@ impl SpaceAccounts {
             return Ok(());
         };
         let mut needs = vec![];
-        for (_, LayerSnapshotRow(snapshot)) in
-            tx.scan::<LayerSnapshotRow>(&layer, None, usize::MAX)?
-        {
+        for (_, LayerSnapshotRow(snapshot)) in tx.under::<LayerSnapshotRow>(&layer)? {
             needs.push(self.need(tx, snapshot)?);
         }
         let newest = match row.head {
@@ -171,30 +169,23 @@ impl SpaceAccounts {
 }
 
 impl Core {
-    pub(crate) async fn get_space(&self, r: mds::GetSpaceRequest) -> Result<mds::Space, CallError> {
+    pub(crate) async fn get_space(&self, r: mds::GetSpaceRequest) -> Result<mds::Space> {
         self.lead().await?;
-        let of = if r.path.is_empty() {
-            None
-        } else {
-            Some(self.volume_at(&names::path("path", &r.path)?)?)
+        let of = match r.path.as_str() {
+            "" => None,
+            path => Some(self.volume_at(&names::path("path", path)?)?),
         };
         Ok(self.accounts(of).await?.sums)
     }
 
     /// Bytes on all disks that only the trash needs; `None` until a disk has reported.
-    pub(super) async fn held_by_trash(
-        &self,
-    ) -> Result<Option<BTreeMap<TrashEntry, u64>>, CallError> {
+    pub(super) async fn held_by_trash(&self) -> Result<Option<BTreeMap<TrashEntry, u64>>> {
         let accounts = self.accounts(None).await?;
         Ok((accounts.sums.counted > 0).then_some(accounts.trash))
     }
 
-    async fn accounts(&self, of: Option<VolumeId>) -> Result<SpaceAccounts, CallError> {
-        let ids: Vec<ChunkserverId> = self
-            .read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?
-            .into_iter()
-            .map(|(id, _)| id)
-            .collect();
+    async fn accounts(&self, of: Option<VolumeId>) -> Result<SpaceAccounts> {
+        let ids: Vec<_> = self.rows::<ChunkserverRow>()?.into_iter().map(|(id, _)| id).collect();
         let (mut sums, layers) = self.spaces.of(&ids);
         if of.is_some() {
             (sums.log_bytes, sums.metadata_bytes) = (0, 0);

@@ -17,7 +17,7 @@ use crate::machine::Halt;
 use crate::machine::command::DecodeError;
 use crate::machine::tx::RowError;
 use crate::placement::PlacementError;
-use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
+use crate::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::ChunkserverId;
 use ogee_common::name::NameError;
 use ogee_proto::data::PASTE_SINCE;
@@ -27,6 +27,9 @@ use std::error::Error;
 use std::time::Duration;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
+
+/// The result of a call, or of a part of it.
+pub(crate) type Result<T, E = CallError> = std::result::Result<T, E>;
 
 /// A call that failed.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +75,7 @@ pub(crate) enum CallError {
     #[error(
         "the clients of {} do not answer; a group can go round one such client only: stop or restart the others, or \
          leave their volumes out",
-        list(volumes)
+        list(volumes.iter().map(|path| format!("{path:?}")))
     )]
     Unreachable { volumes: Vec<String> },
     /// A hold in a group broke before the cut was complete.
@@ -81,14 +84,14 @@ pub(crate) enum CallError {
     /// These chunkservers run an older build, which would skip writes of a lazily restored volume.
     #[error(
         "a volume on a backup needs version {PASTE_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
-        ids(chunkservers)
+        list(chunkservers.iter())
     )]
     OldChunkservers { chunkservers: Vec<ChunkserverId> },
     /// These chunkservers have not reported their protocol version in this term.
     #[error(
         "it is not known whether {} of its pool are of a build that can hold a volume on a backup: they were not heard of; start them, or wait until \
          their replicas were rebuilt elsewhere",
-        ids(chunkservers)
+        list(chunkservers.iter())
     )]
     Unheard { chunkservers: Vec<ChunkserverId> },
     /// Nodes of an older build could not read the command.
@@ -187,6 +190,9 @@ impl From<RowError> for CallError {
 }
 
 impl CallError {
+    /// A command had an outcome of another kind, because nodes of mixed versions disagree.
+    pub(crate) const OTHER_OUTCOME: Self = Self::Answer(DecodeError::Trailing);
+
     /// The machine-readable error kind.
     pub(crate) fn kind(&self) -> MdsErrorKind {
         match self {
@@ -197,8 +203,10 @@ impl CallError {
             | Self::OldChunkservers { .. }
             | Self::NotFinalised
             | Self::NoTrashYet
-            | Self::OlderBuild => MdsErrorKind::InvalidArgument,
-            Self::Placement(PlacementError::Replicas(_)) => MdsErrorKind::InvalidArgument,
+            | Self::OlderBuild
+            | Self::BadCopy(_)
+            | Self::BadPage(_)
+            | Self::Placement(PlacementError::Replicas(_)) => MdsErrorKind::InvalidArgument,
             Self::TooMany { .. } | Self::Placement(PlacementError::TooManyCopysets { .. }) => {
                 MdsErrorKind::Limit
             }
@@ -212,7 +220,6 @@ impl CallError {
             | Self::NeedsMdsNode { .. }
             | Self::OlderDaemons { .. }
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
-            Self::BadCopy(_) | Self::BadPage(_) => MdsErrorKind::InvalidArgument,
             Self::NoCopyset
             | Self::UnreachableNode { .. }
             | Self::AgeUnknown
@@ -253,17 +260,16 @@ const fn code(kind: MdsErrorKind) -> Code {
     }
 }
 
-fn list(paths: &[String]) -> String {
-    let shown: Vec<String> = paths.iter().take(USERS_SHOWN_MAX).map(|p| format!("{p:?}")).collect();
-    let dots = if shown.len() < paths.len() { ", ..." } else { "" };
-    format!("{}{dots}", shown.join(", "))
+/// Joins the first few items.
+fn list(items: impl ExactSizeIterator<Item: ToString>) -> String {
+    let more = items.len() > USERS_SHOWN_MAX;
+    let shown: Vec<String> = items.take(USERS_SHOWN_MAX).map(|item| item.to_string()).collect();
+    refusal::list(&shown, more)
 }
 
 /// Joins the names and appends "is" or "are".
 fn all(names: &[String]) -> String {
-    let shown = names.iter().take(USERS_SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
-    let dots = if names.len() > USERS_SHOWN_MAX { ", ..." } else { "" };
-    format!("{shown}{dots} {}", if names.len() == 1 { "is" } else { "are" })
+    format!("{} {}", list(names.iter()), if names.len() == 1 { "is" } else { "are" })
 }
 
 fn numbers(nodes: &[u32]) -> String {
@@ -274,22 +280,9 @@ fn numbers(nodes: &[u32]) -> String {
     }
 }
 
-fn ids(chunkservers: &[ChunkserverId]) -> String {
-    let shown: Vec<String> =
-        chunkservers.iter().take(USERS_SHOWN_MAX).map(ToString::to_string).collect();
-    let dots = if shown.len() < chunkservers.len() { ", ..." } else { "" };
-    format!("{}{dots}", shown.join(", "))
-}
-
-fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(e) = cause {
-        text.push_str(": ");
-        text.push_str(&e.to_string());
-        cause = e.source();
-    }
-    text
+fn chain(error: &(dyn Error + 'static)) -> String {
+    let causes = std::iter::successors(Some(error), |&error| error.source());
+    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 impl From<CallError> for Status {

@@ -5,7 +5,7 @@
 //! answer is therefore no, and a script that restarts one daemon after the other waits long enough.
 
 use super::moves::STEADY_FOR;
-use super::status::CallError;
+use super::status::Result;
 use super::{Core, names};
 use crate::balance::BEHIND_MAX;
 use crate::machine::row::ReplicaRow;
@@ -21,10 +21,7 @@ use std::collections::HashSet;
 const HEARTBEATS_AWAITED: u32 = 3;
 
 impl Core {
-    pub(crate) async fn check_stop(
-        &self,
-        r: mds::CheckStopRequest,
-    ) -> Result<mds::CheckStopReply, CallError> {
+    pub(crate) async fn check_stop(&self, r: mds::CheckStopRequest) -> Result<mds::CheckStopReply> {
         // Outdated metadata lists the wrong replicas and could wrongly answer yes.
         self.lead().await?;
         let asked = clock::now();
@@ -80,10 +77,7 @@ fn effect_of_stop(
             |members: &[ReplicaRow]| members.iter().any(is_hit) && lacks_majority(members, stopped);
         // During a move, the group may already have its new voters.
         let moving = scene.moves.get(copyset);
-        let successor = |r: &ReplicaRow| match moving {
-            Some(moving) if moving.removed == r.replica => moving.added,
-            _ => *r,
-        };
+        let successor = |r: &ReplicaRow| moving.map_or(*r, |moving| moving.successor(*r));
         let after: Vec<ReplicaRow> = row.replicas.iter().map(successor).collect();
         reply.copysets += 1;
         reply.stopped_now += u32::from(lacks_majority(&row.replicas, &HashSet::new()));

@@ -240,7 +240,7 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
     assert!(matches!(&error, CallError::NotLeader { leader } if leader == "127.0.0.1:2"));
     assert_eq!(error.kind(), MdsErrorKind::NotLeader);
     let delete = Command::DeleteVolume { path: "a".into(), owner: String::new() };
-    assert!(matches!(core.propose(None, delete).await, Err(CallError::NotLeader { .. })));
+    assert!(matches!(core.propose(delete).await, Err(CallError::NotLeader { .. })));
     log.lead.send_replace(Lead { stopped: true, ..Lead::default() });
     duties.await.expect("the duties end with the replica");
 }
@@ -260,11 +260,11 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
         description: String::new(),
         takes_over: None,
     };
-    assert!(matches!(core.propose(None, attached).await, Ok(CommandOutcome::Attached(_))));
+    assert!(matches!(core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
     let stale =
         Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Detached };
     assert!(
-        core.propose(None, stale)
+        core.propose(stale)
             .await
             .expect_err("moved")
             .is_refusal(|r| r.kind() == MdsErrorKind::Unavailable)
@@ -335,8 +335,8 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     // The log applies nothing until all three commands are proposed.
     let stalled = log.machine.lock().await;
     let (stolen, detached, resumed, ()) = tokio::join!(
-        core.propose(None, steal),
-        core.propose(None, detach),
+        core.propose(steal),
+        core.propose(detach),
         core.attach_volume(resume),
         async move { drop(stalled) },
     );

@@ -2,24 +2,25 @@
 //! what to do.
 
 use super::age::{self, Witness};
-use super::status::CallError;
-use super::{Core, convert, names};
-use crate::liveness::{Health, ReportedLeader, Vitals};
+use super::convert::count_of;
+use super::status::{CallError, Result};
+use super::{Core, RequestId, convert, names};
+use crate::liveness::{ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, OutRow, ParentRef, PoolNameRow, PoolRow, TaskKind, TaskRow,
-    TaskTodoRow,
+    ChunkserverRow, CopysetRow, OutRow, PoolNameRow, PoolRow, TaskKind, TaskRow, TaskTodoRow,
 };
-use crate::machine::{layers, level, tasks, topology};
-use crate::placement::{self, Disk};
+use crate::machine::tx::Tx;
+use crate::machine::{Step, layers, level, tasks, topology};
+use crate::placement::{self, Disk, PlacementError};
 use crate::refusal::CommandRefusal;
-use crate::segments::CandidateCopyset;
-use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, Term};
-use ogee_common::limits::{COPYSETS_PER_CHUNKSERVER_LIMIT, space_reserve_bytes};
+use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
+use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_common::rng;
 use ogee_proto::data::{MERGE_SINCE, NOBODY_READS, RECLAIM_SINCE};
-use ogee_proto::mds;
-use std::collections::{BTreeMap, HashMap};
+use ogee_proto::mds::{self, layer_task::Kind};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 /// Maximum copysets per call: enough for many segments.
 const COPYSETS_ASKED_MAX: usize = 4096;
@@ -27,29 +28,6 @@ const COPYSETS_ASKED_MAX: usize = 4096;
 const DONE_PER_HEARTBEAT_MAX: usize = 4096;
 /// Maximum copyset reports per heartbeat. Replicas that moved away are reported for a while too.
 const REPORTS_MAX: usize = 2 * COPYSETS_PER_CHUNKSERVER_LIMIT as usize;
-
-/// A disk as segment placement sees it.
-pub(crate) struct DiskState {
-    up: bool,
-    /// Bytes for new data.
-    room_bytes: u64,
-}
-
-/// A copyset as a candidate for new chunks: its weight is the room on its fullest disk. `None` when
-/// no majority of its disks is up.
-pub(crate) fn weigh(
-    id: CopysetId,
-    row: &CopysetRow,
-    disks: &HashMap<ChunkserverId, DiskState>,
-) -> Option<CandidateCopyset> {
-    let states = row.replicas.iter().filter_map(|r| disks.get(&r.chunkserver));
-    let (mut up, mut weight) = (0, u64::MAX);
-    for disk in states {
-        up += usize::from(disk.up);
-        weight = weight.min(disk.room_bytes);
-    }
-    (2 * up > row.replicas.len()).then_some(CandidateCopyset { id, weight })
-}
 
 /// Whether the chunkservers support a task's log entries. `reclaims` says that all support Reclaim;
 /// `merges` says that their support for incremental merges is known.
@@ -61,33 +39,34 @@ fn may_be_ordered(task: &TaskRow, reclaims: bool, merges: impl Fn() -> bool) -> 
     }
 }
 
-impl Core {
-    /// Every chunkserver's state as known now.
-    pub(crate) fn disks(&self) -> Result<HashMap<ChunkserverId, DiskState>, CallError> {
-        let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
-        let state = |(id, row): (ChunkserverId, ChunkserverRow)| {
-            let room = |v: Vitals| {
-                if v.full {
-                    0
-                } else {
-                    v.free_bytes.saturating_sub(space_reserve_bytes(v.capacity_bytes))
-                }
-            };
-            let room_bytes = self.live.vitals(id).0.map_or(row.capacity_bytes, room);
-            (id, DiskState { up: self.live.health(id) == Health::Up, room_bytes })
-        };
-        Ok(rows.into_iter().map(state).collect())
-    }
+/// A task for a chunkserver, without its copysets. `steps` says whether a merge may be incremental.
+fn layer_task(
+    tx: &Tx<'_>,
+    id: u64,
+    row: &TaskRow,
+    steps: impl Fn() -> Option<bool>,
+) -> Step<mds::LayerTask> {
+    let kind = match row.kind {
+        TaskKind::Seal(seq) => Kind::Seal(seq.0),
+        TaskKind::DropLayer => Kind::DropLayer(mds::Empty {}),
+        TaskKind::DropVersion { after, seq, next } => {
+            let steps = steps().unwrap_or_default();
+            Kind::DropVersion(mds::DropVersion { after: after.0, seq: seq.0, next: next.0, steps })
+        }
+        TaskKind::Flatten { needed } => {
+            let ancestry = layers::ancestry(tx, &tx.expect(&row.layer)?)?;
+            let chain = ancestry.iter().map(|p| mds::Ancestor { layer: p.layer.0, seq: p.seq.0 });
+            Kind::Flatten(mds::Flatten { needed: needed.0, chain: chain.collect() })
+        }
+    };
+    Ok(mds::LayerTask { id, layer: row.layer.0, copysets: vec![], kind: Some(kind) })
+}
 
-    pub(crate) async fn heartbeat(
-        &self,
-        r: mds::HeartbeatRequest,
-    ) -> Result<mds::HeartbeatReply, CallError> {
+impl Core {
+    pub(crate) async fn heartbeat(&self, r: mds::HeartbeatRequest) -> Result<mds::HeartbeatReply> {
         let id = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let uuid = names::uuid("uuid", &r.uuid)?;
-        if r.copysets.len().max(r.failed.len()) > REPORTS_MAX {
-            return Err(CallError::TooMany { what: "copyset reports", max: REPORTS_MAX });
-        }
+        names::at_most(REPORTS_MAX, "copyset reports", r.copysets.len().max(r.failed.len()))?;
         self.lead_at_any_age().await?;
         self.begin_lead().await?;
         let seen = age::mark(r.seen.as_ref());
@@ -99,11 +78,7 @@ impl Core {
                 return Err(CommandRefusal::Outdated { chunkserver: id }.into());
             }
             let recovery = self.recovery.wanted_from(id);
-            return Ok(mds::HeartbeatReply {
-                outdated: true,
-                recovery,
-                ..mds::HeartbeatReply::default()
-            });
+            return Ok(mds::HeartbeatReply { outdated: true, recovery, ..Default::default() });
         }
         self.sightings.clear();
         let row = self.read(|tx| topology::identified(tx, id, uuid))?;
@@ -134,11 +109,8 @@ impl Core {
             self.spaces.note(id, space);
         }
         for report in &r.copysets {
-            let leader = ReportedLeader {
-                chunkserver: ChunkserverId(report.leader),
-                term: Term(report.term),
-            };
-            self.live.leads(CopysetId(report.copyset), leader);
+            let (chunkserver, term) = (ChunkserverId(report.leader), Term(report.term));
+            self.live.leads(CopysetId(report.copyset), ReportedLeader { chunkserver, term });
             self.live.applies(CopysetId(report.copyset), id, report.applied);
         }
         self.take_reports(id, &r).await?;
@@ -146,11 +118,7 @@ impl Core {
     }
 
     /// Commits the news in a heartbeat: created replicas, finished moves and finished tasks.
-    async fn take_reports(
-        &self,
-        id: ChunkserverId,
-        r: &mds::HeartbeatRequest,
-    ) -> Result<(), CallError> {
+    async fn take_reports(&self, id: ChunkserverId, r: &mds::HeartbeatRequest) -> Result<()> {
         let hosted = self.read(|tx| topology::hosted(tx, id))?;
         let reported: HashMap<u32, u64> =
             r.copysets.iter().map(|c| (c.copyset, c.replica)).collect();
@@ -163,7 +131,7 @@ impl Core {
             .chain(self.joined(id, &hosted, &reported)?)
             .collect();
         if !replicas.is_empty() {
-            self.propose(None, Command::ReplicasCreated { replicas }).await?;
+            self.propose(Command::ReplicasCreated { replicas }).await?;
         }
         self.settle_moves(id, &r.copysets).await?;
         let done =
@@ -172,14 +140,14 @@ impl Core {
             let mut known = vec![];
             for (task, copyset) in done {
                 let is_hosted = hosted.iter().any(|(c, _)| *c == copyset);
-                if is_hosted && tx.get::<TaskTodoRow>(&(copyset, task))?.is_some() {
+                if is_hosted && tx.has::<TaskTodoRow>(&(copyset, task))? {
                     known.push((task, copyset));
                 }
             }
             Ok(known)
         })?;
         if !done.is_empty() {
-            self.propose(None, Command::TasksDone { done }).await?;
+            self.propose(Command::TasksDone { done }).await?;
             self.progress.send_modify(|n| *n += 1);
         }
         Ok(())
@@ -191,7 +159,7 @@ impl Core {
         id: ChunkserverId,
         row: &ChunkserverRow,
         r: &mds::HeartbeatRequest,
-    ) -> Result<mds::HeartbeatReply, CallError> {
+    ) -> Result<mds::HeartbeatReply> {
         self.read(|tx| {
             let hosted = topology::hosted(tx, id)?;
             let of_pool = topology::chunkservers_of(tx, &row.pool)?;
@@ -203,20 +171,17 @@ impl Core {
                 is_final && self.all_speak(RECLAIM_SINCE, addrs.keys().copied()) == Some(true);
             let steps =
                 std::cell::LazyCell::new(|| self.all_speak(MERGE_SINCE, addrs.keys().copied()));
-            let mut work: BTreeMap<u64, (TaskRow, Vec<u32>)> = BTreeMap::new();
-            let mut ancestries: HashMap<LayerId, Vec<ParentRef>> = HashMap::new();
+            let mut work: BTreeMap<u64, mds::LayerTask> = BTreeMap::new();
             for report in r.copysets.iter().filter(|c| c.leader == id.0) {
                 for (task, row) in tasks::of_copyset(tx, CopysetId(report.copyset))? {
                     if !may_be_ordered(&row, reclaim, || steps.is_some()) {
                         continue;
                     }
-                    if matches!(row.kind, TaskKind::Flatten { .. })
-                        && !ancestries.contains_key(&row.layer)
-                    {
-                        ancestries
-                            .insert(row.layer, layers::ancestry(tx, &tx.expect(&row.layer)?)?);
-                    }
-                    work.entry(task).or_insert_with(|| (row, vec![])).1.push(report.copyset);
+                    let task = match work.entry(task) {
+                        Entry::Occupied(known) => known.into_mut(),
+                        Entry::Vacant(new) => new.insert(layer_task(tx, task, &row, || *steps)?),
+                    };
+                    task.copysets.push(report.copyset);
                 }
             }
             let create = hosted
@@ -230,6 +195,12 @@ impl Core {
             let full = self.live.full();
             let mark = crate::machine::age::mark(tx)?;
             let rank = addrs.keys().filter(|other| **other < id).count();
+            let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
+            let is_full =
+                |row: &CopysetRow| row.replicas.iter().any(|r| full.contains(&r.chunkserver));
+            let own = hosted.iter().filter(|(_, row)| is_own(row));
+            let peers =
+                addrs.iter().map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() });
             Ok(mds::HeartbeatReply {
                 mds: self.nodes.addrs(),
                 hand_over: hand_overs
@@ -240,42 +211,14 @@ impl Core {
                     && self.copies.is_due(id, rank, age::mark(r.copy.as_ref()), mark),
                 recovery: self.recovery.wanted_from(id),
                 reclaim,
-                outdated: false,
-                join: orders.join,
-                moves: orders.moves,
-                drop: orders.drop,
                 scrub: self.live.scrub_order(id),
                 verify: self.live.verify_order(id),
-                host: hosted
-                    .iter()
-                    .filter(|(_, row)| row.replicas.iter().any(|r| r.chunkserver == id))
-                    .map(|(id, row)| self.copyset(*id, row, &addrs))
-                    .collect(),
+                host: own.map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
                 create,
-                tasks: work
-                    .into_iter()
-                    .map(|(id, (row, copysets))| {
-                        let ancestry = ancestries.get(&row.layer).map_or(&[][..], Vec::as_slice);
-                        convert::task(
-                            id,
-                            &row,
-                            copysets,
-                            ancestry,
-                            matches!(row.kind, TaskKind::DropVersion { .. })
-                                && steps.unwrap_or_default(),
-                        )
-                    })
-                    .collect(),
-                peers: addrs
-                    .iter()
-                    .map(|(id, addr)| mds::Peer { chunkserver: id.0, addr: addr.clone() })
-                    .collect(),
-                full: hosted
-                    .iter()
-                    .filter(|(_, row)| row.replicas.iter().any(|r| full.contains(&r.chunkserver)))
-                    .map(|(id, _)| id.0)
-                    .collect(),
-                ..mds::HeartbeatReply::default()
+                tasks: work.into_values().collect(),
+                peers: peers.collect(),
+                full: hosted.iter().filter(|(_, row)| is_full(row)).map(|(id, _)| id.0).collect(),
+                ..orders
             })
         })
     }
@@ -283,10 +226,8 @@ impl Core {
     /// Whether all live chunkservers in `ids` support data protocol version `since`. `None` if one
     /// has not reported yet.
     fn all_speak(&self, since: u16, ids: impl Iterator<Item = ChunkserverId>) -> Option<bool> {
-        let up: Vec<ChunkserverId> = ids.filter(|id| self.live.health(*id) == Health::Up).collect();
-        let versions: Option<Vec<u32>> =
-            up.into_iter().map(|id| Some(self.live.vitals(id).0?.protocol)).collect();
-        Some(versions?.into_iter().all(|version| version >= u32::from(since)))
+        let mut up = ids.filter(|id| self.live.is_up(*id));
+        up.try_fold(true, |all, id| Some(self.live.vitals(id).0?.protocol >= since.into() && all))
     }
 
     fn copyset(
@@ -296,15 +237,10 @@ impl Core {
         addrs: &HashMap<ChunkserverId, String>,
     ) -> mds::Copyset {
         let leader = self.live.leader(id);
-        let replica = |r: &crate::machine::row::ReplicaRow| mds::Replica {
-            replica: r.replica.0,
-            chunkserver: r.chunkserver.0,
-            addr: addrs.get(&r.chunkserver).cloned().unwrap_or_default(),
-        };
         mds::Copyset {
             id: id.0,
             pool: row.pool.0,
-            replicas: row.replicas.iter().map(replica).collect(),
+            replicas: row.replicas.iter().map(|r| convert::replica(r, addrs)).collect(),
             leader: leader.chunkserver.0,
             term: leader.term.0,
             conf_epoch: row.conf_epoch,
@@ -312,21 +248,18 @@ impl Core {
         }
     }
 
-    fn copysets(&self, rows: &[(CopysetId, CopysetRow)]) -> Result<mds::CopysetList, CallError> {
-        let servers = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
+    fn copysets(&self, rows: &[(CopysetId, CopysetRow)]) -> Result<mds::CopysetList> {
+        let servers = self.rows::<ChunkserverRow>()?;
         let addrs = servers.into_iter().map(|(id, row)| (id, row.addr)).collect();
-        Ok(mds::CopysetList {
-            copysets: rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
-        })
+        let copysets = rows.iter().map(|(id, row)| self.copyset(*id, row, &addrs)).collect();
+        Ok(mds::CopysetList { copysets })
     }
 
     pub(crate) async fn get_copysets(
         &self,
         r: mds::GetCopysetsRequest,
-    ) -> Result<mds::CopysetList, CallError> {
-        if r.ids.len() > COPYSETS_ASKED_MAX {
-            return Err(CallError::TooMany { what: "copysets", max: COPYSETS_ASKED_MAX });
-        }
+    ) -> Result<mds::CopysetList> {
+        names::at_most(COPYSETS_ASKED_MAX, "copysets", r.ids.len())?;
         self.lead_at_any_age().await?;
         if let Err(refused) = self.wait_until_current().await {
             return self.sighted(&r.ids, refused);
@@ -334,16 +267,14 @@ impl Core {
         let rows = self.read(|tx| {
             let mut rows = vec![];
             for id in r.ids.iter().map(|id| CopysetId(*id)) {
-                if let Some(row) = tx.get::<CopysetRow>(&id)? {
-                    rows.push((id, row));
-                }
+                rows.extend(tx.get::<CopysetRow>(&id)?.map(|row| (id, row)));
             }
             Ok(rows)
         })?;
         self.copysets(&rows)
     }
 
-    pub(crate) async fn list_copysets(&self) -> Result<mds::CopysetList, CallError> {
+    pub(crate) async fn list_copysets(&self) -> Result<mds::CopysetList> {
         self.lead_at_any_age().await?;
         let scene = self.scene()?;
         let mut list = self.copysets(&scene.copysets)?;
@@ -353,11 +284,11 @@ impl Core {
         Ok(list)
     }
 
-    pub(crate) async fn list_chunkservers(&self) -> Result<mds::ChunkserverList, CallError> {
+    pub(crate) async fn list_chunkservers(&self) -> Result<mds::ChunkserverList> {
         self.lead_at_any_age().await?;
         let rows = self.read(|tx| {
             let mut rows = vec![];
-            for (id, row) in tx.scan::<ChunkserverRow>(&(), None, usize::MAX)? {
+            for (id, row) in tx.all::<ChunkserverRow>()? {
                 let out = tx.get::<OutRow>(&id)?.map_or("", |out| out.reason.as_str()).to_owned();
                 rows.push((id, row, topology::hosted(tx, id)?.len(), out));
             }
@@ -366,7 +297,6 @@ impl Core {
         let full = self.live.full();
         let show = |(id, row, copysets, out): (ChunkserverId, ChunkserverRow, usize, String)| {
             let (vitals, silent) = self.live.vitals(id);
-            let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
             mds::Chunkserver {
                 id: id.0,
                 addr: row.addr,
@@ -376,8 +306,8 @@ impl Core {
                 capacity_bytes: vitals.as_ref().map_or(row.capacity_bytes, |v| v.capacity_bytes),
                 free_bytes: vitals.as_ref().map_or(0, |v| v.free_bytes),
                 state: self.live.health(id).as_str().to_owned(),
-                copysets: count(copysets),
-                leaders: count(self.live.led_by(id)),
+                copysets: count_of(copysets),
+                leaders: count_of(self.live.led_by(id)),
                 silent_ms: u64::try_from(silent.as_millis()).unwrap_or(u64::MAX),
                 disk_error: vitals.map_or_else(String::new, |v| v.trouble()),
                 out,
@@ -391,65 +321,55 @@ impl Core {
 
     pub(crate) async fn create_pool(
         &self,
-        id: Option<[u8; 16]>,
+        id: RequestId,
         r: mds::CreatePoolRequest,
-    ) -> Result<mds::Pool, CallError> {
+    ) -> Result<mds::Pool> {
         let name = names::name("pool", &r.name)?;
         self.lead().await?;
         if self.answered(id)?.is_some() {
             return self.pool(name);
         }
-        let servers = self.read(|tx| {
-            if tx.get::<PoolNameRow>(&name)?.is_some() {
+        let disks = self.read(|tx| {
+            if tx.has::<PoolNameRow>(&name)? {
                 return Err(CommandRefusal::PoolTaken { name: name.clone() }.into());
             }
-            let mut servers = topology::chunkservers_of(tx, &name)?;
-            let out: HashMap<ChunkserverId, OutRow> =
-                tx.scan::<OutRow>(&(), None, usize::MAX)?.into_iter().collect();
-            servers.retain(|(id, _)| !out.contains_key(id));
-            Ok(servers)
+            let mut disks = vec![];
+            for (id, row) in topology::chunkservers_of(tx, &name)? {
+                if !tx.has::<OutRow>(&id)? {
+                    disks.push(Disk { id, zone: row.zone });
+                }
+            }
+            Ok(disks)
         })?;
-        let disks: Vec<Disk> =
-            servers.into_iter().map(|(id, row)| Disk { id, zone: row.zone }).collect();
         let max = self.copysets_max;
         let wanted = match r.copysets {
             0 => placement::default_copysets(disks.len(), r.replicas),
             n if n as usize > disks.len() * max as usize => {
                 let needed = n as usize / disks.len().max(1);
-                return Err(CallError::Placement(placement::PlacementError::TooManyCopysets {
-                    needed,
-                    max,
-                }));
+                return Err(CallError::Placement(PlacementError::TooManyCopysets { needed, max }));
             }
             n => n,
         };
         let plan = placement::plan(&disks, r.replicas, wanted, max, rng::nonzero_u64())
             .map_err(CallError::Placement)?;
-        self.propose(
-            id,
-            Command::CreatePool { name: name.clone(), replicas: r.replicas, copysets: plan },
-        )
-        .await?;
+        let command =
+            Command::CreatePool { name: name.clone(), replicas: r.replicas, copysets: plan };
+        self.propose_once(id, command).await?;
         self.pool(name)
     }
 
-    fn pool(&self, name: String) -> Result<mds::Pool, CallError> {
-        let pools = self.pools()?;
-        pools
-            .into_iter()
-            .find(|p| p.name == name)
-            .ok_or_else(|| CommandRefusal::NoSuchPool { name }.into())
+    fn pool(&self, name: String) -> Result<mds::Pool> {
+        let pool = self.pools()?.into_iter().find(|p| p.name == name);
+        pool.ok_or_else(|| CommandRefusal::NoSuchPool { name }.into())
     }
 
-    fn pools(&self) -> Result<Vec<mds::Pool>, CallError> {
+    fn pools(&self) -> Result<Vec<mds::Pool>> {
         self.read(|tx| {
             let mut pools = vec![];
-            for (id, row) in tx.scan::<PoolRow>(&(), None, usize::MAX)? {
+            for (id, row) in tx.all::<PoolRow>()? {
                 let servers = topology::chunkservers_of(tx, &row.name)?;
-                let zones: std::collections::BTreeSet<&str> =
-                    servers.iter().map(|(_, s)| &s.zone[..]).collect();
-                let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-                let (chunkservers, zones) = (count(servers.len()), count(zones.len()));
+                let zones: BTreeSet<&str> = servers.iter().map(|(_, s)| &s.zone[..]).collect();
+                let (chunkservers, zones) = (count_of(servers.len()), count_of(zones.len()));
                 let PoolRow { name, replicas, copysets } = row;
                 pools.push(mds::Pool { id: id.0, name, replicas, copysets, chunkservers, zones });
             }
@@ -457,7 +377,7 @@ impl Core {
         })
     }
 
-    pub(crate) async fn list_pools(&self) -> Result<mds::PoolList, CallError> {
+    pub(crate) async fn list_pools(&self) -> Result<mds::PoolList> {
         self.lead_at_any_age().await?;
         Ok(mds::PoolList { pools: self.pools()? })
     }

@@ -1,21 +1,21 @@
 //! Calls about the trash, and the duty of emptying it.
 
+use super::convert::count_of;
 use super::space::TrashEntry;
-use super::status::CallError;
-use super::{Core, names, volumes};
-use crate::machine::command::{Command, CommandOutcome, DecodeError};
+use super::status::{CallError, Result};
+use super::{Core, RequestId, names};
+use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::row::{
     DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow,
 };
 use crate::machine::trash::{TrashCommand, hours_of};
+use crate::machine::tx::Tx;
 use crate::machine::{Step, namespace};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_proto::mds;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
-
-type Id = Option<[u8; 16]>;
 
 /// How often to check the trash for expired items.
 const LOOK: Duration = Duration::from_secs(10);
@@ -38,22 +38,22 @@ impl Trash {
     }
 
     fn is_due(&self) -> bool {
-        let next = *self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = *self.next.lock();
         next.is_none_or(|at| clock::now() >= at)
     }
 
     fn rest(&self, pause: Duration) {
-        *self.next.lock().unwrap_or_else(PoisonError::into_inner) = Some(clock::now() + pause);
+        *self.next.lock() = Some(clock::now() + pause);
     }
 }
 
 /// All items in the trash, oldest first: deletion time, expiry time and purge command.
-fn everything(tx: &crate::machine::tx::Tx<'_>) -> Step<Vec<(u64, u64, TrashCommand)>> {
-    let volumes = tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)?.into_iter();
+fn everything(tx: &Tx<'_>) -> Step<Vec<(u64, u64, TrashCommand)>> {
+    let volumes = tx.all::<DeletedVolumeRow>()?.into_iter();
     let volumes = volumes.map(|(volume, row)| {
         (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeVolume { volume })
     });
-    let snapshots = tx.scan::<DeletedSnapshotRow>(&(), None, usize::MAX)?.into_iter();
+    let snapshots = tx.all::<DeletedSnapshotRow>()?.into_iter();
     let snapshots = snapshots.map(|(snapshot, row)| {
         (row.deleted_unix_ms, row.until_unix_ms, TrashCommand::PurgeSnapshot { snapshot })
     });
@@ -64,7 +64,7 @@ fn everything(tx: &crate::machine::tx::Tx<'_>) -> Step<Vec<(u64, u64, TrashComma
 
 impl Core {
     /// When this volume or one of its snapshots would expire if deleted now; `None` if immediately.
-    pub(super) fn trash_until(&self, path: &str) -> Result<Option<u64>, CallError> {
+    pub(super) fn trash_until(&self, path: &str) -> Result<Option<u64>> {
         let hours = match self.volume_at(path) {
             Ok(volume) => self.read(|tx| hours_of(tx, volume))?,
             // The path is a folder, or this is a retry. The command handles both.
@@ -76,33 +76,25 @@ impl Core {
         Ok((keep > 0).then(|| clock::unix_ms().saturating_add(keep)))
     }
 
-    pub(crate) async fn set_trash_time(
-        &self,
-        r: mds::SetTrashTimeRequest,
-    ) -> Result<mds::Volume, CallError> {
-        if r.hours == Some(0) {
-            return Err(CallError::Argument {
-                what: "hours",
-                wanted: "at least 1; to delete at once, give --now",
-            });
-        }
+    pub(crate) async fn set_trash_time(&self, r: mds::SetTrashTimeRequest) -> Result<mds::Volume> {
+        names::require(r.hours != Some(0), "hours", "at least 1; to delete at once, give --now")?;
         let command = TrashCommand::SetTime { path: names::path("path", &r.path)?, hours: r.hours };
         self.lead().await?;
-        self.described(volumes::volume(self.propose(None, Command::Trash(command)).await?)?)
+        self.described(self.change_volume(None, Command::Trash(command)).await?)
     }
 
     /// Fails while older builds, which have no trash, may be running. Deleting permanently instead
     /// would lose data that the user meant to keep.
-    fn check_trash(&self) -> Result<(), CallError> {
+    fn check_trash(&self) -> Result<()> {
         if self.level()? == 0 { Err(CallError::NoTrashYet) } else { Ok(()) }
     }
 
     /// Moves a volume to the trash, or deletes it if the trash is disabled.
     pub(crate) async fn discard_volume(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::DiscardVolumeRequest,
-    ) -> Result<mds::Discarded, CallError> {
+    ) -> Result<mds::Discarded> {
         let (path, owner, takes) = (names::path("path", &r.path)?, names::owner(&r.owner)?, r.take);
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
@@ -116,13 +108,13 @@ impl Core {
         };
         self.check_trash()?;
         let command = TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms };
-        match self.propose(id, Command::Trash(command)).await? {
+        match self.propose_once(id, Command::Trash(command)).await? {
             CommandOutcome::Volume(info) => {
                 if info.attached_by.is_some() {
                     self.hub.ended(info.id, info.epoch);
                 }
                 // Read the stored expiry: a retry cannot look up the volume's retention by path.
-                let row = self.read(|tx| Ok(tx.get::<DeletedVolumeRow>(&info.id)?))?;
+                let row = self.row::<DeletedVolumeRow>(&info.id)?;
                 Ok(mds::Discarded { until_unix_ms: row.map_or(0, |row| row.until_unix_ms) })
             }
             // A folder.
@@ -133,9 +125,9 @@ impl Core {
     /// Moves a snapshot to the trash, or deletes it if the trash is disabled.
     pub(crate) async fn discard_snapshot(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::DeleteSnapshotRequest,
-    ) -> Result<mds::Discarded, CallError> {
+    ) -> Result<mds::Discarded> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
@@ -143,21 +135,18 @@ impl Core {
         };
         self.check_trash()?;
         let _turn = self.ops.wait(self.volume_at(&path)?).await;
-        self.propose(
-            id,
-            Command::Trash(TrashCommand::DiscardSnapshot { path, name, until_unix_ms }),
-        )
-        .await?;
+        let command = TrashCommand::DiscardSnapshot { path, name, until_unix_ms };
+        self.propose_once(id, Command::Trash(command)).await?;
         Ok(mds::Discarded { until_unix_ms })
     }
 
-    pub(crate) async fn list_trash(&self) -> Result<mds::TrashList, CallError> {
+    pub(crate) async fn list_trash(&self) -> Result<mds::TrashList> {
         self.lead().await?;
         let held = self.held_by_trash().await?;
         let held_by = |entry| held.as_ref().map(|held| held.get(&entry).copied().unwrap_or(0));
         let items = self.read(|tx| {
             let mut items = vec![];
-            for (volume, deleted) in tx.scan::<DeletedVolumeRow>(&(), None, usize::MAX)? {
+            for (volume, deleted) in tx.all::<DeletedVolumeRow>()? {
                 let row: VolumeRow = tx.expect(&volume)?;
                 items.push(mds::TrashItem {
                     volume: volume.0,
@@ -169,21 +158,20 @@ impl Core {
                     ..mds::TrashItem::default()
                 });
             }
-            for (snapshot, deleted) in tx.scan::<DeletedSnapshotRow>(&(), None, usize::MAX)? {
+            for (snapshot, deleted) in tx.all::<DeletedSnapshotRow>()? {
                 let row: SnapshotRow = tx.expect(&snapshot)?;
                 let of: VolumeRow = tx.expect(&row.volume)?;
                 items.push(mds::TrashItem {
                     snapshot: snapshot.0,
                     held_bytes: held_by(TrashEntry::Snapshot(snapshot)),
-                    path: namespace::path_of(tx, of.directory, &of.name)?,
+                    path: namespace::path_of(tx, &of)?,
                     name: deleted.name,
                     size_bytes: row.size_bytes,
                     deleted_unix_ms: deleted.deleted_unix_ms,
                     until_unix_ms: deleted.until_unix_ms,
-                    rolled_back_to: if let DeletedWhy::RolledBack { to } = deleted.why {
-                        to
-                    } else {
-                        String::new()
+                    rolled_back_to: match deleted.why {
+                        DeletedWhy::RolledBack { to } => to,
+                        DeletedWhy::Deleted => String::new(),
                     },
                     ..mds::TrashItem::default()
                 });
@@ -196,9 +184,9 @@ impl Core {
     /// Recovers a volume or snapshot. Returns its path and, for a snapshot, its name.
     pub(crate) async fn recover_trash(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::RecoverTrashRequest,
-    ) -> Result<mds::RecoverTrashReply, CallError> {
+    ) -> Result<mds::RecoverTrashReply> {
         self.lead().await?;
         let command = if r.volume != 0 {
             let path =
@@ -206,27 +194,22 @@ impl Core {
             TrashCommand::RecoverVolume { volume: VolumeId(r.volume), path }
         } else {
             let name = if r.name.is_empty() { String::new() } else { names::snapshot(&r.name)? };
-            TrashCommand::RecoverSnapshot {
-                snapshot: VolumeSnapshotId(names::id("snapshot", r.snapshot)?),
-                name,
-            }
+            let snapshot = VolumeSnapshotId(names::id("snapshot", r.snapshot)?);
+            TrashCommand::RecoverSnapshot { snapshot, name }
         };
-        match self.propose(id, Command::Trash(command)).await? {
-            CommandOutcome::Volume(info) => {
-                Ok(mds::RecoverTrashReply { path: info.path, name: String::new() })
-            }
-            CommandOutcome::Snapshot(info) => {
-                Ok(mds::RecoverTrashReply { path: info.volume_path, name: info.name })
-            }
-            _ => Err(CallError::Answer(DecodeError::Trailing)),
-        }
+        let (path, name) = match self.propose_once(id, Command::Trash(command)).await? {
+            CommandOutcome::Volume(info) => (info.path, String::new()),
+            CommandOutcome::Snapshot(info) => (info.volume_path, info.name),
+            _ => return Err(CallError::OTHER_OUTCOME),
+        };
+        Ok(mds::RecoverTrashReply { path, name })
     }
 
     /// Purges one item, or the whole trash if the request has no id.
     pub(crate) async fn purge_trash(
         &self,
         r: mds::PurgeTrashRequest,
-    ) -> Result<mds::PurgeTrashReply, CallError> {
+    ) -> Result<mds::PurgeTrashReply> {
         self.lead().await?;
         let everything_goes = (r.volume, r.snapshot) == (0, 0);
         let mut left: Vec<TrashCommand> = match (r.volume, r.snapshot) {
@@ -241,7 +224,7 @@ impl Core {
         loop {
             let (mut stays, before) = (vec![], purged);
             for command in left {
-                match self.propose(None, Command::Trash(command.clone())).await {
+                match self.propose(Command::Trash(command.clone())).await {
                     Ok(_) => purged += 1,
                     Err(CallError::Refused(_)) if everything_goes => stays.push(command),
                     Err(error) => return Err(error),
@@ -249,17 +232,14 @@ impl Core {
             }
             left = stays;
             if left.is_empty() || purged == before {
-                return Ok(mds::PurgeTrashReply {
-                    purged,
-                    kept: u32::try_from(left.len()).unwrap_or(u32::MAX),
-                });
+                return Ok(mds::PurgeTrashReply { purged, kept: count_of(left.len()) });
             }
         }
     }
 
     /// Purges expired items, or the oldest one early if a disk is full. Failed purges are retried
     /// later.
-    pub(crate) async fn empty_trash(&self) -> Result<(), CallError> {
+    pub(crate) async fn empty_trash(&self) -> Result<()> {
         if !self.trash.is_due() {
             return Ok(());
         }
@@ -275,7 +255,7 @@ impl Core {
             if purged == most {
                 break;
             }
-            match self.propose(None, Command::Trash(purge.clone())).await {
+            match self.propose(Command::Trash(purge.clone())).await {
                 Ok(_) => purged += 1,
                 Err(error) => {
                     tracing::debug!(target: "controlpath", ?purge, %error, "it stays in the trash for now")

@@ -9,7 +9,7 @@
 //! stops before it does anything else.
 
 use super::Core;
-use super::status::CallError;
+use super::status::{CallError, Result};
 use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
 use crate::machine::level;
@@ -39,39 +39,40 @@ fn objection(daemons: &[mds::DaemonVersion], without_silent: bool) -> Option<Cal
 
 impl Core {
     /// The cluster's feature level.
-    pub(crate) fn level(&self) -> Result<u32, CallError> {
+    pub(crate) fn level(&self) -> Result<u32> {
         self.read(|tx| Ok(level::of(tx)?))
     }
 
     /// Every daemon of the cluster, with what is known of its build.
-    pub(super) fn daemon_versions(&self) -> Result<Vec<mds::DaemonVersion>, CallError> {
+    pub(super) fn daemon_versions(&self) -> Result<Vec<mds::DaemonVersion>> {
         let own = self.nodes.own.number;
-        let nodes =
-            self.mds_nodes()?.0.into_iter().filter(|node| node.role != "removed").map(|node| {
-                let build = if node.id == own {
-                    mds::DaemonVersion {
-                        version: BUILD_VERSION.to_owned(),
-                        level: FEATURE_LEVEL,
-                        protocol_min: PROTOCOL_MIN.into(),
-                        protocol_max: PROTOCOL_MAX.into(),
-                        ..mds::DaemonVersion::default()
-                    }
-                } else {
-                    self.watch.build(node.id).unwrap_or_default()
-                };
-                mds::DaemonVersion { mds: true, id: node.id, addr: node.addr, up: node.up, ..build }
-            });
-        let rows = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, usize::MAX)?))?;
+        let nodes = self.mds_nodes()?.0.into_iter().filter(|node| node.role != "removed");
+        let nodes = nodes.map(|node| {
+            let build = if node.id == own {
+                mds::DaemonVersion {
+                    version: BUILD_VERSION.to_owned(),
+                    level: FEATURE_LEVEL,
+                    protocol_min: PROTOCOL_MIN.into(),
+                    protocol_max: PROTOCOL_MAX.into(),
+                    ..mds::DaemonVersion::default()
+                }
+            } else {
+                self.watch.build(node.id).unwrap_or_default()
+            };
+            mds::DaemonVersion { mds: true, id: node.id, addr: node.addr, up: node.up, ..build }
+        });
+        let rows = self.rows::<ChunkserverRow>()?;
         let chunkservers = rows.into_iter().map(|(id, row)| {
             let vitals = self.live.vitals(id).0;
             // A new leader counts every chunkserver as up at first, so also require a report.
             let up = vitals.is_some() && self.live.health(id) != Health::Down;
             let Vitals { version, level, protocol_min, protocol: protocol_max, .. } =
                 vitals.unwrap_or_default();
+            let (id, addr) = (id.0, row.addr);
             mds::DaemonVersion {
                 mds: false,
-                id: id.0,
-                addr: row.addr,
+                id,
+                addr,
                 version,
                 level,
                 up,
@@ -85,14 +86,14 @@ impl Core {
     pub(crate) async fn upgrade_cluster(
         &self,
         r: mds::UpgradeClusterRequest,
-    ) -> Result<mds::ClusterVersions, CallError> {
+    ) -> Result<mds::ClusterVersions> {
         self.lead_at_any_age().await?;
         let daemons = self.daemon_versions()?;
         if r.finalize && self.level()? < FEATURE_LEVEL {
             if let Some(objection) = objection(&daemons, r.without_silent) {
                 return Err(objection);
             }
-            self.propose(None, Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
+            self.propose(Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
             tracing::info!(target: "controlpath", level = FEATURE_LEVEL, "the upgrade is finalised");
         }
         Ok(mds::ClusterVersions {
@@ -104,16 +105,14 @@ impl Core {
     }
 
     /// The processes that have volumes attached for writing and are connected.
-    fn client_versions(&self) -> Result<Vec<mds::ClientVersion>, CallError> {
+    fn client_versions(&self) -> Result<Vec<mds::ClientVersion>> {
         let mut clients = BTreeMap::new();
         for volume in self.hub.watched() {
-            let row = self.read(|tx| Ok(tx.get::<VolumeRow>(&volume)?))?;
+            let row = self.row::<VolumeRow>(&volume)?;
             let Some(attach) = row.and_then(|row| row.attached) else { continue };
             let (client, build) = (attach.description, self.hub.build(volume));
-            clients
-                .entry(client.clone())
-                .or_insert(mds::ClientVersion { client, build, volumes: 0 })
-                .volumes += 1;
+            let new = mds::ClientVersion { client: client.clone(), build, volumes: 0 };
+            clients.entry(client).or_insert(new).volumes += 1;
         }
         Ok(clients.into_values().collect())
     }

@@ -1,95 +1,105 @@
 //! Calls about names and volumes. Each is one command or one read.
 
-use super::status::CallError;
-use super::{Core, convert, names};
+use super::status::{CallError, Result};
+use super::{Core, RequestId, convert, names};
 use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
+use crate::machine::info::Listing;
 use crate::machine::namespace::VolumeSelector;
 use crate::machine::row::{ScheduleRow, VolumeOptionsRow};
 use crate::machine::taking::TakingCommand;
 use crate::machine::trash::hours_of;
-use crate::machine::{flatten, info, options};
+use crate::machine::tx::Tx;
+use crate::machine::{Step, flatten, info, options};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::SCHEDULES_MAX;
-use ogee_common::qos::VolumeLimits;
 use ogee_proto::mds;
 
 /// Maximum entries per page of a listing.
 pub(crate) const LIST_MAX: usize = 1000;
 
-type Id = Option<[u8; 16]>;
-
 /// Extracts the volume from a command's outcome. Fails only if nodes of mixed versions disagree.
-pub(crate) fn volume(outcome: CommandOutcome) -> Result<VolumeInfo, CallError> {
+pub(crate) fn volume(outcome: CommandOutcome) -> Result<VolumeInfo> {
     match outcome {
         CommandOutcome::Volume(info) => Ok(*info),
-        _ => Err(CallError::Answer(crate::machine::command::DecodeError::Trailing)),
+        _ => Err(CallError::OTHER_OUTCOME),
     }
+}
+
+/// Converts a volume to its message, adding its options and the progress of its flatten.
+fn with_progress(tx: &Tx<'_>, info: VolumeInfo) -> Step<mds::Volume> {
+    let (options, flatten) = (options::of(tx, info.id)?, flatten::progress(tx, info.id)?);
+    let volume = convert::volume(info, options);
+    Ok(mds::Volume { flatten_done: flatten.done, flatten_total: flatten.total, ..volume })
 }
 
 impl Core {
     /// Converts a volume to its message, adding its options, backup and trash time.
-    pub(super) fn described(&self, info: VolumeInfo) -> Result<mds::Volume, CallError> {
+    pub(super) fn described(&self, info: VolumeInfo) -> Result<mds::Volume> {
         let options = self.read(|tx| options::of(tx, info.id))?;
         let backup = self.backup_below(info.layer)?;
         let trash_hours = self.read(|tx| hours_of(tx, info.id))?;
-        let volume = convert::volume(info, options, flatten::FlattenProgress::default());
-        Ok(mds::Volume { backup, trash_hours, ..volume })
+        Ok(mds::Volume { backup, trash_hours, ..convert::volume(info, options) })
+    }
+
+    /// Proposes a command whose outcome is a volume.
+    pub(super) async fn change_volume(
+        &self,
+        id: RequestId,
+        command: Command,
+    ) -> Result<VolumeInfo> {
+        volume(self.propose_once(id, command).await?)
     }
 
     pub(crate) async fn create_volume(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::CreateVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let path = names::path("path", &r.path)?;
         let (size_bytes, owner, create_parents) =
             (r.size_bytes, names::owner(&r.owner)?, r.create_parents);
-        let pool = if r.pool.is_empty() { String::new() } else { names::name("pool", &r.pool)? };
-        let limits = names::limit_changes(r.limits.as_ref())?.apply(VolumeLimits::NONE);
-        let options =
-            VolumeOptionsRow { sector_bytes: names::sector_bytes(r.sector_bytes)?, limits };
+        let (pool, options) = names::pool_and_options(&r)?;
         // Prefer the older command, which older builds can decode.
         let command = if options == VolumeOptionsRow::default() {
             Command::CreateVolume { path, size_bytes, owner, create_parents, pool }
         } else {
             Command::CreateVolumeWith { path, size_bytes, owner, create_parents, pool, options }
         };
-        self.described(volume(self.propose(id, command).await?)?)
+        self.described(self.change_volume(id, command).await?)
     }
 
     pub(crate) async fn set_volume_limits(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::SetVolumeLimitsRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let (path, changes) =
             (names::path("path", &r.path)?, names::limit_changes(r.limits.as_ref())?);
         self.lead().await?;
-        let info = volume(self.propose(id, Command::SetLimits { path, changes }).await?)?;
+        let info = self.change_volume(id, Command::SetLimits { path, changes }).await?;
         self.hub.refresh(info.id, || self.current(info.id));
         self.described(info)
     }
 
     pub(crate) async fn delete_volume(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::DeleteVolumeRequest,
-    ) -> Result<mds::Empty, CallError> {
+    ) -> Result<mds::Empty> {
         let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
-        self.propose(id, Command::DeleteVolume { path, owner }).await?;
+        self.propose_once(id, Command::DeleteVolume { path, owner }).await?;
         Ok(mds::Empty {})
     }
 
     /// Deletes a volume even if it is attached, and notifies its client.
     pub(crate) async fn take_and_delete_volume(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::DeleteVolumeRequest,
-    ) -> Result<mds::Empty, CallError> {
+    ) -> Result<mds::Empty> {
         let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
-        if let CommandOutcome::Volume(info) =
-            self.propose(id, Command::Taking(TakingCommand::Delete { path, owner })).await?
-        {
+        let command = Command::Taking(TakingCommand::Delete { path, owner });
+        if let CommandOutcome::Volume(info) = self.propose_once(id, command).await? {
             self.hub.ended(info.id, info.epoch);
         }
         Ok(mds::Empty {})
@@ -97,9 +107,9 @@ impl Core {
 
     pub(crate) async fn rename_volume(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::RenameVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let (path, new_path) =
             (names::path("path", &r.path)?, names::path("new path", &r.new_path)?);
         let create_parents = r.create_parents;
@@ -111,71 +121,54 @@ impl Core {
         } else {
             Command::RenameVolume { path, new_path, create_parents }
         };
-        self.described(volume(self.propose(id, command).await?)?)
+        self.described(self.change_volume(id, command).await?)
     }
 
     /// Whether a schedule names a volume.
-    fn is_scheduled(&self, path: &str) -> Result<bool, CallError> {
+    fn is_scheduled(&self, path: &str) -> Result<bool> {
         let quoted = serde_json::Value::from(path).to_string();
         let schedules = self.read(|tx| Ok(tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?))?;
         Ok(schedules.iter().any(|(_, row)| row.arguments.contains(&quoted)))
     }
 
-    pub(crate) async fn stat_volume(
-        &self,
-        r: mds::StatVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    pub(crate) async fn stat_volume(&self, r: mds::StatVolumeRequest) -> Result<mds::Volume> {
         self.look_at(&VolumeSelector::Path(names::path("path", &r.path)?)).await
     }
 
-    pub(crate) async fn find_volume(
-        &self,
-        r: mds::FindVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    pub(crate) async fn find_volume(&self, r: mds::FindVolumeRequest) -> Result<mds::Volume> {
         self.look_at(&VolumeSelector::Number(VolumeId(names::id("volume", r.volume)?))).await
     }
 
-    async fn look_at(&self, which: &VolumeSelector) -> Result<mds::Volume, CallError> {
+    async fn look_at(&self, which: &VolumeSelector) -> Result<mds::Volume> {
         self.lead().await?;
         let (layer, volume) = self.read(|tx| {
             let (id, row) = which.find(tx)?;
-            let (options, progress) = (options::of(tx, id)?, flatten::progress(tx, id)?);
-            let volume = convert::volume(info::volume(tx, id, &row)?, options, progress);
+            let volume = with_progress(tx, info::volume(tx, id, &row)?)?;
             Ok((row.layer, mds::Volume { trash_hours: hours_of(tx, id)?, ..volume }))
         })?;
         Ok(mds::Volume { backup: self.backup_below(layer)?, ..volume })
     }
 
     /// Starts or cancels flattening a volume. Idempotent.
-    pub(crate) async fn flatten_volume(
-        &self,
-        r: mds::FlattenVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    pub(crate) async fn flatten_volume(&self, r: mds::FlattenVolumeRequest) -> Result<mds::Volume> {
         let command =
             Command::FlattenVolume { path: names::path("path", &r.path)?, cancels: r.cancel };
         self.lead().await?;
-        let info = volume(self.propose(None, command).await?)?;
-        let (options, progress) =
-            self.read(|tx| Ok((options::of(tx, info.id)?, flatten::progress(tx, info.id)?)))?;
-        Ok(convert::volume(info, options, progress))
+        let info = self.change_volume(None, command).await?;
+        self.read(|tx| with_progress(tx, info))
     }
 
     pub(crate) async fn list_volumes(
         &self,
         r: mds::ListVolumesRequest,
-    ) -> Result<mds::ListVolumesReply, CallError> {
+    ) -> Result<mds::ListVolumesReply> {
         let (directory, start_after) =
-            (names::folder(&r.directory)?, names::folder(&r.start_after)?);
+            (&names::folder(&r.directory)?, &names::folder(&r.start_after)?);
         let limit = match r.limit as usize {
             0 => LIST_MAX,
             n => n.min(LIST_MAX),
         };
-        let listing = info::Listing {
-            directory: &directory,
-            recursive: r.recursive,
-            start_after: &start_after,
-            limit,
-        };
+        let listing = Listing { directory, recursive: r.recursive, start_after, limit };
         self.lead().await?;
         let (volumes, more) = self.read(|tx| info::list(tx, &listing))?;
         Ok(mds::ListVolumesReply { volumes: volumes.into_iter().map(Into::into).collect(), more })
@@ -183,13 +176,13 @@ impl Core {
 
     pub(crate) async fn extend_volume(
         &self,
-        id: Id,
+        id: RequestId,
         r: mds::ExtendVolumeRequest,
-    ) -> Result<mds::Volume, CallError> {
+    ) -> Result<mds::Volume> {
         let command =
             Command::ExtendVolume { path: names::path("path", &r.path)?, size_bytes: r.size_bytes };
         self.lead().await?;
-        let info = volume(self.propose(id, command).await?)?;
+        let info = self.change_volume(id, command).await?;
         self.hub.refresh(info.id, || self.current(info.id));
         self.described(info)
     }

@@ -2,7 +2,7 @@
 //! place of all rows.
 
 use super::super::age::{knows, mark};
-use super::super::command::Command;
+use super::super::command::{Command, Registration};
 use super::super::recovery::{RecoveryCommand, is_taken};
 use super::super::row::{
     CopysetRow, CounterRow, DeletedVolumeRow, Hold, LayerRow, Mark, Row as _, TABLES, VolumeRow,
@@ -11,7 +11,7 @@ use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
 use super::super::{dump, info, layers};
 use super::{Bench, GIB};
-use crate::recover::{ChunkserverFacts, Host, Layer, RecoveryFindings, Replica, reconcile};
+use crate::recover::{ChunkserverFacts, Layer, RecoveryFindings, Replica, reconcile};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
@@ -19,10 +19,11 @@ use ogee_common::id::{
 use ogee_disk::meta::{Durability, MetaStore as _};
 use std::collections::BTreeMap;
 
-fn host(id: u32) -> Host {
+fn host(id: u32) -> Registration {
     let uuid = [u8::try_from(id).expect("few"); 16];
     let (addr, zone) = (format!("127.0.0.1:{}", 9000 + id), format!("z{id}"));
-    Host {
+    Registration {
+        cluster: None,
         id: ChunkserverId(id),
         uuid,
         addr,
