@@ -116,11 +116,10 @@ impl Process {
         book.restore(load_book(&*meta));
         let promises = Promises::load(meta.clone(), wal.clone())
             .map_err(|e| Kind::DataDir.error("read what was promised from", &path, e))?;
-        let disk_identity =
-            Arc::new(DiskIdentity::establish(claim, promises, book.addr(own)).await?);
-        let identity =
+        let identity = Arc::new(DiskIdentity::establish(claim, promises, book.addr(own)).await?);
+        let in_raft =
             Identity { process: own, role: Role::Chunkserver, cluster, network: network.clone() };
-        let raft = RaftProcess::new(identity, wal.clone(), book.clone(), RaftTuning::default());
+        let raft = RaftProcess::new(in_raft, wal.clone(), book.clone(), RaftTuning::default());
         keeper.keep_catalog_in(meta.clone());
         let store = ChunkStore::new(dir.clone(), meta.clone(), store_tuning(config, &dir));
         store.write_for_older(!keeper.is_finalised());
@@ -129,7 +128,7 @@ impl Process {
         let (damaged, failed) = (store.damage(), store.failure());
         tokio::select! {
             opened = open_replicas(&copysets, &damaged, &dir, &path) => opened?,
-            never = disk_identity.show_life() => match never {},
+            never = identity.show_life() => match never {},
         }
         let sessions = Arc::new(Sessions::default());
         let scrub_of = |depth| Scrub::of_config(depth, config, copysets.clone(), meta.clone());
@@ -155,7 +154,7 @@ impl Process {
         let control = Arc::new(Control {
             own,
             uuid: superblock.uuid,
-            identity: disk_identity.clone(),
+            identity: identity.clone(),
             addr: config.listen,
             capacity_bytes: config.capacity_bytes,
             dir: dir.clone(),
@@ -194,7 +193,7 @@ impl Process {
             compare,
             verify,
             wal,
-            identity: disk_identity,
+            identity,
             damaged,
             failed,
             _metrics,
