@@ -64,10 +64,8 @@ pub(crate) fn mark_unclean(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     Ok(())
 }
 
-/// The grant for a read-only attach of a volume or one of its snapshots. Records nothing.
-///
-/// # Errors
-/// `NotFound`; `Unavailable` while the snapshot is not ready.
+/// The grant for a read-only attach of a volume or one of its snapshots. Records nothing. Fails
+/// with `NotFound`, or with `Unavailable` while the snapshot is not ready.
 pub(crate) fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant> {
     read_found(tx, namespace::volume(tx, path)?, snapshot)
 }
@@ -114,10 +112,8 @@ fn grant(
 }
 
 /// Ends an attach whose client has drained its writes. `unclean` means that it abandoned writes
-/// with an unknown outcome. Idempotent.
-///
-/// # Errors
-/// `NotFound`; `Fenced` when it is not the last attach.
+/// with an unknown outcome. Idempotent. Fails with `NotFound`, or with `Fenced` when it is not the
+/// last attach.
 pub(crate) fn detach(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -138,10 +134,7 @@ pub(crate) fn detach(
     Ok(CommandOutcome::Done)
 }
 
-/// Checks that an epoch is the volume's current attach.
-///
-/// # Errors
-/// `NotFound`, `Fenced`.
+/// Checks that an epoch is the volume's current attach. Fails with `NotFound` or `Fenced`.
 pub(crate) fn current(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch) -> Step<VolumeRow> {
     let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     match &volume.attached {
@@ -150,10 +143,8 @@ pub(crate) fn current(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch) -> Step<Vol
     }
 }
 
-/// Checks that an epoch is the volume's current attach and that `layer` is its head.
-///
-/// # Errors
-/// `NotFound`, `Fenced`.
+/// Checks that an epoch is the volume's current attach and that `layer` is its head. Fails with
+/// `NotFound` or `Fenced`.
 pub(crate) fn writes_to(
     tx: &Tx<'_>,
     id: VolumeId,

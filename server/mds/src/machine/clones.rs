@@ -108,10 +108,7 @@ pub(crate) fn rollback(
 }
 
 /// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the
-/// caller must retire.
-///
-/// # Errors
-/// `Limit`, `Unavailable`.
+/// caller must retire. Fails with `Limit` or `Unavailable`.
 pub(crate) fn stand_on(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),

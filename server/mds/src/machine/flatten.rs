@@ -135,10 +135,7 @@ pub(crate) struct FlattenProgress {
     pub(crate) total: u32,
 }
 
-/// The progress of flattening a volume's head.
-///
-/// # Errors
-/// `NotFound`.
+/// The progress of flattening a volume's head. Fails with `NotFound`.
 pub(crate) fn progress(tx: &Tx<'_>, id: VolumeId) -> Step<FlattenProgress> {
     let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     let Some(row) = tx.get::<FlattenRow>(&volume.layer)? else {

@@ -25,9 +25,7 @@ use super::{Step, level};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
-/// Marks a chunkserver out, or back in. `Silent` never overwrites an operator's reason.
-///
-/// # Errors
+/// Marks a chunkserver out, or back in. `Silent` never overwrites an operator's reason. Fails with
 /// `NotFound`.
 pub(crate) fn set_out(
     tx: &mut Tx<'_>,
@@ -60,10 +58,8 @@ pub(crate) fn pause_rebalance(
     Ok(CommandOutcome::Done)
 }
 
-/// Forgets a chunkserver. If its disk returns, it gets the same id.
-///
-/// # Errors
-/// `NotFound`; `InUse` if it is not out, has replicas, or is the target of a move.
+/// Forgets a chunkserver. If its disk returns, it gets the same id. Fails with `NotFound`, or with
+/// `InUse` if it is not out, has replicas, or is the target of a move.
 pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step<CommandOutcome> {
     tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     let copysets = tx.under::<HostedRow>(&id)?.len();
@@ -89,10 +85,7 @@ pub(crate) struct NewMove {
     pub(crate) now_unix_ms: u64,
 }
 
-/// Begins a move.
-///
-/// # Errors
-/// `Unavailable` when the copyset or the chunkservers changed meanwhile.
+/// Begins a move. Fails with `Unavailable` when the copyset or the chunkservers changed meanwhile.
 pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<CommandOutcome> {
     let row: CopysetRow = tx.get(&new.copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
     let target: ChunkserverRow =

@@ -42,10 +42,8 @@ fn entry(tx: &Tx<'_>, directory: DirectoryId, name: &str) -> Step<Option<EntryRo
     Ok(tx.get::<EntryRow>(&(directory, name.to_owned()))?)
 }
 
-/// The folder at a path (empty: the root).
-///
-/// # Errors
-/// `NotFound`; `InvalidArgument` when a volume is in the way.
+/// The folder at a path (empty: the root). Fails with `NotFound`, or with `InvalidArgument` when a
+/// volume is in the way.
 pub(crate) fn folder(tx: &Tx<'_>, parts: &[&str]) -> Step<DirectoryId> {
     (0..parts.len()).try_fold(ROOT, |at, depth| subfolder(tx, at, parts, depth))
 }
@@ -80,10 +78,7 @@ fn free_place(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(Direct
     Ok((at, name.to_owned()))
 }
 
-/// The volume at a path.
-///
-/// # Errors
-/// `NotFound`; `InvalidArgument` for a folder.
+/// The volume at a path. Fails with `NotFound`, or with `InvalidArgument` for a folder.
 pub(crate) fn volume(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
     let (parents, name) = split(path);
     let missing = || CommandRefusal::NoSuchVolume { path: path.to_owned() };
@@ -108,10 +103,7 @@ pub(crate) enum VolumeSelector {
 }
 
 impl VolumeSelector {
-    /// Looks up the volume.
-    ///
-    /// # Errors
-    /// `NotFound`; `InvalidArgument` for a folder.
+    /// Looks up the volume. Fails with `NotFound`, or with `InvalidArgument` for a folder.
     pub(crate) fn find(&self, tx: &Tx<'_>) -> Step<(VolumeId, VolumeRow)> {
         match self {
             Self::Path(path) => volume(tx, path),
@@ -139,10 +131,8 @@ pub(crate) fn path_of(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
     Ok(names.join("/"))
 }
 
-/// The pool with a name, or the only one when the name is empty.
-///
-/// # Errors
-/// `NotFound`, `InvalidArgument`.
+/// The pool with a name, or the only one when the name is empty. Fails with `NotFound` or
+/// `InvalidArgument`.
 pub(crate) fn pool(tx: &Tx<'_>, name: &str) -> Step<PoolId> {
     if !name.is_empty() {
         let row: Option<PoolNameRow> = tx.get(&name.to_owned())?;
@@ -196,10 +186,8 @@ pub(crate) fn insert(
     Ok((id, layer_id))
 }
 
-/// Creates an empty volume. `pool_name` may be empty if there is only one pool.
-///
-/// # Errors
-/// `AlreadyExists`, `NotFound`, `InvalidArgument`.
+/// Creates an empty volume. `pool_name` may be empty if there is only one pool. Fails with
+/// `AlreadyExists`, `NotFound` or `InvalidArgument`.
 pub(crate) fn create(
     tx: &mut Tx<'_>,
     mut new: NewVolume<'_>,
@@ -212,10 +200,8 @@ pub(crate) fn create(
     info::volume_now(tx, id)
 }
 
-/// Deletes an unused volume or an empty folder. Layers are deleted in the background.
-///
-/// # Errors
-/// `NotFound`, `WrongOwner`, `Attached`, `InUse`.
+/// Deletes an unused volume or an empty folder. Layers are deleted in the background. Fails with
+/// `NotFound`, `WrongOwner`, `Attached` or `InUse`.
 pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOutcome> {
     let (parents, name) = split(path);
     if let Ok(directory) = folder(tx, &parents)
@@ -236,10 +222,7 @@ pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOu
 }
 
 /// Checks that a volume can be deleted. Ignores clones in the trash and, if `takes` is set, an
-/// attached client.
-///
-/// # Errors
-/// `WrongOwner`, `Attached`, `InUse`.
+/// attached client. Fails with `WrongOwner`, `Attached` or `InUse`.
 pub(crate) fn refuse_deletion(
     tx: &Tx<'_>,
     id: VolumeId,
@@ -256,10 +239,7 @@ pub(crate) fn refuse_deletion(
     unused_snapshots(tx, id, false).map(drop)
 }
 
-/// Deletes a volume, but not its name. Layers are deleted in the background.
-///
-/// # Errors
-/// `InUse`.
+/// Deletes a volume, but not its name. Layers are deleted in the background. Fails with `InUse`.
 pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
     let unused = unused_snapshots(tx, id, true)?;
     // The volume's snapshots leave the trash. From now on only child layers keep them alive.
@@ -280,10 +260,8 @@ pub(crate) fn forget_name(tx: &mut Tx<'_>, row: &VolumeRow) {
     tx.delete::<EntryRow>(&(row.directory, row.name.clone()));
 }
 
-/// Gives a volume a new path. Does not remove the entry of its old one.
-///
-/// # Errors
-/// `AlreadyExists`, `InvalidArgument`.
+/// Gives a volume a new path. Does not remove the entry of its old one. Fails with `AlreadyExists`
+/// or `InvalidArgument`.
 pub(crate) fn name_again(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -298,10 +276,8 @@ pub(crate) fn name_again(
 }
 
 /// A volume's hidden snapshots that have no children. Those with children in the same volume are
-/// deleted together with these children.
-///
-/// # Errors
-/// `InUse` when a visible snapshot exists, or a hidden one with a clone.
+/// deleted together with these children. Fails with `InUse` when a visible snapshot exists, or a
+/// hidden one with a clone.
 fn unused_snapshots(
     tx: &Tx<'_>,
     id: VolumeId,
@@ -332,10 +308,8 @@ fn unused_snapshots(
     Ok(unused)
 }
 
-/// Renames a volume. This is safe while it is attached, because everything else uses its id.
-///
-/// # Errors
-/// `NotFound`, `AlreadyExists`, `InvalidArgument`.
+/// Renames a volume. This is safe while it is attached, because everything else uses its id. Fails
+/// with `NotFound`, `AlreadyExists` or `InvalidArgument`.
 pub(crate) fn rename(
     tx: &mut Tx<'_>,
     path: &str,
@@ -348,10 +322,8 @@ pub(crate) fn rename(
     info::volume_now(tx, id)
 }
 
-/// Grows a volume. Accepts the current size, so that a retry succeeds.
-///
-/// # Errors
-/// `NotFound`, `InvalidArgument`.
+/// Grows a volume. Accepts the current size, so that a retry succeeds. Fails with `NotFound` or
+/// `InvalidArgument`.
 pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step<CommandOutcome> {
     let (id, mut row) = volume(tx, path)?;
     check_size(size_bytes)?;

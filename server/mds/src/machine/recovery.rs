@@ -47,10 +47,7 @@ pub(crate) fn is_taken(table: u8) -> bool {
     !KEPT.iter().chain(FORGOTTEN).any(|t| t.number == table)
 }
 
-/// Carries out a step.
-///
-/// # Errors
-/// `InvalidArgument` when pages are missing.
+/// Carries out a step. Fails with `InvalidArgument` when pages are missing.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<CommandOutcome> {
     match command {
         RecoveryCommand::Stage { recovery, part, page } => {

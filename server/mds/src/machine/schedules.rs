@@ -30,10 +30,7 @@ pub(crate) enum ScheduleCommand {
     Run { name: String, due_unix_ms: u64 },
 }
 
-/// Carries out a command.
-///
-/// # Errors
-/// `NotFound`, `Limit`.
+/// Carries out a command. Fails with `NotFound` or `Limit`.
 pub(crate) fn run(
     tx: &mut Tx<'_>,
     command: &ScheduleCommand,

@@ -97,10 +97,7 @@ pub(crate) fn find(tx: &Tx<'_>, task: ServiceTaskId) -> Step<ServiceTaskRow> {
     Ok(tx.get(&task)?.ok_or(CommandRefusal::NoSuchServiceTask(task))?)
 }
 
-/// The task, if `holder` owns it and it has not ended.
-///
-/// # Errors
-/// `NotFound`, `Fenced`.
+/// The task, if `holder` owns it and it has not ended. Fails with `NotFound` or `Fenced`.
 pub(crate) fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<ServiceTaskRow> {
     let row = find(tx, holder.task)?;
     if row.owner == holder.owner && row.fence == holder.fence && row.state.is_open() {

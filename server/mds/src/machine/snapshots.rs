@@ -171,10 +171,8 @@ pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> 
     Ok(row)
 }
 
-/// Marks a snapshot ready because the hold lasted. Idempotent; a no-op for group members.
-///
-/// # Errors
-/// `NotFound`.
+/// Marks a snapshot ready because the hold lasted. Idempotent; a no-op for group members. Fails
+/// with `NotFound`.
 pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
@@ -184,10 +182,8 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutc
     finish(tx, id, &row)
 }
 
-/// Seals the layer because the hold may have broken. Idempotent; a no-op for group members.
-///
-/// # Errors
-/// `NotFound`.
+/// Seals the layer because the hold may have broken. Idempotent; a no-op for group members. Fails
+/// with `NotFound`.
 pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
@@ -198,10 +194,7 @@ pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome
     finish(tx, id, &row)
 }
 
-/// The visible snapshot with a name.
-///
-/// # Errors
-/// `NotFound`.
+/// The visible snapshot with a name. Fails with `NotFound`.
 pub(crate) fn named(
     tx: &Tx<'_>,
     volume: VolumeId,
@@ -215,10 +208,7 @@ pub(crate) fn named(
     if row.hidden { Err(missing().into()) } else { Ok((id, row)) }
 }
 
-/// Deletes a snapshot.
-///
-/// # Errors
-/// `NotFound`; `InUse` if it has clones.
+/// Deletes a snapshot. Fails with `NotFound`, or with `InUse` if it has clones.
 pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step<CommandOutcome> {
     let (volume_id, _) = namespace::volume(tx, path)?;
     let (id, row) = named(tx, volume_id, path, name)?;

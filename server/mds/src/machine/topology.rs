@@ -70,10 +70,7 @@ pub(crate) fn put_chunkserver(
     tx.put(&id, &row);
 }
 
-/// The row of a chunkserver, if `uuid` matches.
-///
-/// # Errors
-/// `NotFound`, `WrongCluster`.
+/// The row of a chunkserver, if `uuid` matches. Fails with `NotFound` or `WrongCluster`.
 pub(crate) fn identified(tx: &Tx<'_>, id: ChunkserverId, uuid: [u8; 16]) -> Step<ChunkserverRow> {
     let row: ChunkserverRow = tx.get(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     if row.uuid == uuid { Ok(row) } else { Err(CommandRefusal::WrongIdentity(id).into()) }
@@ -90,10 +87,8 @@ pub(crate) fn chunkservers_of(
 }
 
 /// Creates a pool with the planned copysets. Rechecks the plan, because earlier log entries may
-/// have invalidated it.
-///
-/// # Errors
-/// `AlreadyExists`; `Unavailable` when the plan does not fit the chunkservers any more.
+/// have invalidated it. Fails with `AlreadyExists`, or with `Unavailable` when the plan does not
+/// fit the chunkservers any more.
 pub(crate) fn create_pool(
     tx: &mut Tx<'_>,
     name: &str,

@@ -92,10 +92,8 @@ pub(super) struct Witness<'r> {
 }
 
 impl Core {
-    /// Commits `BeginLead` once per term. A no-op at level 0.
-    ///
-    /// # Errors
-    /// `NotLeader`, `Unavailable`.
+    /// Commits `BeginLead` once per term. A no-op at level 0. Fails with `NotLeader` or
+    /// `Unavailable`.
     pub(crate) async fn begin_lead(&self) -> Result<()> {
         // Until the upgrade is finalised, older nodes may exist that cannot decode this command.
         if self.age.lead.lock().begun || self.level()? == 0 {
@@ -154,10 +152,8 @@ impl Core {
         })
     }
 
-    /// Checks a chunkserver's mark against the metadata. Returns whether it may get orders.
-    ///
-    /// # Errors
-    /// `WrongCluster`; `Unavailable`.
+    /// Checks a chunkserver's mark against the metadata. Returns whether it may get orders. Fails
+    /// with `WrongCluster` or `Unavailable`.
     pub(super) async fn may_order(&self, witness: &Witness<'_>) -> Result<bool> {
         if sim::planted(Canary::NumberFromTheFuture) {
             return Ok(true);

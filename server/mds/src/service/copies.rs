@@ -86,10 +86,7 @@ impl Core {
         })
     }
 
-    /// A copy of the metadata as it is now.
-    ///
-    /// # Errors
-    /// `Unavailable`.
+    /// A copy of the metadata as it is now. Fails with `Unavailable`.
     pub(super) async fn newest_copy(&self) -> Result<Arc<Copy>> {
         let now = self.read(crate::machine::age::mark)?;
         if let Some(copy) = self.copies.0.lock().last.clone().filter(|copy| copy.mark == now) {

@@ -150,19 +150,14 @@ impl Core {
     }
 
     /// Checks that this node leads, that its reads are linearizable, and that its metadata is
-    /// current.
-    ///
-    /// # Errors
-    /// `NotLeader`, `Outdated`, `Unavailable`.
+    /// current. Fails with `NotLeader`, `Outdated` or `Unavailable`.
     pub(crate) async fn lead(&self) -> Result<()> {
         self.lead_at_any_age().await?;
         self.wait_until_current().await
     }
 
-    /// Like [`Core::lead`], but accepts outdated metadata. For chunkservers and status calls.
-    ///
-    /// # Errors
-    /// `NotLeader`, `Unavailable`.
+    /// Like [`Core::lead`], but accepts outdated metadata. For chunkservers and status calls. Fails
+    /// with `NotLeader` or `Unavailable`.
     pub(crate) async fn lead_at_any_age(&self) -> Result<()> {
         let term = self.in_time("the check who leads", self.log.read_barrier()).await?;
         self.hub.enter(term);

@@ -272,9 +272,7 @@ impl Core {
     }
 
     /// Returns `None` if the heartbeat comes from the identity's holder, or else the reply to send.
-    ///
-    /// # Errors
-    /// `WrongCluster` for an older build, which understands no such reply.
+    /// Fails with `WrongCluster` for an older build, which understands no such reply.
     pub(super) async fn refuse_stranger(
         &self,
         id: ChunkserverId,
