@@ -99,6 +99,16 @@ impl From<RowError> for Halt {
 /// The result of a step.
 pub(crate) type Step<T> = Result<T, Halt>;
 
+/// Turns a refusal into `None`. Use this instead of `.ok()`: a replica that went on after a failed
+/// read would apply the command differently from the others.
+fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
+    match step {
+        Ok(value) => Ok(Some(value)),
+        Err(Halt::Refused(_)) => Ok(None),
+        Err(Halt::Rows(error)) => Err(error),
+    }
+}
+
 /// The rows, shared by the machine, which writes, and the service, which reads.
 pub(crate) struct SharedRows {
     store: Arc<dyn MetaStore>,

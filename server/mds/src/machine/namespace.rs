@@ -10,7 +10,7 @@ use super::row::{
     SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
 use super::tx::Tx;
-use super::{Halt, Step, info, layers, snapshots, trash};
+use super::{Halt, Step, info, layers, snapshots, trash, unless_refused};
 use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{
     AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
@@ -204,7 +204,7 @@ pub(crate) fn create(
 /// `NotFound`, `WrongOwner`, `Attached` or `InUse`.
 pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOutcome> {
     let (parents, name) = split(path);
-    if let Ok(directory) = folder(tx, &parents)
+    if let Some(directory) = unless_refused(folder(tx, &parents))?
         && let Some(EntryRow::Directory(id)) = entry(tx, directory, name)?
     {
         if !tx.scan::<EntryRow>(&id, None, 1)?.is_empty() {

@@ -7,7 +7,7 @@
 use super::command::CommandOutcome;
 use super::namespace::VolumeSelector;
 use super::tx::Tx;
-use super::{Step, attach, info, namespace};
+use super::{Step, attach, info, namespace, unless_refused};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -36,7 +36,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TakingCommand) -> Step<CommandOutco
 
 /// If the volume was attached, returns its state before the deletion.
 fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOutcome> {
-    let attached = namespace::volume(tx, path).ok().filter(|(_, row)| row.attached.is_some());
+    let attached =
+        unless_refused(namespace::volume(tx, path))?.filter(|(_, row)| row.attached.is_some());
     let Some((id, mut row)) = attached else { return namespace::delete(tx, path, owner) };
     let before = info::volume(tx, id, &row)?;
     row.attached = None;

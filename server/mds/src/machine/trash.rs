@@ -20,7 +20,7 @@ use super::row::{
 };
 use super::snapshots::NewSnapshot;
 use super::tx::Tx;
-use super::{Step, attach, clones, info, namespace, snapshots};
+use super::{Step, attach, clones, info, namespace, snapshots, unless_refused};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,9 @@ pub(crate) fn run(
 /// command's, because the path may have named another volume when the command was proposed.
 fn time_in_trash(tx: &Tx<'_>, path: &str, now_ms: u64, until_ms: u64) -> Step<(u64, u64)> {
     // The command itself reports a bad path.
-    let Ok((id, _)) = namespace::volume(tx, path) else { return Ok((now_ms, until_ms)) };
+    let Some((id, _)) = unless_refused(namespace::volume(tx, path))? else {
+        return Ok((now_ms, until_ms));
+    };
     Ok((now_ms, hours_of(tx, id)?.map_or(until_ms, |hours| now_ms + u64::from(hours) * 3_600_000)))
 }
 
@@ -139,7 +141,7 @@ fn discard_volume(
     (path, owner, takes): (&str, &str, bool),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
 ) -> Step<CommandOutcome> {
-    let Ok((id, mut row)) = namespace::volume(tx, path) else {
+    let Some((id, mut row)) = unless_refused(namespace::volume(tx, path))? else {
         return namespace::delete(tx, path, owner);
     };
     namespace::refuse_deletion(tx, id, &row, owner, takes)?;

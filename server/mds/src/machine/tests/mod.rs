@@ -4,6 +4,7 @@
 
 mod age;
 mod backups;
+mod failed_reads;
 mod golden;
 mod groups;
 mod level;
