@@ -61,6 +61,11 @@ struct RecoveryReports {
 }
 
 impl RecoveryReports {
+    /// Whether the recovery with this number is under way. 0 stands for none.
+    const fn is(&self, number: u64) -> bool {
+        number != 0 && number == self.number
+    }
+
     fn has_reported(&self, id: ChunkserverId) -> bool {
         self.reports.get(&id).is_some_and(|(_, done)| *done)
     }
@@ -98,7 +103,7 @@ impl Core {
         let met = self.recovery.met.lock().clone();
         let mut gathering = self.recovery.gathering.lock();
         // Reports from an earlier attempt may be stale.
-        if r.recovery == 0 || r.recovery != gathering.number {
+        if !gathering.is(r.recovery) {
             *gathering =
                 RecoveryReports { number: rng::nonzero_u64(), ..RecoveryReports::default() };
         }
@@ -122,7 +127,7 @@ impl Core {
         self.lead_at_any_age().await?;
         let id = ChunkserverId(r.identity.as_ref().map_or(0, |i| i.id));
         let mut gathering = self.recovery.gathering.lock();
-        if r.recovery != gathering.number || id.0 == 0 {
+        if !gathering.is(r.recovery) || id.0 == 0 {
             return Err(CommandRefusal::RecoveryGone.into());
         }
         let (parts, done) = gathering.reports.entry(id).or_default();
@@ -139,7 +144,7 @@ impl Core {
         self.lead_at_any_age().await?;
         let whole = {
             let mut gathering = self.recovery.gathering.lock();
-            if r.recovery != gathering.number {
+            if !gathering.is(r.recovery) {
                 return Err(CommandRefusal::RecoveryGone.into());
             }
             if r.offset == 0 {
@@ -184,7 +189,7 @@ impl Core {
             {
                 return Ok(result.clone());
             }
-            if r.recovery != gathering.number {
+            if !gathering.is(r.recovery) {
                 return Err(CommandRefusal::RecoveryGone.into());
             }
             let done = gathering.reports.values().filter(|(_, done)| *done);

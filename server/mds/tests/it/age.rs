@@ -56,6 +56,8 @@ async fn restored_metadata_gives_no_number_out_a_second_time() {
     let watch = crate::cluster::watch(&guest, 7);
     let (kind, _) = refused(c.watch_attach(watch).await.map(|_| tonic::Response::new(())));
     assert!(kind.passes(), "a guest that runs must not be told that it is over");
+    let (_, text) = refused(c.finish_recovery(m::FinishRecoveryRequest::default()).await);
+    assert!(text.contains("begin again"), "a recovery that never began cannot finish: {text}");
     let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
     assert_ne!(status.outdated_by, 0);
     assert!(fleet.servers.iter().any(|s| s.warned.load(Ordering::SeqCst)));
