@@ -1,5 +1,6 @@
 //! Arguments of `ogee bench`. They use fio's names where fio has an equivalent.
 
+use super::phase::Timing;
 use super::plan::{Mix, Order, Verb};
 use super::procs::Process;
 use clap::{Args, ValueEnum};
@@ -66,25 +67,6 @@ impl Load {
             Self::Trim => "trim",
             Self::Randtrim => "randtrim",
         }
-    }
-
-    const fn order(self) -> Order {
-        match self {
-            Self::Read | Self::Write | Self::Rw | Self::Trim => Order::Sequential,
-            Self::Randread | Self::Randwrite | Self::Randrw | Self::Randtrim => Order::Random,
-        }
-    }
-
-    const fn change(self) -> Verb {
-        match self {
-            Self::Trim | Self::Randtrim => Verb::Discard,
-            _ => Verb::Write,
-        }
-    }
-
-    #[must_use]
-    pub(crate) const fn only_reads(self) -> bool {
-        matches!(self, Self::Read | Self::Randread)
     }
 }
 
@@ -173,24 +155,18 @@ impl BenchArgs {
             Load::Rw | Load::Randrw => self.rwmixread,
             Load::Write | Load::Randwrite | Load::Trim | Load::Randtrim => 0,
         };
-        Mix {
-            order: self.rw.order(),
-            change: self.rw.change(),
-            read_percent,
-            flush_every: self.fsync,
-        }
+        let order = match self.rw {
+            Load::Read | Load::Write | Load::Rw | Load::Trim => Order::Sequential,
+            Load::Randread | Load::Randwrite | Load::Randrw | Load::Randtrim => Order::Random,
+        };
+        let trims = matches!(self.rw, Load::Trim | Load::Randtrim);
+        let change = if trims { Verb::Discard } else { Verb::Write };
+        Mix { order, change, read_percent, flush_every: self.fsync }
     }
 
-    /// How long the load is measured.
-    #[must_use]
-    pub(crate) fn runtime(&self) -> Duration {
-        Duration::from_secs(self.runtime.into())
-    }
-
-    /// Warm-up time before the measurement.
-    #[must_use]
-    pub(crate) fn ramp(&self) -> Duration {
-        Duration::from_secs(self.ramp.into())
+    pub(crate) fn timing(&self) -> Timing {
+        let [ramp, runtime] = [self.ramp, self.runtime].map(|s| Duration::from_secs(s.into()));
+        Timing { ramp, runtime }
     }
 
     #[must_use]
@@ -205,7 +181,7 @@ impl BenchArgs {
 
     #[must_use]
     pub(crate) const fn is_read_only(&self) -> bool {
-        self.rw.only_reads() && !self.prefill
+        matches!(self.rw, Load::Read | Load::Randread) && !self.prefill
     }
 
     /// Checks the constraints that clap cannot express.
@@ -218,31 +194,22 @@ impl BenchArgs {
         let buffers = self.bs.saturating_mul(in_flight as u64);
         let twice = self.volumes.iter().enumerate().find(|(i, v)| self.volumes[..*i].contains(v));
         let problem = if is_bad_size {
-            format!(
-                "--bs {}: a multiple of {sector} up to {} is needed",
-                self.bs,
-                ByteLen(IO_BYTES_MAX.into())
-            )
+            let most = ByteLen(IO_BYTES_MAX.into());
+            format!("--bs {}: a multiple of {sector} up to {most} is needed", self.bs)
         } else if !self.offset.is_multiple_of(sector) {
             format!("--offset {}: a multiple of {sector} is needed", self.offset)
         } else if in_flight > IN_FLIGHT_MAX {
             format!("{in_flight} IOs in flight; at most {IN_FLIGHT_MAX} are possible")
         } else if buffers > BUFFER_BYTES_MAX {
-            let most = ByteLen(BUFFER_BYTES_MAX);
-            format!(
-                "{} of buffers for all IOs in flight; at most {most} are possible",
-                ByteLen(buffers)
-            )
+            let (buffers, most) = (ByteLen(buffers), ByteLen(BUFFER_BYTES_MAX));
+            format!("{buffers} of buffers for all IOs in flight; at most {most} are possible")
         } else if let Some((_, volume)) = twice {
             format!("{volume} is named twice; for more load on it use --numjobs")
         } else if self.vhost_socket.is_none() && self.num_queues.is_some() {
             "--num-queues is for --vhost-socket".to_owned()
         } else if self.vhost_socket.is_some() && self.numjobs > self.num_queues().into() {
-            format!(
-                "{} jobs on {} queues; each job needs one: --num-queues",
-                self.numjobs,
-                self.num_queues()
-            )
+            let queues = self.num_queues();
+            format!("{} jobs on {queues} queues; each job needs one: --num-queues", self.numjobs)
         } else if self.verify && self.mix().change == Verb::Discard {
             "--verify does not know what a discarded block holds; use a load that writes".to_owned()
         } else if self.verify && self.is_read_only() {

@@ -38,8 +38,8 @@ impl Region {
         self.offset + block * self.block_bytes as u64
     }
 
-    fn len_of(&self, op: &BenchOp) -> usize {
-        usize::try_from(op.count).expect("an IO is bounded by IO_BYTES_MAX") * self.block_bytes
+    fn len_of(&self, op: &BenchOp) -> u32 {
+        u32::try_from(op.count * self.block_bytes as u64).expect("an IO is bounded by IO_BYTES_MAX")
     }
 
     #[must_use]
@@ -123,21 +123,17 @@ impl<T: Target> Job<T> {
 
     /// One IO, timed.
     async fn io(&self, op: BenchOp, buffer: &mut T::Buffer) -> Result<(), TargetError> {
-        let (offset, len) = (self.region.offset_of(op.block), self.region.len_of(&op));
+        let offset = if op.verb == Verb::Flush { 0 } else { self.region.offset_of(op.block) };
+        let len = self.region.len_of(&op);
         let start = now();
-        let done = match op.verb {
-            Verb::Read => self.target.read(offset, len, buffer).await,
-            Verb::Write => self.target.write(offset, len, buffer).await,
-            Verb::Flush => self.target.flush().await,
-            Verb::Discard => self.target.discard(offset, len as u64).await,
-        };
+        let done = self.target.io(op.verb, offset, len, buffer).await;
         let end = now();
         if end >= self.window.to {
             self.over.set(true);
         }
         if done.is_ok() {
             self.tally.borrow_mut().of(op.verb).record(start, end, &self.window);
-            self.live.done(len as u64);
+            self.live.done(len.into());
         }
         done
     }
@@ -157,9 +153,8 @@ impl<T: Target> Job<T> {
         let size = self.region.block_bytes;
         let place = |i: usize| self.region.offset_of(op.block) + (i * size) as u64;
         if op.verb == Verb::Write {
-            for (i, (block, entry)) in
-                buffer.fill().chunks_exact_mut(size).zip(&*entries).enumerate()
-            {
+            let blocks = buffer.fill().chunks_exact_mut(size);
+            for (i, (block, entry)) in blocks.zip(&*entries).enumerate() {
                 verifier.fill(block, place(i), entry.next());
             }
         }
@@ -192,12 +187,8 @@ impl<T: Target> Job<T> {
         let mut block = op.block;
         loop {
             entries.clear();
-            for at in block..block + op.count {
-                match verifier.ledger.take(index(at)) {
-                    Some(entry) => entries.push(entry),
-                    None => break,
-                }
-            }
+            entries
+                .extend((block..block + op.count).map_while(|at| verifier.ledger.take(index(at))));
             if entries.len() as u64 == op.count {
                 return Some(BenchOp { block, ..op });
             }

@@ -35,7 +35,7 @@ mod verifier;
 mod vhost_target;
 
 pub use args::{BenchArgs, EXAMPLES};
-pub use procs::Process;
+pub use procs::{MachineCpu, Process};
 pub use report::Report;
 
 use futures_util::future::LocalBoxFuture;
@@ -52,10 +52,9 @@ use ogee_host::signals::StopSignals;
 use ogee_proto::mds as m;
 use phase::{Phase, PhaseOutcome, Timing};
 use plan::{Blocks, IoPlan, Order, Verb};
-use report::ByProcess;
 use scrape::{Amplification, Flushes, Observation};
 use sdk_target::SdkSource;
-use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use target::Source;
@@ -89,33 +88,28 @@ pub fn run(
 
 async fn measure_any(context: &dyn BenchContext, args: BenchArgs) -> Result<(), CliError> {
     args.validate()?;
-    let mut signals = StopSignals::listen()?;
+    let signals = &mut StopSignals::listen()?;
     if let Some(socket) = &args.vhost_socket {
-        return measure_vhost(context, &args, socket, &mut signals).await;
+        let processes = processes(context, &args)?;
+        let source = VhostSource::connect(&vhost_options(&args, socket.clone()))?;
+        return measure_socket(context, &args, "vhost-user-blk", source, &processes, signals).await;
     }
     if let Some(socket) = &args.nbd_socket {
-        return measure_nbd(context, &args, socket, &mut signals).await;
+        let processes = processes(context, &args)?;
+        let source = NbdSource::connect(socket, &args.nbd_export, io_bytes(args.bs))?;
+        return measure_socket(context, &args, "nbd", source, &processes, signals).await;
     }
     let cluster = context.cluster(args.io_timeout())?;
     let mut volumes = Vec::with_capacity(args.volumes.len());
-    let mut done = Ok(());
-    for name in &args.volumes {
-        let mode = if args.is_read_only() {
-            OpenMode::ReadOnly
-        } else {
-            OpenMode::ReadWrite { steal: false }
-        };
-        match open_volume(&cluster, name, mode).await {
-            Ok(volume) => volumes.push(volume),
-            Err(error) => {
-                done = Err(error);
-                break;
-            }
+    let mode =
+        if args.is_read_only() { OpenMode::ReadOnly } else { OpenMode::ReadWrite { steal: false } };
+    let open_and_measure = async {
+        for name in &args.volumes {
+            volumes.push(open_volume(&cluster, name, mode).await?);
         }
-    }
-    if done.is_ok() {
-        done = measure(context, &args, &cluster, &volumes, &mut signals).await;
-    }
+        measure(context, &args, &cluster, &volumes, signals).await
+    };
+    let mut done = open_and_measure.await;
     for volume in &volumes {
         done = done.and(close_volume(volume).await);
     }
@@ -131,52 +125,36 @@ async fn measure(
 ) -> Result<(), CliError> {
     let processes = processes(context, args)?;
     let replicas = replicas(cluster, &args.volumes[0]).await?;
-    let sources: Vec<_> = args
-        .volumes
-        .iter()
-        .zip(volumes)
-        .map(|(n, v)| SdkSource { name: n.to_string(), device: v.clone() })
-        .collect();
+    let named = args.volumes.iter().zip(volumes);
+    let sources =
+        named.map(|(n, v)| SdkSource { name: n.to_string(), device: v.clone() }).collect();
     let bench = Bench::new(args, sources, context.is_quiet())?;
     let report = bench.run(&processes, replicas, signals).await?;
     show(context, report)
 }
 
-async fn measure_vhost(
-    context: &dyn BenchContext,
-    args: &BenchArgs,
-    socket: &Path,
-    signals: &mut StopSignals,
-) -> Result<(), CliError> {
-    let processes = processes(context, args)?;
-    let sweeps = args.prefill || args.verify;
-    let depth = if sweeps { SWEEP_DEPTH.max(args.iodepth as usize) } else { args.iodepth as usize };
-    let io_bytes = if sweeps { SWEEP_BYTES.max(args.bs) } else { args.bs };
-    let source = VhostSource::connect(&VhostOptions {
-        socket: socket.to_owned(),
-        num_queues: args.num_queues(),
-        depth: u16::try_from(depth).unwrap_or(u16::MAX),
-        io_bytes_max: usize::try_from(io_bytes).expect("an IO is bounded by IO_BYTES_MAX"),
-    })?;
-    let bench = Bench::new(args, vec![source], context.is_quiet())?;
-    let mut report = bench.run(&processes, 1, signals).await?;
-    (report.system, report.volumes) = ("vhost-user-blk", 1);
-    show(context, report)
+fn io_bytes(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("an IO is bounded by IO_BYTES_MAX")
 }
 
-async fn measure_nbd(
+fn vhost_options(args: &BenchArgs, socket: PathBuf) -> VhostOptions {
+    let sweeps = args.prefill || args.verify;
+    let depth = if sweeps { SWEEP_DEPTH.max(args.iodepth as usize) } else { args.iodepth as usize };
+    let depth = u16::try_from(depth).unwrap_or(u16::MAX);
+    let io_bytes_max = io_bytes(if sweeps { SWEEP_BYTES.max(args.bs) } else { args.bs });
+    VhostOptions { socket, num_queues: args.num_queues(), depth, io_bytes_max }
+}
+
+async fn measure_socket(
     context: &dyn BenchContext,
     args: &BenchArgs,
-    socket: &Path,
+    system: &'static str,
+    source: impl Source,
+    processes: &[Process],
     signals: &mut StopSignals,
 ) -> Result<(), CliError> {
-    let processes = processes(context, args)?;
-    let io_bytes = usize::try_from(args.bs).expect("an IO is bounded by IO_BYTES_MAX");
-    let source = NbdSource::connect(socket, &args.nbd_export, io_bytes)?;
     let bench = Bench::new(args, vec![source], context.is_quiet())?;
-    let mut report = bench.run(&processes, 1, signals).await?;
-    (report.system, report.volumes) = ("nbd", 1);
-    show(context, report)
+    show(context, Report { system, volumes: 1, ..bench.run(processes, 1, signals).await? })
 }
 
 /// Prints the report. Returns an error if any IO failed or any data was wrong.
@@ -241,43 +219,31 @@ impl<'a, S: Source> Bench<'a, S> {
     ///
     /// # Errors
     /// A device cannot be opened, or a signal interrupts the run.
-    #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) async fn run(
         &self,
         processes: &[Process],
         replicas: u32,
         signals: &mut StopSignals,
     ) -> Result<Report, CliError> {
-        let nothing = || std::future::ready(());
         let look = || Observation::take(processes);
-        let timing = Timing { ramp: self.args.ramp(), runtime: self.args.runtime() };
-        let filled = match self.args.prefill {
-            true => Some(
-                self.phase("prefill", Timing::SWEEP, signals)
-                    .run(self.sweep(Verb::Write), nothing)
-                    .await?,
-            ),
-            false => None,
-        };
+        let timing = self.args.timing();
+        let mut sweeps = vec![];
+        if self.args.prefill {
+            sweeps.push(self.sweep("prefill", Verb::Write, signals).await?);
+        }
         let load =
             self.phase(self.args.rw.as_str(), timing, signals).run(self.load(), look).await?;
-        let read_back = match self.args.verify {
-            true => Some(
-                self.phase("read back", Timing::SWEEP, signals)
-                    .run(self.sweep(Verb::Read), nothing)
-                    .await?,
-            ),
-            false => None,
-        };
+        if self.args.verify {
+            sweeps.push(self.sweep("read back", Verb::Read, signals).await?);
+        }
         let mut report = self.report(&load, processes, replicas);
-        for sweep in [filled, read_back].into_iter().flatten() {
+        for sweep in sweeps {
             report.errors += sweep.tally.errors;
             report.first_error = report.first_error.or(sweep.tally.first_error);
         }
         for (source, verifier) in self.sources.iter().zip(&self.verifiers) {
-            let Some((checked, wrong, first)) = verifier.as_ref().map(|v| v.found()) else {
-                continue;
-            };
+            let Some(verifier) = verifier else { continue };
+            let (checked, wrong, first) = verifier.found();
             *report.verified_blocks.get_or_insert(0) += checked;
             report.errors += wrong;
             let first = first.map(|mismatch| format!("{}: {mismatch}", source.name()));
@@ -321,8 +287,13 @@ impl<'a, S: Source> Bench<'a, S> {
         jobs
     }
 
-    /// One job for each volume that writes or reads every block once.
-    fn sweep(&self, verb: Verb) -> Vec<JobSpec<S>> {
+    /// Writes or reads every block once, with one job for each volume.
+    async fn sweep(
+        &self,
+        what: &'static str,
+        verb: Verb,
+        signals: &mut StopSignals,
+    ) -> Result<PhaseOutcome<()>, CliError> {
         let job = |(i, source): (usize, &S)| {
             let region = self.regions[i];
             let stride = (SWEEP_BYTES / region.block_bytes as u64).max(1);
@@ -336,10 +307,10 @@ impl<'a, S: Source> Bench<'a, S> {
                 verifier: self.verifiers[i].clone(),
             }
         };
-        self.sources.iter().enumerate().map(job).collect()
+        let jobs = self.sources.iter().enumerate().map(job).collect();
+        self.phase(what, Timing::SWEEP, signals).run(jobs, || std::future::ready(())).await
     }
 
-    #[allow(clippy::cast_precision_loss)] // figures for people
     fn report(
         &self,
         load: &PhaseOutcome<Observation>,
@@ -353,7 +324,7 @@ impl<'a, S: Source> Bench<'a, S> {
         (report.discard, report.flush) = (row(Verb::Discard), row(Verb::Flush));
         (report.errors, report.first_error) = (load.tally.errors, load.tally.first_error.clone());
         if let Some((first, last)) = &load.observed {
-            let by = ByProcess::between(processes, &first.sample, &last.sample, all.ios);
+            report.add_processes(processes, &first.sample, &last.sample);
             let writes = report.write.map_or(0, |w| w.ios) * u64::from(replicas);
             let bytes = writes * self.args.bs;
             if let Some(did) = Observation::between(processes, first, last) {
@@ -362,7 +333,6 @@ impl<'a, S: Source> Bench<'a, S> {
                 report.write_amplification_of = Amplification::of(&did, bytes);
             }
             report.write_amplification = report.write_amplification_of.map(|a| a.sum());
-            report.set_processes(by);
         }
         report
     }
@@ -375,15 +345,13 @@ fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
     let used = args.size.unwrap_or(room);
     let blocks = used / args.bs;
     if used > room || blocks < u64::from(args.numjobs) {
-        let (name, size, offset) = (source.name(), ByteLen(size), ByteLen(args.offset));
+        let (name, [size, used, offset]) = (source.name(), [size, used, args.offset].map(ByteLen));
         let text = format!(
-            "{name} has {size}; {} from {offset} on do not fit or hold no block for each job",
-            ByteLen(used)
+            "{name} has {size}; {used} from {offset} on do not fit or hold no block for each job"
         );
         return Err(CliError::new(ErrorKind::Usage, text));
     }
-    let block_bytes = usize::try_from(args.bs).expect("an IO is bounded by IO_BYTES_MAX");
-    Ok(Region { offset: args.offset, block_bytes, blocks })
+    Ok(Region { offset: args.offset, block_bytes: io_bytes(args.bs), blocks })
 }
 
 /// The blocks assigned to one of several sequential jobs.

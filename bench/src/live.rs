@@ -67,7 +67,7 @@ impl ProgressLine {
     }
 
     /// Shows the rates since the last call.
-    #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)] // shown rounded
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // shown rounded
     pub(crate) fn show(&mut self, live: &LiveCounters) {
         let get = |a: &AtomicU64| a.load(Ordering::Relaxed);
         let (ios, bytes, at) = (get(&live.ios), get(&live.bytes), now());

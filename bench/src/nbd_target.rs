@@ -8,13 +8,13 @@
 
 mod link;
 
-use super::target::{IoBuffer, Source, Target, TargetError};
+use super::plan::Verb;
+use super::target::{Cause, IoBuffer, Source, Target, TargetError};
 use link::{Link, Request};
 use ogee_host::error::{CliError, ErrorKind};
 use ogee_nbd::client::{self, ClientError, Negotiated};
 use ogee_nbd::wire::command;
 use std::cell::RefCell;
-use std::error::Error;
 use std::future::poll_fn;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -91,13 +91,6 @@ struct NbdTargetState {
     broken: Option<String>,
 }
 
-impl NbdTargetState {
-    fn fail_all(&mut self, why: &dyn Error) {
-        self.broken.get_or_insert_with(|| why.to_string());
-        self.link.wake_all();
-    }
-}
-
 /// Why the connection failed.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
@@ -112,11 +105,6 @@ enum Fault {
 fn fault(verb: &'static str) -> impl FnOnce(io::Error) -> Fault {
     move |source| Fault::Io { verb, source }
 }
-
-/// The connection has failed permanently.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Broken(String);
 
 /// An error reply (proto.md, "Error values").
 #[derive(Debug, thiserror::Error)]
@@ -141,15 +129,11 @@ impl NbdTarget {
     }
 
     /// Sends a request and waits for its reply. The connection owns `data` in the meantime.
-    async fn request(
-        &self,
-        request: Request,
-        data: &mut Vec<u8>,
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn request(&self, request: Request, data: &mut Vec<u8>) -> Result<(), Cause> {
         let place = {
             let mut state = self.state.borrow_mut();
             if let Some(broken) = &state.broken {
-                return Err(Box::new(Broken(broken.clone())));
+                return Err(broken.clone().into());
             }
             let place = state.link.submit(request, std::mem::take(data));
             if let Some(driver) = state.driver.take() {
@@ -164,7 +148,7 @@ impl NbdTarget {
                 return Poll::Ready(Ok(errno));
             }
             if let Some(broken) = &state.broken {
-                return Poll::Ready(Err(Broken(broken.clone())));
+                return Poll::Ready(Err(broken.clone()));
             }
             state.link.wait(place, cx.waker());
             Poll::Pending
@@ -183,7 +167,8 @@ impl NbdTarget {
             && let Err(fault) =
                 self.send(&mut state.link, cx).and_then(|()| self.receive(&mut state.link, cx))
         {
-            state.fail_all(&fault);
+            state.broken = Some(fault.to_string());
+            state.link.wake_all();
         }
         Poll::Pending
     }
@@ -221,17 +206,6 @@ impl NbdTarget {
             }
         }
     }
-
-    fn error(
-        &self,
-        verb: &'static str,
-        offset: u64,
-        len: u64,
-        source: Box<dyn Error + Send + Sync>,
-    ) -> TargetError {
-        let is_final = self.state.borrow().broken.is_some();
-        TargetError { is_final, verb, offset, len, source }
-    }
 }
 
 impl Drop for NbdTarget {
@@ -243,63 +217,41 @@ impl Drop for NbdTarget {
     }
 }
 
-/// The buffer of one IO. The connection owns it while the IO is in flight.
-#[derive(Debug)]
-pub(crate) struct NbdBuffer(Vec<u8>);
-
-impl IoBuffer for NbdBuffer {
+/// The connection owns the buffer while its IO is in flight.
+impl IoBuffer for Vec<u8> {
     fn fill(&mut self) -> &mut [u8] {
-        &mut self.0
+        self
     }
 
     fn contents(&mut self) -> &[u8] {
-        &self.0
+        self
     }
-}
-
-fn length(len: u64) -> u32 {
-    u32::try_from(len).expect("an IO is bounded by IO_BYTES_MAX")
 }
 
 impl Target for NbdTarget {
-    type Buffer = NbdBuffer;
+    type Buffer = Vec<u8>;
 
-    fn buffer(&self, len: usize) -> Result<NbdBuffer, TargetError> {
-        Ok(NbdBuffer(vec![0; len]))
+    fn buffer(&self, len: usize) -> Result<Vec<u8>, TargetError> {
+        Ok(vec![0; len])
     }
 
-    async fn read(
+    async fn io(
         &self,
+        verb: Verb,
         offset: u64,
-        len: usize,
-        buffer: &mut NbdBuffer,
+        len: u32,
+        buffer: &mut Vec<u8>,
     ) -> Result<(), TargetError> {
-        let request = Request { kind: command::READ, offset, len: length(len as u64) };
-        let done = self.request(request, &mut buffer.0).await;
-        done.map_err(|e| self.error("read", offset, len as u64, e))
-    }
-
-    async fn write(
-        &self,
-        offset: u64,
-        len: usize,
-        buffer: &mut NbdBuffer,
-    ) -> Result<(), TargetError> {
-        let request = Request { kind: command::WRITE, offset, len: length(len as u64) };
-        let done = self.request(request, &mut buffer.0).await;
-        done.map_err(|e| self.error("write", offset, len as u64, e))
-    }
-
-    async fn flush(&self) -> Result<(), TargetError> {
-        let request = Request { kind: command::FLUSH, offset: 0, len: 0 };
-        let done = self.request(request, &mut Vec::new()).await;
-        done.map_err(|e| self.error("flush", 0, 0, e))
-    }
-
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), TargetError> {
-        let request = Request { kind: command::TRIM, offset, len: length(len) };
-        let done = self.request(request, &mut Vec::new()).await;
-        done.map_err(|e| self.error("discard", offset, len, e))
+        let (kind, data) = match verb {
+            Verb::Read => (command::READ, buffer),
+            Verb::Write => (command::WRITE, buffer),
+            Verb::Flush => (command::FLUSH, &mut Vec::new()),
+            Verb::Discard => (command::TRIM, &mut Vec::new()),
+        };
+        self.request(Request { kind, offset, len }, data).await.map_err(|source| {
+            let is_final = self.state.borrow().broken.is_some();
+            TargetError { is_final, verb: verb.as_str(), offset, len: len.into(), source }
+        })
     }
 
     async fn drive(&self) {

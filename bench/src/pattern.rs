@@ -117,9 +117,8 @@ fn check_sector(
     for (i, word) in words.iter().enumerate().skip(HEAD_WORDS) {
         let wrong = u64::from_le_bytes(*word) ^ random.next_u64();
         if wrong != 0 {
-            return Err(Mismatch::Damaged {
-                at: at + (i * 8) as u64 + u64::from(wrong.trailing_zeros() / 8),
-            });
+            let byte = (i * 8) as u64 + u64::from(wrong.trailing_zeros() / 8);
+            return Err(Mismatch::Damaged { at: at + byte });
         }
     }
     Ok(())

@@ -13,9 +13,9 @@ use futures_util::stream::FuturesUnordered;
 use ogee_common::clock::now;
 use ogee_host::error::{CliError, ErrorKind};
 use ogee_host::signals::StopSignals;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Runtime of a phase that ends only when its plan does.
@@ -63,15 +63,11 @@ impl Phase<'_> {
     /// # Errors
     /// A target cannot be opened, a thread cannot start, or a signal interrupts the run. Failed IO
     /// is only counted.
-    pub(crate) async fn run<S, O, F>(
+    pub(crate) async fn run<S: Source, O>(
         self,
         jobs: Vec<JobSpec<S>>,
-        observe: impl Fn() -> F,
-    ) -> Result<PhaseOutcome<O>, CliError>
-    where
-        S: Source,
-        F: Future<Output = O>,
-    {
+        observe: impl AsyncFn() -> O,
+    ) -> Result<PhaseOutcome<O>, CliError> {
         let live = Arc::new(LiveCounters::default());
         let (start, started) = watch::channel(None);
         let mut crew = PhaseThreads::start(jobs, self.threads, &live, &started)?;
@@ -122,7 +118,6 @@ type Done = Result<Tally, CliError>;
 struct PhaseThreads {
     ready: mpsc::Receiver<()>,
     done: Vec<oneshot::Receiver<Done>>,
-    threads: usize,
 }
 
 impl PhaseThreads {
@@ -142,25 +137,23 @@ impl PhaseThreads {
         let mut done = Vec::with_capacity(threads);
         for share in shares {
             let (finished, end) = oneshot::channel();
-            let worker = PhaseWorker {
-                live: live.clone(),
-                started: started.clone(),
-                ready: say_ready.clone(),
-            };
+            let (live, started, ready) = (live.clone(), started.clone(), say_ready.clone());
             let run = move || {
+                let done =
+                    new_runtime().and_then(|r| r.block_on(load(share, live, started, ready)));
                 // The receiver is gone only if the phase was aborted.
-                let _ = finished.send(worker.run(share));
+                let _ = finished.send(done);
             };
             let spawned = std::thread::Builder::new().name("bench".to_owned()).spawn(run);
             spawned.map_err(|e| CliError::caused(ErrorKind::Failure, "start a thread", e))?;
             done.push(end);
         }
-        Ok(Self { ready, done, threads })
+        Ok(Self { ready, done })
     }
 
     /// Waits until every target is open, or returns the error of a thread that failed.
     async fn ready(&mut self) -> Result<(), CliError> {
-        for _ in 0..self.threads {
+        for _ in 0..self.done.len() {
             if self.ready.recv().await.is_none() {
                 // A thread ended without becoming ready. Its result holds the error.
                 break;
@@ -184,53 +177,48 @@ impl PhaseThreads {
     }
 }
 
-struct PhaseWorker {
-    live: Arc<LiveCounters>,
-    started: watch::Receiver<Option<Window>>,
-    ready: mpsc::Sender<()>,
+fn new_runtime() -> Result<Runtime, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))
 }
 
-impl PhaseWorker {
-    fn run<S: Source>(self, specs: Vec<JobSpec<S>>) -> Done {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime =
-            runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
-        runtime.block_on(self.load(specs))
+/// Opens the targets of one thread, says so, and runs its jobs once the window is known.
+async fn load<S: Source>(
+    specs: Vec<JobSpec<S>>,
+    live: Arc<LiveCounters>,
+    mut started: watch::Receiver<Option<Window>>,
+    ready: mpsc::Sender<()>,
+) -> Done {
+    let mut opened = Vec::with_capacity(specs.len());
+    for spec in specs {
+        let target = spec.source.open().await?;
+        let buffers = buffers(&spec, &target)?;
+        opened.push((spec, target, buffers));
     }
-
-    async fn load<S: Source>(self, specs: Vec<JobSpec<S>>) -> Done {
-        let Self { live, mut started, ready } = self;
-        let mut opened = Vec::with_capacity(specs.len());
-        for spec in specs {
-            let target = spec.source.open().await?;
-            let buffers = buffers(&spec, &target)?;
-            opened.push((spec, target, buffers));
-        }
-        // The receiver is gone if another thread failed. Then the wait below ends this thread too.
-        let _ = ready.send(()).await;
-        drop(ready);
-        let window = started.wait_for(Option::is_some).await.map(|w| *w);
-        let Ok(Some(window)) = window else { return Ok(Tally::new()) };
-        let (jobs, buffers): (Vec<_>, Vec<_>) = opened
-            .into_iter()
-            .map(|(spec, target, buffers)| (Job::new(spec, target, live.clone(), window), buffers))
-            .unzip();
-        let slots: FuturesUnordered<_> = jobs
-            .iter()
-            .zip(buffers)
-            .flat_map(|(job, buffers)| buffers.into_iter().map(move |buffer| job.slot(buffer)))
-            .collect();
-        let drivers: FuturesUnordered<_> = jobs.iter().map(|job| job.target.drive()).collect();
-        tokio::select! {
-            () = slots.for_each(|()| std::future::ready(())) => {}
-            () = async { drivers.for_each(|()| std::future::ready(())).await; std::future::pending().await } => {}
-        }
-        let mut sum = Tally::new();
-        for job in jobs {
-            sum.merge(job.tally.into_inner());
-        }
-        Ok(sum)
+    // The receiver is gone if another thread failed. Then the wait below ends this thread too.
+    let _ = ready.send(()).await;
+    drop(ready);
+    let window = started.wait_for(Option::is_some).await.map(|w| *w);
+    let Ok(Some(window)) = window else { return Ok(Tally::new()) };
+    let (jobs, buffers): (Vec<_>, Vec<_>) = opened
+        .into_iter()
+        .map(|(spec, target, buffers)| (Job::new(spec, target, live.clone(), window), buffers))
+        .unzip();
+    let slots: FuturesUnordered<_> = jobs
+        .iter()
+        .zip(buffers)
+        .flat_map(|(job, buffers)| buffers.into_iter().map(move |buffer| job.slot(buffer)))
+        .collect();
+    let drivers: FuturesUnordered<_> = jobs.iter().map(|job| job.target.drive()).collect();
+    tokio::select! {
+        () = slots.for_each(|()| std::future::ready(())) => {}
+        () = async { drivers.for_each(|()| std::future::ready(())).await; std::future::pending().await } => {}
     }
+    let mut sum = Tally::new();
+    for job in jobs {
+        sum.merge(job.tally.into_inner());
+    }
+    Ok(sum)
 }
 
 /// Allocates a job's buffers, one per IO in flight.
@@ -238,15 +226,11 @@ fn buffers<S: Source>(
     spec: &JobSpec<S>,
     target: &S::Target,
 ) -> Result<Vec<<S::Target as Target>::Buffer>, CliError> {
-    let len = usize::try_from(spec.stride).expect("an IO is bounded by IO_BYTES_MAX")
-        * spec.region.block_bytes;
+    let len = super::io_bytes(spec.stride) * spec.region.block_bytes;
     let one = |slot: usize| {
         let mut buffer = target.buffer(len).map_err(|e| {
-            CliError::caused(
-                ErrorKind::Failure,
-                format!("make buffers for {}", spec.source.name()),
-                e,
-            )
+            let doing = format!("make buffers for {}", spec.source.name());
+            CliError::caused(ErrorKind::Failure, doing, e)
         })?;
         noise(&mut buffer, spec.seed ^ slot as u64);
         assert!(buffer.fill().len() >= len, "a target gave a short buffer");

@@ -12,6 +12,17 @@ pub(crate) enum Verb {
     Discard,
 }
 
+impl Verb {
+    pub(crate) const fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Flush => "flush",
+            Self::Discard => "discard",
+        }
+    }
+}
+
 /// One IO: blocks `block .. block + count` of the working set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BenchOp {

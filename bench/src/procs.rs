@@ -87,22 +87,22 @@ fn field(text: &str, word: &str) -> Option<u64> {
 
 /// Cumulative CPU time of the whole machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MachineCpu {
+pub struct MachineCpu {
     /// Non-idle time, summed over all CPUs.
-    pub(crate) busy_us: u64,
+    pub busy_us: u64,
     /// Total time, summed over all CPUs.
-    pub(crate) total_us: u64,
+    pub total_us: u64,
 }
 
 impl MachineCpu {
     /// Returns `None` without `/proc`.
     #[must_use]
-    pub(crate) fn now() -> Option<Self> {
+    pub fn now() -> Option<Self> {
         Self::parse(&fs::read_to_string("/proc/stat").ok()?)
     }
 
     /// From the text of `/proc/stat`.
-    fn parse(stat: &str) -> Option<Self> {
+    pub fn parse(stat: &str) -> Option<Self> {
         let line = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
         // user nice system idle iowait irq softirq steal; guest time is part of user time.
         let ticks: Vec<u64> =
@@ -124,10 +124,8 @@ pub(crate) struct Sample {
 impl Sample {
     #[must_use]
     pub(crate) fn take(processes: &[Process]) -> Self {
-        Self {
-            usage: processes.iter().map(|p| Usage::of(p.pid)).collect(),
-            machine: MachineCpu::now(),
-        }
+        let usage = processes.iter().map(|p| Usage::of(p.pid)).collect();
+        Self { usage, machine: MachineCpu::now() }
     }
 }
 
@@ -144,7 +142,6 @@ pub(crate) struct UsageDelta {
 
 impl UsageDelta {
     #[must_use]
-    #[allow(clippy::cast_precision_loss)] // a share
     pub(crate) fn between(first: &Sample, last: &Sample) -> Self {
         let difference = |of: fn(&Usage) -> u64| -> Vec<Option<u64>> {
             let pairs = first.usage.iter().zip(&last.usage);

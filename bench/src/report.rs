@@ -7,12 +7,13 @@ use super::procs::{Process, Sample, UsageDelta};
 use super::scrape::{Amplification, Flushes};
 use super::tally::LatencyRow;
 use ogee_common::size::ByteLen;
+use ogee_common::table::Table;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 /// The JSON document of `ogee bench`. Latencies in microseconds.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Report {
     /// The system under test.
     pub(crate) system: &'static str,
@@ -62,51 +63,9 @@ pub struct Report {
     pub(crate) seconds: f64,
 }
 
-/// Figures by process.
-#[derive(Debug, Default)]
-pub(crate) struct ByProcess {
-    /// CPU time per IO, by process and in total.
-    pub(crate) cpu_us_per_io: BTreeMap<String, f64>,
-    /// See [`UsageDelta::foreign_cpu`].
-    pub(crate) foreign_cpu: Option<f64>,
-    /// Bytes written per process according to `/proc`, which counts whole dirty folios.
-    pub(crate) written_bytes: BTreeMap<String, u64>,
-    /// Memory of each process.
-    pub(crate) rss_bytes: BTreeMap<String, u64>,
-}
-
-impl ByProcess {
-    /// Computes the figures from the samples at both ends of a window with `ios` IOs.
-    #[must_use]
-    #[allow(clippy::cast_precision_loss)] // figures for people
-    pub(crate) fn between(processes: &[Process], first: &Sample, last: &Sample, ios: u64) -> Self {
-        let used = UsageDelta::between(first, last);
-        let mut by = Self { foreign_cpu: used.foreign_cpu, ..Self::default() };
-        let mut total = 0;
-        for (process, cpu_us) in processes.iter().zip(&used.cpu_us) {
-            let Some(cpu_us) = *cpu_us else { continue };
-            total += cpu_us;
-            if ios > 0 {
-                by.cpu_us_per_io.insert(process.name.clone(), cpu_us as f64 / ios as f64);
-            }
-        }
-        if ios > 0 {
-            by.cpu_us_per_io.insert("total".to_owned(), total as f64 / ios as f64);
-        }
-        for (process, usage) in processes.iter().zip(&last.usage) {
-            by.rss_bytes.extend(usage.map(|u| (process.name.clone(), u.rss_bytes)));
-        }
-        for (process, written) in processes.iter().zip(&used.written_bytes) {
-            by.written_bytes.extend(written.map(|w| (process.name.clone(), w)));
-        }
-        by
-    }
-}
-
 impl Report {
     /// Creates a report without per-process figures.
     #[must_use]
-    #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn new(args: &BenchArgs, all: LatencyRow, seconds: f64) -> Self {
         Self {
             system: "ogee",
@@ -117,30 +76,28 @@ impl Report {
             volumes: args.volumes.len(),
             all,
             bytes_per_second: all.iops * args.bs as f64,
-            read: None,
-            write: None,
-            discard: None,
-            flush: None,
-            cpu_us_per_io: BTreeMap::new(),
-            foreign_cpu: None,
-            flushes_per_1000: None,
-            flushes_per_1000_of: None,
-            write_amplification: None,
-            write_amplification_of: None,
-            written_bytes: BTreeMap::new(),
-            rss_bytes: BTreeMap::new(),
-            errors: 0,
-            first_error: None,
-            verified_blocks: None,
             seconds,
+            ..Self::default()
         }
     }
 
-    pub(crate) fn set_processes(&mut self, by: ByProcess) {
-        self.cpu_us_per_io = by.cpu_us_per_io;
-        self.foreign_cpu = by.foreign_cpu;
-        self.written_bytes = by.written_bytes;
-        self.rss_bytes = by.rss_bytes;
+    /// Adds the figures by process, from the samples at both ends of the window.
+    pub(crate) fn add_processes(&mut self, processes: &[Process], first: &Sample, last: &Sample) {
+        let by_name = |values: &[Option<u64>]| -> Vec<(String, u64)> {
+            let pairs = processes.iter().zip(values);
+            pairs.filter_map(|(process, value)| Some((process.name.clone(), (*value)?))).collect()
+        };
+        let used = UsageDelta::between(first, last);
+        let rss: Vec<_> = last.usage.iter().map(|usage| usage.map(|u| u.rss_bytes)).collect();
+        self.foreign_cpu = used.foreign_cpu;
+        self.rss_bytes.extend(by_name(&rss));
+        self.written_bytes.extend(by_name(&used.written_bytes));
+        if self.all.ios > 0 {
+            let mut cpu_us = by_name(&used.cpu_us);
+            cpu_us.push(("total".to_owned(), used.cpu_us.iter().flatten().sum()));
+            let per_io = |(name, us): (String, u64)| (name, us as f64 / self.all.ios as f64);
+            self.cpu_us_per_io = cpu_us.into_iter().map(per_io).collect();
+        }
     }
 
     /// Formats the report as a table.
@@ -157,9 +114,8 @@ impl Report {
             self.seconds,
             ByteLen(self.bytes_per_second as u64),
         );
-        let mut table = ogee_common::table::Table::new(&[
-            "", "IOPS", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us",
-        ]);
+        let mut table =
+            Table::new(&["", "IOPS", "MEAN us", "P50 us", "P99 us", "P99.9 us", "MAX us"]);
         let kinds = [
             ("all", Some(self.all)),
             ("read", self.read),
@@ -169,34 +125,23 @@ impl Report {
         ];
         for (name, row) in kinds {
             let Some(r) = row else { continue };
-            let us = |v: f64| format!("{v:.1}");
-            let iops = format!("{:.0}", r.iops);
-            table.row([
-                name.to_owned(),
-                iops,
-                us(r.mean_us),
-                us(r.p50_us),
-                us(r.p99_us),
-                us(r.p999_us),
-                us(r.max_us),
-            ]);
+            let [mean, p50, p99, p999, max] =
+                [r.mean_us, r.p50_us, r.p99_us, r.p999_us, r.max_us].map(|us| format!("{us:.1}"));
+            table.row([name.to_owned(), format!("{:.0}", r.iops), mean, p50, p99, p999, max]);
         }
-        let mut processes = ogee_common::table::Table::new(&["PROCESS", "CPU us/IO", "MEMORY"]);
+        let mut processes = Table::new(&["PROCESS", "CPU us/IO", "MEMORY"]);
         for (name, cpu) in &self.cpu_us_per_io {
-            let bytes = |map: &BTreeMap<String, u64>| {
-                map.get(name).map_or("-".to_owned(), |b| ByteLen(*b).to_string())
-            };
-            processes.row([name.clone(), format!("{cpu:.2}"), bytes(&self.rss_bytes)]);
+            let memory =
+                self.rss_bytes.get(name).map_or("-".to_owned(), |b| ByteLen(*b).to_string());
+            processes.row([name.clone(), format!("{cpu:.2}"), memory]);
         }
         let ratio = |v: Option<f64>| v.map_or("-".to_owned(), |v| format!("{v:.2}"));
         let flushes = self.flushes_per_1000_of.map_or(String::new(), |f| {
             format!(" (log {:.2}, data {:.2}, metadata {:.2})", f.log, f.data, f.meta)
         });
         let bytes = self.write_amplification_of.map_or(String::new(), |a| {
-            format!(
-                " (log {:.2}, new log {:.2}, data {:.2}, metadata {:.2})",
-                a.log, a.log_fill, a.data, a.meta
-            )
+            let Amplification { log, log_fill, data, meta } = a;
+            format!(" (log {log:.2}, new log {log_fill:.2}, data {data:.2}, metadata {meta:.2})")
         });
         let mut text = format!("{head}\n\n{table}\n{processes}\n");
         let figures = [
@@ -236,13 +181,19 @@ mod tests {
         let first = Sample { usage: vec![usage(0, 0), usage(100, 1000), usage(50, 0)], machine };
         let last =
             Sample { usage: vec![usage(500, 0), usage(400, 3000), usage(250, 500)], machine };
-        let by = ByProcess::between(&processes, &first, &last, 100);
+        let between = |last: &Sample, ios| {
+            let all = LatencyRow { ios, ..LatencyRow::default() };
+            let mut report = Report { all, ..Report::default() };
+            report.add_processes(&processes, &first, last);
+            report
+        };
+        let by = between(&last, 100);
         assert_eq!(by.cpu_us_per_io.get("bench"), Some(&5.0));
         assert_eq!(by.cpu_us_per_io.get("total"), Some(&10.0));
         assert_eq!((by.written_bytes.get("bench"), by.foreign_cpu), (Some(&0), None));
         let dead = Sample { usage: vec![usage(500, 0), usage(400, 3000), None], machine };
-        let by = ByProcess::between(&processes, &first, &dead, 100);
+        let by = between(&dead, 100);
         assert_eq!((by.written_bytes.len(), by.rss_bytes.len()), (2, 2));
-        assert!(ByProcess::between(&processes, &first, &last, 0).cpu_us_per_io.is_empty());
+        assert!(between(&last, 0).cpu_us_per_io.is_empty());
     }
 }

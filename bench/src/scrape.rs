@@ -127,15 +127,10 @@ pub(crate) struct Flushes {
 impl Flushes {
     /// `replica_writes` is the number of writes times the replica count. Returns `None` if it is 0.
     #[must_use]
-    #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn of(did: &Counters, replica_writes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 * 1000.0 / replica_writes as f64;
-        let each = Self {
-            log: per(did.log_flushes),
-            data: per(did.data_syncs),
-            meta: per(did.meta_syncs),
-        };
-        (replica_writes > 0).then_some(each)
+        let [log, data, meta] = [did.log_flushes, did.data_syncs, did.meta_syncs].map(per);
+        (replica_writes > 0).then_some(Self { log, data, meta })
     }
 
     #[must_use]
@@ -160,16 +155,11 @@ pub(crate) struct Amplification {
 impl Amplification {
     /// `replica_bytes` is the bytes written times the replica count. Returns `None` if it is 0.
     #[must_use]
-    #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn of(did: &Counters, replica_bytes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 / replica_bytes as f64;
-        let each = Self {
-            log: per(did.log_bytes),
-            log_fill: per(did.log_filled_bytes),
-            data: per(did.data_bytes),
-            meta: per(did.meta_bytes),
-        };
-        (replica_bytes > 0).then_some(each)
+        let [log, log_fill, data, meta] =
+            [did.log_bytes, did.log_filled_bytes, did.data_bytes, did.meta_bytes].map(per);
+        (replica_bytes > 0).then_some(Self { log, log_fill, data, meta })
     }
 
     #[must_use]

@@ -4,6 +4,7 @@
 //! to the buffer. A read keeps the pieces as received and joins them only on demand. Refilling a
 //! buffer reclaims its bytes, which needs no copy once the SDK has dropped its reference.
 
+use super::plan::Verb;
 use super::target::{IoBuffer, Source, Target, TargetError};
 use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
@@ -92,33 +93,20 @@ impl<D: BlockDevice> Target for SdkTarget<D> {
         Ok(SdkBuffer { open: BytesMut::zeroed(len), ..SdkBuffer::default() })
     }
 
-    async fn read(
+    async fn io(
         &self,
+        verb: Verb,
         offset: u64,
-        len: usize,
+        len: u32,
         buffer: &mut SdkBuffer,
     ) -> Result<(), TargetError> {
-        let asked = u32::try_from(len).expect("an IO is bounded by IO_BYTES_MAX");
-        buffer.read = self.0.read(offset, asked).await.map_err(failed)?;
-        Ok(())
-    }
-
-    async fn write(
-        &self,
-        offset: u64,
-        len: usize,
-        buffer: &mut SdkBuffer,
-    ) -> Result<(), TargetError> {
-        let data = buffer.payload(len);
-        self.0.write(offset, data).await.map_err(failed)
-    }
-
-    async fn flush(&self) -> Result<(), TargetError> {
-        self.0.flush().await.map_err(failed)
-    }
-
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), TargetError> {
-        self.0.discard(offset, len).await.map_err(failed)
+        let done = match verb {
+            Verb::Read => self.0.read(offset, len).await.map(|data| buffer.read = data),
+            Verb::Write => self.0.write(offset, buffer.payload(len as usize)).await,
+            Verb::Flush => self.0.flush().await,
+            Verb::Discard => self.0.discard(offset, len.into()).await,
+        };
+        done.map_err(failed)
     }
 }
 
@@ -127,11 +115,6 @@ fn failed(error: IoError) -> TargetError {
         error.kind,
         IoErrorKind::Fenced | IoErrorKind::Closed | IoErrorKind::Gone | IoErrorKind::ReadOnly
     );
-    TargetError {
-        is_final,
-        verb: error.verb,
-        offset: error.offset,
-        len: error.len,
-        source: Box::new(error),
-    }
+    let IoError { verb, offset, len, .. } = error;
+    TargetError { is_final, verb, offset, len, source: Box::new(error) }
 }

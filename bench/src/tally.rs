@@ -8,7 +8,6 @@ use super::plan::Verb;
 use hdrhistogram::Histogram;
 use ogee_common::clock::Instant;
 use serde::Serialize;
-use std::time::Duration;
 
 /// Significant digits of a percentile.
 const DIGITS: u8 = 3;
@@ -65,7 +64,6 @@ impl Latencies {
 
     /// Computes the figures for a window of `seconds`.
     #[must_use]
-    #[allow(clippy::cast_precision_loss)] // figures for people
     pub(crate) fn row(&self, seconds: f64) -> LatencyRow {
         let us = |ns: u64| ns as f64 / 1000.0;
         let quantile = |q| us(self.histogram.value_at_quantile(q).min(self.max_ns));
@@ -83,7 +81,7 @@ impl Latencies {
 }
 
 /// Figures of one kind of IO.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(crate) struct LatencyRow {
     /// IOs that ended inside the window.
     pub(crate) ios: u64,
@@ -164,7 +162,7 @@ impl Window {
     /// The window's length in seconds, shortened if the load ended early.
     #[must_use]
     pub(crate) fn seconds(&self, ended: Instant) -> f64 {
-        ended.min(self.to).saturating_duration_since(self.from).max(Duration::ZERO).as_secs_f64()
+        ended.min(self.to).saturating_duration_since(self.from).as_secs_f64()
     }
 }
 
@@ -172,6 +170,7 @@ impl Window {
 mod tests {
     use super::*;
     use ogee_common::clock::now;
+    use std::time::Duration;
 
     fn window() -> Window {
         let from = now();

@@ -5,9 +5,12 @@
 //! - Each IO in flight has one buffer, and owns it until its future completes.
 //! - Futures are not dropped before they complete, except when the process exits.
 
+use super::plan::Verb;
 use ogee_host::error::CliError;
 use std::error::Error;
-use std::future::Future;
+
+/// Why an IO failed.
+pub(crate) type Cause = Box<dyn Error + Send + Sync>;
 
 /// An IO that failed.
 #[derive(Debug, thiserror::Error)]
@@ -22,7 +25,7 @@ pub(crate) struct TargetError {
     /// In bytes.
     pub(crate) len: u64,
     #[source]
-    pub(crate) source: Box<dyn Error + Send + Sync>,
+    pub(crate) source: Cause,
 }
 
 /// The buffer of one IO. The target decides where it lives, for example in memory shared with a
@@ -44,27 +47,18 @@ pub(crate) trait Target: 'static {
     /// load starts.
     fn buffer(&self, len: usize) -> Result<Self::Buffer, TargetError>;
 
-    /// Reads `len` bytes at `offset` into the buffer.
-    fn read(
+    /// Does one IO.
+    /// - A read puts `len` bytes into the buffer.
+    /// - A write takes the buffer's first `len` bytes. On error its outcome is unknown.
+    /// - A flush waits until every completed write is durable. `offset` and `len` are 0.
+    /// - A discard makes the range read as zeros and frees its space.
+    async fn io(
         &self,
+        verb: Verb,
         offset: u64,
-        len: usize,
+        len: u32,
         buffer: &mut Self::Buffer,
-    ) -> impl Future<Output = Result<(), TargetError>>;
-
-    /// Writes the first `len` bytes of the buffer at `offset`. On error the outcome is unknown.
-    fn write(
-        &self,
-        offset: u64,
-        len: usize,
-        buffer: &mut Self::Buffer,
-    ) -> impl Future<Output = Result<(), TargetError>>;
-
-    /// Waits until every completed write is durable.
-    fn flush(&self) -> impl Future<Output = Result<(), TargetError>>;
-
-    /// Makes the range read as zeros and frees its space.
-    fn discard(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), TargetError>>;
+    ) -> Result<(), TargetError>;
 
     /// Background work, such as reaping completions, that runs on the same runtime as the IO. The
     /// future must not complete; it is dropped when the load ends.
@@ -84,5 +78,5 @@ pub(crate) trait Source: Clone + Send + 'static {
     fn size_bytes(&self) -> u64;
 
     /// Opens the device for one job, on the job's runtime.
-    fn open(&self) -> impl Future<Output = Result<Self::Target, CliError>>;
+    async fn open(&self) -> Result<Self::Target, CliError>;
 }

@@ -11,11 +11,13 @@
 
 mod ring;
 
-use super::target::{IoBuffer, Source, Target, TargetError};
+use super::plan::Verb;
+use super::target::{Cause, IoBuffer, Source, Target, TargetError};
+use ogee_common::limits::SECTOR_BYTES;
 use ogee_host::error::{CliError, ErrorKind};
 use ring::{ENTRIES_MAX, QueueShape, Request, Ring, RingError, SharedMemory};
 use std::cell::RefCell;
-use std::error::Error;
+use std::fmt::Display;
 use std::future::poll_fn;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
@@ -31,7 +33,7 @@ use vhost::vhost_user::message::{
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
 use vmm_sys_util::eventfd::EventFd;
 
-const SECTOR: u64 = 512;
+const SECTOR: u64 = SECTOR_BYTES as u64;
 /// Each IO in flight needs two slots: one for its buffer and one for a flush or discard.
 const DEPTH_MAX: u16 = ENTRIES_MAX / 2;
 /// `struct virtio_blk_discard_write_zeroes` (virtio 1.2, 5.2.6).
@@ -112,13 +114,8 @@ impl VhostSource {
         negotiate(&mut front, options.num_queues).map_err(failed)?;
         let size_bytes = capacity(&mut front).map_err(failed)? * SECTOR;
         let rings = start_queues(&mut front, options).map_err(failed)?;
-        let shared = VhostConnection {
-            socket: options.socket.clone(),
-            size_bytes,
-            connection,
-            free: Mutex::new(rings),
-        };
-        Ok(Self(Arc::new(shared)))
+        let (socket, free) = (options.socket.clone(), Mutex::new(rings));
+        Ok(Self(Arc::new(VhostConnection { socket, size_bytes, connection, free })))
     }
 }
 
@@ -194,15 +191,12 @@ impl Source for VhostSource {
     async fn open(&self) -> Result<VhostTarget, CliError> {
         let ring = self.0.free.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let Some(ring) = ring else {
-            let text = format!(
-                "{}: every queue has a job; use as many queues as jobs",
-                self.0.socket.display()
-            );
+            let text =
+                format!("{}: every queue has a job; use as many queues as jobs", self.name());
             return Err(CliError::new(ErrorKind::Usage, text));
         };
-        VhostTarget::new(Arc::clone(&self.0), ring).map_err(|e| {
-            CliError::caused(ErrorKind::Failure, format!("watch {}", self.0.socket.display()), e)
-        })
+        VhostTarget::new(Arc::clone(&self.0), ring)
+            .map_err(|e| CliError::caused(ErrorKind::Failure, format!("watch {}", self.name()), e))
     }
 }
 
@@ -239,7 +233,7 @@ impl Queue {
         self.ring.as_mut().expect("taken only by drop")
     }
 
-    fn fail_all(&mut self, why: &dyn Error) {
+    fn fail_all(&mut self, why: impl Display) {
         self.broken.get_or_insert_with(|| why.to_string());
         self.pending.iter_mut().filter_map(|p| p.waker.take()).for_each(Waker::wake);
     }
@@ -262,15 +256,6 @@ impl Queue {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("the back end closed the connection")]
-struct Gone;
-
-/// The device has failed permanently.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Broken(String);
-
 /// A status other than OK (virtio 1.2, 5.2.6).
 #[derive(Debug, thiserror::Error)]
 #[error("the device answered with status {status}")]
@@ -292,9 +277,7 @@ impl VhostTarget {
         let call = watch(ring.call.try_clone()?)?;
         // Duplicate the descriptor: jobs on a thread share an epoll, which accepts each only once.
         let hangup = watch(shared.connection.try_clone()?)?;
-        let pending = std::iter::repeat_with(PendingRequest::default)
-            .take(usize::from(ring.slots()))
-            .collect();
+        let pending = (0..ring.slots()).map(|_| PendingRequest::default()).collect();
         let control = (ring.slots() / 2..ring.slots()).collect();
         let queue =
             Queue { ring: Some(ring), pending, next_slot: 0, control, driver: None, broken: None };
@@ -302,16 +285,11 @@ impl VhostTarget {
     }
 
     /// Submits a request and waits for its status.
-    async fn request(
-        &self,
-        slot: u16,
-        request: Request,
-        sector: u64,
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn request(&self, slot: u16, request: Request, sector: u64) -> Result<(), Cause> {
         {
             let mut queue = self.queue.borrow_mut();
             if let Some(broken) = &queue.broken {
-                return Err(Box::new(Broken(broken.clone())));
+                return Err(broken.clone().into());
             }
             queue.pending[usize::from(slot)] = PendingRequest::default();
             queue.ring().submit(slot, request, sector)?;
@@ -325,7 +303,7 @@ impl VhostTarget {
                 return Poll::Ready(Ok(status));
             }
             if let Some(broken) = &queue.broken {
-                return Poll::Ready(Err(Broken(broken.clone())));
+                return Poll::Ready(Err(broken.clone()));
             }
             let waker = &mut queue.pending[usize::from(slot)].waker;
             if !waker.as_ref().is_some_and(|w| w.will_wake(cx.waker())) {
@@ -353,7 +331,7 @@ impl VhostTarget {
             }
             // The front end sends no messages during a run, so a readable socket means a hangup.
             if self.hangup.poll_read_ready(cx).is_ready() {
-                queue.fail_all(&Gone);
+                queue.fail_all("the back end closed the connection");
                 return Poll::Pending;
             }
             match self.call.poll_read_ready(cx) {
@@ -366,11 +344,7 @@ impl VhostTarget {
     }
 
     /// A request without a buffer.
-    async fn control(
-        &self,
-        request: Request,
-        data: &[u8],
-    ) -> Result<(), Box<dyn Error + Send + Sync>> {
+    async fn control(&self, request: Request, data: &[u8]) -> Result<(), Cause> {
         let (slot, memory, at) = {
             let mut queue = self.queue.borrow_mut();
             let slot = queue.control.pop().ok_or("more requests in flight than the depth")?;
@@ -381,17 +355,6 @@ impl VhostTarget {
         let done = self.request(slot, request, 0).await;
         self.queue.borrow_mut().control.push(slot);
         done
-    }
-
-    fn error(
-        &self,
-        verb: &'static str,
-        offset: u64,
-        len: u64,
-        source: Box<dyn Error + Send + Sync>,
-    ) -> TargetError {
-        let is_final = self.queue.borrow().broken.is_some();
-        TargetError { is_final, verb, offset, len, source }
     }
 }
 
@@ -431,9 +394,8 @@ impl IoBuffer for VhostBuffer {
 impl VhostBuffer {
     fn settle(&mut self, len: usize) {
         if std::mem::take(&mut self.filled) {
-            self.memory
-                .put(self.at, &self.copy[..len])
-                .expect("the buffer was cut out of this memory");
+            let data = &self.copy[..len];
+            self.memory.put(self.at, data).expect("the buffer was cut out of this memory");
         }
     }
 }
@@ -446,14 +408,6 @@ struct NoSlot {
     data_bytes: u64,
 }
 
-fn length_sectors(len: u64) -> u32 {
-    u32::try_from(len / SECTOR).expect("a discard is bounded by IO_BYTES_MAX")
-}
-
-fn length(len: usize) -> u32 {
-    u32::try_from(len).expect("an IO is bounded by IO_BYTES_MAX")
-}
-
 impl Target for VhostTarget {
     type Buffer = VhostBuffer;
 
@@ -463,52 +417,41 @@ impl Target for VhostTarget {
         let ring = queue.ring();
         let fits = slot < ring.slots() / 2 && len as u64 <= ring.data_bytes();
         if !fits {
-            let source = NoSlot { slots: ring.slots() / 2, data_bytes: ring.data_bytes() };
-            return Err(TargetError {
-                is_final: true,
-                verb: "buffer",
-                offset: 0,
-                len: len as u64,
-                source: Box::new(source),
-            });
+            let source = NoSlot { slots: ring.slots() / 2, data_bytes: ring.data_bytes() }.into();
+            let len = len as u64;
+            return Err(TargetError { is_final: true, verb: "buffer", offset: 0, len, source });
         }
         let (memory, at) = ring.data(slot);
         queue.next_slot += 1;
         Ok(VhostBuffer { slot, memory, at, copy: vec![0; len], filled: true })
     }
 
-    async fn read(
+    async fn io(
         &self,
+        verb: Verb,
         offset: u64,
-        len: usize,
+        len: u32,
         buffer: &mut VhostBuffer,
     ) -> Result<(), TargetError> {
-        let done = self.request(buffer.slot, Request::Read(length(len)), offset / SECTOR).await;
-        done.map_err(|e| self.error("read", offset, len as u64, e))
-    }
-
-    async fn write(
-        &self,
-        offset: u64,
-        len: usize,
-        buffer: &mut VhostBuffer,
-    ) -> Result<(), TargetError> {
-        buffer.settle(len);
-        let done = self.request(buffer.slot, Request::Write(length(len)), offset / SECTOR).await;
-        done.map_err(|e| self.error("write", offset, len as u64, e))
-    }
-
-    async fn flush(&self) -> Result<(), TargetError> {
-        let done = self.control(Request::Flush, &[]).await;
-        done.map_err(|e| self.error("flush", 0, 0, e))
-    }
-
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), TargetError> {
-        let mut range = [0; RANGE_BYTES];
-        range[..8].copy_from_slice(&(offset / SECTOR).to_le_bytes());
-        range[8..12].copy_from_slice(&length_sectors(len).to_le_bytes());
-        let done = self.control(Request::Discard, &range).await;
-        done.map_err(|e| self.error("discard", offset, len, e))
+        let sector = offset / SECTOR;
+        let done = match verb {
+            Verb::Read => self.request(buffer.slot, Request::Read(len), sector).await,
+            Verb::Write => {
+                buffer.settle(len as usize);
+                self.request(buffer.slot, Request::Write(len), sector).await
+            }
+            Verb::Flush => self.control(Request::Flush, &[]).await,
+            Verb::Discard => {
+                let mut range = [0; RANGE_BYTES];
+                range[..8].copy_from_slice(&sector.to_le_bytes());
+                range[8..12].copy_from_slice(&(len / SECTOR_BYTES).to_le_bytes());
+                self.control(Request::Discard, &range).await
+            }
+        };
+        done.map_err(|source| {
+            let is_final = self.queue.borrow().broken.is_some();
+            TargetError { is_final, verb: verb.as_str(), offset, len: len.into(), source }
+        })
     }
 
     async fn drive(&self) {

@@ -66,15 +66,12 @@ pub(super) enum ProtocolError {
 }
 
 /// See the module's documentation.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RequestProgress {
-    #[default]
     Free,
     Queued,
     Sent,
-    Answered {
-        errno: u32,
-    },
+    Answered { errno: u32 },
 }
 
 /// Holds one request. Its index is the cookie.
@@ -102,7 +99,7 @@ struct Body {
 }
 
 /// See the module's documentation.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Link {
     places: Vec<RequestSlot>,
     free: Vec<usize>,
@@ -118,24 +115,14 @@ pub(super) struct Link {
 impl Link {
     /// Creates a connection with an input buffer of `input_bytes`, but at least 4 KiB.
     pub(super) fn new(input_bytes: usize) -> Self {
-        Self {
-            places: vec![],
-            free: vec![],
-            outgoing: VecDeque::new(),
-            sent: 0,
-            input: vec![0; input_bytes.max(4096)],
-            held: 0,
-            body: None,
-        }
+        Self { input: vec![0; input_bytes.max(4096)], ..Self::default() }
     }
 
     /// Queues a request and returns its slot index.
     pub(super) fn submit(&mut self, request: Request, data: Vec<u8>) -> usize {
         let carries = matches!(request.kind, command::READ | command::WRITE);
-        assert!(
-            !carries || data.len() >= request.len as usize,
-            "a request came with too little memory"
-        );
+        let fits = data.len() >= request.len as usize;
+        assert!(!carries || fits, "a request came with too little memory");
         let place = RequestSlot { request, progress: RequestProgress::Queued, data, waker: None };
         let number = match self.free.pop() {
             Some(number) => {
@@ -161,12 +148,8 @@ impl Link {
     }
 
     fn payload(&self, outgoing: &Outgoing) -> &[u8] {
-        let place = &self.places[outgoing.place];
-        if place.request.kind == command::WRITE {
-            &place.data[..place.request.len as usize]
-        } else {
-            &[]
-        }
+        let RequestSlot { request, data, .. } = &self.places[outgoing.place];
+        if request.kind == command::WRITE { &data[..request.len as usize] } else { &[] }
     }
 
     /// The bytes to send next.

@@ -273,18 +273,14 @@ impl Ring {
         let table_at = at + TABLE_AT;
         self.memory.put(table_at, &table)?;
         let len = u32::try_from(table.len()).unwrap_or(u32::MAX);
-        self.memory
-            .put(self.base + u64::from(slot) * 16, &descriptor(table_at, len, F_INDIRECT, 0))?;
+        let head = descriptor(table_at, len, F_INDIRECT, 0);
+        self.memory.put(self.base + u64::from(slot) * 16, &head)?;
         let avail = self.base + self.shape.avail();
         let entry = avail + 4 + u64::from(self.avail_idx % self.shape.entries()) * 2;
         self.memory.put(entry, &slot.to_le_bytes())?;
         self.avail_idx = self.avail_idx.wrapping_add(1);
-        self.memory.map.store(
-            self.avail_idx.to_le(),
-            GuestAddress(avail + 2),
-            Ordering::Release,
-        )?;
-        Ok(())
+        let index_at = GuestAddress(avail + 2);
+        Ok(self.memory.map.store(self.avail_idx.to_le(), index_at, Ordering::Release)?)
     }
 
     /// The indirect table of a request: header, data if there is any, status.
@@ -319,19 +315,15 @@ impl Ring {
     /// Returns the slot and status of the next completion. After an error the queue is unusable.
     pub(super) fn next_used(&mut self) -> Result<Option<(u16, u8)>, RingError> {
         let used = self.base + self.shape.used();
-        if u16::from_le(self.memory.map.load(GuestAddress(used + 2), Ordering::Acquire)?)
-            == self.seen_used
-        {
+        if !self.has_used()? {
             return Ok(None);
         }
         let mut head = [0; 4];
         self.memory
             .get(used + 4 + u64::from(self.seen_used % self.shape.entries()) * 8, &mut head)?;
         let head = u32::from_le_bytes(head);
-        let slot = u16::try_from(head)
-            .ok()
-            .filter(|slot| self.in_flight.get(usize::from(*slot)) == Some(&true));
-        let Some(slot) = slot else { return Err(RingError::Head { head }) };
+        let is_sent = |slot: &u16| self.in_flight.get(usize::from(*slot)) == Some(&true);
+        let slot = u16::try_from(head).ok().filter(is_sent).ok_or(RingError::Head { head })?;
         let mut status = [NO_STATUS];
         self.memory.get(self.slot_at(slot) + STATUS_AT, &mut status)?;
         self.in_flight[usize::from(slot)] = false;
@@ -345,6 +337,11 @@ impl Ring {
         let event_at = self.base + self.shape.avail() + 4 + u64::from(self.shape.entries()) * 2;
         self.memory.map.store(self.seen_used.to_le(), GuestAddress(event_at), Ordering::Relaxed)?;
         fence(Ordering::SeqCst);
+        self.has_used()
+    }
+
+    /// Whether the device has completed a request that `next_used` has not returned yet.
+    fn has_used(&self) -> Result<bool, RingError> {
         let used_idx = GuestAddress(self.base + self.shape.used() + 2);
         Ok(u16::from_le(self.memory.map.load(used_idx, Ordering::Acquire)?) != self.seen_used)
     }
