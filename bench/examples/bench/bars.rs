@@ -8,7 +8,7 @@ use crate::load::{
 use crate::nbd::{OGEE_NBD_FILE, QEMU_NBD_DIRECT, QEMU_NBD_FILE};
 use crate::ogee::{BASELINE, OGEE, OGEE_NBD, OGEE_VHOST};
 use crate::raw::RAW;
-use crate::row::Row;
+use crate::row::{Row, find};
 use crate::vhost::{OGEE_NULL, QSD_NULL};
 
 /// Which figure of a row.
@@ -17,7 +17,7 @@ pub(crate) enum Figure {
     /// IOs each second.
     Iops,
     /// Half are as fast.
-    MedianLatency,
+    P50,
     /// 99 of 100 are as fast.
     P99,
     /// 999 of 1,000 are as fast.
@@ -43,11 +43,15 @@ pub(crate) enum Figure {
 }
 
 impl Figure {
-    fn of(self, row: &Row) -> Option<f64> {
+    const fn more_is_better(self) -> bool {
+        matches!(self, Self::Iops | Self::DaemonEfficiency | Self::ServerEfficiency)
+    }
+
+    pub(crate) fn of(self, row: &Row) -> Option<f64> {
         let positive = |v: f64| (v > 0.0).then_some(v);
         match self {
             Self::Iops => positive(row.iops),
-            Self::MedianLatency => positive(row.p50_us),
+            Self::P50 => positive(row.p50_us),
             Self::P99 => positive(row.p99_us),
             Self::P999 => positive(row.p999_us),
             Self::Cpu => row.cpu_us_per_io.and_then(positive),
@@ -63,42 +67,26 @@ impl Figure {
     }
 }
 
-/// Which way is better.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Better {
-    /// More.
-    More,
-    /// Less.
-    Less,
-}
-
-/// One bar.
 #[derive(Debug, Clone)]
 pub(crate) struct Bar {
     /// What is judged, for people.
-    pub(crate) what: String,
-    /// System and load.
-    pub(crate) ours: (&'static str, &'static str),
-    /// What it is divided by. Absent: the figure itself is judged.
-    pub(crate) theirs: Option<(&'static str, &'static str)>,
-    /// Which figure.
-    pub(crate) figure: Figure,
-    /// Which way is better.
-    pub(crate) better: Better,
+    what: String,
+    system: &'static str,
+    load: Load,
+    /// The system whose figure ours is divided by. Absent: the figure itself is judged.
+    peer: Option<&'static str>,
+    figure: Figure,
     /// The least that counts as done.
-    pub(crate) bar: f64,
+    bar: f64,
     /// Where the product wants to be.
-    pub(crate) aim: f64,
+    aim: f64,
 }
 
 /// A bar and what was measured.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Verdict {
-    /// What is judged.
     pub(crate) what: String,
-    /// The least that counts as done.
     pub(crate) bar: String,
-    /// Where the product wants to be.
     pub(crate) aim: String,
     /// The figure of this run; absent if it was not measured.
     pub(crate) measured: Option<String>,
@@ -106,65 +94,45 @@ pub(crate) struct Verdict {
     pub(crate) verdict: String,
 }
 
-fn against(
+/// What is judged of one of our systems against a peer, with the peer's name in it.
+fn compared(
     what: &str,
+    (ours, peer): (&'static str, &'static str),
     load: Load,
-    peer: &'static str,
     figure: Figure,
-    (bar, aim): (f64, f64),
+    goals: (f64, f64),
 ) -> Bar {
-    let better =
-        if bar >= 1.0 && figure != Figure::MedianLatency { Better::More } else { Better::Less };
-    let what = format!("{what} ({}) against {peer}", load.name);
-    Bar { what, ours: (OGEE, load.name), theirs: Some((peer, load.name)), figure, better, bar, aim }
+    Bar::new(&format!("{what} ({}) against {peer}", load.name), ours, load, figure, goals)
+        .beside(peer)
 }
 
-fn alone(what: &str, load: Load, figure: Figure, (bar, aim): (f64, f64)) -> Bar {
-    let what = format!("{what} ({})", load.name);
-    Bar { what, ours: (OGEE, load.name), theirs: None, figure, better: Better::Less, bar, aim }
+fn alone(what: &str, load: Load, figure: Figure, goals: (f64, f64)) -> Bar {
+    Bar::new(&format!("{what} ({})", load.name), OGEE, load, figure, goals)
 }
 
 fn all() -> Vec<Bar> {
-    use Figure::{Cpu, DaemonEfficiency, Flushes, Iops, MedianLatency, WriteAmplification};
-    let ceph = CEPH_NOCACHE;
+    use Figure::{Cpu, DaemonEfficiency, Flushes, Iops, P50, WriteAmplification};
+    let ceph =
+        |what, load, figure, goals| compared(what, (OGEE, CEPH_NOCACHE), load, figure, goals);
+    let raw = |what, load, figure, goals| compared(what, (OGEE, RAW), load, figure, goals);
     let mut bars = vec![
-        against("random write, IOPS", RANDWRITE_D32, ceph, Iops, (8.0, 16.0)),
-        against("random write, CPU per IO", RANDWRITE_D32, ceph, Cpu, (1.0 / 8.0, 1.0 / 16.0)),
-        against("random write at depth 1, IOPS", RANDWRITE_D1, ceph, Iops, (5.0, 9.0)),
-        against(
-            "random write at depth 1, median latency",
-            RANDWRITE_D1,
-            RAW,
-            MedianLatency,
-            (4.5, 2.5),
-        ),
-        against("random read, IOPS", RANDREAD_D32, ceph, Iops, (4.0, 7.0)),
-        against("random read, CPU per IO", RANDREAD_D32, ceph, Cpu, (1.0 / 5.0, 1.0 / 10.0)),
-        against(
-            "random read at depth 1, median latency",
-            RANDREAD_D1,
-            ceph,
-            MedianLatency,
-            (1.0 / 3.0, 1.0 / 5.0),
-        ),
-        against("sequential write", SEQWRITE, ceph, Iops, (1.5, 2.5)),
-        against("sequential read", SEQREAD, ceph, Iops, (1.1, 1.3)),
+        ceph("random write, IOPS", RANDWRITE_D32, Iops, (8.0, 16.0)),
+        ceph("random write, CPU per IO", RANDWRITE_D32, Cpu, (1.0 / 8.0, 1.0 / 16.0)),
+        ceph("random write at depth 1, IOPS", RANDWRITE_D1, Iops, (5.0, 9.0)),
+        raw("random write at depth 1, median latency", RANDWRITE_D1, P50, (4.5, 2.5)),
+        ceph("random read, IOPS", RANDREAD_D32, Iops, (4.0, 7.0)),
+        ceph("random read, CPU per IO", RANDREAD_D32, Cpu, (1.0 / 5.0, 1.0 / 10.0)),
+        ceph("random read at depth 1, median latency", RANDREAD_D1, P50, (1.0 / 3.0, 1.0 / 5.0)),
+        ceph("sequential write", SEQWRITE, Iops, (1.5, 2.5)),
+        ceph("sequential read", SEQREAD, Iops, (1.1, 1.3)),
         alone("flushes per 1,000 writes and disk", RANDWRITE_D32, Flushes, (150.0, 60.0)),
         alone("bytes to disk per byte and replica", RANDWRITE_D32, WriteAmplification, (2.3, 2.1)),
         alone("bytes to disk per byte and replica", SEQWRITE, WriteAmplification, (2.05, 1.1)),
     ];
-    bars.extend(NULL_LOADS.iter().map(|load| Bar {
-        what: format!(
-            "vhost-blk over nothing, IOPS per CPU second of the daemon ({}) against {QSD_NULL}",
-            load.name
-        ),
-        ours: (OGEE_NULL, load.name),
-        theirs: Some((QSD_NULL, load.name)),
-        figure: DaemonEfficiency,
-        better: Better::More,
-        bar: 1.0,
-        aim: 1.5,
-    }));
+    let null = "vhost-blk over nothing, IOPS per CPU second of the daemon";
+    for load in NULL_LOADS {
+        bars.push(compared(null, (OGEE_NULL, QSD_NULL), load, DaemonEfficiency, (1.0, 1.5)));
+    }
     bars.extend(beside_baseline());
     bars
 }
@@ -185,58 +153,28 @@ fn beside_baseline() -> [Bar; 11] {
         ("CPU per IO", RANDREAD_D1, Cpu, 0.8),
         ("memory", SEQREAD, Memory, 0.35),
     ]
-    .map(|(what, load, figure, bar)| against(what, load, BASELINE, figure, (bar, bar)))
+    .map(|(what, load, figure, bar)| compared(what, (OGEE, BASELINE), load, figure, (bar, bar)))
 }
 
 /// NBD within 1.2 times of vhost-blk for large requests, and as good as qemu-nbd for small ones.
 fn nbd() -> Vec<Bar> {
     use Figure::{DaemonCpu, Iops, ServerCpu, ServerEfficiency};
-    let bar = |what: &str,
-               load: &Load,
-               (ours, peer): (&'static str, &'static str),
-               (figure, better),
-               (bar, aim)| {
-        let what = format!("{ours}, {what} ({}) against {peer}", load.name);
-        Bar {
-            what,
-            ours: (ours, load.name),
-            theirs: Some((peer, load.name)),
-            figure,
-            better,
-            bar,
-            aim,
-        }
-    };
     let mut bars = vec![];
-    for load in &NBD_LARGE {
-        let pair = (OGEE_NBD, OGEE_VHOST);
-        bars.push(bar("IOPS", load, pair, (Iops, Better::More), (1.0 / 1.2, 1.0)));
-        bars.push(bar(
-            "CPU per IO of the server",
-            load,
-            pair,
-            (ServerCpu, Better::Less),
-            (1.2, 1.0),
-        ));
-        bars.push(bar(
-            "CPU per IO of all daemons",
-            load,
-            pair,
-            (DaemonCpu, Better::Less),
-            (1.2, 1.0),
-        ));
+    for load in NBD_LARGE {
+        for (what, figure, bar) in [
+            ("IOPS", Iops, 1.0 / 1.2),
+            ("CPU per IO of the server", ServerCpu, 1.2),
+            ("CPU per IO of all daemons", DaemonCpu, 1.2),
+        ] {
+            let what = format!("{OGEE_NBD}, {what}");
+            bars.push(compared(&what, (OGEE_NBD, OGEE_VHOST), load, figure, (bar, 1.0)));
+        }
     }
-    for load in &NBD_SMALL {
+    for load in NBD_SMALL {
         for ours in [OGEE_NBD_FILE, OGEE_NBD] {
             for peer in [QEMU_NBD_FILE, QEMU_NBD_DIRECT] {
-                let figure = (ServerEfficiency, Better::More);
-                bars.push(bar(
-                    "IOPS per CPU second of the server",
-                    load,
-                    (ours, peer),
-                    figure,
-                    (1.0, 1.5),
-                ));
+                let what = format!("{ours}, IOPS per CPU second of the server");
+                bars.push(compared(&what, (ours, peer), load, ServerEfficiency, (1.0, 1.5)));
             }
         }
     }
@@ -244,49 +182,50 @@ fn nbd() -> Vec<Bar> {
 }
 
 /// Every bar of NBD with what these rows say of it.
-#[must_use]
 pub(crate) fn judge_nbd(rows: &[Row]) -> Vec<Verdict> {
     judge_all(nbd(), rows)
 }
 
 /// Every other bar with what these rows say of it.
-#[must_use]
 pub(crate) fn judge(rows: &[Row]) -> Vec<Verdict> {
     judge_all(all(), rows)
 }
 
 /// These bars with what these rows say of them.
-#[must_use]
 pub(crate) fn judge_all(bars: Vec<Bar>, rows: &[Row]) -> Vec<Verdict> {
-    let figure = |bar: &Bar, (system, load): (&str, &str)| {
-        rows.iter()
-            .find(|row| row.system == system && row.load == load)
-            .and_then(|row| bar.figure.of(row))
-    };
-    let verdict = |bar: Bar| {
-        let ours = figure(&bar, bar.ours);
-        let measured = match bar.theirs {
-            None => ours,
-            Some(theirs) => ours.zip(figure(&bar, theirs)).map(|(ours, theirs)| ours / theirs),
-        };
-        bar.against(measured)
-    };
-    bars.into_iter().map(verdict).collect()
+    bars.into_iter().map(|bar| bar.judge(rows)).collect()
 }
 
 impl Bar {
-    fn against(self, measured: Option<f64>) -> Verdict {
-        let show = |v: f64| if self.theirs.is_some() { ratio(v) } else { format!("{v:.2}") };
-        let reaches = |v: f64, goal: f64| match self.better {
-            Better::More => v >= goal,
-            Better::Less => v <= goal,
+    pub(crate) fn new(
+        what: &str,
+        system: &'static str,
+        load: Load,
+        figure: Figure,
+        (bar, aim): (f64, f64),
+    ) -> Self {
+        Self { what: what.to_owned(), system, load, peer: None, figure, bar, aim }
+    }
+
+    pub(crate) fn beside(self, peer: &'static str) -> Self {
+        Self { peer: Some(peer), ..self }
+    }
+
+    fn judge(self, rows: &[Row]) -> Verdict {
+        let figure = |system| self.figure.of(find(rows, system, &self.load)?);
+        let measured = match self.peer {
+            None => figure(self.system),
+            Some(peer) => figure(self.system).zip(figure(peer)).map(|(ours, theirs)| ours / theirs),
         };
+        let show = |v: f64| if self.peer.is_some() { ratio(v) } else { format!("{v:.2}") };
+        let more = self.figure.more_is_better();
+        let reaches = |v: f64, goal: f64| if more { v >= goal } else { v <= goal };
         let verdict = match measured {
             None => "not measured".to_owned(),
             Some(v) if reaches(v, self.aim) => "aim reached".to_owned(),
             Some(v) if reaches(v, self.bar) => "holds".to_owned(),
             Some(v) => {
-                let short = if self.better == Better::More { self.bar / v } else { v / self.bar };
+                let short = if more { self.bar / v } else { v / self.bar };
                 format!("**misses by a factor of {short:.2}**")
             }
         };
@@ -296,7 +235,6 @@ impl Bar {
 }
 
 /// `8.3 x`, or `1/8.3` below one.
-#[must_use]
 pub(crate) fn ratio(v: f64) -> String {
     match v {
         v if v >= 0.995 => format!("{v:.2} x"),
@@ -394,7 +332,7 @@ mod tests {
     fn every_bar_says_which_way_is_better() {
         for bar in all().into_iter().chain(nbd()).chain(crate::scale::bars()) {
             let stricter =
-                if bar.better == Better::More { bar.aim >= bar.bar } else { bar.aim <= bar.bar };
+                if bar.figure.more_is_better() { bar.aim >= bar.bar } else { bar.aim <= bar.bar };
             assert!(stricter, "{bar:?}");
         }
     }

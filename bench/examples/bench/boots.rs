@@ -7,14 +7,13 @@
 //! [`DELAY`] longer than the disk, as they would from a server over a network; its bandwidth is the
 //! disk's. Absent: contention with other guests.
 
-use crate::machine::Environment;
-use crate::markdown::table;
+use crate::machine::{Environment, MACHINE_FACTS};
+use crate::markdown::{Column, fixed, table};
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::vm::Vm;
-use std::fmt::Write as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -54,14 +53,12 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("bench-boots", 3, 1)?;
     let folder = cluster.folder().to_owned();
-    let (url, config, profile) = (
-        format!("file://{}", folder.join("repo").display()),
-        folder.join("snapclone.toml"),
-        folder.join("profile"),
-    );
+    let url = format!("file://{}", folder.join("repo").display());
+    let (config, profile) = (folder.join("snapclone.toml"), folder.join("profile"));
+    let (config, profile, mds) = (text(&config)?, text(&profile)?, cluster.mds());
     std::fs::write(
-        &config,
-        format!("mds = {:?}\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n", cluster.mds()),
+        config,
+        format!("mds = {mds:?}\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n"),
     )?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     let backup = |cluster: &Cluster| -> Result<String> {
@@ -72,17 +69,8 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
     let (with, without) = (backup(&cluster)?, backup(&cluster)?);
     // The page cache and the image's kernel are warm from here on, for all.
     cluster.ok(&["clone", "golden", "recorded"])?;
-    boot(&mut cluster, "recorded", &["--record-profile", text(&profile)?])?;
-    cluster.ok(&[
-        "backup",
-        "profile",
-        "record",
-        &with,
-        "--from",
-        text(&profile)?,
-        "--repo",
-        &url,
-    ])?;
+    boot(&mut cluster, "recorded", &["--record-profile", profile])?;
+    cluster.ok(&["backup", "profile", "record", &with, "--from", profile, "--repo", &url])?;
     let mut all: Vec<Boots> =
         [LOCAL, WITH, WITHOUT].map(|from| Boots { from, took: vec![] }).into();
     let mut number = 0;
@@ -90,16 +78,14 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
         for kind in &mut all {
             let name = format!("boot-{number}");
             number += 1;
-            let access = ["--repo-config", text(&config)?];
+            let access = ["--repo-config", config];
             match kind.from {
                 LOCAL => cluster.ok(&["clone", "golden", &name])?,
                 from => {
                     let id = if from == WITH { &with } else { &without };
-                    cluster.ok(&[
-                        &["restore", id, &name, "--lazy", "--no-hydrate", "--repo", "main"][..],
-                        &access,
-                    ]
-                    .concat())?
+                    let restore =
+                        ["restore", id, &name, "--lazy", "--no-hydrate", "--repo", "main"];
+                    cluster.ok(&[&restore[..], &access].concat())?
                 }
             };
             let took = boot(&mut cluster, &name, &access)?;
@@ -128,52 +114,30 @@ fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duratio
     Ok(took)
 }
 
-/// The generated part.
-#[must_use]
 pub(crate) fn generated(environment: &Environment, delay_ms: u64, all: &[Boots]) -> String {
-    let mut text = String::from("## From power-on to the guest's prompt\n\n");
-    for (name, value) in environment
-        .facts
-        .iter()
-        .filter(|(name, _)| crate::lists_part::FACTS.contains(&name.as_str()))
-    {
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "- {name}: {value}");
-    }
-    let _ = writeln!(
-        text,
-        "\nThe repository lies on the same disk, and each read of an object takes {delay_ms} ms longer than that. A guest runs without hardware"
+    let title = "From power-on to the guest's prompt";
+    let how = format!(
+        "The repository lies on the same disk, and each read of an object takes {delay_ms} ms \
+         longer than that. A guest runs without hardware\nvirtualisation where the machine has \
+         none (TCG), so most of a boot is its CPU. The bar is 5 s more than from a local clone in \
+         the same run.\n\n"
     );
-    text.push_str("virtualisation where the machine has none (TCG), so most of a boot is its CPU. The bar is 5 s more than from a local clone in the same run.\n\n");
     let local = all.iter().find(|boots| boots.from == LOCAL).map_or(Duration::ZERO, Boots::median);
-    let seconds = |took: Option<&Duration>| {
-        took.map_or_else(crate::markdown::dash, |t| format!("{:.1}", t.as_secs_f64()))
+    let seconds = |took: Option<&Duration>| fixed(took.map(Duration::as_secs_f64), 1);
+    let more = |boots: &Boots| {
+        (boots.from != LOCAL).then(|| boots.median().as_secs_f64() - local.as_secs_f64())
     };
-    let row = |boots: &Boots| {
-        let more = boots.median().as_secs_f64() - local.as_secs_f64();
-        let verdict = if more <= BAR.as_secs_f64() { "holds" } else { "**misses**" };
-        let (more, verdict) = if boots.from == LOCAL {
-            (String::new(), "")
-        } else {
-            (format!("{more:+.1}"), verdict)
-        };
-        let count = boots.took.len().to_string();
-        let (least, most) = (seconds(boots.took.iter().min()), seconds(boots.took.iter().max()));
-        vec![
-            boots.from.to_owned(),
-            count,
-            seconds(Some(&boots.median())),
-            least,
-            most,
-            more,
-            verdict.to_owned(),
-        ]
-    };
-    text.push_str(&table(
-        &["from", "boots", "median s", "min", "max", "more than local", ""],
-        &all.iter().map(row).collect::<Vec<_>>(),
-    ));
-    text
+    let verdict = |more| if more <= BAR.as_secs_f64() { "holds" } else { "**misses**" };
+    let columns: &[Column<'_, Boots>] = &[
+        ("from", &|b| b.from.to_owned()),
+        ("boots", &|b| b.took.len().to_string()),
+        ("median s", &|b| seconds(Some(&b.median()))),
+        ("min", &|b| seconds(b.took.iter().min())),
+        ("max", &|b| seconds(b.took.iter().max())),
+        ("more than local", &|b| more(b).map_or_else(String::new, |more| format!("{more:+.1}"))),
+        ("", &|b| more(b).map_or("", verdict).to_owned()),
+    ];
+    environment.heading(title, |name| MACHINE_FACTS.contains(&name)) + &how + &table(all, columns)
 }
 
 #[cfg(test)]

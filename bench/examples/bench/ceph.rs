@@ -1,11 +1,10 @@
 //! Ceph RBD: three OSDs on loopback, brought up by `scripts/bench/ceph.sh`, loaded by fio through
 //! librbd.
 
-use crate::fio::FioJob;
+use crate::fio::fill;
 use crate::generator::{Settings, Subject};
 use crate::load::DISK_LOADS;
 use crate::quiet::wait_quiet;
-use crate::raw::fill;
 use crate::row::Run;
 use crate::system::{Group, Point, points};
 use crate::usage::Process;
@@ -13,7 +12,7 @@ use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::process::wait_exit;
 use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -22,27 +21,15 @@ pub(crate) const CEPH_NOCACHE: &str = "ceph-nocache";
 /// RBD as installed: a completed write may be in the client's memory only.
 pub(crate) const CEPH_DEFAULT: &str = "ceph-default";
 const IMAGE: &str = "bench";
+const ENGINE: [&str; 4] = ["--ioengine=rbd", "--clientname=admin", "--pool=rbd", "--rbdname=bench"];
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// The cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Ceph {
     folder: PathBuf,
     script: Option<Child>,
     processes: Vec<Process>,
     filled: bool,
-}
-
-/// The script that brings the cluster up and down.
-#[must_use]
-pub(crate) fn script() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/bench/ceph.sh")
-}
-
-fn engine() -> Vec<String> {
-    ["--ioengine=rbd", "--clientname=admin", "--pool=rbd", "--rbdname=bench"]
-        .map(str::to_owned)
-        .to_vec()
 }
 
 impl Ceph {
@@ -54,7 +41,7 @@ impl Ceph {
 
     fn up(&mut self) -> Result<()> {
         // Not tied to us: it ends by itself when its input ends, and then ends the daemons.
-        let mut child = Command::new(script())
+        let mut child = Command::new(crate::root().join("scripts/bench/ceph.sh"))
             .arg("run")
             .arg(&self.folder)
             .stdin(Stdio::piped())
@@ -81,14 +68,13 @@ impl Ceph {
 
     fn fill(&self, settings: &Settings) -> Result<()> {
         let mib = settings.size.div_ceil(1 << 20).to_string();
-        let mut command = Command::new("rbd");
-        let status = command
+        let status = Command::new("rbd")
             .args(["create", IMAGE, "--size", &mib])
             .envs(self.env(false))
             .status()
             .context("run rbd")?;
         ensure!(status.success(), "rbd create ended with {status}");
-        fill(&engine(), settings.size, &self.env(true))
+        fill(&ENGINE, settings.size, &self.env(true))
     }
 }
 
@@ -98,9 +84,7 @@ impl Group for Ceph {
     }
 
     fn points(&self) -> Vec<Point> {
-        let mut all = points(CEPH_NOCACHE, &DISK_LOADS);
-        all.extend(points(CEPH_DEFAULT, &DISK_LOADS));
-        all
+        [points(CEPH_NOCACHE, &DISK_LOADS), points(CEPH_DEFAULT, &DISK_LOADS)].concat()
     }
 
     fn start(&mut self, settings: &Settings) -> Result<()> {
@@ -115,16 +99,8 @@ impl Group for Ceph {
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let job = FioJob {
-            load: point.load,
-            engine: engine(),
-            size: settings.size,
-            ramp: settings.ramp,
-            runtime: settings.runtime,
-            seed,
-        };
         let subject = Subject { processes: &self.processes, replicas: 3 };
-        settings.fio(&job, &subject, &self.env(point.system == CEPH_DEFAULT))
+        settings.fio(&point.load, seed, &ENGINE, &subject, &self.env(point.system == CEPH_DEFAULT))
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -3,76 +3,47 @@
 //! Invariants: random IO may hit a block twice and is drawn anew in every run, as with
 //! `ogee bench`; a run in which fio saw an error is never taken for a good one.
 
+use crate::generator::Settings;
 use crate::load::Load;
 use crate::row::Run;
 use anyhow::{Context, Result, ensure};
+use ogee_vm_tests::process::tied;
 use serde_json::Value;
+use std::process::Stdio;
 
-/// What is measured with fio.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct FioJob {
-    /// The load.
-    pub(crate) load: Load,
-    /// How the IO is done: `--ioengine=..` and what belongs to it.
-    pub(crate) engine: Vec<String>,
-    /// Bytes of the working set.
-    pub(crate) size: u64,
-    /// Seconds before anything counts.
-    pub(crate) ramp: u32,
-    /// Seconds that count.
-    pub(crate) runtime: u32,
-    /// Number of the repetition, which draws the blocks.
-    pub(crate) seed: u64,
-}
-
-impl FioJob {
-    /// The arguments.
-    #[must_use]
-    pub(crate) fn arguments(&self) -> Vec<String> {
-        let load = &self.load;
-        let mut all = vec![
-            format!("--name={}", load.name),
-            format!("--rw={}", load.pattern.rw()),
-            format!("--bs={}", load.block_bytes),
-            format!("--iodepth={}", load.depth),
-            format!("--size={}", self.size),
-            format!("--ramp_time={}", self.ramp),
-            format!("--runtime={}", self.runtime),
-            format!("--randseed={}", self.seed),
-        ];
-        let always = [
-            "--time_based",
-            "--norandommap",
-            "--lat_percentiles=1",
-            "--clat_percentiles=0",
-            "--percentile_list=50:99:99.9",
-            "--output-format=json",
-            "--group_reporting",
-        ];
-        all.extend(always.map(str::to_owned));
-        all.extend(self.engine.iter().cloned());
-        all
-    }
-}
-
-/// The arguments that write the whole working set once.
-#[must_use]
-pub(crate) fn fill_arguments(engine: &[String], size: u64) -> Vec<String> {
-    let mut all =
-        vec!["--name=fill".to_owned(), format!("--size={size}"), "--end_fsync=1".to_owned()];
-    all.extend(
-        ["--rw=write", "--bs=1M", "--iodepth=16", "--output-format=json"].map(str::to_owned),
-    );
-    all.extend(engine.iter().cloned());
+/// The arguments of a load, without those of the engine. `seed` draws the blocks.
+pub(crate) fn arguments(settings: &Settings, load: &Load, seed: u64) -> Vec<String> {
+    let mut all = vec![
+        format!("--name={}", load.name),
+        format!("--rw={}", load.pattern.rw()),
+        format!("--bs={}", load.block_bytes),
+        format!("--iodepth={}", load.depth),
+        format!("--size={}", settings.size),
+        format!("--ramp_time={}", settings.ramp),
+        format!("--runtime={}", settings.runtime),
+        format!("--randseed={seed}"),
+    ];
+    let always = "--time_based --norandommap --lat_percentiles=1 --clat_percentiles=0 \
+        --percentile_list=50:99:99.9 --output-format=json --group_reporting";
+    all.extend(always.split(' ').map(str::to_owned));
     all
+}
+
+/// Has fio write the whole working set once.
+pub(crate) fn fill(engine: &[&str], size: u64, env: &[(&str, String)]) -> Result<()> {
+    let mut command = tied("fio");
+    command.args(["--name=fill", &format!("--size={size}"), "--end_fsync=1"]);
+    command.args(["--rw=write", "--bs=1M", "--iodepth=16", "--output-format=json"]).args(engine);
+    let output =
+        command.envs(env.iter().cloned()).stdin(Stdio::null()).output().context("run fio")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "fio could not fill {engine:?}: {stderr}");
+    Ok(())
 }
 
 /// fio's answer, without CPU and disk use. With a sync after each write, an IO is the write and its
 /// sync: the mean is exact, the percentiles and the maximum are the sums of the two, which is exact
 /// only if both are slow at the same time.
-///
-/// # Errors
-/// It is not such an answer.
 pub(crate) fn parse(text: &str, load: &Load) -> Result<Run> {
     // fio prints warnings before the document.
     let document = text.find('{').map_or(text, |at| &text[at..]);
@@ -138,17 +109,17 @@ mod tests {
 
     #[test]
     fn arguments_name_the_load() {
-        let engine = vec!["--ioengine=libaio".to_owned(), "--direct=1".to_owned()];
-        let job =
-            FioJob { load: RANDWRITE_D32, engine, size: 1 << 30, ramp: 1, runtime: 8, seed: 3 };
-        let line = job.arguments().join(" ");
+        let (ogee, folder) = Default::default();
+        let settings =
+            Settings { size: 1 << 30, ramp: 1, runtime: 8, realtime: false, ogee, folder };
+        let line = arguments(&settings, &RANDWRITE_D32, 3).join(" ");
         for part in [
             "--rw=randwrite",
             "--bs=4096",
             "--iodepth=32",
             "--size=1073741824",
             "--randseed=3",
-            "--direct=1",
+            "--time_based",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }

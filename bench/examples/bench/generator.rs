@@ -4,6 +4,7 @@
 //! for every system alike; what it used is divided by all IOs, those of the ramp included, which
 //! are taken to be as many per second as the measured ones.
 
+use crate::fio;
 use crate::load::Load;
 use crate::row::{CLIENT, DiskCount, Run, TOTAL};
 use crate::usage::{Moment, Process, Used, rss_bytes};
@@ -34,7 +35,6 @@ pub(crate) struct Settings {
 const REALTIME: [&str; 2] = ["-r", "1"];
 
 /// Whether this user may have real-time priority.
-#[must_use]
 pub(crate) fn realtime_is_permitted() -> bool {
     let tried = Command::new("chrt").args(REALTIME).arg("true").stderr(Stdio::null()).status();
     tried.is_ok_and(|status| status.success())
@@ -50,21 +50,13 @@ pub(crate) struct Subject<'a> {
 
 impl Settings {
     /// Gives running processes real-time priority, if that is wanted.
-    ///
-    /// # Errors
-    /// One of them is gone.
     pub(crate) fn raise(&self, processes: &[Process]) -> Result<()> {
         for process in processes.iter().filter(|_| self.realtime) {
             // -a: all of its threads; those it starts later have it from them.
-            let status = Command::new("chrt")
-                .args(["-a", "-p", "-r", "1"])
-                .arg(process.pid.to_string())
-                .status();
-            ensure!(
-                status.context("run chrt")?.success(),
-                "real-time priority for {} refused",
-                process.name
-            );
+            let pid = process.pid.to_string();
+            let status = Command::new("chrt").args(["-a", "-p"]).args(REALTIME).arg(pid).status();
+            let status = status.context("run chrt")?;
+            ensure!(status.success(), "real-time priority for {} refused", process.name);
         }
         Ok(())
     }
@@ -79,9 +71,6 @@ impl Settings {
     }
 
     /// Runs a generator; gives what it printed and what was used.
-    ///
-    /// # Errors
-    /// It, or a process of the system, ended with an error.
     fn run(
         &self,
         program: &Path,
@@ -94,24 +83,19 @@ impl Settings {
         // there is.
         self.sync()?;
         let before = Moment::now(subject.processes, &self.folder)?;
-        let output = command
-            .stdin(Stdio::null())
-            .output()
-            .with_context(|| format!("run {}", program.display()))?;
+        let name = program.display();
+        let output =
+            command.stdin(Stdio::null()).output().with_context(|| format!("run {name}"))?;
         let mut after = Moment::now(subject.processes, &self.folder)?;
         self.sync()?;
         after.count_disk_again(&self.folder);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
         // Failed IO is in the report; without a report there was no run.
-        ensure!(
-            stdout.contains('{'),
-            "{} ended with {}: {stderr}{stdout}",
-            program.display(),
-            output.status
-        );
-        if !output.status.success() {
-            eprintln!("    {} ended with {}: {}", program.display(), output.status, stderr.trim());
+        let status = output.status;
+        ensure!(stdout.contains('{'), "{name} ended with {status}: {stderr}{stdout}");
+        if !status.success() {
+            eprintln!("    {name} ended with {status}: {}", stderr.trim());
         }
         Ok((stdout, Used::between(&before, &after)))
     }
@@ -124,28 +108,23 @@ impl Settings {
         Ok(())
     }
 
-    /// Runs fio.
-    ///
-    /// # Errors
-    /// It cannot be run or answers nothing that can be read.
+    /// Runs fio. `engine` says how the IO is done: `--ioengine=..` and what belongs to it.
     pub(crate) fn fio(
         &self,
-        job: &crate::fio::FioJob,
+        load: &Load,
+        seed: u64,
+        engine: &[&str],
         subject: &Subject<'_>,
         env: &[(&str, String)],
     ) -> Result<Run> {
         let configure = |command: &mut Command| {
-            command.args(job.arguments()).envs(env.iter().cloned());
+            command.args(fio::arguments(self, load, seed)).args(engine).envs(env.iter().cloned());
         };
         let (answer, used) = self.run(Path::new("fio"), configure, subject)?;
-        let run = crate::fio::parse(&answer, &job.load)?;
-        Ok(self.complete(run, &job.load, &used, subject))
+        Ok(self.complete(fio::parse(&answer, load)?, load, &used, subject))
     }
 
     /// Runs `ogee bench` on what `target` names: a volume, or a socket.
-    ///
-    /// # Errors
-    /// It cannot be run or answers nothing that can be read.
     pub(crate) fn ogee_bench(
         &self,
         load: &Load,
@@ -193,7 +172,6 @@ impl Settings {
     }
 
     /// Puts what was used into a run.
-    #[allow(clippy::cast_precision_loss)] // figures for people
     fn complete(&self, mut run: Run, load: &Load, used: &Used, subject: &Subject<'_>) -> Run {
         let ios = (run.iops * (run.seconds + f64::from(self.ramp))).max(1.0);
         run.cpu_us_per_io =
@@ -217,6 +195,17 @@ impl Settings {
         }
         run
     }
+}
+
+/// The target of `ogee bench` for a vhost-user socket: a queue for each job.
+pub(crate) fn vhost_target(socket: &Path, load: &Load) -> Vec<String> {
+    let (socket, queues) = (socket.display().to_string(), load.jobs.to_string());
+    vec!["--vhost-socket".to_owned(), socket, "--num-queues".to_owned(), queues]
+}
+
+/// The target of `ogee bench` for an NBD socket.
+pub(crate) fn nbd_target(socket: &Path) -> Vec<String> {
+    vec!["--nbd-socket".to_owned(), socket.display().to_string()]
 }
 
 /// Options of `ogee bench` that name a socket in place of a volume.

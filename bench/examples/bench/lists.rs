@@ -15,7 +15,6 @@ use ogee_proto::mds as m;
 use ogee_vm_tests::cluster::{Cluster, binary};
 use ogee_vm_tests::deadline::{Deadline, wait_for};
 use ogee_vm_tests::process::{kill_now, tied};
-use std::future::Future;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
@@ -52,27 +51,18 @@ pub(crate) struct Timed {
 }
 
 /// Fills a cluster with `volumes` volumes and times calls.
-///
-/// # Errors
-/// A call fails or says something wrong.
 pub(crate) fn measure(volumes: u32) -> Result<Vec<Timed>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut cluster = Cluster::start("bench-lists", 3, 3)?;
-    let client = runtime.block_on(Client::connect(ClusterConfig {
-        mds: cluster.mds(),
-        ..ClusterConfig::default()
-    }))?;
+    let client = runtime.block_on(connect(&cluster))?;
     let leader = client.mds().addrs().first().context("no MDS address")?.clone();
     let away =
         (1..).zip(cluster.mds()).find(|(_, addr)| *addr != leader).context("one MDS node")?.0;
     cluster.kill(&format!("mds-{away}"))?;
     let start = clock::now();
     runtime.block_on(fill(client.mds(), volumes))?;
-    println!(
-        "{volumes} volumes and {} snapshots recorded in {:.0} s",
-        volumes * SNAPSHOTS_EACH,
-        start.elapsed().as_secs_f64()
-    );
+    let (snapshots, took) = (volumes * SNAPSHOTS_EACH, start.elapsed().as_secs_f64());
+    println!("{volumes} volumes and {snapshots} snapshots recorded in {took:.0} s");
     let mut all = vec![catching_up(&mut cluster, &runtime, client.mds(), &format!("mds-{away}"))?];
     all.extend(runtime.block_on(changes(&client, volumes))?);
     all.extend(runtime.block_on(looks(client.mds(), volumes))?);
@@ -82,31 +72,32 @@ pub(crate) fn measure(volumes: u32) -> Result<Vec<Timed>> {
     Ok(all)
 }
 
+pub(crate) async fn connect(cluster: &Cluster) -> Result<Client> {
+    Ok(Client::connect(ClusterConfig { mds: cluster.mds(), ..ClusterConfig::default() }).await?)
+}
+
+/// The volume for call `n`: the calls are spread over all volumes.
+fn spread(volumes: u32, n: u32) -> String {
+    path(n * (volumes / CALLS).max(1))
+}
+
 /// The path of a volume by its number.
 fn path(volume: u32) -> String {
     format!("tenant-{:03}/vm-{:02}", volume / FOLDER_VOLUMES, volume % FOLDER_VOLUMES)
 }
 
 async fn snapshot(mds: &MdsClient, path: &str, name: &str) -> Result<()> {
-    let made = mds
-        .create_snapshot(m::CreateSnapshotRequest { path: path.to_owned(), name: name.to_owned() })
-        .await?;
+    let request = m::CreateSnapshotRequest { path: path.to_owned(), name: name.to_owned() };
+    let made = mds.create_snapshot(request).await?;
     ensure!(made.ready, "{path}@{name} is not ready");
     Ok(())
 }
 
-async fn clone_of(
-    mds: &MdsClient,
-    path: &str,
-    source_snapshot: &str,
-    new_path: &str,
-) -> Result<()> {
-    let (path, source_snapshot, new_path) =
-        (path.to_owned(), source_snapshot.to_owned(), new_path.to_owned());
+async fn clone_of(mds: &MdsClient, path: &str, snapshot: &str, new_path: &str) -> Result<()> {
     let request = m::CloneVolumeRequest {
-        path,
-        source_snapshot,
-        new_path,
+        path: path.to_owned(),
+        source_snapshot: snapshot.to_owned(),
+        new_path: new_path.to_owned(),
         owner: String::new(),
         create_parents: true,
     };
@@ -136,15 +127,9 @@ async fn place(mds: &MdsClient, path: &str) -> Result<()> {
     };
     let grant = mds.attach_volume(request).await?;
     let volume = grant.volume.context("an attach of no volume")?.id;
-    mds.allocate_segment(m::AllocateSegmentRequest {
-        volume,
-        epoch: grant.epoch,
-        layer: grant.layer,
-        index: 0,
-    })
-    .await?;
-    mds.detach_volume(m::DetachVolumeRequest { volume, epoch: grant.epoch, unclean: false })
-        .await?;
+    let (epoch, layer) = (grant.epoch, grant.layer);
+    mds.allocate_segment(m::AllocateSegmentRequest { volume, epoch, layer, index: 0 }).await?;
+    mds.detach_volume(m::DetachVolumeRequest { volume, epoch, unclean: false }).await?;
     Ok(())
 }
 
@@ -198,11 +183,7 @@ pub(crate) async fn record(mds: &MdsClient, volume: u32) -> Result<()> {
 }
 
 /// Times calls, one after the other.
-async fn time<F: Future<Output = Result<()>>>(
-    what: &str,
-    calls: u32,
-    call: impl Fn(u32) -> F,
-) -> Result<Timed> {
+async fn time(what: &str, calls: u32, call: impl AsyncFn(u32) -> Result<()>) -> Result<Timed> {
     let mut took = Vec::with_capacity(calls as usize);
     for n in 0..calls {
         let start = clock::now();
@@ -213,11 +194,8 @@ async fn time<F: Future<Output = Result<()>>>(
 }
 
 fn told(what: &str, took: Vec<Duration>) -> Timed {
-    println!(
-        "{what}: {} calls, the longest took {:.1} ms",
-        took.len(),
-        took.iter().max().map_or(0.0, |t| t.as_secs_f64() * 1e3)
-    );
+    let longest = took.iter().max().map_or(0.0, |t| t.as_secs_f64() * 1e3);
+    println!("{what}: {} calls, the longest took {longest:.1} ms", took.len());
     Timed { what: what.to_owned(), took, is_one_call: true }
 }
 
@@ -248,46 +226,28 @@ fn catching_up(
 /// What changes something.
 async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
     let mds = client.mds();
-    let some = |n: u32| path(n * (volumes / CALLS).max(1));
-    let mut all = vec![
-        time("snapshot", CALLS, |n| async move { snapshot(mds, &some(n), "now").await }).await?,
-    ];
-    let attached =
-        Volume::open(client, &VolumeRef::parse(GOLDEN)?, OpenMode::ReadWrite { steal: false })
-            .await?;
-    all.push(
-        time("snapshot, the volume attached", CALLS, |n| async move {
-            snapshot(mds, GOLDEN, &format!("held-{n}")).await
-        })
-        .await?,
-    );
+    let some = |n| spread(volumes, n);
+    let now = async |n| snapshot(mds, &some(n), "now").await;
+    let mut all = vec![time("snapshot", CALLS, now).await?];
+    let mode = OpenMode::ReadWrite { steal: false };
+    let attached = Volume::open(client, &VolumeRef::parse(GOLDEN)?, mode).await?;
+    let held = async |n| snapshot(mds, GOLDEN, &format!("held-{n}")).await;
+    all.push(time("snapshot, the volume attached", CALLS, held).await?);
     attached.detach().await?;
     let copy = |n: u32| format!("copies/of-snapshot-{n}");
-    all.push(
-        time("clone of a snapshot", CALLS, |n| async move {
-            clone_of(mds, &some(n), "daily-3", &copy(n)).await
-        })
-        .await?,
-    );
+    let of_snapshot = async |n| clone_of(mds, &some(n), "daily-3", &copy(n)).await;
+    all.push(time("clone of a snapshot", CALLS, of_snapshot).await?);
     let live = |n: u32| format!("copies/of-volume-{n}");
-    all.push(
-        time(
-            "clone of a volume",
-            CALLS,
-            |n| async move { clone_of(mds, &some(n), "", &live(n)).await },
-        )
-        .await?,
-    );
-    let remove = |n: u32| async move {
-        Ok(mds
-            .delete_volume(m::DeleteVolumeRequest { path: live(n), owner: String::new() })
-            .await?)
+    let of_volume = async |n| clone_of(mds, &some(n), "", &live(n)).await;
+    all.push(time("clone of a volume", CALLS, of_volume).await?);
+    let remove = async |n| {
+        let request = m::DeleteVolumeRequest { path: live(n), owner: String::new() };
+        Ok(mds.delete_volume(request).await?)
     };
     all.push(time("deletion of a clone", CALLS, remove).await?);
-    let forget = |n: u32| async move {
-        Ok(mds
-            .delete_snapshot(m::DeleteSnapshotRequest { path: some(n), name: "daily-5".to_owned() })
-            .await?)
+    let forget = async |n| {
+        let request = m::DeleteSnapshotRequest { path: some(n), name: "daily-5".to_owned() };
+        Ok(mds.delete_snapshot(request).await?)
     };
     all.push(time("deletion of a snapshot", CALLS, forget).await?);
     Ok(all)
@@ -295,55 +255,35 @@ async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
 
 async fn list_snapshots(mds: &MdsClient, path: &str, least: u32) -> Result<()> {
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await?;
-    ensure!(
-        list.snapshots.len() >= least as usize,
-        "{path} has only {} snapshots",
-        list.snapshots.len()
-    );
+    let count = list.snapshots.len();
+    ensure!(count >= least as usize, "{path} has only {count} snapshots");
     Ok(())
 }
 
 /// What only looks.
 async fn looks(mds: &MdsClient, volumes: u32) -> Result<Vec<Timed>> {
-    let some = |n: u32| path(n * (volumes / CALLS).max(1));
+    let some = |n| spread(volumes, n);
     let info = |n: u32| async move {
         let found = mds.stat_volume(m::StatVolumeRequest { path: some(n) }).await?;
-        ensure!(
-            found.snapshots >= SNAPSHOTS_EACH - 1,
-            "{} has only {} snapshots",
-            found.path,
-            found.snapshots
-        );
+        let count = found.snapshots;
+        ensure!(count >= SNAPSHOTS_EACH - 1, "{} has only {count} snapshots", found.path);
         Ok(())
     };
     let mut all = vec![time("info of a volume", CALLS, info).await?];
     let folder = |n: u32| async move {
         let directory = format!("tenant-{:03}", n % (volumes / FOLDER_VOLUMES).max(1));
-        let page = mds
-            .list_volumes(m::ListVolumesRequest { directory, ..m::ListVolumesRequest::default() })
-            .await?;
-        ensure!(
-            page.volumes.len() == FOLDER_VOLUMES.min(volumes) as usize,
-            "a folder of {} volumes",
-            page.volumes.len()
-        );
+        let request = m::ListVolumesRequest { directory, ..m::ListVolumesRequest::default() };
+        let count = mds.list_volumes(request).await?.volumes.len();
+        ensure!(count == FOLDER_VOLUMES.min(volumes) as usize, "a folder of {count} volumes");
         Ok(())
     };
     all.push(time("list of a folder with 100 volumes", CALLS, folder).await?);
     all.extend(whole_list(mds, volumes).await?);
-    all.push(
-        time("snapshots of a volume that has 10", CALLS, |n| async move {
-            list_snapshots(mds, &some(n), SNAPSHOTS_EACH - 1).await
-        })
-        .await?,
-    );
+    let few = async |n| list_snapshots(mds, &some(n), SNAPSHOTS_EACH - 1).await;
+    all.push(time("snapshots of a volume that has 10", CALLS, few).await?);
     let crowded = format!("snapshots of a volume that has {CROWDED_SNAPSHOTS}");
-    all.push(
-        time(&crowded, CALLS / 4, |_| async move {
-            list_snapshots(mds, CROWDED, CROWDED_SNAPSHOTS).await
-        })
-        .await?,
-    );
+    let many = async |_| list_snapshots(mds, CROWDED, CROWDED_SNAPSHOTS).await;
+    all.push(time(&crowded, CALLS / 4, many).await?);
     Ok(all)
 }
 
@@ -386,12 +326,8 @@ fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
     );
     std::fs::write(&config, text)?;
     let mut snapclone = tied(binary()?);
-    snapclone
-        .args(["snapclone", "--config"])
-        .arg(&config)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
+    snapclone.args(["snapclone", "--config"]).arg(&config);
+    snapclone.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut snapclone = snapclone.spawn().context("start snapclone")?;
     let timed = wait_for("snapclone listens", LIMIT, || Ok(TcpStream::connect(addr).ok()))
         .and_then(|_| {
@@ -404,7 +340,7 @@ fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
                 };
                 Ok(told(what, (0..calls).map(call).collect::<Result<_>>()?))
             };
-            let some = |n: u32| path(n * (volumes / CALLS).max(1));
+            let some = |n| spread(volumes, n);
             let crowded =
                 format!("REST: a page of the snapshots of a volume that has {CROWDED_SNAPSHOTS}");
             Ok(vec![
@@ -418,14 +354,11 @@ fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
 
 fn get(addr: SocketAddr, target: &str) -> Result<()> {
     let mut stream = TcpStream::connect(addr)?;
-    stream.write_all(
-        format!("GET {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\n\r\n").as_bytes(),
-    )?;
+    let request = format!("GET {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    ensure!(
-        answer.starts_with("HTTP/1.1 200") && answer.contains("\"name\""),
-        "GET {target}: {answer}"
-    );
+    let is_list = answer.starts_with("HTTP/1.1 200") && answer.contains("\"name\"");
+    ensure!(is_list, "GET {target}: {answer}");
     Ok(())
 }

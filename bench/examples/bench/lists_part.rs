@@ -2,16 +2,12 @@
 //! that it can be measured without the rest.
 
 use crate::lists::Timed;
-use crate::machine::Environment;
-use crate::markdown::table;
-use std::fmt::Write as _;
+use crate::machine::{Environment, MACHINE_FACTS};
+use crate::markdown::{Column, fixed, table};
 use std::time::Duration;
 
 /// What a single call may take.
 const BAR: Duration = Duration::from_millis(50);
-/// Facts about the machine and the build; the others are about loads that this part does not have.
-pub(crate) const FACTS: [&str; 7] =
-    ["date", "CPU", "memory", "kernel", "virtual machine", "disk", "Ogee"];
 
 const HOW: &str = "\
 One client makes one call after the other, of three MDS nodes that share one disk and the CPUs with it and with three chunkservers. Every second volume is a clone of one
@@ -37,37 +33,20 @@ fn verdict(timed: &Timed) -> String {
     }
 }
 
-/// The generated part.
-#[must_use]
 pub(crate) fn generated(environment: &Environment, recorded: (u32, u32), all: &[Timed]) -> String {
     let (volumes, snapshots) = recorded;
-    let mut text = format!(
-        "## Calls of the control plane, {volumes} volumes and {snapshots} snapshots recorded\n\n"
-    );
-    for (name, value) in environment.facts.iter().filter(|(name, _)| FACTS.contains(&name.as_str()))
-    {
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "- {name}: {value}");
-    }
-    text.push('\n');
-    text.push_str(HOW);
-    let ms = |took: Duration| format!("{:.1}", took.as_secs_f64() * 1e3);
-    let row = |timed: &Timed| {
-        let at = |percent| ms(percentile(&timed.took, percent));
-        vec![
-            timed.what.clone(),
-            timed.took.len().to_string(),
-            at(50),
-            at(99),
-            at(100),
-            verdict(timed),
-        ]
-    };
-    text.push_str(&table(
-        &["call", "calls", "p50 ms", "p99 ms", "longest", ""],
-        &all.iter().map(row).collect::<Vec<_>>(),
-    ));
-    text
+    let title =
+        format!("Calls of the control plane, {volumes} volumes and {snapshots} snapshots recorded");
+    let ms = |timed: &Timed, at| fixed(percentile(&timed.took, at).as_secs_f64() * 1e3, 1);
+    let columns: &[Column<'_, Timed>] = &[
+        ("call", &|timed| timed.what.clone()),
+        ("calls", &|timed| timed.took.len().to_string()),
+        ("p50 ms", &|timed| ms(timed, 50)),
+        ("p99 ms", &|timed| ms(timed, 99)),
+        ("longest", &|timed| ms(timed, 100)),
+        ("", &verdict),
+    ];
+    environment.heading(&title, |name| MACHINE_FACTS.contains(&name)) + HOW + &table(all, columns)
 }
 
 #[cfg(test)]

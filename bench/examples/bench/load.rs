@@ -3,19 +3,14 @@
 /// What a load does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pattern {
-    /// Random reads.
     RandomRead,
-    /// Random writes.
     RandomWrite,
-    /// Sequential reads.
     SequentialRead,
-    /// Sequential writes.
     SequentialWrite,
 }
 
 impl Pattern {
     /// In the words of fio and of `ogee bench`.
-    #[must_use]
     pub(crate) const fn rw(self) -> &'static str {
         match self {
             Self::RandomRead => "randread",
@@ -25,19 +20,15 @@ impl Pattern {
         }
     }
 
-    /// Whether it writes.
-    #[must_use]
     pub(crate) const fn writes(self) -> bool {
         matches!(self, Self::RandomWrite | Self::SequentialWrite)
     }
 }
 
-/// One load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Load {
     /// Its name in reports.
     pub(crate) name: &'static str,
-    /// What it does.
     pub(crate) pattern: Pattern,
     /// Bytes of an IO.
     pub(crate) block_bytes: u32,
@@ -47,14 +38,8 @@ pub(crate) struct Load {
     pub(crate) jobs: u16,
 }
 
-const fn load(
-    name: &'static str,
-    pattern: Pattern,
-    block_bytes: u32,
-    depth: u16,
-    jobs: u16,
-) -> Load {
-    Load { name, pattern, block_bytes, depth, jobs }
+const fn load(name: &'static str, pattern: Pattern, bytes: u32, depth: u16, jobs: u16) -> Load {
+    Load { name, pattern, block_bytes: bytes, depth, jobs }
 }
 
 /// 4 KiB random writes, 32 in flight.

@@ -5,6 +5,10 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
 
+/// Facts about the machine and the build. The others are about loads.
+pub(crate) const MACHINE_FACTS: [&str; 7] =
+    ["date", "CPU", "memory", "kernel", "virtual machine", "disk", "Ogee"];
+
 /// Lines of `name: value`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Environment {
@@ -20,7 +24,6 @@ fn first_line(program: &str, arguments: &[&str]) -> String {
 }
 
 /// Today and now, as in `2026-11-22 19:05 UTC`.
-#[must_use]
 pub(crate) fn date() -> String {
     first_line("date", &["-u", "+%Y-%m-%d %H:%M UTC"])
 }
@@ -49,8 +52,14 @@ fn disk(folder: &Path) -> String {
 }
 
 impl Environment {
+    /// The beginning of a part of `BENCHMARKS.md`: its title, and the facts whose names are wanted.
+    pub(crate) fn heading(&self, title: &str, wanted: impl Fn(&str) -> bool) -> String {
+        let facts = self.facts.iter().filter(|(name, _)| wanted(name));
+        let list: String = facts.map(|(name, value)| format!("- {name}: {value}\n")).collect();
+        format!("## {title}\n\n{list}\n")
+    }
+
     /// Of this machine, for a run with these settings.
-    #[must_use]
     pub(crate) fn of(settings: &Settings, repetitions: u32) -> Self {
         let mut facts = vec![];
         let mut fact = |name: &str, value: String| facts.push((name.to_owned(), value));
@@ -61,29 +70,18 @@ impl Environment {
         fact("kernel", first_line("uname", &["-sr"]));
         fact("virtual machine", first_line("systemd-detect-virt", &["--vm"]));
         fact("disk", disk(&settings.folder));
-        fact(
-            "Ogee",
-            format!(
-                "{}, commit {}",
-                first_line(&settings.ogee.display().to_string(), &["--version"]),
-                first_line(
-                    "git",
-                    &["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"]
-                )
-            ),
-        );
+        let version = first_line(&settings.ogee.display().to_string(), &["--version"]);
+        let describe = ["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"];
+        fact("Ogee", format!("{version}, commit {}", first_line("git", &describe)));
         fact("Ceph", first_line("ceph", &["--version"]));
-        fact("qemu-storage-daemon", first_line("qemu-storage-daemon", &["--version"]));
-        fact("qemu-nbd", first_line("qemu-nbd", &["--version"]));
-        fact("fio", first_line("fio", &["--version"]));
+        for program in ["qemu-storage-daemon", "qemu-nbd", "fio"] {
+            fact(program, first_line(program, &["--version"]));
+        }
         fact("working set", format!("{} MiB on every system", settings.size >> 20));
-        fact(
-            "one run",
-            format!(
-                "{} s after {} s of ramp; {repetitions} interleaved repetitions",
-                settings.runtime, settings.ramp
-            ),
-        );
+        let Settings { runtime, ramp, .. } = settings;
+        let run =
+            format!("{runtime} s after {ramp} s of ramp; {repetitions} interleaved repetitions");
+        fact("one run", run);
         let priority = if settings.realtime { "SCHED_RR 1" } else { "as every other process" };
         fact("priority of measured processes", priority.to_owned());
         Self { facts: facts.into_iter().filter(|(_, value)| !value.is_empty()).collect() }

@@ -21,6 +21,7 @@
 //! left behind but `target/bench.json`, the plots and `BENCHMARKS.md`.
 
 mod bars;
+mod bed;
 mod boots;
 mod ceph;
 mod fio;
@@ -39,6 +40,7 @@ mod raw;
 mod recovery;
 mod row;
 mod scale;
+mod server;
 mod system;
 mod usage;
 mod vhost;
@@ -49,11 +51,13 @@ use generator::{Settings, realtime_is_permitted};
 use machine::Environment;
 use ogee_common::clock;
 use ogee_vm_tests::{cluster, places};
-use row::{FOREIGN_MAX, Head, Row, Run};
+use row::{FOREIGN_MAX, Row, Run};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use system::{Group, Point};
 
+const ROWS_FILE: &str = "target/bench.json";
+const ENVIRONMENT_FILE: &str = "target/bench-environment.json";
 /// How often a disturbed run is made at most.
 const TRIES: u32 = 3;
 /// After this time `--quick` repeats nothing any more, so that it ends in time on a busy machine as
@@ -114,19 +118,11 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn rows_file() -> PathBuf {
-    root().join("target/bench.json")
-}
-
-fn environment_file() -> PathBuf {
-    root().join("target/bench-environment.json")
-}
-
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     if arguments.report_only {
-        let environment = serde_json::from_str(&std::fs::read_to_string(environment_file())?)?;
-        let rows = read_rows()?;
+        let text = std::fs::read_to_string(root().join(ENVIRONMENT_FILE))?;
+        let (environment, rows) = (serde_json::from_str(&text)?, read_rows()?);
         return report(&environment, &rows, &rows);
     }
     // Removed, with all data, when it is dropped or this process dies.
@@ -143,10 +139,8 @@ fn main() -> Result<()> {
     let environment = Environment::of(&settings, repetitions);
     if let Some(volumes) = arguments.lists {
         let all = lists::measure(volumes)?;
-        return part(
-            markdown::LISTS,
-            &lists_part::generated(&environment, (volumes, volumes * lists::SNAPSHOTS_EACH), &all),
-        );
+        let recorded = (volumes, volumes * lists::SNAPSHOTS_EACH);
+        return part(markdown::LISTS, &lists_part::generated(&environment, recorded, &all));
     }
     if let Some(rounds) = arguments.boots {
         let (delay_ms, all) = boots::measure(rounds)?;
@@ -162,8 +156,8 @@ fn main() -> Result<()> {
     let save = |now: Vec<Row>| -> Result<Vec<Row>> {
         let rows = row::merge(earlier.clone(), now);
         std::fs::create_dir_all(root().join("target"))?;
-        std::fs::write(rows_file(), serde_json::to_string_pretty(&rows)?)?;
-        std::fs::write(environment_file(), serde_json::to_string_pretty(&environment)?)?;
+        std::fs::write(root().join(ROWS_FILE), serde_json::to_string_pretty(&rows)?)?;
+        std::fs::write(root().join(ENVIRONMENT_FILE), serde_json::to_string_pretty(&environment)?)?;
         Ok(rows)
     };
     let mut plan = plan(&arguments);
@@ -175,18 +169,13 @@ fn main() -> Result<()> {
     let start = clock::now();
     let repeats_until = repeats_until(&arguments);
     for repetition in 1..=repetitions {
-        for entry in plan
-            .iter_mut()
-            .filter(|entry| entry.failure.is_none() && entry.group.turns() >= repetition)
-        {
-            println!(
-                "[{:>4} s] repetition {repetition} of {repetitions}: {}",
-                start.elapsed().as_secs(),
-                entry.group.what()
-            );
+        let takes_part = |e: &&mut Entry| e.failure.is_none() && e.group.turns() >= repetition;
+        for entry in plan.iter_mut().filter(takes_part) {
+            let (seconds, what) = (start.elapsed().as_secs(), entry.group.what());
+            println!("[{seconds:>4} s] repetition {repetition} of {repetitions}: {what}");
             let tries = if start.elapsed() > repeats_until { 1 } else { TRIES };
             if let Err(error) = entry.take_turn(&settings, repetition.into(), tries) {
-                eprintln!("{}: left out from here on: {error:#}", entry.group.what());
+                eprintln!("{what}: left out from here on: {error:#}");
                 entry.failure = Some(error);
             }
         }
@@ -219,7 +208,7 @@ fn repeats_until(arguments: &Arguments) -> Duration {
 }
 
 fn read_rows() -> Result<Vec<Row>> {
-    let path = rows_file();
+    let path = root().join(ROWS_FILE);
     let text =
         std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
     serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))
@@ -232,36 +221,25 @@ fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
     let (of_nbd, others): (Vec<Row>, Vec<Row>) = others.into_iter().partition(nbd_part::has);
     let path = root().join("BENCHMARKS.md");
     let mut text = std::fs::read_to_string(&path).ok();
+    let mut put = |part, new: String| text = Some(markdown::file(text.as_deref(), part, &new));
     if now.iter().any(|row| !nbd_part::has(row) && !scale::has(row)) {
         plots::write(&root().join("docs/bench"), &others)?;
-        text = Some(markdown::file(
-            text.as_deref(),
-            markdown::MAIN,
-            &markdown::generated(environment, &others),
-        ));
+        put(markdown::MAIN, markdown::generated(environment, &others));
     }
     if now.iter().any(nbd_part::has) {
-        text = Some(markdown::file(
-            text.as_deref(),
-            markdown::NBD,
-            &nbd_part::generated(environment, &of_nbd),
-        ));
+        put(markdown::NBD, nbd_part::generated(environment, &of_nbd));
     }
     if now.iter().any(scale::has) {
         scale::part::plot(&root().join("docs/bench"), &of_scale)?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let part = scale::part::generated(environment, &of_scale, u32::try_from(cores)?.into());
-        text = Some(markdown::file(text.as_deref(), markdown::SCALE, &part));
+        put(markdown::SCALE, part);
     }
     std::fs::write(&path, text.unwrap_or_default())
         .with_context(|| format!("write {}", path.display()))?;
-    for verdict in bars::judge(rows)
-        .iter()
-        .chain(&bars::judge_nbd(rows))
-        .chain(&bars::judge_all(scale::bars(), rows))
-        .filter(|v| v.measured.is_some())
-    {
-        let measured = verdict.measured.as_deref().unwrap_or("-");
+    let all = [bars::judge(rows), bars::judge_nbd(rows), bars::judge_all(scale::bars(), rows)];
+    for verdict in all.iter().flatten() {
+        let Some(measured) = &verdict.measured else { continue };
         println!("{:<90} bar {:>9}  {measured:>9}  {}", verdict.what, verdict.bar, verdict.verdict);
     }
     println!("written: target/bench.json, BENCHMARKS.md, docs/bench/");
@@ -281,11 +259,9 @@ fn groups(quick: bool, only: &[String]) -> Vec<Box<dyn Group>> {
     }
     if !quick {
         all.push(Box::new(ceph::Ceph::default()));
-        for kind in [vhost::Kind::QsdFile, vhost::Kind::OgeeNull, vhost::Kind::QsdNull] {
-            all.push(Box::new(vhost::Vhost::new(kind)));
-        }
-        for kind in [nbd::Kind::Ogee, nbd::Kind::QemuCached, nbd::Kind::QemuDirect] {
-            all.push(Box::new(nbd::Nbd::new(kind)));
+        let devices = [vhost::QSD_OVER_A_FILE, vhost::OGEE_OVER_NOTHING, vhost::QSD_OVER_NOTHING];
+        for program in devices.into_iter().chain([nbd::OGEE, nbd::QEMU, nbd::QEMU_UNCACHED]) {
+            all.push(Box::new(server::Server::new(program)));
         }
     }
     if has_scale(only) {
@@ -342,14 +318,7 @@ impl Entry {
     fn rows(&self) -> Vec<Row> {
         let date = machine::date();
         let measured = self.series.iter().filter(|one| !one.runs.is_empty());
-        let row = |one: &Series| {
-            row::row(
-                &Head { system: one.point.system.to_owned(), load: one.point.load },
-                &one.runs,
-                &date,
-            )
-        };
-        measured.map(row).collect()
+        measured.map(|one| row::row(&one.point, &one.runs, &date)).collect()
     }
 }
 
@@ -380,7 +349,7 @@ fn undisturbed(
 }
 
 fn summary(run: &Run) -> String {
-    let cpu = run.cpu_total().map_or_else(|| "-".to_owned(), |us| format!("{us:.1}"));
+    let cpu = markdown::fixed(run.cpu_total(), 1);
     let figures: String =
         run.figures.iter().map(|(name, value)| format!("  {name} {value:.3}")).collect();
     format!(

@@ -3,39 +3,23 @@
 
 use crate::bars::{Verdict, judge, ratio};
 use crate::ceph::CEPH_NOCACHE;
-use crate::load::{DISK_LOADS, NULL_LOADS};
+use crate::load::{DISK_LOADS, Load, NULL_LOADS};
 use crate::machine::Environment;
 use crate::ogee::{OGEE, OGEE_VHOST};
 use crate::raw::RAW;
 use crate::row::{DiskCount, Row};
-use std::fmt::Write as _;
 
-/// A generated part.
+/// A generated part, by the name in its marks.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Part {
-    begin: &'static str,
-    end: &'static str,
-}
+pub(crate) struct Part(&'static str);
 
-/// All but what is below.
-pub(crate) const MAIN: Part =
-    Part { begin: "<!-- make bench: begin -->", end: "<!-- make bench: end -->" };
-/// `nbd_part.rs`.
-pub(crate) const NBD: Part =
-    Part { begin: "<!-- make bench, NBD: begin -->", end: "<!-- make bench, NBD: end -->" };
-/// `boots.rs`.
-pub(crate) const BOOTS: Part =
-    Part { begin: "<!-- make bench-boots: begin -->", end: "<!-- make bench-boots: end -->" };
-/// `lists_part.rs`.
-pub(crate) const LISTS: Part =
-    Part { begin: "<!-- make bench-lists: begin -->", end: "<!-- make bench-lists: end -->" };
-/// `recovery.rs`.
-pub(crate) const RECOVERY: Part =
-    Part { begin: "<!-- make bench-recovery: begin -->", end: "<!-- make bench-recovery: end -->" };
-
-/// `scale/part.rs`.
-pub(crate) const SCALE: Part =
-    Part { begin: "<!-- make bench, scaling: begin -->", end: "<!-- make bench, scaling: end -->" };
+/// All but the parts below.
+pub(crate) const MAIN: Part = Part("make bench");
+pub(crate) const NBD: Part = Part("make bench, NBD");
+pub(crate) const BOOTS: Part = Part("make bench-boots");
+pub(crate) const LISTS: Part = Part("make bench-lists");
+pub(crate) const RECOVERY: Part = Part("make bench-recovery");
+pub(crate) const SCALE: Part = Part("make bench, scaling");
 
 const INTRODUCTION: &str = "\
 # Benchmarks
@@ -74,133 +58,120 @@ others; `on disk` is the disk's count of both on every system.
 
 ";
 
-/// The generated part.
-#[must_use]
 pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
-    let mut text = String::from("## Measured\n\n");
-    for (name, value) in &environment.facts {
-        // Writing to a String cannot fail, here and below.
-        let _ = writeln!(text, "- {name}: {value}");
-    }
-    text.push('\n');
+    let mut text = environment.heading("Measured", |_| true);
     text.push_str(HOW);
     text.push_str("### Bars\n\n");
     text.push_str(&bars_table(&judge(rows)));
     text.push_str("\nBars that `make bench-scale` measures: idle groups, longest IO at a kill or a hang, first writes on a clone, stall at a snapshot, tail.\n");
-    let loads = DISK_LOADS.iter().chain(&NULL_LOADS);
-    for load in loads {
-        let of: Vec<&Row> = rows.iter().filter(|row| row.load == load.name).collect();
-        if !of.is_empty() {
-            let _ = write!(text, "\n### {}\n\n{}", load.name, load_table(&of));
-        }
-    }
+    text.push_str(&by_load(DISK_LOADS.iter().chain(&NULL_LOADS), rows, load_table));
     text.push_str(&marks(rows));
     text.push_str("\nPlots: ![IOPS](docs/bench/iops.svg) ![latency](docs/bench/latency.svg) ![CPU](docs/bench/cpu.svg)\n");
     text
 }
 
-/// What a reader must know of these rows; empty if there is nothing.
-#[must_use]
-pub(crate) fn marks(rows: &[Row]) -> String {
-    let of = |row: &Row| {
-        row.marks
-            .iter()
-            .map(|mark| format!("- {} {}: {mark}\n", row.system, row.load))
-            .collect::<String>()
+/// A table with a title for each of the loads that has rows.
+pub(crate) fn by_load<'a>(
+    loads: impl Iterator<Item = &'a Load>,
+    rows: &[Row],
+    table: fn(&[&Row]) -> String,
+) -> String {
+    let section = |load: &Load| {
+        let of: Vec<&Row> = rows.iter().filter(|row| row.load == load.name).collect();
+        (!of.is_empty()).then(|| format!("\n### {}\n\n{}", load.name, table(&of)))
     };
-    let all: String = rows.iter().map(of).collect();
+    loads.filter_map(section).collect()
+}
+
+/// What a reader must know of these rows; empty if there is nothing.
+pub(crate) fn marks(rows: &[Row]) -> String {
+    let marks = rows.iter().flat_map(|row| row.marks.iter().map(move |mark| (row, mark)));
+    let all: String =
+        marks.map(|(row, mark)| format!("- {} {}: {mark}\n", row.system, row.load)).collect();
     if all.is_empty() { all } else { format!("\n### Marks\n\n{all}") }
 }
 
-/// A table with a head; the first column is text, the others are figures.
-#[must_use]
-pub(crate) fn table(head: &[&str], rows: &[Vec<String>]) -> String {
-    let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
-    let head: Vec<String> = head.iter().map(|&cell| cell.to_owned()).collect();
-    let rule =
-        (0..head.len()).map(|i| if i == 0 { "---" } else { "--:" }).collect::<Vec<_>>().join(" | ");
-    let body: String = rows.iter().map(|row| line(row)).collect();
-    format!("{}| {rule} |\n{body}", line(&head))
+/// The head of a column, and how an item is shown in it.
+pub(crate) type Column<'a, T> = (&'a str, &'a dyn Fn(&T) -> String);
+
+/// A table with a line for each item.
+pub(crate) fn table<T>(items: &[T], columns: &[Column<'_, T>]) -> String {
+    let head: Vec<&str> = columns.iter().map(|(head, _)| *head).collect();
+    let cells = |item| columns.iter().map(|(_, show)| show(item)).collect();
+    grid(&head.join(" | "), &items.iter().map(cells).collect::<Vec<_>>())
 }
 
-/// The table of bars.
-#[must_use]
+/// A table of ready cells under a head like `a | b`. The first column is text, the others are
+/// figures.
+pub(crate) fn grid(head: &str, lines: &[Vec<String>]) -> String {
+    let rule = " --: |".repeat(head.matches('|').count());
+    let body: String = lines.iter().map(|cells| format!("| {} |\n", cells.join(" | "))).collect();
+    format!("| {head} |\n| --- |{rule}\n{body}")
+}
+
 pub(crate) fn bars_table(verdicts: &[Verdict]) -> String {
-    let row = |v: &Verdict| {
-        let measured = v.measured.clone().unwrap_or_else(|| "-".to_owned());
-        vec![v.what.clone(), v.bar.clone(), v.aim.clone(), measured, v.verdict.clone()]
-    };
-    table(&["what", "bar", "aim", "measured", ""], &verdicts.iter().map(row).collect::<Vec<_>>())
+    let columns: &[Column<'_, Verdict>] = &[
+        ("what", &|v| v.what.clone()),
+        ("bar", &|v| v.bar.clone()),
+        ("aim", &|v| v.aim.clone()),
+        ("measured", &|v| v.measured.clone().unwrap_or_else(dash)),
+        ("", &|v| v.verdict.clone()),
+    ];
+    table(verdicts, columns)
 }
 
 fn load_table(rows: &[&Row]) -> String {
-    let iops_of = |system: &str| rows.iter().find(|row| row.system == system).map(|row| row.iops);
-    let (ceph, raw) = (iops_of(CEPH_NOCACHE), iops_of(RAW));
-    let head = [
-        "system",
-        "IOPS",
-        "min",
-        "max",
-        "MB/s",
-        "x Ceph",
-        "x raw",
-        "mean us",
-        "p50",
-        "p99",
-        "p99.9",
-        "CPU us/IO",
-        "of it daemons",
-        "flushes/1000",
-        "bytes/byte",
-        "on disk",
-        "memory MB",
-        "foreign",
-        "runs",
-    ];
-    let cells = |row: &&Row| {
-        let against = |peer: Option<f64>| {
-            peer.filter(|p| *p > 0.0).map_or_else(dash, |p| ratio(row.iops / p))
-        };
-        let system = if row.system == OGEE || row.system == OGEE_VHOST {
-            format!("**{}**", row.system)
-        } else {
-            row.system.clone()
-        };
-        let disk =
-            |d: DiskCount| format!("{:.0}, {:.2}", d.flushes_per_1000, d.write_amplification);
-        vec![
-            system,
-            thousands(row.iops),
-            thousands(row.iops_min),
-            thousands(row.iops_max),
-            format!("{:.0}", row.bytes_per_second() / 1e6),
-            against(ceph),
-            against(raw),
-            format!("{:.1}", row.mean_us),
-            format!("{:.1}", row.p50_us),
-            format!("{:.1}", row.p99_us),
-            format!("{:.1}", row.p999_us),
-            row.cpu_us_per_io.map_or_else(dash, |v| format!("{v:.2}")),
-            row.daemon_cpu().map_or_else(dash, |v| format!("{v:.2}")),
-            row.flushes_per_1000.map_or_else(dash, |v| format!("{v:.0}")),
-            row.write_amplification.map_or_else(dash, |v| format!("{v:.2}")),
-            row.disk.map_or_else(dash, disk),
-            row.rss_bytes.map_or_else(dash, |v| (v >> 20).to_string()),
-            format!("{:.0} %", row.foreign_cpu * 100.0),
-            format!("{}{}", row.runs, if row.marks.is_empty() { "" } else { " (!)" }),
-        ]
+    let against = |row: &Row, peer: &str| {
+        let peer = rows.iter().find(|row| row.system == peer).filter(|peer| peer.iops > 0.0);
+        peer.map_or_else(dash, |peer| ratio(row.iops / peer.iops))
     };
-    table(&head, &rows.iter().map(cells).collect::<Vec<_>>())
+    let is_ours = |row: &Row| row.system == OGEE || row.system == OGEE_VHOST;
+    let disk = |d: DiskCount| format!("{:.0}, {:.2}", d.flushes_per_1000, d.write_amplification);
+    let columns: &[Column<'_, &Row>] = &[
+        ("system", &|r| if is_ours(r) { format!("**{}**", r.system) } else { r.system.clone() }),
+        ("IOPS", &|r| thousands(r.iops)),
+        ("min", &|r| thousands(r.iops_min)),
+        ("max", &|r| thousands(r.iops_max)),
+        ("MB/s", &|r| fixed(r.bytes_per_second() / 1e6, 0)),
+        ("x Ceph", &|r| against(r, CEPH_NOCACHE)),
+        ("x raw", &|r| against(r, RAW)),
+        ("mean us", &|r| fixed(r.mean_us, 1)),
+        ("p50", &|r| fixed(r.p50_us, 1)),
+        ("p99", &|r| fixed(r.p99_us, 1)),
+        ("p99.9", &|r| fixed(r.p999_us, 1)),
+        ("CPU us/IO", &|r| fixed(r.cpu_us_per_io, 2)),
+        ("of it daemons", &|r| fixed(r.daemon_cpu(), 2)),
+        ("flushes/1000", &|r| fixed(r.flushes_per_1000, 0)),
+        ("bytes/byte", &|r| fixed(r.write_amplification, 2)),
+        ("on disk", &|r| r.disk.map_or_else(dash, disk)),
+        ("memory MB", &|r| r.rss_bytes.map_or_else(dash, |v| (v >> 20).to_string())),
+        ("foreign", &|r| percent(r.foreign_cpu)),
+        ("runs", &|r| marked_runs(r)),
+    ];
+    table(rows, columns)
+}
+
+/// The number of runs, with a sign if the row has marks.
+pub(crate) fn marked_runs(row: &Row) -> String {
+    format!("{}{}", row.runs, if row.marks.is_empty() { "" } else { " (!)" })
+}
+
+/// A figure with so many digits behind the point, or a dash.
+pub(crate) fn fixed(value: impl Into<Option<f64>>, digits: usize) -> String {
+    value.into().map_or_else(dash, |value| format!("{value:.digits$}"))
+}
+
+/// A share from 0 to 1 in per cent.
+pub(crate) fn percent(share: f64) -> String {
+    format!("{:.0} %", share * 100.0)
 }
 
 /// What stands for a figure that was not measured.
-#[must_use]
 pub(crate) fn dash() -> String {
     "-".to_owned()
 }
 
 /// A rounded number with commas.
-#[must_use]
 pub(crate) fn thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let lead = digits.len() % 3;
@@ -213,12 +184,12 @@ pub(crate) fn thousands(value: f64) -> String {
 
 /// The whole file: `generated` in the place of what was between the marks of the part, or at the
 /// end.
-#[must_use]
-pub(crate) fn file(earlier: Option<&str>, Part { begin, end }: Part, generated: &str) -> String {
+pub(crate) fn file(earlier: Option<&str>, Part(name): Part, generated: &str) -> String {
+    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
     let part = format!("{begin}\n{generated}{end}\n");
     let Some(earlier) = earlier else { return format!("{INTRODUCTION}{part}") };
     let end_len = end.len();
-    match (earlier.find(begin), earlier.find(end)) {
+    match (earlier.find(&begin), earlier.find(&end)) {
         (Some(begin), Some(end)) if begin < end => {
             let after = earlier[end + end_len..].trim_start_matches('\n');
             let gap = if after.is_empty() { "" } else { "\n" };
@@ -260,7 +231,7 @@ mod tests {
 
     #[test]
     fn a_table_has_a_rule_below_its_head() {
-        let text = table(&["a", "b"], &[vec!["x".to_owned(), "1".to_owned()]]);
+        let text = table::<u8>(&[1], &[("a", &|_| "x".to_owned()), ("b", &|n| n.to_string())]);
         assert_eq!(text, "| a | b |\n| --- | --: |\n| x | 1 |\n");
     }
 
@@ -288,7 +259,7 @@ mod tests {
         let first = file(None, MAIN, "one\n");
         assert!(
             first.starts_with("# Benchmarks")
-                && first.ends_with(&format!("{}\none\n{}\n", MAIN.begin, MAIN.end))
+                && first.ends_with("<!-- make bench: begin -->\none\n<!-- make bench: end -->\n")
         );
         let edited = format!("{}## By hand\n", first);
         let second = file(Some(&edited), MAIN, "two\n");
@@ -302,7 +273,9 @@ mod tests {
         let both = file(Some(&second), NBD, "three\n");
         assert!(
             both.starts_with(second.trim_end())
-                && both.ends_with(&format!("{}\nthree\n{}\n", NBD.begin, NBD.end))
+                && both.ends_with(
+                    "<!-- make bench, NBD: begin -->\nthree\n<!-- make bench, NBD: end -->\n"
+                )
         );
         assert_eq!(
             file(Some(&both), MAIN, "four\n"),

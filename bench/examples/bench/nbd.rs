@@ -5,12 +5,10 @@
 //! which of the two it takes less CPU differs between reads and writes. Nothing is flushed, so no
 //! write is durable. The volume of a cluster through `ogee nbd serve` is in `ogee.rs`.
 
-use crate::generator::{Settings, Subject};
+use crate::generator::Settings;
 use crate::load::NBD_SMALL;
 use crate::raw;
-use crate::row::{NBD_SERVER, Run};
-use crate::system::{Group, Point, points};
-use crate::usage::Process;
+use crate::server::{Program, Protocol};
 use anyhow::{Context, Result};
 use ogee_vm_tests::vhost::{Readiness, VhostBackend};
 use rustix::fs::{Advice, fadvise};
@@ -29,125 +27,53 @@ const QEMU_CACHED: [&str; 2] = ["--cache=writeback", "--aio=io_uring"];
 /// The way that took least CPU for writes.
 const QEMU_DIRECT: [&str; 2] = ["--cache=none", "--aio=native"];
 
-/// Which server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// Ours.
-    Ogee,
-    /// QEMU's, with the page cache.
-    QemuCached,
-    /// QEMU's, past it.
-    QemuDirect,
-}
-
-/// One server.
-#[derive(Debug)]
-pub(crate) struct Nbd {
-    kind: Kind,
-    server: Option<VhostBackend>,
-}
-
-impl Nbd {
-    /// A server that does not run yet.
-    #[must_use]
-    pub(crate) const fn new(kind: Kind) -> Self {
-        Self { kind, server: None }
-    }
-
-    const fn system(&self) -> &'static str {
-        match self.kind {
-            Kind::Ogee => OGEE_NBD_FILE,
-            Kind::QemuCached => QEMU_NBD_FILE,
-            Kind::QemuDirect => QEMU_NBD_DIRECT,
-        }
-    }
-
-    fn socket(&self, settings: &Settings) -> PathBuf {
-        settings.folder.join(format!("{}.sock", self.system()))
-    }
-
-    fn processes(&self) -> Vec<Process> {
-        self.server
-            .iter()
-            .map(|server| Process { name: NBD_SERVER.to_owned(), pid: server.pid() })
-            .collect()
-    }
-
-    fn serve(&self, settings: &Settings) -> Result<VhostBackend> {
-        let (socket, file) = (self.socket(settings), raw::file(settings));
-        let log = format!("bench-{}", self.system());
-        let how = match self.kind {
-            Kind::Ogee => {
-                return VhostBackend::start(
-                    &log,
-                    &settings.ogee,
-                    &socket,
-                    Readiness::Says,
-                    |command| {
-                        command
-                            .args(["nbd", "serve", "--file"])
-                            .arg(&file)
-                            .arg("--socket")
-                            .arg(&socket);
-                    },
-                );
-            }
-            Kind::QemuCached => QEMU_CACHED,
-            Kind::QemuDirect => QEMU_DIRECT,
-        };
-        // It is ready when there is a socket: not one of an earlier turn.
-        drop(std::fs::remove_file(&socket));
-        VhostBackend::start(&log, Path::new("qemu-nbd"), &socket, Readiness::Socket, |command| {
-            command.args(["--persistent", "--shared=4", "--format=raw"]).args(how);
-            command.arg("--socket").arg(&socket).arg(&file);
+pub(crate) const OGEE: Program = Program {
+    what: "ogee nbd serve over a file",
+    system: OGEE_NBD_FILE,
+    protocol: Protocol::Nbd,
+    loads: &NBD_SMALL,
+    replicas: 1,
+    start: |settings, log, socket| {
+        let file = prepare(settings, true)?;
+        VhostBackend::start(log, &settings.ogee, socket, Readiness::Says, |command| {
+            command.args(["nbd", "serve", "--file"]).arg(&file).arg("--socket").arg(socket);
         })
-    }
+    },
+};
 
-    /// Has the whole file in the page cache, or nothing of it.
-    fn set_page_cache(&self, settings: &Settings) -> Result<()> {
-        let path = raw::file(settings);
-        let doing = || format!("prepare {}", path.display());
-        let mut file = File::open(&path).with_context(doing)?;
-        if self.kind == Kind::QemuDirect {
-            file.sync_all().with_context(doing)?;
-            return fadvise(&file, 0, None, Advice::DontNeed).with_context(doing);
-        }
-        std::io::copy(&mut file, &mut std::io::sink()).map(drop).with_context(doing)
-    }
+pub(crate) const QEMU: Program = Program {
+    what: "qemu-nbd over a file",
+    system: QEMU_NBD_FILE,
+    start: |settings, log, socket| qemu_nbd(&prepare(settings, true)?, QEMU_CACHED, log, socket),
+    ..OGEE
+};
+
+pub(crate) const QEMU_UNCACHED: Program = Program {
+    what: "qemu-nbd over a file, past the page cache",
+    system: QEMU_NBD_DIRECT,
+    start: |settings, log, socket| qemu_nbd(&prepare(settings, false)?, QEMU_DIRECT, log, socket),
+    ..OGEE
+};
+
+fn qemu_nbd(file: &Path, how: [&str; 2], log: &str, socket: &Path) -> Result<VhostBackend> {
+    // It is ready when there is a socket: not one of an earlier turn.
+    drop(std::fs::remove_file(socket));
+    VhostBackend::start(log, Path::new("qemu-nbd"), socket, Readiness::Socket, |command| {
+        command.args(["--persistent", "--shared=4", "--format=raw"]).args(how);
+        command.arg("--socket").arg(socket).arg(file);
+    })
 }
 
-impl Group for Nbd {
-    fn what(&self) -> &'static str {
-        match self.kind {
-            Kind::Ogee => "ogee nbd serve over a file",
-            Kind::QemuCached => "qemu-nbd over a file",
-            Kind::QemuDirect => "qemu-nbd over a file, past the page cache",
-        }
+/// The file, with all of it in the page cache, or nothing of it.
+fn prepare(settings: &Settings, cached: bool) -> Result<PathBuf> {
+    let path = raw::ensure_file(settings)?;
+    let doing = || format!("prepare {}", path.display());
+    let mut file = File::open(&path).with_context(doing)?;
+    if cached {
+        std::io::copy(&mut file, &mut std::io::sink()).with_context(doing)?;
+    } else {
+        file.sync_all().with_context(doing)?;
+        fadvise(&file, 0, None, Advice::DontNeed).with_context(doing)?;
     }
-
-    fn points(&self) -> Vec<Point> {
-        points(self.system(), &NBD_SMALL)
-    }
-
-    fn start(&mut self, settings: &Settings) -> Result<()> {
-        raw::ensure_file(settings)?;
-        self.set_page_cache(settings)?;
-        self.server = Some(self.serve(settings)?);
-        settings.raise(&self.processes())
-    }
-
-    fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let processes = self.processes();
-        let target = ["--nbd-socket".to_owned(), self.socket(settings).display().to_string()];
-        settings.ogee_bench(
-            &point.load,
-            seed,
-            &target,
-            &Subject { processes: &processes, replicas: 1 },
-        )
-    }
-
-    fn stop(&mut self) -> Result<()> {
-        self.server.take().map_or(Ok(()), VhostBackend::stop).context("stop the server")
-    }
+    Ok(path)
 }

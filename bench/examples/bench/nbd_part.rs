@@ -4,9 +4,10 @@
 use crate::bars::judge_nbd;
 use crate::load::{Load, NBD_LARGE, NBD_SMALL};
 use crate::machine::Environment;
-use crate::markdown::{bars_table, dash, marks, table, thousands};
+use crate::markdown::{
+    Column, bars_table, by_load, dash, fixed, marked_runs, marks, percent, table, thousands,
+};
 use crate::row::{CLIENT, Row};
-use std::fmt::Write as _;
 
 /// Facts about what has no part in this.
 const FOREIGN_FACTS: [&str; 2] = ["Ceph", "qemu-storage-daemon"];
@@ -31,7 +32,6 @@ The load generator keeps the depth in flight over one connection with simple rep
 ";
 
 /// Whether a row belongs to this part.
-#[must_use]
 pub(crate) fn has(row: &Row) -> bool {
     loads().any(|load| load.name == row.load)
 }
@@ -40,73 +40,37 @@ fn loads() -> impl Iterator<Item = &'static Load> {
     NBD_LARGE.iter().chain(&NBD_SMALL)
 }
 
-/// The generated part.
-#[must_use]
 pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
-    let mut text = String::from("## NBD beside vhost-blk and qemu-nbd\n\n");
-    for (name, value) in
-        environment.facts.iter().filter(|(name, _)| !FOREIGN_FACTS.contains(&name.as_str()))
-    {
-        // Writing to a String cannot fail, here and below.
-        let _ = writeln!(text, "- {name}: {value}");
-    }
-    text.push('\n');
+    let title = "NBD beside vhost-blk and qemu-nbd";
+    let mut text = environment.heading(title, |name| !FOREIGN_FACTS.contains(&name));
     text.push_str(HOW);
     text.push_str(&bars_table(&judge_nbd(rows)));
-    for load in loads() {
-        let of: Vec<&Row> = rows.iter().filter(|row| row.load == load.name).collect();
-        if !of.is_empty() {
-            let _ = write!(text, "\n### {}\n\n{}", load.name, load_table(&of));
-        }
-    }
-    text.push_str(&marks(rows));
-    text
+    text + &by_load(loads(), rows, load_table) + &marks(rows)
 }
 
 fn load_table(rows: &[&Row]) -> String {
-    let head = [
-        "system",
-        "IOPS",
-        "min",
-        "max",
-        "MiB/s",
-        "mean us",
-        "p50",
-        "p99",
-        "server us/IO",
-        "min",
-        "max",
-        "IOPS/CPU s of server",
-        "all daemons us/IO",
-        "client us/IO",
-        "foreign",
-        "runs",
+    let extreme =
+        |row: &Row, pick: fn(f64, f64) -> f64| row.server_cpu_runs().iter().copied().reduce(pick);
+    let efficiency = |row: &Row| row.server_cpu().filter(|us| *us > 0.0).map(|us| 1e6 / us);
+    let columns: &[Column<'_, &Row>] = &[
+        ("system", &|r| r.system.clone()),
+        ("IOPS", &|r| thousands(r.iops)),
+        ("min", &|r| thousands(r.iops_min)),
+        ("max", &|r| thousands(r.iops_max)),
+        ("MiB/s", &|r| fixed(r.bytes_per_second() / f64::from(1 << 20), 0)),
+        ("mean us", &|r| fixed(r.mean_us, 1)),
+        ("p50", &|r| fixed(r.p50_us, 1)),
+        ("p99", &|r| fixed(r.p99_us, 1)),
+        ("server us/IO", &|r| fixed(r.server_cpu(), 2)),
+        ("min", &|r| fixed(extreme(r, f64::min), 2)),
+        ("max", &|r| fixed(extreme(r, f64::max), 2)),
+        ("IOPS/CPU s of server", &|r| efficiency(r).map_or_else(dash, thousands)),
+        ("all daemons us/IO", &|r| fixed(r.daemon_cpu(), 2)),
+        ("client us/IO", &|r| fixed(r.cpu_us_per_io_by_process.get(CLIENT).copied(), 2)),
+        ("foreign", &|r| percent(r.foreign_cpu)),
+        ("runs", &|r| marked_runs(r)),
     ];
-    let micros = |value: Option<f64>| value.map_or_else(dash, |us| format!("{us:.2}"));
-    let cells = |row: &&Row| {
-        let server = row.server_cpu_runs();
-        let extreme = |pick: fn(f64, f64) -> f64| server.iter().copied().reduce(pick);
-        let efficiency = row.server_cpu().filter(|us| *us > 0.0).map(|us| 1e6 / us);
-        vec![
-            row.system.clone(),
-            thousands(row.iops),
-            thousands(row.iops_min),
-            thousands(row.iops_max),
-            format!("{:.0}", row.bytes_per_second() / f64::from(1 << 20)),
-            format!("{:.1}", row.mean_us),
-            format!("{:.1}", row.p50_us),
-            format!("{:.1}", row.p99_us),
-            micros(row.server_cpu()),
-            micros(extreme(f64::min)),
-            micros(extreme(f64::max)),
-            efficiency.map_or_else(dash, thousands),
-            micros(row.daemon_cpu()),
-            micros(row.cpu_us_per_io_by_process.get(CLIENT).copied()),
-            format!("{:.0} %", row.foreign_cpu * 100.0),
-            format!("{}{}", row.runs, if row.marks.is_empty() { "" } else { " (!)" }),
-        ]
-    };
-    table(&head, &rows.iter().map(cells).collect::<Vec<_>>())
+    table(rows, columns)
 }
 
 #[cfg(test)]

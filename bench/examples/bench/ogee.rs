@@ -5,17 +5,19 @@
 //! `ogee nbd serve` (`ogee-nbd`). It may be attached only once, so each of these daemons runs only
 //! while its own loads do.
 
-use crate::generator::{Settings, Subject};
+use crate::bed::{Bed, REPLICAS};
+use crate::generator::{Settings, Subject, nbd_target, vhost_target};
 use crate::load::{DISK_LOADS, NBD_LARGE, NBD_SMALL};
 use crate::quiet::wait_quiet;
 use crate::row::{NBD_SERVER, Run, VHOST_SERVER};
 use crate::system::{Group, Point, points};
 use crate::usage::Process;
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vhost::{Readiness, VhostBackend};
 use std::path::PathBuf;
+use std::process::Command;
 
 /// Through the SDK.
 pub(crate) const OGEE: &str = "ogee";
@@ -37,13 +39,12 @@ struct FrontEnd {
     socket: PathBuf,
 }
 
-/// The cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Ogee {
     /// The program of an earlier build, which is then its own load generator too.
     baseline: Option<PathBuf>,
     front_end: Option<FrontEnd>,
-    cluster: Option<Cluster>,
+    bed: Bed,
     up: bool,
 }
 
@@ -51,42 +52,28 @@ impl Ogee {
     /// The cluster of the earlier build that `OGEE_OLD_BIN` names, if there is one.
     pub(crate) fn of_baseline() -> Option<Self> {
         let baseline = Some(std::env::var_os("OGEE_OLD_BIN")?.into());
-        Some(Self { baseline, front_end: None, cluster: None, up: false })
-    }
-
-    fn cluster(&self) -> Result<&Cluster> {
-        self.cluster.as_ref().context("the cluster was not started")
-    }
-
-    /// The folder of `ogee dev up`.
-    fn data(&self) -> Result<String> {
-        Ok(self.cluster()?.folder().join("cluster").display().to_string())
+        Some(Self { baseline, front_end: None, bed: Bed::default(), up: false })
     }
 
     fn processes(&self) -> Result<Vec<Process>> {
-        let daemons =
-            self.cluster()?.daemons().iter().map(|d| Process { name: d.name.clone(), pid: d.pid });
-        let front_end = self.front_end.iter().map(|front_end| front_end.process.clone());
-        Ok(daemons.chain(front_end).collect())
+        let mut all = self.bed.processes()?;
+        all.extend(self.front_end.iter().map(|front_end| front_end.process.clone()));
+        Ok(all)
     }
 
     /// Starts the daemon of this system; gives its socket.
     fn serve(&mut self, settings: &Settings, system: &'static str) -> Result<PathBuf> {
-        let cluster = self.cluster.as_mut().context("the cluster was not started")?;
+        let cluster = self.bed.cluster_mut()?;
         let (name, daemon, socket) = if system == OGEE_NBD {
             let (socket, mds) = (cluster.folder().join("bench.nbd"), cluster.mds().join(","));
-            let daemon = VhostBackend::start(
-                "bench-nbd",
-                &settings.ogee,
-                &socket,
-                Readiness::Says,
-                |command| {
-                    command
-                        .env("OGEE_MDS", mds)
-                        .args(["nbd", "serve", VOLUME, "--socket"])
-                        .arg(&socket);
-                },
-            )?;
+            let configure = |command: &mut Command| {
+                command
+                    .env("OGEE_MDS", mds)
+                    .args(["nbd", "serve", VOLUME, "--socket"])
+                    .arg(&socket);
+            };
+            let (program, ready) = (&settings.ogee, Readiness::Says);
+            let daemon = VhostBackend::start("bench-nbd", program, &socket, ready, configure)?;
             (NBD_SERVER, daemon, socket)
         } else {
             let daemon = cluster.serve(VOLUME)?;
@@ -115,18 +102,14 @@ impl Ogee {
         if [OGEE, BASELINE].contains(&point.system) {
             // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
             // wrote.
-            return Ok(vec![VOLUME.to_owned(), "--dir".to_owned(), self.data()?]);
+            return Ok(vec![VOLUME.to_owned(), "--dir".to_owned(), self.bed.folder()?]);
         }
         let socket = match &self.front_end {
             Some(front_end) => front_end.socket.clone(),
             None => self.serve(settings, point.system)?,
         };
-        let socket = socket.display().to_string();
-        if point.system == OGEE_NBD {
-            return Ok(vec!["--nbd-socket".to_owned(), socket]);
-        }
-        let queues = point.load.jobs.to_string();
-        Ok(vec!["--vhost-socket".to_owned(), socket, "--num-queues".to_owned(), queues])
+        let is_nbd = point.system == OGEE_NBD;
+        Ok(if is_nbd { nbd_target(&socket) } else { vhost_target(&socket, &point.load) })
     }
 }
 
@@ -139,8 +122,7 @@ impl Group for Ogee {
         if self.baseline.is_some() {
             return points(BASELINE, &DISK_LOADS);
         }
-        let mut all = points(OGEE, &DISK_LOADS);
-        all.extend(points(OGEE_VHOST, &DISK_LOADS));
+        let mut all = [points(OGEE, &DISK_LOADS), points(OGEE_VHOST, &DISK_LOADS)].concat();
         // What is compared runs one after the other, and the reads come before the writes.
         for (large, small) in NBD_LARGE.into_iter().zip(NBD_SMALL) {
             let compared = [(OGEE_VHOST, large), (OGEE_NBD, large), (OGEE_NBD, small)];
@@ -150,53 +132,29 @@ impl Group for Ogee {
     }
 
     fn start(&mut self, settings: &Settings) -> Result<()> {
-        if let Some(cluster) = &mut self.cluster {
+        if let Some(cluster) = &mut self.bed.cluster {
             cluster.revive()?;
         } else {
-            let cluster = self.cluster.insert(match &self.baseline {
+            self.bed.cluster = Some(match &self.baseline {
                 Some(program) => Cluster::start_of(program, "bench-baseline", 3, 1)?,
                 None => Cluster::start("bench", 3, 1)?,
             });
-            let size = settings.size.to_string();
-            cluster.ok(&["volume", "create", VOLUME, "--size", &size])?;
-            // The reads after the filling are of no interest.
-            cluster.ok(&[
-                "bench",
-                VOLUME,
-                "--prefill",
-                "--rw",
-                "randread",
-                "--runtime",
-                "1",
-                "--ramp",
-                "0",
-                "--json",
-            ])?;
+            self.bed.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
         }
         self.up = true;
-        let processes = self.processes()?;
-        wait_quiet(&processes);
-        settings.raise(&processes)
+        self.bed.settle(settings)
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let target = self.target(settings, point)?;
-        let processes = self.processes()?;
-        let settings = Settings { ogee: self.cluster()?.program().to_owned(), ..settings.clone() };
-        settings.ogee_bench(
-            &point.load,
-            seed,
-            &target,
-            &Subject { processes: &processes, replicas: 3 },
-        )
+        let subject = Subject { processes: &self.processes()?, replicas: REPLICAS };
+        let ogee = self.bed.cluster()?.program().to_owned();
+        Settings { ogee, ..settings.clone() }.ogee_bench(&point.load, seed, &target, &subject)
     }
 
     fn stop(&mut self) -> Result<()> {
         self.end_front_end()?;
-        if std::mem::take(&mut self.up) {
-            self.cluster()?.ok(&["dev", "down", "--dir", &self.data()?])?;
-        }
-        Ok(())
+        if std::mem::take(&mut self.up) { self.bed.down() } else { Ok(()) }
     }
 }
 
@@ -204,9 +162,7 @@ impl Drop for Ogee {
     fn drop(&mut self) {
         // The daemon of the volume first.
         drop(self.front_end.take());
-        if let Some(cluster) = self.cluster.take()
-            && let Err(error) = cluster.shut_down()
-        {
+        if let Err(error) = self.bed.end() {
             eprintln!("{error:#}");
         }
     }

@@ -1,5 +1,6 @@
 //! The plots: one panel per load, one bar per system and figure, as SVG.
 
+use crate::bars::Figure;
 use crate::load::DISK_LOADS;
 use crate::row::Row;
 use anyhow::{Result, anyhow};
@@ -19,9 +20,6 @@ const TOP: i32 = 34;
 const COLORS: [RGBColor; 3] =
     [RGBColor(31, 119, 180), RGBColor(255, 127, 14), RGBColor(214, 39, 40)];
 
-/// A figure of a row with its name.
-type Figure = (&'static str, fn(&Row) -> Option<f64>);
-
 /// What a plot shows.
 #[derive(Debug, Clone, Copy)]
 struct Plot {
@@ -32,31 +30,23 @@ struct Plot {
     logarithmic: bool,
 }
 
-fn known(value: f64) -> Option<f64> {
-    (value > 0.0).then_some(value)
-}
-
 const PLOTS: [Plot; 3] = [
     Plot {
         file: "iops.svg",
         title: "IOPS (more is better)",
-        figures: &[("IOPS", |r| known(r.iops))],
+        figures: &[Figure::Iops],
         logarithmic: false,
     },
     Plot {
         file: "latency.svg",
         title: "Latency, us: p50, p99, p99.9 (logarithmic, less is better)",
-        figures: &[
-            ("p50", |r| known(r.p50_us)),
-            ("p99", |r| known(r.p99_us)),
-            ("p99.9", |r| known(r.p999_us)),
-        ],
+        figures: &[Figure::P50, Figure::P99, Figure::P999],
         logarithmic: true,
     },
     Plot {
         file: "cpu.svg",
         title: "CPU of all processes, us per IO (less is better)",
-        figures: &[("CPU", |r| r.cpu_us_per_io.and_then(known))],
+        figures: &[Figure::Cpu],
         logarithmic: false,
     },
 ];
@@ -75,9 +65,6 @@ pub(crate) struct Panel<'a> {
 }
 
 /// Writes all plots into `folder`, a panel for each load.
-///
-/// # Errors
-/// A file cannot be written.
 pub(crate) fn write(folder: &Path, rows: &[Row]) -> Result<()> {
     let of = |load: &str| {
         rows.iter().filter(|row| row.load == load).map(|row| (row.system.clone(), row)).collect()
@@ -87,9 +74,6 @@ pub(crate) fn write(folder: &Path, rows: &[Row]) -> Result<()> {
 }
 
 /// Writes the plots of `make bench-scale`: the panels in two lines.
-///
-/// # Errors
-/// A file cannot be written.
 pub(crate) fn write_scale(folder: &Path, panels: &[Panel<'_>]) -> Result<()> {
     write_all(folder, &SCALE_PLOTS, panels)
 }
@@ -121,32 +105,28 @@ fn draw_panel(
     plot: &Plot,
     Panel { title, bars: rows }: &Panel<'_>,
 ) -> DrawResult {
-    area.draw(&Text::new(title.clone(), (10, 10), ("sans-serif", 16).into_font().color(&BLACK)))?;
+    let write = |text: &str, at: (i32, i32), size: i32| {
+        area.draw(&Text::new(text.to_owned(), at, ("sans-serif", size).into_font().color(&BLACK)))
+    };
+    write(title, (10, 10), 16)?;
     let (width, height) = area.dim_in_pixel();
     let bars = i32::try_from(rows.len() * plot.figures.len())?.max(1);
     let pitch = ((i32::try_from(height)? - TOP - 10) / bars).clamp(5, 34);
     let room = f64::from(i32::try_from(width)? - LEFT - RIGHT);
     let values: Vec<f64> =
-        rows.iter().flat_map(|(_, row)| plot.figures.iter().filter_map(|(_, f)| f(row))).collect();
+        rows.iter().flat_map(|(_, row)| plot.figures.iter().filter_map(|f| f.of(row))).collect();
     let font = pitch.clamp(8, 14);
     for (i, (name, row)) in rows.iter().enumerate() {
-        for (k, (_, figure)) in plot.figures.iter().enumerate() {
+        for (k, figure) in plot.figures.iter().enumerate() {
             let y = TOP + i32::try_from(i * plot.figures.len() + k)? * pitch;
             if k == 0 {
-                let name =
-                    Text::new(name.clone(), (10, y), ("sans-serif", 13).into_font().color(&BLACK));
-                area.draw(&name)?;
+                write(name, (10, y), 13)?;
             }
-            let Some(value) = figure(row) else { continue };
+            let Some(value) = figure.of(row) else { continue };
             let end = LEFT + pixels(room * share(value, &values, plot.logarithmic));
             let bar = [(LEFT, y), (end, y + (pitch * 4 / 5).max(3))];
             area.draw(&Rectangle::new(bar, COLORS[k % COLORS.len()].filled()))?;
-            let text = crate::markdown::thousands(value);
-            area.draw(&Text::new(
-                text,
-                (end + 4, y),
-                ("sans-serif", font).into_font().color(&BLACK),
-            ))?;
+            write(&crate::markdown::thousands(value), (end + 4, y), font)?;
         }
     }
     Ok(())

@@ -4,16 +4,13 @@
 //! Invariants: every folder of the metadata service is deleted before a recovery, so all that comes
 //! back comes from the chunkservers; a run counts only if it brings back every volume and snapshot.
 
-use crate::lists::{SNAPSHOTS_EACH, prepare, record};
-use crate::lists_part::FACTS;
-use crate::machine::Environment;
-use crate::markdown::table;
+use crate::lists::{SNAPSHOTS_EACH, connect, prepare, record};
+use crate::machine::{Environment, MACHINE_FACTS};
+use crate::markdown::{Column, fixed, table};
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Client, ClusterConfig};
 use ogee_common::clock;
 use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::deadline::wait_for;
-use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -32,9 +29,6 @@ pub(crate) struct Recovered {
 }
 
 /// Loses and recovers the metadata of clusters of several sizes.
-///
-/// # Errors
-/// A command fails, or something does not come back.
 pub(crate) fn measure() -> Result<Vec<Recovered>> {
     VOLUMES.into_iter().map(lose_and_recover).collect()
 }
@@ -42,10 +36,7 @@ pub(crate) fn measure() -> Result<Vec<Recovered>> {
 fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut cluster = Cluster::start("bench-recovery", 3, 1)?;
-    let client = runtime.block_on(Client::connect(ClusterConfig {
-        mds: cluster.mds(),
-        ..ClusterConfig::default()
-    }))?;
+    let client = runtime.block_on(connect(&cluster))?;
     runtime.block_on(async {
         prepare(client.mds()).await?;
         for volume in 0..volumes {
@@ -94,29 +85,14 @@ MDS node and three chunkservers on one machine, and one run.
 
 ";
 
-/// The generated part.
-#[must_use]
 pub(crate) fn generated(environment: &Environment, all: &[Recovered]) -> String {
-    let mut text = "## Recovery of lost metadata\n\n".to_owned();
-    for (name, value) in environment.facts.iter().filter(|(name, _)| FACTS.contains(&name.as_str()))
-    {
-        // Writing to a String cannot fail.
-        let _ = writeln!(text, "- {name}: {value}");
-    }
-    text.push('\n');
-    text.push_str(HOW);
-    let row = |r: &Recovered| {
-        let seconds = r.took.as_secs_f64();
-        vec![
-            r.volumes.to_string(),
-            (r.volumes * SNAPSHOTS_EACH).to_string(),
-            (r.copy_bytes >> 10).to_string(),
-            format!("{seconds:.2}"),
-            format!("{:.2}", seconds * 1e3 / f64::from(r.volumes)),
-        ]
-    };
-    let head =
-        ["volumes", "snapshots", "copy on each chunkserver, KiB", "recovery, s", "ms per volume"];
-    text.push_str(&table(&head, &all.iter().map(row).collect::<Vec<_>>()));
-    text
+    let columns: &[Column<'_, Recovered>] = &[
+        ("volumes", &|r| r.volumes.to_string()),
+        ("snapshots", &|r| (r.volumes * SNAPSHOTS_EACH).to_string()),
+        ("copy on each chunkserver, KiB", &|r| (r.copy_bytes >> 10).to_string()),
+        ("recovery, s", &|r| fixed(r.took.as_secs_f64(), 2)),
+        ("ms per volume", &|r| fixed(r.took.as_secs_f64() * 1e3 / f64::from(r.volumes), 2)),
+    ];
+    let title = "Recovery of lost metadata";
+    environment.heading(title, |name| MACHINE_FACTS.contains(&name)) + HOW + &table(all, columns)
 }

@@ -4,18 +4,18 @@
 //! its runs, each figure by itself; a run that was disturbed is in the row only with a mark that
 //! says so.
 
+use crate::load::Load;
+use crate::system::Point;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One run. Latencies in microseconds.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Run {
     /// IOs completed each second.
     pub(crate) iops: f64,
-    /// Mean latency.
     pub(crate) mean_us: f64,
-    /// Median latency.
     pub(crate) p50_us: f64,
     /// 99 of 100 are as fast.
     pub(crate) p99_us: f64,
@@ -58,7 +58,6 @@ pub(crate) struct DiskCount {
 
 impl Run {
     /// The CPU of an IO, all processes.
-    #[must_use]
     pub(crate) fn cpu_total(&self) -> Option<f64> {
         self.cpu_us_per_io.get(TOTAL).copied()
     }
@@ -73,32 +72,23 @@ pub(crate) const NBD_SERVER: &str = "nbd";
 /// Name of `ogee vhost-blk` of a volume there.
 pub(crate) const VHOST_SERVER: &str = "vhost-blk";
 
-/// Medians over the runs of one load on one system.
+/// Medians over the runs of one load on one system. [`Load`] and [`Run`] explain the fields that
+/// they have too.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Row {
-    /// The system.
     pub(crate) system: String,
-    /// The load.
     pub(crate) load: String,
-    /// Bytes of an IO.
     pub(crate) block_bytes: u32,
-    /// IOs in flight of each job.
     pub(crate) depth: u16,
-    /// Jobs.
     pub(crate) jobs: u16,
-    /// See [`Run`].
     pub(crate) iops: f64,
     /// The slowest run.
     pub(crate) iops_min: f64,
     /// The fastest run.
     pub(crate) iops_max: f64,
-    /// See [`Run`].
     pub(crate) mean_us: f64,
-    /// See [`Run`].
     pub(crate) p50_us: f64,
-    /// See [`Run`].
     pub(crate) p99_us: f64,
-    /// See [`Run`].
     pub(crate) p999_us: f64,
     /// The slowest IO of all runs.
     pub(crate) max_us: f64,
@@ -109,27 +99,21 @@ pub(crate) struct Row {
     /// The same of each run, in order.
     #[serde(default)]
     pub(crate) cpu_us_per_io_runs: BTreeMap<String, Vec<f64>>,
-    /// See [`Run`].
     pub(crate) flushes_per_1000: Option<f64>,
-    /// See [`Run`].
     pub(crate) write_amplification: Option<f64>,
-    /// See [`Run`]; of the last run.
+    /// Of the last run.
     #[serde(flatten)]
     pub(crate) parts: BTreeMap<String, Value>,
-    /// See [`Run`].
     #[serde(default)]
     pub(crate) figures: BTreeMap<String, f64>,
-    /// See [`Run`].
     pub(crate) disk: Option<DiskCount>,
-    /// See [`Run`]; the worst run.
+    /// Of the worst run.
     pub(crate) foreign_cpu: f64,
-    /// See [`Run`].
     pub(crate) rss_bytes: Option<u64>,
     /// Failed IOs of all runs.
     pub(crate) errors: u64,
     /// Seconds of one run.
     pub(crate) seconds: f64,
-    /// How many runs.
     pub(crate) runs: usize,
     /// Their IOPS, in order.
     pub(crate) iops_runs: Vec<f64>,
@@ -141,7 +125,6 @@ pub(crate) struct Row {
 
 impl Row {
     /// CPU of everything but the load generator.
-    #[must_use]
     pub(crate) fn daemon_cpu(&self) -> Option<f64> {
         let client = self.cpu_us_per_io_by_process.get(CLIENT)?;
         self.cpu_us_per_io.map(|total| total - client)
@@ -149,33 +132,25 @@ impl Row {
 
     /// CPU of the process that the load generator talks to, if that is an NBD server or a vhost
     /// daemon of a volume.
-    #[must_use]
     pub(crate) fn server_cpu(&self) -> Option<f64> {
-        [NBD_SERVER, VHOST_SERVER]
-            .iter()
-            .find_map(|name| self.cpu_us_per_io_by_process.get(*name))
-            .copied()
+        of_server(&self.cpu_us_per_io_by_process).copied()
     }
 
     /// The same of each run; empty if it is not known.
-    #[must_use]
     pub(crate) fn server_cpu_runs(&self) -> &[f64] {
-        [NBD_SERVER, VHOST_SERVER]
-            .iter()
-            .find_map(|name| self.cpu_us_per_io_runs.get(*name))
-            .map(Vec::as_slice)
-            .unwrap_or_default()
+        of_server(&self.cpu_us_per_io_runs).map_or(&[], Vec::as_slice)
     }
 
-    /// Bytes each second.
-    #[must_use]
     pub(crate) fn bytes_per_second(&self) -> f64 {
         self.iops * f64::from(self.block_bytes)
     }
 }
 
+fn of_server<T>(by_process: &BTreeMap<String, T>) -> Option<&T> {
+    by_process.get(NBD_SERVER).or_else(|| by_process.get(VHOST_SERVER))
+}
+
 /// The middle value, or the mean of the two middle ones; 0 of none.
-#[must_use]
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut all: Vec<f64> = values.into_iter().collect();
     all.sort_by(f64::total_cmp);
@@ -191,25 +166,18 @@ fn median_of_known(values: impl Iterator<Item = Option<f64>>) -> Option<f64> {
     (!known.is_empty()).then(|| median(known))
 }
 
-/// Which row: what all runs have in common.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Head {
-    /// The system.
-    pub(crate) system: String,
-    /// The load.
-    pub(crate) load: crate::load::Load,
+pub(crate) fn find<'a>(rows: &'a [Row], system: &str, load: &Load) -> Option<&'a Row> {
+    rows.iter().find(|row| row.system == system && row.load == load.name)
 }
 
 /// More foreign CPU than this share of the machine disturbs a run.
 pub(crate) const FOREIGN_MAX: f64 = 0.25;
 
 /// The row of at least one run.
-#[must_use]
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a median of memory sizes
-pub(crate) fn row(head: &Head, runs: &[Run], date: &str) -> Row {
+pub(crate) fn row(&Point { system, load }: &Point, runs: &[Run], date: &str) -> Row {
     let of = |f: fn(&Run) -> f64| median(runs.iter().map(f));
-    let processes: std::collections::BTreeSet<&String> =
-        runs.iter().flat_map(|r| r.cpu_us_per_io.keys()).collect();
+    let processes: BTreeSet<&String> = runs.iter().flat_map(|r| r.cpu_us_per_io.keys()).collect();
     let by_process = || processes.iter().filter(|name| **name != TOTAL);
     let cpu = |name: &str| median_of_known(runs.iter().map(|r| r.cpu_us_per_io.get(name).copied()));
     let cpu_runs = |name: &str| {
@@ -217,16 +185,16 @@ pub(crate) fn row(head: &Head, runs: &[Run], date: &str) -> Row {
     };
     let disk =
         |f: fn(&DiskCount) -> f64| median_of_known(runs.iter().map(|r| r.disk.as_ref().map(f)));
-    let named: std::collections::BTreeSet<&String> =
-        runs.iter().flat_map(|r| r.figures.keys()).collect();
+    let (flushes, bytes) = (disk(|d| d.flushes_per_1000), disk(|d| d.write_amplification));
+    let named: BTreeSet<&String> = runs.iter().flat_map(|r| r.figures.keys()).collect();
     let figure = |name: &&String| median(runs.iter().filter_map(|r| r.figures.get(*name).copied()));
     let rss = median_of_known(runs.iter().map(|r| r.rss_bytes.map(|b| b as f64)));
     Row {
-        system: head.system.clone(),
-        load: head.load.name.to_owned(),
-        block_bytes: head.load.block_bytes,
-        depth: head.load.depth,
-        jobs: head.load.jobs,
+        system: system.to_owned(),
+        load: load.name.to_owned(),
+        block_bytes: load.block_bytes,
+        depth: load.depth,
+        jobs: load.jobs,
         iops: of(|r| r.iops),
         iops_min: runs.iter().map(|r| r.iops).fold(f64::INFINITY, f64::min),
         iops_max: runs.iter().map(|r| r.iops).fold(0.0, f64::max),
@@ -244,12 +212,9 @@ pub(crate) fn row(head: &Head, runs: &[Run], date: &str) -> Row {
         write_amplification: median_of_known(runs.iter().map(|r| r.write_amplification)),
         parts: runs.last().map(|r| r.parts.clone()).unwrap_or_default(),
         figures: named.iter().map(|name| ((*name).clone(), figure(name))).collect(),
-        disk: disk(|d| d.flushes_per_1000).zip(disk(|d| d.write_amplification)).map(
-            |(flushes_per_1000, write_amplification)| DiskCount {
-                flushes_per_1000,
-                write_amplification,
-            },
-        ),
+        disk: flushes
+            .zip(bytes)
+            .map(|(f, b)| DiskCount { flushes_per_1000: f, write_amplification: b }),
         foreign_cpu: runs.iter().map(|r| r.foreign_cpu).fold(0.0, f64::max),
         rss_bytes: rss.map(|b| b as u64),
         errors: runs.iter().map(|r| r.errors).sum(),
@@ -266,11 +231,8 @@ fn marks(runs: &[Run]) -> Vec<String> {
     let failed = runs.iter().filter(|r| r.errors > 0).count();
     let mut marks = vec![];
     if disturbed > 0 {
-        marks.push(format!(
-            "{disturbed} of {} runs with more than {:.0} % foreign CPU",
-            runs.len(),
-            FOREIGN_MAX * 100.0
-        ));
+        let (all, most) = (runs.len(), FOREIGN_MAX * 100.0);
+        marks.push(format!("{disturbed} of {all} runs with more than {most:.0} % foreign CPU"));
     }
     if failed > 0 {
         marks.push(format!("{failed} of {} runs with failed IO", runs.len()));
@@ -280,7 +242,6 @@ fn marks(runs: &[Run]) -> Vec<String> {
 
 /// Rows of this time take the place of those of an earlier time for the same system and load;
 /// others stay.
-#[must_use]
 pub(crate) fn merge(earlier: Vec<Row>, now: Vec<Row>) -> Vec<Row> {
     let is_new =
         |old: &Row| !now.iter().any(|new| (&new.system, &new.load) == (&old.system, &old.load));
@@ -306,8 +267,8 @@ mod tests {
         }
     }
 
-    fn head(system: &str) -> Head {
-        Head { system: system.to_owned(), load: RANDWRITE_D32 }
+    fn head(system: &'static str) -> Point {
+        Point { system, load: RANDWRITE_D32 }
     }
 
     #[test]
@@ -347,7 +308,7 @@ mod tests {
 
     #[test]
     fn new_rows_replace_old_ones_of_the_same_name() {
-        let of = |system: &str, iops, date: &str| row(&head(system), &[run(iops)], date);
+        let of = |system: &'static str, iops, date: &str| row(&head(system), &[run(iops)], date);
         let merged = merge(
             vec![of("a", 1.0, "old"), of("b", 2.0, "old")],
             vec![of("a", 3.0, "new"), of("c", 4.0, "new")],

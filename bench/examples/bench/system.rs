@@ -7,6 +7,7 @@
 //! | `ceph.rs` | Ceph RBD, with and without its client's cache |
 //! | `vhost.rs` | qemu-storage-daemon over a file; null devices of both |
 //! | `nbd.rs` | NBD servers over a file: ours and qemu-nbd |
+//! | `server.rs`, `bed.rs` | what they share: a server behind a socket; a cluster |
 //! | `scale` | Ogee clusters of many shapes |
 //!
 //! Invariants: of several groups only one is up at a time; data of a group stays from one start to
@@ -20,15 +21,12 @@ use anyhow::Result;
 /// One thing to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Point {
-    /// The system.
     pub(crate) system: &'static str,
-    /// The load on it.
     pub(crate) load: Load,
 }
 
 impl Point {
     /// For `--only` and for people.
-    #[must_use]
     pub(crate) fn name(&self) -> String {
         format!("{}/{}", self.system, self.load.name)
     }
@@ -49,9 +47,6 @@ pub(crate) trait Group {
     }
 
     /// Brings it up, the first time with new data, and waits until it serves and is quiet.
-    ///
-    /// # Errors
-    /// It does not come up.
     fn start(&mut self, settings: &Settings) -> Result<()>;
 
     /// Runs one load.
@@ -61,14 +56,10 @@ pub(crate) trait Group {
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run>;
 
     /// Brings it down; its data stays.
-    ///
-    /// # Errors
-    /// It does not go down.
     fn stop(&mut self) -> Result<()>;
 }
 
 /// The points of one system under each of these loads.
-#[must_use]
 pub(crate) fn points(system: &'static str, loads: &[Load]) -> Vec<Point> {
     loads.iter().map(|load| Point { system, load: *load }).collect()
 }

@@ -5,6 +5,7 @@
 //! nor foreign.
 
 use anyhow::{Context, Result};
+use ogee_bench::MachineCpu;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -44,36 +45,11 @@ impl Stat {
     }
 }
 
-/// CPU the machine had and used, in microseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Machine {
-    busy_us: u64,
-    total_us: u64,
-}
-
-impl Machine {
-    fn parse(text: &str) -> Option<Self> {
-        let line = text.lines().find(|line| line.starts_with("cpu "))?;
-        let ticks: Vec<u64> = line
-            .split_whitespace()
-            .skip(1)
-            .take(8)
-            .map(str::parse)
-            .collect::<Result<_, _>>()
-            .ok()?;
-        // user nice system idle iowait irq softirq steal
-        let [user, nice, system, idle, iowait, irq, softirq, steal] = ticks.try_into().ok()?;
-        let busy = user + nice + system + irq + softirq + steal;
-        Some(Self { busy_us: busy * US_PER_TICK, total_us: (busy + idle + iowait) * US_PER_TICK })
-    }
-}
-
 /// What the disk did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Disk {
     /// Cache flushes.
     pub(crate) flushes: u64,
-    /// Bytes written.
     pub(crate) written_bytes: u64,
 }
 
@@ -91,12 +67,8 @@ impl Disk {
         let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
         let block = format!("/sys/dev/block/{major}:{minor}");
         // A partition does not count flushes, its disk does.
-        let disk = if Path::new(&block).join("partition").exists() {
-            format!("{block}/../stat")
-        } else {
-            format!("{block}/stat")
-        };
-        Self::parse(&fs::read_to_string(disk).ok()?)
+        let up = if Path::new(&block).join("partition").exists() { "/.." } else { "" };
+        Self::parse(&fs::read_to_string(format!("{block}{up}/stat")).ok()?)
     }
 }
 
@@ -105,7 +77,6 @@ impl Disk {
 pub(crate) struct Process {
     /// For the report.
     pub(crate) name: String,
-    /// Its id.
     pub(crate) pid: u32,
 }
 
@@ -115,7 +86,7 @@ pub(crate) struct Moment {
     processes: Vec<(String, u64)>,
     me: Stat,
     kernel_us: u64,
-    machine: Machine,
+    machine: MachineCpu,
     disk: Option<Disk>,
 }
 
@@ -134,8 +105,7 @@ impl Moment {
             processes: processes.iter().map(cpu).collect::<Result<_>>()?,
             me: Stat::of(std::process::id()).context("read our own CPU time")?,
             kernel_us: kernel_threads_us(),
-            machine: Machine::parse(&fs::read_to_string("/proc/stat")?)
-                .context("read /proc/stat")?,
+            machine: MachineCpu::now().context("read /proc/stat")?,
             disk: Disk::under(folder),
         })
     }
@@ -161,14 +131,11 @@ pub(crate) struct Used {
     pub(crate) client_us: u64,
     /// Share of the machine's CPU that others took, 0 to 1.
     pub(crate) foreign: f64,
-    /// What the disk did.
     pub(crate) disk: Option<Disk>,
 }
 
 impl Used {
     /// From one moment to a later one. Processes of the same name are added up.
-    #[must_use]
-    #[allow(clippy::cast_precision_loss)] // a share
     pub(crate) fn between(first: &Moment, last: &Moment) -> Self {
         let mut processes_us = BTreeMap::new();
         for ((name, before), (_, after)) in first.processes.iter().zip(&last.processes) {
@@ -189,14 +156,12 @@ impl Used {
     }
 
     /// CPU of the processes, without the client, microseconds.
-    #[must_use]
     pub(crate) fn daemons_us(&self) -> u64 {
         self.processes_us.values().sum()
     }
 }
 
 /// Resident memory of all of them, if all live.
-#[must_use]
 pub(crate) fn rss_bytes(processes: &[Process]) -> Option<u64> {
     let one = |p: &Process| {
         let status = fs::read_to_string(format!("/proc/{}/status", p.pid)).ok()?;
@@ -225,9 +190,9 @@ mod tests {
     #[test]
     fn idle_time_and_waiting_for_disks_are_not_busy() {
         let machine =
-            Machine::parse("cpu  100 5 50 800 40 3 2 10 77 0\ncpu0 1 2 3\n").expect("parsed");
-        assert_eq!(machine, Machine { busy_us: 1_700_000, total_us: 10_100_000 });
-        assert_eq!(Machine::parse("intr 5\n"), None);
+            MachineCpu::parse("cpu  100 5 50 800 40 3 2 10 77 0\ncpu0 1 2 3\n").expect("parsed");
+        assert_eq!(machine, MachineCpu { busy_us: 1_700_000, total_us: 10_100_000 });
+        assert_eq!(MachineCpu::parse("intr 5\n"), None);
     }
 
     #[test]
@@ -243,7 +208,7 @@ mod tests {
             processes: vec![("osd".to_owned(), daemon), ("osd".to_owned(), daemon)],
             me: Stat { is_kernel: false, own_us: 0, children_us },
             kernel_us,
-            machine: Machine { busy_us, total_us },
+            machine: MachineCpu { busy_us, total_us },
             disk: Some(Disk { flushes, written_bytes: 0 }),
         };
         let used = Used::between(&moment(10, 0, 0, 0, 0, 5), &moment(110, 300, 100, 1000, 2000, 9));

@@ -5,7 +5,7 @@
 //! that it is compared with. The clone stands on a volume that was written in full, so that each
 //! page written is one that its parent has.
 
-use super::bed::Bed;
+use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::{RANDWRITE_D1, RANDWRITE_D32};
 use crate::row::Run;
@@ -50,10 +50,8 @@ impl Copies {
                 bed.cluster()?.ok(&["snapshot", "create", &name])
             });
             let run = bed.bench(settings, &point.load, seed, &[VOLUME.to_owned()]);
-            taken
-                .join()
-                .map_err(|_| anyhow::anyhow!("the thread that takes the snapshot panicked"))?
-                .context("take the snapshot")?;
+            let panicked = |_| anyhow::anyhow!("the thread that takes the snapshot panicked");
+            taken.join().map_err(panicked)?.context("take the snapshot")?;
             run
         })
     }
@@ -82,6 +80,7 @@ impl Group for Copies {
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let at_once = Settings { ramp: 0, ..settings.clone() };
+        let origin = [VOLUME.to_owned()];
         let mut run = match (point.system, point.load) {
             (CLONE, load) => {
                 let snapshot = self.snapshot();
@@ -91,10 +90,8 @@ impl Group for Copies {
                 self.bed.bench(&at_once, &load, seed, &[clone])?
             }
             (SNAPSHOT, _) => self.interrupted(settings, point, seed)?,
-            (_, RANDWRITE_D1) => {
-                self.bed.bench(&at_once, &point.load, seed, &[VOLUME.to_owned()])?
-            }
-            (_, load) => self.bed.bench(settings, &load, seed, &[VOLUME.to_owned()])?,
+            (_, RANDWRITE_D1) => self.bed.bench(&at_once, &point.load, seed, &origin)?,
+            (_, load) => self.bed.bench(settings, &load, seed, &origin)?,
         };
         run.figures.insert(LONGEST_S.to_owned(), run.max_us / 1e6);
         Ok(run)

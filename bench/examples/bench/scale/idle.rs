@@ -4,7 +4,7 @@
 //! busiest one, heartbeats to the MDS and upkeep included; the groups alone are measured by
 //! `server/raft/examples/idle.rs`.
 
-use super::bed::Bed;
+use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::IDLE;
 use crate::row::Run;
@@ -47,10 +47,10 @@ impl Idle {
             if records == before {
                 return Ok(());
             }
+            let limit = QUIET_LIMIT.as_secs();
             ensure!(
                 clock::now() < deadline,
-                "the logs of idle copysets still grow after {} s",
-                QUIET_LIMIT.as_secs()
+                "the logs of idle copysets still grow after {limit} s"
             );
             before = records;
             std::thread::sleep(QUIET);
@@ -77,7 +77,6 @@ impl Group for Idle {
         settings.raise(&self.bed.processes()?)
     }
 
-    #[allow(clippy::cast_precision_loss)] // a share for people
     fn run(&mut self, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
         let processes = self.bed.processes()?;
         let (before, start) = (Moment::now(&processes, &settings.folder)?, clock::now());
@@ -87,30 +86,19 @@ impl Group for Idle {
         let used = Used::between(&before, &after);
         let percent = |us: u64| us as f64 / 1e4 / seconds;
         let of = |kind: &str| {
-            used.processes_us
-                .iter()
-                .filter(|(name, _)| name.starts_with(kind))
-                .map(|(_, us)| *us)
-                .max()
+            let named = used.processes_us.iter().filter(|(name, _)| name.starts_with(kind));
+            named.map(|(_, us)| *us).max()
         };
-        let rss = processes
-            .iter()
-            .filter(|p| p.name.starts_with("cs"))
-            .filter_map(|p| rss_bytes(std::slice::from_ref(p)))
-            .max();
+        let chunkservers = processes.iter().filter(|p| p.name.starts_with("cs"));
+        let rss = chunkservers.filter_map(|p| rss_bytes(std::slice::from_ref(p))).max();
         let figures = [
             (CORE_PERCENT, percent(of("cs").context("a chunkserver")?)),
             (MDS_PERCENT, percent(of("mds").context("an MDS")?)),
             (RSS_MIB, rss.context("a chunkserver")? as f64 / f64::from(1 << 20)),
         ];
         let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
-        Ok(Run {
-            seconds,
-            foreign_cpu: used.foreign,
-            rss_bytes: rss_bytes(&processes),
-            figures,
-            ..Run::default()
-        })
+        let (foreign_cpu, rss_bytes) = (used.foreign, rss_bytes(&processes));
+        Ok(Run { seconds, foreign_cpu, rss_bytes, figures, ..Run::default() })
     }
 
     fn stop(&mut self) -> Result<()> {

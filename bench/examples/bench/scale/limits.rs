@@ -12,32 +12,21 @@ use crate::row::Row;
 const FULL: f64 = 0.85;
 
 /// What bounds the fastest of these rows; `None` if there is none.
-#[must_use]
 pub(super) fn of_fastest(rows: &[(String, &Row)], cores: f64) -> Option<String> {
-    let (name, row) = rows
-        .iter()
-        .filter(|(_, row)| row.iops > 0.0)
-        .max_by(|a, b| a.1.iops.total_cmp(&b.1.iops))?;
+    let measured = rows.iter().filter(|(_, row)| row.iops > 0.0);
+    let (name, row) = measured.max_by(|a, b| a.1.iops.total_cmp(&b.1.iops))?;
     let busy = row.iops * row.cpu_us_per_io? / 1e6;
-    let (iops, cpu) = (thousands(row.iops), format!("{busy:.1} of {cores:.0} cores are busy"));
-    let flushes = row
-        .flushes_per_1000
-        .map(|per_1000| row.iops * per_1000 / 1000.0)
-        .filter(|per_second| *per_second > 0.0);
-    Some(match flushes {
-        _ if busy >= FULL * cores => {
-            format!("{iops} a second at {name}, where {cpu}: the processor is the limit")
-        }
+    let flushes = row.flushes_per_1000.map(|per_1000| row.iops * per_1000 / 1000.0);
+    let limit = match flushes.filter(|per_second| *per_second > 0.0) {
+        _ if busy >= FULL * cores => ": the processor".to_owned(),
         Some(flushes) => {
             let us = thousands(1e6 / flushes);
-            format!(
-                "{iops} a second at {name}, where {cpu} and each log is flushed every {us} us, one flush after the other: the flush is the limit"
-            )
+            format!(" and each log is flushed every {us} us, one flush after the other: the flush")
         }
-        None => format!(
-            "{iops} a second at {name}, where {cpu}: the way to the chunkserver and back is the limit"
-        ),
-    })
+        None => ": the way to the chunkserver and back".to_owned(),
+    };
+    let (iops, cpu) = (thousands(row.iops), format!("{busy:.1} of {cores:.0} cores are busy"));
+    Some(format!("{iops} a second at {name}, where {cpu}{limit} is the limit"))
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 //! as small as they may be and are full at both levels; the daemons are started anew at each, and
 //! everything is read once, so that buffers of the filling do not count.
 
-use super::bed::Bed;
+use crate::bed::{Bed, attach, runtime};
 use crate::generator::Settings;
 use crate::load::IDLE;
 use crate::row::Run;
@@ -15,8 +15,7 @@ use crate::system::{Group, Point, points};
 use crate::usage::rss_bytes;
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::name::VolumeRef;
+use ogee_client::BlockDevice;
 use tokio::task::JoinSet;
 
 pub(super) const MEMORY: &str = "scale-memory";
@@ -62,21 +61,8 @@ impl Memory {
 
     /// Touches one page of each MiB from the first to before the last.
     fn touch(&self, (from, to): (u64, u64), touch: Touch) -> Result<()> {
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let config = ClusterConfig {
-            mds: self.bed.cluster()?.mds(),
-            description: "make bench-scale".to_owned(),
-            ..ClusterConfig::default()
-        };
-        runtime.block_on(async {
-            let sdk = Sdk::connect(config).await?;
-            let volume = Volume::open(
-                &sdk,
-                &VolumeRef::parse(VOLUME)?,
-                OpenMode::ReadWrite { steal: false },
-            )
-            .await?;
+        runtime()?.block_on(async {
+            let (_sdk, volume) = attach(self.bed.cluster()?, VOLUME).await?;
             let mut workers = JoinSet::new();
             for worker in 0..DEPTH {
                 let (volume, own) =
@@ -102,7 +88,6 @@ impl Memory {
     }
 
     /// Memory of one chunkserver on average, MiB.
-    #[allow(clippy::cast_precision_loss)] // a size for people
     fn level(&mut self, settings: &Settings, gib: u64) -> Result<f64> {
         self.bed.restart(&[])?;
         self.touch((0, gib * 1024), Touch::Read)?;
@@ -131,13 +116,10 @@ impl Group for Memory {
         self.bed.start(3, &[])?;
         self.make_caches_small()?;
         self.bed.restart(&[])?;
-        self.bed
-            .cluster()?
-            .ok(&["volume", "create", VOLUME, "--size", &format!("{}G", LEVELS_GIB[1])])
-            .map(drop)
+        let size = format!("{}G", LEVELS_GIB[1]);
+        self.bed.cluster()?.ok(&["volume", "create", VOLUME, "--size", &size]).map(drop)
     }
 
-    #[allow(clippy::cast_precision_loss)] // sizes for people
     fn run(&mut self, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
         let [low, high] = LEVELS_GIB;
         self.touch((0, low * 1024), Touch::Write)?;
@@ -145,10 +127,8 @@ impl Group for Memory {
         self.touch((low * 1024, high * 1024), Touch::Write)?;
         let more = self.level(settings, high)? - base;
         let figures = [(BASE_MIB, base), (MIB_PER_TIB, more * 1024.0 / (high - low) as f64)];
-        Ok(Run {
-            figures: figures.map(|(name, value)| (name.to_owned(), value)).into(),
-            ..Run::default()
-        })
+        let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
+        Ok(Run { figures, ..Run::default() })
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -3,7 +3,6 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `bed.rs` | a cluster for one turn |
 //! | `shapes.rs` | IOPS and CPU against queue depth, volumes, copysets and chunkservers |
 //! | `idle.rs`, `memory.rs` | 1,000 copysets that have nothing to do; memory for each TiB |
 //! | `tail.rs`, `rebuild.rs` | writes beside a slow disk, checkpoints and a rebuild |
@@ -16,7 +15,6 @@
 //! turn has a new cluster, whose data is gone with it, so that one turn tells nothing of the one
 //! before.
 
-mod bed;
 mod copies;
 mod idle;
 mod limits;
@@ -27,7 +25,8 @@ mod shapes;
 mod stalls;
 mod tail;
 
-use crate::bars::{Bar, Better, Figure};
+use crate::bars::Bar;
+use crate::bars::Figure::{Iops, Named, P99, P999};
 use crate::load::{IDLE, RANDWRITE_D1, RANDWRITE_D32, VERIFIED};
 use crate::row::Row;
 use crate::system::Group;
@@ -36,13 +35,11 @@ use crate::system::Group;
 pub(crate) const PREFIX: &str = "scale-";
 
 /// Whether a row belongs here.
-#[must_use]
 pub(crate) fn has(row: &Row) -> bool {
     row.system.starts_with(PREFIX)
 }
 
 /// Everything that is brought up here.
-#[must_use]
 pub(crate) fn groups() -> Vec<Box<dyn Group>> {
     let mut all: Vec<Box<dyn Group>> =
         shapes::all().into_iter().map(|shape| Box::new(shape) as Box<dyn Group>).collect();
@@ -56,85 +53,27 @@ pub(crate) fn groups() -> Vec<Box<dyn Group>> {
 }
 
 /// The bars. Where the issue names no aim it is what there would be without the trouble.
-#[must_use]
 pub(crate) fn bars() -> Vec<Bar> {
-    let bar = |what: &str, ours, theirs, figure, (better, bar, aim)| Bar {
-        what: what.to_owned(),
-        ours,
-        theirs,
-        figure,
-        better,
-        bar,
-        aim,
+    let idle = "idle CPU of a chunkserver with 1,000 copysets, % of a core";
+    let slow = "random writes while one of three disks takes 100 ms longer for each flush, p99.9";
+    let clone = "first random writes on a fresh clone, depth 1, IOPS";
+    let snapshot = "longest write while a snapshot is taken, depth 32, s";
+    let writes = |what: &str, ours, peer, figure, bar| {
+        Bar::new(what, ours, RANDWRITE_D32, figure, (bar, 1.0)).beside(peer)
     };
-    let less = |what, system, load, figure, (goal, aim)| {
-        bar(what, (system, load), None, Figure::Named(figure), (Better::Less, goal, aim))
+    let stall = |when: &str, system, goals| {
+        let what = format!("longest IO when {when}, s");
+        Bar::new(&what, system, VERIFIED, Named(stalls::LONGEST_S), goals)
     };
-    let beside = |what, (ours, peer), figure, goal| {
-        let load = RANDWRITE_D32.name;
-        bar(what, (ours, load), Some((peer, load)), figure, (Better::Less, goal, 1.0))
-    };
-    let (clone, plain) = ((copies::CLONE, RANDWRITE_D1.name), (copies::PLAIN, RANDWRITE_D1.name));
     vec![
-        less(
-            "idle CPU of a chunkserver with 1,000 copysets, % of a core",
-            idle::IDLE_COPYSETS,
-            IDLE.name,
-            idle::CORE_PERCENT,
-            (5.0, 1.0),
-        ),
-        beside(
-            "random writes while one of three disks takes 100 ms longer for each flush, p99.9",
-            (tail::SLOW_DISK, tail::PLAIN),
-            Figure::P999,
-            2.0,
-        ),
-        beside(
-            "random writes during checkpoints, p99",
-            (tail::CHECKPOINTS, tail::PLAIN),
-            Figure::P99,
-            3.0,
-        ),
-        beside(
-            "random writes during a rebuild, p99",
-            (rebuild::REBUILD, rebuild::PLAIN),
-            Figure::P99,
-            3.0,
-        ),
-        less(
-            "longest IO when a follower is killed, s",
-            stalls::FOLLOWER,
-            VERIFIED.name,
-            stalls::LONGEST_S,
-            (0.1, 0.05),
-        ),
-        less(
-            "longest IO when a leader is killed, s",
-            stalls::LEADER,
-            VERIFIED.name,
-            stalls::LONGEST_S,
-            (2.0, 0.3),
-        ),
-        less(
-            "longest IO when a leader hangs, s",
-            stalls::HANG,
-            VERIFIED.name,
-            stalls::LONGEST_S,
-            (4.0, 1.0),
-        ),
-        bar(
-            "first random writes on a fresh clone, depth 1, IOPS",
-            clone,
-            Some(plain),
-            Figure::Iops,
-            (Better::More, 0.8, 1.0),
-        ),
-        less(
-            "longest write while a snapshot is taken, depth 32, s",
-            copies::SNAPSHOT,
-            RANDWRITE_D32.name,
-            copies::LONGEST_S,
-            (0.2, 0.02),
-        ),
+        Bar::new(idle, idle::IDLE_COPYSETS, IDLE, Named(idle::CORE_PERCENT), (5.0, 1.0)),
+        writes(slow, tail::SLOW_DISK, tail::PLAIN, P999, 2.0),
+        writes("random writes during checkpoints, p99", tail::CHECKPOINTS, tail::PLAIN, P99, 3.0),
+        writes("random writes during a rebuild, p99", rebuild::REBUILD, rebuild::PLAIN, P99, 3.0),
+        stall("a follower is killed", stalls::FOLLOWER, (0.1, 0.05)),
+        stall("a leader is killed", stalls::LEADER, (2.0, 0.3)),
+        stall("a leader hangs", stalls::HANG, (4.0, 1.0)),
+        Bar::new(clone, copies::CLONE, RANDWRITE_D1, Iops, (0.8, 1.0)).beside(copies::PLAIN),
+        Bar::new(snapshot, copies::SNAPSHOT, RANDWRITE_D32, Named(copies::LONGEST_S), (0.2, 0.02)),
     ]
 }

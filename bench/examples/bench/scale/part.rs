@@ -9,11 +9,10 @@ use crate::load::{
     WRITES_BY_DEPTH,
 };
 use crate::machine::Environment;
-use crate::markdown::{bars_table, dash, marks, table, thousands};
+use crate::markdown::{bars_table, dash, fixed, grid, marks, percent, thousands};
 use crate::plots::{self, Panel};
-use crate::row::Row;
+use crate::row::{Row, find};
 use anyhow::Result;
-use std::fmt::Write as _;
 use std::path::Path;
 
 /// Facts about what has no part in this.
@@ -40,39 +39,24 @@ fn dimensions() -> [Dimension; 4] {
     let deep = |(system, count): (&'static str, u32)| {
         (count.to_string(), system, RANDWRITE_D32, RANDREAD_D32)
     };
-    let volumes = shapes::VOLUMES.into_iter().map(|(system, count, at)| {
+    let depths = depths.map(|(write, read)| (write.depth.to_string(), shapes::DEPTH, write, read));
+    let volumes = shapes::VOLUMES.map(|(system, count, at)| {
         let [write, read] = shapes::volume_loads(at);
         (count.to_string(), system, write, read)
     });
+    let (copysets, servers) = (shapes::COPYSETS.map(deep), shapes::CHUNKSERVERS.map(deep));
     [
-        Dimension {
-            title: "Queue depth",
-            column: "depth",
-            steps: depths
-                .map(|(write, read)| (write.depth.to_string(), shapes::DEPTH, write, read))
-                .collect(),
-        },
-        Dimension {
-            title: "Volumes, 64 IOs in flight on all together",
-            column: "volumes",
-            steps: volumes.collect(),
-        },
-        Dimension {
-            title: "Copysets on three chunkservers, depth 32",
-            column: "copysets",
-            steps: shapes::COPYSETS.into_iter().map(deep).collect(),
-        },
-        Dimension {
-            title: "Chunkservers, 16 copysets for three, depth 32",
-            column: "chunkservers",
-            steps: shapes::CHUNKSERVERS.into_iter().map(deep).collect(),
-        },
+        ("Queue depth", "depth", depths.collect()),
+        ("Volumes, 64 IOs in flight on all together", "volumes", volumes.to_vec()),
+        ("Copysets on three chunkservers, depth 32", "copysets", copysets.to_vec()),
+        ("Chunkservers, 16 copysets for three, depth 32", "chunkservers", servers.to_vec()),
     ]
+    .map(|(title, column, steps)| Dimension { title, column, steps })
 }
 
-fn find<'a>(rows: &'a [Row], system: &str, load: &Load) -> Option<&'a Row> {
-    rows.iter().find(|row| row.system == system && row.load == load.name)
-}
+/// The heads of [`load_cells`].
+const WRITES: &str = "writes/s | min | max | p50 us | p99 | CPU us/write";
+const READS: &str = "reads/s | min | max | p50 us | p99 | CPU us/read";
 
 impl Dimension {
     fn writes<'a>(&self, rows: &'a [Row]) -> Vec<(String, &'a Row)> {
@@ -90,28 +74,7 @@ impl Dimension {
     }
 
     fn text(&self, rows: &[Row], cores: f64) -> String {
-        let (writes, reads) = (self.writes(rows), self.reads(rows));
-        if writes.is_empty() && reads.is_empty() {
-            return String::new();
-        }
-        let head = [
-            self.column,
-            "writes/s",
-            "min",
-            "max",
-            "p50 us",
-            "p99",
-            "CPU us/write",
-            "flushes/1000",
-            "reads/s",
-            "min",
-            "max",
-            "p50 us",
-            "p99",
-            "CPU us/read",
-            "foreign",
-            "runs",
-        ];
+        let head = format!("{} | {WRITES} | flushes/1000 | {READS} | foreign | runs", self.column);
         let cells = |(name, system, write, read): &(String, &'static str, Load, Load)| {
             let (write, read) = (find(rows, system, write), find(rows, system, read));
             let foreign =
@@ -119,52 +82,44 @@ impl Dimension {
             let runs = [write, read].into_iter().flatten().map(|row| row.runs).min()?;
             let mut cells = vec![name.clone()];
             cells.extend(load_cells(write));
-            cells.push(
-                write.and_then(|row| row.flushes_per_1000).map_or_else(dash, |v| format!("{v:.0}")),
-            );
+            cells.push(fixed(write.and_then(|row| row.flushes_per_1000), 0));
             cells.extend(load_cells(read));
-            cells.extend([format!("{:.0} %", foreign * 100.0), runs.to_string()]);
+            cells.extend([percent(foreign), runs.to_string()]);
             Some(cells)
         };
-        let cells: Vec<Vec<String>> = self.steps.iter().filter_map(cells).collect();
         let limit = |rows: &[(String, &Row)]| {
             limits::of_fastest(rows, cores).unwrap_or_else(|| "not measured".to_owned())
         };
-        let (writes, reads) = (limit(&writes), limit(&reads));
-        format!(
-            "\n### {}\n\n{}\nWrites: {writes}. Reads: {reads}.\n",
-            self.title,
-            table(&head, &cells)
-        )
+        let (writes, reads) = (limit(&self.writes(rows)), limit(&self.reads(rows)));
+        let sentence = format!("Writes: {writes}. Reads: {reads}.");
+        cases(self.title, &head, self.steps.iter().map(cells), &sentence)
     }
 }
 
 /// IOPS with extremes, two percentiles and CPU.
 fn load_cells(row: Option<&Row>) -> [String; 6] {
     let Some(row) = row else { return std::array::from_fn(|_| dash()) };
-    let cpu = row.cpu_us_per_io.map_or_else(dash, |v| format!("{v:.1}"));
-    [
-        thousands(row.iops),
-        thousands(row.iops_min),
-        thousands(row.iops_max),
-        format!("{:.0}", row.p50_us),
-        format!("{:.0}", row.p99_us),
-        cpu,
-    ]
+    let [iops, min, max] = [row.iops, row.iops_min, row.iops_max].map(thousands);
+    [iops, min, max, fixed(row.p50_us, 0), fixed(row.p99_us, 0), fixed(row.cpu_us_per_io, 1)]
 }
 
 /// A table of named cases, and the sentence below it. Cases that were not measured are left out.
-fn cases(title: &str, head: &[&str], rows: Vec<Option<Vec<String>>>, sentence: &str) -> String {
+fn cases(
+    title: &str,
+    head: &str,
+    rows: impl IntoIterator<Item = Option<Vec<String>>>,
+    sentence: &str,
+) -> String {
     let rows: Vec<Vec<String>> = rows.into_iter().flatten().collect();
     if rows.is_empty() {
         String::new()
     } else {
-        format!("\n### {title}\n\n{}\n{sentence}\n", table(head, &rows))
+        format!("\n### {title}\n\n{}\n{sentence}\n", grid(head, &rows))
     }
 }
 
 fn figure(row: &Row, name: &str, digits: usize) -> String {
-    row.figures.get(name).map_or_else(dash, |value| format!("{value:.digits$}"))
+    fixed(row.figures.get(name).copied(), digits)
 }
 
 fn tail_text(rows: &[Row]) -> String {
@@ -173,27 +128,11 @@ fn tail_text(rows: &[Row]) -> String {
         let mut cells = vec![name.to_owned()];
         cells.extend(load_cells(Some(row)));
         let also = also.map_or_else(dash, |name| figure(row, name, 0));
-        cells.extend([
-            format!("{:.0}", row.p999_us),
-            format!("{:.0}", row.max_us),
-            also,
-            row.runs.to_string(),
-        ]);
+        cells.extend([fixed(row.p999_us, 0), fixed(row.max_us, 0), also, row.runs.to_string()]);
         Some(cells)
     };
-    let head = [
-        "random writes, depth 32",
-        "writes/s",
-        "min",
-        "max",
-        "p50 us",
-        "p99",
-        "CPU us/write",
-        "p99.9",
-        "longest us",
-        "checkpoints",
-        "runs",
-    ];
+    let head =
+        format!("random writes, depth 32 | {WRITES} | p99.9 | longest us | checkpoints | runs");
     let (load, count) = (&RANDWRITE_D32, Some(tail::CHECKPOINT_COUNT));
     let all = vec![
         case("nothing beside them", tail::PLAIN, load, count),
@@ -215,18 +154,7 @@ fn copies_text(rows: &[Row]) -> String {
         cells.extend([figure(row, copies::LONGEST_S, 3), row.runs.to_string()]);
         Some(cells)
     };
-    let head = [
-        "random writes",
-        "depth",
-        "writes/s",
-        "min",
-        "max",
-        "p50 us",
-        "p99",
-        "CPU us/write",
-        "longest s",
-        "runs",
-    ];
+    let head = format!("random writes | depth | {WRITES} | longest s | runs");
     let all = vec![
         case("a plain volume", copies::PLAIN, &RANDWRITE_D1),
         case("the first ones on a clone", copies::CLONE, &RANDWRITE_D1),
@@ -241,12 +169,8 @@ fn copies_text(rows: &[Row]) -> String {
 fn stalls_text(rows: &[Row]) -> String {
     let case = |name: &str, system| {
         let row = find(rows, system, &VERIFIED)?;
-        Some(vec![
-            name.to_owned(),
-            figure(row, stalls::LONGEST_S, 2),
-            format!("{:.2}", row.max_us / 1e6),
-            row.runs.to_string(),
-        ])
+        let (median, longest) = (figure(row, stalls::LONGEST_S, 2), fixed(row.max_us / 1e6, 2));
+        Some(vec![name.to_owned(), median, longest, row.runs.to_string()])
     };
     let all = vec![
         case("a follower is killed", stalls::FOLLOWER),
@@ -254,76 +178,47 @@ fn stalls_text(rows: &[Row]) -> String {
         case("the leader hangs for 10 s", stalls::HANG),
     ];
     let sentence = "Nobody may lead before the dead leader's lease is over; a client that waits for one that hangs asks again after its attempt has timed out.";
-    cases("Pauses", &["longest operation when", "median s", "longest s", "runs"], all, sentence)
+    cases("Pauses", "longest operation when | median s | longest s | runs", all, sentence)
 }
 
-fn rest_text(rows: &[Row]) -> String {
-    let idle = find(rows, idle::IDLE_COPYSETS, &IDLE).map(|row| {
-        vec![vec![
-            figure(row, idle::CORE_PERCENT, 1),
-            figure(row, idle::MDS_PERCENT, 1),
-            figure(row, idle::RSS_MIB, 0),
-            format!("{:.0} %", row.foreign_cpu * 100.0),
-        ]]
+fn idle_text(rows: &[Row]) -> String {
+    let cells = find(rows, idle::IDLE_COPYSETS, &IDLE).map(|row| {
+        let [core, mds] = [idle::CORE_PERCENT, idle::MDS_PERCENT].map(|name| figure(row, name, 1));
+        vec![core, mds, figure(row, idle::RSS_MIB, 0), percent(row.foreign_cpu)]
     });
-    let memory = find(rows, memory::MEMORY, &IDLE).map(|row| {
-        vec![vec![figure(row, memory::BASE_MIB, 0), figure(row, memory::MIB_PER_TIB, 0)]]
-    });
-    let mut text = String::new();
-    if let Some(cells) = idle {
-        let head = [
-            "busiest chunkserver, % of a core",
-            "MDS, % of a core",
-            "largest chunkserver, MiB",
-            "foreign",
-        ];
-        let _ = write!(
-            text,
-            "\n### 1,000 idle copysets, a replica of each on three chunkservers\n\n{}",
-            table(&head, &cells)
-        );
-        text.push_str("\nWhat is left to do is a beat for each group that is led, five times a second, and a line for each in the heartbeat \
-            to the MDS, twice a second.\n");
-    }
-    if let Some(cells) = memory {
-        let [low, high] = memory::LEVELS_GIB;
-        let head =
-            [format!("chunkserver with {low} GiB, MiB"), "more for each TiB, MiB".to_owned()];
-        let _ = write!(text, "\n### Memory\n\n{}", table(&[&head[0], &head[1]], &cells));
-        let _ = writeln!(
-            text,
-            "\nFrom the difference between {low} and {high} GiB of which one page in each MiB was written, which is all that memory depends on. \
-             Caches are not in it: the one for page metadata is as large as `metadata_cache_mib` says (256; a TiB has 1 GiB of it), the log keeps 64 MiB."
-        );
-    }
-    text
+    let head =
+        "busiest chunkserver, % of a core | MDS, % of a core | largest chunkserver, MiB | foreign";
+    let sentence = "What is left to do is a beat for each group that is led, five times a second, \
+        and a line for each in the heartbeat to the MDS, twice a second.";
+    cases("1,000 idle copysets, a replica of each on three chunkservers", head, [cells], sentence)
+}
+
+fn memory_text(rows: &[Row]) -> String {
+    let cells = find(rows, memory::MEMORY, &IDLE)
+        .map(|row| vec![figure(row, memory::BASE_MIB, 0), figure(row, memory::MIB_PER_TIB, 0)]);
+    let [low, high] = memory::LEVELS_GIB;
+    let head = format!("chunkserver with {low} GiB, MiB | more for each TiB, MiB");
+    let sentence = format!(
+        "From the difference between {low} and {high} GiB of which one page in each MiB was written, which is all that memory depends on. \
+         Caches are not in it: the one for page metadata is as large as `metadata_cache_mib` says (256; a TiB has 1 GiB of it), the log keeps 64 MiB."
+    );
+    cases("Memory", &head, [cells], &sentence)
 }
 
 /// The section. `cores` is what the machine has.
-#[must_use]
 pub(crate) fn generated(environment: &Environment, rows: &[Row], cores: f64) -> String {
-    let mut text = String::from("## Scaling and tail\n\n");
-    for (name, value) in
-        environment.facts.iter().filter(|(name, _)| !FOREIGN_FACTS.contains(&name.as_str()))
-    {
-        // Writing to a String cannot fail, here and above.
-        let _ = writeln!(text, "- {name}: {value}");
-    }
-    text.push('\n');
+    let mut text = environment.heading("Scaling and tail", |name| !FOREIGN_FACTS.contains(&name));
     text.push_str(HOW);
     text.push_str("### Bars of scaling and tail\n\n");
     text.push_str(&bars_table(&judge_all(bars(), rows)));
     text.extend(dimensions().iter().map(|dimension| dimension.text(rows, cores)));
-    text.extend([rest_text(rows), tail_text(rows), copies_text(rows), stalls_text(rows)]);
+    text.extend([idle_text, memory_text, tail_text, copies_text, stalls_text].map(|of| of(rows)));
     text.push_str(&marks(rows));
     text.push_str("\nPlots: ![IOPS](docs/bench/scale-iops.svg) ![CPU](docs/bench/scale-cpu.svg)\n");
     text
 }
 
 /// Draws writes and reads of each table, below each other.
-///
-/// # Errors
-/// A file cannot be written.
 pub(crate) fn plot(folder: &Path, rows: &[Row]) -> Result<()> {
     let all = dimensions();
     let panel = |what: &str, dimension: &Dimension, bars| Panel {

@@ -5,8 +5,8 @@
 //! copied is more than the pace of rebuilds (128 MiB a second and target) lets through during the
 //! load; if it was over before, the run says so by failing.
 
-use super::bed::Bed;
 use super::tail::LONGER;
+use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::RANDWRITE_D32;
 use crate::row::Run;
@@ -63,7 +63,6 @@ impl Group for Rebuild {
         self.bed.settle(settings)
     }
 
-    #[allow(clippy::cast_precision_loss)] // a count
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let settings = Settings { runtime: settings.runtime * LONGER, ..settings.clone() };
         let volumes = [VOLUME.to_owned()];

@@ -5,7 +5,7 @@
 //! chunkservers. Of several volumes each has its share of the working set and of the depth, so that
 //! only their number differs.
 
-use super::bed::Bed;
+use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::{Load, RANDREAD_D32, RANDWRITE_D32, READS_BY_DEPTH, WRITES_BY_DEPTH};
 use crate::row::Run;
@@ -63,14 +63,8 @@ pub(super) fn all() -> Vec<Shape> {
     plain.extend(points(DEPTH, &READS_BY_DEPTH));
     plain.extend(VOLUMES.into_iter().flat_map(|(system, _, at)| points(system, &volume_loads(at))));
     let mut all = vec![shape("queue depth and volumes", 3, None, plain)];
-    all.extend(
-        COPYSETS
-            .into_iter()
-            .map(|(system, copysets)| shape(system, 3, Some(copysets), both(system))),
-    );
-    all.extend(
-        CHUNKSERVERS.into_iter().map(|(system, count)| shape(system, count, None, both(system))),
-    );
+    all.extend(COPYSETS.map(|(system, copysets)| shape(system, 3, Some(copysets), both(system))));
+    all.extend(CHUNKSERVERS.map(|(system, count)| shape(system, count, None, both(system))));
     all
 }
 
@@ -97,22 +91,16 @@ impl Group for Shape {
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let count = VOLUMES
-            .into_iter()
-            .find(|(system, ..)| *system == point.system)
-            .map_or(1, |(_, count, _)| count);
+        let volumes = VOLUMES.into_iter().find(|(system, ..)| *system == point.system);
+        let count = volumes.map_or(1, |(_, count, _)| count);
         let share = settings.size.min(VOLUME_BYTES) / u64::try_from(count).context("volumes")?;
         if !self.filled.contains(&count) {
             self.bed.fill(&names(count), VOLUME_BYTES, share)?;
             self.filled.push(count);
             self.bed.settle(settings)?;
         }
-        self.bed.bench(
-            &Settings { size: share, ..settings.clone() },
-            &point.load,
-            seed,
-            &names(count),
-        )
+        let settings = Settings { size: share, ..settings.clone() };
+        self.bed.bench(&settings, &point.load, seed, &names(count))
     }
 
     fn stop(&mut self) -> Result<()> {

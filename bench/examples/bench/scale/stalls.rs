@@ -4,14 +4,12 @@
 //! The cluster has one copyset, so that it is known who leads everything; the load and the strikes
 //! are those of the stall test (`vm-tests/src/stall.rs`).
 
-use super::bed::Bed;
+use crate::bed::{Bed, attach, runtime};
 use crate::generator::Settings;
 use crate::load::VERIFIED;
 use crate::row::Run;
 use crate::system::{Group, Point};
 use anyhow::{Context, Result};
-use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::name::VolumeRef;
 use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::flips::id_of;
 use ogee_vm_tests::load::Load;
@@ -53,15 +51,7 @@ fn victim(cluster: &Cluster, leads: bool) -> Result<String> {
 }
 
 async fn strike(cluster: &mut Cluster, volume: &str, system: &str, seed: u64) -> Result<Duration> {
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "make bench-scale".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse(volume)?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let (_sdk, volume) = attach(cluster, volume).await?;
     let load = Load::new(VOLUME_BYTES, WORKERS, seed);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 500).await?;
@@ -93,14 +83,10 @@ impl Group for Stalls {
         let volume = format!("{VOLUME}-{}", self.volumes);
         let cluster = self.bed.cluster_mut()?;
         cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
-        let longest = runtime.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
-        Ok(Run {
-            max_us: longest * 1e6,
-            figures: [(LONGEST_S.to_owned(), longest)].into(),
-            ..Run::default()
-        })
+        let longest =
+            runtime()?.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
+        let figures = [(LONGEST_S.to_owned(), longest)].into();
+        Ok(Run { max_us: longest * 1e6, figures, ..Run::default() })
     }
 
     fn stop(&mut self) -> Result<()> {

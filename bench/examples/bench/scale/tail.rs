@@ -7,7 +7,7 @@
 //! the filling, which leaves nothing to checkpoint; then none comes due before 256 MiB are in the
 //! log.
 
-use super::bed::Bed;
+use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::{RANDWRITE_D32, SEQWRITE};
 use crate::row::Run;
@@ -77,7 +77,6 @@ impl Group for Tail {
         self.bed.settle(settings)
     }
 
-    #[allow(clippy::cast_precision_loss)] // a count
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         let volumes = [VOLUME.to_owned()];
         let settings = Settings { runtime: settings.runtime * LONGER, ..settings.clone() };

@@ -1,5 +1,4 @@
-//! [`Bed`]: a cluster that lives for one turn, with the defaults that users get, and what all
-//! measurements here do with it.
+//! [`Bed`]: a cluster with the defaults that users get, and what measurements do with it.
 
 use crate::generator::{Settings, Subject};
 use crate::load::Load;
@@ -7,13 +6,16 @@ use crate::quiet::wait_quiet;
 use crate::row::Run;
 use crate::usage::Process;
 use anyhow::{Context, Result, ensure};
+use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_common::name::VolumeRef;
 use ogee_vm_tests::cluster::Cluster;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
 
 /// Replicas of every cluster here.
-const REPLICAS: u32 = 3;
+pub(crate) const REPLICAS: u32 = 3;
 /// Volumes that are filled at the same time: each has 16 MiB in flight.
 const FILL_TOGETHER: usize = 16;
 /// For one page of metrics.
@@ -21,55 +23,54 @@ const METRICS_LIMIT: Duration = Duration::from_secs(10);
 
 /// What one group has up, if it has.
 #[derive(Debug, Default)]
-pub(super) struct Bed {
-    cluster: Option<Cluster>,
+pub(crate) struct Bed {
+    pub(crate) cluster: Option<Cluster>,
 }
 
 impl Bed {
     /// Starts a new cluster, with more arguments for `ogee dev up`.
-    pub(super) fn start(&mut self, chunkservers: u32, options: &[&str]) -> Result<()> {
+    pub(crate) fn start(&mut self, chunkservers: u32, options: &[&str]) -> Result<()> {
         self.end()?;
         self.cluster = Some(Cluster::start_with("bench-scale", chunkservers, 1, options)?);
         Ok(())
     }
 
     /// Ends it; its data goes with it.
-    pub(super) fn end(&mut self) -> Result<()> {
+    pub(crate) fn end(&mut self) -> Result<()> {
         self.cluster.take().map_or(Ok(()), Cluster::shut_down)
     }
 
-    pub(super) fn cluster(&self) -> Result<&Cluster> {
+    pub(crate) fn cluster(&self) -> Result<&Cluster> {
         self.cluster.as_ref().context("the cluster was not started")
     }
 
-    pub(super) fn cluster_mut(&mut self) -> Result<&mut Cluster> {
+    pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster> {
         self.cluster.as_mut().context("the cluster was not started")
     }
 
     /// The folder of `ogee dev up`.
-    pub(super) fn folder(&self) -> Result<String> {
+    pub(crate) fn folder(&self) -> Result<String> {
         Ok(self.cluster()?.folder().join("cluster").display().to_string())
     }
 
-    pub(super) fn processes(&self) -> Result<Vec<Process>> {
-        Ok(self
-            .cluster()?
-            .daemons()
-            .iter()
-            .map(|d| Process { name: d.name.clone(), pid: d.pid })
-            .collect())
+    pub(crate) fn processes(&self) -> Result<Vec<Process>> {
+        let daemons = self.cluster()?.daemons().iter();
+        Ok(daemons.map(|d| Process { name: d.name.clone(), pid: d.pid }).collect())
     }
 
-    /// Ends the daemons as an operator would, which checkpoints everything, and starts them anew
-    /// with these variables.
-    pub(super) fn restart(&mut self, environment: &[(&str, &str)]) -> Result<()> {
-        let folder = self.folder()?;
-        self.cluster()?.ok(&["dev", "down", "--dir", &folder])?;
+    /// Ends the daemons as an operator would, which checkpoints everything. The data stays.
+    pub(crate) fn down(&self) -> Result<()> {
+        self.cluster()?.ok(&["dev", "down", "--dir", &self.folder()?]).map(drop)
+    }
+
+    /// Ends the daemons and starts them anew with these variables.
+    pub(crate) fn restart(&mut self, environment: &[(&str, &str)]) -> Result<()> {
+        self.down()?;
         self.cluster_mut()?.revive_with(environment)
     }
 
     /// Makes volumes of `size` bytes and writes the first `filled` bytes of each.
-    pub(super) fn fill(&self, volumes: &[String], size: u64, filled: u64) -> Result<()> {
+    pub(crate) fn fill(&self, volumes: &[String], size: u64, filled: u64) -> Result<()> {
         let (cluster, size, filled) = (self.cluster()?, size.to_string(), filled.to_string());
         for volume in volumes {
             cluster.ok(&["volume", "create", volume, "--size", &size])?;
@@ -78,18 +79,8 @@ impl Bed {
             let mut arguments = vec!["bench"];
             arguments.extend(some.iter().map(String::as_str));
             // The reads after the filling are of no interest.
-            arguments.extend([
-                "--prefill",
-                "--size",
-                &filled,
-                "--rw",
-                "randread",
-                "--runtime",
-                "1",
-                "--ramp",
-                "0",
-                "--json",
-            ]);
+            arguments.extend(["--prefill", "--size", &filled, "--rw", "randread"]);
+            arguments.extend(["--runtime", "1", "--ramp", "0", "--json"]);
             cluster.ok(&arguments)?;
         }
         Ok(())
@@ -97,14 +88,14 @@ impl Bed {
 
     /// Waits until the daemons have finished what they do in the background, and gives them the
     /// priority of measured ones.
-    pub(super) fn settle(&self, settings: &Settings) -> Result<()> {
+    pub(crate) fn settle(&self, settings: &Settings) -> Result<()> {
         let processes = self.processes()?;
         wait_quiet(&processes);
         settings.raise(&processes)
     }
 
     /// Loads volumes through the SDK.
-    pub(super) fn bench(
+    pub(crate) fn bench(
         &self,
         settings: &Settings,
         load: &Load,
@@ -113,16 +104,12 @@ impl Bed {
     ) -> Result<Run> {
         let mut target = volumes.to_vec();
         target.extend(["--dir".to_owned(), self.folder()?]);
-        settings.ogee_bench(
-            load,
-            seed,
-            &target,
-            &Subject { processes: &self.processes()?, replicas: REPLICAS },
-        )
+        let subject = Subject { processes: &self.processes()?, replicas: REPLICAS };
+        settings.ogee_bench(load, seed, &target, &subject)
     }
 
     /// The sum of a figure of all chunkservers' metrics.
-    pub(super) fn metric(&self, name: &str) -> Result<u64> {
+    pub(crate) fn metric(&self, name: &str) -> Result<u64> {
         let record = std::fs::read_to_string(self.cluster()?.folder().join("cluster/dev.toml"))
             .context("read dev.toml")?;
         let record: toml::Table = record.parse().context("read dev.toml")?;
@@ -134,6 +121,20 @@ impl Bed {
             |address: &toml::Value| figure(&page(address.as_str().context("an address")?)?, name);
         addresses.iter().map(of).sum()
     }
+}
+
+/// A runtime for loads that this process makes itself.
+pub(crate) fn runtime() -> Result<Runtime> {
+    Ok(Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
+}
+
+/// Attaches a volume for writing. The SDK must live as long as the volume is used.
+pub(crate) async fn attach(cluster: &Cluster, volume: &str) -> Result<(Sdk, Volume)> {
+    let (mds, description) = (cluster.mds(), "make bench-scale".to_owned());
+    let sdk = Sdk::connect(ClusterConfig { mds, description, ..ClusterConfig::default() }).await?;
+    let mode = OpenMode::ReadWrite { steal: false };
+    let volume = Volume::open(&sdk, &VolumeRef::parse(volume)?, mode).await?;
+    Ok((sdk, volume))
 }
 
 /// The page that a daemon shows.
