@@ -20,6 +20,7 @@ use super::upkeep::{gc_daily, remove_unless_needed};
 use crate::error::TransferError;
 use crate::export::{Source, export_guarded};
 use crate::index::Index;
+use crate::layout::hex;
 use crate::repository::Repository;
 use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::Throttle;
@@ -134,19 +135,17 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
 
 /// The cluster id in hexadecimal, as indexes store it.
 pub(super) async fn identity(job: &Job<'_>) -> Result<String, TaskFailure> {
-    let status = job
-        .cluster
-        .mds()
-        .cluster_status()
-        .await
-        .map_err(|e| TaskFailure::call("ask for the cluster", &e))?;
-    Ok(status.cluster.iter().map(|b| format!("{b:02x}")).collect())
+    let status = job.cluster.mds().cluster_status().await;
+    Ok(hex(&status.map_err(|e| TaskFailure::call("ask for the cluster", &e))?.cluster))
+}
+
+pub(super) fn volume_path(text: &str) -> Result<VolumePath, TaskFailure> {
+    VolumePath::parse(text).map_err(|e| TaskFailure::Final(format!("volume {text:?}: {e}")))
 }
 
 /// Returns the snapshot to copy. Takes one if the task names none.
 async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFailure> {
-    let path = VolumePath::parse(&task.volume)
-        .map_err(|e| TaskFailure::Final(format!("volume {:?}: {e}", task.volume)))?;
+    let path = volume_path(&task.volume)?;
     if let Some(snapshot) = &task.snapshot {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
     }
@@ -154,14 +153,12 @@ async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFai
     job.lease.check().await?;
     let request = m::CreateSnapshotRequest { path: task.volume.clone(), name: name.clone() };
     match job.cluster.mds().create_snapshot(request).await {
-        Ok(_) => {}
-        // An earlier owner took it.
-        Err(e) if e.kind == MdsErrorKind::AlreadyExists => {}
-        Err(e) => {
-            return Err(TaskFailure::call(&format!("create snapshot {}@{name}", task.volume), &e));
+        Err(e) if e.kind != MdsErrorKind::AlreadyExists => {
+            Err(TaskFailure::call(&format!("create snapshot {}@{name}", task.volume), &e))
         }
+        // If it exists, an earlier owner took it.
+        _ => Ok(VolumeRef { path, snapshot: Some(name) }),
     }
-    Ok(VolumeRef { path, snapshot: Some(name) })
 }
 
 /// Name prefix of the snapshots for scheduled backups.
@@ -184,13 +181,11 @@ async fn retain(
 ) -> Result<(), TaskFailure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     // Keep damaged backups: we cannot tell whether they belong to this schedule.
-    let mut scheduled: Vec<Index> =
-        repo.backups().await?.into_iter().filter_map(Result::ok).collect();
-    let is_of_volume = |i: &Index| {
+    let mut scheduled: Vec<Index> = repo.backups().await?.into_iter().flatten().collect();
+    scheduled.retain(|i| {
         (&i.cluster, i.volume_id) == (&made.cluster, made.volume_id)
             && i.snapshot.starts_with(SCHEDULED)
-    };
-    scheduled.retain(is_of_volume);
+    });
     let backups: Vec<(u64, u64)> =
         scheduled.iter().map(|i| (i.generation, i.snapshot_unix_ms)).collect();
     for index in keep.goes(&backups).into_iter().map(|i| &scheduled[i]).filter(|i| i.id != made.id)
@@ -223,10 +218,9 @@ pub(super) async fn remove_old(
 
 /// Deletes the task's temporary snapshot, if any.
 async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), TaskFailure> {
-    if task.snapshot.is_some() {
-        Ok(())
-    } else {
-        delete_taken(job, &task.volume, &own_snapshot(job, task)).await
+    match task.snapshot {
+        Some(_) => Ok(()),
+        None => delete_taken(job, &task.volume, &own_snapshot(job, task)).await,
     }
 }
 
@@ -275,12 +269,10 @@ impl RunGuard for LeaseGuard<'_> {
     async fn publishes(&self) -> Result<(), TransferError> {
         step("backup-stored");
         self.job.lease.check().await.map_err(|e| self.withdraw(Err(e)))?;
-        match bury(self.repo, &self.earlier).await? {
-            Some(index) => Err(self.withdraw(Ok(index))),
-            None => {
-                step("backup-buried");
-                Ok(())
-            }
+        if let Some(index) = bury(self.repo, &self.earlier).await? {
+            return Err(self.withdraw(Ok(index)));
         }
+        step("backup-buried");
+        Ok(())
     }
 }

@@ -12,12 +12,8 @@ use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::TlsConfig;
 use serde::Deserialize;
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-
-/// Default number of concurrent tasks, enough to keep two cores busy.
-const TASKS_DEFAULT: usize = 4;
 
 /// The configuration of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -33,17 +29,13 @@ pub struct SnapcloneConfig {
     #[serde(rename = "repository", default)]
     pub repositories: Vec<RepositoryConfig>,
     /// TLS to the cluster, with a client certificate. Off by default. See [`TlsConfig`].
-    #[serde(default)]
     pub tls: Option<TlsConfig>,
     /// The REST API. Off by default.
-    #[serde(default)]
     pub api: Option<ApiConfig>,
     /// Curve's API. Off by default.
-    #[serde(default)]
     pub curve: Option<CurveConfig>,
     /// The `ip:port` that serves `GET /metrics` for Prometheus. Off by default. The endpoint has no
     /// TLS or tokens and exposes no volume names.
-    #[serde(default)]
     pub metrics: Option<SocketAddr>,
 }
 
@@ -54,10 +46,8 @@ pub struct ApiConfig {
     /// The listen address: `ip:port` or `unix:/path`.
     pub listen: ListenAddr,
     /// The tokens file. Without one there is no authentication, so `listen` must be local.
-    #[serde(default)]
     pub tokens: Option<PathBuf>,
     /// A folder with `ca.pem`, `cert.pem` and `key.pem`. Enables TLS 1.3 on TCP. Off by default.
-    #[serde(default)]
     pub tls_dir: Option<PathBuf>,
 }
 
@@ -72,8 +62,9 @@ pub struct CurveConfig {
     pub trust_network: bool,
 }
 
+/// Enough to keep two cores busy.
 fn default_tasks() -> usize {
-    TASKS_DEFAULT
+    4
 }
 
 /// A repository and the name that tasks use for it.
@@ -97,30 +88,18 @@ impl TryFrom<toml::Table> for RepositoryConfig {
 }
 
 /// The configuration cannot be used.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
+    #[error("cannot be read: {0}")]
     Read(std::io::ErrorKind),
     /// Not TOML, a missing or unknown key, or a value of the wrong kind.
+    #[error("{}", .0.to_string().trim().replace('\n', " "))]
     Syntax(Box<toml::de::Error>),
     /// Some values are invalid.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
     Invalid(Vec<ConfigProblem>),
 }
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Read(kind) => write!(f, "cannot be read: {kind}"),
-            Self::Syntax(e) => f.write_str(&e.to_string().trim().replace('\n', " ")),
-            Self::Invalid(problems) => {
-                let all: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                f.write_str(&all.join("; "))
-            }
-        }
-    }
-}
-
-impl std::error::Error for ConfigError {}
 
 /// One wrong value.
 #[derive(Debug, thiserror::Error)]
@@ -168,24 +147,23 @@ pub enum ConfigProblem {
 }
 
 impl SnapcloneConfig {
+    fn read(path: &Path) -> Result<Self, ConfigError> {
+        let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
+        toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))
+    }
+
     /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
-        let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
+        let config = Self::read(path)?;
         config.validate()?;
         Ok(config)
     }
 
     /// Reads and validates only the repositories of a file. Other keys may be missing.
     pub fn load_repositories(path: &Path) -> Result<Vec<RepositoryConfig>, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
-        let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
+        let config = Self::read(path)?;
         let problems = config.repository_problems();
-        if problems.is_empty() {
-            Ok(config.repositories)
-        } else {
-            Err(ConfigError::Invalid(problems))
-        }
+        problems.is_empty().then_some(config.repositories).ok_or(ConfigError::Invalid(problems))
     }
 
     /// Validates the configuration and reports all problems in one [`ConfigError::Invalid`].

@@ -227,9 +227,7 @@ fn said(lease: &Lease, end: &str, result: Result<(), TaskFailure>) {
 
 /// Truncates `text` to the MDS's limit.
 fn bounded(mut text: String) -> String {
-    if text.len() > SERVICE_TASK_TEXT_BYTES_MAX {
-        text.truncate(text.floor_char_boundary(SERVICE_TASK_TEXT_BYTES_MAX));
-    }
+    text.truncate(text.floor_char_boundary(SERVICE_TASK_TEXT_BYTES_MAX));
     text
 }
 
@@ -335,11 +333,8 @@ impl Job<'_> {
         let mut attempt = 1;
         loop {
             match self.undo(is_cancelled).await {
-                Err(TaskFailure::Passing(_) | TaskFailure::Final(_))
-                    if attempt < SERVICE_TASK_ATTEMPTS =>
-                {
-                    attempt += 1
-                }
+                Err(TaskFailure::Lost) => return Err(TaskFailure::Lost),
+                Err(_) if attempt < SERVICE_TASK_ATTEMPTS => attempt += 1,
                 undone => return undone,
             }
             tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)).await;

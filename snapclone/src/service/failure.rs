@@ -28,8 +28,7 @@ pub(super) fn chain(error: &(dyn Error + 'static)) -> String {
         let text = cause.to_string();
         // Some libraries already print their source. Do not repeat it.
         if !line.ends_with(&text) {
-            line.push_str(": ");
-            line.push_str(&text);
+            line = format!("{line}: {text}");
         }
         next = cause.source();
     }
@@ -64,9 +63,7 @@ impl TaskFailure {
             other => Self::Final(format!("{doing}: {}", chain(&other))),
         }
     }
-}
 
-impl TaskFailure {
     /// A configured repository cannot be opened.
     pub(super) fn repository(name: &str, error: &RepoError) -> Self {
         Self::of(passes(error), not_opened(name, error))
@@ -88,8 +85,7 @@ impl From<TransferError> for TaskFailure {
         match error {
             TransferError::Repo(error) => error.into(),
             TransferError::Volume(error) => {
-                let passes = matches!(error.kind, IoErrorKind::TimedOut);
-                Self::of(passes, chain(&error))
+                Self::of(error.kind == IoErrorKind::TimedOut, chain(&error))
             }
             // The guard withdraws a run when its owner has lost the task.
             TransferError::Withdrawn => Self::Lost,

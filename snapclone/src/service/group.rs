@@ -119,13 +119,12 @@ async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFail
     let request =
         m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
     match job.cluster.mds().create_snapshot_group(request).await {
-        Ok(_) => Ok(()),
+        Err(e) if e.kind != MdsErrorKind::AlreadyExists => {
+            let volumes = task.volumes.join(", ");
+            Err(TaskFailure::call(&format!("take snapshots {cut} of {volumes}"), &e))
+        }
         // The cut is atomic: if one snapshot exists, all do.
-        Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(()),
-        Err(e) => Err(TaskFailure::call(
-            &format!("take snapshots {cut} of {}", task.volumes.join(", ")),
-            &e,
-        )),
+        _ => Ok(()),
     }
 }
 
@@ -139,7 +138,7 @@ async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<
 /// Lists this cluster's backups. Skips damaged ones, whose source cannot be read.
 async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>, TaskFailure> {
     let cluster = backup::identity(job).await?;
-    let all = repo.backups().await?.into_iter().filter_map(Result::ok);
+    let all = repo.backups().await?.into_iter().flatten();
     Ok(all.filter(|index| index.cluster == cluster).collect())
 }
 
@@ -158,12 +157,8 @@ async fn retain(
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
         let (cut, volumes) = parse(&task.group, &index.snapshot)?;
-        Some(CutPart {
-            cut,
-            volumes,
-            volume: index.volume_id,
-            taken_unix_ms: index.snapshot_unix_ms,
-        })
+        let taken_unix_ms = index.snapshot_unix_ms;
+        Some(CutPart { cut, volumes, volume: index.volume_id, taken_unix_ms })
     };
     let (of_group, parts): (Vec<&Index>, Vec<CutPart>) =
         all.iter().filter_map(|index| Some((index, part(index)?))).unzip();

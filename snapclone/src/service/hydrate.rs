@@ -53,10 +53,8 @@ impl DataBlocks {
     }
 
     fn contains(&self, block: u64) -> bool {
-        usize::try_from(block / 64)
-            .ok()
-            .and_then(|i| self.0.get(i))
-            .is_some_and(|word| word >> (block % 64) & 1 == 1)
+        let word = usize::try_from(block / 64).ok().and_then(|i| self.0.get(i));
+        word.is_some_and(|word| word >> (block % 64) & 1 == 1)
     }
 }
 
@@ -87,15 +85,9 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Tas
         tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
         vec![]
     });
-    let filling = Hydrator {
-        job,
-        layer,
-        source,
-        data,
-        throttle,
-        pace: Pace::new(),
-        read_bytes: AtomicU64::new(0),
-    };
+    let (pace, read_bytes) = (Pace::new(), AtomicU64::new(0));
+    let filling = Hydrator { job, layer, source, data, throttle, pace, read_bytes };
+    let done = || Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
     match filling.first(wanted).await {
         Err(PassError::Gone) => return Ok(result(task, 0)),
         Err(PassError::Failed(TaskFailure::Lost)) => return Err(TaskFailure::Lost),
@@ -104,9 +96,7 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Tas
     }
     for _ in 0..PASSES_MAX {
         let pasted = match filling.pass().await {
-            Err(PassError::Gone) => {
-                return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
-            }
+            Err(PassError::Gone) => return done(),
             Err(PassError::Failed(failure)) => return Err(failure),
             Ok(pasted) => pasted,
         };
@@ -119,7 +109,7 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, Tas
                 TaskFailure::call(&format!("say that volume {} is complete", task.volume), &e)
             })?;
             step("hydrate-completed");
-            return Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
+            return done();
         }
     }
     Err(TaskFailure::Final(format!(
@@ -154,10 +144,9 @@ async fn standing(
 async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
     let mut data = DataBlocks::new(source.open().await?.1.blocks());
     let note = |leaf, blocks: &[BlockRef]| {
-        (first_block(leaf)..)
-            .zip(blocks)
-            .filter(|(_, place)| !place.is_zeros())
-            .for_each(|(block, _)| data.insert(block));
+        for (block, _) in (first_block(leaf)..).zip(blocks).filter(|(_, at)| !at.is_zeros()) {
+            data.insert(block);
+        }
     };
     source.prove(note).await?;
     Ok(data)
@@ -226,9 +215,8 @@ impl Hydrator<'_> {
         while block < parent.blocks() {
             pasted += self.neighbours_at_last(block).await?;
             let end = self.layer.neighbours(block).end;
-            self.job.lease.advance(
-                parent.block_start(end).min(parent.size_bytes) - parent.block_start(block),
-            );
+            let end_byte = parent.block_start(end).min(parent.size_bytes);
+            self.job.lease.advance(end_byte - parent.block_start(block));
             block = end;
         }
         Ok(pasted)
@@ -255,10 +243,8 @@ impl Hydrator<'_> {
         let mut lacking = self.layer.lacking(block).await?;
         lacking.retain(|block| self.data.contains(*block));
         let count = lacking.len() as u64;
-        let filled = stream::iter(lacking)
-            .map(|block| self.fill(block))
-            .buffer_unordered(HYDRATE_BLOCKS_PARALLEL);
-        filled.try_collect::<()>().await?;
+        let fills = stream::iter(lacking).map(|block| self.fill(block));
+        fills.buffer_unordered(HYDRATE_BLOCKS_PARALLEL).try_collect::<()>().await?;
         Ok(count)
     }
 
@@ -266,12 +252,9 @@ impl Hydrator<'_> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
         let under_way = self.pace.begin().await;
+        let read = patiently(|| self.source.block(block));
         // The block should hold data. If it is all zeros anyway, there is nothing to paste.
-        if let Some(content) = self
-            .pace
-            .timed(LatencySource::Repository, patiently(|| self.source.block(block)))
-            .await?
-        {
+        if let Some(content) = self.pace.timed(LatencySource::Repository, read).await? {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
             self.pace.timed(LatencySource::Chunkservers, self.layer.paste(block, &content)).await?;
         }

@@ -96,7 +96,7 @@ pub enum ListenError {
 }
 
 enum Socket {
-    Tcp(TcpListener, Option<ServerTls>),
+    Tcp(TcpListener, Option<Arc<ServerTls>>),
     Unix(UnixListener, #[allow(dead_code, reason = "removes the socket when dropped")] BoundSocket),
 }
 
@@ -108,8 +108,8 @@ impl HttpListener {
     pub fn open(addr: &ListenAddr, tls_dir: Option<&Path>) -> Result<Self, ListenError> {
         match addr {
             ListenAddr::Tcp(addr) => {
-                let tls =
-                    tls_dir.map(|dir| ServerTls::load(dir, ClientProof::Nothing)).transpose()?;
+                let load = |dir| ServerTls::load(dir, ClientProof::Nothing).map(Arc::new);
+                let tls = tls_dir.map(load).transpose()?;
                 let fail = |source| ListenError::Tcp { addr: *addr, source };
                 let listener = std::net::TcpListener::bind(addr).map_err(fail)?;
                 listener.set_nonblocking(true).map_err(fail)?;
@@ -129,45 +129,31 @@ impl HttpListener {
     pub async fn serve(self, router: Router, mut stop: watch::Receiver<bool>) {
         let slots = Arc::new(Semaphore::new(API_CONNECTIONS_MAX));
         let mut connections = JoinSet::new();
-        let (listening, tls) = match self.0 {
-            Socket::Tcp(listener, tls) => (Listening::Tcp(listener), tls.map(Arc::new)),
-            Socket::Unix(listener, bound) => (Listening::Unix(listener, bound), None),
-        };
         loop {
             while connections.try_join_next().is_some() {}
             let next = async {
                 let slot = slots.clone().acquire_owned().await;
-                (slot, listening.accept().await)
+                (slot, self.0.accept().await)
             };
             let (slot, accepted) = tokio::select! {
                 () = stopped(&mut stop) => break,
                 next = next => next,
             };
-            let (router, stop, tls) = (router.clone(), stop.clone(), tls.clone());
+            let (router, stop) = (router.clone(), stop.clone());
             match accepted {
-                Ok(Accepted::Tcp(stream)) => connections.spawn(async move {
-                    let _slot = slot;
-                    match tls {
-                        None => talk(stream, router, stop).await,
-                        Some(tls) => match tokio::time::timeout(API_HEAD_TIMEOUT, tls.accept(stream)).await {
-                            Ok(Ok(stream)) => talk(stream, router, stop).await,
-                            Ok(Err(refused)) => tracing::debug!(target: "controlpath", error = %refused.error, "a client was refused"),
-                            Err(_) => tracing::debug!(target: "controlpath", "no TLS handshake in time"),
-                        },
-                    }
-                }),
-                Ok(Accepted::Unix(stream)) => connections.spawn(async move {
-                    let _slot = slot;
-                    talk(stream, router, stop).await;
-                }),
+                Ok(accepted) => {
+                    connections.spawn(async move {
+                        let _slot = slot;
+                        accepted.serve(router, stop).await;
+                    });
+                }
                 Err(error) => {
                     tracing::warn!(target: "controlpath", %error, "accept a connection to the API");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
-                    continue;
                 }
-            };
+            }
         }
-        drop(listening);
+        drop(self);
         let ended = async { while connections.join_next().await.is_some() {} };
         if tokio::time::timeout(API_SHUTDOWN_TIMEOUT, ended).await.is_err() {
             tracing::warn!(target: "controlpath", "requests that did not end in time are cut off");
@@ -175,23 +161,35 @@ impl HttpListener {
     }
 }
 
-enum Listening {
-    Tcp(TcpListener),
-    Unix(UnixListener, #[allow(dead_code, reason = "removes the socket when dropped")] BoundSocket),
-}
-
 enum Accepted {
-    Tcp(tokio::net::TcpStream),
+    Tcp(tokio::net::TcpStream, Option<Arc<ServerTls>>),
     Unix(tokio::net::UnixStream),
 }
 
-impl Listening {
+impl Accepted {
+    async fn serve(self, router: Router, stop: watch::Receiver<bool>) {
+        let (stream, tls) = match self {
+            Self::Unix(stream) => return talk(stream, router, stop).await,
+            Self::Tcp(stream, None) => return talk(stream, router, stop).await,
+            Self::Tcp(stream, Some(tls)) => (stream, tls),
+        };
+        match tokio::time::timeout(API_HEAD_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => talk(stream, router, stop).await,
+            Ok(Err(refused)) => {
+                tracing::debug!(target: "controlpath", error = %refused.error, "a client was refused")
+            }
+            Err(_) => tracing::debug!(target: "controlpath", "no TLS handshake in time"),
+        }
+    }
+}
+
+impl Socket {
     async fn accept(&self) -> io::Result<Accepted> {
         match self {
-            Self::Tcp(listener) => {
+            Self::Tcp(listener, tls) => {
                 let (stream, _) = listener.accept().await?;
                 stream.set_nodelay(true)?;
-                Ok(Accepted::Tcp(stream))
+                Ok(Accepted::Tcp(stream, tls.clone()))
             }
             Self::Unix(listener, _) => Ok(Accepted::Unix(listener.accept().await?.0)),
         }

@@ -81,32 +81,20 @@ impl Figures for ServiceFigures {
             ended.entry(key).or_default();
         }
         let ended = ended.into_iter().map(|((kind, end), n)| ([kind, end], n));
-        page.counters_by(
-            "snapclone_tasks_ended",
-            "Tasks that this instance parted with",
-            ["kind", "end"],
-            ended,
-        )?;
+        let help = "Tasks that this instance parted with";
+        page.counters_by("snapclone_tasks_ended", help, ["kind", "end"], ended)?;
         let usable = open(&self.usable).clone();
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));
-        page.gauges(
-            "snapclone_repository_usable",
-            "Whether backups can go to it: 1 or 0",
-            "repository",
-            usable,
-        )?;
+        let help = "Whether backups can go to it: 1 or 0";
+        page.gauges("snapclone_repository_usable", help, "repository", usable)?;
         let requests: Vec<(String, String, u64)> = open(&self.requests)
             .iter()
             .map(|((route, status), n)| (route.clone(), status.to_string(), *n))
             .collect();
         let requests =
             requests.iter().map(|(route, status, n)| ([route.as_str(), status.as_str()], *n));
-        page.counters_by(
-            "snapclone_requests",
-            "Requests to the API that were answered",
-            ["route", "status"],
-            requests,
-        )
+        let help = "Requests to the API that were answered";
+        page.counters_by("snapclone_requests", help, ["route", "status"], requests)
     }
 }
 

@@ -11,6 +11,7 @@
 //! fences an earlier owner, which would write the same content anyway because backups are
 //! immutable.
 
+use super::backup::volume_path;
 use super::daemon::Job;
 use super::failure::TaskFailure;
 use super::step;
@@ -29,7 +30,7 @@ use serde_json::{Value, json};
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, TaskFailure> {
-    let path = wanted(task)?;
+    let path = volume_path(&task.volume)?;
     match stat(job, &path).await? {
         Some(volume) if is_ours(job, &volume) => return Ok(result(job, &volume)),
         // If the name is taken later, the rename reports the conflict.
@@ -53,21 +54,14 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Tas
         create_parents: false,
         with_schedules: false,
     };
-    let renamed = job.cluster.mds().rename_volume(request).await;
-    if let Err(e) = renamed {
+    if let Err(e) = job.cluster.mds().rename_volume(request).await {
         // An earlier owner may have been faster.
-        return complete(job, task).await?.ok_or_else(|| {
-            TaskFailure::call(&format!("rename {temporary} to {}", task.volume), &e)
-        });
+        let failed = || TaskFailure::call(&format!("rename {temporary} to {}", task.volume), &e);
+        return complete(job, task).await?.ok_or_else(failed);
     }
     step("restore-renamed");
-    let done = complete(job, task).await?;
-    done.ok_or_else(|| {
-        TaskFailure::Final(format!(
-            "volume {} was taken away right after it was restored",
-            task.volume
-        ))
-    })
+    let gone = format!("volume {} was taken away right after it was restored", task.volume);
+    complete(job, task).await?.ok_or(TaskFailure::Final(gone))
 }
 
 /// Deletes the incomplete volume.
@@ -91,8 +85,7 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
 }
 
 fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
-    let name = format!("{}.restoring-{}", task.volume, job.lease.task());
-    VolumePath::parse(&name).map_err(|e| TaskFailure::Final(format!("volume {name:?}: {e}")))
+    volume_path(&format!("{}.restoring-{}", task.volume, job.lease.task()))
 }
 
 async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, TaskFailure> {
@@ -101,11 +94,6 @@ async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, Tas
         Err(e) if e.kind == MdsErrorKind::NotFound => Ok(None),
         Err(e) => Err(TaskFailure::call(&format!("look for volume {path}"), &e)),
     }
-}
-
-fn wanted(task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
-    VolumePath::parse(&task.volume)
-        .map_err(|e| TaskFailure::Final(format!("volume {:?}: {e}", task.volume)))
 }
 
 /// Whether the volume was made by this task.
@@ -119,7 +107,7 @@ fn result(job: &Job<'_>, volume: &m::Volume) -> Value {
 
 /// Returns the task's result if its volume already has the final name.
 async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
-    let Ok(path) = wanted(task) else { return Ok(None) };
+    let Ok(path) = volume_path(&task.volume) else { return Ok(None) };
     let found = stat(job, &path).await?.filter(|volume| is_ours(job, volume));
     Ok(found.map(|volume| result(job, &volume)))
 }
@@ -165,12 +153,6 @@ async fn create(
     job.lease.write_down(|note| note.volume = Some(id)).await
 }
 
-async fn attach(job: &Job<'_>, path: &VolumePath) -> Result<Volume, TaskFailure> {
-    let name = VolumeRef { path: path.clone(), snapshot: None };
-    let opened = Volume::open(job.cluster, &name, OpenMode::ReadWrite { steal: true }).await;
-    opened.map_err(|e| TaskFailure::open(&format!("open {path}"), e))
-}
-
 /// Attaches, copies, flushes and detaches.
 async fn fill(
     job: &Job<'_>,
@@ -179,7 +161,9 @@ async fn fill(
     throttle: &Throttle,
 ) -> Result<(), TaskFailure> {
     job.lease.check().await?;
-    let volume = attach(job, path).await?;
+    let name = VolumeRef { path: path.clone(), snapshot: None };
+    let opened = Volume::open(job.cluster, &name, OpenMode::ReadWrite { steal: true }).await;
+    let volume = opened.map_err(|e| TaskFailure::open(&format!("open {path}"), e))?;
     job.lease.begin(index.size_bytes);
     let copied =
         Box::pin(restore(repo, index, &volume, throttle, |bytes| job.lease.advance(bytes))).await;

@@ -61,12 +61,8 @@ impl Keep {
         let mut order: Vec<usize> = (0..backups.len()).collect();
         order.sort_by_key(|i| std::cmp::Reverse(backups[*i]));
         let times: Vec<u64> = order.iter().map(|i| backups[*i].1).collect();
-        order
-            .into_iter()
-            .zip(self.stays(&times))
-            .filter(|(_, stays)| !stays)
-            .map(|(i, _)| i)
-            .collect()
+        let judged = order.into_iter().zip(self.stays(&times));
+        judged.filter(|(_, stays)| !stays).map(|(i, _)| i).collect()
     }
 
     /// Returns the indices of the expired `parts`. An incomplete cut (a part failed, was removed,
@@ -86,12 +82,7 @@ impl Keep {
             let beside = [&whole[..], &[moment(part)]].concat();
             gone.extend(self.goes(&beside).contains(&whole.len()).then_some(part.cut));
         }
-        parts
-            .iter()
-            .enumerate()
-            .filter(|(_, part)| gone.contains(&part.cut))
-            .map(|(i, _)| i)
-            .collect()
+        (0..parts.len()).filter(|i| gone.contains(&parts[*i].cut)).collect()
     }
 
     /// Returns whether to keep each backup, given times in milliseconds since 1970, newest first.

@@ -5,6 +5,7 @@
 
 use super::retention::Keep;
 use crate::succession::RunName;
+use ogee_proto::mds::CreateServiceTaskRequest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -125,7 +126,8 @@ pub struct InitTask {
 }
 
 /// A task's kind and arguments.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
 pub enum Work {
     /// Make a backup.
     Backup(BackupTask),
@@ -201,17 +203,13 @@ impl Work {
     /// Serializes the arguments for the MDS.
     #[must_use]
     pub fn arguments(&self) -> String {
-        let text = match self {
-            Self::Backup(task) => serde_json::to_string(task),
-            Self::Group(task) => serde_json::to_string(task),
-            Self::Restore(task) => serde_json::to_string(task),
-            Self::Hydrate(task) => serde_json::to_string(task),
-            Self::Remove(task) => serde_json::to_string(task),
-            Self::Verify(task) => serde_json::to_string(task),
-            Self::Gc(task) => serde_json::to_string(task),
-            Self::Init(task) => serde_json::to_string(task),
-        };
-        text.expect("arguments are text and numbers")
+        serde_json::to_string(self).expect("arguments are text and numbers")
+    }
+
+    /// The request that creates this task. The same `key` makes one task, unless it is empty.
+    pub(super) fn request(&self, repository: String, key: Vec<u8>) -> CreateServiceTaskRequest {
+        let (kind, arguments) = (self.kind().to_owned(), self.arguments());
+        CreateServiceTaskRequest { kind, repository, arguments, key: key.into() }
     }
 }
 

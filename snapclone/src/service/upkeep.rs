@@ -16,7 +16,6 @@ use crate::removal::standing_on;
 use crate::repository::Repository;
 use crate::verify::verify;
 use ogee_common::clock;
-use ogee_proto::mds as m;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -79,9 +78,8 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, TaskF
     match remove_unless_needed(job, &repo, id).await {
         Ok(None) => {}
         Ok(Some(what)) => {
-            return Err(TaskFailure::Final(format!(
-                "{what} stands on backup {id}; wait until its hydrate task is done"
-            )));
+            let why = format!("{what} stands on backup {id}; wait until its hydrate task is done");
+            return Err(TaskFailure::Final(why));
         }
         // An earlier owner removed it.
         Err(_) if known.is_some() && repo.is_removed(id).await? => {}
@@ -99,13 +97,10 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Tas
     let report =
         verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;
     if let Some(first) = report.damage.first() {
-        let text = format!(
-            "backup {} is damaged: {} objects are missing or damaged: {}",
-            index.id,
-            report.damaged,
-            chain(first)
-        );
-        return Err(TaskFailure::Final(text));
+        let (id, count, first) = (&index.id, report.damaged, chain(first));
+        let why =
+            format!("backup {id} is damaged: {count} objects are missing or damaged: {first}");
+        return Err(TaskFailure::Final(why));
     }
     Ok(json!({"backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes}))
 }
@@ -130,18 +125,8 @@ pub(super) async fn gc_daily(job: &Job<'_>) {
     const DAY_MS: u64 = 24 * 3_600_000;
     let work = Work::Gc(GcTask { abandon_after_seconds: ABANDON_AFTER_SECONDS });
     let name = format!("gc of {} on day {}", job.repository, clock::unix_ms() / DAY_MS);
-    let request = m::CreateServiceTaskRequest {
-        kind: work.kind().to_owned(),
-        repository: job.repository.to_owned(),
-        arguments: work.arguments(),
-        key: digest(&SHA256, name.as_bytes())
-            .as_ref()
-            .iter()
-            .copied()
-            .take(KEY_BYTES)
-            .collect::<Vec<u8>>()
-            .into(),
-    };
+    let key = digest(&SHA256, name.as_bytes()).as_ref()[..KEY_BYTES].to_vec();
+    let request = work.request(job.repository.to_owned(), key);
     if let Err(error) = job.cluster.mds().create_service_task(request).await {
         let (repository, why) = (job.repository, error.message);
         tracing::warn!(target: "controlpath", repository, why, "no task collects garbage yet");

@@ -2,7 +2,7 @@
 
 use super::problem::Problem;
 use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 
@@ -29,11 +29,6 @@ impl<T> Json<T> {
 impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         let json = serde_json::to_vec(&self.1).expect("answers are text and numbers");
-        let mut response = Response::new(Body::from(json));
-        *response.status_mut() = self.0;
-        response
-            .headers_mut()
-            .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        response
+        (self.0, [(header::CONTENT_TYPE, "application/json")], Body::from(json)).into_response()
     }
 }

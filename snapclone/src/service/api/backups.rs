@@ -4,11 +4,11 @@
 //! ones.
 
 use super::answer::{Answer, Json};
-use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
-use super::problem::{Problem, ProblemKind, ProblemView};
-use super::tasks::make;
+use super::input::{Body, Filter, Parted, after, name, page_limit, volume_path};
+use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
+use super::tasks::{Caller, make};
 use super::views::{PageView, RepositoriesView};
-use super::{Api, Principal};
+use super::{Api, Shared};
 use crate::error::RepoErrorKind;
 use crate::repository::Repository;
 use crate::service::failure::{chain, not_opened};
@@ -16,12 +16,8 @@ use crate::service::task::{
     ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
 };
 use crate::service::{BackupView, TaskView};
-use axum::Extension;
-use axum::extract::State;
-use axum::http::HeaderMap;
 use ogee_proto::mds as m;
 use serde::Deserialize;
-use std::sync::Arc;
 use utoipa::{IntoParams, ToSchema};
 
 const LIST: &str = "backups";
@@ -100,42 +96,22 @@ pub(super) struct NewCollection {
     abandon_after_seconds: Option<u64>,
 }
 
-type Caller = (HeaderMap, Extension<Principal>);
-
-fn known(api: &Api, repository: &str) -> Result<(), Problem> {
-    if api.places.contains_key(repository) {
-        return Ok(());
-    }
-    Err(Problem::new(
-        ProblemKind::UnknownRepository,
-        format!("there is no repository {repository:?} in the configuration"),
-    ))
-}
-
 async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
-    known(api, repository)?;
-    api.places[repository]
-        .open()
-        .await
-        .map_err(|e| Problem { detail: not_opened(repository, &e), ..Problem::repo(&e) })
+    let opened = api.place(repository)?.open().await;
+    opened.map_err(|e| Problem { detail: not_opened(repository, &e), ..Problem::repo(&e) })
 }
 
 fn backup_name(text: &str) -> Result<String, Problem> {
-    let fits = (1..=BACKUP_NAME_BYTES_MAX).contains(&text.len());
-    if fits {
-        Ok(text.to_owned())
-    } else {
-        Err(Problem::new(
-            ProblemKind::InvalidArgument,
-            "backup: give its identity or a volume's name",
-        ))
+    if !(1..=BACKUP_NAME_BYTES_MAX).contains(&text.len()) {
+        return Err(Problem::invalid("backup: give its identity or a volume's name"));
     }
+    Ok(text.to_owned())
 }
 
 /// Lists the repositories that this instance knows.
 #[utoipa::path(get, operation_id = "list_repositories", path = "/v1/repositories", tag = "backups",
     responses((status = 200, description = "their names", body = RepositoriesView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn repositories(State(api): State<Arc<Api>>) -> Answer<RepositoriesView> {
+pub(super) async fn repositories(api: Shared) -> Answer<RepositoriesView> {
     Ok(Json::ok(RepositoriesView { items: api.places.keys().cloned().collect() }))
 }
 
@@ -144,7 +120,7 @@ pub(super) async fn repositories(State(api): State<Arc<Api>>) -> Answer<Reposito
     params(("repository" = String, Path, description = "its name"), BackupQuery),
     responses((status = 200, description = "a page", body = PageView<BackupView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(repository): Parted<String>,
     Filter(query): Filter<BackupQuery>,
 ) -> Answer<PageView<BackupView>> {
@@ -162,10 +138,7 @@ pub(super) async fn list(
     }
     all.retain(|i| i.id > last && volume.as_ref().is_none_or(|v| *v == i.volume));
     all.sort_by(|a, b| a.id.cmp(&b.id));
-    let more = all.len() > limit;
-    all.truncate(limit);
-    let next_cursor = all.last().filter(|_| more).map(|i| cursor(LIST, &i.id));
-    Ok(Json::ok(PageView { items: all.into_iter().map(Into::into).collect(), next_cursor }))
+    Ok(Json::ok(PageView::first(LIST, all.into_iter(), limit, |b: &BackupView| b.backup.clone())))
 }
 
 /// Shows a backup.
@@ -173,14 +146,14 @@ pub(super) async fn list(
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest")),
     responses((status = 200, description = "the backup", body = BackupView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn get(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
 ) -> Answer<BackupView> {
     let backup = backup_name(&backup)?;
     let found = open(&api, &repository).await?.find(&backup).await;
     let found = found.map_err(|e| match e.kind {
         // The id prefix is ambiguous.
-        RepoErrorKind::Unusable => Problem::new(ProblemKind::InvalidArgument, chain(&e)),
+        RepoErrorKind::Unusable => Problem::invalid(chain(&e)),
         _ => Problem::repo(&e),
     });
     Ok(Json::ok(found?.into()))
@@ -191,31 +164,24 @@ pub(super) async fn get(
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn create(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(repository): Parted<String>,
-    (headers, Extension(principal)): Caller,
+    caller: Caller,
     Body(new): Body<NewBackup>,
 ) -> Answer<TaskView> {
-    known(&api, &repository)?;
+    api.place(&repository)?;
     let volume = volume_path("volume", &new.volume)?;
-    let list = api.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
-    let list = list.map_err(|e| Problem::call("look for the volume", &e))?;
-    if let Some(snapshot) =
-        new.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name))
+    let list = api.mds.list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
+    let list = list.doing("look for the volume")?;
+    let NewBackup { snapshot, throttle, full, .. } = new;
+    if let Some(name) = &snapshot
+        && list.snapshots.iter().all(|s| s.name != *name)
     {
-        return Err(Problem::new(
-            ProblemKind::NotFound,
-            format!("there is no snapshot {snapshot:?} of volume {volume:?}"),
-        ));
+        let why = format!("there is no snapshot {name:?} of volume {volume:?}");
+        return Err(Problem::new(ProblemKind::NotFound, why));
     }
-    let work = Work::Backup(BackupTask {
-        volume,
-        snapshot: new.snapshot,
-        throttle: new.throttle,
-        full: new.full,
-        keep: None,
-    });
-    make(&api, &work, repository, (&headers, &principal)).await
+    let work = Work::Backup(BackupTask { volume, snapshot, throttle, full, keep: None });
+    make(&api, &work, repository, &caller).await
 }
 
 /// Starts a task that removes a backup. Garbage collection frees the space.
@@ -223,13 +189,13 @@ pub(super) async fn create(
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn remove(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
-    (headers, Extension(principal)): Caller,
+    caller: Caller,
 ) -> Answer<TaskView> {
-    known(&api, &repository)?;
+    api.place(&repository)?;
     let work = Work::Remove(OneTask { backup: backup_name(&backup)? });
-    make(&api, &work, repository, (&headers, &principal)).await
+    make(&api, &work, repository, &caller).await
 }
 
 /// Starts a task that verifies a backup. The task fails if it finds damage.
@@ -237,21 +203,18 @@ pub(super) async fn remove(
     params(("repository" = String, Path, description = "its name"), ("backup" = String, Path, description = "first digits of its identity, or a name for the newest"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn verify(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted((repository, backup)): Parted<(String, String)>,
-    (headers, Extension(principal)): Caller,
+    caller: Caller,
     Body(new): Body<NewCheck>,
 ) -> Answer<TaskView> {
-    known(&api, &repository)?;
+    api.place(&repository)?;
     let sample = new.sample.unwrap_or(1);
     if sample == 0 {
-        return Err(Problem::new(
-            ProblemKind::InvalidArgument,
-            "sample: 1 reads every block, 2 every second one",
-        ));
+        return Err(Problem::invalid("sample: 1 reads every block, 2 every second one"));
     }
     let work = Work::Verify(VerifyTask { backup: backup_name(&backup)?, sample });
-    make(&api, &work, repository, (&headers, &principal)).await
+    make(&api, &work, repository, &caller).await
 }
 
 /// Starts a garbage collection task.
@@ -259,16 +222,15 @@ pub(super) async fn verify(
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn gc(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(repository): Parted<String>,
-    (headers, Extension(principal)): Caller,
+    caller: Caller,
     Body(new): Body<NewCollection>,
 ) -> Answer<TaskView> {
-    known(&api, &repository)?;
-    let work = Work::Gc(GcTask {
-        abandon_after_seconds: new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS),
-    });
-    make(&api, &work, repository, (&headers, &principal)).await
+    api.place(&repository)?;
+    let abandon_after_seconds = new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS);
+    let work = Work::Gc(GcTask { abandon_after_seconds });
+    make(&api, &work, repository, &caller).await
 }
 
 /// Starts a restore task. The new volume appears once all its data is copied.
@@ -276,23 +238,18 @@ pub(super) async fn gc(
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
     responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores do not exist yet", body = ProblemView, content_type = "application/problem+json"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn restore(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(repository): Parted<String>,
-    (headers, Extension(principal)): Caller,
+    caller: Caller,
     Body(new): Body<NewRestore>,
 ) -> Answer<TaskView> {
-    known(&api, &repository)?;
+    api.place(&repository)?;
     if new.lazy {
-        return Err(Problem::new(
-            ProblemKind::LazyRestore,
-            "leave lazy out: the volume shows when all its data is there",
-        ));
+        let why = "leave lazy out: the volume shows when all its data is there";
+        return Err(Problem::new(ProblemKind::LazyRestore, why));
     }
-    if let Some(sector_bytes) = new.sector_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
-        return Err(Problem::new(
-            ProblemKind::InvalidArgument,
-            format!("sector_bytes {sector_bytes}: 512 or 4096 are possible"),
-        ));
+    if let Some(bytes) = new.sector_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
+        return Err(Problem::invalid(format!("sector_bytes {bytes}: 512 or 4096 are possible")));
     }
     if !new.owner.is_empty() {
         name("owner", &new.owner)?;
@@ -300,13 +257,7 @@ pub(super) async fn restore(
     let pool = new.pool.unwrap_or_else(|| "default".to_owned());
     name("pool", &pool)?;
     let (backup, volume) = (backup_name(&new.backup)?, volume_path("volume", &new.volume)?);
-    let work = Work::Restore(RestoreTask {
-        backup,
-        volume,
-        owner: new.owner,
-        pool,
-        sector_bytes: new.sector_bytes.unwrap_or(0),
-        throttle: new.throttle,
-    });
-    make(&api, &work, repository, (&headers, &principal)).await
+    let (owner, sector_bytes, throttle) = (new.owner, new.sector_bytes.unwrap_or(0), new.throttle);
+    let work = Work::Restore(RestoreTask { backup, volume, owner, pool, sector_bytes, throttle });
+    make(&api, &work, repository, &caller).await
 }

@@ -25,10 +25,7 @@ impl<T: DeserializeOwned + Send, S: Send + Sync> FromRequestParts<S> for Parted<
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let found = Path::<T>::from_request_parts(parts, state).await;
-        let found = found.map_err(|e| {
-            Problem::new(ProblemKind::Malformed, format!("the path: {}", e.body_text()))
-        })?;
-        Ok(Self(found.0))
+        Ok(Self(found.map_err(|e| malformed("the path", e.body_text()))?.0))
     }
 }
 
@@ -40,10 +37,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Filter<T> {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Problem> {
         let found = Query::<T>::from_request_parts(parts, state).await;
-        let found = found.map_err(|e| {
-            Problem::new(ProblemKind::Malformed, format!("the query: {}", e.body_text()))
-        })?;
-        Ok(Self(found.0))
+        Ok(Self(found.map_err(|e| malformed("the query", e.body_text()))?.0))
     }
 }
 
@@ -58,49 +52,41 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let bytes = match Limited::new(body, API_BODY_BYTES_MAX).collect().await {
             Ok(collected) => collected.to_bytes(),
             Err(e) if e.is::<LengthLimitError>() => {
-                return Err(Problem::new(
-                    ProblemKind::TooLarge,
-                    format!("a body has at most {API_BODY_BYTES_MAX} bytes"),
-                ));
+                let why = format!("a body has at most {API_BODY_BYTES_MAX} bytes");
+                return Err(Problem::new(ProblemKind::TooLarge, why));
             }
             Err(_) => return Err(Problem::new(ProblemKind::Malformed, "the body ended early")),
         };
         if bytes.is_empty() {
             return parse(b"{}");
         }
-        let media = parts
-            .headers
-            .get(header::CONTENT_TYPE)
-            .and_then(|v| v.to_str().ok())
-            .unwrap_or_default();
-        let media = media.split(';').next().unwrap_or_default().trim();
+        let media = parts.headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
+        let media = media.unwrap_or_default().split(';').next().unwrap_or_default().trim();
         if !media.eq_ignore_ascii_case("application/json") {
-            return Err(Problem::new(
-                ProblemKind::MediaType,
-                "send the header Content-Type: application/json",
-            ));
+            let why = "send the header Content-Type: application/json";
+            return Err(Problem::new(ProblemKind::MediaType, why));
         }
         parse(&bytes)
     }
 }
 
 fn parse<T: DeserializeOwned>(bytes: &[u8]) -> Result<Body<T>, Problem> {
-    serde_json::from_slice(bytes)
-        .map(Body)
-        .map_err(|e| Problem::new(ProblemKind::Malformed, format!("the body: {e}")))
+    serde_json::from_slice(bytes).map(Body).map_err(|e| malformed("the body", e))
+}
+
+fn malformed(what: &str, why: impl std::fmt::Display) -> Problem {
+    Problem::new(ProblemKind::Malformed, format!("{what}: {why}"))
 }
 
 /// Validates and normalizes a volume path.
 pub(super) fn volume_path(what: &str, text: &str) -> Result<String, Problem> {
-    let path = VolumePath::parse(text)
-        .map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))?;
-    Ok(path.to_string())
+    let path = VolumePath::parse(text).map(|path| path.to_string());
+    path.map_err(|e| Problem::invalid(format!("{what} {text:?}: {e}")))
 }
 
 /// Validates the name of a snapshot, owner or pool.
 pub(super) fn name(what: &str, text: &str) -> Result<(), Problem> {
-    check_name(text)
-        .map_err(|e| Problem::new(ProblemKind::InvalidArgument, format!("{what} {text:?}: {e}")))
+    check_name(text).map_err(|e| Problem::invalid(format!("{what} {text:?}: {e}")))
 }
 
 /// Derives the task key from the request's idempotency key, scoped to the caller `who`. The result
@@ -126,10 +112,7 @@ pub(super) fn page_limit(limit: Option<u32>) -> Result<usize, Problem> {
     match limit {
         None => Ok(API_PAGE_DEFAULT),
         Some(n) if (1..=API_PAGE_MAX).contains(&(n as usize)) => Ok(n as usize),
-        Some(n) => Err(Problem::new(
-            ProblemKind::InvalidArgument,
-            format!("limit {n}: 1 to {API_PAGE_MAX} are possible"),
-        )),
+        Some(n) => Err(Problem::invalid(format!("limit {n}: 1 to {API_PAGE_MAX} are possible"))),
     }
 }
 
@@ -138,18 +121,26 @@ pub(super) fn cursor(list: &str, last: &str) -> String {
     crate::layout::hex(format!("{list}\n{last}").as_bytes())
 }
 
+fn wrong_cursor() -> Problem {
+    Problem::new(ProblemKind::Malformed, "the cursor is not one of this list")
+}
+
+/// Like [`after`], for a list that is sorted by id. Without a cursor it is 0.
+pub(super) fn after_id(list: &str, cursor: Option<&str>) -> Result<u64, Problem> {
+    after(list, cursor)?.map_or(Ok(0), |id| id.parse().map_err(|_| wrong_cursor()))
+}
+
 /// Decodes a cursor of `list` into the last entry of the previous page.
 pub(super) fn after(list: &str, cursor: Option<&str>) -> Result<Option<String>, Problem> {
     let Some(text) = cursor else { return Ok(None) };
-    let wrong = || Problem::new(ProblemKind::Malformed, "the cursor is not one of this list");
     if !text.len().is_multiple_of(2) || !text.is_ascii() {
-        return Err(wrong());
+        return Err(wrong_cursor());
     }
     let byte = |i: usize| u8::from_str_radix(&text[i..i + 2], 16).ok();
     let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
-    let whole = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or_else(wrong)?;
-    let (of, last) = whole.split_once('\n').ok_or_else(wrong)?;
-    if of == list { Ok(Some(last.to_owned())) } else { Err(wrong()) }
+    let whole = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or_else(wrong_cursor)?;
+    let (of, last) = whole.split_once('\n').ok_or_else(wrong_cursor)?;
+    if of == list { Ok(Some(last.to_owned())) } else { Err(wrong_cursor()) }
 }
 
 #[cfg(test)]

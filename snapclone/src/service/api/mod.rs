@@ -34,6 +34,7 @@ pub use tokens::{TokenRole, Tokens, TokensError};
 use self::problem::{Problem, ProblemKind};
 use super::metrics::ServiceFigures;
 use crate::place::Place;
+use axum::extract::State;
 use ogee_client::MdsClient;
 use ogee_common::clock::Instant;
 use std::collections::BTreeMap;
@@ -61,10 +62,17 @@ impl Api {
         Self { mds, places, tokens, figures, health: Mutex::new(None) }
     }
 
-    fn mds(&self) -> &MdsClient {
-        &self.mds
+    /// The location of a repository that the configuration names.
+    fn place(&self, repository: &str) -> Result<&Place, Problem> {
+        self.places.get(repository).ok_or_else(|| {
+            let why = format!("there is no repository {repository:?} in the configuration");
+            Problem::new(ProblemKind::UnknownRepository, why)
+        })
     }
 }
+
+/// How a handler gets the [`Api`].
+type Shared = State<Arc<Api>>;
 
 /// The authenticated caller.
 #[derive(Debug, Clone)]

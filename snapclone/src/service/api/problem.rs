@@ -7,7 +7,7 @@
 use crate::error::{RepoError, RepoErrorKind};
 use crate::service::failure::chain;
 use axum::body::Body;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use ogee_client::MdsCallError;
 use ogee_proto::MdsErrorKind;
@@ -101,6 +101,11 @@ impl Problem {
         Self { kind, detail: detail.into() }
     }
 
+    /// A value is out of range or malformed.
+    pub(super) fn invalid(detail: impl Into<String>) -> Self {
+        Self::new(ProblemKind::InvalidArgument, detail)
+    }
+
     /// A failed call to the MDS.
     pub(super) fn call(doing: &str, error: &MdsCallError) -> Self {
         let kind = match error.kind {
@@ -143,19 +148,26 @@ impl Problem {
     }
 }
 
+/// The result of a call to the MDS.
+pub(super) trait MdsResult<T> {
+    /// Turns a failure into a problem that names what the call was for.
+    fn doing(self, doing: &str) -> Result<T, Problem>;
+}
+
+impl<T> MdsResult<T> for Result<T, MdsCallError> {
+    fn doing(self, doing: &str) -> Result<T, Problem> {
+        self.map_err(|e| Problem::call(doing, &e))
+    }
+}
+
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let kind = self.kind;
         let json = serde_json::to_vec(&self.view()).expect("a problem is text and numbers");
-        let mut response = Response::new(Body::from(json));
-        *response.status_mut() = kind.status();
-        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROBLEM_JSON));
-        if kind == ProblemKind::Unauthorized {
-            response
-                .headers_mut()
-                .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
-        response
+        let bearer =
+            (kind == ProblemKind::Unauthorized).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (kind.status(), [(header::CONTENT_TYPE, PROBLEM_JSON)], bearer, Body::from(json))
+            .into_response()
     }
 }
 

@@ -86,9 +86,8 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
     let answers = match last {
         Some((when, answers)) if when.elapsed() < HEALTH_EVERY => answers,
         _ => {
-            let answers = tokio::time::timeout(HEALTH_TIMEOUT, api.mds().cluster_status())
-                .await
-                .is_ok_and(|r| r.is_ok());
+            let status = tokio::time::timeout(HEALTH_TIMEOUT, api.mds.cluster_status()).await;
+            let answers = status.is_ok_and(|status| status.is_ok());
             *api.health.lock().unwrap_or_else(PoisonError::into_inner) =
                 Some((clock::now(), answers));
             answers
@@ -104,18 +103,15 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
 /// Middleware that authenticates, times out and counts every request.
 async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
     let route = route(&request);
-    let response = match admit(&api, &request) {
+    let answer = match admit(&api, &request) {
         Ok(principal) => {
             request.extensions_mut().insert(principal);
-            match tokio::time::timeout(API_REQUEST_TIMEOUT, next.run(request)).await {
-                Ok(response) => response,
-                Err(_) => {
-                    Problem::new(ProblemKind::Timeout, "it may have been done").into_response()
-                }
-            }
+            let done = tokio::time::timeout(API_REQUEST_TIMEOUT, next.run(request)).await;
+            done.map_err(|_| Problem::new(ProblemKind::Timeout, "it may have been done"))
         }
-        Err(problem) => problem.into_response(),
+        Err(problem) => Err(problem),
     };
+    let response = answer.into_response();
     api.figures.answered(&route, response.status().as_u16());
     response
 }

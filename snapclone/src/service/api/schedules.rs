@@ -1,19 +1,17 @@
 //! Routes for backup schedules, one per volume path. The MDS decides when a task is due.
 
-use super::Api;
+use super::Shared;
 use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, page_limit, volume_path};
-use super::problem::{Problem, ProblemKind, ProblemView};
+use super::problem::{MdsResult, Problem, ProblemView};
 use super::views::PageView;
 use super::volumes::PageQuery;
 use crate::service::ScheduleView;
 use crate::service::retention::Keep;
 use crate::service::task::{BackupTask, Work};
-use axum::extract::State;
 use axum::http::StatusCode;
 use ogee_proto::mds as m;
 use serde::Deserialize;
-use std::sync::Arc;
 use utoipa::ToSchema;
 
 const LIST: &str = "schedules";
@@ -48,17 +46,12 @@ pub(super) struct NewSchedule {
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 200, description = "as it is now", body = ScheduleView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn put(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(volume): Parted<String>,
     Body(new): Body<NewSchedule>,
 ) -> Answer<ScheduleView> {
     let volume = volume_path("volume", &volume)?;
-    if !api.places.contains_key(&new.repository) {
-        return Err(Problem::new(
-            ProblemKind::UnknownRepository,
-            format!("there is no repository {:?} in the configuration", new.repository),
-        ));
-    }
+    api.place(&new.repository)?;
     let keep = Keep {
         last: new.keep_last,
         hourly: new.keep_hourly,
@@ -66,19 +59,13 @@ pub(super) async fn put(
         weekly: new.keep_weekly,
     };
     if !keep.keeps_any() {
-        return Err(Problem::new(
-            ProblemKind::InvalidArgument,
-            "at least one backup must stay: keep_last 1",
-        ));
+        return Err(Problem::invalid("at least one backup must stay: keep_last 1"));
     }
     let Some(every_ms) = new.every_seconds.checked_mul(1000) else {
-        return Err(Problem::new(
-            ProblemKind::InvalidArgument,
-            "every_seconds: 10 seconds to 366 days are possible",
-        ));
+        return Err(Problem::invalid("every_seconds: 10 seconds to 366 days are possible"));
     };
-    let found = api.mds().stat_volume(m::StatVolumeRequest { path: volume.clone() }).await;
-    found.map_err(|e| Problem::call("look for the volume", &e))?;
+    let found = api.mds.stat_volume(m::StatVolumeRequest { path: volume.clone() }).await;
+    found.doing("look for the volume")?;
     let work = Work::Backup(BackupTask {
         volume: volume.clone(),
         snapshot: None,
@@ -93,21 +80,19 @@ pub(super) async fn put(
         arguments: work.arguments(),
         every_ms,
     };
-    let set = api.mds().set_schedule(request).await;
-    Ok(Json::ok(set.map_err(|e| Problem::call("set the schedule", &e))?.into()))
+    Ok(Json::ok(api.mds.set_schedule(request).await.doing("set the schedule")?.into()))
 }
 
 /// Lists schedules, sorted by volume path.
 #[utoipa::path(get, operation_id = "list_schedules", path = "/v1/schedules", tag = "schedules", params(PageQuery),
     responses((status = 200, description = "a page", body = PageView<ScheduleView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Filter(page): Filter<PageQuery>,
 ) -> Answer<PageView<ScheduleView>> {
     let (limit, last) = (page_limit(page.limit)?, after(LIST, page.cursor.as_deref())?);
     let request = m::ListSchedulesRequest { start_after: last.unwrap_or_default() };
-    let found =
-        api.mds().list_schedules(request).await.map_err(|e| Problem::call("list schedules", &e))?;
+    let found = api.mds.list_schedules(request).await.doing("list schedules")?;
     // One MDS page is enough: it is at least as long as our largest page.
     let more = found.more || found.schedules.len() > limit;
     let items: Vec<ScheduleView> =
@@ -121,11 +106,10 @@ pub(super) async fn list(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 204, description = "ended"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn delete(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(volume): Parted<String>,
 ) -> Result<StatusCode, Problem> {
     let name = volume_path("volume", &volume)?;
-    let gone = api.mds().delete_schedule(m::DeleteScheduleRequest { name }).await;
-    gone.map_err(|e| Problem::call("end the schedule", &e))?;
+    api.mds.delete_schedule(m::DeleteScheduleRequest { name }).await.doing("end the schedule")?;
     Ok(StatusCode::NO_CONTENT)
 }

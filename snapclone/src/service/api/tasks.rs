@@ -2,18 +2,17 @@
 //! ([`super`]).
 
 use super::answer::{Answer, Json};
-use super::input::{Filter, Parted, after, cursor, page_limit, task_key};
-use super::problem::{Problem, ProblemKind, ProblemView};
+use super::input::{Filter, Parted, after_id, page_limit, task_key};
+use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
 use super::views::PageView;
-use super::{Api, Principal};
+use super::{Api, Principal, Shared};
 use crate::service::TaskView;
 use crate::service::task::{KINDS, Work};
-use axum::extract::State;
+use axum::Extension;
 use axum::http::HeaderMap;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use serde::Deserialize;
-use std::sync::Arc;
 use utoipa::IntoParams;
 
 /// The states of tasks that have not ended; `open` means any of them.
@@ -42,16 +41,10 @@ impl TaskQuery {
             state == "open" || OPEN_STATES.contains(&state) || ENDED_STATES.contains(&state)
         };
         if let Some(state) = self.state.as_deref().filter(|state| !known(state)) {
-            return Err(Problem::new(
-                ProblemKind::InvalidArgument,
-                format!("there is no state {state:?}"),
-            ));
+            return Err(Problem::invalid(format!("there is no state {state:?}")));
         }
         if let Some(kind) = self.kind.as_deref().filter(|kind| !KINDS.contains(kind)) {
-            return Err(Problem::new(
-                ProblemKind::InvalidArgument,
-                format!("there is no kind of task {kind:?}"),
-            ));
+            return Err(Problem::invalid(format!("there is no kind of task {kind:?}")));
         }
         Ok(())
     }
@@ -72,36 +65,24 @@ impl TaskQuery {
 
 fn task_id(text: &str) -> Result<u64, Problem> {
     let id = text.parse().ok().filter(|id| *id > 0);
-    id.ok_or_else(|| {
-        Problem::new(
-            ProblemKind::InvalidArgument,
-            format!("task {text:?}: a task is a number from 1 on"),
-        )
-    })
+    id.ok_or_else(|| Problem::invalid(format!("task {text:?}: a task is a number from 1 on")))
 }
 
 /// Lists tasks, oldest first. Finished tasks eventually expire.
 #[utoipa::path(get, operation_id = "list_tasks", path = "/v1/tasks", tag = "tasks", params(TaskQuery),
     responses((status = 200, description = "a page", body = PageView<TaskView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Filter(query): Filter<TaskQuery>,
 ) -> Answer<PageView<TaskView>> {
     query.check()?;
-    let (limit, last) = (page_limit(query.limit)?, after(LIST, query.cursor.as_deref())?);
-    let mut start_after = last.map_or(Ok(0), |last| {
-        last.parse()
-            .map_err(|_| Problem::new(ProblemKind::Malformed, "the cursor is not one of this list"))
-    })?;
+    let limit = page_limit(query.limit)?;
+    let mut start_after = after_id(LIST, query.cursor.as_deref())?;
     let mut found: Vec<m::ServiceTask> = vec![];
     // The MDS keeps a bounded number of tasks, so this ends.
     loop {
         let request = m::ListServiceTasksRequest { start_after, limit: 0, open: query.is_open() };
-        let page = api
-            .mds()
-            .list_service_tasks(request)
-            .await
-            .map_err(|e| Problem::call("list tasks", &e))?;
+        let page = api.mds.list_service_tasks(request).await.doing("list tasks")?;
         let seen = page.tasks.last().map(|t| t.id);
         found.extend(page.tasks.into_iter().filter(|t| query.suits(t)));
         match seen {
@@ -109,50 +90,37 @@ pub(super) async fn list(
             _ => break,
         }
     }
-    let more = found.len() > limit;
-    found.truncate(limit);
-    let next_cursor = found.last().filter(|_| more).map(|t| cursor(LIST, &t.id.to_string()));
-    Ok(Json::ok(PageView { items: found.into_iter().map(Into::into).collect(), next_cursor }))
+    Ok(Json::ok(PageView::first(LIST, found.into_iter(), limit, |t: &TaskView| t.task.to_string())))
 }
 
 /// Shows a task with its progress and result.
 #[utoipa::path(get, operation_id = "get_task", path = "/v1/tasks/{task}", tag = "tasks", params(("task" = u64, Path, description = "its number")),
     responses((status = 200, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn get(
-    State(api): State<Arc<Api>>,
-    Parted(task): Parted<String>,
-) -> Answer<TaskView> {
-    let found = api.mds().stat_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
-    Ok(Json::ok(found.map_err(|e| Problem::call("look for the task", &e))?.into()))
+pub(super) async fn get(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
+    let found = api.mds.stat_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
+    Ok(Json::ok(found.doing("look for the task")?.into()))
 }
 
 /// Cancels a task and undoes its partial work. Has no effect on a finished task.
 #[utoipa::path(post, operation_id = "cancel_task", path = "/v1/tasks/{task}/cancel", tag = "tasks", params(("task" = u64, Path, description = "its number")),
     responses((status = 202, description = "it is being cancelled, or has ended: its state tells", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn cancel(
-    State(api): State<Arc<Api>>,
-    Parted(task): Parted<String>,
-) -> Answer<TaskView> {
-    let done = api.mds().cancel_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
-    Ok(Json::accepted(done.map_err(|e| Problem::call("cancel the task", &e))?.into()))
+pub(super) async fn cancel(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
+    let done = api.mds.cancel_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
+    Ok(Json::accepted(done.doing("cancel the task")?.into()))
 }
+
+/// Who asks for a task, and the headers that may hold an idempotency key.
+pub(super) type Caller = (HeaderMap, Extension<Principal>);
 
 /// Creates a task, or returns the existing one if the idempotency key was used before.
 pub(super) async fn make(
     api: &Api,
     work: &Work,
     repository: String,
-    (headers, principal): (&HeaderMap, &Principal),
+    (headers, principal): &Caller,
 ) -> Answer<TaskView> {
     let key = task_key(headers, &principal.name)?;
-    let kind = work.kind().to_owned();
-    let request = m::CreateServiceTaskRequest {
-        kind,
-        repository,
-        arguments: work.arguments(),
-        key: key.into(),
-    };
-    match api.mds().create_service_task(request).await {
+    match api.mds.create_service_task(work.request(repository, key)).await {
         Ok(task) => Ok(Json::accepted(task.into())),
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
             Err(Problem::new(ProblemKind::KeyReused, e.message))

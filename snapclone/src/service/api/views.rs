@@ -1,6 +1,7 @@
 //! JSON response bodies of the REST API. Sizes are in bytes, times in milliseconds since 1970 (0
 //! means not yet). No IO.
 
+use super::input::cursor;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -13,6 +14,20 @@ pub(super) struct PageView<T> {
     /// Pass this as `cursor` to get the next page. Omitted on the last page.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) next_cursor: Option<String>,
+}
+
+impl<T> PageView<T> {
+    /// The first `limit` entries of `rest`. If more follow, the cursor holds the last one's `key`.
+    pub(super) fn first(
+        list: &str,
+        mut rest: impl Iterator<Item: Into<T>>,
+        limit: usize,
+        key: impl Fn(&T) -> String,
+    ) -> Self {
+        let items: Vec<T> = rest.by_ref().take(limit).map(Into::into).collect();
+        let next_cursor = rest.next().and(items.last()).map(|last| cursor(list, &key(last)));
+        Self { items, next_cursor }
+    }
 }
 
 /// A snapshot of a volume.

@@ -2,17 +2,15 @@
 //! retry fails with `already-exists` or changes nothing.
 
 use super::answer::{Answer, Json};
-use super::input::{Body, Filter, Parted, after, cursor, name, page_limit, volume_path};
-use super::problem::{Problem, ProblemKind, ProblemView};
+use super::input::{Body, Filter, Parted, after_id, name, page_limit, volume_path};
+use super::problem::{MdsResult, Problem, ProblemView};
 use super::views::{PageView, SnapshotView};
-use super::{Api, Principal, TokenRole};
+use super::{Api, Principal, Shared, TokenRole};
 use crate::service::VolumeView;
 use axum::Extension;
-use axum::extract::State;
 use axum::http::StatusCode;
 use ogee_proto::mds as m;
 use serde::Deserialize;
-use std::sync::Arc;
 use utoipa::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -68,14 +66,14 @@ const LIST: &str = "snapshots";
     request_body = NewSnapshot,
     responses((status = 201, description = "taken", body = SnapshotView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn create_snapshot(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(volume): Parted<String>,
     Body(new): Body<NewSnapshot>,
 ) -> Answer<SnapshotView> {
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.name)?;
-    let made = api.mds().create_snapshot(m::CreateSnapshotRequest { path, name: new.name }).await;
-    Ok(Json::created(made.map_err(|e| Problem::call("take the snapshot", &e))?.into()))
+    let made = api.mds.create_snapshot(m::CreateSnapshotRequest { path, name: new.name }).await;
+    Ok(Json::created(made.doing("take the snapshot")?.into()))
 }
 
 /// Lists the snapshots of a volume, oldest first.
@@ -83,25 +81,15 @@ pub(super) async fn create_snapshot(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F"), PageQuery),
     responses((status = 200, description = "a page", body = PageView<SnapshotView>), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn list_snapshots(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(volume): Parted<String>,
     Filter(page): Filter<PageQuery>,
 ) -> Answer<PageView<SnapshotView>> {
     let path = volume_path("volume", &volume)?;
-    let (limit, last) = (page_limit(page.limit)?, after(LIST, page.cursor.as_deref())?);
-    let last = match last.map(|id| id.parse::<u64>()) {
-        None => 0,
-        Some(Ok(id)) => id,
-        Some(Err(_)) => {
-            return Err(Problem::new(ProblemKind::Malformed, "the cursor is not one of this list"));
-        }
-    };
-    let all = api.mds().list_snapshots(m::ListSnapshotsRequest { path }).await;
-    let all = all.map_err(|e| Problem::call("list snapshots", &e))?;
-    let mut rest = all.snapshots.into_iter().filter(|s| s.id > last);
-    let items: Vec<SnapshotView> = rest.by_ref().take(limit).map(Into::into).collect();
-    let next_cursor = rest.next().and(items.last()).map(|s| cursor(LIST, &s.id.to_string()));
-    Ok(Json::ok(PageView { items, next_cursor }))
+    let (limit, last) = (page_limit(page.limit)?, after_id(LIST, page.cursor.as_deref())?);
+    let all = api.mds.list_snapshots(m::ListSnapshotsRequest { path }).await;
+    let rest = all.doing("list snapshots")?.snapshots.into_iter().filter(|s| s.id > last);
+    Ok(Json::ok(PageView::first(LIST, rest, limit, |s: &SnapshotView| s.id.to_string())))
 }
 
 /// Deletes a snapshot.
@@ -111,13 +99,13 @@ pub(super) async fn list_snapshots(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F"), ("snapshot" = String, Path, description = "its name")),
     responses((status = 204, description = "deleted"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn delete_snapshot(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted((volume, snapshot)): Parted<(String, String)>,
 ) -> Result<StatusCode, Problem> {
     let path = volume_path("volume", &volume)?;
     name("snapshot", &snapshot)?;
-    let gone = api.mds().discard_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
-    gone.map_err(|e| Problem::call("delete the snapshot", &e))?;
+    let gone = api.mds.discard_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
+    gone.doing("delete the snapshot")?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -125,22 +113,16 @@ pub(super) async fn delete_snapshot(
 #[utoipa::path(get, operation_id = "get_volume", path = "/v1/volumes/{volume}", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 200, description = "the volume", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn volume(
-    State(api): State<Arc<Api>>,
-    Parted(volume): Parted<String>,
-) -> Answer<VolumeView> {
+pub(super) async fn volume(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
     let path = volume_path("volume", &volume)?;
-    let found = api.mds().stat_volume(m::StatVolumeRequest { path }).await;
-    Ok(Json::ok(found.map_err(|e| Problem::call("look for the volume", &e))?.into()))
+    let found = api.mds.stat_volume(m::StatVolumeRequest { path }).await;
+    Ok(Json::ok(found.doing("look for the volume")?.into()))
 }
 
 /// Clones a volume or snapshot of any size in one transaction. The clone is usable immediately.
 #[utoipa::path(post, path = "/v1/clones", tag = "clones", request_body = NewClone,
     responses((status = 201, description = "made", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn create_clone(
-    State(api): State<Arc<Api>>,
-    Body(new): Body<NewClone>,
-) -> Answer<VolumeView> {
+pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answer<VolumeView> {
     let (path, new_path) = (volume_path("volume", &new.volume)?, volume_path("clone", &new.clone)?);
     if let Some(snapshot) = &new.snapshot {
         name("snapshot", snapshot)?;
@@ -148,16 +130,10 @@ pub(super) async fn create_clone(
     if !new.owner.is_empty() {
         name("owner", &new.owner)?;
     }
-    let source_snapshot = new.snapshot.unwrap_or_default();
-    let request = m::CloneVolumeRequest {
-        path,
-        source_snapshot,
-        new_path,
-        owner: new.owner,
-        create_parents: true,
-    };
-    let made = api.mds().clone_volume(request).await;
-    Ok(Json::created(made.map_err(|e| Problem::call("clone", &e))?.into()))
+    let (source_snapshot, owner) = (new.snapshot.unwrap_or_default(), new.owner);
+    let request =
+        m::CloneVolumeRequest { path, source_snapshot, new_path, owner, create_parents: true };
+    Ok(Json::created(api.mds.clone_volume(request).await.doing("clone")?.into()))
 }
 
 /// Rolls a volume back to one of its snapshots.
@@ -165,7 +141,7 @@ pub(super) async fn create_clone(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")), request_body = NewRollback,
     responses((status = 200, description = "rolled back", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn rollback(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(volume): Parted<String>,
     Extension(who): Extension<Principal>,
     Body(new): Body<NewRollback>,
@@ -176,18 +152,14 @@ pub(super) async fn rollback(
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.snapshot)?;
     let request = m::RollbackVolumeRequest { path, snapshot: new.snapshot, detach: new.detach };
-    let done = api.mds().rollback_volume(request).await;
-    Ok(Json::ok(done.map_err(|e| Problem::call("roll back", &e))?.into()))
+    Ok(Json::ok(api.mds.rollback_volume(request).await.doing("roll back")?.into()))
 }
 
 /// Starts copying the parents' data into a volume. GET the volume to see the progress.
 #[utoipa::path(post, operation_id = "flatten_volume", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 202, description = "under way or done", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
-pub(super) async fn flatten(
-    State(api): State<Arc<Api>>,
-    Parted(volume): Parted<String>,
-) -> Answer<VolumeView> {
+pub(super) async fn flatten(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
     flatten_or_stop(&api, &volume, false).await
 }
 
@@ -196,7 +168,7 @@ pub(super) async fn flatten(
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
     responses((status = 202, description = "stopped, or none was under way", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn stop_flatten(
-    State(api): State<Arc<Api>>,
+    api: Shared,
     Parted(volume): Parted<String>,
 ) -> Answer<VolumeView> {
     flatten_or_stop(&api, &volume, true).await
@@ -204,7 +176,7 @@ pub(super) async fn stop_flatten(
 
 async fn flatten_or_stop(api: &Api, volume: &str, cancel: bool) -> Answer<VolumeView> {
     let path = volume_path("volume", volume)?;
-    let done = api.mds().flatten_volume(m::FlattenVolumeRequest { path, cancel }).await;
+    let done = api.mds.flatten_volume(m::FlattenVolumeRequest { path, cancel }).await;
     let doing = if cancel { "stop the flatten" } else { "flatten" };
-    Ok(Json::accepted(done.map_err(|e| Problem::call(doing, &e))?.into()))
+    Ok(Json::accepted(done.doing(doing)?.into()))
 }

@@ -10,7 +10,7 @@
 //! forgets the parent of a flattened volume.
 
 use super::code::Code;
-use super::find::is_of;
+use super::find::{check_user, is_of};
 use super::ids::CurveId;
 use super::params::{Params, file_of, path_of};
 use super::{Curve, Reply, snapshots};
@@ -51,9 +51,14 @@ struct CloneTask {
 }
 
 impl CloneTask {
-    /// Derives status and progress from the volume. `copying` is the status during a flatten.
-    fn new(id: CurveId, (kind, copying): (u32, u32), volume: m::Volume) -> Self {
-        let (status, progress) = if volume.depth == 0 {
+    /// Derives status and progress from the volume.
+    fn new(id: CurveId, volume: m::Volume) -> Self {
+        let is_clone = matches!(id, CurveId::Clone { .. });
+        let (kind, copying) =
+            if is_clone { (TYPE_CLONE, CLONING) } else { (TYPE_RECOVER, RECOVERING) };
+        // A non-lazy caller polls for completion, and the rollback is already done.
+        let is_done = volume.depth == 0 || matches!(id, CurveId::Recover { lazy: false, .. });
+        let (status, progress) = if is_done {
             (DONE, 100)
         } else if volume.flatten_total > 0 {
             let done = volume.flatten_done.min(volume.flatten_total);
@@ -69,41 +74,19 @@ impl CloneTask {
     /// Returns `None` if the volume is not a clone.
     fn of_clone(volume: m::Volume) -> Option<Self> {
         let id = CurveId::Clone { volume: volume.id };
-        (!volume.parent.is_empty()).then(|| Self::new(id, (TYPE_CLONE, CLONING), volume))
-    }
-}
-
-/// Where a clone comes from.
-enum CloneSource {
-    Snapshot(m::Volume, m::Snapshot),
-    Volume(m::Volume),
-}
-
-impl CloneSource {
-    fn volume(&self) -> &m::Volume {
-        match self {
-            Self::Snapshot(volume, _) | Self::Volume(volume) => volume,
-        }
-    }
-
-    /// The `parent` that the MDS records for a clone of this source.
-    fn parent(&self) -> String {
-        match self {
-            Self::Snapshot(volume, snapshot) => format!("{}@{}", volume.path, snapshot.name),
-            Self::Volume(volume) => volume.path.clone(),
-        }
+        (!volume.parent.is_empty()).then(|| Self::new(id, volume))
     }
 }
 
 impl Curve {
-    async fn source(&self, params: &Params) -> Result<CloneSource, Code> {
+    /// The volume that `Source` names, and its snapshot if it names one.
+    async fn source(&self, params: &Params) -> Result<(m::Volume, Option<m::Snapshot>), Code> {
         let source = params.wanted("Source")?;
         if let Some(CurveId::Snapshot { volume, snapshot }) = CurveId::parse(source) {
             let (volume, snapshot) = self.snapshot(volume, snapshot).await?.ok_or(Code::NoFile)?;
-            return Ok(CloneSource::Snapshot(volume, snapshot));
+            return Ok((volume, Some(snapshot)));
         }
-        let path = path_of(source).ok_or(Code::NoFile)?;
-        Ok(CloneSource::Volume(self.volume_at(&path).await?.ok_or(Code::NoFile)?))
+        Ok((self.volume_of(source).await?.ok_or(Code::NoFile)?, None))
     }
 
     /// `Clone`.
@@ -116,26 +99,24 @@ impl Curve {
         if params.get("Poolset").is_some_and(str::is_empty) {
             return Err(Code::BadRequest);
         }
-        let source = self.source(params).await?;
-        if let CloneSource::Snapshot(volume, snapshot) = &source {
-            if !is_of(volume, user) {
-                return Err(Code::InvalidUser);
-            }
+        let (source, snapshot) = self.source(params).await?;
+        if let Some(snapshot) = &snapshot {
+            check_user(&source, user)?;
             if !snapshot.ready {
                 return Err(Code::InvalidSnapshot);
             }
         }
         if let Some(pool) = params.given("Poolset") {
-            self.refuse_other_pool(source.volume(), pool).await?;
+            self.refuse_other_pool(&source, pool).await?;
         }
-        let source_snapshot = match &source {
-            CloneSource::Snapshot(_, snapshot) => snapshot.name.clone(),
-            CloneSource::Volume(_) => String::new(),
+        // As the MDS records it for a clone of this source.
+        let parent = match &snapshot {
+            Some(snapshot) => format!("{}@{}", source.path, snapshot.name),
+            None => source.path.clone(),
         };
-        let path = source.volume().path.clone();
         let request = m::CloneVolumeRequest {
-            path,
-            source_snapshot,
+            path: source.path,
+            source_snapshot: snapshot.map(|snapshot| snapshot.name).unwrap_or_default(),
             new_path: new_path.clone(),
             owner: user.to_owned(),
             create_parents: true,
@@ -145,9 +126,7 @@ impl Curve {
             Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
                 // This may be a retry of the same request.
                 let there = self.volume_at(&new_path).await?;
-                there
-                    .filter(|v| v.parent == source.parent() && v.owner == user)
-                    .ok_or(Code::FileExists)?
+                there.filter(|v| v.parent == parent && v.owner == user).ok_or(Code::FileExists)?
             }
             Err(e) => return Err(Code::of("clone", &e)),
         };
@@ -169,11 +148,8 @@ impl Curve {
     }
 
     async fn flatten_volume(&self, volume: &m::Volume) -> Result<(), Code> {
-        let begun = self
-            .mds
-            .flatten_volume(m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false })
-            .await;
-        begun.map(|_| ()).map_err(|e| Code::of("flatten", &e))
+        let request = m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false };
+        self.mds.flatten_volume(request).await.map(drop).map_err(|e| Code::of("flatten", &e))
     }
 
     /// `Recover`: a synchronous rollback.
@@ -181,44 +157,25 @@ impl Curve {
         let (user, destination, lazy) =
             (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
         let path = path_of(destination).ok_or(Code::NoFile)?;
-        let CloneSource::Snapshot(volume, snapshot) = self.source(params).await? else {
-            return Err(Code::InvalidSnapshot);
-        };
+        let (volume, snapshot) = self.source(params).await?;
+        let snapshot = snapshot.ok_or(Code::InvalidSnapshot)?;
         let there = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
-        if !is_of(&there, user) {
-            return Err(Code::InvalidUser);
-        }
+        check_user(&there, user)?;
         if there.id != volume.id || !snapshot.ready {
             return Err(Code::InvalidSnapshot);
         }
-        let done = self
-            .mds
-            .rollback_volume(m::RollbackVolumeRequest {
-                path,
-                snapshot: snapshot.name,
-                detach: false,
-            })
-            .await;
-        done.map_err(|e| Code::of("roll back", &e))?;
-        Ok(
-            json!({"UUID": CurveId::Recover { volume: volume.id, snapshot: snapshot.id, lazy }.to_string()}),
-        )
+        let request = m::RollbackVolumeRequest { path, snapshot: snapshot.name, detach: false };
+        self.mds.rollback_volume(request).await.map_err(|e| Code::of("roll back", &e))?;
+        let id = CurveId::Recover { volume: volume.id, snapshot: snapshot.id, lazy };
+        Ok(json!({"UUID": id.to_string()}))
     }
 
     async fn task(&self, uuid: &str) -> Result<Option<CloneTask>, Code> {
         match CurveId::parse(uuid) {
             // A flattened clone looks like any other volume. Report it anyway: only its creator has
             // the UUID, and it polls for completion.
-            Some(id @ CurveId::Clone { volume }) => Ok(self
-                .volume(volume)
-                .await?
-                .map(|volume| CloneTask::new(id, (TYPE_CLONE, CLONING), volume))),
-            Some(id @ CurveId::Recover { volume, lazy, .. }) => {
-                Ok(self.volume(volume).await?.map(|volume| {
-                    let task = CloneTask::new(id, (TYPE_RECOVER, RECOVERING), volume);
-                    // A non-lazy caller polls for completion, and the rollback is already done.
-                    if lazy { task } else { CloneTask { status: DONE, progress: 100, ..task } }
-                }))
+            Some(id @ (CurveId::Clone { volume } | CurveId::Recover { volume, .. })) => {
+                Ok(self.volume(volume).await?.map(|volume| CloneTask::new(id, volume)))
             }
             Some(CurveId::Snapshot { .. }) | None => Ok(None),
         }
@@ -251,10 +208,7 @@ impl Curve {
         params.page()?;
         let one = match (params.get("UUID"), params.get("File")) {
             (Some(uuid), _) => Some(self.task(uuid).await?),
-            (None, Some(file)) => Some(match path_of(file) {
-                Some(path) => self.volume_at(&path).await?.and_then(CloneTask::of_clone),
-                None => None,
-            }),
+            (None, Some(file)) => Some(self.volume_of(file).await?.and_then(CloneTask::of_clone)),
             (None, None) => None,
         };
         let tasks = match one {
@@ -321,10 +275,8 @@ impl Curve {
             return Ok((file_of(&task.volume.parent), FROM_FILE));
         };
         let found = self.snapshots_of(path).await?.into_iter().find(|s| s.name == name);
-        Ok((
-            found.map_or_else(|| file_of(&task.volume.parent), |s| snapshots::uuid(&s).to_string()),
-            FROM_SNAPSHOT,
-        ))
+        let uuid = found.map(|snapshot| snapshots::uuid(&snapshot).to_string());
+        Ok((uuid.unwrap_or_else(|| file_of(&task.volume.parent)), FROM_SNAPSHOT))
     }
 
     async fn shown(&self, task: &CloneTask) -> Reply {
@@ -369,14 +321,12 @@ impl Curve {
         };
         if children.is_empty() {
             // Children are hidden if the source was renamed or rolled back.
-            return Ok(
-                json!({"RefStatus": if hidden { HAS_REF } else { NO_REF }, "TotalCount": 0}),
-            );
+            let status = if hidden { HAS_REF } else { NO_REF };
+            return Ok(json!({"RefStatus": status, "TotalCount": 0}));
         }
-        let files: Vec<Value> = children
-            .iter()
-            .map(|v| json!({"User": v.owner, "File": file_of(&v.path), "Inode": v.id}))
-            .collect();
+        let file =
+            |v: &m::Volume| json!({"User": v.owner, "File": file_of(&v.path), "Inode": v.id});
+        let files: Vec<Value> = children.iter().map(file).collect();
         Ok(json!({"RefStatus": NEED_CHECK, "TotalCount": files.len(), "CloneFileInfo": files}))
     }
 }

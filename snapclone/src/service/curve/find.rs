@@ -6,7 +6,9 @@
 
 use super::Curve;
 use super::code::Code;
+use super::params::path_of;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::MdsCallError;
 use ogee_common::limits::CURVE_PATHS_MAX;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
@@ -40,17 +42,30 @@ pub(super) fn is_of(volume: &m::Volume, user: &str) -> bool {
     volume.owner.is_empty() || volume.owner == user
 }
 
+/// Refuses a user who may not see and change the volume.
+pub(super) fn check_user(volume: &m::Volume, user: &str) -> Result<(), Code> {
+    if is_of(volume, user) { Ok(()) } else { Err(Code::InvalidUser) }
+}
+
+/// Whether the MDS has no volume at a path. The path may name a folder instead.
+fn is_missing(error: &MdsCallError) -> bool {
+    matches!(error.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument)
+}
+
 impl Curve {
+    /// The volume that a `File` names; `None` also if that is no valid path.
+    pub(super) async fn volume_of(&self, file: &str) -> Result<Option<m::Volume>, Code> {
+        let Some(path) = path_of(file) else { return Ok(None) };
+        self.volume_at(&path).await
+    }
+
     pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>, Code> {
         match self.mds.stat_volume(m::StatVolumeRequest { path: path.to_owned() }).await {
             Ok(volume) => {
                 self.paths.put(&volume);
                 Ok(Some(volume))
             }
-            // The path may name a folder instead of a volume.
-            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => {
-                Ok(None)
-            }
+            Err(e) if is_missing(&e) => Ok(None),
             Err(e) => Err(Code::of("look for a volume", &e)),
         }
     }
@@ -75,12 +90,7 @@ impl Curve {
     }
 
     async fn page(&self, start_after: String) -> Result<m::ListVolumesReply, Code> {
-        let request = m::ListVolumesRequest {
-            directory: String::new(),
-            recursive: true,
-            start_after,
-            limit: 0,
-        };
+        let request = m::ListVolumesRequest { recursive: true, start_after, ..Default::default() };
         self.mds.list_volumes(request).await.map_err(|e| Code::of("list volumes", &e))
     }
 
@@ -105,9 +115,7 @@ impl Curve {
     pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>, Code> {
         match self.mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await {
             Ok(list) => Ok(list.snapshots),
-            Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::InvalidArgument) => {
-                Ok(vec![])
-            }
+            Err(e) if is_missing(&e) => Ok(vec![]),
             Err(e) => Err(Code::of("list snapshots", &e)),
         }
     }
@@ -126,11 +134,10 @@ impl Curve {
     /// Lists the snapshots of all `volumes`, in the same order.
     pub(super) async fn snapshots_of_all(
         &self,
-        volumes: Vec<m::Volume>,
+        mut volumes: Vec<m::Volume>,
     ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
-        let mut with = volumes;
-        with.retain(|v| v.snapshots > 0);
-        let with = with.into_iter().map(|volume| async move {
+        volumes.retain(|v| v.snapshots > 0);
+        let with = volumes.into_iter().map(|volume| async move {
             let list = self.snapshots_of(&volume.path).await?;
             Ok::<_, Code>(list.into_iter().map(|s| (volume.clone(), s)).collect::<Vec<_>>())
         });

@@ -21,26 +21,11 @@ const NUMBER_BITS: u32 = 62;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CurveId {
     /// A snapshot of a volume.
-    Snapshot {
-        /// The volume.
-        volume: u64,
-        /// The snapshot.
-        snapshot: u64,
-    },
-    /// The task that created a clone.
-    Clone {
-        /// The clone's volume id.
-        volume: u64,
-    },
-    /// The task that rolled a volume back.
-    Recover {
-        /// The volume.
-        volume: u64,
-        /// The snapshot it went back to.
-        snapshot: u64,
-        /// Whether the client will start the flatten itself.
-        lazy: bool,
-    },
+    Snapshot { volume: u64, snapshot: u64 },
+    /// The task that created the clone `volume`.
+    Clone { volume: u64 },
+    /// The task that rolled a volume back. If `lazy`, the client will start the flatten itself.
+    Recover { volume: u64, snapshot: u64, lazy: bool },
 }
 
 impl CurveId {

@@ -22,9 +22,8 @@ mod snapshots;
 
 use super::metrics::ServiceFigures;
 use axum::Router;
-use axum::body::Body;
 use axum::extract::{Query, Request, State};
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use code::Code;
@@ -76,10 +75,8 @@ async fn serve(State(curve): State<Arc<Curve>>, request: Request) -> Response {
     let action = ACTIONS.into_iter().find(|action| params.get("Action") == Some(*action));
     let done = match action.filter(|_| params.given("Version").is_some()) {
         Some(action) => {
-            let done =
-                tokio::time::timeout(API_REQUEST_TIMEOUT, Box::pin(curve.act(action, &params)))
-                    .await;
-            done.unwrap_or(Err(Code::Internal))
+            let act = Box::pin(curve.act(action, &params));
+            tokio::time::timeout(API_REQUEST_TIMEOUT, act).await.unwrap_or(Err(Code::Internal))
         }
         None => Err(Code::BadRequest),
     };
@@ -120,13 +117,8 @@ fn answer(status: u16, done: Reply) -> Response {
     body["Code"] = number.to_string().into();
     body["Message"] = message.into();
     body["RequestId"] = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64()).into();
-    let mut response = Body::from(body.to_string()).into_response();
-    *response.status_mut() =
-        StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-    response
-        .headers_mut()
-        .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
+    let status = StatusCode::from_u16(status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+    (status, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! as the request returns.
 
 use super::code::Code;
-use super::find::is_of;
+use super::find::{check_user, is_of};
 use super::ids::CurveId;
 use super::params::{Params, file_of, path_of};
 use super::{Curve, Reply};
@@ -54,10 +54,14 @@ fn is_file(params: &Params, volume: &m::Volume) -> bool {
     params.given("File").is_none_or(|file| path_of(file).as_deref() == Some(volume.path.as_str()))
 }
 
+fn check_user_and_file(params: &Params, volume: &m::Volume, user: &str) -> Result<(), Code> {
+    check_user(volume, user)?;
+    if is_file(params, volume) { Ok(()) } else { Err(Code::NameMismatch) }
+}
+
 impl Curve {
-    /// The snapshot of `UUID`.
-    async fn of_uuid(&self, params: &Params) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
-        match CurveId::parse(params.wanted("UUID")?) {
+    async fn of_uuid(&self, uuid: &str) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
+        match CurveId::parse(uuid) {
             Some(CurveId::Snapshot { volume, snapshot }) => self.snapshot(volume, snapshot).await,
             _ => Ok(None),
         }
@@ -70,13 +74,9 @@ impl Curve {
         check_name(name).map_err(|_| Code::BadRequest)?;
         let path = path_of(file).ok_or(Code::NoFile)?;
         let volume = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
-        if !is_of(&volume, user) {
-            return Err(Code::InvalidUser);
-        }
-        let made = self
-            .mds
-            .create_snapshot(m::CreateSnapshotRequest { path, name: name.to_owned() })
-            .await;
+        check_user(&volume, user)?;
+        let request = m::CreateSnapshotRequest { path, name: name.to_owned() };
+        let made = self.mds.create_snapshot(request).await;
         let snapshot = made.map_err(|e| match e.kind {
             MdsErrorKind::AlreadyExists => Code::TaskExists,
             MdsErrorKind::Limit => Code::SnapshotLimit,
@@ -87,14 +87,9 @@ impl Curve {
 
     /// `DeleteSnapshot`. A missing snapshot is not an error.
     pub(super) async fn delete_snapshot(&self, params: &Params) -> Reply {
-        let (user, _) = (params.wanted("User")?, params.wanted("UUID")?);
-        let Some((volume, snapshot)) = self.of_uuid(params).await? else { return Ok(json!({})) };
-        if !is_of(&volume, user) {
-            return Err(Code::InvalidUser);
-        }
-        if !is_file(params, &volume) {
-            return Err(Code::NameMismatch);
-        }
+        let (user, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
+        let Some((volume, snapshot)) = self.of_uuid(uuid).await? else { return Ok(json!({})) };
+        check_user_and_file(params, &volume, user)?;
         if !snapshot.ready {
             return Err(Code::DeleteUnfinished);
         }
@@ -102,14 +97,8 @@ impl Curve {
     }
 
     async fn remove(&self, snapshot: m::Snapshot) -> Reply {
-        let gone = self
-            .mds
-            .discard_snapshot(m::DeleteSnapshotRequest {
-                path: snapshot.volume_path,
-                name: snapshot.name,
-            })
-            .await;
-        match gone {
+        let request = m::DeleteSnapshotRequest { path: snapshot.volume_path, name: snapshot.name };
+        match self.mds.discard_snapshot(request).await {
             Err(e) if e.kind != MdsErrorKind::NotFound => Err(Code::of("delete a snapshot", &e)),
             _ => Ok(json!({})),
         }
@@ -117,14 +106,10 @@ impl Curve {
 
     /// `CancelSnapshot`. Almost always too late, because a snapshot takes milliseconds.
     pub(super) async fn cancel_snapshot(&self, params: &Params) -> Reply {
-        let (user, _, _) = (params.wanted("User")?, params.wanted("UUID")?, params.wanted("File")?);
-        let (volume, snapshot) = self.of_uuid(params).await?.ok_or(Code::CancelFinished)?;
-        if !is_of(&volume, user) {
-            return Err(Code::InvalidUser);
-        }
-        if !is_file(params, &volume) {
-            return Err(Code::NameMismatch);
-        }
+        let (user, uuid, _) =
+            (params.wanted("User")?, params.wanted("UUID")?, params.wanted("File")?);
+        let (volume, snapshot) = self.of_uuid(uuid).await?.ok_or(Code::CancelFinished)?;
+        check_user_and_file(params, &volume, user)?;
         if snapshot.ready {
             return Err(Code::CancelFinished);
         }
@@ -135,17 +120,9 @@ impl Curve {
     pub(super) async fn snapshot_info(&self, params: &Params) -> Reply {
         let user = params.wanted("User")?;
         params.page()?;
-        if params.get("UUID").is_some() {
-            let (volume, snapshot) = match params.given("UUID") {
-                Some(_) => self.of_uuid(params).await?.ok_or(Code::NoFile)?,
-                None => return Err(Code::NoFile),
-            };
-            if !is_of(&volume, user) {
-                return Err(Code::InvalidUser);
-            }
-            if !is_file(params, &volume) {
-                return Err(Code::NameMismatch);
-            }
+        if let Some(uuid) = params.get("UUID") {
+            let (volume, snapshot) = self.of_uuid(uuid).await?.ok_or(Code::NoFile)?;
+            check_user_and_file(params, &volume, user)?;
             return listed(vec![(volume, snapshot)], params);
         }
         let found = self.snapshots_by_file(params).await?;
@@ -155,13 +132,10 @@ impl Curve {
     /// `GetFileSnapshotList`: every parameter is a filter.
     pub(super) async fn snapshot_list(&self, params: &Params) -> Reply {
         params.page()?;
-        let found: Vec<(m::Volume, m::Snapshot)> = match params.given("UUID") {
-            Some(_) => self
-                .of_uuid(params)
-                .await?
-                .into_iter()
-                .filter(|(volume, _)| is_file(params, volume))
-                .collect(),
+        let found = match params.given("UUID") {
+            Some(uuid) => {
+                Vec::from_iter(self.of_uuid(uuid).await?.filter(|(v, _)| is_file(params, v)))
+            }
             None => self.snapshots_by_file(params).await?,
         };
         let suits = |(volume, snapshot): &(m::Volume, m::Snapshot)| {
@@ -176,17 +150,10 @@ impl Curve {
         &self,
         params: &Params,
     ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
+        let is_of_user = |v: &m::Volume| params.given("User").is_none_or(|user| is_of(v, user));
         let volumes = match params.given("File") {
-            Some(file) => match path_of(file) {
-                Some(path) => self.volume_at(&path).await?.into_iter().collect(),
-                None => vec![],
-            },
-            None => {
-                self.volumes(|v| {
-                    v.snapshots > 0 && params.given("User").is_none_or(|user| is_of(v, user))
-                })
-                .await?
-            }
+            Some(file) => self.volume_of(file).await?.into_iter().collect(),
+            None => self.volumes(|v| v.snapshots > 0 && is_of_user(v)).await?,
         };
         self.snapshots_of_all(volumes).await
     }
