@@ -100,6 +100,14 @@ impl Backend {
         }
     }
 
+    /// Like [`Backend::get`], but a missing object is `None`.
+    pub(crate) async fn find(&self, key: &str, max: usize) -> Result<Option<Vec<u8>>, RepoError> {
+        match self.get(key, max).await {
+            Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.exists(key).await,

@@ -38,8 +38,7 @@ pub async fn compare<D: BlockDevice>(
 ) -> Result<CompareReport, TransferError> {
     let mut report = CompareReport::default();
     let (mut merkle, mut walk) = (Merkle::new(&repo.sealer), ExtentWalk::new(device, None));
-    let leaves = repo.leaves(index);
-    let mut leaves = std::pin::pin!(leaves);
+    let mut leaves = std::pin::pin!(repo.leaves(index));
     while let Some((leaf, blocks)) = leaves.try_next().await? {
         merkle.leaf(&blocks);
         let held = match contents(&mut walk, index, leaf).await? {
@@ -65,16 +64,10 @@ pub async fn compare<D: BlockDevice>(
             }
             report.data_bytes += if block.is_zeros() { 0 } else { u64::from(index.block_len(i)) };
         }
-        progress(
-            (0..blocks.len() as u64)
-                .map(|i| u64::from(index.block_len(first_block(leaf) + i)))
-                .sum(),
-        );
+        progress(leaf_bytes(index, leaf));
     }
-    if merkle.root(index.size_bytes) == index.root {
-        return Ok(report);
-    }
-    Err(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks").into())
+    merkle.check(index)?;
+    Ok(report)
 }
 
 async fn is_equal<D: BlockDevice>(
@@ -93,14 +86,5 @@ async fn is_equal<D: BlockDevice>(
             sealer.address(&[&content]) == block.address
         }
     });
-    let failed = |e| {
-        RepoError::new(
-            crate::error::RepoErrorKind::Failure,
-            "compare",
-            block.key(),
-            "a thread ended",
-        )
-        .because(e)
-    };
-    Ok(compared.await.map_err(failed)?)
+    Ok(compared.await.map_err(|e| RepoError::thread("compare", &block.key(), e))?)
 }

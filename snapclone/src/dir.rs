@@ -35,10 +35,8 @@ pub(crate) struct DirBackend {
 
 impl DirBackend {
     pub(crate) fn new(root: &Path) -> Self {
-        let delay = std::env::var(DELAY)
-            .ok()
-            .and_then(|text| text.parse().ok())
-            .map_or(Duration::ZERO, Duration::from_millis);
+        let ms = std::env::var(DELAY).ok().and_then(|text| text.parse().ok());
+        let delay = ms.map_or(Duration::ZERO, Duration::from_millis);
         Self { root: Arc::new(root.to_owned()), delay, mounts: Arc::default() }
     }
 
@@ -59,9 +57,7 @@ impl DirBackend {
     ) -> Result<T, RepoError> {
         let root = self.root.clone();
         let done = tokio::task::spawn_blocking(move || work(&root)).await;
-        done.map_err(|e| {
-            RepoError::new(RepoErrorKind::Failure, "use", "repository", "a thread ended").because(e)
-        })?
+        done.map_err(|e| RepoError::thread("use", "repository", e))?
     }
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
@@ -75,9 +71,7 @@ impl DirBackend {
             let (path, temporary) = write_temporary(root, &key, &object)?;
             if !key.starts_with(BLOCKS) {
                 // After a power cut, a torn index or record could be neither read nor recreated.
-                File::open(&temporary)
-                    .and_then(|file| file.sync_all())
-                    .map_err(|e| RepoError::file("write", &key, e))?;
+                flush(&temporary).map_err(|e| RepoError::file("write", &key, e))?;
             }
             let linked = fs::hard_link(&temporary, &path);
             // If this fails, a later sweep deletes the file.
@@ -95,10 +89,8 @@ impl DirBackend {
         let key = key.to_owned();
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
-            let flushed = File::open(&temporary).and_then(|file| file.sync_all());
-            flushed
-                .and_then(|()| fs::rename(&temporary, &path))
-                .map_err(|e| RepoError::file("write", key, e))
+            let renamed = flush(&temporary).and_then(|()| fs::rename(&temporary, &path));
+            renamed.map_err(|e| RepoError::file("write", key, e))
         })
         .await
     }
@@ -128,10 +120,9 @@ impl DirBackend {
                 Ok(object)
             })?;
             if object.len() > max {
-                Err(RepoError::corrupt(&key, "it is too long"))
-            } else {
-                Ok(object)
+                return Err(RepoError::corrupt(&key, "it is too long"));
             }
+            Ok(object)
         })
         .await
     }
@@ -212,6 +203,10 @@ impl DirBackend {
     }
 }
 
+fn flush(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
 /// Converts a link(2) failure. EPERM or EOPNOTSUPP means that the file system has no hard links.
 fn not_linked(key: String, error: io::Error) -> RepoError {
     if matches!(Errno::from_io_error(&error), Some(Errno::PERM | Errno::OPNOTSUPP)) {
@@ -262,13 +257,11 @@ fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, Pa
         .and_then(|()| fs::create_dir_all(parent))
         .and_then(|()| File::create_new(&temporary))
         .and_then(|mut file| file.write_all(object));
-    match written {
-        Ok(()) => Ok((path, temporary)),
-        Err(e) => {
-            let _ = fs::remove_file(&temporary);
-            Err(RepoError::file("write", key, e))
-        }
+    if let Err(e) = written {
+        let _ = fs::remove_file(&temporary);
+        return Err(RepoError::file("write", key, e));
     }
+    Ok((path, temporary))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Repository errors. Each names the object and the operation that failed.
 
 use std::error::Error;
+use std::io;
+use tokio::task::JoinError;
 
 /// The class of a [`RepoError`], for callers to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,6 +69,11 @@ impl RepoError {
         Self::new(RepoErrorKind::Corrupt, "read", object, why)
     }
 
+    /// A blocking thread panicked or was cancelled.
+    pub(crate) fn thread(verb: &'static str, object: &str, source: JoinError) -> Self {
+        Self::new(RepoErrorKind::Failure, verb, object, "a thread ended").because(source)
+    }
+
     /// Attaches the underlying error.
     pub(crate) fn because(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Box::new(source));
@@ -74,21 +81,14 @@ impl RepoError {
     }
 
     /// A failed operation on a file.
-    pub(crate) fn file(
-        verb: &'static str,
-        object: impl Into<String>,
-        source: std::io::Error,
-    ) -> Self {
-        use std::io::ErrorKind as K;
+    pub(crate) fn file(verb: &'static str, object: impl Into<String>, source: io::Error) -> Self {
+        use RepoErrorKind::{Denied, Failure, NoSpace, NotFound};
+        use io::ErrorKind as K;
         let (kind, why) = match source.kind() {
-            K::NotFound => (RepoErrorKind::NotFound, "it does not exist"),
-            K::PermissionDenied | K::ReadOnlyFilesystem => {
-                (RepoErrorKind::Denied, "the file system refuses")
-            }
-            K::StorageFull | K::QuotaExceeded => {
-                (RepoErrorKind::NoSpace, "the file system is full")
-            }
-            _ => (RepoErrorKind::Failure, "the file system failed"),
+            K::NotFound => (NotFound, "it does not exist"),
+            K::PermissionDenied | K::ReadOnlyFilesystem => (Denied, "the file system refuses"),
+            K::StorageFull | K::QuotaExceeded => (NoSpace, "the file system is full"),
+            _ => (Failure, "the file system failed"),
         };
         Self::new(kind, verb, object, why).because(source)
     }

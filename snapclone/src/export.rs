@@ -160,7 +160,8 @@ pub(crate) fn first_block(leaf: usize) -> u64 {
     leaf as u64 * BACKUP_LEAF_BLOCKS as u64
 }
 
-fn data_bytes(index: &Index, leaf: usize, blocks: &[BlockRef]) -> u64 {
+/// Bytes of a leaf's blocks that are not all zeros.
+pub(crate) fn data_bytes(index: &Index, leaf: usize, blocks: &[BlockRef]) -> u64 {
     let numbered = (first_block(leaf)..).zip(blocks);
     numbered.filter(|(_, b)| !b.is_zeros()).map(|(i, _)| u64::from(index.block_len(i))).sum()
 }
@@ -200,13 +201,12 @@ pub(crate) async fn contents<D: BlockDevice>(
 
 /// Returns each block's reference, or `None` if the block must be read.
 fn plan(held: &[BlockState], kept: &[BlockRef]) -> Vec<Option<BlockRef>> {
-    let of_base = kept.iter().copied().map(Some).chain(std::iter::repeat(None));
-    let decide = |(content, base): (&BlockState, Option<BlockRef>)| match content {
+    let decide = |(i, content): (usize, &BlockState)| match content {
         BlockState { has_data: false, .. } => Some(BlockRef::ZEROS),
-        BlockState { changed: false, .. } => base,
+        BlockState { changed: false, .. } => kept.get(i).copied(),
         BlockState { .. } => None,
     };
-    held.iter().zip(of_base).map(decide).collect()
+    held.iter().enumerate().map(decide).collect()
 }
 
 async fn export_leaf<D: BlockDevice>(
@@ -236,11 +236,8 @@ async fn export_leaf<D: BlockDevice>(
         progress(u64::from(len));
         Ok::<_, TransferError>(block)
     };
-    stream::iter((first_block(leaf)..).zip(plan))
-        .map(copy)
-        .buffered(BACKUP_BLOCKS_PARALLEL)
-        .try_collect()
-        .await
+    let copies = stream::iter((first_block(leaf)..).zip(plan)).map(copy);
+    copies.buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await
 }
 
 /// The bytes in one piece; `None` if they are known to be zeros.

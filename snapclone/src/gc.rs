@@ -7,7 +7,7 @@
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{IndexKey, seal_index};
-use crate::layout::{BLOCKS, BlockRef, INDEXES, RUNS, parse_run_record, profile_key, run_record};
+use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_record};
 use crate::removal;
 use crate::repository::{IndexSlot, Repository};
 use crate::run::{RunRecord, read_record};
@@ -61,7 +61,7 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);
     let (mut indexes, mut live) = (HashSet::new(), HashSet::new());
     for _ in 0..2 {
-        for key in backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await? {
+        for key in repo.all_keys().await? {
             if indexes.insert(key.clone()) && !is_dead(&key) {
                 mark(repo, &key, &mut live).await?;
             }
@@ -97,11 +97,7 @@ async fn delete_all(
     keys: impl Iterator<Item = String>,
 ) -> Result<(), RepoError> {
     let delete = |key: String| async move { repo.backend.delete(&key).await };
-    stream::iter(keys)
-        .map(delete)
-        .buffer_unordered(BACKUP_DELETES_PARALLEL)
-        .try_collect::<()>()
-        .await
+    stream::iter(keys).map(delete).buffer_unordered(BACKUP_DELETES_PARALLEL).try_collect().await
 }
 
 /// Stops dead runs from publishing, then deletes their records. Returns all runs that had a record.

@@ -59,11 +59,8 @@ impl IndexKey {
     pub(crate) fn parse(prefix: &str, key: &str) -> Option<Self> {
         let (volume, rest) = key.strip_prefix(prefix)?.split_once('/')?;
         let (generation, run) = rest.split_once('-')?;
-        Some(Self {
-            volume: volume.to_owned(),
-            generation: parse_run(generation)?,
-            run: parse_run(run)?,
-        })
+        let (generation, run) = (parse_run(generation)?, parse_run(run)?);
+        Some(Self { volume: volume.to_owned(), generation, run })
     }
 }
 
@@ -128,9 +125,8 @@ impl Index {
     /// Number of blocks of leaf `i`.
     pub(crate) fn leaf_len(&self, i: usize) -> usize {
         let before = u64::try_from(i * BACKUP_LEAF_BLOCKS).unwrap_or(u64::MAX);
-        usize::try_from(self.blocks().saturating_sub(before))
-            .unwrap_or(usize::MAX)
-            .min(BACKUP_LEAF_BLOCKS)
+        let left = self.blocks().saturating_sub(before);
+        usize::try_from(left).unwrap_or(usize::MAX).min(BACKUP_LEAF_BLOCKS)
     }
 
     /// The leaves' references; `None` for a malformed one.
@@ -154,13 +150,17 @@ impl Index {
     fn is_sound(&self) -> bool {
         self.format == FORMAT
             && parse_run(&self.id).is_some()
-            && self.block_bytes.is_power_of_two()
-            && (BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX).contains(&self.block_bytes)
+            && is_block_size(self.block_bytes)
             && self.size_bytes <= VOLUME_BYTES_MAX
             && self.leaves.len() as u64 == self.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64)
             && self.leaf_refs().all(|leaf| leaf.is_some())
             && unhex::<32>(&self.root).is_some()
     }
+}
+
+/// Whether a repository may have blocks of this size.
+pub(crate) fn is_block_size(bytes: u32) -> bool {
+    bytes.is_power_of_two() && (BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX).contains(&bytes)
 }
 
 pub(crate) fn ref_text(place: BlockRef) -> String {
@@ -218,10 +218,8 @@ pub(crate) fn leaf_content(blocks: &[BlockRef]) -> Vec<u8> {
 /// Decodes a leaf. Returns `None` unless it has exactly `len` valid references.
 pub(crate) fn parse_leaf(content: &[u8], len: usize) -> Option<Vec<BlockRef>> {
     let parse = |bytes: &[u8]| {
-        let (mut run, mut address) = ([0; 8], Address::default());
-        run.copy_from_slice(&bytes[..8]);
-        address.copy_from_slice(&bytes[8..]);
-        let block = BlockRef { run: u64::from_le_bytes(run), address };
+        let (run, address) = bytes.split_first_chunk()?;
+        let block = BlockRef { run: u64::from_le_bytes(*run), address: address.try_into().ok()? };
         (!block.is_zeros() || block == BlockRef::ZEROS).then_some(block)
     };
     if content.len() != len * REF_BYTES {
@@ -265,6 +263,14 @@ impl Merkle {
     fn digest(&self, blocks: &[BlockRef]) -> Address {
         let addresses: Vec<u8> = blocks.iter().flat_map(|b| b.address).collect();
         self.sealer.address(&[b"leaf", &addresses])
+    }
+
+    /// Fails unless the leaves that were added yield the root of `index`.
+    pub(crate) fn check(&self, index: &Index) -> Result<(), RepoError> {
+        if self.root(index.size_bytes) == index.root {
+            return Ok(());
+        }
+        Err(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks"))
     }
 
     /// Returns the root in hexadecimal.

@@ -46,11 +46,8 @@ impl KeyFile {
             hmac::Key::new(hmac::HMAC_SHA256, hmac::sign(&master, purpose).as_ref())
         };
         let check = digest(&derive(b"ogee-backup-v1 check"), &[b"key"]);
-        Self {
-            addresses: derive(b"ogee-backup-v1 address"),
-            objects: derive(b"ogee-backup-v1 object"),
-            check,
-        }
+        let addresses = derive(b"ogee-backup-v1 address");
+        Self { addresses, objects: derive(b"ogee-backup-v1 object"), check }
     }
 
     /// The check value that the repository stores to tell a wrong key from corruption.

@@ -126,9 +126,7 @@ pub(crate) fn parse_run_record(key: &str) -> Option<u64> {
 
 /// Parses 16 lower-case hexadecimal digits. Rejects 0.
 pub(crate) fn parse_run(text: &str) -> Option<u64> {
-    let is_digit = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);
-    let run = u64::from_str_radix(text, 16).ok()?;
-    (text.len() == 16 && text.bytes().all(is_digit) && run != 0).then_some(run)
+    unhex(text).map(u64::from_be_bytes).filter(|run| *run != 0)
 }
 
 /// Lower-case hexadecimal digits.

@@ -11,8 +11,8 @@
 //!   in a reachable repository counts as damage.
 
 use crate::error::{RepoError, RepoErrorKind};
-use crate::index::{BackupId, Index, IndexKey, Merkle};
-use crate::layout::{BlockRef, INDEXES, REPOSITORY, unhex};
+use crate::index::{BackupId, Index, Merkle};
+use crate::layout::{BlockRef, REPOSITORY, unhex};
 use crate::place::Place;
 use crate::repository::Repository;
 use crate::seal::Sealer;
@@ -58,16 +58,13 @@ impl Repositories {
 
 impl BackupOpener for Repositories {
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
-        let place = self
-            .place(&parent.repository)
-            .ok_or_else(|| UnknownRepository(parent.repository.clone()))?;
+        let unknown = || UnknownRepository(parent.repository.clone());
+        let place = self.place(&parent.repository).ok_or_else(unknown)?;
         // Ignore the layer, so that volumes on the same backup share a source.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
         let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         opened.retain(|backup| backup.strong_count() > 0);
-        if let Some(backup) =
-            opened.iter().filter_map(Weak::upgrade).find(|backup| backup.parent == parent)
-        {
+        if let Some(backup) = opened.iter().filter_map(Weak::upgrade).find(|b| b.parent == parent) {
             return Ok(backup);
         }
         let backup = Arc::new(RepositoryBackup::new(place.clone(), parent));
@@ -79,12 +76,10 @@ impl BackupOpener for Repositories {
 /// Hashes a backup's leaf references, size and block size. The cluster stores this unkeyed digest,
 /// which reveals only whether two volumes use the same backup.
 fn pin(index: &Index) -> [u8; 32] {
-    let head =
-        [index.size_bytes.to_le_bytes().as_slice(), index.block_bytes.to_le_bytes().as_slice()]
-            .concat();
+    let (size, block) = (index.size_bytes.to_le_bytes(), index.block_bytes.to_le_bytes());
     let leaves: Vec<u8> =
         index.leaves.iter().flat_map(|leaf| [leaf.as_bytes(), b"\n"].concat()).collect();
-    Sealer::default().address(&[&head, &leaves])
+    Sealer::default().address(&[&size, &block, &leaves])
 }
 
 /// Builds the record that the MDS keeps for a volume whose parent is this backup.
@@ -137,13 +132,8 @@ impl RepositoryBackup {
     /// Creates a source for `parent` in the repository at `place`.
     #[must_use]
     pub fn new(place: Place, parent: BackupParent) -> Self {
-        Self {
-            place,
-            parent,
-            opened: OnceCell::new(),
-            leaves: Mutex::default(),
-            reading: tokio::sync::Mutex::default(),
-        }
+        let (opened, leaves, reading) = Default::default();
+        Self { place, parent, opened, leaves, reading }
     }
 
     /// Returns the repository and the index, opening them on first use.
@@ -155,10 +145,8 @@ impl RepositoryBackup {
             if is_of(&index, &self.parent) {
                 return Ok((repo, index));
             }
-            Err(damaged(RepoError::corrupt(
-                &index.id,
-                "it is not the backup that the volume was made of",
-            )))
+            let why = "it is not the backup that the volume was made of";
+            Err(damaged(RepoError::corrupt(&index.id, why)))
         });
         self.opened.get_or_try_init(|| open).await
     }
@@ -225,10 +213,7 @@ impl RepositoryBackup {
             merkle.leaf(&blocks);
             each(number, &blocks);
         }
-        if merkle.root(index.size_bytes) == index.root {
-            return Ok(());
-        }
-        Err(damaged(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks")))
+        merkle.check(index).map_err(damaged)
     }
 
     /// Classifies a failed read. A missing object is damage only if the repository is reachable.
@@ -237,16 +222,11 @@ impl RepositoryBackup {
         repo: &Repository,
         read: Result<T, RepoError>,
     ) -> Result<T, BackupError> {
-        let error = match read {
-            Ok(content) => return Ok(content),
-            Err(error) => error,
-        };
-        if error.kind == RepoErrorKind::Corrupt
-            && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err()
-        {
-            return Err(unavailable(error));
+        let is_corrupt = read.as_ref().is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
+        if is_corrupt && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err() {
+            return read.map_err(unavailable);
         }
-        Err(judge(error))
+        read.map_err(judge)
     }
 }
 
@@ -262,16 +242,10 @@ fn digest_of(place: BlockRef) -> BlockDigest {
 
 /// Finds a run's index, even if it is marked as removed: its blocks remain until collection.
 async fn find(repo: &Repository, run: u64) -> Result<Index, RepoError> {
-    let missing = || {
-        RepoError::new(
-            RepoErrorKind::NotFound,
-            "find",
-            BackupId(run).to_string(),
-            "the backup below the volume is not there",
-        )
-    };
-    let keys = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
-    let key = keys.into_iter().find(|key| key.run == run).ok_or_else(missing)?;
+    let why = "the backup below the volume is not there";
+    let missing =
+        || RepoError::new(RepoErrorKind::NotFound, "find", BackupId(run).to_string(), why);
+    let key = repo.all_keys().await?.into_iter().find(|key| key.run == run).ok_or_else(missing)?;
     repo.index(&key).await?.ok_or_else(missing)
 }
 
@@ -304,8 +278,7 @@ impl BackupSource for RepositoryBackup {
         async move {
             let (repo, index) = self.open().await?;
             let profile = repo.profile(index.backup_id()).await.map_err(judge)?;
-            Ok(profile
-                .map_or_else(Vec::new, |profile| profile.blocks(index.block_bytes, index.blocks())))
+            Ok(profile.map_or_else(Vec::new, |p| p.blocks(index.block_bytes, index.blocks())))
         }
         .boxed()
     }

@@ -33,11 +33,9 @@ impl MountTables {
 fn deepest(table: &str, column: usize, folder: &Path) -> Option<PathBuf> {
     let folder = real(folder);
     let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let points = lines
-        .filter_map(|line| line.split_whitespace().nth(column))
-        .map(unescaped)
-        .map(PathBuf::from);
-    let above = points.filter(|point| point.is_absolute() && folder.starts_with(point));
+    let points = lines.filter_map(|line| line.split_whitespace().nth(column)).map(unescaped);
+    let above =
+        points.map(PathBuf::from).filter(|point| point.is_absolute() && folder.starts_with(point));
     above.max_by_key(|point| point.components().count())
 }
 
@@ -51,11 +49,8 @@ fn real(folder: &Path) -> PathBuf {
     let found = folder.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
     let Some((above, real)) = found else { return folder.to_owned() };
     // Joining an empty path would add a slash.
-    folder
-        .strip_prefix(above)
-        .ok()
-        .filter(|rest| !rest.as_os_str().is_empty())
-        .map_or(real.clone(), |rest| real.join(rest))
+    let rest = folder.strip_prefix(above).ok().filter(|rest| !rest.as_os_str().is_empty());
+    rest.map_or(real.clone(), |rest| real.join(rest))
 }
 
 #[cfg(test)]

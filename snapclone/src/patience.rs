@@ -29,15 +29,12 @@ impl Patience {
     ///
     /// # Errors
     /// The last attempt's error, or [`RepoErrorKind::Unavailable`] on timeout.
-    pub(crate) async fn call<T, F>(
+    pub(crate) async fn call<T, F: Future<Output = Result<T, RepoError>>>(
         &self,
         verb: &'static str,
         key: &str,
         attempt: impl Fn() -> F,
-    ) -> Result<T, RepoError>
-    where
-        F: Future<Output = Result<T, RepoError>>,
-    {
+    ) -> Result<T, RepoError> {
         let until = clock::now() + S3_CALL_TIMEOUT;
         let mut attempts = 0;
         let mut before = None;
@@ -50,12 +47,8 @@ impl Patience {
                     return done;
                 }
                 Err(_) => {
-                    let error = RepoError::new(
-                        RepoErrorKind::Unavailable,
-                        verb,
-                        key,
-                        "the server takes too long, after all retries",
-                    );
+                    let why = "the server takes too long, after all retries";
+                    let error = RepoError::new(RepoErrorKind::Unavailable, verb, key, why);
                     return Err(match before {
                         Some(before) => error.because(before),
                         None => error,

@@ -17,25 +17,19 @@ pub struct Place {
     /// `file:///folder` or `s3://bucket/prefix`.
     pub url: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits.
-    #[serde(default)]
     pub key_file: Option<PathBuf>,
     /// S3 server, `http(s)://host:port`; by default Amazon's.
-    #[serde(default)]
     pub endpoint: Option<String>,
     /// S3 region; by default `AWS_REGION` or `us-east-1`.
-    #[serde(default)]
     pub region: Option<String>,
     /// Put the bucket name in the host name instead of the path. Always on for Amazon's server.
     #[serde(default)]
     pub virtual_hosts: bool,
     /// CA certificates (PEM) to verify the S3 server with, instead of the system's.
-    #[serde(default)]
     pub ca: Option<PathBuf>,
     /// Credentials file; by default the environment's keys, or `~/.aws/credentials`.
-    #[serde(default)]
     pub credentials: Option<PathBuf>,
     /// Profile in the credentials file.
-    #[serde(default)]
     pub profile: Option<String>,
 }
 
@@ -78,11 +72,8 @@ impl Place {
         if bucket.is_empty() {
             return Err(bad(&self.url, wanted));
         }
-        if let Some(e) = self
-            .endpoint
-            .as_ref()
-            .filter(|e| !e.starts_with("http://") && !e.starts_with("https://"))
-        {
+        let is_http = |e: &str| e.starts_with("http://") || e.starts_with("https://");
+        if let Some(e) = self.endpoint.as_deref().filter(|e| !is_http(e)) {
             return Err(bad(e, "write http://host:port or https://host:port"));
         }
         Backend::s3(&S3Options {

@@ -45,11 +45,8 @@ impl BootProfile {
         let is_short =
             json.len() <= BACKUP_PROFILE_BYTES_MAX && profile.bytes() <= BOOT_PROFILE_RECORD_BYTES;
         let is_sound = profile.format == FORMAT && is_short && profile.runs.iter().all(fits);
-        if is_sound {
-            Ok(profile)
-        } else {
-            Err(RepoError::corrupt(name, "it makes no sense, or is of a newer version"))
-        }
+        let why = "it makes no sense, or is of a newer version";
+        if is_sound { Ok(profile) } else { Err(RepoError::corrupt(name, why)) }
     }
 
     /// Serializes the profile.
@@ -88,14 +85,10 @@ impl Repository {
     /// Reads a backup's profile, if it has one.
     pub async fn profile(&self, backup: BackupId) -> Result<Option<BootProfile>, RepoError> {
         let name = profile_key(backup.0);
-        match self.backend.get(&name, BACKUP_PROFILE_BYTES_MAX + BACKUP_OBJECT_OVERHEAD).await {
-            Ok(object) => Ok(Some(BootProfile::parse(
-                &name,
-                &self.sealer.open(&name, &object, BACKUP_PROFILE_BYTES_MAX)?,
-            )?)),
-            Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
-            Err(e) => Err(e),
-        }
+        let max = BACKUP_PROFILE_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
+        let Some(object) = self.backend.find(&name, max).await? else { return Ok(None) };
+        let json = self.sealer.open(&name, &object, BACKUP_PROFILE_BYTES_MAX)?;
+        BootProfile::parse(&name, &json).map(Some)
     }
 
     /// Stores or replaces a backup's profile. Fails with [`RepoErrorKind::Limit`] if too large.
@@ -106,12 +99,8 @@ impl Repository {
     ) -> Result<(), RepoError> {
         let (name, json) = (profile_key(backup.0), profile.json());
         if json.len() > BACKUP_PROFILE_BYTES_MAX {
-            return Err(RepoError::new(
-                RepoErrorKind::Limit,
-                "write",
-                name,
-                "the profile is too large; record less",
-            ));
+            let why = "the profile is too large; record less";
+            return Err(RepoError::new(RepoErrorKind::Limit, "write", name, why));
         }
         self.backend.replace(&name, self.sealer.seal(&name, &json)).await?;
         self.backend.settle().await

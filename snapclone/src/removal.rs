@@ -21,7 +21,7 @@
 
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, IndexKey};
-use crate::layout::{INDEXES, REMOVALS, RemovalKey};
+use crate::layout::{REMOVALS, RemovalKey};
 use crate::repository::Repository;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock;
@@ -71,12 +71,8 @@ impl Removal {
             backend.delete(&self.key.record()).await?;
             let why =
                 "the removal took so long that a collection gave it up; remove the backup again";
-            return Err(RepoError::new(
-                RepoErrorKind::Abandoned,
-                "remove",
-                BackupId(self.index.run).to_string(),
-                why,
-            ));
+            let id = BackupId(self.index.run).to_string();
+            return Err(RepoError::new(RepoErrorKind::Abandoned, "remove", id, why));
         }
         finish(&self.repo, &self.index, &self.key).await
     }
@@ -107,14 +103,8 @@ impl Repository {
     /// [`RepoErrorKind::NotFound`], or the record cannot be written.
     pub async fn begin_removal(&self, id: BackupId) -> Result<Removal, RepoError> {
         let keys = self.index_keys().await?;
-        let missing = || {
-            RepoError::new(
-                RepoErrorKind::NotFound,
-                "remove",
-                id.to_string(),
-                "there is no such backup",
-            )
-        };
+        let why = "there is no such backup";
+        let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), why);
         let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
         // An abandoned run's tombstone stays forever, or the run could still publish.
         if let Ok(None) = self.index(&index).await {
@@ -155,18 +145,9 @@ impl Repository {
             if self.removed_keys().await?.iter().any(|key| key.run == id.0) {
                 return Err(refused(RepoErrorKind::NotFound, "the backup was removed meanwhile"));
             }
-            let run = id.0;
-            let indexes = self
-                .backend
-                .list(INDEXES, move |key| {
-                    IndexKey::parse(INDEXES, key).filter(|key| key.run == run)
-                })
-                .await?;
-            if indexes.is_empty() {
-                return Err(refused(
-                    RepoErrorKind::NotFound,
-                    "the backup was removed and collected meanwhile",
-                ));
+            if !self.all_keys().await?.iter().any(|key| key.run == id.0) {
+                let why = "the backup was removed and collected meanwhile";
+                return Err(refused(RepoErrorKind::NotFound, why));
             }
             if begun.is_empty() {
                 return Ok(());
@@ -189,11 +170,9 @@ pub async fn standing_on(
     loop {
         let list = mds.list_backup_parents(ListBackupParentsRequest { after }).await?;
         if let Some(parent) = list.parents.iter().find(|parent| parent.backup == backup.0) {
-            let path = &parent.volume;
-            return Ok(Some(if path.is_empty() {
-                format!("layer {}", parent.layer)
-            } else {
-                format!("volume {path}")
+            return Ok(Some(match parent.volume.as_str() {
+                "" => format!("layer {}", parent.layer),
+                path => format!("volume {path}"),
             }));
         }
         match list.parents.last() {
@@ -251,31 +230,24 @@ pub(crate) async fn forget(repo: &Repository) -> Result<(), RepoError> {
 /// Lists the indexes by run. An index that is gone after its removal began never returns. Lists
 /// twice: if a missed index lost its removal record, a lazy restore would not see the removal.
 async fn indexes(repo: &Repository) -> Result<HashMap<u64, IndexKey>, RepoError> {
-    let mut indexes = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
-    indexes.extend(repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?);
+    let mut indexes = repo.all_keys().await?;
+    indexes.extend(repo.all_keys().await?);
     Ok(indexes.into_iter().map(|key| (key.run, key)).collect())
 }
 
 /// Reads a removal's decision, if there is one.
 async fn decided(repo: &Repository, key: &RemovalKey) -> Result<Option<Vec<u8>>, RepoError> {
-    match repo.backend.get(&key.decision(), BACKUP_RECORD_BYTES_MAX).await {
-        Ok(decision) => Ok(Some(decision)),
-        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-    }
+    repo.backend.find(&key.decision(), BACKUP_RECORD_BYTES_MAX).await
 }
 
 /// Whether a removal began at least `limit` ms ago and is still pending.
 async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result<bool, RepoError> {
     let name = key.record();
-    match repo.backend.get(&name, BACKUP_RECORD_BYTES_MAX).await {
-        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(false),
-        Err(e) => Err(e),
-        Ok(json) => {
-            let why = "it is no record of a removal; if no backup is being removed, delete it";
-            let record: RemovalRecord = serde_json::from_slice(&json)
-                .map_err(|e| RepoError::corrupt(&name, why).because(e))?;
-            Ok(record.began_unix_ms.saturating_add(limit) <= clock::unix_ms())
-        }
-    }
+    let Some(json) = repo.backend.find(&name, BACKUP_RECORD_BYTES_MAX).await? else {
+        return Ok(false);
+    };
+    let why = "it is no record of a removal; if no backup is being removed, delete it";
+    let record: RemovalRecord =
+        serde_json::from_slice(&json).map_err(|e| RepoError::corrupt(&name, why).because(e))?;
+    Ok(record.began_unix_ms.saturating_add(limit) <= clock::unix_ms())
 }

@@ -4,14 +4,15 @@
 
 use crate::backend::Backend;
 use crate::error::{RepoError, RepoErrorKind};
-use crate::index::{BackupId, FORMAT, Index, IndexKey, REF_BYTES, open_index, parse_leaf};
+use crate::index::{
+    BackupId, FORMAT, Index, IndexKey, REF_BYTES, is_block_size, open_index, parse_leaf,
+};
 use crate::key_file::KeyFile;
 use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY, hex};
 use crate::seal::Sealer;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::limits::{
-    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX,
-    BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
+    BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
 };
 use ogee_common::rng;
 use serde::{Deserialize, Serialize};
@@ -63,18 +64,12 @@ impl Repository {
     pub async fn create(backend: Backend, new: NewRepository) -> Result<Self, RepoError> {
         let exists = || {
             let why = "there is a repository already; nothing was changed";
-            RepoError::new(
-                RepoErrorKind::RepositoryExists,
-                "make a repository at",
-                backend.place(),
-                why,
-            )
+            let place = backend.place();
+            RepoError::new(RepoErrorKind::RepositoryExists, "make a repository at", place, why)
         };
         let description = describe(&new)?;
-        match backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await {
-            Err(e) if e.kind == RepoErrorKind::NotFound => {}
-            Err(e) => return Err(e),
-            Ok(_) => return Err(exists()),
+        if backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
+            return Err(exists());
         }
         let is_made = backend.create(REPOSITORY, description.clone()).await?;
         backend.settle().await?;
@@ -90,41 +85,31 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::NoRepository`], a newer format, or a missing, unneeded or wrong key.
     pub async fn open(backend: Backend, key: Option<KeyFile>) -> Result<Self, RepoError> {
-        let found = match backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await {
-            Err(e) if e.kind == RepoErrorKind::NotFound => return Err(backend.no_repository()),
-            found => found?,
-        };
+        let found = backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?;
+        let found = found.ok_or_else(|| backend.no_repository())?;
         let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
-        let description: RepoDescription = serde_json::from_slice(&found).map_err(|e| {
-            bad(RepoErrorKind::Corrupt, "it is no description of a repository").because(e)
-        })?;
-        if description.format != FORMAT {
-            return Err(bad(
-                RepoErrorKind::Unusable,
-                "the repository is of another format; use a newer ogee",
-            ));
+        let RepoDescription { format, id, block_bytes, encryption } =
+            serde_json::from_slice(&found).map_err(|e| {
+                bad(RepoErrorKind::Corrupt, "it is no description of a repository").because(e)
+            })?;
+        if format != FORMAT {
+            let why = "the repository is of another format; use a newer ogee";
+            return Err(bad(RepoErrorKind::Unusable, why));
         }
-        let sizes = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
-        if !sizes.contains(&description.block_bytes) || !description.block_bytes.is_power_of_two() {
+        if !is_block_size(block_bytes) {
             return Err(bad(RepoErrorKind::Corrupt, "its block size makes no sense"));
         }
-        let why = match (&description.encryption, &key) {
-            (None, None) => None,
-            (None, Some(_)) => Some("the repository is not encrypted; leave the key file out"),
-            (Some(_), None) => Some("the repository is encrypted; name its key file"),
-            (Some(e), Some(key)) => {
-                (e.key_check != key.check()).then_some("this is not the repository's key")
+        let why = match (&encryption, &key) {
+            (None, Some(_)) => "the repository is not encrypted; leave the key file out",
+            (Some(_), None) => "the repository is encrypted; name its key file",
+            (Some(e), Some(key)) if e.key_check != key.check() => {
+                "this is not the repository's key"
+            }
+            (None, None) | (Some(_), Some(_)) => {
+                return Ok(Self { backend, sealer: Sealer { key }, block_bytes, id });
             }
         };
-        match why {
-            Some(why) => Err(bad(RepoErrorKind::WrongKey, why)),
-            None => Ok(Self {
-                backend,
-                sealer: Sealer { key },
-                block_bytes: description.block_bytes,
-                id: description.id,
-            }),
-        }
+        Err(bad(RepoErrorKind::WrongKey, why))
     }
 
     /// The repository's identity.
@@ -148,13 +133,8 @@ impl Repository {
             let index = self.index(&key).await;
             index.transpose().map(|index| (key, index))
         };
-        let keys = self.index_keys().await?;
-        Ok(stream::iter(keys)
-            .map(read)
-            .buffered(BACKUP_BLOCKS_PARALLEL)
-            .filter_map(std::future::ready)
-            .collect()
-            .await)
+        let all = stream::iter(self.index_keys().await?).map(read).buffered(BACKUP_BLOCKS_PARALLEL);
+        Ok(all.filter_map(std::future::ready).collect().await)
     }
 
     /// Finds a backup by id prefix, or the newest one of `volume` or `volume@snapshot`.
@@ -164,10 +144,8 @@ impl Repository {
     /// unreadable index may be the newest match, returns its error instead of an older backup.
     pub async fn find(&self, name: &str) -> Result<Index, RepoError> {
         let keys = self.index_keys().await?;
-        let by_id: Vec<_> = keys
-            .iter()
-            .filter(|k| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name))
-            .collect();
+        let fits = |k: &&IndexKey| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name);
+        let by_id: Vec<_> = keys.iter().filter(fits).collect();
         // A volume's name, such as db01, can be the start of an id. A whole id is always an id.
         if by_id.iter().any(|key| BackupId(key.run).to_string() != name)
             && self.backups().await?.iter().flatten().any(|index| index.volume == name)
@@ -182,12 +160,8 @@ impl Repository {
             return Ok(index);
         }
         if by_id.len() > 1 {
-            return Err(RepoError::new(
-                RepoErrorKind::Unusable,
-                "find",
-                name,
-                "several backups start so; give more digits",
-            ));
+            let why = "several backups start so; give more digits";
+            return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
         }
         newest(self.read_indexes().await?, name)
     }
@@ -195,10 +169,15 @@ impl Repository {
     /// Keys of the indexes not marked as removed, sorted by volume and generation.
     pub(crate) async fn index_keys(&self) -> Result<Vec<IndexKey>, RepoError> {
         let removed: HashSet<_> = self.removed_keys().await?.into_iter().collect();
-        let mut keys = self.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
+        let mut keys = self.all_keys().await?;
         keys.retain(|key| !removed.contains(key));
         keys.sort();
         Ok(keys)
+    }
+
+    /// Keys of all indexes and tombstones, removed or not, in any order.
+    pub(crate) async fn all_keys(&self) -> Result<Vec<IndexKey>, RepoError> {
+        self.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await
     }
 
     /// Indexes that are marked as removed.
@@ -218,14 +197,10 @@ impl Repository {
     pub(crate) async fn published(&self, key: &IndexKey) -> Result<IndexSlot, RepoError> {
         let name = key.key();
         let read = || async {
-            match self.backend.get(&name, BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD).await {
-                Ok(object) => {
-                    let index = open_index(&self.sealer, &name, &object, BACKUP_INDEX_BYTES_MAX)?;
-                    Ok(index.map_or(IndexSlot::GivenUp, |index| IndexSlot::Index(Box::new(index))))
-                }
-                Err(e) if e.kind == RepoErrorKind::NotFound => Ok(IndexSlot::Gone),
-                Err(e) => Err(e),
-            }
+            let found = self.backend.find(&name, BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD);
+            let Some(object) = found.await? else { return Ok(IndexSlot::Gone) };
+            let index = open_index(&self.sealer, &name, &object, BACKUP_INDEX_BYTES_MAX)?;
+            Ok(index.map_or(IndexSlot::GivenUp, |index| IndexSlot::Index(Box::new(index))))
         };
         twice(read).await
     }
@@ -239,9 +214,8 @@ impl Repository {
         let name = block.key();
         let object = match self.backend.get(&name, len + BACKUP_OBJECT_OVERHEAD).await {
             Err(e) if e.kind == RepoErrorKind::NotFound => {
-                return Err(
-                    RepoError::corrupt(&name, "a block of the backup is missing").because(e)
-                );
+                let why = "a block of the backup is missing";
+                return Err(RepoError::corrupt(&name, why).because(e));
             }
             object => object?,
         };
@@ -253,9 +227,7 @@ impl Repository {
             }
             Ok(content)
         });
-        opened.await.map_err(|e| {
-            RepoError::new(RepoErrorKind::Failure, "read", block.key(), "a thread ended").because(e)
-        })?
+        opened.await.map_err(|e| RepoError::thread("read", &block.key(), e))?
     }
 
     /// Reads the block references of leaf `i`.
@@ -292,8 +264,7 @@ impl Repository {
         index: &Index,
         mut each: impl FnMut(&[BlockRef]),
     ) -> Result<(), RepoError> {
-        let leaves = self.leaves(index);
-        let mut leaves = std::pin::pin!(leaves);
+        let mut leaves = std::pin::pin!(self.leaves(index));
         while let Some((_, blocks)) = leaves.try_next().await? {
             each(&blocks);
         }
@@ -354,33 +325,22 @@ fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result
         let why = "a backup that may be the newest of it cannot be read; to take another, name it by its identity, as ogee backup ls tells it";
         return Err(RepoError::new(error.kind, "find", name, why).because(error));
     }
-    let missing = || {
-        RepoError::new(
-            RepoErrorKind::NotFound,
-            "find",
-            name,
-            "there is no such backup; see: ogee backup ls",
-        )
-    };
+    let why = "there is no such backup; see: ogee backup ls";
+    let missing = || RepoError::new(RepoErrorKind::NotFound, "find", name, why);
     found.map(|(_, index)| index.clone()).ok_or_else(missing)
 }
 
 /// Encodes the description of a new repository, with a fresh id.
 fn describe(new: &NewRepository) -> Result<Vec<u8>, RepoError> {
     let block_bytes = new.block_bytes.unwrap_or(BLOCK_BYTES);
-    let sizes = BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX;
-    if !sizes.contains(&block_bytes) || !block_bytes.is_power_of_two() {
+    if !is_block_size(block_bytes) {
         let why = "the block size must be 256 KiB, 512 KiB or 1 MiB";
         return Err(RepoError::new(RepoErrorKind::Unusable, "create", REPOSITORY, why));
     }
     let id = hex(&[rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat());
     let encryption =
         |key: &KeyFile| Encryption { cipher: "aes-256-gcm".to_owned(), key_check: key.check() };
-    let description = RepoDescription {
-        format: FORMAT,
-        id,
-        block_bytes,
-        encryption: new.key.as_ref().map(encryption),
-    };
+    let encryption = new.key.as_ref().map(encryption);
+    let description = RepoDescription { format: FORMAT, id, block_bytes, encryption };
     Ok(serde_json::to_vec(&description).expect("a description is text and numbers"))
 }

@@ -4,7 +4,7 @@
 //! flushed at the end.
 
 use crate::error::{RepoError, RepoErrorKind, TransferError};
-use crate::export::{first_block, leaf_bytes};
+use crate::export::{data_bytes, first_block, leaf_bytes};
 use crate::index::{Index, Merkle};
 use crate::layout::BlockRef;
 use crate::repository::Repository;
@@ -43,17 +43,14 @@ pub async fn restore<D: BlockDevice>(
 ) -> Result<RestoreReport, TransferError> {
     if device.info().size_bytes < index.size_bytes {
         let why = "the volume is smaller than the backup";
-        return Err(
-            RepoError::new(RepoErrorKind::Unusable, "restore", index.id.clone(), why).into()
-        );
+        return Err(RepoError::new(RepoErrorKind::Unusable, "restore", &index.id, why).into());
     }
     let mut report = RestoreReport::default();
     let window_blocks = (WINDOW_BYTES / index.block_bytes).max(1) as usize;
     // More reads at once would time out on a slow line.
     let reads = Semaphore::new(BACKUP_BLOCKS_PARALLEL);
     let mut merkle = Merkle::new(&repo.sealer);
-    let leaves = repo.leaves(index);
-    let mut leaves = std::pin::pin!(leaves);
+    let mut leaves = std::pin::pin!(repo.leaves(index));
     while let Some((leaf, blocks)) = leaves.try_next().await? {
         merkle.leaf(&blocks);
         if blocks.iter().all(BlockRef::is_zeros) {
@@ -74,20 +71,11 @@ pub async fn restore<D: BlockDevice>(
                 Ok::<_, TransferError>(())
             }
         };
-        let numbered: Vec<_> = (first_block(leaf)..).zip(blocks).collect();
-        let len = |(i, b): &(u64, BlockRef)| {
-            if b.is_zeros() { 0 } else { u64::from(index.block_len(*i)) }
-        };
-        report.read_bytes += numbered.iter().map(len).sum::<u64>();
-        stream::iter(numbered.into_iter().map(Ok))
-            .try_for_each_concurrent(window_blocks, copy)
-            .await?;
+        report.read_bytes += data_bytes(index, leaf, &blocks);
+        let numbered = stream::iter((first_block(leaf)..).zip(blocks).map(Ok));
+        numbered.try_for_each_concurrent(window_blocks, copy).await?;
     }
-    if merkle.root(index.size_bytes) != index.root {
-        return Err(
-            RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks").into()
-        );
-    }
+    merkle.check(index)?;
     device.flush().await?;
     Ok(report)
 }

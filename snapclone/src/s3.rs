@@ -78,19 +78,14 @@ const REFUSES: &str = "the S3 server does not know the header If-None-Match of a
 
 impl S3Backend {
     pub(crate) fn new(options: &S3Options) -> Result<Self, RepoError> {
-        let variable = |name: &str| env::var(name).ok().filter(|v| !v.is_empty());
-        let region = options
-            .region
-            .clone()
-            .or_else(|| variable("AWS_REGION"))
-            .unwrap_or_else(|| "us-east-1".to_owned());
+        let region = options.region.clone().or_else(|| variable("AWS_REGION"));
         let timeouts = TimeoutConfig::builder()
             .connect_timeout(S3_ATTEMPT_TIMEOUT / 3)
             .operation_attempt_timeout(S3_ATTEMPT_TIMEOUT)
             .build();
         let mut builder = Builder::new()
             .behavior_version(BehaviorVersion::latest())
-            .region(Region::new(region))
+            .region(Region::new(region.unwrap_or_else(|| "us-east-1".to_owned())))
             .credentials_provider(credentials(options)?)
             .force_path_style(!options.virtual_hosts)
             .retry_config(RetryConfig::disabled())
@@ -99,19 +94,12 @@ impl S3Backend {
             .request_checksum_calculation(RequestChecksumCalculation::WhenRequired)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             .http_client(http_client(options)?);
-        if let Some(endpoint) = &options.endpoint {
-            builder = builder.endpoint_url(endpoint);
-        }
+        builder.set_endpoint_url(options.endpoint.clone());
         let prefix =
             if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
         let client = Client::from_conf(builder.build());
-        Ok(Self {
-            client,
-            bucket: options.bucket.clone(),
-            prefix,
-            patience: Patience::default(),
-            is_sound: Arc::default(),
-        })
+        let (patience, is_sound) = Default::default();
+        Ok(Self { client, bucket: options.bucket.clone(), prefix, patience, is_sound })
     }
 
     fn name(&self, key: &str) -> String {
@@ -226,25 +214,19 @@ impl S3Backend {
     }
 
     async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
-        let mut body =
-            match self.client.get_object().bucket(&self.bucket).key(self.name(key)).send().await {
-                Ok(answer) => answer.body,
-                Err(e) if status(&e) == Some(404) && !says_what_is_missing(&e) => {
-                    return Err(self.not_found(key).await);
-                }
-                Err(e) => return Err(failed("read", key, e)),
-            };
+        let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
+        let mut body = match get.send().await {
+            Ok(answer) => answer.body,
+            Err(e) if status(&e) == Some(404) && !says_what_is_missing(&e) => {
+                return Err(self.not_found(key).await);
+            }
+            Err(e) => return Err(failed("read", key, e)),
+        };
         let mut object = Vec::new();
         while let Some(part) = body.next().await {
-            let cut = |e| {
-                RepoError::new(
-                    RepoErrorKind::Unavailable,
-                    "read all of",
-                    key,
-                    "the answer ended early",
-                )
-                .because(e)
-            };
+            let why = "the answer ended early";
+            let cut =
+                |e| RepoError::new(RepoErrorKind::Unavailable, "read all of", key, why).because(e);
             let part = part.map_err(cut)?;
             if object.len() + part.len() > max {
                 return Err(RepoError::corrupt(key, "it is too long"));
@@ -256,16 +238,12 @@ impl S3Backend {
 
     /// Resolves an ambiguous 404: the object is missing only if its bucket exists.
     async fn not_found(&self, key: &str) -> RepoError {
-        match self.exists(key).await {
-            Ok(false) => RepoError::new(RepoErrorKind::NotFound, "read", key, "it does not exist"),
-            Ok(true) => RepoError::new(
-                RepoErrorKind::Unavailable,
-                "read",
-                key,
-                "the server lists it and does not find it",
-            ),
-            Err(error) => error,
-        }
+        let (kind, why) = match self.exists(key).await {
+            Ok(false) => (RepoErrorKind::NotFound, "it does not exist"),
+            Ok(true) => (RepoErrorKind::Unavailable, "the server lists it and does not find it"),
+            Err(error) => return error,
+        };
+        RepoError::new(kind, "read", key, why)
     }
 
     /// Uses a listing, because HEAD cannot tell a missing bucket from a missing object.
@@ -307,14 +285,12 @@ impl S3Backend {
     ) -> Result<ListObjectsV2Output, RepoError> {
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
         let page = list.set_continuation_token(token).send().await.map_err(|e| {
-            let error = failed("list", prefix, e);
+            let mut error = failed("list", prefix, e);
             // For a listing, "not found" always means the bucket.
-            let kind = if error.kind == RepoErrorKind::NotFound {
-                RepoErrorKind::NoStorage
-            } else {
-                error.kind
-            };
-            RepoError { kind, ..error }
+            if error.kind == RepoErrorKind::NotFound {
+                error.kind = RepoErrorKind::NoStorage;
+            }
+            error
         })?;
         // Some servers send the count before the keys, others after.
         let is_counted =
@@ -324,12 +300,8 @@ impl S3Backend {
         if page.is_truncated().is_some() && is_counted && are_whole {
             return Ok(page);
         }
-        Err(RepoError::new(
-            RepoErrorKind::Unavailable,
-            "list",
-            prefix,
-            "the answer broke off, or does not count its keys",
-        ))
+        let why = "the answer broke off, or does not count its keys";
+        Err(RepoError::new(RepoErrorKind::Unavailable, "list", prefix, why))
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
@@ -339,8 +311,8 @@ impl S3Backend {
 
     async fn remove(&self, key: &str) -> Result<(), RepoError> {
         let attempt = || async {
-            match self.client.delete_object().bucket(&self.bucket).key(self.name(key)).send().await
-            {
+            let delete = self.client.delete_object().bucket(&self.bucket).key(self.name(key));
+            match delete.send().await {
                 Err(e) if code(&e) != Some("NoSuchKey") => Err(failed("delete", key, e)),
                 _ => Ok(()),
             }
@@ -411,55 +383,40 @@ fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClie
         aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring));
     let Some(path) = &options.ca else { return Ok(tls.build_https()) };
     let name = path.display().to_string();
-    let pem =
-        std::fs::read(path).map_err(|e| RepoError::file("read certificates", name.clone(), e))?;
+    let unusable = |why| RepoError::new(RepoErrorKind::Unusable, "read certificates", &name, why);
+    let pem = std::fs::read(path).map_err(|e| RepoError::file("read certificates", &name, e))?;
     if !pem.windows(27).any(|w| w == b"-----BEGIN CERTIFICATE-----") {
-        let why = "there is no certificate in it (PEM is needed)";
-        return Err(RepoError::new(RepoErrorKind::Unusable, "read certificates", name, why));
+        return Err(unusable("there is no certificate in it (PEM is needed)"));
     }
     let store = TrustStore::empty().with_pem_certificate(pem);
-    let why = "they cannot be used";
     let context = TlsContext::builder().with_trust_store(store).build();
-    let context = context.map_err(|e| {
-        RepoError::new(RepoErrorKind::Unusable, "read certificates", name, why).because(e)
-    })?;
+    let context = context.map_err(|e| unusable("they cannot be used").because(e))?;
     Ok(tls.tls_context(context).build_https())
 }
 
+/// An environment variable, unless it is empty.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|v| !v.is_empty())
+}
+
 fn credentials(options: &S3Options) -> Result<Credentials, RepoError> {
-    let variable = |name: &str| env::var(name).ok().filter(|v| !v.is_empty());
     let explicit = options.profile.is_some() || options.credentials.is_some();
     if let (false, Some(id), Some(secret)) =
         (explicit, variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY"))
     {
-        return Ok(Credentials::new(
-            id,
-            secret,
-            variable("AWS_SESSION_TOKEN"),
-            None,
-            "environment",
-        ));
+        let token = variable("AWS_SESSION_TOKEN");
+        return Ok(Credentials::new(id, secret, token, None, "environment"));
     }
-    let file = options
-        .credentials
-        .clone()
-        .or_else(|| variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from));
-    let file =
-        file.or_else(|| variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials")));
-    let file = file.unwrap_or_default();
+    let named = || variable("AWS_SHARED_CREDENTIALS_FILE").map(PathBuf::from);
+    let at_home = || variable("HOME").map(|home| PathBuf::from(home).join(".aws/credentials"));
+    let file = options.credentials.clone().or_else(named).or_else(at_home).unwrap_or_default();
     let name = file.display().to_string();
+    let denied = |why| RepoError::new(RepoErrorKind::Denied, "read credentials", &name, why);
     let why = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file";
-    let text = std::fs::read_to_string(&file).map_err(|e| {
-        RepoError::new(RepoErrorKind::Denied, "read credentials", name.clone(), why).because(e)
-    })?;
-    let profile = options
-        .profile
-        .clone()
-        .or_else(|| variable("AWS_PROFILE"))
-        .unwrap_or_else(|| "default".to_owned());
+    let text = std::fs::read_to_string(&file).map_err(|e| denied(why).because(e))?;
+    let profile = options.profile.clone().or_else(|| variable("AWS_PROFILE"));
     let why = "the profile is not in it, or lacks aws_access_key_id or aws_secret_access_key";
-    profile_keys(&text, &profile)
-        .ok_or_else(|| RepoError::new(RepoErrorKind::Denied, "read credentials", name, why))
+    profile_keys(&text, profile.as_deref().unwrap_or("default")).ok_or_else(|| denied(why))
 }
 
 /// The keys of a profile in the text of a credentials file.

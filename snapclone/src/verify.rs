@@ -4,7 +4,7 @@
 //! if the repository is unreachable, because that says nothing about the backup.
 
 use crate::error::{RepoError, RepoErrorKind};
-use crate::export::first_block;
+use crate::export::{first_block, leaf_bytes};
 use crate::index::{Index, Merkle};
 use crate::layout::BlockRef;
 use crate::repository::Repository;
@@ -83,14 +83,10 @@ pub async fn verify(
                 Err(e) => report.note(e)?,
             }
         }
-        progress(
-            (0..blocks.len() as u64)
-                .map(|i| u64::from(index.block_len(first_block(leaf) + i)))
-                .sum(),
-        );
+        progress(leaf_bytes(index, leaf));
     }
-    if whole && merkle.root(index.size_bytes) != index.root {
-        report.note(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks"))?;
+    if whole && let Err(error) = merkle.check(index) {
+        report.note(error)?;
     }
     Ok(report)
 }
