@@ -30,7 +30,7 @@
 //! foreign files are never modified; the file stays while the volume may be attached, and is
 //! removed once the volume is detached and no guest is waiting.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, failure};
 use crate::process;
 use ogee_common::file_lock;
 use ogee_common::id::VolumeId;
@@ -41,6 +41,8 @@ use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+/// Appended to the socket's path.
+const ENDING: &str = ".client";
 /// First line of the file.
 const MAGIC: &str = "ogee-client 1";
 const NAMED: &str = "named";
@@ -55,20 +57,10 @@ const ATTEMPTS: u32 = 5;
 #[derive(Debug)]
 pub struct Claim {
     path: PathBuf,
-    /// The volume name that the daemon was started with.
-    volume: String,
     /// Holds the lock.
     file: File,
-    client: u64,
-    /// The volume id in the file, if any.
-    before: Option<VolumeId>,
     is_new: bool,
-    /// Whether every guest that may reconnect carries its volume's identity.
-    is_named: bool,
-    /// See [`Claim::attaches`].
-    attaches: Option<(u64, u64)>,
-    /// The process that connected last.
-    guest: Option<String>,
+    contents: ClaimContents,
 }
 
 /// How a daemon relates to its predecessor on the socket.
@@ -80,13 +72,18 @@ pub enum Follows {
     Another,
 }
 
-/// The parsed contents of a claim file.
+/// What a claim file says.
+#[derive(Debug, Default)]
 struct ClaimContents {
+    /// The volume name that the daemon was started with.
     volume: String,
     client: u64,
     volume_id: Option<VolumeId>,
+    /// Whether every guest that may reconnect carries its volume's identity.
     is_named: bool,
+    /// See [`Claim::attaches`].
     attaches: Option<(u64, u64)>,
+    /// The process that connected last.
     guest: Option<String>,
 }
 
@@ -96,28 +93,19 @@ impl Claim {
     /// # Errors
     /// [`ErrorKind::Conflict`] if another process holds the claim or the file is not a claim file.
     pub fn take(socket: &Path, volume: &str) -> Result<Self, CliError> {
-        let path = Self::path_beside(socket);
+        let path = beside(socket, ENDING);
         let file = Self::lock(&path, socket)?;
         let found = Self::read(&file, &path)?;
         let is_new = found.is_none();
         let is_named = found.as_ref().is_none_or(|found| found.is_named);
         let same = found.filter(|found| found.volume == volume);
-        let client = same.as_ref().map_or_else(rng::nonzero_u64, |found| found.client);
-        let before = same.as_ref().and_then(|found| found.volume_id);
-        let attaches = same.as_ref().and_then(|found| found.attaches);
-        let guest = same.as_ref().and_then(|found| found.guest.clone());
-        let claim = Self {
-            client,
-            path,
-            volume: volume.to_owned(),
-            file,
-            before,
-            is_new,
-            is_named,
-            attaches,
-            guest,
-        };
-        if same.is_none() {
+        let is_same = same.is_some();
+        let contents = same.unwrap_or_else(|| {
+            let (volume, client) = (volume.to_owned(), rng::nonzero_u64());
+            ClaimContents { volume, client, is_named, ..ClaimContents::default() }
+        });
+        let claim = Self { path, file, is_new, contents };
+        if !is_same {
             claim.write()?;
         }
         Ok(claim)
@@ -129,48 +117,49 @@ impl Claim {
     /// [`ErrorKind::Conflict`] if the predecessor served a different volume under this name, and a
     /// guest without an identity may still be waiting for it.
     pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows, CliError> {
-        let follows = match self.before {
+        let contents = &mut self.contents;
+        let follows = match contents.volume_id {
             Some(before) if before == volume_id => return Ok(Follows::Itself),
             None => Follows::Itself,
             // The old client id may still have the other volume attached. Let that expire.
-            Some(_) if self.is_named => {
-                self.client = rng::nonzero_u64();
+            Some(_) if contents.is_named => {
+                contents.client = rng::nonzero_u64();
                 Follows::Another
             }
             Some(before) => {
                 let (volume, now, was, path) =
-                    (&self.volume, volume_id.0, before.0, self.path.display());
+                    (&contents.volume, volume_id.0, before.0, self.path.display());
                 let text = format!(
                     "{volume} is another volume now ({now}, was {was}), and a client of the one that was served may wait here: end it, then remove {path}"
                 );
                 return Err(CliError::new(ErrorKind::Conflict, text));
             }
         };
-        (self.before, self.attaches, self.guest) = (Some(volume_id), None, None);
+        (contents.volume_id, contents.attaches, contents.guest) = (Some(volume_id), None, None);
         self.save()?;
         Ok(follows)
     }
 
     /// The range of attach epochs under which a waiting guest may have been served, if known.
     pub fn attaches(&self) -> Option<(u64, u64)> {
-        self.attaches
+        self.contents.attaches
     }
 
     /// Saves a new value for [`Claim::attaches`].
     pub fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<(), CliError> {
-        self.attaches = attaches;
+        self.contents.attaches = attaches;
         self.save()
     }
 
     /// Records `pid` as the most recent front end.
     pub(crate) fn serves(&mut self, pid: u32) -> Result<(), CliError> {
-        self.guest = process::mark(pid);
+        self.contents.guest = process::mark(pid);
         self.save()
     }
 
     /// Whether the most recent front end is known to be still running.
     pub(crate) fn guest_runs(&self) -> bool {
-        self.guest.as_deref().is_some_and(process::runs)
+        self.contents.guest.as_deref().is_some_and(process::runs)
     }
 
     /// Overwrites the file in place. The leading lines keep their length and rarely change, so a
@@ -178,16 +167,16 @@ impl Claim {
     fn save(&self) -> Result<(), CliError> {
         let failed = |e| CliError::file("write", &self.path, e);
         let mut text = self.text();
-        if let Some(volume_id) = self.before {
+        if let Some(volume_id) = self.contents.volume_id {
             text += &format!("{:016x}\n", volume_id.0);
         }
-        if self.is_named {
+        if self.contents.is_named {
             text += &format!("{NAMED}\n");
         }
-        if let Some((first, last)) = self.attaches {
+        if let Some((first, last)) = self.contents.attaches {
             text += &format!("{ATTACHES}{first:016x} {last:016x}\n");
         }
-        if let Some(guest) = &self.guest {
+        if let Some(guest) = &self.contents.guest {
             text += &format!("{GUEST}{guest}\n");
         }
         self.file.write_all_at(text.as_bytes(), 0).map_err(failed)?;
@@ -197,7 +186,7 @@ impl Claim {
     /// Like [`Claim::identify`], but always refuses a name that now refers to a different volume.
     /// NBD needs this: the protocol has no volume identity, and the kernel reconnects by itself.
     pub fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<(), CliError> {
-        self.is_named = false;
+        self.contents.is_named = false;
         self.identify(volume_id).map(drop)
     }
 
@@ -209,53 +198,31 @@ impl Claim {
         file: File,
         client: u64,
     ) -> Result<Self, CliError> {
-        let path = Self::path_beside(socket);
+        let path = beside(socket, ENDING);
         let found = Self::read(&file, &path)?;
-        let (before, attaches) = (
-            found.as_ref().and_then(|found| found.volume_id),
-            found.as_ref().and_then(|found| found.attaches),
-        );
-        let guest = found.as_ref().and_then(|found| found.guest.clone());
-        Ok(Self {
-            path,
-            volume: volume.to_owned(),
-            file,
-            client,
-            before,
-            is_new: false,
-            is_named: found.is_some_and(|found| found.is_named),
-            attaches,
-            guest,
-        })
+        let (volume, found) = (volume.to_owned(), found.unwrap_or_default());
+        Ok(Self { path, file, is_new: false, contents: ClaimContents { volume, client, ..found } })
     }
 
     /// Reads [`Claim::attaches`] of the daemon that serves `socket`, without taking the lock.
     pub fn attaches_beside(socket: &Path) -> Option<(u64, u64)> {
-        let path = Self::path_beside(socket);
+        let path = beside(socket, ENDING);
         Self::read(&File::open(&path).ok()?, &path).ok()??.attaches
     }
 
     /// Duplicates the locked file's descriptor for a hand-over.
     pub fn file(&self) -> Result<File, CliError> {
-        self.file
-            .try_clone()
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "duplicate the claim", e))
-    }
-
-    fn path_beside(socket: &Path) -> PathBuf {
-        let mut name = socket.as_os_str().to_owned();
-        name.push(".client");
-        PathBuf::from(name)
+        self.file.try_clone().map_err(failure("duplicate the claim"))
     }
 
     /// The recorded volume id, if any. Until [`Claim::identify`], this is the predecessor's.
     pub fn served_before(&self) -> Option<VolumeId> {
-        self.before
+        self.contents.volume_id
     }
 
     /// The client to attach as.
     pub fn client(&self) -> u64 {
-        self.client
+        self.contents.client
     }
 
     /// Cleans up after a failed attach. Keeps a predecessor's file, as it may still be attached.
@@ -283,37 +250,22 @@ impl Claim {
 
     fn lock(path: &Path, socket: &Path) -> Result<File, CliError> {
         let in_use = || {
-            CliError::new(
-                ErrorKind::Conflict,
-                format!("{}: another process serves this socket", socket.display()),
-            )
+            let text = format!("{}: another process serves this socket", socket.display());
+            CliError::new(ErrorKind::Conflict, text)
         };
-        let directory =
-            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        if !directory.is_dir() {
+        if !folder_of(path).is_dir() {
             let text = format!("listen on {}: there is no such directory", socket.display());
             return Err(CliError::new(ErrorKind::NotFound, text));
         }
         let flags = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or_default();
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(flags);
         for _ in 0..ATTEMPTS {
-            let mut options = File::options();
-            options
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .mode(0o600)
-                .custom_flags(flags);
             let file = options.open(path).map_err(|e| CliError::file("open", path, e))?;
-            match file_lock::take(&file, file_lock::BRIEF) {
-                Ok(()) => {}
-                Err(TryLockError::WouldBlock) => return Err(in_use()),
-                Err(TryLockError::Error(e)) => return Err(CliError::file("lock", path, e)),
-            }
+            lock_file(&file, path, in_use)?;
             let ours = file.metadata().map_err(|e| CliError::file("look at", path, e))?;
-            if fs::symlink_metadata(path)
-                .is_ok_and(|now| (now.dev(), now.ino()) == (ours.dev(), ours.ino()))
-            {
+            let is_ours = |now: fs::Metadata| (now.dev(), now.ino()) == (ours.dev(), ours.ino());
+            if fs::symlink_metadata(path).is_ok_and(is_ours) {
                 return Ok(file);
             }
         }
@@ -323,54 +275,36 @@ impl Claim {
     /// Parses the file. Returns `None` if it is empty or ends before the client id.
     fn read(mut file: &File, path: &Path) -> Result<Option<ClaimContents>, CliError> {
         let mut text = String::new();
-        file.rewind().map_err(|e| CliError::file("read", path, e))?;
-        file.take(FILE_BYTES_MAX)
-            .read_to_string(&mut text)
-            .map_err(|e| CliError::file("read", path, e))?;
-        file.rewind().map_err(|e| CliError::file("read", path, e))?;
+        let failed = |e| CliError::file("read", path, e);
+        file.rewind().map_err(failed)?;
+        file.take(FILE_BYTES_MAX).read_to_string(&mut text).map_err(failed)?;
+        file.rewind().map_err(failed)?;
         if text.is_empty() {
             return Ok(None);
         }
         let mut lines = text.lines();
-        let (magic, volume, client, number) =
-            (lines.next(), lines.next(), lines.next(), lines.next());
-        let client =
-            client.and_then(|hex| u64::from_str_radix(hex, 16).ok()).filter(|client| *client != 0);
-        match (magic, volume, client) {
-            (Some(MAGIC), Some(volume), Some(client)) => {
-                // Ignore a truncated number.
-                let number = number
-                    .filter(|hex| hex.len() == 16)
-                    .and_then(|hex| u64::from_str_radix(hex, 16).ok());
-                let rest: Vec<_> = lines.filter(|_| number.is_some()).collect();
-                let is_named = rest.contains(&NAMED);
-                let attaches =
-                    rest.iter().find_map(|line| line.strip_prefix(ATTACHES)?.split_once(' '));
-                let hex = |text| u64::from_str_radix(text, 16).ok();
-                let attaches = attaches
-                    .filter(|(_, last)| last.len() == 16)
-                    .and_then(|(first, last)| Some((hex(first)?, hex(last)?)));
-                let guest =
-                    rest.iter().find_map(|line| line.strip_prefix(GUEST)).map(str::to_owned);
-                Ok(Some(ClaimContents {
-                    volume: volume.to_owned(),
-                    client,
-                    volume_id: number.map(VolumeId),
-                    is_named,
-                    attaches,
-                    guest,
-                }))
-            }
-            // The file is truncated, so its writer died before attaching.
-            (Some(MAGIC), _, _) => Ok(None),
-            _ => {
-                let text = format!(
-                    "{}: not a file of ogee; remove it, or use another socket path",
-                    path.display()
-                );
-                Err(CliError::new(ErrorKind::Conflict, text))
-            }
+        if lines.next() != Some(MAGIC) {
+            let path = path.display();
+            let text = format!("{path}: not a file of ogee; remove it, or use another socket path");
+            return Err(CliError::new(ErrorKind::Conflict, text));
         }
+        let hex = |text| u64::from_str_radix(text, 16).ok();
+        let (volume, client) = (lines.next(), lines.next().and_then(hex).filter(|id| *id != 0));
+        // If the file is truncated here, its writer died before attaching.
+        let (Some(volume), Some(client)) = (volume, client) else { return Ok(None) };
+        // Ignore a truncated number.
+        let volume_id = lines.next().filter(|text| text.len() == 16).and_then(hex).map(VolumeId);
+        let rest: Vec<_> = lines.filter(|_| volume_id.is_some()).collect();
+        let attaches = rest.iter().find_map(|line| line.strip_prefix(ATTACHES)?.split_once(' '));
+        let attaches = attaches.filter(|(_, last)| last.len() == 16);
+        Ok(Some(ClaimContents {
+            volume: volume.to_owned(),
+            client,
+            volume_id,
+            is_named: rest.contains(&NAMED),
+            attaches: attaches.and_then(|(first, last)| hex(first).zip(hex(last))),
+            guest: rest.iter().find_map(|line| line.strip_prefix(GUEST)).map(str::to_owned),
+        }))
     }
 
     fn write(&self) -> Result<(), CliError> {
@@ -380,8 +314,32 @@ impl Claim {
     }
 
     fn text(&self) -> String {
-        format!("{MAGIC}\n{}\n{:016x}\n", self.volume, self.client)
+        format!("{MAGIC}\n{}\n{:016x}\n", self.contents.volume, self.contents.client)
     }
+}
+
+/// Locks the open file at `path`. `in_use` makes the error if another process holds the lock.
+pub(crate) fn lock_file(
+    file: &File,
+    path: &Path,
+    in_use: impl FnOnce() -> CliError,
+) -> Result<(), CliError> {
+    file_lock::take(file, file_lock::BRIEF).map_err(|error| match error {
+        TryLockError::WouldBlock => in_use(),
+        TryLockError::Error(e) => CliError::file("lock", path, e),
+    })
+}
+
+/// `path` with `ending` appended to its name.
+pub(crate) fn beside(path: &Path, ending: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(ending);
+    name.into()
+}
+
+/// The folder that holds `path`, which may be relative.
+pub(crate) fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@
 //! in `--json` output. The top level prints the chain once: `ogee: import a.raw: open a.raw: No
 //! such file or directory`. These errors are final, because the SDK has already retried.
 
+use ogee_proto::unix_socket::SocketError;
 use std::error::Error;
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 /// Not `Sync`, because the errors of the vhost-user crates are not.
 type Source = Box<dyn Error + Send>;
@@ -59,10 +60,18 @@ impl ErrorKind {
     /// Maps an exit code back to its kind. Unknown codes map to [`ErrorKind::Failure`].
     #[must_use]
     pub fn of_exit_code(code: Option<i32>) -> Self {
-        Self::ALL
-            .into_iter()
-            .find(|kind| code == Some(i32::from(kind.exit_code())))
-            .unwrap_or(Self::Failure)
+        let kind = Self::ALL.into_iter().find(|kind| code == Some(kind.exit_code().into()));
+        kind.unwrap_or(Self::Failure)
+    }
+
+    /// The kind for a UNIX socket that cannot be created.
+    pub(crate) const fn of_socket(error: &SocketError) -> Self {
+        match error {
+            SocketError::PathTooLong { .. } | SocketError::NotASocket { .. } => Self::Usage,
+            SocketError::NoDirectory { .. } => Self::NotFound,
+            SocketError::InUse { .. } => Self::Conflict,
+            SocketError::Io { .. } => Self::Failure,
+        }
     }
 
     /// The name used in JSON errors.
@@ -118,12 +127,7 @@ impl CliError {
     /// Prefixes the error with an outer operation and keeps its kind.
     #[must_use]
     pub fn within(self, context: impl Into<String>) -> Self {
-        Self {
-            kind: self.kind,
-            reason: self.reason,
-            context: context.into(),
-            source: Some(Box::new(self)),
-        }
+        Self { reason: self.reason, ..Self::caused(self.kind, context, self) }
     }
 
     /// Adds the MDS's more specific error code, shown as `reason` in JSON.
@@ -136,8 +140,7 @@ impl CliError {
     /// Appends advice for the user to the outermost context.
     #[must_use]
     pub fn with_advice(mut self, advice: &str) -> Self {
-        // Writing to a String cannot fail.
-        let _ = write!(self.context, "; {advice}");
+        self.context += &format!("; {advice}");
         self
     }
 
@@ -163,8 +166,7 @@ impl CliError {
             let text = one_line(&cause.to_string());
             // Some libraries include the source in their message. Do not repeat it.
             if !line.ends_with(&text) {
-                // Writing to a String cannot fail.
-                let _ = write!(line, ": {text}");
+                line += &format!(": {text}");
             }
             next = cause.source();
         }
@@ -185,6 +187,11 @@ impl CliError {
         }
         serde_json::json!({"error": error}).to_string()
     }
+}
+
+/// For `map_err`: an [`ErrorKind::Failure`] of the operation `doing`.
+pub(crate) fn failure<E: Error + Send + 'static>(doing: &str) -> impl FnOnce(E) -> CliError {
+    move |source| CliError::caused(ErrorKind::Failure, doing, source)
 }
 
 fn one_line(text: &str) -> String {

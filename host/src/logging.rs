@@ -18,9 +18,8 @@ pub fn start_for_command() {
 
 /// Starts logging for a daemon. `OGEE_LOG` overrides the default filter.
 pub fn start_for_daemon() {
-    start(EnvFilter::new(
-        std::env::var(VARIABLE).unwrap_or_else(|_| "info,openraft=error,rustls=error".to_owned()),
-    ));
+    let filter = std::env::var(VARIABLE);
+    start(EnvFilter::new(filter.as_deref().unwrap_or("info,openraft=error,rustls=error")));
 }
 
 fn start(filter: EnvFilter) {

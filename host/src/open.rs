@@ -2,7 +2,9 @@
 
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::call_failed;
-use ogee_client::{BlockDevice, Cluster, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume};
+use ogee_client::{
+    BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
+};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_proto::{MdsErrorKind, mds};
@@ -10,6 +12,11 @@ use std::time::Duration;
 
 /// Timeout for a detach, including the wait for IO in flight.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Advice for a volume that another client has attached.
+const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here needs vhost-blk \
+    --incoming; --steal (vhost-blk, nbd serve) is for a client that is dead: a guest that runs \
+    there loses its disk";
 
 /// Looks up a volume by name. For a snapshot, returns its volume.
 pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
@@ -64,26 +71,16 @@ pub async fn open_same(
 }
 
 fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume, CliError> {
-    match outcome {
-        Ok(volume) => Ok(volume),
-        Err(OpenError::Attach { source, .. }) => {
-            let error = call_failed(&format!("open {name}"), &source);
-            if source.kind == MdsErrorKind::Attached {
-                return Err(error.with_advice(
-                    "stop that client first; a guest that migrates here needs vhost-blk --incoming; --steal (vhost-blk, nbd \
-                     serve) is for a client that is dead: a guest that runs there loses its disk",
-                ));
-            }
-            Err(error)
+    let doing = format!("open {name}");
+    outcome.map_err(|error| match error {
+        OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached => {
+            call_failed(&doing, &source).with_advice(STOP_IT_FIRST)
         }
-        Err(e @ OpenError::OtherVolume { .. }) => {
-            Err(CliError::caused(ErrorKind::Conflict, format!("open {name}"), e))
-        }
-        Err(e @ OpenError::SnapshotIsReadOnly { .. }) => {
-            Err(CliError::caused(ErrorKind::Usage, format!("open {name}"), e))
-        }
-        Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("open {name}"), e)),
-    }
+        OpenError::Attach { source, .. } => call_failed(&doing, &source),
+        OpenError::OtherVolume { .. } => CliError::caused(ErrorKind::Conflict, doing, error),
+        OpenError::SnapshotIsReadOnly { .. } => CliError::caused(ErrorKind::Usage, doing, error),
+        _ => CliError::caused(ErrorKind::Failure, doing, error),
+    })
 }
 
 /// Grows an attached volume to at least `size_bytes` and waits until this client sees the new size.
@@ -105,12 +102,7 @@ pub async fn grow_volume(
 /// # Errors
 /// The MDS does not answer, or the IO times out. The next attach then fences this client.
 pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
-    let name = &volume.attach_info().name;
-    match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(e)) => Err(call_failed(&format!("detach {name}"), &e.0)),
-        Err(_) => Err(not_in_time(name)),
-    }
+    detached(&volume.attach_info().name, volume.detach()).await
 }
 
 /// Looks up the volume of a guest that will migrate here. The volume is attached when that guest
@@ -121,18 +113,13 @@ pub async fn look_up_incoming(
     serial: Option<&str>,
 ) -> Result<IncomingVolume, CliError> {
     if name.snapshot.is_some() {
-        return Err(CliError::new(
-            ErrorKind::Usage,
-            format!("{name} is a snapshot; --incoming is for volumes that are written"),
-        ));
+        let text = format!("{name} is a snapshot; --incoming is for volumes that are written");
+        return Err(CliError::new(ErrorKind::Usage, text));
     }
-    match IncomingVolume::look_up(cluster, &name.path, serial).await {
-        Ok(volume) => Ok(volume),
-        Err(OpenError::Attach { source, .. }) => {
-            Err(call_failed(&format!("look up {name}"), &source))
-        }
-        Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("look up {name}"), e)),
-    }
+    IncomingVolume::look_up(cluster, &name.path, serial).await.map_err(|error| match error {
+        OpenError::Attach { source, .. } => call_failed(&format!("look up {name}"), &source),
+        _ => CliError::caused(ErrorKind::Failure, format!("look up {name}"), error),
+    })
 }
 
 /// Detaches a volume that turned out not to be needed. A failure is only logged.
@@ -148,15 +135,17 @@ pub async fn close_incoming(
     volume: &IncomingVolume,
     name: &VolumeRef,
 ) -> Result<IncomingEnd, CliError> {
-    match tokio::time::timeout(DETACH_TIMEOUT, volume.detach()).await {
-        Ok(Ok(end)) => Ok(end),
-        Ok(Err(e)) => Err(call_failed(&format!("detach {name}"), &e.0)),
-        Err(_) => Err(not_in_time(name)),
-    }
+    detached(name, volume.detach()).await
 }
 
-fn not_in_time(name: &VolumeRef) -> CliError {
-    let text =
-        format!("detach {name}: IO in flight has not ended within {} s", DETACH_TIMEOUT.as_secs());
-    CliError::new(ErrorKind::Unavailable, text)
+async fn detached<T>(
+    name: &VolumeRef,
+    detach: impl Future<Output = Result<T, DetachError>>,
+) -> Result<T, CliError> {
+    let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, detach).await else {
+        let seconds = DETACH_TIMEOUT.as_secs();
+        let text = format!("detach {name}: IO in flight has not ended within {seconds} s");
+        return Err(CliError::new(ErrorKind::Unavailable, text));
+    };
+    done.map_err(|e| call_failed(&format!("detach {name}"), &e.0))
 }

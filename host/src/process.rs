@@ -47,24 +47,19 @@ impl ProcessHandle {
     /// Sends SIGTERM, then SIGKILL if the process has not exited within `limit`. Blocks.
     pub fn end(&self, limit: Duration) -> Result<(), CliError> {
         self.terminate()?;
-        let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
-        let failed =
-            |e| CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e);
-        if poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&limit)).map_err(failed)? > 0 {
+        if is_readable(&self.fd, limit).map_err(|e| self.failed("watch", e))? {
             return Ok(());
         }
         self.kill()?;
         // SIGKILL cannot be ignored, but the kernel may have to finish IO first.
-        poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&limit)).map_err(failed)?;
-        Ok(())
+        is_readable(&self.fd, limit).map(drop).map_err(|e| self.failed("watch", e))
     }
 
     /// Whether the process has ended, its threads and open files included.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         // A failed poll says nothing about the process. The caller will check again.
-        poll(&mut [PollFd::new(&self.fd, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
+        is_readable(&self.fd, Duration::ZERO) == Ok(true)
     }
 
     /// Sends SIGTERM. It is not an error if the process has already exited.
@@ -80,27 +75,26 @@ impl ProcessHandle {
     fn signal(&self, signal: Signal) -> Result<(), CliError> {
         match pidfd_send_signal(&self.fd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
-            Err(e) => {
-                Err(CliError::caused(ErrorKind::Failure, format!("signal process {}", self.pid), e))
-            }
+            Err(e) => Err(self.failed("signal", e)),
         }
     }
 
     /// Waits for the process to exit. Returns false on timeout.
     pub async fn wait_end(&self, limit: Duration) -> Result<bool, CliError> {
-        let failed = |e: std::io::Error| {
-            CliError::caused(ErrorKind::Failure, format!("watch process {}", self.pid), e)
-        };
-        let fd = self.fd.try_clone().map_err(failed)?;
-        let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
-        // A pidfd is readable when its process has ended (pidfd_open(2)).
-        let wait = move || poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&limit));
-        match tokio::task::spawn_blocking(wait).await {
-            Ok(Ok(ready)) => Ok(ready > 0),
-            Ok(Err(e)) => Err(failed(e.into())),
-            Err(e) => Err(failed(e.into())),
-        }
+        let fd = self.fd.try_clone().map_err(|e| self.failed("watch", e))?;
+        let waited = tokio::task::spawn_blocking(move || is_readable(fd, limit)).await;
+        waited.map_err(|e| self.failed("watch", e))?.map_err(|e| self.failed("watch", e))
     }
+
+    fn failed(&self, verb: &str, error: impl Into<std::io::Error>) -> CliError {
+        CliError::caused(ErrorKind::Failure, format!("{verb} process {}", self.pid), error.into())
+    }
+}
+
+/// Blocks until `fd` is readable or closed. Returns false after `limit`.
+pub(crate) fn is_readable(fd: impl AsFd, limit: Duration) -> rustix::io::Result<bool> {
+    let limit = Timespec::try_from(limit).unwrap_or(Timespec { tv_sec: i64::MAX, tv_nsec: 0 });
+    Ok(poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&limit))? > 0)
 }
 
 /// Whether the process exists and is not a zombie.
@@ -113,10 +107,8 @@ fn is_alive(pid: u32) -> bool {
 /// A path to this executable that works even if its file was replaced or removed.
 #[must_use]
 pub fn program() -> PathBuf {
-    std::env::current_exe()
-        .ok()
-        .filter(|path| path.exists())
-        .unwrap_or_else(|| PathBuf::from("/proc/self/exe"))
+    let path = std::env::current_exe().ok().filter(|path| path.exists());
+    path.unwrap_or_else(|| PathBuf::from("/proc/self/exe"))
 }
 
 /// Starts a new session if the parent requested it, so that Ctrl-C or a terminal hangup does not

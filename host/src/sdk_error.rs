@@ -17,9 +17,8 @@ pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
 
 /// Whether an RPC is read-only, so that an unknown outcome does not matter.
 fn only_asks(rpc: &str) -> bool {
-    ["stat_", "list_", "get_", "cluster_status", "connect"]
-        .iter()
-        .any(|start| rpc.starts_with(start))
+    let starts = ["stat_", "list_", "get_", "cluster_status", "connect"];
+    starts.iter().any(|start| rpc.starts_with(start))
 }
 
 /// Returns the error kind, and advice that the MDS cannot give itself.

@@ -44,7 +44,8 @@ pub fn serve_figures(
     })
 }
 
-const KINDS: [(&str, FiguresOf); 5] = [
+/// The kinds of IO, by their names in metrics and replies.
+pub(crate) const KINDS: [(&str, FiguresOf); 5] = [
     ("read", |s| &s.read),
     ("write", |s| &s.write),
     ("flush", |s| &s.flush),
@@ -109,12 +110,8 @@ pub fn fill_by_volume(volumes: &[(String, VolumeStats)], page: &mut Page<'_>) ->
     let inflight = by_name.iter().map(|(volume, stats)| (*volume, sum(stats, |s| s.inflight)));
     page.gauges(IN_FLIGHT.0, IN_FLIGHT.1, "volume", inflight)?;
     for (name, meaning, value) in OF_VOLUME {
-        page.counters(
-            name,
-            meaning,
-            "volume",
-            by_name.iter().map(|(volume, stats)| (*volume, sum(stats, value))),
-        )?;
+        let values = by_name.iter().map(|(volume, stats)| (*volume, sum(stats, value)));
+        page.counters(name, meaning, "volume", values)?;
     }
     fill_latencies(&by_name, page)
 }

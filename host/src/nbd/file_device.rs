@@ -21,7 +21,7 @@ use tokio::sync::watch;
 pub(crate) struct FileDevice {
     file: Arc<File>,
     size_bytes: u64,
-    resized: Arc<watch::Sender<u64>>,
+    resized: watch::Sender<u64>,
 }
 
 impl FileDevice {
@@ -30,11 +30,8 @@ impl FileDevice {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let page = u64::from(PAGE_BYTES);
         let size_bytes = file.metadata()?.len() / page * page;
-        Ok(Self {
-            file: Arc::new(file),
-            size_bytes,
-            resized: Arc::new(watch::Sender::new(size_bytes)),
-        })
+        let resized = watch::Sender::new(size_bytes);
+        Ok(Self { file: Arc::new(file), size_bytes, resized })
     }
 
     fn punch(&self, verb: &'static str, offset: u64, len: u64) -> Result<(), IoError> {

@@ -5,7 +5,7 @@
 //! immediately, still without losing acknowledged writes. Invariant: every opened volume is
 //! detached again, even if a later step fails.
 
-use super::figures;
+use super::figures::ServedFigures;
 use super::file_device::FileDevice;
 use super::tls::{self, Schemes, TlsOptions};
 use crate::claim::Claim;
@@ -14,7 +14,7 @@ use crate::logging;
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
-use crate::volume_metrics::OpenVolumes;
+use crate::volume_metrics::{OpenVolumes, serve_figures};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
@@ -22,11 +22,11 @@ use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_metrics::MetricsServer;
 use ogee_nbd::{Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdTls, ServeError};
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
-use ogee_proto::unix_socket::SocketError;
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// What the daemon needs from the program that runs it.
 pub trait NbdLauncher {
@@ -67,11 +67,14 @@ pub struct NbdServeConfig {
 }
 
 impl NbdServeConfig {
+    fn names(&self) -> Vec<String> {
+        self.volumes.iter().map(ToString::to_string).collect()
+    }
+
     /// The exports' names, for messages.
     fn subject(&self) -> String {
-        let volumes =
-            || self.volumes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        self.file.as_ref().map_or_else(volumes, |path| path.display().to_string())
+        let file = self.file.as_ref().map(|path| path.display().to_string());
+        file.unwrap_or_else(|| self.names().join(", "))
     }
 
     fn places(&self) -> Vec<ListenOn> {
@@ -83,8 +86,7 @@ impl NbdServeConfig {
     /// Claims the UNIX socket. If this process is killed, a successor with the same socket and
     /// volumes attaches immediately as the same client.
     fn claim(&self) -> Result<Option<Claim>, CliError> {
-        let names: Vec<String> = self.volumes.iter().map(ToString::to_string).collect();
-        self.socket.as_ref().map(|socket| Claim::take(socket, &names.join(" "))).transpose()
+        self.socket.as_ref().map(|socket| Claim::take(socket, &self.names().join(" "))).transpose()
     }
 
     fn mode(&self, volume: &VolumeRef) -> OpenMode {
@@ -197,10 +199,9 @@ impl NbdListeners {
         server.tls = tls;
         let listening = NbdListening::open(names, server).map_err(serve_failed)?;
         let volumes = OpenVolumes::default();
-        let metrics = config
-            .metrics
-            .map(|addr| figures::serve(addr, listening.stats(), volumes.clone()))
-            .transpose()?;
+        let figures =
+            || Arc::new(ServedFigures { stats: listening.stats(), volumes: volumes.clone() });
+        let metrics = config.metrics.map(|addr| serve_figures(addr, figures())).transpose()?;
         Ok(Self { listening, metrics, volumes })
     }
 }
@@ -223,7 +224,7 @@ async fn open_all(
     claim: Option<&mut Claim>,
     volumes: &mut Vec<Volume>,
 ) -> Result<(NbdListeners, Vec<Export<Volume>>), CliError> {
-    let names: Vec<String> = config.volumes.iter().map(ToString::to_string).collect();
+    let names = config.names();
     let place =
         NbdListeners::open(config, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
     let client = claim.as_ref().and_then(|claim| NonZeroU64::new(claim.client()));
@@ -316,17 +317,11 @@ async fn look<'a>(
     if let Some(wanted) = &name.snapshot
         && !snapshots.iter().any(|snapshot| snapshot.name == *wanted)
     {
-        return Err(CliError::new(
-            ErrorKind::NotFound,
-            format!("open {name}: there is no such snapshot"),
-        ));
+        let text = format!("open {name}: there is no such snapshot");
+        return Err(CliError::new(ErrorKind::NotFound, text));
     }
-    Ok(CheckedVolume {
-        name,
-        volume_id: VolumeId(found.id),
-        takes: found.attached && writes,
-        snapshots,
-    })
+    let (volume_id, takes) = (VolumeId(found.id), found.attached && writes);
+    Ok(CheckedVolume { name, volume_id, takes, snapshots })
 }
 
 /// Closes all volumes, even after a failure, and returns the first error.
@@ -343,25 +338,18 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment
     let mut list: Vec<&Snapshot> = snapshots.iter().collect();
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
     let served = volume.attach_info().name.snapshot.as_deref();
-    let moments =
-        list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served).map(|snapshot| {
-            let moment = Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) };
-            (format!("ogee:changed:{}", snapshot.name), moment)
-        });
-    moments
-        .filter(|(_, moment)| volume.can_compare(*moment))
-        .take(NBD_CHANGED_CONTEXTS_MAX)
-        .collect()
+    let others = list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served);
+    let moments = others.map(|snapshot| {
+        let moment = Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) };
+        (format!("ogee:changed:{}", snapshot.name), moment)
+    });
+    moments.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 
 fn file_export(path: &Path) -> Result<Export<FileDevice>, CliError> {
     let device = FileDevice::open(path).map_err(|e| CliError::file("open", path, e))?;
-    Ok(Export {
-        name: "file".to_owned(),
-        description: "A file, for measurements".to_owned(),
-        device,
-        changed_since: vec![],
-    })
+    let (name, description) = ("file".to_owned(), "A file, for measurements".to_owned());
+    Ok(Export { name, description, device, changed_since: vec![] })
 }
 
 /// Serves until a signal.
@@ -407,23 +395,15 @@ fn ready_view<D: BlockDevice>(
     volumes: &[Volume],
 ) -> NbdReadyView {
     // Clients may have a different working directory.
-    let socket = config
-        .socket
-        .as_ref()
-        .map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone()));
+    let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+    let socket = config.socket.as_ref().map(absolute);
     let export = |(index, export): (usize, &Export<D>)| {
         let (name, info) = (export.name.clone(), export.device.info());
         let uris = uris(&name, tls::schemes(config.tls.as_ref()), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let volume_id = volumes.get(index).map(|volume| volume.attach_info().volume.0);
-        ReadyExport {
-            name,
-            volume_id,
-            size_bytes: info.size_bytes,
-            read_only: info.read_only,
-            uris,
-            contexts,
-        }
+        let (size_bytes, read_only) = (info.size_bytes, info.read_only);
+        ReadyExport { name, volume_id, size_bytes, read_only, uris, contexts }
     };
     let exports = exports.iter().enumerate().map(export).collect();
     NbdReadyView { ready: true, socket: socket.clone(), listen: listen.to_vec(), exports, metrics }
@@ -436,15 +416,10 @@ fn serve_failed(error: ServeError) -> CliError {
         | ServeError::ExportName { .. }
         | ServeError::Threads { .. }
         | ServeError::Connections { .. }
-        | ServeError::Listen(
-            ListenError::NothingInherited
-            | ListenError::NotAListener { .. }
-            | ListenError::Socket(SocketError::PathTooLong { .. } | SocketError::NotASocket { .. }),
-        ) => ErrorKind::Usage,
-        ServeError::Listen(ListenError::Socket(SocketError::NoDirectory { .. })) => {
-            ErrorKind::NotFound
+        | ServeError::Listen(ListenError::NothingInherited | ListenError::NotAListener { .. }) => {
+            ErrorKind::Usage
         }
-        ServeError::Listen(ListenError::Socket(SocketError::InUse { .. })) => ErrorKind::Conflict,
+        ServeError::Listen(ListenError::Socket(error)) => ErrorKind::of_socket(error),
         ServeError::Listen(ListenError::Tcp { source, .. })
             if source.kind() == std::io::ErrorKind::AddrInUse =>
         {
@@ -458,7 +433,7 @@ fn serve_failed(error: ServeError) -> CliError {
     let advice = "give --socket PATH or --listen ADDR, or start from a systemd socket unit";
     let is_nowhere = matches!(error, ServeError::Listen(ListenError::NothingInherited));
     let error = CliError::caused(kind, "NBD server", error);
-    if is_nowhere { CliError::new(kind, format!("{}; {advice}", error.chain())) } else { error }
+    if is_nowhere { error.followed_by(advice) } else { error }
 }
 
 #[cfg(test)]

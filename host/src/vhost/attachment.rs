@@ -16,6 +16,7 @@
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
 //! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
+use super::book::lock;
 use super::daemon::{DaemonContext, DaemonMode};
 use super::guests::Guest;
 use super::known::{AttachHistory, LaterWriter};
@@ -26,6 +27,7 @@ use super::state::SavedAttachment;
 use crate::error::{CliError, ErrorKind};
 use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
 use crate::shell_words;
+use crate::volume_metrics::KINDS;
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
@@ -34,7 +36,7 @@ use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::mds;
 use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 
 /// Why an attachment starts.
@@ -99,12 +101,8 @@ struct EndGuard<'a>(&'a Attachment);
 
 impl Drop for EndGuard<'_> {
     fn drop(&mut self) {
-        let panicked = || {
-            AttachmentEnd::Failed(ControlRefusal::new(
-                ErrorKind::Failure,
-                "its keeper panicked; see the daemon's log",
-            ))
-        };
+        let why = "its keeper panicked; see the daemon's log";
+        let panicked = || AttachmentEnd::Failed(ControlRefusal::new(ErrorKind::Failure, why));
         self.0.ended.send_if_modified(|ended| {
             let was_told = ended.is_some();
             ended.get_or_insert_with(panicked);
@@ -115,18 +113,13 @@ impl Drop for EndGuard<'_> {
 
 impl Attachment {
     /// Creates an attachment without starting its task. `name` is the spec's parsed volume name.
-    pub(super) fn new(
-        SavedAttachment { spec, attach, guest }: SavedAttachment,
-        name: VolumeRef,
-    ) -> Self {
-        let (known, name, view) =
-            (Mutex::new(attach), Mutex::new(name), Mutex::new(AttachmentView::Starting));
+    pub(super) fn new(saved: SavedAttachment, name: VolumeRef) -> Self {
         Self {
-            spec,
-            name,
-            known,
-            guest: Mutex::new((guest, clock::now())),
-            view,
+            spec: saved.spec,
+            name: Mutex::new(name),
+            known: Mutex::new(saved.attach),
+            guest: Mutex::new((saved.guest, clock::now())),
+            view: Mutex::new(AttachmentView::Starting),
             end: watch::Sender::new(None),
             ended: watch::Sender::new(None),
         }
@@ -134,13 +127,13 @@ impl Attachment {
 
     /// The name of the volume or snapshot at the last MDS lookup.
     pub(super) fn name(&self) -> VolumeRef {
-        self.name.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.name).clone()
     }
 
     /// Updates the name with the path that the MDS reported.
     pub(super) fn is_called(&self, path: &str) {
         if let Ok(path) = VolumePath::parse(path) {
-            self.name.lock().unwrap_or_else(PoisonError::into_inner).path = path;
+            lock(&self.name).path = path;
         }
     }
 
@@ -158,21 +151,21 @@ impl Attachment {
     }
 
     pub(super) fn known(&self) -> Option<AttachHistory> {
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.known)
     }
 
     pub(super) fn guest(&self) -> Option<Guest> {
-        self.guest.lock().unwrap_or_else(PoisonError::into_inner).0.clone()
+        lock(&self.guest).0.clone()
     }
 
     /// When the current VM became the owner.
     pub(super) fn guest_since(&self) -> Instant {
-        self.guest.lock().unwrap_or_else(PoisonError::into_inner).1
+        lock(&self.guest).1
     }
 
     /// Makes `guest` the owner.
     pub(super) fn is_for(&self, guest: Guest) {
-        *self.guest.lock().unwrap_or_else(PoisonError::into_inner) = (Some(guest), clock::now());
+        *lock(&self.guest) = (Some(guest), clock::now());
     }
 
     /// Whether the socket is served but no front end is connected.
@@ -182,7 +175,7 @@ impl Attachment {
 
     /// Updates the attach history in memory only.
     pub(super) fn learn(&self, known: AttachHistory) {
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = Some(known);
+        *lock(&self.known) = Some(known);
     }
 
     /// Whether this is known to be a writable attachment of `volume_id`.
@@ -262,11 +255,8 @@ impl Attachment {
             match started {
                 Ok(running) => {
                     let (disk, stats) = (running.disk.clone(), Arc::clone(&running.server.stats));
-                    self.show(AttachmentView::Serving {
-                        disk,
-                        stats,
-                        since_unix_ms: clock::unix_ms(),
-                    });
+                    let since_unix_ms = clock::unix_ms();
+                    self.show(AttachmentView::Serving { disk, stats, since_unix_ms });
                     tell(Ok(()));
                     match self.serve(site, running, &mut end).await {
                         Ok(ended) => return ended,
@@ -361,10 +351,8 @@ impl Attachment {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
-            return Err(CliError::new(
-                ErrorKind::Unavailable,
-                format!("{name} was renamed just now"),
-            ));
+            let text = format!("{name} was renamed just now");
+            return Err(CliError::new(ErrorKind::Unavailable, text));
         }
         Ok(volume)
     }
@@ -435,13 +423,8 @@ impl Attachment {
         if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
             return error;
         }
-        self.guest_ends_first(
-            site,
-            CliError::new(
-                ErrorKind::NotFound,
-                format!("{} (volume {}) was deleted", self.name(), known.volume_id.0),
-            ),
-        )
+        let text = format!("{} (volume {}) was deleted", self.name(), known.volume_id.0);
+        self.guest_ends_first(site, CliError::new(ErrorKind::NotFound, text))
     }
 
     /// Adds advice for a volume that must no longer be served. The user must stop the guest first,
@@ -451,11 +434,9 @@ impl Attachment {
             return error
                 .with_advice("end the virtual machine that has this socket, then this daemon");
         };
-        let words = ["ogee", "vhost-blk", "detach", "--socket"].map(str::to_owned);
-        let socket = self.spec.socket.display().to_string();
-        let control = path.display().to_string();
-        let command =
-            shell_words(&[&words[..], &[socket, "--control".to_owned(), control]].concat());
+        let (socket, control) = (self.spec.socket.to_string_lossy(), path.to_string_lossy());
+        let words = ["ogee", "vhost-blk", "detach", "--socket", &socket, "--control", &control];
+        let command = shell_words(&words.map(str::to_owned));
         error.with_advice(&format!("end the virtual machine that has this socket, then: {command}"))
     }
 
@@ -484,20 +465,16 @@ impl Attachment {
         if served == Ok(ServeEnd::HandedOver) {
             return Ok(AttachmentEnd::HandedOver);
         }
-        let closed = disk
-            .close(&self.name(), until != Some(ResumeWhen::Asked))
-            .await
-            .map_err(ControlRefusal::from);
+        let stays = until != Some(ResumeWhen::Asked);
+        let closed = disk.close(&self.name(), stays).await.map_err(ControlRefusal::from);
         if !was_told {
             if let Err(refusal) = closed {
                 tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
                     "volume not given back");
             }
             served?;
-            return Err(ControlRefusal::new(
-                ErrorKind::Failure,
-                "its server ended without being told to",
-            ));
+            let why = "its server ended without being told to";
+            return Err(ControlRefusal::new(ErrorKind::Failure, why));
         }
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
         let was_ever_attached = self.known().is_some_and(|known| known.epoch.0 != 0);
@@ -543,7 +520,7 @@ impl Attachment {
     }
 
     fn view(&self) -> MutexGuard<'_, AttachmentView> {
-        self.view.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.view)
     }
 
     /// Returns the status for a `list` reply.
@@ -556,11 +533,8 @@ impl Attachment {
                 (listed.state, listed.reason) = (Phase::Waiting, Some(reason.clone()))
             }
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
-                listed.state = if disk.volume().is_some_and(|volume| volume.is_fenced()) {
-                    Phase::Fenced
-                } else {
-                    Phase::Serving
-                };
+                let is_fenced = disk.volume().is_some_and(|volume| volume.is_fenced());
+                listed.state = if is_fenced { Phase::Fenced } else { Phase::Serving };
                 (listed.connected, listed.since_unix_ms) = (stats.is_connected(), *since_unix_ms);
                 listed.size_bytes = disk.size_bytes();
             }
@@ -581,13 +555,11 @@ impl Attachment {
     /// Returns the statistics for a `stats` reply.
     pub(super) fn figures(&self) -> Option<Figures> {
         let (io, front_ends) = self.volume_stats()?;
-        let kind = |kind: &str, of: &OpStats| KindFigures {
-            kind: kind.to_owned(),
-            ios: of.ops,
-            errors: of.errors,
-            bytes: of.bytes,
-            latency_us_log2: of.latency_us_log2.to_vec(),
-        };
+        let kinds = KINDS.map(|(kind, of_kind)| {
+            let OpStats { ops, errors, bytes, latency_us_log2, .. } = *of_kind(&io);
+            let latency_us_log2 = latency_us_log2.to_vec();
+            KindFigures { kind: kind.to_owned(), ios: ops, errors, bytes, latency_us_log2 }
+        });
         Some(Figures {
             volume: self.name().to_string(),
             socket: self.spec.socket.clone(),
@@ -595,13 +567,7 @@ impl Attachment {
             resubmitted: front_ends.resubmitted(),
             in_flight: io.inflight,
             throttled: io.throttled,
-            kinds: vec![
-                kind("read", &io.read),
-                kind("write", &io.write),
-                kind("flush", &io.flush),
-                kind("discard", &io.discard),
-                kind("write_zeroes", &io.write_zeroes),
-            ],
+            kinds: kinds.into(),
         })
     }
 }

@@ -60,6 +60,11 @@ impl PersistentTable {
     /// Removes a pending detach that has completed, and saves the table.
     pub(super) async fn forget(&self, kept: &SavedAttachment) {
         self.table().forget(kept);
+        self.save_or_warn().await;
+    }
+
+    /// Saves the table. A failure is only logged.
+    pub(super) async fn save_or_warn(&self) {
         if let Err(error) = self.save().await {
             tracing::warn!(target: "controlpath", error = error.message, "state not written");
         }
@@ -82,16 +87,12 @@ impl PersistentTable {
             *written = asked;
             Ok(())
         };
-        match tokio::task::spawn_blocking(write).await {
-            Ok(written) => written.map_err(ControlRefusal::from),
-            Err(_) => Err(ControlRefusal::new(
-                ErrorKind::Failure,
-                "the state was not written; see the daemon's log",
-            )),
-        }
+        let why = "the state was not written; see the daemon's log";
+        let written = tokio::task::spawn_blocking(write).await;
+        Ok(written.map_err(|_| ControlRefusal::new(ErrorKind::Failure, why))??)
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

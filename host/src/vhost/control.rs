@@ -15,7 +15,7 @@ use ogee_common::limits::{
     VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
     VHOST_CONTROL_LINE_BYTES_MAX,
 };
-use ogee_proto::unix_socket::{BoundSocket, SocketError};
+use ogee_proto::unix_socket::BoundSocket;
 use std::fs::Permissions;
 use std::io::{self, Write};
 use std::os::unix::fs::{PermissionsExt, lchown};
@@ -45,7 +45,8 @@ enum ControlLine {
 impl ControlSocket {
     /// Listens at `path`, accessible to the owner and optionally to `group`.
     pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self, CliError> {
-        let (socket, listener) = BoundSocket::bind(path, Some(0o600)).map_err(socket_failed)?;
+        let (socket, listener) = BoundSocket::bind(path, Some(0o600))
+            .map_err(|e| CliError::caused(ErrorKind::of_socket(&e), "control socket", e))?;
         if group.is_some() {
             lchown(path, None, group).map_err(|e| CliError::file("set the group of", path, e))?;
             let mode = Permissions::from_mode(0o660);
@@ -83,16 +84,6 @@ impl ControlSocket {
             }
         }
     }
-}
-
-fn socket_failed(error: SocketError) -> CliError {
-    let kind = match &error {
-        SocketError::PathTooLong { .. } | SocketError::NotASocket { .. } => ErrorKind::Usage,
-        SocketError::NoDirectory { .. } => ErrorKind::NotFound,
-        SocketError::InUse { .. } => ErrorKind::Conflict,
-        SocketError::Io { .. } => ErrorKind::Failure,
-    };
-    CliError::caused(kind, "control socket", error)
 }
 
 /// Rejects a connection over the limit. Sends the reason only if that does not block.

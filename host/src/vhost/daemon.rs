@@ -52,10 +52,6 @@ pub(super) struct DaemonContext {
 }
 
 impl DaemonContext {
-    pub(super) fn new(entrance: DaemonMode, cluster: Cluster, book: PersistentTable) -> Self {
-        Self { entrance, cluster, book, attaches: Semaphore::new(VHOST_ATTACHES_PARALLEL) }
-    }
-
     pub(super) fn alone(&self) -> Option<&SingleVolumeState> {
         if let DaemonMode::Alone(alone) = &self.entrance { Some(alone) } else { None }
     }
@@ -69,8 +65,9 @@ pub(super) struct Daemon {
 }
 
 impl Daemon {
-    pub(super) fn new(site: DaemonContext) -> Self {
-        Self { site: Arc::new(site) }
+    pub(super) fn new(entrance: DaemonMode, cluster: Cluster, book: PersistentTable) -> Arc<Self> {
+        let attaches = Semaphore::new(VHOST_ATTACHES_PARALLEL);
+        Arc::new(Self { site: Arc::new(DaemonContext { entrance, cluster, attaches, book }) })
     }
 
     pub(super) async fn answer(&self, request: Request) -> Reply {
@@ -110,15 +107,12 @@ impl Daemon {
     }
 
     /// Detaches the volumes of VMs that disappeared without notice. Never returns.
-    pub(super) async fn miss_guests(&self) {
+    pub(super) async fn miss_guests(self: Arc<Self>) {
         let mut idle: HashMap<PathBuf, Instant> = HashMap::new();
         loop {
             tokio::time::sleep(guests::LOOK).await;
-            let all: Vec<_> = self
-                .attachments()
-                .into_iter()
-                .filter(|one| one.guest().is_some() && one.is_idle())
-                .collect();
+            let mut all = self.attachments();
+            all.retain(|one| one.guest().is_some() && one.is_idle());
             idle.retain(|socket, _| all.iter().any(|one| one.spec().socket == *socket));
             for attachment in all {
                 let since =
@@ -148,12 +142,12 @@ impl Daemon {
         volume_id: VolumeId,
     ) -> Result<bool, ControlRefusal> {
         let (listed, owner) = (attachment.listed(), attachment.guest());
-        if let Some(other) = owner.as_ref().filter(|owner| owner.domain != guest.domain) {
-            let text = format!(
-                "{} is the disk of the virtual machine {}; end that first",
-                listed.volume, other.domain
-            );
-            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
+        let volume = &listed.volume;
+        let conflict = |text: String| ControlRefusal::new(ErrorKind::Conflict, text);
+        if let Some(Guest { domain, .. }) = owner.as_ref().filter(|o| o.domain != guest.domain) {
+            let text =
+                format!("{volume} is the disk of the virtual machine {domain}; end that first");
+            return Err(conflict(text));
         }
         let is_it = attachment.known().is_some_and(|known| known.volume_id == volume_id)
             && listed.state == Phase::Serving;
@@ -163,28 +157,19 @@ impl Daemon {
             && (attachment.spec().incoming || !spec.incoming)
             && (owner.is_some() || !listed.connected)
         {
-            let is_kept = {
+            {
                 let table = self.table();
-                let is_kept = table.is_kept(attachment);
-                if is_kept {
-                    attachment.is_for(guest.clone());
+                if !table.is_kept(attachment) {
+                    let text = format!("{volume} is being attached or detached; try again");
+                    return Err(conflict(text));
                 }
-                is_kept
-            };
-            if !is_kept {
-                return Err(ControlRefusal::new(
-                    ErrorKind::Conflict,
-                    format!("{} is being attached or detached; try again", listed.volume),
-                ));
+                attachment.is_for(guest.clone());
             }
             self.save().await?;
             return Ok(true);
         }
         if !self.let_go(attachment, |one| !one.is_connected()) {
-            return Err(ControlRefusal::new(
-                ErrorKind::Conflict,
-                format!("a virtual machine that runs uses {}", listed.volume),
-            ));
+            return Err(conflict(format!("a virtual machine that runs uses {volume}")));
         }
         self.end_one(attachment).await.map(|()| false)
     }
@@ -194,7 +179,7 @@ impl Daemon {
         let guest = guest.map(Guest::now);
         // Check for conflicts by id. The volume may be attached here under an old name, and a
         // second attach would take it from that guest.
-        let found = look_up(&self.site.cluster, &name).await.map_err(ControlRefusal::from)?;
+        let found = look_up(&self.site.cluster, &name).await?;
         let known = AttachHistory::unattached(VolumeId(found.id));
         let there = self.table().on_socket(&spec.socket);
         if let (Some(guest), Some(there)) = (&guest, there)
@@ -216,9 +201,7 @@ impl Daemon {
         attachment.end(ResumeWhen::Asked);
         attachment.wait_ended().await;
         self.table().remove(&attachment);
-        if let Err(error) = self.save().await {
-            tracing::warn!(target: "controlpath", error = error.message, "state not written");
-        }
+        self.site.book.save_or_warn().await;
         Err(error)
     }
 
@@ -266,13 +249,10 @@ impl Daemon {
     async fn number(&self, which: &Which) -> Result<Option<VolumeId>, ControlRefusal> {
         let Which::Volume(text) = which else { return Ok(None) };
         let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
+        let advice = "which volume has this name now is not known; name the socket: --socket PATH";
         match look_up(&self.site.cluster, &name).await {
             Ok(found) => Ok(Some(VolumeId(found.id))),
-            Err(error) if error.kind() == ErrorKind::Unavailable => Err(error
-                .with_advice(
-                    "which volume has this name now is not known; name the socket: --socket PATH",
-                )
-                .into()),
+            Err(e) if e.kind() == ErrorKind::Unavailable => Err(e.with_advice(advice).into()),
             Err(_) => Ok(None),
         }
     }
@@ -296,10 +276,8 @@ impl Daemon {
 
     async fn detach(&self, Detach { of, force, guest }: Detach) -> Result<(), ControlRefusal> {
         if let (Some(guest), Which::Socket(socket)) = (&guest, &of) {
-            let there = self
-                .table()
-                .on_socket(socket)
-                .filter(|one| one.guest().is_some_and(|owner| owner.domain == *guest));
+            let is_its = |one: &Arc<Attachment>| one.guest().is_some_and(|o| o.domain == *guest);
+            let there = self.table().on_socket(socket).filter(is_its);
             // Skip the connection check: the stopped VM's connection may not be closed yet.
             return match there.filter(|there| self.let_go(there, |_| true)) {
                 Some(there) => self.end_one(&there).await,
@@ -384,10 +362,8 @@ impl Daemon {
             if let AttachmentEnd::Failed(refusal) = ended {
                 let volume = attachment.name();
                 tracing::warn!(target: "controlpath", %volume, error = refusal.message, "volume may still be attached");
-                let text = refusal.message.clone();
-                result = result.and_then(|()| {
-                    Err(CliError::new(refusal.kind, format!("end {volume}: {text}")))
-                });
+                let text = format!("end {volume}: {}", refusal.message);
+                result = result.and(Err(CliError::new(refusal.kind, text)));
             }
         }
         result.map(|()| is_given_back)

@@ -41,18 +41,10 @@ impl Figures for DaemonFigures {
         let by_phase =
             PHASES.map(|phase| (phase.word(), in_phase.get(phase.word()).copied().unwrap_or(0)));
         page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
-        page.gauges(
-            "vhost_front_ends",
-            "Front ends that are connected",
-            "volume",
-            each(&connected),
-        )?;
-        page.counters(
-            "vhost_connections",
-            "Front ends that connected",
-            "volume",
-            each(&connections),
-        )?;
+        let meaning = "Front ends that are connected";
+        page.gauges("vhost_front_ends", meaning, "volume", each(&connected))?;
+        let meaning = "Front ends that connected";
+        page.counters("vhost_connections", meaning, "volume", each(&connections))?;
         let meaning = "Requests that a dead daemon left in flight and that were run again";
         page.counters("vhost_resubmitted_requests", meaning, "volume", each(&resubmitted))?;
         fill_by_volume(&volumes, page)

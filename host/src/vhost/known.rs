@@ -69,10 +69,8 @@ impl AttachHistory {
     /// Compares the range with the volume's current state at the MDS.
     pub(super) fn since(self, found: &mds::Volume) -> LaterWriter {
         let is_last = |(_, last)| {
-            found
-                .attach_epoch
-                .checked_sub(last)
-                .is_some_and(|more| more.is_multiple_of(RECOVERY_IDS_SKIPPED))
+            let more = found.attach_epoch.checked_sub(last);
+            more.is_some_and(|more| more.is_multiple_of(RECOVERY_IDS_SKIPPED))
         };
         match (self.attaches().is_none_or(is_last), found.attached) {
             (true, _) => LaterWriter::Nobody,

@@ -6,20 +6,19 @@
 use bytes::Bytes;
 use ogee_client::{BlockDevice, DeviceInfo, IoError, ReadData, ReadPiece};
 use ogee_common::limits::SECTOR_BYTES;
-use std::sync::Arc;
 use tokio::sync::watch;
 
 #[derive(Debug, Clone)]
 pub(crate) struct NullDevice {
     size_bytes: u64,
-    resized: Arc<watch::Sender<u64>>,
+    resized: watch::Sender<u64>,
 }
 
 impl NullDevice {
     /// `size_bytes` must be a multiple of 4,096.
     #[must_use]
     pub(crate) fn new(size_bytes: u64) -> Self {
-        Self { size_bytes, resized: Arc::new(watch::Sender::new(size_bytes)) }
+        Self { size_bytes, resized: watch::Sender::new(size_bytes) }
     }
 }
 

@@ -244,16 +244,13 @@ pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
     if line.len() > VHOST_CONTROL_LINE_BYTES_MAX {
         return Err(wrong(format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes")));
     }
-    let VersionProbe { version } =
-        serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
+    let malformed = |e| wrong(format!("request: {e}"));
+    let VersionProbe { version } = serde_json::from_slice(line).map_err(malformed)?;
     if version != VERSION {
-        return Err(wrong(format!(
-            "request: version {version}; this daemon speaks version {VERSION}"
-        )));
+        let text = format!("request: version {version}; this daemon speaks version {VERSION}");
+        return Err(wrong(text));
     }
-    let asked: RequestEnvelope =
-        serde_json::from_slice(line).map_err(|e| wrong(format!("request: {e}")))?;
-    Ok(asked.request)
+    Ok(serde_json::from_slice::<RequestEnvelope>(line).map_err(malformed)?.request)
 }
 
 /// Encodes a request as a line, including the newline.

@@ -7,7 +7,7 @@
 
 use super::daemon::{DaemonContext, DaemonMode};
 use super::spec::Spec;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, failure};
 use crate::logging;
 use crate::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
@@ -21,14 +21,9 @@ use std::thread::JoinHandle;
 use tokio::sync::watch;
 
 pub(super) fn serve_failed(error: ServeError) -> CliError {
-    use ogee_vhost_blk::SocketError;
     let kind = match &error {
         ServeError::NumQueues { .. } | ServeError::QueueSize { .. } => ErrorKind::Usage,
-        ServeError::Socket(SocketError::PathTooLong { .. } | SocketError::NotASocket { .. }) => {
-            ErrorKind::Usage
-        }
-        ServeError::Socket(SocketError::NoDirectory { .. }) => ErrorKind::NotFound,
-        ServeError::Socket(SocketError::InUse { .. }) => ErrorKind::Conflict,
+        ServeError::Socket(error) => ErrorKind::of_socket(error),
         _ => ErrorKind::Failure,
     };
     CliError::caused(kind, "vhost-user socket", error)
@@ -52,17 +47,14 @@ pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBl
         folder = spec.socket.parent().filter(|_| has_its_place).map(Path::to_owned);
     }
     // Probing another process's socket at this path may block.
-    let reserved = tokio::task::spawn_blocking(move || {
+    let reserve = tokio::task::spawn_blocking(move || {
         if let Some(folder) = folder {
             // If this fails, creating the socket reports the error.
             let _ = std::fs::create_dir_all(folder);
         }
         VhostBlkSocket::reserve(config)
-    })
-    .await;
-    let reserved =
-        reserved.map_err(|e| CliError::caused(ErrorKind::Failure, "make the socket", e))?;
-    reserved.map_err(serve_failed)
+    });
+    reserve.await.map_err(failure("make the socket"))?.map_err(serve_failed)
 }
 
 /// The device behind a socket.
@@ -170,8 +162,7 @@ impl ServerThread {
             let _until_the_end = (span.entered(), running);
             server.run()
         });
-        let thread = thread
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "start the server's thread", e))?;
+        let thread = thread.map_err(failure("start the server's thread"))?;
         Ok(Self { stats, stop, runs, thread })
     }
 
@@ -190,12 +181,8 @@ impl ServerThread {
     pub(super) async fn end(mut self) -> Result<ServeEnd, CliError> {
         self.stop.stop();
         self.ended().await;
-        match self.thread.join() {
-            Ok(end) => end.map_err(serve_failed),
-            Err(_) => Err(CliError::new(
-                ErrorKind::Failure,
-                "the server's thread panicked; see the daemon's log",
-            )),
-        }
+        let why = "the server's thread panicked; see the daemon's log";
+        let ended = self.thread.join().map_err(|_| CliError::new(ErrorKind::Failure, why))?;
+        ended.map_err(serve_failed)
     }
 }

@@ -10,7 +10,7 @@
 use super::Launcher;
 use super::book::{PersistentTable, TableStore};
 use super::control::ControlSocket;
-use super::daemon::{Daemon, DaemonContext, DaemonMode};
+use super::daemon::{Daemon, DaemonMode};
 use super::figures::DaemonFigures;
 use super::state::{SavedAttachment, StateFile};
 use crate::claim::Claim;
@@ -54,21 +54,12 @@ pub struct ServeConfig {
 pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     let claim = Claim::take(&config.control, CLAIMED)?;
-    let prepared = match prepare(launcher, config, claim.client()) {
-        Ok(prepared) => prepared,
-        Err(error) => {
-            claim.not_attached();
-            return Err(error);
-        }
-    };
-    let PreparedDaemon { daemon, control, metrics, volumes } = prepared;
+    let PreparedDaemon { daemon, control, metrics, volumes } =
+        prepare(launcher, config, claim.client()).inspect_err(|_| claim.not_attached())?;
     logging::start_for_daemon();
     let begun = daemon.resume(volumes);
     let accepting = tokio::spawn(control.serve(Arc::clone(&daemon)));
-    let missing = tokio::spawn({
-        let daemon = Arc::clone(&daemon);
-        async move { daemon.miss_guests().await }
-    });
+    let missing = tokio::spawn(Arc::clone(&daemon).miss_guests());
     let tried = async {
         for first in begun {
             // The attachment logs and reports its own result.
@@ -128,11 +119,7 @@ fn prepare(
         socket_mode: config.socket_mode,
         socket_group: config.socket_group,
     };
-    let daemon = Arc::new(Daemon::new(DaemonContext::new(
-        entrance,
-        cluster,
-        PersistentTable::new(state.map(TableStore::State)),
-    )));
+    let daemon = Daemon::new(entrance, cluster, PersistentTable::new(state.map(TableStore::State)));
     let serve_metrics = |addr| serve_figures(addr, Arc::new(DaemonFigures(Arc::clone(&daemon))));
     let metrics = config.metrics.map(serve_metrics).transpose()?;
     Ok(PreparedDaemon { daemon, control, metrics, volumes })

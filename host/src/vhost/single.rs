@@ -6,8 +6,8 @@
 
 use super::Launcher;
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::{PersistentTable, TableStore};
-use super::daemon::{Daemon, DaemonContext, DaemonMode};
+use super::book::{PersistentTable, TableStore, lock};
+use super::daemon::{Daemon, DaemonMode};
 use super::figures::DaemonFigures;
 use super::known::AttachHistory;
 use super::null_device::NullDevice;
@@ -29,7 +29,7 @@ use ogee_vhost_blk::{HandOverTerms, StopHandle, VhostBlkServer, VhostBlkStats};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
@@ -61,19 +61,14 @@ pub(super) struct SingleVolumeState {
 
 impl SingleVolumeState {
     pub(super) fn claim(&self) -> MutexGuard<'_, Claim> {
-        self.claim.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.claim)
     }
 
     /// Returns the terms to offer a successor.
     pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
         let claim = self.claim();
-        let volume = claim.served_before().map_or(0, |id| id.0);
-        Ok(HandOverTerms {
-            subject: self.subject.clone(),
-            client: claim.client(),
-            volume,
-            claim: Some(claim.file()?),
-        })
+        let (subject, volume) = (self.subject.clone(), claim.served_before().map_or(0, |id| id.0));
+        Ok(HandOverTerms { subject, client: claim.client(), volume, claim: Some(claim.file()?) })
     }
 
     /// Writes each front end that connects into the claim.
@@ -119,16 +114,10 @@ pub async fn run(
         records_reads: config.records_reads,
     });
     let book = PersistentTable::new(Some(TableStore::Claim(Arc::clone(&alone))));
-    let daemon = Arc::new(Daemon::new(DaemonContext::new(
-        DaemonMode::Alone(Arc::clone(&alone)),
-        cluster,
-        book,
-    )));
+    let daemon = Daemon::new(DaemonMode::Alone(Arc::clone(&alone)), cluster, book);
     let figures = Arc::new(DaemonFigures(Arc::clone(&daemon)));
-    let attachment = Arc::new(Attachment::new(
-        SavedAttachment { spec: spec.clone(), attach: Some(known), guest: None },
-        name,
-    ));
+    let saved = SavedAttachment { spec: spec.clone(), attach: Some(known), guest: None };
+    let attachment = Arc::new(Attachment::new(saved, name));
     // The attach comes last: it may take the volume from a guest elsewhere.
     let start = async {
         let addr = config.metrics.filter(|_| late_metrics.is_none());
@@ -178,12 +167,8 @@ async fn claim(
         Ok::<_, CliError>((cluster, volume_id))
     };
     let (cluster, volume_id) = identify.await.inspect_err(|_| claim.not_attached())?;
-    Ok(ClaimedSocket {
-        claim,
-        cluster,
-        volume_id,
-        begin: StartReason::Asked { steal: config.steal },
-    })
+    let begin = StartReason::Asked { steal: config.steal };
+    Ok(ClaimedSocket { claim, cluster, volume_id, begin })
 }
 
 /// Resolves the name to a volume id. A waiting guest keeps its volume, even if the name now refers

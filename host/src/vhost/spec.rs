@@ -51,11 +51,8 @@ const fn queues_default() -> u16 {
 pub fn serial(text: &str) -> Result<String, String> {
     let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic());
-    if is_serial {
-        Ok(text.to_owned())
-    } else {
-        Err("a serial has 1 to 20 printable ASCII characters, no spaces".to_owned())
-    }
+    let why = "a serial has 1 to 20 printable ASCII characters, no spaces";
+    if is_serial { Ok(text.to_owned()) } else { Err(why.to_owned()) }
 }
 
 impl Spec {
@@ -80,13 +77,9 @@ impl Spec {
     }
 
     pub(super) fn config(&self) -> VhostBlkConfig {
-        let Self { queues, socket_mode, socket_group, .. } = *self;
-        VhostBlkConfig {
-            num_queues: queues,
-            socket_mode,
-            socket_group,
-            ..VhostBlkConfig::new(&self.socket)
-        }
+        let Self { queues: num_queues, socket_mode, socket_group, .. } = *self;
+        let defaults = VhostBlkConfig::new(&self.socket);
+        VhostBlkConfig { num_queues, socket_mode, socket_group, ..defaults }
     }
 
     /// Applies the configured serial, if any.
@@ -132,17 +125,13 @@ impl Spec {
             return Err(wrong(format!("socket {path:?}: must be an absolute path of a file")));
         }
         if path.len() > SOCKET_PATH_BYTES_MAX {
-            let text = format!(
-                "socket {path:?}: {} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}",
-                path.len()
-            );
+            let (len, max) = (path.len(), SOCKET_PATH_BYTES_MAX);
+            let text = format!("socket {path:?}: {len} bytes, a socket path has at most {max}");
             return Err(wrong(text));
         }
         if !(1..=VHOST_QUEUES_MAX).contains(&self.queues) {
-            return Err(wrong(format!(
-                "{} queues: 1 to {VHOST_QUEUES_MAX} can be served",
-                self.queues
-            )));
+            let text = format!("{} queues: 1 to {VHOST_QUEUES_MAX} can be served", self.queues);
+            return Err(wrong(text));
         }
         if let Some(text) = &self.serial {
             serial(text).map_err(wrong)?;

@@ -15,11 +15,11 @@
 use super::guests::Guest;
 use super::known::AttachHistory;
 use super::spec::Spec;
-use crate::error::{CliError, ErrorKind};
-use ogee_common::file_lock;
+use crate::claim::{beside, folder_of, lock_file};
+use crate::error::{CliError, ErrorKind, failure};
 use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use serde::{Deserialize, Serialize};
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -84,16 +84,8 @@ impl StateFile {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
         let lock = lock.map_err(|e| CliError::file("open", &lock_path, e))?;
-        match file_lock::take(&lock, file_lock::BRIEF) {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                return Err(CliError::new(
-                    ErrorKind::Conflict,
-                    format!("{}: another daemon uses it", path.display()),
-                ));
-            }
-            Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &lock_path, e)),
-        }
+        let text = format!("{}: another daemon uses it", path.display());
+        lock_file(&lock, &lock_path, || CliError::new(ErrorKind::Conflict, text))?;
         let volumes = match File::open(path) {
             Ok(file) => read(file, path)?,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => vec![],
@@ -115,27 +107,16 @@ impl StateFile {
         });
         written.map_err(|e| CliError::file("write", &new, e))?;
         std::fs::rename(&new, &self.path).map_err(|e| CliError::file("replace", &self.path, e))?;
-        let folder = self
-            .path
-            .parent()
-            .filter(|parent| !parent.as_os_str().is_empty())
-            .unwrap_or(Path::new("."));
+        let folder = folder_of(&self.path);
         let synced = File::open(folder).and_then(|folder| folder.sync_all());
         synced.map_err(|e| CliError::file("sync", folder, e))
     }
 }
 
-fn beside(path: &Path, ending: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(ending);
-    name.into()
-}
-
 fn text_of(volumes: Vec<SavedAttachment>) -> Result<String, CliError> {
     let contents = StateFileContents { format: FORMAT.to_owned(), version: VERSION, volumes };
     let text = serde_json::to_string_pretty(&contents);
-    text.map(|text| text + "\n")
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "write the state as JSON", e))
+    text.map(|text| text + "\n").map_err(failure("write the state as JSON"))
 }
 
 fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>, CliError> {
@@ -153,28 +134,21 @@ fn parse(text: &[u8]) -> Result<Vec<SavedAttachment>, String> {
     if text.len() > VHOST_STATE_BYTES_MAX {
         return Err(format!("longer than {VHOST_STATE_BYTES_MAX} bytes"));
     }
-    let contents: StateFileContents = serde_json::from_slice(text).map_err(|e| e.to_string())?;
-    if contents.format != FORMAT || contents.version != VERSION {
-        return Err(format!(
-            "format {:?} version {}, not {FORMAT} version {VERSION}",
-            contents.format, contents.version
-        ));
+    let StateFileContents { format, version, volumes } =
+        serde_json::from_slice(text).map_err(|e| e.to_string())?;
+    if format != FORMAT || version != VERSION {
+        return Err(format!("format {format:?} version {version}, not {FORMAT} version {VERSION}"));
     }
-    let volumes = contents.volumes;
-    if volumes.len() > VHOST_VOLUMES_MAX {
-        return Err(format!(
-            "{} volumes, at most {VHOST_VOLUMES_MAX} can be attached",
-            volumes.len()
-        ));
+    let count = volumes.len();
+    if count > VHOST_VOLUMES_MAX {
+        return Err(format!("{count} volumes, at most {VHOST_VOLUMES_MAX} can be attached"));
     }
     for (i, kept) in volumes.iter().enumerate() {
         kept.spec.check().map_err(|refusal| refusal.message)?;
         if let Some(other) = volumes[..i].iter().find(|other| other.conflicts_with(kept)) {
-            let (a, b) = (other.spec.socket.display(), kept.spec.socket.display());
-            return Err(format!(
-                "{} on {a} and {} on {b} cannot be attached both",
-                other.spec.volume, kept.spec.volume
-            ));
+            let at = |spec: &Spec| format!("{} on {}", spec.volume, spec.socket.display());
+            let (a, b) = (at(&other.spec), at(&kept.spec));
+            return Err(format!("{a} and {b} cannot be attached both"));
         }
     }
     Ok(volumes)

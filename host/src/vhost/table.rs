@@ -40,71 +40,49 @@ impl AttachmentTable {
             return Err(ControlRefusal::new(ErrorKind::Unavailable, "the daemon is ending"));
         }
         if self.entries.len() >= VHOST_VOLUMES_MAX {
-            return Err(ControlRefusal::new(
-                ErrorKind::NoSpace,
-                format!("{VHOST_VOLUMES_MAX} volumes are attached, which is the limit"),
-            ));
+            let text = format!("{VHOST_VOLUMES_MAX} volumes are attached, which is the limit");
+            return Err(ControlRefusal::new(ErrorKind::NoSpace, text));
         }
         let mine = attachment.kept();
         let mut others = self.entries.values().map(|entry| entry.attachment.kept());
         if let Some(SavedAttachment { spec, .. }) = others.find(|other| other.conflicts_with(&mine))
         {
             let at = format!("{} on {}", spec.volume, spec.socket.display());
+            let name = &mine.spec.volume;
             let text = match mine.attach {
-                Some(AttachHistory { volume_id, .. })
-                    if spec.volume != mine.spec.volume && spec.socket != mine.spec.socket =>
-                {
-                    format!(
-                        "{} is volume {}, which is attached as {at}",
-                        mine.spec.volume, volume_id.0
-                    )
+                Some(known) if spec.volume != *name && spec.socket != mine.spec.socket => {
+                    format!("{name} is volume {}, which is attached as {at}", known.volume_id.0)
                 }
                 _ => format!("attached already: {at}"),
             };
             return Err(ControlRefusal::new(ErrorKind::Conflict, text));
         }
-        self.entries.insert(
-            mine.spec.socket,
-            TableEntry { attachment: Arc::clone(attachment), is_kept: false },
-        );
+        let entry = TableEntry { attachment: Arc::clone(attachment), is_kept: false };
+        self.entries.insert(mine.spec.socket, entry);
         Ok(())
     }
 
     /// Sets the volume id of an attachment that only had a name.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the volume would have two writers.
+    /// [`ErrorKind::Conflict`] if the volume would have two writers. The MDS cannot check this: it
+    /// sees the daemon as one client, and lets a client take a volume from itself.
     pub(super) fn identify(
-        &self,
-        attachment: &Attachment,
-        volume_id: VolumeId,
-    ) -> Result<(), ControlRefusal> {
-        self.check_writers(attachment, volume_id)?;
-        attachment.learn(AttachHistory::unattached(volume_id));
-        Ok(())
-    }
-
-    /// Rejects a second writer. The MDS cannot: it sees the daemon as one client, and lets a client
-    /// take a volume from itself.
-    fn check_writers(
         &self,
         attachment: &Attachment,
         volume_id: VolumeId,
     ) -> Result<(), ControlRefusal> {
         let spec = attachment.spec();
         let mut others = self.entries.values().map(|entry| &entry.attachment);
-        match others.find(|other| other.spec().socket != spec.socket && other.writes(volume_id)) {
-            Some(other) if !spec.read_only => {
-                let (name, socket) = (other.name(), other.spec().socket.display());
-                let text = format!(
-                    "{} is volume {}, which is attached as {name} on {socket}",
-                    attachment.name(),
-                    volume_id.0
-                );
-                Err(ControlRefusal::new(ErrorKind::Conflict, text))
-            }
-            _ => Ok(()),
+        let writer = others.find(|one| one.spec().socket != spec.socket && one.writes(volume_id));
+        if let Some(other) = writer.filter(|_| !spec.read_only) {
+            let at = format!("{} on {}", other.name(), other.spec().socket.display());
+            let (name, id) = (attachment.name(), volume_id.0);
+            let text = format!("{name} is volume {id}, which is attached as {at}");
+            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
         }
+        attachment.learn(AttachHistory::unattached(volume_id));
+        Ok(())
     }
 
     pub(super) fn keep(&mut self, attachment: &Arc<Attachment>, is_kept: bool) {
@@ -152,6 +130,7 @@ impl AttachmentTable {
             Which::Volume(volume) => volume.clone(),
             Which::Socket(socket) => socket.display().to_string(),
         };
+        let refused = |kind, why: &str| Err(ControlRefusal::new(kind, format!("{what} {why}")));
         match (found.next(), found.next()) {
             (None, _) => {
                 let had_name =
@@ -160,20 +139,14 @@ impl AttachmentTable {
                     let socket = entry.attachment.spec().socket.display();
                     format!("; it is not the volume on {socket}, which had this name before")
                 });
-                Err(ControlRefusal::new(
-                    ErrorKind::NotFound,
-                    format!("{what} is not attached here{hint}"),
-                ))
+                refused(ErrorKind::NotFound, &format!("is not attached here{hint}"))
             }
-            (Some(_), Some(_)) => Err(ControlRefusal::new(
+            (Some(_), Some(_)) => refused(
                 ErrorKind::Usage,
-                format!("{what} is attached on several sockets; say which one with --socket"),
-            )),
+                "is attached on several sockets; say which one with --socket",
+            ),
             (Some(entry), None) if entry.is_kept => Ok(Arc::clone(&entry.attachment)),
-            (Some(_), None) => Err(ControlRefusal::new(
-                ErrorKind::Conflict,
-                format!("{what} is being attached or detached"),
-            )),
+            (Some(_), None) => refused(ErrorKind::Conflict, "is being attached or detached"),
         }
     }
 
@@ -210,12 +183,8 @@ impl AttachmentTable {
     /// Returns the state file's entries. The next daemon rejects conflicts and too many entries, so
     /// a pending detach gives way to kept attachments and to newer pending detaches.
     pub(super) fn kept(&self) -> Vec<SavedAttachment> {
-        let mut all: Vec<SavedAttachment> = self
-            .entries
-            .values()
-            .filter(|entry| entry.is_kept)
-            .map(|entry| entry.attachment.kept())
-            .collect();
+        let kept = self.entries.values().filter(|entry| entry.is_kept);
+        let mut all: Vec<SavedAttachment> = kept.map(|entry| entry.attachment.kept()).collect();
         for left in self.left.iter().rev() {
             if all.len() < VHOST_VOLUMES_MAX && !all.iter().any(|kept| kept.conflicts_with(left)) {
                 all.push(left.clone());

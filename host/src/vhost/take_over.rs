@@ -10,7 +10,7 @@ use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
 use super::single::ClaimedSocket;
 use super::spec::Spec;
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, failure};
 use crate::open::{look_up_incoming, look_up_known, open_same};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
@@ -93,12 +93,8 @@ pub(super) async fn run(
         };
         taken.run(Disk::Attached(volume), name)?
     };
-    Ok(ClaimedSocket {
-        claim,
-        cluster,
-        volume_id,
-        begin: StartReason::TakenOver(Box::new(running)),
-    })
+    let begin = StartReason::TakenOver(Box::new(running));
+    Ok(ClaimedSocket { claim, cluster, volume_id, begin })
 }
 
 /// A server that was taken over but is not running yet.
@@ -143,12 +139,8 @@ async fn take<D: BlockDevice>(
     let client = upgrade.client();
     let stop = StopHandle::new().map_err(serve_failed)?;
     let stops = stop.clone();
-    let take = move || {
-        upgrade
-            .prepare(device, config, stops)
-            .and_then(ogee_vhost_blk::PreparedUpgrade::take)
-            .map_err(failed)
-    };
+    let take =
+        move || upgrade.prepare(device, config, stops).map_err(failed)?.take().map_err(failed);
     let mut taking = std::pin::pin!(blocking(take));
     let taken = tokio::select! {
         taken = &mut taking => taken,
@@ -166,8 +158,7 @@ async fn take<D: BlockDevice>(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
 ) -> Result<T, CliError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|e| Err(CliError::caused(ErrorKind::Failure, "take over", e)))
+    tokio::task::spawn_blocking(work).await.map_err(failure("take over"))?
 }
 
 fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {
@@ -186,7 +177,6 @@ fn failed(error: HandOverError) -> CliError {
         | HandOverError::Version { .. }
         | HandOverError::OtherUser { .. } => ErrorKind::NotTakenOver,
         HandOverError::Wire(WireError::TimedOut { .. }) => ErrorKind::Unavailable,
-        HandOverError::Stopped => ErrorKind::Failure,
         HandOverError::Socket(SocketError::PathTooLong { .. }) => ErrorKind::Usage,
         HandOverError::Serve(_) => ErrorKind::Usage,
         _ => ErrorKind::Failure,

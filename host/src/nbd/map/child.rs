@@ -7,8 +7,8 @@
 //! outlives its parent.
 
 use super::place::MappingFiles;
-use crate::error::{CliError, ErrorKind};
-use crate::process::{DETACH_VARIABLE, ProcessHandle, program};
+use crate::error::{CliError, ErrorKind, failure};
+use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
 use std::fs::File;
@@ -60,13 +60,8 @@ pub(crate) fn start(
     let log = place.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
     let mut command = Command::new(program());
-    command
-        .arg0("ogee")
-        .args(arguments)
-        .arg("--json")
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(log);
+    command.arg0("ogee").args(arguments).arg("--json");
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
     match session {
         // The child calls setsid itself, which would fail for a process group leader.
         ChildSession::Own => command.env(DETACH_VARIABLE, "1"),
@@ -74,39 +69,29 @@ pub(crate) fn start(
     };
     let failed = |e| CliError::caused(ErrorKind::Failure, "start a process of ogee", e);
     let mut child = command.spawn().map_err(failed)?;
-    let mut stdout = child
-        .stdout
-        .take()
-        .ok_or_else(|| CliError::new(ErrorKind::Failure, "no pipe to the new process"))?;
-    match first_line(&mut stdout, stop) {
-        Ok(Some(line)) => {
-            let line = serde_json::from_str(&line).map_err(|e| {
-                CliError::caused(ErrorKind::Failure, "read what the new process says", e)
-            })?;
+    let no_pipe = || CliError::new(ErrorKind::Failure, "no pipe to the new process");
+    let mut stdout = child.stdout.take().ok_or_else(no_pipe)?;
+    match first_line(&mut stdout, stop).map_err(failed)? {
+        Some(line) => {
+            let line =
+                serde_json::from_str(&line).map_err(failure("read what the new process says"))?;
             Ok(Some(ReadyChild { child, _stdout: stdout, line }))
         }
-        Ok(None) if stop.is_some_and(is_over) => {
+        None if stop.is_some_and(|stop| is_readable(stop, Duration::ZERO) == Ok(true)) => {
             if let Some(running) = ProcessHandle::open(child.id(), |_| true) {
                 running.end(END_LIMIT)?;
             }
             child.wait().map_err(failed)?;
             Ok(None)
         }
-        Ok(None) => {
+        None => {
             let status = child.wait().map_err(failed)?;
             let kind = ErrorKind::of_exit_code(status.code());
             let said =
                 last_error(place, logged).unwrap_or_else(|| format!("it ended with {status}"));
             Err(CliError::new(kind, said))
         }
-        Err(e) => Err(failed(e)),
     }
-}
-
-/// Whether the other end asked to stop.
-fn is_over(stop: &UnixStream) -> bool {
-    let now = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
-    poll(&mut [PollFd::new(stop, PollFlags::IN)], Some(&now)).is_ok_and(|ready| ready > 0)
 }
 
 /// Reads the first line. Returns `None` on end of file or if `stop` fires first.
@@ -159,6 +144,11 @@ fn error_in(text: &str) -> Option<String> {
 pub(crate) fn find_server(place: &MappingFiles) -> Option<ProcessHandle> {
     let socket = place.socket();
     ProcessHandle::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
+}
+
+/// Stops the server of a mapping, if one runs.
+pub(crate) fn end_server(place: &MappingFiles) -> Result<(), CliError> {
+    find_server(place).map_or(Ok(()), |server| server.end(END_LIMIT))
 }
 
 fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {

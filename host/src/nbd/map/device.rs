@@ -7,12 +7,23 @@
 
 use crate::error::CliError;
 use std::collections::BTreeSet;
+use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
 
 /// The path of a device.
 #[must_use]
 pub(crate) fn device_path(index: u32) -> PathBuf {
     Path::new("/dev").join(format!("nbd{index}"))
+}
+
+/// The text of a file; empty if it cannot be read.
+fn read(path: &Path) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+/// The entries of a folder, as far as they can be read: a process may exit during a scan.
+fn entries(folder: &Path) -> impl Iterator<Item = DirEntry> + use<> {
+    std::fs::read_dir(folder).into_iter().flatten().flatten()
 }
 
 /// The roots of `/sys` and `/proc`.
@@ -53,8 +64,8 @@ impl System {
     /// The device that is attached to this backend.
     #[must_use]
     pub(crate) fn find(&self, backend: &str) -> Option<u32> {
-        let entries = std::fs::read_dir(self.sys.join("block")).ok()?;
-        let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+        let names =
+            entries(&self.sys.join("block")).filter_map(|e| e.file_name().into_string().ok());
         let mut indices = names.filter_map(|name| name.strip_prefix("nbd")?.parse().ok());
         indices.find(|index| {
             self.is_attached(*index) && self.backend(*index).as_deref() == Some(backend)
@@ -64,25 +75,18 @@ impl System {
     /// The logical block size of an attached device.
     #[must_use]
     pub(crate) fn block_bytes(&self, index: u32) -> Option<u64> {
-        std::fs::read_to_string(self.block(index).join("queue/logical_block_size"))
-            .ok()?
-            .trim()
-            .parse()
-            .ok()
+        read(&self.block(index).join("queue/logical_block_size")).trim().parse().ok()
     }
 
     /// Names and numbers (`major:minor`) of the device and its partitions.
     fn parts(&self, index: u32) -> Vec<(String, String)> {
         let (block, name) = (self.block(index), format!("nbd{index}"));
-        let number = |dir: &Path| {
-            std::fs::read_to_string(dir.join("dev")).unwrap_or_default().trim().to_owned()
-        };
+        let number = |dir: &Path| read(&dir.join("dev")).trim().to_owned();
         let mut parts = vec![(name.clone(), number(&block))];
-        for entry in std::fs::read_dir(&block).into_iter().flatten().flatten() {
+        for entry in entries(&block) {
             let part = entry.file_name().to_string_lossy().into_owned();
             if part.starts_with(&format!("{name}p")) {
-                let number = number(&entry.path());
-                parts.push((part, number));
+                parts.push((part, number(&entry.path())));
             }
         }
         parts
@@ -103,21 +107,17 @@ impl System {
             }
         }
         for (part, _) in &parts {
-            let holders =
-                if part == &parts[0].0 { self.block(index) } else { self.block(index).join(part) }
-                    .join("holders");
-            if let Some(holder) = std::fs::read_dir(holders).into_iter().flatten().flatten().next()
-            {
+            let block = self.block(index);
+            let dir = if part == &parts[0].0 { block } else { block.join(part) };
+            if let Some(holder) = entries(&dir.join("holders")).next() {
                 return Ok(Some(format!("used by {}", holder.file_name().to_string_lossy())));
             }
         }
         let paths: BTreeSet<PathBuf> =
             parts.iter().map(|(part, _)| Path::new("/dev").join(part)).collect();
-        let swaps = std::fs::read_to_string(self.proc.join("swaps")).unwrap_or_default();
-        if swaps
-            .lines()
-            .any(|line| line.split(' ').next().is_some_and(|path| paths.contains(Path::new(path))))
-        {
+        let swaps = read(&self.proc.join("swaps"));
+        let mut swapped = swaps.lines().filter_map(|line| line.split(' ').next());
+        if swapped.any(|path| paths.contains(Path::new(path))) {
             return Ok(Some("used for swap".to_owned()));
         }
         Ok(self.opened_by(&paths))
@@ -125,18 +125,15 @@ impl System {
 
     /// A process that has one of these open.
     fn opened_by(&self, paths: &BTreeSet<PathBuf>) -> Option<String> {
-        for process in std::fs::read_dir(&self.proc).into_iter().flatten().flatten() {
+        for process in entries(&self.proc) {
             let name = process.file_name().to_string_lossy().into_owned();
             if !name.bytes().all(|b| b.is_ascii_digit()) {
                 continue;
             }
-            // Ignore errors: a process may exit during the scan.
-            let files =
-                std::fs::read_dir(process.path().join("fd")).into_iter().flatten().flatten();
+            let files = entries(&process.path().join("fd"));
             let mut targets = files.filter_map(|file| std::fs::read_link(file.path()).ok());
             if targets.any(|target| paths.contains(&target)) {
-                let command =
-                    std::fs::read_to_string(process.path().join("comm")).unwrap_or_default();
+                let command = read(&process.path().join("comm"));
                 return Some(format!("opened by process {name} ({})", command.trim()));
             }
         }

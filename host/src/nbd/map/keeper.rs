@@ -20,11 +20,11 @@
 //! it and it has not hung up. The keeper holds its own descriptors only to detect that, and never
 //! reads from them. It runs on a dedicated blocking thread.
 
-use super::child::{self, ChildSession, END_LIMIT, ReadyChild};
+use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
 use super::options::MappingOptions;
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, failure};
 use crate::logging;
 use crate::process::ProcessHandle;
 use ogee_common::name::VolumeRef;
@@ -47,6 +47,8 @@ const START_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The server's connection limit. It is high because connections that the kernel abandoned stay
 /// open until their requests complete.
 const SERVER_CONNECTIONS: u16 = 1024;
+/// Stands for "wait forever", because the kernel needs a finite timeout.
+const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 const EINVAL: i32 = 22;
 
 /// The configuration of a mapping.
@@ -123,28 +125,15 @@ pub(crate) fn keep(
     let kernel = KernelNbd::open().map_err(kernel_failed)?;
     // Stop a server left by a previous keeper, because we cannot watch its sockets. The kernel
     // resends its requests in flight to the new server.
-    if let Some(before) = child::find_server(&plan.place) {
-        before.end(END_LIMIT)?;
-    }
+    child::end_server(&plan.place)?;
     let system = System::default();
     let found = system.find(&plan.backend());
     let number = found.and_then(|_| plan.place.record()?.volume_id);
-    let mut keeper = Keeper {
-        plan,
-        kernel,
-        system,
-        stop,
-        server: None,
-        live: vec![],
-        saved: None,
-        number,
-        _lock: lock,
-    };
+    let (server, live, saved) = (None, vec![], None);
+    let mut keeper =
+        Keeper { plan, kernel, system, stop, server, live, saved, number, _lock: lock };
     let (index, size_bytes) = match (found, plan.options.device) {
-        (Some(index), Some(wanted)) if index != wanted => {
-            let text = format!("it is mapped already, on {}", device_path(index).display());
-            return Err(CliError::new(ErrorKind::Conflict, text));
-        }
+        (Some(index), Some(wanted)) if index != wanted => return Err(mapped_already(index)),
         (Some(index), _) => (index, plan.place.record().map_or(0, |record| record.size_bytes)),
         (None, _) => match keeper.attach()? {
             Some(attached) => attached,
@@ -202,11 +191,8 @@ impl Keeper<'_> {
         }
         let backend = self.plan.backend();
         let fds: Vec<_> = sockets.iter().map(AsFd::as_fd).collect();
-        let index = self
-            .kernel
-            .connect(&self.attach_options(size_and_flags, None, &backend), &fds)
-            .map_err(kernel_failed)?;
-        drop(fds);
+        let options = self.attach_options(size_and_flags, None, &backend);
+        let index = self.kernel.connect(&options, &fds).map_err(kernel_failed)?;
         self.live = sockets;
         Ok((index, size_and_flags.size_bytes))
     }
@@ -214,7 +200,7 @@ impl Keeper<'_> {
     fn connect(&self) -> Result<(UnixStream, Negotiated), CliError> {
         let name = self.plan.volume.to_string();
         let connected = client::connect(&self.plan.place.socket(), &name, HANDSHAKE_LIMIT);
-        connected.map_err(|e| CliError::caused(ErrorKind::Failure, "connect the kernel", e))
+        connected.map_err(failure("connect the kernel"))
     }
 
     /// `has` is the block size of an attached device. It overrides the options, because a file
@@ -230,8 +216,8 @@ impl Keeper<'_> {
             index: options.device,
             size_bytes: server.size_bytes,
             block_bytes: has.or(options.block_size).unwrap_or(u64::from(server.block_bytes)),
-            resend_after: options.resend_after(),
-            dead_limit: options.dead_limit(),
+            resend_after: Duration::from_secs(options.timeout),
+            dead_limit: options.dead_timeout.map_or(FOR_EVER, Duration::from_secs),
             server_flags: server.flags,
             backend,
         }
@@ -289,11 +275,8 @@ impl Keeper<'_> {
         let has = self.system.block_bytes(index);
         while self.missing() > 0 {
             let (socket, negotiated) = self.connect()?;
-            match self.kernel.reconnect(
-                index,
-                &self.attach_options(negotiated, has, &backend),
-                socket.as_fd(),
-            ) {
+            let options = self.attach_options(negotiated, has, &backend);
+            match self.kernel.reconnect(index, &options, socket.as_fd()) {
                 Ok(()) => size = Some(negotiated.size_bytes),
                 Err(KernelError::Refused { source, .. })
                     if source.raw_os_error() == Some(EINVAL) =>
@@ -302,9 +285,7 @@ impl Keeper<'_> {
                 }
                 Err(error) => return Err(kernel_failed(error)),
             }
-            let taken = is_taken(&socket)
-                .map_err(|e| CliError::caused(ErrorKind::Failure, "look at a connection", e))?;
-            if !taken {
+            if !is_taken(&socket).map_err(failure("look at a connection"))? {
                 // The kernel has not noticed yet that the old one is dead.
                 break;
             }
@@ -323,9 +304,7 @@ impl Keeper<'_> {
         let mut waits = vec![PollFd::new(self.stop, PollFlags::IN)];
         // Poll only for hangups, so that replies to the kernel do not wake us.
         waits.extend(self.live.iter().map(|socket| PollFd::new(socket, PollFlags::RDHUP)));
-        waits.extend(
-            server.iter().map(|server| PollFd::from_borrowed_fd(server.pidfd(), PollFlags::IN)),
-        );
+        waits.extend(server.iter().map(|s| PollFd::from_borrowed_fd(s.pidfd(), PollFlags::IN)));
         let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
         match poll(&mut waits, limit.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
@@ -361,17 +340,13 @@ impl Keeper<'_> {
         arguments.extend(self.number.map(|number| OsString::from(format!("--number={number}"))));
         arguments.extend(cluster.iter().cloned());
         let ready = child::start(place, &arguments, ChildSession::Parents, Some(self.stop))?;
-        self.number = ready
-            .as_ref()
-            .and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64())
-            .or(self.number);
+        let told = ready.as_ref().and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64());
+        self.number = told.or(self.number);
         Ok(ready)
     }
 
     fn end_server(&mut self) -> Result<(), CliError> {
-        if let Some(running) = child::find_server(&self.plan.place) {
-            running.end(END_LIMIT)?;
-        }
+        child::end_server(&self.plan.place)?;
         if let Some(mut server) = self.server.take() {
             // Reap the exited server.
             let _ = server.child.wait();
@@ -409,23 +384,26 @@ enum Mended {
     Detached,
 }
 
+/// The error for a volume that is mapped on another device than the wanted one.
+pub(crate) fn mapped_already(index: u32) -> CliError {
+    let text = format!("it is mapped already, on {}", device_path(index).display());
+    CliError::new(ErrorKind::Conflict, text)
+}
+
 /// Converts a kernel error and adds advice.
 pub(crate) fn kernel_failed(error: KernelError) -> CliError {
     let (kind, advice) = match &error {
         KernelError::NoModule => (
             ErrorKind::Failure,
-            Some(
-                "load it: modprobe nbd; without the module use nbdfuse and a loop device (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine",
-            ),
+            "; load it: modprobe nbd; without the module use nbdfuse and a loop device (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine",
         ),
         KernelError::InUse { .. } => {
-            (ErrorKind::Conflict, Some("choose another one, or leave --device out"))
+            (ErrorKind::Conflict, "; choose another one, or leave --device out")
         }
-        KernelError::Refused { .. } => (ErrorKind::Failure, Some("dmesg may say why")),
-        _ => (ErrorKind::Failure, None),
+        KernelError::Refused { .. } => (ErrorKind::Failure, "; dmesg may say why"),
+        _ => (ErrorKind::Failure, ""),
     };
-    let text = CliError::caused(kind, "the kernel's NBD client", error).chain();
-    CliError::new(kind, advice.map_or_else(|| text.clone(), |advice| format!("{text}; {advice}")))
+    CliError::new(kind, CliError::caused(kind, "the kernel's NBD client", error).chain() + advice)
 }
 
 #[cfg(test)]

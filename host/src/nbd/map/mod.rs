@@ -27,12 +27,12 @@ pub use options::MappingOptions;
 pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, records};
 pub use unmap::{Unmapped, find_device, unmap};
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, failure};
 use crate::process::detach_if_asked;
 use crate::signals::StopSignals;
 use child::ChildSession;
 use device::{System, device_path};
-use keeper::kernel_failed;
+use keeper::{kernel_failed, mapped_already};
 use ogee_nbd::kernel::KernelNbd;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
@@ -55,14 +55,8 @@ pub struct Mapped {
 
 impl Mapped {
     fn of(record: &MappingRecord, was_mapped: bool) -> Self {
-        let MappingRecord { volume, index, size_bytes, read_only, .. } = record;
-        Self {
-            device: device_path(*index),
-            volume: volume.clone(),
-            size_bytes: *size_bytes,
-            read_only: *read_only,
-            was_mapped,
-        }
+        let MappingRecord { volume, index, size_bytes, read_only, .. } = record.clone();
+        Self { device: device_path(index), volume, size_bytes, read_only, was_mapped }
     }
 }
 
@@ -74,11 +68,7 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
         && child::find_keeper(record.keeper_pid, &volume).is_some()
     {
         return match plan.options.device {
-            Some(wanted) if wanted != record.index => {
-                let text =
-                    format!("it is mapped already, on {}", device_path(record.index).display());
-                Err(CliError::new(ErrorKind::Conflict, text))
-            }
+            Some(wanted) if wanted != record.index => Err(mapped_already(record.index)),
             _ => Ok(Mapped::of(&record, true)),
         };
     }
@@ -92,8 +82,7 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
     arguments.extend(plan.cluster.iter().cloned());
     let ready = child::start(&plan.place, &arguments, ChildSession::Own, None)?;
     let ready = ready.ok_or_else(|| CliError::new(ErrorKind::Failure, "the keeper was stopped"))?;
-    serde_json::from_value(ready.line)
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "read what the keeper says", e))
+    serde_json::from_value(ready.line).map_err(failure("read what the keeper says"))
 }
 
 /// Runs the keeper in this process. Calls `ready` once with the mapping.
@@ -104,8 +93,7 @@ pub async fn keep(
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.place.make_dir()?;
-    let (stop, stopped) = UnixStream::pair()
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "make a pair of sockets", e))?;
+    let (stop, stopped) = UnixStream::pair().map_err(failure("make a pair of sockets"))?;
     let mut keeping = tokio::task::spawn_blocking(move || {
         keeper::keep(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
     });
@@ -116,5 +104,5 @@ pub async fn keep(
             keeping.await
         }
     };
-    ended.map_err(|e| CliError::caused(ErrorKind::Failure, "keep the mapping", e))?
+    ended.map_err(failure("keep the mapping"))?
 }

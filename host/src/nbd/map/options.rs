@@ -1,10 +1,5 @@
 //! How a volume is mapped. The command line and `/etc/ogee/nbdtab` set these options.
 
-use std::time::Duration;
-
-/// Stands for "wait forever", because the kernel needs a finite timeout.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
-
 /// Options of one mapping.
 #[derive(Debug, Clone)]
 pub struct MappingOptions {
@@ -38,17 +33,5 @@ impl MappingOptions {
         words.extend(self.read_only.then(|| "--read-only".to_owned()));
         words.extend(self.steal.then(|| "--steal".to_owned()));
         words
-    }
-
-    /// The timeout after which the kernel resends a request.
-    #[must_use]
-    pub(crate) const fn resend_after(&self) -> Duration {
-        Duration::from_secs(self.timeout)
-    }
-
-    /// The time without a server after which the kernel fails IO.
-    #[must_use]
-    pub(crate) fn dead_limit(&self) -> Duration {
-        self.dead_timeout.map_or(FOR_EVER, Duration::from_secs)
     }
 }

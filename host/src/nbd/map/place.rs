@@ -12,11 +12,11 @@
 //! atomically. It may be stale, so callers check the process or device before they act on it. Only
 //! root may access the folder, because its sockets give write access to the volumes.
 
-use crate::error::{CliError, ErrorKind};
-use ogee_common::file_lock;
+use crate::claim::lock_file;
+use crate::error::{CliError, ErrorKind, failure};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
@@ -65,11 +65,7 @@ impl MappingFiles {
     pub fn of(dir: &Path, volume: &str) -> Self {
         let digest = Sha256::digest(volume.as_bytes());
         let hex: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        let readable: String = volume
-            .chars()
-            .map(|c| if c == '/' { '-' } else { c })
-            .take(READABLE_BYTES_MAX)
-            .collect();
+        let readable: String = volume.replace('/', "-").chars().take(READABLE_BYTES_MAX).collect();
         // Use an absolute path, which does not depend on the caller's working directory.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
         Self { dir, name: format!("{readable}.{hex}") }
@@ -116,13 +112,8 @@ impl MappingFiles {
     pub(crate) fn lock(&self) -> Result<File, CliError> {
         let path = self.file("lock");
         let file = crate::open_to_append(&path)?;
-        match file_lock::take(&file, file_lock::BRIEF) {
-            Ok(()) => Ok(file),
-            Err(TryLockError::WouldBlock) => {
-                Err(CliError::new(ErrorKind::Conflict, "another process keeps this mapping"))
-            }
-            Err(TryLockError::Error(e)) => Err(CliError::file("lock", &path, e)),
-        }
+        let in_use = || CliError::new(ErrorKind::Conflict, "another process keeps this mapping");
+        lock_file(&file, &path, in_use).map(|()| file)
     }
 
     /// The record, if there is a readable one.
@@ -133,10 +124,8 @@ impl MappingFiles {
 
     /// Writes the record atomically.
     pub(crate) fn save(&self, record: &MappingRecord) -> Result<(), CliError> {
-        let text = serde_json::to_string(record);
-        let text = text.map_err(|e| {
-            CliError::caused(ErrorKind::Failure, "write the record of a mapping", e)
-        })?;
+        let text =
+            serde_json::to_string(record).map_err(failure("write the record of a mapping"))?;
         crate::replace_file(&self.file("json"), &text)
     }
 
@@ -159,10 +148,8 @@ pub fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
         Err(e) => return Err(CliError::file("read", dir, e)),
     };
     let files = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut records: Vec<MappingRecord> = files
-        .filter(|path| path.extension().is_some_and(|e| e == "json"))
-        .filter_map(|path| read(&path))
-        .collect();
+    let json = files.filter(|path| path.extension().is_some_and(|e| e == "json"));
+    let mut records: Vec<MappingRecord> = json.filter_map(|path| read(&path)).collect();
     records.sort_by(|a, b| (a.index, &a.volume).cmp(&(b.index, &b.volume)));
     Ok(records)
 }

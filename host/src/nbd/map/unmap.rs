@@ -10,7 +10,7 @@ use super::child::{self, END_LIMIT};
 use super::device::{System, device_path};
 use super::keeper::{backend, kernel_failed};
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, failure};
 use ogee_nbd::kernel::KernelNbd;
 use rustix::fs::OFlags;
 use serde::Serialize;
@@ -60,7 +60,7 @@ pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unm
         take_down(&place, &record, force)?;
         Ok(Unmapped { unmapped: device, volume: record.volume })
     });
-    let done = work.await.map_err(|e| CliError::caused(ErrorKind::Failure, "unmap", e))?;
+    let done = work.await.map_err(failure("unmap"))?;
     done.map_err(|e: CliError| e.within(within))
 }
 
@@ -73,15 +73,12 @@ fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
         keeper.end(END_LIMIT)?;
     }
     if is_ours {
-        KernelNbd::open()
-            .and_then(|mut kernel| kernel.disconnect(record.index))
-            .map_err(kernel_failed)?;
+        let mut kernel = KernelNbd::open().map_err(kernel_failed)?;
+        kernel.disconnect(record.index).map_err(kernel_failed)?;
     }
     // The last close lets the kernel forget size and name.
     drop(held);
-    if let Some(server) = child::find_server(place) {
-        server.end(END_LIMIT)?;
-    }
+    child::end_server(place)?;
     place.forget();
     Ok(())
 }
@@ -92,14 +89,14 @@ fn flushed(
     system: &System,
     record: &MappingRecord,
 ) -> Result<File, CliError> {
-    let advice = "stop that first, or --force";
+    let in_use = |how: &str| {
+        CliError::new(ErrorKind::Conflict, format!("it is {how}; stop that first, or --force"))
+    };
     let mut looks = 0;
     while let Some(user) = system.user(record.index)? {
         looks += 1;
         if looks >= LOOKS || !user.starts_with("opened") {
-            return Err(
-                CliError::new(ErrorKind::Conflict, format!("it is {user}")).with_advice(advice)
-            );
+            return Err(in_use(&user));
         }
         std::thread::sleep(LOOK_PAUSE);
     }
@@ -114,9 +111,7 @@ fn flushed(
     let flags = i32::try_from(OFlags::EXCL.bits()).unwrap_or_default();
     let device =
         File::options().read(true).custom_flags(flags).open(&path).map_err(|e| match e.kind() {
-            std::io::ErrorKind::ResourceBusy => {
-                CliError::new(ErrorKind::Conflict, "it is in use").with_advice(advice)
-            }
+            std::io::ErrorKind::ResourceBusy => in_use("in use"),
             _ => CliError::file("open", &path, e),
         })?;
     device.sync_all().map_err(|e| {
