@@ -24,8 +24,9 @@ pub(crate) struct Metrics {
 /// Starts the metrics server. If that fails, logs the error; the node runs without metrics.
 pub(crate) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer> {
     let started = MetricsServer::start(addr, Arc::new(metrics)).inspect_err(|error| {
-        tracing::error!(target: "controlpath", error = error as &dyn std::error::Error, %addr, "there are no metrics");
-});
+        let error = error as &dyn std::error::Error;
+        tracing::error!(target: "controlpath", error, %addr, "there are no metrics");
+    });
     started.ok()
 }
 
