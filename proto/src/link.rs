@@ -14,13 +14,13 @@ use crate::net::{Network, Peer, Plane, ReadHalf, Stream, WriteHalf};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::CONNECTION_REQUESTS_MAX;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{HashMap, VecDeque};
-use std::future::Future;
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
@@ -40,7 +40,6 @@ pub enum LinkError {
         /// The peer.
         addr: SocketAddr,
         /// The socket error.
-        #[source]
         source: io::Error,
     },
     /// The peer answered the hello with a refusal.
@@ -59,12 +58,8 @@ pub enum LinkError {
     Closed,
 }
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The outgoing side of a connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct SendQueue {
     frames: Mutex<VecDeque<OutFrame>>,
     wake: Notify,
@@ -72,18 +67,11 @@ struct SendQueue {
 }
 
 impl SendQueue {
-    fn new() -> Arc<Self> {
-        let closed = watch::Sender::new(false);
-        Arc::new(Self { frames: Mutex::default(), wake: Notify::new(), closed })
-    }
-
-    fn push(&self, frame: OutFrame) -> bool {
-        if *self.closed.borrow() {
-            return false;
+    fn push(&self, frame: OutFrame) {
+        if !*self.closed.borrow() {
+            self.frames.lock().push_back(frame);
+            self.wake.notify_one();
         }
-        lock(&self.frames).push_back(frame);
-        self.wake.notify_one();
-        true
     }
 
     fn close(&self) {
@@ -95,7 +83,7 @@ impl SendQueue {
         loop {
             self.wake.notified().await;
             loop {
-                let batch = std::mem::take(&mut *lock(&self.frames));
+                let batch = std::mem::take(&mut *self.frames.lock());
                 if batch.is_empty() {
                     break;
                 }
@@ -109,29 +97,14 @@ impl SendQueue {
 }
 
 async fn write_all_vectored(stream: &mut WriteHalf, batch: &VecDeque<OutFrame>) -> io::Result<()> {
-    let buffers: Vec<&[u8]> = batch
-        .iter()
-        .flat_map(|f| std::iter::once(&f.prefix).chain(f.payload.iter()))
-        .filter(|b| !b.is_empty())
-        .map(|b| &b[..])
-        .collect();
-    let (mut first, mut skip) = (0, 0);
-    while first < buffers.len() {
-        let slices: SmallVec<[IoSlice<'_>; 32]> = buffers[first..]
-            .iter()
-            .take(IOV_MAX)
-            .enumerate()
-            .map(|(i, b)| IoSlice::new(if i == 0 { &b[skip..] } else { b }))
-            .collect();
-        let mut written = stream.write_vectored(&slices).await?;
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
+    let buffers = batch.iter().flat_map(|f| std::iter::once(&f.prefix).chain(&f.payload));
+    let mut slices: Vec<_> = buffers.filter(|b| !b.is_empty()).map(|b| IoSlice::new(b)).collect();
+    let mut left = &mut slices[..];
+    while !left.is_empty() {
+        match stream.write_vectored(&left[..left.len().min(IOV_MAX)]).await? {
+            0 => return Err(io::ErrorKind::WriteZero.into()),
+            written => IoSlice::advance_slices(&mut left, written),
         }
-        while first < buffers.len() && written >= buffers[first].len() - skip {
-            written -= buffers[first].len() - skip;
-            (first, skip) = (first + 1, 0);
-        }
-        skip += written;
     }
     // TLS may still buffer the last bytes.
     stream.flush().await
@@ -156,7 +129,7 @@ impl Drop for LinkInner {
     fn drop(&mut self) {
         self.queue.close();
         // Fail the pending calls. Their futures do not keep the link alive.
-        lock(&self.pending).take();
+        self.pending.lock().take();
         self.reader.abort();
         self.writer.abort();
     }
@@ -204,7 +177,7 @@ impl Link {
         if !(hello.version_min..=hello.version_max).contains(&version) {
             return Err(LinkError::Refused { addr, status: Status::Version });
         }
-        let queue = SendQueue::new();
+        let queue = Arc::new(SendQueue::default());
         let pending: Arc<PendingCalls> = Arc::new(Mutex::new(Some(HashMap::new())));
         let writer = tokio::spawn({
             let (queue, pending) = (queue.clone(), pending.clone());
@@ -213,21 +186,14 @@ impl Link {
                     tracing::debug!(target: "datapath", %addr, %error, "sending ended");
                 }
                 queue.close();
-                lock(&pending).take();
+                pending.lock().take();
             }
         });
         let reader = tokio::spawn(read_replies(addr, frames, queue.clone(), pending.clone()));
         let next_request = AtomicU64::new(1);
-        Ok(Self(Arc::new(LinkInner {
-            addr,
-            process,
-            version,
-            queue,
-            pending,
-            next_request,
-            reader,
-            writer,
-        })))
+        let link =
+            LinkInner { addr, process, version, queue, pending, next_request, reader, writer };
+        Ok(Self(Arc::new(link)))
     }
 
     /// The peer's address.
@@ -273,12 +239,12 @@ impl Link {
     ) -> impl Future<Output = Result<Frame, LinkError>> + Send + 'static + use<> {
         let request = self.0.next_request.fetch_add(1, Ordering::Relaxed);
         let (tx, rx) = oneshot::channel();
-        let registered = match lock(&self.0.pending).as_mut() {
+        let registered = match self.0.pending.lock().as_mut() {
             Some(map) => map.insert(request, tx).is_none(),
             None => false,
         };
         if registered {
-            self.0.queue.push(OutFrame::request_vectored(opcode, request, head, payload));
+            self.0.queue.push(OutFrame::build(opcode, None, request, head, payload));
         }
         let guard = PendingGuard { pending: self.0.pending.clone(), request };
         async move {
@@ -297,7 +263,7 @@ struct PendingGuard {
 
 impl Drop for PendingGuard {
     fn drop(&mut self) {
-        if let Some(map) = lock(&self.pending).as_mut() {
+        if let Some(map) = self.pending.lock().as_mut() {
             map.remove(&self.request);
         }
     }
@@ -313,7 +279,7 @@ async fn read_replies(
         match frames.next().await {
             Ok(Some(frame)) if frame.header.is_reply => {
                 let waiter =
-                    lock(&pending).as_mut().and_then(|map| map.remove(&frame.header.request));
+                    pending.lock().as_mut().and_then(|map| map.remove(&frame.header.request));
                 if let Some(waiter) = waiter {
                     // An error means that the caller no longer wants the reply.
                     let _ = waiter.send(frame);
@@ -331,7 +297,7 @@ async fn read_replies(
         }
     }
     queue.close();
-    lock(&pending).take();
+    pending.lock().take();
 }
 
 /// Answers one request. Dropping it without a reply leaves the client waiting until its timeout.
@@ -348,14 +314,8 @@ impl Responder {
     /// Sends the reply.
     pub fn send(self, status: Status, head: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
-        self.queue.push(OutFrame::timed_reply(
-            self.opcode,
-            status,
-            took,
-            self.request,
-            head,
-            payload,
-        ));
+        let (reply, payload) = (Some((status, took)), smallvec::smallvec![payload]);
+        self.queue.push(OutFrame::build(self.opcode, reply, self.request, head, payload));
     }
 
     /// Sends a reply that is only a status.
@@ -425,7 +385,7 @@ pub async fn serve_up_to<H: Handler>(
     let reply = OutFrame::reply(Opcode::Hello, status, first.header.request, &head, Bytes::new());
     write_all_vectored(&mut write, &VecDeque::from([reply])).await?;
     let Ok(handler) = outcome else { return Ok(()) };
-    let queue = SendQueue::new();
+    let queue = Arc::new(SendQueue::default());
     let writer = tokio::spawn({
         let queue = queue.clone();
         async move {
@@ -471,15 +431,7 @@ async fn serve_requests<H: Handler>(
         }
         let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (opcode, request) = (frame.header.opcode, frame.header.request);
-        handler.handle(
-            frame,
-            Responder {
-                queue: queue.clone(),
-                opcode,
-                request,
-                received: clock::now(),
-                _permit: permit,
-            },
-        );
+        let (queue, received) = (queue.clone(), clock::now());
+        handler.handle(frame, Responder { queue, opcode, request, received, _permit: permit });
     }
 }

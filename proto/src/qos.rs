@@ -19,11 +19,8 @@ const fn slot(message: &mds::VolumeLimits, kind: LimitKind) -> Option<&mds::Rate
 
 fn message_of(limit: impl Fn(LimitKind) -> Option<RateLimit>) -> mds::VolumeLimits {
     let of = |kind| {
-        limit(kind).map(|l| mds::RateLimit {
-            rate: l.rate,
-            burst: l.burst,
-            burst_seconds: l.burst_seconds,
-        })
+        let RateLimit { rate, burst, burst_seconds } = limit(kind)?;
+        Some(mds::RateLimit { rate, burst, burst_seconds })
     };
     mds::VolumeLimits {
         iops: of(LimitKind::Iops),
@@ -51,15 +48,13 @@ impl From<LimitChanges> for mds::VolumeLimits {
 #[must_use]
 pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
     let Some(message) = message else { return LimitChanges::default() };
-    LimitKind::ALL.into_iter().fold(LimitChanges::default(), |changes, kind| {
-        match slot(message, kind) {
-            Some(l) => changes.with(
-                kind,
-                RateLimit { rate: l.rate, burst: l.burst, burst_seconds: l.burst_seconds },
-            ),
-            None => changes,
+    let mut changes = LimitChanges::default();
+    for kind in LimitKind::ALL {
+        if let Some(&mds::RateLimit { rate, burst, burst_seconds }) = slot(message, kind) {
+            changes = changes.with(kind, RateLimit { rate, burst, burst_seconds });
         }
-    })
+    }
+    changes
 }
 
 /// The limits in an MDS reply. An older MDS sends none, which means unlimited.

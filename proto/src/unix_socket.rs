@@ -59,9 +59,12 @@ pub enum SocketError {
         /// The path.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
+}
+
+fn io_error(verb: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SocketError {
+    move |source| SocketError::Io { verb, path: path.to_owned(), source }
 }
 
 /// Connections that wait to be accepted, as in the standard library.
@@ -77,22 +80,17 @@ pub struct ReservedSocket {
 impl ReservedSocket {
     /// Makes the socket at `path`.
     pub fn make(path: &Path) -> Result<Self, SocketError> {
-        let io_error = |verb| move |source| SocketError::Io { verb, path: path.to_owned(), source };
         check_path(path)?;
         if has_stale(path)? {
-            fs::remove_file(path).map_err(io_error("remove stale socket"))?;
+            fs::remove_file(path).map_err(io_error("remove stale socket", path))?;
         }
         let failed = |errno: rustix::io::Errno| match errno {
             rustix::io::Errno::ADDRINUSE => SocketError::InUse { path: path.to_owned() },
-            errno => io_error("listen on")(errno.into()),
+            errno => io_error("listen on", path)(errno.into()),
         };
-        let fd = rustix::net::socket_with(
-            AddressFamily::UNIX,
-            SocketType::STREAM,
-            SocketFlags::CLOEXEC,
-            None,
-        )
-        .map_err(failed)?;
+        let (family, kind) = (AddressFamily::UNIX, SocketType::STREAM);
+        let fd =
+            rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None).map_err(failed)?;
         let address = SocketAddrUnix::new(path).map_err(failed)?;
         rustix::net::bind(&fd, &address).map_err(failed)?;
         Ok(Self { socket: BoundSocket::adopt(path)?, fd })
@@ -105,11 +103,7 @@ impl ReservedSocket {
     /// it listens.
     pub fn listen(self) -> Result<(BoundSocket, UnixListener), SocketError> {
         let path = self.socket.path.clone();
-        let failed = |errno: rustix::io::Errno| SocketError::Io {
-            verb: "listen on",
-            path: path.clone(),
-            source: errno.into(),
-        };
+        let failed = |errno: rustix::io::Errno| io_error("listen on", &path)(errno.into());
         rustix::net::listen(&self.fd, BACKLOG).map_err(failed)?;
         if fs::symlink_metadata(&path).is_ok_and(|found| self.socket.is(&found)) {
             Ok((self.socket, UnixListener::from(self.fd)))
@@ -133,11 +127,7 @@ impl BoundSocket {
         let reserved = ReservedSocket::make(path)?;
         if let Some(mode) = mode {
             let set = fs::set_permissions(path, Permissions::from_mode(mode));
-            set.map_err(|source| SocketError::Io {
-                verb: "set the mode of",
-                path: path.to_owned(),
-                source,
-            })?;
+            set.map_err(io_error("set the mode of", path))?;
         }
         reserved.listen()
     }
@@ -152,12 +142,7 @@ impl BoundSocket {
     /// Takes ownership of the existing socket at `path`, e.g. after another process handed over its
     /// listener. Dropping the result removes the socket.
     pub fn adopt(path: &Path) -> Result<Self, SocketError> {
-        let metadata = fs::symlink_metadata(path);
-        let metadata = metadata.map_err(|source| SocketError::Io {
-            verb: "look at",
-            path: path.to_owned(),
-            source,
-        })?;
+        let metadata = fs::symlink_metadata(path).map_err(io_error("look at", path))?;
         if !metadata.file_type().is_socket() {
             return Err(SocketError::NotASocket { path: path.to_owned() });
         }
@@ -202,11 +187,8 @@ fn check_path(path: &Path) -> Result<(), SocketError> {
 /// Whether `path` is a stale socket. A live socket or any other file is an error.
 fn has_stale(path: &Path) -> Result<bool, SocketError> {
     let metadata = match fs::symlink_metadata(path) {
-        Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(source) => {
-            return Err(SocketError::Io { verb: "look at", path: path.to_owned(), source });
-        }
+        other => other.map_err(io_error("look at", path))?,
     };
     if !metadata.file_type().is_socket() {
         return Err(SocketError::NotASocket { path: path.to_owned() });

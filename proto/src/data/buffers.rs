@@ -5,8 +5,8 @@
 //! process-wide, because one thread often frees a frame that another allocated.
 
 use ogee_common::limits::FRAME_MEMORY_KEPT_BYTES;
+use parking_lot::Mutex;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Lengths are rounded up to this, so that frames of similar length can reuse a buffer.
 const UNIT_BYTES: usize = 64 << 10;
@@ -21,10 +21,6 @@ struct BufferPool {
     memory: Vec<Box<[u8]>>,
 }
 
-fn kept() -> MutexGuard<'static, BufferPool> {
-    KEPT.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A fixed-length buffer with arbitrary initial content. Returns to the pool on drop.
 #[derive(Debug)]
 pub(super) struct Buffer {
@@ -36,12 +32,9 @@ impl Buffer {
     /// A buffer of `len` bytes.
     pub(super) fn take(len: usize) -> Self {
         let fits = len..=len.next_multiple_of(UNIT_BYTES) * EXCESS_MAX;
-        let mut kept = kept();
-        let found = kept
-            .memory
-            .iter()
-            .rposition(|memory| fits.contains(&memory.len()))
-            .map(|at| kept.memory.remove(at));
+        let mut kept = KEPT.lock();
+        let found = kept.memory.iter().rposition(|memory| fits.contains(&memory.len()));
+        let found = found.map(|at| kept.memory.remove(at));
         kept.bytes -= found.as_ref().map_or(0, |memory| memory.len());
         drop(kept);
         let memory =
@@ -53,7 +46,7 @@ impl Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         let memory = std::mem::take(&mut self.memory);
-        let mut kept = kept();
+        let mut kept = KEPT.lock();
         if kept.bytes + memory.len() <= FRAME_MEMORY_KEPT_BYTES {
             kept.bytes += memory.len();
             kept.memory.push(memory);

@@ -2,6 +2,12 @@
 //! length.
 
 use bytes::BufMut;
+use ogee_common::limits::PAGES_PER_ROW;
+
+/// Bytes of the page bitmap of one row.
+pub(super) const PAGE_SET_BYTES: usize = PAGES_PER_ROW as usize / 8;
+
+pub(super) type Result<T> = std::result::Result<T, DecodeError>;
 
 /// Why a message could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -33,38 +39,47 @@ pub enum DecodeError {
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
-    pub(super) fn take(&mut self, n: usize, field: &'static str) -> Result<&'a [u8], DecodeError> {
+    pub(super) fn take(&mut self, n: usize, field: &'static str) -> Result<&'a [u8]> {
         let (now, rest) = self.0.split_at_checked(n).ok_or(DecodeError::Short(field))?;
         self.0 = rest;
         Ok(now)
     }
 
-    pub(super) fn array<const N: usize>(
-        &mut self,
-        field: &'static str,
-    ) -> Result<[u8; N], DecodeError> {
+    pub(super) fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N]> {
         self.take(N, field)?.try_into().map_err(|_| DecodeError::Short(field))
     }
 
-    pub(super) fn u8(&mut self, field: &'static str) -> Result<u8, DecodeError> {
+    pub(super) fn u8(&mut self, field: &'static str) -> Result<u8> {
         Ok(self.array::<1>(field)?[0])
     }
 
-    pub(super) fn u16(&mut self, field: &'static str) -> Result<u16, DecodeError> {
+    pub(super) fn u16(&mut self, field: &'static str) -> Result<u16> {
         Ok(u16::from_le_bytes(self.array(field)?))
     }
 
-    pub(super) fn u32(&mut self, field: &'static str) -> Result<u32, DecodeError> {
+    pub(super) fn u32(&mut self, field: &'static str) -> Result<u32> {
         Ok(u32::from_le_bytes(self.array(field)?))
     }
 
-    pub(super) fn u64(&mut self, field: &'static str) -> Result<u64, DecodeError> {
+    pub(super) fn u64(&mut self, field: &'static str) -> Result<u64> {
         Ok(u64::from_le_bytes(self.array(field)?))
     }
 
-    pub(super) fn finish(self) -> Result<(), DecodeError> {
+    pub(super) fn finish(self) -> Result<()> {
         if self.0.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.0.len())) }
     }
+}
+
+/// Decodes a message that must fill `bytes`.
+pub(super) fn whole<T>(bytes: &[u8], take: impl FnOnce(&mut Reader<'_>) -> Result<T>) -> Result<T> {
+    let mut r = Reader(bytes);
+    let message = take(&mut r)?;
+    r.finish().map(|()| message)
+}
+
+/// Rejects a message whose `field` is out of range.
+pub(super) fn reject_if(is_bad: bool, field: &'static str) -> Result<()> {
+    if is_bad { Err(DecodeError::OutOfRange(field)) } else { Ok(()) }
 }
 
 /// Appends a count as `u16`; callers keep lists below 65,536 by the limits.

@@ -5,9 +5,11 @@
 //! travel in the head and are verified where the data is used.
 
 use super::codec::{DecodeError, Reader};
+use super::reply::Status;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use ogee_common::limits::FRAME_BODY_BYTES_MAX;
+use smallvec::{SmallVec, smallvec};
 
 /// First two bytes of a frame: "OG".
 pub const MAGIC: u16 = 0x474F;
@@ -100,7 +102,7 @@ pub struct Header {
     pub opcode: Opcode,
     /// Whether this answers a request.
     pub is_reply: bool,
-    /// [`super::Status`] of a reply; 0 in a request.
+    /// [`Status`] of a reply; 0 in a request.
     pub status: u16,
     /// In a reply, how long the server had the request. Zero in requests and from older servers.
     pub service: ServiceTime,
@@ -154,10 +156,7 @@ impl Header {
         out
     }
 
-    /// Decodes and checks a header.
-    ///
-    /// # Errors
-    /// [`DecodeError`] for a wrong magic, CRC, version, opcode or length.
+    /// Decodes a header, and checks its magic, CRC, version, opcode and length.
     pub fn decode(bytes: &[u8; HEADER_BYTES]) -> Result<Self, DecodeError> {
         let mut r = Reader(bytes);
         if r.u16("magic")? != MAGIC {
@@ -223,56 +222,36 @@ pub struct OutFrame {
     /// Header and head.
     pub prefix: Bytes,
     /// Raw data, in pieces; may be empty.
-    pub payload: smallvec::SmallVec<[Bytes; 2]>,
+    pub payload: SmallVec<[Bytes; 2]>,
 }
 
 impl OutFrame {
     /// A request.
     #[must_use]
     pub fn request(opcode: Opcode, request: u64, head: &[u8], payload: Bytes) -> Self {
-        Self::build(opcode, None, request, head, smallvec::smallvec![payload])
-    }
-
-    /// A request whose payload lies in several buffers.
-    #[must_use]
-    pub fn request_vectored(
-        opcode: Opcode,
-        request: u64,
-        head: &[u8],
-        payload: smallvec::SmallVec<[Bytes; 2]>,
-    ) -> Self {
-        Self::build(opcode, None, request, head, payload)
+        Self::build(opcode, None, request, head, smallvec![payload])
     }
 
     /// A reply.
     #[must_use]
     pub fn reply(
         opcode: Opcode,
-        status: super::Status,
+        status: Status,
         request: u64,
         head: &[u8],
         payload: Bytes,
     ) -> Self {
-        Self::timed_reply(opcode, status, ServiceTime::default(), request, head, payload)
+        let reply = Some((status, ServiceTime::default()));
+        Self::build(opcode, reply, request, head, smallvec![payload])
     }
 
-    pub(crate) fn timed_reply(
+    /// A request, or with `reply` a reply. The payload may lie in several buffers.
+    pub(crate) fn build(
         opcode: Opcode,
-        status: super::Status,
-        service: ServiceTime,
+        reply: Option<(Status, ServiceTime)>,
         request: u64,
         head: &[u8],
-        payload: Bytes,
-    ) -> Self {
-        Self::build(opcode, Some((status, service)), request, head, smallvec::smallvec![payload])
-    }
-
-    fn build(
-        opcode: Opcode,
-        reply: Option<(super::Status, ServiceTime)>,
-        request: u64,
-        head: &[u8],
-        payload: smallvec::SmallVec<[Bytes; 2]>,
+        payload: SmallVec<[Bytes; 2]>,
     ) -> Self {
         let payload_bytes: usize = payload.iter().map(Bytes::len).sum();
         let fits =

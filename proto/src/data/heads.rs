@@ -1,15 +1,11 @@
 //! Request heads. Each has an `encode`, and a `decode` that never panics.
 //!
 //! Invariant: the head of a Write starts with its opcode and encodes its own length. So `head ++
-//! payload` is a self-describing [`Command`], which goes into the Raft log and to the followers
-//! exactly as the client sent it.
+//! payload` is a self-describing [`super::Command`], which goes into the Raft log and to the
+//! followers exactly as the client sent it.
 
-use super::codec::{DecodeError, Reader, put_count};
-use super::flatten::FlattenHead;
+use super::codec::{DecodeError, Reader, Result, put_count, reject_if, whole};
 use super::frame::Opcode;
-use super::merge::MergeHead;
-use super::paste::PasteHead;
-use super::reclaim::ReclaimHead;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::{
@@ -67,7 +63,7 @@ impl HelloHead {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let v = Self {
             version_min: r.u16("version_min")?,
@@ -109,11 +105,8 @@ impl HelloReply {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
-        let mut r = Reader(head);
-        let v = Self { version: r.u16("version")?, process: r.u32("process")? };
-        r.finish()?;
-        Ok(v)
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        whole(head, |r| Ok(Self { version: r.u16("version")?, process: r.u32("process")? }))
     }
 }
 
@@ -170,10 +163,8 @@ impl LayerHead {
         opcode: Opcode,
         len_max: u32,
         r: &mut Reader<'_>,
-    ) -> Result<(Self, u8, usize), DecodeError> {
-        if r.u8("opcode")? != opcode as u8 {
-            return Err(DecodeError::OutOfRange("opcode"));
-        }
+    ) -> Result<(Self, u8, usize)> {
+        reject_if(r.u8("opcode")? != opcode as u8, "opcode")?;
         let modifier = r.u8("modifier")?;
         let count = usize::from(r.u16("count")?);
         let v = Self {
@@ -188,13 +179,10 @@ impl LayerHead {
         };
         let aligned = v.offset.is_multiple_of(SECTOR_BYTES) && v.len.is_multiple_of(SECTOR_BYTES);
         let end = v.offset.checked_add(v.len).ok_or(DecodeError::OutOfRange("len"))?;
-        if !aligned || v.len == 0 || v.len > len_max || end > CHUNK_BYTES {
-            return Err(DecodeError::OutOfRange("offset or len"));
-        }
+        reject_if(!aligned || v.len == 0 || v.len > len_max || end > CHUNK_BYTES, "offset or len")?;
         // Seq 0 is the base version. Only page map requests may use it.
-        if v.layer.0 == 0 || v.copyset.0 == 0 || (v.seq.0 == 0 && opcode != Opcode::PageMap) {
-            return Err(DecodeError::OutOfRange("id 0"));
-        }
+        let bad_seq = v.seq.0 == 0 && opcode != Opcode::PageMap;
+        reject_if(v.layer.0 == 0 || v.copyset.0 == 0 || bad_seq, "id 0")?;
         Ok((v, modifier, count))
     }
 }
@@ -219,23 +207,16 @@ impl WriteHead {
     }
 
     /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
-        let mut r = Reader(head);
-        let v = Self::take(&mut r)?;
-        r.finish()?;
-        Ok(v)
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        whole(head, Self::take)
     }
 
-    fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    pub(super) fn take(r: &mut Reader<'_>) -> Result<Self> {
         let (at, modifier, count) = LayerHead::take(Opcode::Write, REQUEST_BYTES_MAX, r)?;
         // A later version may define this byte, and a replica must not ignore it in a log entry.
-        if modifier != 0 {
-            return Err(DecodeError::OutOfRange("modifier"));
-        }
-        if count != page_fragments(at.offset, at.len as usize).count() {
-            return Err(DecodeError::OutOfRange("checksum count"));
-        }
-        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_, _>>()?;
+        reject_if(modifier != 0, "modifier")?;
+        reject_if(count != page_fragments(at.offset, at.len as usize).count(), "checksum count")?;
+        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_>>()?;
         Ok(Self { at, crcs })
     }
 
@@ -267,7 +248,7 @@ impl ZeroHead {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let (at, modifier, _) = LayerHead::take(Opcode::Zero, CHUNK_BYTES, &mut r)?;
         r.finish()?;
@@ -275,7 +256,7 @@ impl ZeroHead {
     }
 }
 
-fn flag(modifier: u8) -> Result<bool, DecodeError> {
+fn flag(modifier: u8) -> Result<bool> {
     match modifier {
         0 | 1 => Ok(modifier == 1),
         _ => Err(DecodeError::OutOfRange("modifier")),
@@ -289,18 +270,13 @@ pub(super) fn put_chain(chain: &[Ancestor], b: &mut BytesMut) {
     }
 }
 
-pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancestor>, DecodeError> {
-    if count > ANCESTRY_DEPTH_MAX {
-        return Err(DecodeError::OutOfRange("ancestry depth"));
-    }
-    (0..count)
-        .map(|_| {
-            Ok(Ancestor {
-                layer: LayerId(r.u64("ancestor")?),
-                seq: VolumeSeq(r.u64("ancestor seq")?),
-            })
-        })
-        .collect()
+pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancestor>> {
+    reject_if(count > ANCESTRY_DEPTH_MAX, "ancestry depth")?;
+    let mut ancestor = || {
+        let layer = LayerId(r.u64("ancestor")?);
+        Ok(Ancestor { layer, seq: VolumeSeq(r.u64("ancestor seq")?) })
+    };
+    (0..count).map(|_| ancestor()).collect()
 }
 
 /// Read a range. A write-attached client leaves `chain` empty: the copyset knows it from OpenLayer.
@@ -328,7 +304,7 @@ impl ReadHead {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let (at, modifier, count) = LayerHead::take(Opcode::Read, REQUEST_BYTES_MAX, &mut r)?;
         let (tells_missing, chain) = (flag(modifier)?, take_chain(count, &mut r)?);
@@ -373,11 +349,9 @@ impl OpenLayerHead {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
-        if r.u8("opcode")? != Opcode::OpenLayer as u8 || r.u8("modifier")? != 0 {
-            return Err(DecodeError::OutOfRange("opcode"));
-        }
+        reject_if(r.u8("opcode")? != Opcode::OpenLayer as u8 || r.u8("modifier")? != 0, "opcode")?;
         let count = usize::from(r.u16("count")?);
         let mut v = Self {
             copyset: CopysetId(r.u32("copyset")?),
@@ -387,9 +361,7 @@ impl OpenLayerHead {
             term: Term(r.u64("term")?),
             chain: Vec::new(),
         };
-        if v.layer.0 == 0 || v.epoch.0 == 0 || v.seq.0 == 0 {
-            return Err(DecodeError::OutOfRange("id 0"));
-        }
+        reject_if(v.layer.0 == 0 || v.epoch.0 == 0 || v.seq.0 == 0, "id 0")?;
         v.chain = take_chain(count, &mut r)?;
         r.finish()?;
         Ok(v)
@@ -411,162 +383,14 @@ impl StatusHead {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
-        let mut r = Reader(head);
-        let v = Self { copyset: CopysetId(r.u32("copyset")?) };
-        r.finish()?;
-        Ok(v)
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        whole(head, |r| Ok(Self { copyset: CopysetId(r.u32("copyset")?) }))
     }
 }
-
-/// A seal with this seq retires a layer as a volume's head and fences all its attaches. No write
-/// uses this seq.
-pub const SEALED_FOR_GOOD: VolumeSeq = VolumeSeq(u64::MAX);
 
 /// The seq for reading a live volume that others write: newer than every write. It is half of the
 /// range, so that the receiver can add to it without overflow.
 pub const LIVE_READ_SEQ: VolumeSeq = VolumeSeq(u64::MAX >> 1);
-
-/// The value of `next` in a [`DropVersionHead`] if nothing after `seq` can be read: the layer is no
-/// longer a head and has no later snapshot. No write uses this seq.
-pub const NOBODY_READS: VolumeSeq = VolumeSeq(u64::MAX);
-
-/// Refuse writes to a layer with a seq below `seq`, in the Raft log only.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SealHead {
-    /// The layer.
-    pub layer: LayerId,
-    /// Lowest seq that is still accepted. For DropLayer: 0.
-    pub seq: VolumeSeq,
-}
-
-/// Merge versions of a layer in `(after, seq]` into the one in `(seq, next]`, in the Raft log only.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DropVersionHead {
-    /// The layer.
-    pub layer: LayerId,
-    /// The next older seq that is still needed; 0 if none.
-    pub after: VolumeSeq,
-    /// The seq that is no longer needed.
-    pub seq: VolumeSeq,
-    /// The next newer seq that is needed, or [`NOBODY_READS`].
-    pub next: VolumeSeq,
-}
-
-/// Every command that a chunkserver's Raft log can hold.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Command {
-    /// A client's write, with its data.
-    Write(WriteHead, Bytes),
-    /// A client's write-zeroes or discard.
-    Zero(ZeroHead),
-    /// A client's fence.
-    OpenLayer(OpenLayerHead),
-    /// The MDS's seal.
-    Seal(SealHead),
-    /// The MDS's order to delete a layer.
-    DropLayer(LayerId),
-    /// The MDS's order to merge versions.
-    DropVersion(DropVersionHead),
-    /// The leader's order to copy pages of a layer's ancestors into it.
-    Flatten(FlattenHead),
-    /// One step of a DropVersion that the leader has split up.
-    Merge(MergeHead),
-    /// The leader's order to free pages that can no longer be read.
-    Reclaim(ReclaimHead),
-    /// Pages from a layer's backup, with their data.
-    Paste(PasteHead, Bytes),
-}
-
-impl Command {
-    /// Encodes the command for the Raft log. A received Write or Paste needs no encoding, because
-    /// its frame body already has this format.
-    #[must_use]
-    pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::new();
-        match self {
-            Self::Write(head, data) => {
-                b.put_slice(&head.encode());
-                b.put_slice(data);
-            }
-            Self::Zero(head) => b.put_slice(&head.encode()),
-            Self::OpenLayer(head) => b.put_slice(&head.encode()),
-            Self::Seal(s) => put_u64s(&mut b, Opcode::Seal, &[s.layer.0, s.seq.0]),
-            Self::DropLayer(layer) => put_u64s(&mut b, Opcode::DropLayer, &[layer.0]),
-            Self::DropVersion(d) => {
-                put_u64s(&mut b, Opcode::DropVersion, &[d.layer.0, d.after.0, d.seq.0, d.next.0]);
-            }
-            Self::Flatten(head) => b.put_slice(&head.encode()),
-            Self::Merge(head) => b.put_slice(&head.encode()),
-            Self::Reclaim(head) => b.put_slice(&head.encode()),
-            Self::Paste(head, data) => {
-                b.put_slice(&head.encode());
-                b.put_slice(data);
-            }
-        }
-        b.freeze()
-    }
-
-    /// Decodes a command. The data of a Write or Paste is a slice of `bytes`, and its checksums are
-    /// not verified.
-    pub fn decode(bytes: &Bytes) -> Result<Self, DecodeError> {
-        let opcode = Opcode::parse(*bytes.first().ok_or(DecodeError::Short("opcode"))?)?;
-        let mut r = Reader(bytes);
-        let command = match opcode {
-            Opcode::Write => {
-                let head = WriteHead::take(&mut r)?;
-                let data = bytes.slice(bytes.len() - r.0.len()..);
-                return if data.len() == head.at.len as usize {
-                    Ok(Self::Write(head, data))
-                } else {
-                    Err(DecodeError::OutOfRange("payload length"))
-                };
-            }
-            Opcode::Paste => {
-                let head = PasteHead::take(&mut r)?;
-                let data = bytes.slice(bytes.len() - r.0.len()..);
-                return if data.len() == head.pages.data_bytes() {
-                    Ok(Self::Paste(head, data))
-                } else {
-                    Err(DecodeError::OutOfRange("payload length"))
-                };
-            }
-            Opcode::Zero => return Ok(Self::Zero(ZeroHead::decode(bytes)?)),
-            Opcode::OpenLayer => return Ok(Self::OpenLayer(OpenLayerHead::decode(bytes)?)),
-            Opcode::Flatten => return Ok(Self::Flatten(FlattenHead::decode(bytes)?)),
-            Opcode::Merge => return Ok(Self::Merge(MergeHead::decode(bytes)?)),
-            Opcode::Reclaim => return Ok(Self::Reclaim(ReclaimHead::decode(bytes)?)),
-            Opcode::Seal => {
-                r.u8("opcode")?;
-                Self::Seal(SealHead {
-                    layer: LayerId(r.u64("layer")?),
-                    seq: VolumeSeq(r.u64("seq")?),
-                })
-            }
-            Opcode::DropLayer => {
-                r.u8("opcode")?;
-                Self::DropLayer(LayerId(r.u64("layer")?))
-            }
-            Opcode::DropVersion => {
-                r.u8("opcode")?;
-                Self::DropVersion(DropVersionHead {
-                    layer: LayerId(r.u64("layer")?),
-                    after: VolumeSeq(r.u64("after")?),
-                    seq: VolumeSeq(r.u64("seq")?),
-                    next: VolumeSeq(r.u64("next")?),
-                })
-            }
-            other => return Err(DecodeError::Opcode(other as u8)),
-        };
-        r.finish()?;
-        Ok(command)
-    }
-}
-
-fn put_u64s(b: &mut BytesMut, opcode: Opcode, fields: &[u64]) {
-    b.put_u8(opcode as u8);
-    fields.iter().for_each(|f| b.put_u64_le(*f));
-}
 
 /// Head of every Raft frame: the group, the replica, and a message that the Raft layer defines.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -591,7 +415,7 @@ impl RaftHead {
     }
 
     /// Decodes the head; the message is a slice of `head`.
-    pub fn decode(head: &Bytes) -> Result<Self, DecodeError> {
+    pub fn decode(head: &Bytes) -> Result<Self> {
         let mut r = Reader(head);
         let (group, target) = (r.u64("group")?, r.u64("target")?);
         Ok(Self { group, target, message: head.slice(16..) })

@@ -3,15 +3,12 @@
 //! Requires protocol version 2. Invariants: a reply covers the whole chunk and has one of two fixed
 //! sizes, whatever the chunk holds. No page is both data and zero.
 
-use super::codec::{DecodeError, Reader};
+use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, reject_if};
 use super::frame::Opcode;
 use super::heads::{Ancestor, LayerHead, put_chain, take_chain};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::limits::{CHUNK_BYTES, PAGES_PER_CHUNK, PAGES_PER_ROW};
-
-/// Bytes of the page bitmap of one row.
-const ROW_BYTES: usize = PAGES_PER_ROW as usize / 8;
+use ogee_common::limits::{CHUNK_BYTES, PAGES_PER_CHUNK};
 
 /// A set of pages of a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,11 +60,11 @@ impl ChunkPages {
     }
 
     /// Replaces the bitmap of one row (0 to 15).
-    pub fn set_row(&mut self, row: u8, pages: &[u8; ROW_BYTES]) {
-        self.0[usize::from(row) * ROW_BYTES..][..ROW_BYTES].copy_from_slice(pages);
+    pub fn set_row(&mut self, row: u8, pages: &[u8; PAGE_SET_BYTES]) {
+        self.0[usize::from(row) * PAGE_SET_BYTES..][..PAGE_SET_BYTES].copy_from_slice(pages);
     }
 
-    fn take(r: &mut Reader<'_>, field: &'static str) -> Result<Self, DecodeError> {
+    fn take(r: &mut Reader<'_>, field: &'static str) -> Result<Self> {
         Ok(Self(Box::new(r.array(field)?)))
     }
 }
@@ -97,12 +94,10 @@ impl PageMapHead {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let (at, modifier, count) = LayerHead::take(Opcode::PageMap, CHUNK_BYTES, &mut r)?;
-        if at.offset != 0 || at.len != CHUNK_BYTES {
-            return Err(DecodeError::OutOfRange("offset or len"));
-        }
+        reject_if(at.offset != 0 || at.len != CHUNK_BYTES, "offset or len")?;
         let since = match modifier {
             0 => None,
             1 => Some(Ancestor {
@@ -111,9 +106,7 @@ impl PageMapHead {
             }),
             _ => return Err(DecodeError::OutOfRange("modifier")),
         };
-        if since.is_some_and(|s| s.layer.0 == 0) {
-            return Err(DecodeError::OutOfRange("id 0"));
-        }
+        reject_if(since.is_some_and(|s| s.layer.0 == 0), "id 0")?;
         let chain = take_chain(count, &mut r)?;
         r.finish()?;
         Ok(Self { at, since, chain })
@@ -144,28 +137,23 @@ impl PageMapReply {
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(1 + 3 * ChunkPages::BYTES);
         b.put_u8(u8::from(self.changed.is_some()));
-        [Some(&self.data), Some(&self.zero), self.changed.as_ref()]
-            .into_iter()
-            .flatten()
-            .for_each(|p| b.put_slice(&p.0[..]));
+        for pages in [&self.data, &self.zero].into_iter().chain(&self.changed) {
+            b.put_slice(&pages.0[..]);
+        }
         b.freeze()
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let flags = r.u8("flags")?;
-        if flags > 1 {
-            return Err(DecodeError::OutOfRange("flags"));
-        }
+        reject_if(flags > 1, "flags")?;
         let (data, zero) =
             (ChunkPages::take(&mut r, "data pages")?, ChunkPages::take(&mut r, "zero pages")?);
         let changed =
             if flags == 1 { Some(ChunkPages::take(&mut r, "changed pages")?) } else { None };
         r.finish()?;
-        if data.0.iter().zip(zero.0.iter()).any(|(d, z)| d & z != 0) {
-            return Err(DecodeError::OutOfRange("pages"));
-        }
+        reject_if(data.0.iter().zip(zero.0.iter()).any(|(d, z)| d & z != 0), "pages")?;
         Ok(Self { data, zero, changed })
     }
 }

@@ -5,15 +5,12 @@
 //! term, because its effect does not depend on the sender or the time
 //! (`ogee_chunkserver::store::paste`). A page is data or zeros, never both.
 
-use super::codec::{DecodeError, Reader, put_count};
+use super::codec::{PAGE_SET_BYTES, Reader, Result, put_count, reject_if, whole};
 use super::frame::Opcode;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
-
-/// Bytes of the page bitmap of one row.
-const PAGE_SET_BYTES: usize = PAGES_PER_ROW as usize / 8;
 
 /// Pages of one row of a chunk: bit 0 of the first byte of a set is the row's first page.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -110,31 +107,23 @@ impl PasteHead {
     }
 
     /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
-        let mut r = Reader(head);
-        let v = Self::take(&mut r)?;
-        r.finish()?;
-        Ok(v)
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        whole(head, Self::take)
     }
 
-    pub(super) fn take(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        if r.u8("opcode")? != Opcode::Paste as u8 {
-            return Err(DecodeError::OutOfRange("opcode"));
-        }
+    pub(super) fn take(r: &mut Reader<'_>) -> Result<Self> {
+        reject_if(r.u8("opcode")? != Opcode::Paste as u8, "opcode")?;
         let row = r.u8("row")?;
         let count = usize::from(r.u16("count")?);
         let (copyset, chunk) = (CopysetId(r.u32("copyset")?), ChunkIndex(r.u32("chunk")?));
         let layer = LayerId(r.u64("layer")?);
         let (data, zero): ([u8; PAGE_SET_BYTES], [u8; PAGE_SET_BYTES]) =
             (r.array("data")?, r.array("zero")?);
-        if layer.0 == 0 || copyset.0 == 0 || u32::from(row) >= ROWS_PER_CHUNK {
-            return Err(DecodeError::OutOfRange("paste"));
-        }
+        reject_if(layer.0 == 0 || copyset.0 == 0 || u32::from(row) >= ROWS_PER_CHUNK, "paste")?;
         let both = data.iter().zip(&zero).any(|(d, z)| d & z != 0);
-        if both || data.iter().map(|b| b.count_ones() as usize).sum::<usize>() != count {
-            return Err(DecodeError::OutOfRange("pages"));
-        }
-        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_, _>>()?;
+        let pages: usize = data.iter().map(|b| b.count_ones() as usize).sum();
+        reject_if(both || pages != count, "pages")?;
+        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_>>()?;
         Ok(Self { copyset, layer, chunk, pages: PastePages { row, data, zero, crcs } })
     }
 }

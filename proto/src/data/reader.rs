@@ -77,9 +77,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             }
             if let Some(Large { header, body, .. }) = self.large.take() {
                 self.read_bytes = READ_BYTES_BEHIND_LARGE;
-                return checked(Frame { header, body: Bytes::from_owner(body) })
-                    .map(Some)
-                    .map_err(invalid);
+                let frame = Frame { header, body: Bytes::from_owner(body) };
+                return checked(frame).map(Some).map_err(invalid);
             }
             match self.cut().map_err(invalid)? {
                 ParseStep::Frame(frame) => {

@@ -1,9 +1,12 @@
 //! Status codes and heads of replies.
 
-use super::codec::{DecodeError, Reader, put_count};
+use super::codec::{DecodeError, Reader, Result, put_count, reject_if, whole};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::Term;
 use ogee_common::limits::{PAGE_BYTES, REQUEST_BYTES_MAX};
+
+/// The most pages that one read touches.
+const READ_PAGES_MAX: usize = (REQUEST_BYTES_MAX / PAGE_BYTES) as usize + 1;
 
 macro_rules! statuses {
     ($($(#[$doc:meta])* $name:ident = $value:literal),+ $(,)?) => {
@@ -91,11 +94,8 @@ impl Redirect {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
-        let mut r = Reader(head);
-        let v = Self { leader: r.u32("leader")?, term: Term(r.u64("term")?) };
-        r.finish()?;
-        Ok(v)
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        whole(head, |r| Ok(Self { leader: r.u32("leader")?, term: Term(r.u64("term")?) }))
     }
 }
 
@@ -119,12 +119,9 @@ impl StatusReply {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let (at, rest) = head.split_at_checked(12).ok_or(DecodeError::Short("redirect"))?;
-        let mut r = Reader(rest);
-        let v = Self { at: Redirect::decode(at)?, applied: r.u64("applied")? };
-        r.finish()?;
-        Ok(v)
+        whole(rest, |r| Ok(Self { at: Redirect::decode(at)?, applied: r.u64("applied")? }))
     }
 }
 
@@ -147,14 +144,53 @@ impl ReadReply {
     }
 
     /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self, DecodeError> {
+    pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let count = usize::from(r.u16("count")?);
-        if count > (REQUEST_BYTES_MAX / PAGE_BYTES) as usize + 1 {
-            return Err(DecodeError::OutOfRange("checksum count"));
-        }
-        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_, _>>()?;
+        reject_if(count > READ_PAGES_MAX, "checksum count")?;
+        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_>>()?;
         r.finish()?;
         Ok(Self { crcs })
+    }
+}
+
+/// The reply to a Read that asked which pages are missing: a normal head, plus those pages.
+///
+/// Requires protocol version 3. A missing page is zeros in the payload, if there is a payload. The
+/// client must fill it in from the backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ThinReply {
+    /// As in a plain reply.
+    pub read: ReadReply,
+    /// For each page that the range touches, in order, whether it is missing from every version.
+    pub missing: Vec<bool>,
+}
+
+impl ThinReply {
+    /// Encodes the head.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let read = self.read.encode();
+        let mut b = BytesMut::with_capacity(read.len() + self.missing.len() / 8 + 3);
+        b.put_u16_le(u16::try_from(self.missing.len()).expect("a request touches few pages"));
+        for eight in self.missing.chunks(8) {
+            let bits = eight.iter().enumerate();
+            b.put_u8(bits.fold(0, |byte, (bit, is_missing)| byte | u8::from(*is_missing) << bit));
+        }
+        b.put_slice(&read);
+        b.freeze()
+    }
+
+    /// Decodes the head.
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        let mut r = Reader(head);
+        let count = usize::from(r.u16("pages")?);
+        reject_if(count > READ_PAGES_MAX, "pages")?;
+        let bits = r.take(count.div_ceil(8), "missing pages")?;
+        let missing: Vec<bool> =
+            (0..count).map(|page| bits[page / 8] >> (page % 8) & 1 == 1).collect();
+        let has_stray_bits = bits.last().is_some_and(|last| last >> (count % 8) != 0);
+        reject_if(!count.is_multiple_of(8) && has_stray_bits, "missing pages")?;
+        Ok(Self { read: ReadReply::decode(r.0)?, missing })
     }
 }

@@ -5,12 +5,16 @@
 //! [`RELOAD_INTERVAL`]. If the new files are invalid, we log a warning and keep the old ones.
 
 use ogee_common::clock::{self, Instant};
+use parking_lot::Mutex;
 use rustls::RootCertStore;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::ParsedCertificate;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 /// PEM file of the trusted certificate authorities.
@@ -42,7 +46,6 @@ pub enum TlsError {
         /// The directory.
         dir: PathBuf,
         /// The cause.
-        #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// The certificate is valid only for clients, so every client would reject it from a server.
@@ -100,6 +103,18 @@ fn certificates(
     if list.is_empty() { Err(fail("it holds no certificate in PEM".to_owned())) } else { Ok(list) }
 }
 
+/// Verifies that `chain` is good for a server of one of the authorities, whatever its name.
+pub(super) fn verify_server(
+    chain: &[CertificateDer<'_>],
+    roots: &RootCertStore,
+    provider: &CryptoProvider,
+) -> Result<(), rustls::Error> {
+    let (own, between) = chain.split_first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    let own = ParsedCertificate::try_from(own)?;
+    let algorithms = provider.signature_verification_algorithms.all;
+    verify_server_cert_signed_by_trust_anchor(&own, roots, between, UnixTime::now(), algorithms)
+}
+
 /// Modification times of the three files; `None` where `stat` fails.
 type FileStamps = [Option<SystemTime>; 3];
 
@@ -141,7 +156,7 @@ impl<T> Watched<T> {
 
     /// The value to use for a new connection.
     pub(super) fn current(&self) -> Arc<T> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         if state.looked.elapsed() >= RELOAD_INTERVAL {
             state.looked = clock::now();
             self.reload(&mut state);

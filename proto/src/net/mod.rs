@@ -79,9 +79,7 @@ impl Network {
 
     /// The TLS to use with a peer; `None`: plain.
     fn tls_with(&self, peer: SocketAddr) -> Option<&Tls> {
-        self.tls
-            .as_deref()
-            .filter(|tls| tls.covers_loopback() || !peer.ip().to_canonical().is_loopback())
+        self.tls.as_deref().filter(|tls| tls.loopback || !peer.ip().to_canonical().is_loopback())
     }
 
     /// Connects to an address, with TCP_NODELAY. Under TLS the peer's certificate must name the

@@ -5,11 +5,9 @@
 //! [`ClientProof::Certificate`], the client needs a certificate from an authority in `ca.pem`.
 //! Session resumption is off, so every connection presents its certificate.
 
-use super::certificates::{Identity, TlsError, Watched};
+use super::certificates::{Identity, TlsError, Watched, verify_server};
 use super::tls::explain;
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::UnixTime;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{CertificateError, Error, ServerConfig, version};
 use std::io;
 use std::path::Path;
@@ -92,22 +90,10 @@ fn server(dir: &Path, proof: ClientProof) -> Result<Arc<ServerConfig>, TlsError>
 /// Whether verifying the certificate against our own authorities shows that its key usage excludes
 /// servers.
 fn is_for_clients_alone(own: &Identity) -> bool {
-    let Some((first, between)) = own.chain.split_first() else { return false };
-    let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms.all;
-    let verified = ParsedCertificate::try_from(first).and_then(|first| {
-        verify_server_cert_signed_by_trust_anchor(
-            &first,
-            &own.roots,
-            between,
-            UnixTime::now(),
-            algorithms,
-        )
-    });
-    let purpose = |e: &CertificateError| {
-        matches!(
-            e,
-            CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. }
-        )
-    };
-    matches!(verified, Err(Error::InvalidCertificate(e)) if purpose(&e))
+    use CertificateError::{InvalidPurpose, InvalidPurposeContext};
+    let verified = verify_server(&own.chain, &own.roots, &rustls::crypto::ring::default_provider());
+    matches!(
+        verified,
+        Err(Error::InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. }))
+    )
 }

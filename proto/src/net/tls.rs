@@ -6,11 +6,10 @@
 //! ([`Peer`]). Invariant: both certificates are verified, and the server's must match the address
 //! or name that the client connected to. Revocation is not supported: replace the authority.
 
-use super::certificates::{Identity, TlsError, Watched};
+use super::certificates::{Identity, TlsError, Watched, verify_server};
 use super::{Peer, Plane, Stream};
-use rustls::client::verify_server_cert_signed_by_trust_anchor;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::WebPkiClientVerifier;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig, version};
 use serde::{Deserialize, Serialize};
 use std::io;
@@ -55,20 +54,14 @@ struct LoadedConfigs {
 /// Certificates in use.
 #[derive(Debug)]
 pub(super) struct Tls {
-    loopback: bool,
+    pub(super) loopback: bool,
     files: Watched<LoadedConfigs>,
 }
 
 impl Tls {
     pub(super) fn load(config: &TlsConfig) -> Result<Self, TlsError> {
-        Ok(Self {
-            loopback: config.loopback,
-            files: Watched::load(&config.dir, LoadedConfigs::read)?,
-        })
-    }
-
-    pub(super) fn covers_loopback(&self) -> bool {
-        self.loopback
+        let files = Watched::load(&config.dir, LoadedConfigs::read)?;
+        Ok(Self { loopback: config.loopback, files })
     }
 
     pub(super) async fn connect(
@@ -101,10 +94,8 @@ impl Tls {
             Some(ALPN_DATA) => Plane::Data,
             Some(ALPN_CONTROL) => Plane::Control,
             _ => {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the client names no protocol (ALPN)",
-                ));
+                let why = "the client names no protocol (ALPN)";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, why));
             }
         };
         let peer = loaded.peer(session.peer_certificates().unwrap_or_default());
@@ -163,17 +154,7 @@ impl LoadedConfigs {
 
     /// Classifies a verified peer as a client or a daemon by its certificate.
     fn peer(&self, chain: &[CertificateDer<'_>]) -> Peer {
-        let Some((own, between)) = chain.split_first() else { return Peer::Client };
-        let algorithms = self.server.crypto_provider().signature_verification_algorithms.all;
-        let verified = ParsedCertificate::try_from(own).and_then(|own| {
-            verify_server_cert_signed_by_trust_anchor(
-                &own,
-                &self.roots,
-                between,
-                UnixTime::now(),
-                algorithms,
-            )
-        });
+        let verified = verify_server(chain, &self.roots, self.server.crypto_provider());
         if verified.is_ok() { Peer::Daemon } else { Peer::Client }
     }
 }

@@ -5,7 +5,6 @@
 
 use std::cell::RefCell;
 use std::fmt::Debug;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -33,10 +32,7 @@ pub trait Wire: Send + Sync + Debug {
     /// Connects.
     fn connect(&self, to: SocketAddr) -> Connecting;
 
-    /// Listens.
-    ///
-    /// # Errors
-    /// The address is in use.
+    /// Listens. Fails if the address is in use.
     fn listen(&self, at: SocketAddr) -> io::Result<Box<dyn Port>>;
 }
 

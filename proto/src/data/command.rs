@@ -1,0 +1,296 @@
+//! [`Command`]: the entries of a chunkserver's Raft log, and the heads that occur only there.
+//!
+//! Invariant: an entry has the same effect on every replica and on replay. So a Reclaim lists its
+//! pages explicitly. A Flatten lists the pages and the ancestry, and otherwise depends only on
+//! immutable versions.
+
+use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, put_count, reject_if, whole};
+use super::frame::Opcode;
+use super::heads::{Ancestor, OpenLayerHead, WriteHead, ZeroHead, put_chain, take_chain};
+use super::paste::PasteHead;
+use bytes::{BufMut, Bytes, BytesMut};
+use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
+use ogee_common::limits::ROWS_PER_CHUNK;
+
+/// A seal with this seq retires a layer as a volume's head and fences all its attaches. No write
+/// uses this seq.
+pub const SEALED_FOR_GOOD: VolumeSeq = VolumeSeq(u64::MAX);
+
+/// The value of `next` in a [`DropVersionHead`] if nothing after `seq` can be read: the layer is no
+/// longer a head and has no later snapshot. No write uses this seq.
+pub const NOBODY_READS: VolumeSeq = VolumeSeq(u64::MAX);
+
+/// Refuse writes to a layer with a seq below `seq`, in the Raft log only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SealHead {
+    /// The layer.
+    pub layer: LayerId,
+    /// Lowest seq that is still accepted. For DropLayer: 0.
+    pub seq: VolumeSeq,
+}
+
+/// Merge versions of a layer in `(after, seq]` into the one in `(seq, next]`, in the Raft log only.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DropVersionHead {
+    /// The layer.
+    pub layer: LayerId,
+    /// The next older seq that is still needed; 0 if none.
+    pub after: VolumeSeq,
+    /// The seq that is no longer needed.
+    pub seq: VolumeSeq,
+    /// The next newer seq that is needed, or [`NOBODY_READS`].
+    pub next: VolumeSeq,
+}
+
+impl DropVersionHead {
+    fn take(r: &mut Reader<'_>) -> Result<Self> {
+        Ok(Self {
+            layer: LayerId(r.u64("layer")?),
+            after: VolumeSeq(r.u64("after")?),
+            seq: VolumeSeq(r.u64("seq")?),
+            next: VolumeSeq(r.u64("next")?),
+        })
+    }
+}
+
+/// Every command that a chunkserver's Raft log can hold.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Command {
+    /// A client's write, with its data.
+    Write(WriteHead, Bytes),
+    /// A client's write-zeroes or discard.
+    Zero(ZeroHead),
+    /// A client's fence.
+    OpenLayer(OpenLayerHead),
+    /// The MDS's seal.
+    Seal(SealHead),
+    /// The MDS's order to delete a layer.
+    DropLayer(LayerId),
+    /// The MDS's order to merge versions.
+    DropVersion(DropVersionHead),
+    /// The leader's order to copy pages of a layer's ancestors into it.
+    Flatten(FlattenHead),
+    /// One step of a DropVersion that the leader has split up.
+    Merge(MergeHead),
+    /// The leader's order to free pages that can no longer be read.
+    Reclaim(ReclaimHead),
+    /// Pages from a layer's backup, with their data.
+    Paste(PasteHead, Bytes),
+}
+
+impl Command {
+    /// Encodes the command for the Raft log. A received Write or Paste needs no encoding, because
+    /// its frame body already has this format.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut b = BytesMut::new();
+        match self {
+            Self::Write(head, data) => {
+                b.put_slice(&head.encode());
+                b.put_slice(data);
+            }
+            Self::Zero(head) => b.put_slice(&head.encode()),
+            Self::OpenLayer(head) => b.put_slice(&head.encode()),
+            Self::Seal(s) => put_u64s(&mut b, Opcode::Seal, &[s.layer.0, s.seq.0]),
+            Self::DropLayer(layer) => put_u64s(&mut b, Opcode::DropLayer, &[layer.0]),
+            Self::DropVersion(d) => {
+                put_u64s(&mut b, Opcode::DropVersion, &[d.layer.0, d.after.0, d.seq.0, d.next.0]);
+            }
+            Self::Flatten(head) => b.put_slice(&head.encode()),
+            Self::Merge(head) => b.put_slice(&head.encode()),
+            Self::Reclaim(head) => b.put_slice(&head.encode()),
+            Self::Paste(head, data) => {
+                b.put_slice(&head.encode());
+                b.put_slice(data);
+            }
+        }
+        b.freeze()
+    }
+
+    /// Decodes a command. The data of a Write or Paste is a slice of `bytes`, and its checksums are
+    /// not verified.
+    pub fn decode(bytes: &Bytes) -> Result<Self> {
+        let opcode = Opcode::parse(*bytes.first().ok_or(DecodeError::Short("opcode"))?)?;
+        let mut r = Reader(bytes);
+        let payload = |r: Reader<'_>, len: usize| {
+            reject_if(r.0.len() != len, "payload length").map(|()| bytes.slice(bytes.len() - len..))
+        };
+        let fields = &bytes[1..];
+        match opcode {
+            Opcode::Write => {
+                let head = WriteHead::take(&mut r)?;
+                payload(r, head.at.len as usize).map(|data| Self::Write(head, data))
+            }
+            Opcode::Paste => {
+                let head = PasteHead::take(&mut r)?;
+                payload(r, head.pages.data_bytes()).map(|data| Self::Paste(head, data))
+            }
+            Opcode::Zero => ZeroHead::decode(bytes).map(Self::Zero),
+            Opcode::OpenLayer => OpenLayerHead::decode(bytes).map(Self::OpenLayer),
+            Opcode::Flatten => FlattenHead::decode(bytes).map(Self::Flatten),
+            Opcode::Merge => MergeHead::decode(bytes).map(Self::Merge),
+            Opcode::Reclaim => ReclaimHead::decode(bytes).map(Self::Reclaim),
+            Opcode::Seal => whole(fields, |r| {
+                let (layer, seq) = (LayerId(r.u64("layer")?), VolumeSeq(r.u64("seq")?));
+                Ok(Self::Seal(SealHead { layer, seq }))
+            }),
+            Opcode::DropLayer => whole(fields, |r| Ok(Self::DropLayer(LayerId(r.u64("layer")?)))),
+            Opcode::DropVersion => whole(fields, DropVersionHead::take).map(Self::DropVersion),
+            other => Err(DecodeError::Opcode(other as u8)),
+        }
+    }
+}
+
+fn put_u64s(b: &mut BytesMut, opcode: Opcode, fields: &[u64]) {
+    b.put_u8(opcode as u8);
+    fields.iter().for_each(|f| b.put_u64_le(*f));
+}
+
+/// Copy pages of one row from a layer's ancestors into its base version. In the Raft log only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FlattenHead {
+    /// The layer.
+    pub layer: LayerId,
+    /// The chunk.
+    pub chunk: ChunkIndex,
+    /// The row of 256 pages in it.
+    pub row: u8,
+    /// The pages to copy: bit 0 of the first byte is the row's first page. If there are none, the
+    /// entry only seals the ancestors.
+    pub pages: [u8; PAGE_SET_BYTES],
+    /// The ancestors, nearest first; at least one.
+    pub chain: Vec<Ancestor>,
+}
+
+impl FlattenHead {
+    /// Encodes the head.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut b = BytesMut::with_capacity(16 + PAGE_SET_BYTES + self.chain.len() * 16);
+        b.put_u8(Opcode::Flatten as u8);
+        b.put_u8(self.row);
+        put_count(&mut b, self.chain.len());
+        b.put_u32_le(self.chunk.0);
+        b.put_u64_le(self.layer.0);
+        b.put_slice(&self.pages);
+        put_chain(&self.chain, &mut b);
+        b.freeze()
+    }
+
+    /// Decodes a head that fills `head`.
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        let mut r = Reader(head);
+        reject_if(r.u8("opcode")? != Opcode::Flatten as u8, "opcode")?;
+        let row = r.u8("row")?;
+        let count = usize::from(r.u16("count")?);
+        let (chunk, layer) = (ChunkIndex(r.u32("chunk")?), LayerId(r.u64("layer")?));
+        let pages = r.array("pages")?;
+        reject_if(layer.0 == 0 || count == 0 || u32::from(row) >= ROWS_PER_CHUNK, "flatten")?;
+        let chain = take_chain(count, &mut r)?;
+        r.finish()?;
+        Ok(Self { layer, chunk, row, pages, chain })
+    }
+}
+
+/// Merge versions of one chunk, a row at a time. In the Raft log only. Unlike a single
+/// [`DropVersionHead`], it blocks writes for only one row, even if the merge copies gigabytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MergeHead {
+    /// The versions to merge.
+    pub order: DropVersionHead,
+    /// The chunk.
+    pub chunk: ChunkIndex,
+    /// The row of 256 pages to copy. `None` copies the rest of the chunk and deletes the obsolete
+    /// versions.
+    pub row: Option<u8>,
+}
+
+impl MergeHead {
+    /// Encodes the head.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let mut b = BytesMut::with_capacity(38);
+        b.put_u8(Opcode::Merge as u8);
+        b.put_u8(self.row.unwrap_or(u8::MAX));
+        b.put_u32_le(self.chunk.0);
+        let DropVersionHead { layer, after, seq, next } = self.order;
+        [layer.0, after.0, seq.0, next.0].into_iter().for_each(|id| b.put_u64_le(id));
+        b.freeze()
+    }
+
+    /// Decodes a head that fills `head`.
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        let mut r = Reader(head);
+        reject_if(r.u8("opcode")? != Opcode::Merge as u8, "opcode")?;
+        let row = match r.u8("row")? {
+            u8::MAX => None,
+            row if u32::from(row) < ROWS_PER_CHUNK => Some(row),
+            _ => return Err(DecodeError::OutOfRange("row")),
+        };
+        let chunk = ChunkIndex(r.u32("chunk")?);
+        let order = DropVersionHead::take(&mut r)?;
+        r.finish()?;
+        Ok(Self { order, chunk, row })
+    }
+}
+
+/// Free data of a chunk version. In the Raft log only.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReclaimHead {
+    /// The layer.
+    pub layer: LayerId,
+    /// The chunk.
+    pub chunk: ChunkIndex,
+    /// The seq of the version.
+    pub seq: VolumeSeq,
+    /// The pages to free.
+    pub pages: ReclaimPages,
+}
+
+/// The part of a chunk version to free.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReclaimPages {
+    /// The whole version.
+    Version,
+    /// The given pages of one or more rows, which then read as zeros. Bit 0 of the first byte is
+    /// the row's first page.
+    Rows(Vec<(u8, [u8; PAGE_SET_BYTES])>),
+}
+
+impl ReclaimHead {
+    /// Encodes the head.
+    #[must_use]
+    pub fn encode(&self) -> Bytes {
+        let rows: &[_] = if let ReclaimPages::Rows(rows) = &self.pages { rows } else { &[] };
+        let mut b = BytesMut::with_capacity(22 + rows.len() * (1 + PAGE_SET_BYTES));
+        b.put_u8(Opcode::Reclaim as u8);
+        b.put_u8(u8::try_from(rows.len()).expect("a chunk has 16 rows"));
+        b.put_u32_le(self.chunk.0);
+        b.put_u64_le(self.layer.0);
+        b.put_u64_le(self.seq.0);
+        for (row, pages) in rows {
+            b.put_u8(*row);
+            b.put_slice(pages);
+        }
+        b.freeze()
+    }
+
+    /// Decodes a head that fills `head`.
+    pub fn decode(head: &[u8]) -> Result<Self> {
+        let mut r = Reader(head);
+        reject_if(r.u8("opcode")? != Opcode::Reclaim as u8, "opcode")?;
+        let count = r.u8("rows")?;
+        let chunk = ChunkIndex(r.u32("chunk")?);
+        let (layer, seq) = (LayerId(r.u64("layer")?), VolumeSeq(r.u64("seq")?));
+        reject_if(layer.0 == 0 || u32::from(count) > ROWS_PER_CHUNK, "reclaim")?;
+        let mut rows = Vec::with_capacity(count.into());
+        for _ in 0..count {
+            let (row, pages) = (r.u8("row")?, r.array("pages")?);
+            reject_if(u32::from(row) >= ROWS_PER_CHUNK, "row")?;
+            rows.push((row, pages));
+        }
+        r.finish()?;
+        let pages = if rows.is_empty() { ReclaimPages::Version } else { ReclaimPages::Rows(rows) };
+        Ok(Self { layer, chunk, seq, pages })
+    }
+}
