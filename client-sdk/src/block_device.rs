@@ -8,7 +8,6 @@
 use bytes::Bytes;
 use ogee_common::id::{LayerId, VolumeSeq};
 use smallvec::SmallVec;
-use std::future::Future;
 
 /// The properties of a device that a front end needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -150,7 +149,6 @@ pub struct IoError {
     /// Length in bytes.
     pub len: u64,
     /// The underlying cause, if any.
-    #[source]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 

@@ -118,7 +118,7 @@ pub(crate) struct ClusterInner {
 impl ClusterInner {
     /// Where control work is spawned.
     pub(crate) fn control(&self) -> &Handle {
-        self.control.handle()
+        &self.control.handle
     }
 }
 
@@ -144,27 +144,20 @@ impl Cluster {
     /// # Errors
     /// `invalid-argument` without an address, `unavailable` when no thread can be started.
     pub fn connect_lazy(config: ClusterConfig) -> Result<Self, MdsCallError> {
-        let fail = |kind, message: String| MdsCallError {
-            kind,
-            rpc: "connect",
-            message,
-            outcome_unknown: false,
-        };
+        let fail = |kind, message| MdsCallError::new(kind, "connect", message);
         if config.mds.is_empty() || config.mds.len() > l::MDS_NODES_MAX {
             let message = format!("1 to {} MDS addresses are needed", l::MDS_NODES_MAX);
             return Err(fail(MdsErrorKind::InvalidArgument, message));
         }
         let control =
             ControlThread::start().map_err(|e| fail(MdsErrorKind::Unavailable, e.to_string()))?;
-        let mds = MdsClient::new(control.handle().clone(), &config.mds, config.network.clone());
+        let mds = MdsClient::new(control.handle.clone(), &config.mds, config.network.clone());
         let routes = RouteTable::default();
         let client = config.client.map_or_else(rng::nonzero_u64, NonZeroU64::get);
         let inner =
             Arc::new(ClusterInner { config, mds, client, routes, blocks: Arc::default(), control });
-        inner.control().spawn(resolve::follow_replicas(
-            Arc::downgrade(&inner),
-            inner.config.timing.replicas_interval,
-        ));
+        let interval = inner.config.timing.replicas_interval;
+        inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner), interval));
         Ok(Self(inner))
     }
 

@@ -12,7 +12,8 @@ use tokio::sync::oneshot;
 /// Owner of the control thread.
 #[derive(Debug)]
 pub(crate) struct ControlThread {
-    handle: Handle,
+    /// Where to spawn control work.
+    pub(crate) handle: Handle,
     /// Dropping it tells the thread to end.
     stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -33,11 +34,6 @@ impl ControlThread {
         })?;
         Ok(Self { handle, stop: Some(stop), thread: Some(thread) })
     }
-
-    /// Where to spawn control work.
-    pub(crate) fn handle(&self) -> &Handle {
-        &self.handle
-    }
 }
 
 impl Drop for ControlThread {
@@ -49,5 +45,14 @@ impl Drop for ControlThread {
         {
             tracing::error!(target: "controlpath", "the control thread panicked");
         }
+    }
+}
+
+/// A task that is aborted when its owner drops it.
+pub(crate) struct AbortOnDrop<T>(pub(crate) tokio::task::JoinHandle<T>);
+
+impl<T> Drop for AbortOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }

@@ -41,7 +41,8 @@ use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::rng;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::StatVolumeRequest;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use parking_lot::Mutex;
+use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -182,7 +183,7 @@ impl IncomingVolume {
     /// caller must have finished all IO.
     pub async fn detach(&self) -> Result<IncomingEnd, DetachError> {
         let (unknown, guest) = {
-            let mut tasks = self.shared.tasks();
+            let mut tasks = self.shared.tasks.lock();
             self.shared.stop_attaching(&mut tasks);
             (tasks.unknown, tasks.guest)
         };
@@ -238,14 +239,13 @@ fn after(error: &OpenError, arrival: Arrival) -> AttachRefusal {
 }
 
 impl IncomingShared {
-    fn tasks(&self) -> MutexGuard<'_, IncomingTasks> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn is_attaching(&self) -> bool {
+        matches!(*self.state.borrow(), IncomingState::Attaching)
     }
 
     /// Cancels an attach attempt in progress. A grant is published under the same lock.
     fn stop_attaching(&self, tasks: &mut IncomingTasks) {
-        let under_way = matches!(*self.state.borrow(), IncomingState::Attaching);
-        if let Some(task) = tasks.attach.take().filter(|_| under_way) {
+        if let Some(task) = tasks.attach.take().filter(|_| self.is_attaching()) {
             task.abort();
             tasks.unknown = true;
             self.state.send_replace(IncomingState::Waiting);
@@ -285,9 +285,8 @@ impl IncomingShared {
 
     /// Publishes that there will be no attach for this guest.
     fn refused(&self) {
-        let mut tasks = self.tasks();
-        let under_way = matches!(*self.state.borrow(), IncomingState::Attaching);
-        if under_way {
+        let mut tasks = self.tasks.lock();
+        if self.is_attaching() {
             tasks.lost = true;
             self.state.send_replace(IncomingState::Refused);
         }
@@ -295,9 +294,8 @@ impl IncomingShared {
 
     /// Publishes the attach and forwards its size changes from now on.
     fn attached(self: Arc<Self>, volume: Volume) {
-        let tasks = self.tasks();
-        let under_way = matches!(*self.state.borrow(), IncomingState::Attaching);
-        if !under_way {
+        let tasks = self.tasks.lock();
+        if !self.is_attaching() {
             // Cancelled after the grant, too late for the abort to stop this task.
             return;
         }
@@ -366,7 +364,7 @@ impl BlockDevice for IncomingVolume {
     }
 
     fn guest_starts(&self, arrival: Arrival) {
-        let mut tasks = self.shared.tasks();
+        let mut tasks = self.shared.tasks.lock();
         tasks.guest = true;
         let waits = matches!(*self.shared.state.borrow(), IncomingState::Waiting);
         if !waits {
@@ -384,7 +382,7 @@ impl BlockDevice for IncomingVolume {
     }
 
     fn guest_left(&self) {
-        let mut tasks = self.shared.tasks();
+        let mut tasks = self.shared.tasks.lock();
         tasks.guest = false;
         self.shared.stop_attaching(&mut tasks);
         let (fenced, refused) = match &*self.shared.state.borrow() {
@@ -399,11 +397,11 @@ impl BlockDevice for IncomingVolume {
     }
 
     fn may_leave(&self) -> bool {
-        !matches!(*self.shared.state.borrow(), IncomingState::Attaching)
+        !self.shared.is_attaching()
     }
 
     fn leave(&self) {
-        let mut tasks = self.shared.tasks();
+        let mut tasks = self.shared.tasks.lock();
         self.shared.stop_attaching(&mut tasks);
         if let IncomingState::Attached(volume) = &*self.shared.state.borrow() {
             volume.leave();

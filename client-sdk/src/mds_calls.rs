@@ -1,50 +1,53 @@
 //! One method per MDS rpc, using the messages of `mds.proto`.
 //!
-//! Invariant: a mutation in `slow_rpcs!` runs once, however often it is retried. All attempts share
-//! a request number, and the MDS returns the reply of the attempt that ran. Snapshot creation is
-//! the exception: a retry that finds the name taken returns the existing snapshot.
+//! Invariant: a mutation sent by `call_once` runs once, however often it is retried. Its attempts
+//! share a request number, and the MDS returns the reply of the attempt that ran. Snapshot creation
+//! is the exception: a retry that finds the name taken returns the existing snapshot.
 
-use crate::mds_client::{MdsCallError, MdsClient};
+use crate::mds_client::{Client, MdsCallError, MdsClient, MdsResult, RpcAttempt};
 use ogee_common::id::VolumeId;
-use ogee_common::limits::{MDS_SLOW_ATTEMPT_TIMEOUT, SECTOR_BYTES};
+use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_SLOW_ATTEMPT_TIMEOUT, SECTOR_BYTES};
 use ogee_common::name::VolumePath;
 use ogee_common::rng;
 use ogee_proto::mds as m;
 use ogee_proto::{MdsErrorKind, REQUEST_METADATA, volume_limits};
-use tonic::metadata::{Ascii, MetadataValue};
+use tonic::metadata::AsciiMetadataValue;
 
+/// Methods that are retried as they are. The second form is for rpcs whose request is `Empty`.
 macro_rules! rpcs {
     ($($(#[$doc:meta])* $vis:vis $name:ident ( $request:ty ) -> $reply:ty ;)+) => {
-        impl MdsClient {
-            $(
-                $(#[$doc])*
-                $vis async fn $name(&self, request: $request) -> Result<$reply, MdsCallError> {
-                    self.call(stringify!($name), move |mut client| {
-                        let request = request.clone();
-                        async move { client.$name(request).await }
-                    })
-                    .await
-                }
-            )+
-        }
+        impl MdsClient {$(
+            $(#[$doc])*
+            $vis async fn $name(&self, request: $request) -> MdsResult<$reply> {
+                self.call(stringify!($name), MDS_ATTEMPT_TIMEOUT, move |mut client| {
+                    let request = request.clone();
+                    async move { client.$name(request).await }
+                })
+                .await
+            }
+        )+}
+    };
+    ($($(#[$doc:meta])* $vis:vis $name:ident () -> $reply:ty ;)+) => {
+        impl MdsClient {$(
+            $(#[$doc])*
+            $vis async fn $name(&self) -> MdsResult<$reply> {
+                let ask = |mut client: Client| async move { client.$name(m::Empty {}).await };
+                self.call(stringify!($name), MDS_ATTEMPT_TIMEOUT, ask).await
+            }
+        )+}
     };
 }
 
+/// Methods that go through [`MdsClient::call_once`].
 macro_rules! slow_rpcs {
-    ($($name:ident $rpc:ident ( $request:ty ) -> $reply:ty ;)+) => {
-        impl MdsClient {
-            $(
-                async fn $name(&self, request: $request) -> Result<$reply, MdsCallError> {
-                    let number = request_number();
-                    self.call_within(stringify!($rpc), MDS_SLOW_ATTEMPT_TIMEOUT, move |mut client| {
-                        let mut request = tonic::Request::new(request.clone());
-                        request.metadata_mut().insert(REQUEST_METADATA, number.clone());
-                        async move { client.$rpc(request).await }
-                    })
-                    .await
-                }
-            )+
-        }
+    ($($(#[$doc:meta])* $vis:vis $name:ident ( $request:ty ) -> $reply:ty ;)+) => {
+        impl MdsClient {$(
+            $(#[$doc])*
+            $vis async fn $name(&self, request: $request) -> MdsResult<$reply> {
+                let ask = |mut client: Client, request| async move { client.$name(request).await };
+                self.call_once(stringify!($name), request, ask).await
+            }
+        )+}
     };
 }
 
@@ -135,29 +138,64 @@ rpcs! {
     pub get_copysets(m::GetCopysetsRequest) -> m::CopysetList;
 }
 
-slow_rpcs! {
-    sample_io_once sample_io(m::SampleIoRequest) -> m::IoSample;
-    finish_recovery_raw finish_recovery(m::FinishRecoveryRequest) -> m::RecoveryResult;
-    create_volume_raw create_volume(m::CreateVolumeRequest) -> m::Volume;
-    delete_volume_raw delete_volume(m::DeleteVolumeRequest) -> m::Empty;
-    take_and_delete_volume_raw take_and_delete_volume(m::DeleteVolumeRequest) -> m::Empty;
-    rename_volume_raw rename_volume(m::RenameVolumeRequest) -> m::Volume;
-    create_snapshot_group_raw create_snapshot_group(m::CreateSnapshotGroupRequest) -> m::SnapshotGroup;
-    create_snapshot_raw create_snapshot(m::CreateSnapshotRequest) -> m::Snapshot;
-    delete_snapshot_raw delete_snapshot(m::DeleteSnapshotRequest) -> m::Empty;
-    clone_volume_raw clone_volume(m::CloneVolumeRequest) -> m::Volume;
-    rollback_volume_raw rollback_volume(m::RollbackVolumeRequest) -> m::Volume;
-    create_lazy_volume_raw create_lazy_volume(m::CreateLazyVolumeRequest) -> m::Volume;
-    discard_volume_raw discard_volume(m::DiscardVolumeRequest) -> m::Discarded;
-    discard_snapshot_raw discard_snapshot(m::DeleteSnapshotRequest) -> m::Discarded;
-    recover_trash_raw recover_trash(m::RecoverTrashRequest) -> m::RecoverTrashReply;
-    create_pool_raw create_pool(m::CreatePoolRequest) -> m::Pool;
+rpcs! {
+    /// The contents of the trash.
+    pub list_trash() -> m::TrashList;
+    /// Every chunkserver that ever registered.
+    pub list_chunkservers() -> m::ChunkserverList;
+    /// Every pool.
+    pub list_pools() -> m::PoolList;
+    /// Every copyset, with its replicas and its last reported leader.
+    pub list_copysets() -> m::CopysetList;
+    /// Replicas that are moving to other chunkservers.
+    pub list_moves() -> m::MoveList;
+    /// How replicas are spread over the disks, and the moves still needed to balance them.
+    pub show_rebalance() -> m::Rebalance;
+    /// Replicas that exist on a disk but not in the metadata.
+    pub list_orphans() -> m::OrphanList;
+    /// The scrub progress of each chunkserver.
+    pub list_scrubs() -> m::ScrubList;
+    /// A summary of the cluster's state.
+    pub cluster_status() -> m::ClusterStatusReply;
+    /// Every current and former MDS node.
+    pub list_mds_nodes() -> m::MdsNodeList;
 }
 
-/// Lets the MDS recognise a retry and return the reply of the first attempt.
-fn request_number() -> MetadataValue<Ascii> {
-    let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
-    MetadataValue::try_from(digits).expect("hex digits are ASCII")
+slow_rpcs! {
+    /// Moves a volume to another path.
+    /// Errors: `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
+    pub rename_volume(m::RenameVolumeRequest) -> m::Volume;
+    /// Creates a volume that is lazily restored from a backup.
+    /// Errors: `already-exists`, `not-found` (pool), `invalid-argument` (also from an older MDS),
+    /// `no-space`, `unavailable`.
+    pub create_lazy_volume(m::CreateLazyVolumeRequest) -> m::Volume;
+    /// Makes a lazy clone of a snapshot, or of the live volume when no snapshot is named.
+    /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
+    pub clone_volume(m::CloneVolumeRequest) -> m::Volume;
+    /// Rolls a volume back to one of its snapshots.
+    /// Errors: `not-found`, `attached` (without `detach`), `limit`, `unavailable`.
+    pub rollback_volume(m::RollbackVolumeRequest) -> m::Volume;
+    /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
+    /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument`
+    /// from an MDS of an older build.
+    pub discard_volume(m::DiscardVolumeRequest) -> m::Discarded;
+    /// Deletes a snapshot, which can be brought back for a time if the cluster has a trash.
+    /// Errors: `not-found`, `in-use`, `unavailable`; `invalid-argument` from an MDS of an older
+    /// build.
+    pub discard_snapshot(m::DeleteSnapshotRequest) -> m::Discarded;
+    /// Recovers a volume or snapshot from the trash.
+    /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
+    pub recover_trash(m::RecoverTrashRequest) -> m::RecoverTrashReply;
+    /// Makes a pool and its copysets.
+    /// Errors: `already-exists`, `no-space` (too few zones or chunkservers), `invalid-argument`,
+    /// `unavailable`.
+    pub create_pool(m::CreatePoolRequest) -> m::Pool;
+    /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.
+    pub sample_io(m::SampleIoRequest) -> m::IoSample;
+    /// Replaces the metadata with the recovered version, or previews the result.
+    /// Errors: `invalid-argument` when the metadata is current or the recovery is gone,
+    /// `unavailable`.
+    pub finish_recovery(m::FinishRecoveryRequest) -> m::RecoveryResult;
 }
 
 /// Whether a refusal suggests that an earlier attempt of this call succeeded. Only needed for
@@ -167,69 +205,70 @@ fn already_done(error: &MdsCallError, kind: MdsErrorKind) -> bool {
 }
 
 impl MdsClient {
-    /// Creates an empty volume.
-    ///
-    /// # Errors
-    /// `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also if an older
-    /// MDS created the volume but ignored some options), `limit`, `unavailable`.
-    pub async fn create_volume(
+    /// Calls a slow rpc. Its request number lets the MDS recognise a retry and return the reply of
+    /// the first attempt.
+    async fn call_once<R: Clone + Send + 'static, T: Send + 'static, F: RpcAttempt<T>>(
         &self,
-        request: m::CreateVolumeRequest,
-    ) -> Result<m::Volume, MdsCallError> {
+        rpc: &'static str,
+        request: R,
+        ask: impl Fn(Client, tonic::Request<R>) -> F + Send + 'static,
+    ) -> MdsResult<T> {
+        let digits = format!("{:016x}{:016x}", rng::nonzero_u64(), rng::nonzero_u64());
+        let number = AsciiMetadataValue::try_from(digits).expect("hex digits are ASCII");
+        let attempt = move |client| {
+            let mut request = tonic::Request::new(request.clone());
+            request.metadata_mut().insert(REQUEST_METADATA, number.clone());
+            ask(client, request)
+        };
+        self.call(rpc, MDS_SLOW_ATTEMPT_TIMEOUT, attempt).await
+    }
+
+    /// Creates an empty volume.
+    /// Errors: `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also if
+    /// an older MDS created the volume but ignored some options), `limit`, `unavailable`.
+    pub async fn create_volume(&self, request: m::CreateVolumeRequest) -> MdsResult<m::Volume> {
         let asked =
             (request.sector_bytes.max(SECTOR_BYTES), volume_limits(request.limits.as_ref()));
-        let volume = self.create_volume_once(request).await?;
+        let ask = |mut client: Client, request| async move { client.create_volume(request).await };
+        let volume = self.call_once("create_volume", request, ask).await?;
         if asked == (volume.sector_bytes.max(SECTOR_BYTES), volume_limits(volume.limits.as_ref())) {
             return Ok(volume);
         }
         let message =
             "the volume was made without its sector size or limits: the MDS is of an older build"
                 .to_owned();
-        let kind = MdsErrorKind::InvalidArgument;
-        Err(MdsCallError { kind, rpc: "create_volume", message, outcome_unknown: false })
-    }
-
-    async fn create_volume_once(
-        &self,
-        request: m::CreateVolumeRequest,
-    ) -> Result<m::Volume, MdsCallError> {
-        self.create_volume_raw(request).await
+        Err(MdsCallError::new(MdsErrorKind::InvalidArgument, "create_volume", message))
     }
 
     /// Deletes a volume that is detached and has neither snapshots nor clones.
-    ///
-    /// # Errors
-    /// `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
-    pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> Result<(), MdsCallError> {
-        self.delete_volume_raw(request).await.map(drop)
+    /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
+    pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
+        let ask = |mut client: Client, request| async move { client.delete_volume(request).await };
+        self.call_once("delete_volume", request, ask).await.map(drop)
     }
 
     /// Like [`MdsClient::delete_volume`], even if a client has the volume attached. If the MDS
     /// refuses, that client keeps the volume.
-    ///
-    /// # Errors
-    /// `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an older MDS.
-    pub async fn take_and_delete_volume(
-        &self,
-        request: m::DeleteVolumeRequest,
-    ) -> Result<(), MdsCallError> {
-        self.take_and_delete_volume_raw(request).await.map(drop)
+    /// Errors: `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an
+    /// older MDS.
+    pub async fn take_and_delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
+        let ask = |mut client: Client, request| async move {
+            client.take_and_delete_volume(request).await
+        };
+        self.call_once("take_and_delete_volume", request, ask).await.map(drop)
     }
 
     /// Finds a volume by id, even after a rename. An older MDS can only search by name, so there
     /// `last_name` must still be current.
-    ///
-    /// # Errors
-    /// `not-found`, `unavailable`.
+    /// Errors: `not-found`, `unavailable`.
     pub async fn find_volume(
         &self,
         volume: VolumeId,
         last_name: &VolumePath,
-    ) -> Result<m::Volume, MdsCallError> {
+    ) -> MdsResult<m::Volume> {
         let request = m::FindVolumeRequest { volume: volume.0 };
-        let found = self
-            .call("find_volume", move |mut c| async move { c.find_volume(request).await })
-            .await;
+        let ask = move |mut client: Client| async move { client.find_volume(request).await };
+        let found = self.call("find_volume", MDS_ATTEMPT_TIMEOUT, ask).await;
         // For this rpc, `InvalidArgument` can only mean that the MDS does not support it.
         let is_older = found.as_ref().is_err_and(|e| e.kind == MdsErrorKind::InvalidArgument);
         if !is_older {
@@ -244,35 +283,19 @@ impl MdsClient {
             "{last_name} is {} now, and an MDS of an older build cannot find {volume} by its number",
             VolumeId(found.id)
         );
-        Err(MdsCallError {
-            kind: MdsErrorKind::Unavailable,
-            rpc: "find_volume",
-            message,
-            outcome_unknown: false,
-        })
-    }
-
-    /// Moves a volume to another path.
-    ///
-    /// # Errors
-    /// `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
-    pub async fn rename_volume(
-        &self,
-        request: m::RenameVolumeRequest,
-    ) -> Result<m::Volume, MdsCallError> {
-        self.rename_volume_raw(request).await
+        Err(MdsCallError::new(MdsErrorKind::Unavailable, "find_volume", message))
     }
 
     /// Takes an exact snapshot; may hold the writes of an attached client for some milliseconds.
-    ///
-    /// # Errors
-    /// `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
+    /// Errors: `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
     pub async fn create_snapshot(
         &self,
         request: m::CreateSnapshotRequest,
-    ) -> Result<m::Snapshot, MdsCallError> {
+    ) -> MdsResult<m::Snapshot> {
         let (path, name) = (request.path.clone(), request.name.clone());
-        match self.create_snapshot_raw(request).await {
+        let ask =
+            |mut client: Client, request| async move { client.create_snapshot(request).await };
+        match self.call_once("create_snapshot", request, ask).await {
             Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => {
                 let list = self.list_snapshots(m::ListSnapshotsRequest { path }).await?;
                 list.snapshots.into_iter().find(|s| s.name == name).ok_or(e)
@@ -284,16 +307,17 @@ impl MdsClient {
     /// Snapshots several volumes atomically, as one cut. May hold the writes of all their clients
     /// until the slowest has drained. If the cut contains a write, it also contains every write
     /// acknowledged before that one began.
-    ///
-    /// # Errors
-    /// `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`, `in-use`
-    /// (two or more clients do not answer), `unavailable`.
+    /// Errors: `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`,
+    /// `in-use` (two or more clients do not answer), `unavailable`.
     pub async fn create_snapshot_group(
         &self,
         request: m::CreateSnapshotGroupRequest,
-    ) -> Result<m::SnapshotGroup, MdsCallError> {
+    ) -> MdsResult<m::SnapshotGroup> {
         let members = request.members.clone();
-        match self.create_snapshot_group_raw(request).await {
+        let ask = |mut client: Client, request| async move {
+            client.create_snapshot_group(request).await
+        };
+        match self.call_once("create_snapshot_group", request, ask).await {
             Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => {
                 self.find_group(&members).await?.ok_or(e)
             }
@@ -305,7 +329,7 @@ impl MdsClient {
     async fn find_group(
         &self,
         members: &[m::CreateSnapshotRequest],
-    ) -> Result<Option<m::SnapshotGroup>, MdsCallError> {
+    ) -> MdsResult<Option<m::SnapshotGroup>> {
         let mut snapshots: Vec<m::Snapshot> = vec![];
         for member in members {
             let list =
@@ -320,170 +344,11 @@ impl MdsClient {
         Ok(whole.then_some(m::SnapshotGroup { group, snapshots }))
     }
 
-    /// Creates a volume that is lazily restored from a backup.
-    ///
-    /// # Errors
-    /// `already-exists`, `not-found` (pool), `invalid-argument` (also from an older MDS),
-    /// `no-space`, `unavailable`.
-    pub async fn create_lazy_volume(
-        &self,
-        request: m::CreateLazyVolumeRequest,
-    ) -> Result<m::Volume, MdsCallError> {
-        self.create_lazy_volume_raw(request).await
-    }
-
     /// Deletes a snapshot that has no children.
-    ///
-    /// # Errors
-    /// `not-found`, `in-use`, `unavailable`.
-    pub async fn delete_snapshot(
-        &self,
-        request: m::DeleteSnapshotRequest,
-    ) -> Result<(), MdsCallError> {
-        self.delete_snapshot_raw(request).await.map(drop)
-    }
-
-    /// Makes a lazy clone of a snapshot, or of the live volume when no snapshot is named.
-    ///
-    /// # Errors
-    /// `not-found`, `already-exists`, `limit`, `unavailable`.
-    pub async fn clone_volume(
-        &self,
-        request: m::CloneVolumeRequest,
-    ) -> Result<m::Volume, MdsCallError> {
-        self.clone_volume_raw(request).await
-    }
-
-    /// Rolls a volume back to one of its snapshots.
-    ///
-    /// # Errors
-    /// `not-found`, `attached` (without `detach`), `limit`, `unavailable`.
-    pub async fn rollback_volume(
-        &self,
-        request: m::RollbackVolumeRequest,
-    ) -> Result<m::Volume, MdsCallError> {
-        self.rollback_volume_raw(request).await
-    }
-
-    /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
-    ///
-    /// # Errors
-    /// `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an
-    /// MDS of an older build.
-    pub async fn discard_volume(
-        &self,
-        request: m::DiscardVolumeRequest,
-    ) -> Result<m::Discarded, MdsCallError> {
-        self.discard_volume_raw(request).await
-    }
-
-    /// Deletes a snapshot, which can be brought back for a time if the cluster has a trash.
-    ///
-    /// # Errors
-    /// `not-found`, `in-use`, `unavailable`; `invalid-argument` from an MDS of an older build.
-    pub async fn discard_snapshot(
-        &self,
-        request: m::DeleteSnapshotRequest,
-    ) -> Result<m::Discarded, MdsCallError> {
-        self.discard_snapshot_raw(request).await
-    }
-
-    /// Recovers a volume or snapshot from the trash.
-    ///
-    /// # Errors
-    /// `not-found`, `already-exists`, `limit`, `unavailable`.
-    pub async fn recover_trash(
-        &self,
-        request: m::RecoverTrashRequest,
-    ) -> Result<m::RecoverTrashReply, MdsCallError> {
-        self.recover_trash_raw(request).await
-    }
-
-    /// The contents of the trash.
-    pub async fn list_trash(&self) -> Result<m::TrashList, MdsCallError> {
-        self.call("list_trash", |mut c| async move { c.list_trash(m::Empty {}).await }).await
-    }
-
-    /// Makes a pool and its copysets.
-    ///
-    /// # Errors
-    /// `already-exists`, `no-space` (too few zones or chunkservers), `invalid-argument`,
-    /// `unavailable`.
-    pub async fn create_pool(
-        &self,
-        request: m::CreatePoolRequest,
-    ) -> Result<m::Pool, MdsCallError> {
-        self.create_pool_raw(request).await
-    }
-
-    /// Every chunkserver that ever registered.
-    pub async fn list_chunkservers(&self) -> Result<m::ChunkserverList, MdsCallError> {
-        self.call(
-            "list_chunkservers",
-            |mut c| async move { c.list_chunkservers(m::Empty {}).await },
-        )
-        .await
-    }
-
-    /// Every pool.
-    pub async fn list_pools(&self) -> Result<m::PoolList, MdsCallError> {
-        self.call("list_pools", |mut c| async move { c.list_pools(m::Empty {}).await }).await
-    }
-
-    /// Every copyset, with its replicas and its last reported leader.
-    pub async fn list_copysets(&self) -> Result<m::CopysetList, MdsCallError> {
-        self.call("list_copysets", |mut c| async move { c.list_copysets(m::Empty {}).await }).await
-    }
-
-    /// Replicas that are moving to other chunkservers.
-    pub async fn list_moves(&self) -> Result<m::MoveList, MdsCallError> {
-        self.call("list_moves", |mut c| async move { c.list_moves(m::Empty {}).await }).await
-    }
-
-    /// Watches the IO of a volume at its client and at the chunkservers for a few seconds.
-    pub async fn sample_io(
-        &self,
-        request: m::SampleIoRequest,
-    ) -> Result<m::IoSample, MdsCallError> {
-        self.sample_io_once(request).await
-    }
-
-    /// How replicas are spread over the disks, and the moves still needed to balance them.
-    pub async fn show_rebalance(&self) -> Result<m::Rebalance, MdsCallError> {
-        self.call("show_rebalance", |mut c| async move { c.show_rebalance(m::Empty {}).await })
-            .await
-    }
-
-    /// Replicas that exist on a disk but not in the metadata.
-    pub async fn list_orphans(&self) -> Result<m::OrphanList, MdsCallError> {
-        self.call("list_orphans", |mut c| async move { c.list_orphans(m::Empty {}).await }).await
-    }
-
-    /// Replaces the metadata with the recovered version, or previews the result.
-    ///
-    /// # Errors
-    /// `invalid-argument` when the metadata is current or the recovery is gone, `unavailable`.
-    pub async fn finish_recovery(
-        &self,
-        request: m::FinishRecoveryRequest,
-    ) -> Result<m::RecoveryResult, MdsCallError> {
-        self.finish_recovery_raw(request).await
-    }
-
-    /// The scrub progress of each chunkserver.
-    pub async fn list_scrubs(&self) -> Result<m::ScrubList, MdsCallError> {
-        self.call("list_scrubs", |mut c| async move { c.list_scrubs(m::Empty {}).await }).await
-    }
-
-    /// A summary of the cluster's state.
-    pub async fn cluster_status(&self) -> Result<m::ClusterStatusReply, MdsCallError> {
-        self.call("cluster_status", |mut c| async move { c.cluster_status(m::Empty {}).await })
-            .await
-    }
-
-    /// Every current and former MDS node.
-    pub async fn list_mds_nodes(&self) -> Result<m::MdsNodeList, MdsCallError> {
-        self.call("list_mds_nodes", |mut c| async move { c.list_mds_nodes(m::Empty {}).await })
-            .await
+    /// Errors: `not-found`, `in-use`, `unavailable`.
+    pub async fn delete_snapshot(&self, request: m::DeleteSnapshotRequest) -> MdsResult<()> {
+        let ask =
+            |mut client: Client, request| async move { client.delete_snapshot(request).await };
+        self.call_once("delete_snapshot", request, ask).await.map(drop)
     }
 }

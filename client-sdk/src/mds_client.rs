@@ -5,6 +5,7 @@
 //! idempotent, or their refusal shows that they already ran (see `mds_calls.rs`). All calls run on
 //! the control thread, so any runtime can await them.
 
+use crate::control::AbortOnDrop;
 use ogee_common::clock;
 use ogee_common::limits::{
     MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
@@ -13,11 +14,10 @@ use ogee_common::rng;
 use ogee_proto::mds::mds_client::MdsClient as Grpc;
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
-use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
@@ -38,7 +38,19 @@ pub struct MdsCallError {
     pub outcome_unknown: bool,
 }
 
-type Client = Grpc<Channel>;
+impl MdsCallError {
+    /// The error of a call that was not carried out.
+    pub(crate) fn new(kind: MdsErrorKind, rpc: &'static str, message: String) -> Self {
+        Self { kind, rpc, message, outcome_unknown: false }
+    }
+}
+
+pub(crate) type MdsResult<T> = Result<T, MdsCallError>;
+pub(crate) type Client = Grpc<Channel>;
+
+/// The future of one attempt of an rpc.
+pub(crate) trait RpcAttempt<T>: Future<Output = Result<Response<T>, Status>> + Send {}
+impl<T, F: Future<Output = Result<Response<T>, Status>> + Send> RpcAttempt<T> for F {}
 
 #[derive(Debug)]
 struct Node {
@@ -65,16 +77,6 @@ struct MdsClientInner {
 /// The control plane client. Clones share connections and the leader's address.
 #[derive(Debug, Clone)]
 pub struct MdsClient(Arc<MdsClientInner>);
-
-/// Cancels a call when its caller is dropped. Otherwise a retry could acknowledge a hold that has
-/// already ended.
-struct AbortOnDrop<T>(JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// The error message when no node supports an rpc.
 const OLDER_MDS: &str =
@@ -107,67 +109,45 @@ impl MdsClient {
     /// The addresses known now, the presumed leader first.
     #[must_use]
     pub fn addrs(&self) -> Vec<String> {
-        let nodes = self.nodes();
+        let nodes = self.0.nodes.lock();
         let (tail, head) = nodes.list.split_at(nodes.current.min(nodes.list.len()));
         head.iter().chain(tail).map(|n| n.addr.clone()).collect()
     }
 
-    fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        self.0.nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs the call on the control thread and retries until it gets a reply or the deadline
-    /// passes.
-    pub(crate) async fn call<T, F, Fut>(&self, rpc: &'static str, ask: F) -> Result<T, MdsCallError>
-    where
-        F: Fn(Client) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<Response<T>, Status>> + Send,
-        T: Send + 'static,
-    {
-        self.call_within(rpc, MDS_ATTEMPT_TIMEOUT, ask).await
-    }
-
-    /// As `call`, for an rpc that may take up to `attempt` at the MDS.
-    pub(crate) async fn call_within<T, F, Fut>(
+    /// passes. Each attempt may take up to `attempt`.
+    pub(crate) async fn call<T: Send + 'static, F: RpcAttempt<T>>(
         &self,
         rpc: &'static str,
         attempt: Duration,
-        ask: F,
-    ) -> Result<T, MdsCallError>
-    where
-        F: Fn(Client) -> Fut + Send + 'static,
-        Fut: Future<Output = Result<Response<T>, Status>> + Send,
-        T: Send + 'static,
-    {
+        ask: impl Fn(Client) -> F + Send + 'static,
+    ) -> MdsResult<T> {
         let this = self.clone();
+        // The call ends when its caller is dropped. Otherwise a retry could acknowledge a hold that
+        // has already ended.
         let mut task =
             AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
         (&mut task.0).await.unwrap_or_else(|_| {
-            let message = "the control thread has ended".to_owned();
-            Err(MdsCallError {
-                kind: MdsErrorKind::Unavailable,
-                rpc,
-                message,
-                outcome_unknown: true,
-            })
+            let (kind, message) =
+                (MdsErrorKind::Unavailable, "the control thread has ended".into());
+            Err(MdsCallError { kind, rpc, message, outcome_unknown: true })
         })
     }
 
-    async fn run<T, F, Fut>(
+    async fn run<T, F: RpcAttempt<T>>(
         &self,
         rpc: &'static str,
         attempt: Duration,
-        ask: F,
-    ) -> Result<T, MdsCallError>
-    where
-        F: Fn(Client) -> Fut,
-        Fut: Future<Output = Result<Response<T>, Status>>,
-    {
+        ask: impl Fn(Client) -> F,
+    ) -> MdsResult<T> {
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
         let (mut unknown, mut redirects, mut backoff) = (false, 0, RETRY_BACKOFF_MIN);
         let mut message = "no MDS node answered".to_owned();
         let mut older = 0;
-        while clock::now() < deadline {
+        let kind = loop {
+            if clock::now() >= deadline {
+                break MdsErrorKind::Unavailable;
+            }
             let verdict = match self.current() {
                 None => MdsVerdict::Redirect(None),
                 Some(client) => match tokio::time::timeout(attempt, ask(client)).await {
@@ -180,17 +160,15 @@ impl MdsClient {
                 },
             };
             match verdict {
-                MdsVerdict::Refused(kind) => {
-                    return Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown });
-                }
+                MdsVerdict::Refused(kind) => break kind,
                 // While the MDS is upgraded, another node may know the call.
-                MdsVerdict::Older if older + 1 < self.nodes().list.len() => {
+                MdsVerdict::Older if older + 1 < self.0.nodes.lock().list.len() => {
                     older += 1;
                     self.advance();
                 }
                 MdsVerdict::Older => {
-                    let (kind, message) = (MdsErrorKind::InvalidArgument, OLDER_MDS.to_owned());
-                    return Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown });
+                    message = OLDER_MDS.to_owned();
+                    break MdsErrorKind::InvalidArgument;
                 }
                 MdsVerdict::Redirect(Some(leader)) if redirects < REDIRECTS_MAX => {
                     redirects += 1;
@@ -206,18 +184,13 @@ impl MdsClient {
             redirects = 0;
             tokio::time::sleep(rng::jitter(backoff)).await;
             backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
-        }
-        Err(MdsCallError {
-            kind: MdsErrorKind::Unavailable,
-            rpc,
-            message,
-            outcome_unknown: unknown,
-        })
+        };
+        Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
     }
 
     /// The client for the node to ask next; `None` if its address is not a valid URI.
     fn current(&self) -> Option<Client> {
-        let mut nodes = self.nodes();
+        let mut nodes = self.0.nodes.lock();
         let at = nodes.current;
         let node = nodes.list.get_mut(at)?;
         if node.client.is_none() {
@@ -228,7 +201,7 @@ impl MdsClient {
     }
 
     fn advance(&self) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.0.nodes.lock();
         nodes.current = (nodes.current + 1) % nodes.list.len().max(1);
     }
 
@@ -238,7 +211,7 @@ impl MdsClient {
         if told.is_empty() {
             return;
         }
-        let mut nodes = self.nodes();
+        let mut nodes = self.0.nodes.lock();
         let asked = nodes.list.get(nodes.current).map(|n| n.addr.clone());
         let mut old = std::mem::take(&mut nodes.list);
         for addr in told.iter().chain(&self.0.configured) {
@@ -252,7 +225,7 @@ impl MdsClient {
     }
 
     fn point_to(&self, addr: &str) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.0.nodes.lock();
         if let Some(at) = nodes.list.iter().position(|n| n.addr == addr) {
             nodes.current = at;
         } else if nodes.list.len() < MDS_NODES_MAX {

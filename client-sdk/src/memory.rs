@@ -6,8 +6,10 @@
 use crate::block_device::{BlockDevice, DeviceInfo, IoError, IoErrorKind, ReadData, ReadPiece};
 use bytes::Bytes;
 use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
+use parking_lot::Mutex;
+use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
 /// Request counters of a [`MemoryDevice`].
@@ -59,14 +61,8 @@ impl MemoryDevice {
 
     fn made(data: Vec<u8>, read_only: bool, sector_bytes: u32) -> Self {
         let size = watch::Sender::new(data.len() as u64);
-        let counters = MemoryCounters::default();
-        Self(Arc::new(MemoryDeviceInner {
-            data: Mutex::new(data),
-            read_only,
-            sector_bytes,
-            size,
-            counters,
-        }))
+        let (data, counters) = (Mutex::new(data), MemoryCounters::default());
+        Self(Arc::new(MemoryDeviceInner { data, read_only, sector_bytes, size, counters }))
     }
 
     /// The request counters.
@@ -77,20 +73,11 @@ impl MemoryDevice {
 
     /// Grows the device and tells its watchers.
     pub fn resize(&self, size_bytes: usize) {
-        self.data().resize(size_bytes, 0);
+        self.0.data.lock().resize(size_bytes, 0);
         self.0.size.send_replace(size_bytes as u64);
     }
 
-    fn data(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.0.data.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn range(
-        &self,
-        verb: &'static str,
-        offset: u64,
-        len: u64,
-    ) -> Result<std::ops::Range<usize>, IoError> {
+    fn range(&self, verb: &'static str, offset: u64, len: u64) -> Result<Range<usize>, IoError> {
         let fail = |kind| IoError { kind, verb, offset, len, source: None };
         let sector = u64::from(self.0.sector_bytes);
         let end = offset.checked_add(len).ok_or_else(|| fail(IoErrorKind::InvalidInput))?;
@@ -107,7 +94,7 @@ impl MemoryDevice {
 
     fn zero(&self, verb: &'static str, offset: u64, len: u64) -> Result<(), IoError> {
         let range = self.range(verb, offset, len)?;
-        self.data()[range].fill(0);
+        self.0.data.lock()[range].fill(0);
         Ok(())
     }
 }
@@ -133,14 +120,14 @@ impl BlockDevice for MemoryDevice {
             return Err(IoError { kind, verb: "read", offset, len: u64::from(len), source: None });
         }
         let range = self.range("read", offset, u64::from(len))?;
-        let bytes = Bytes::copy_from_slice(&self.data()[range]);
+        let bytes = Bytes::copy_from_slice(&self.0.data.lock()[range]);
         Ok(ReadData { pieces: smallvec::smallvec![ReadPiece::Data(bytes)] })
     }
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
         self.0.counters.writes.fetch_add(1, Ordering::Relaxed);
         let range = self.range("write", offset, data.len() as u64)?;
-        self.data()[range].copy_from_slice(&data);
+        self.0.data.lock()[range].copy_from_slice(&data);
         Ok(())
     }
 

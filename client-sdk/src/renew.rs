@@ -45,10 +45,8 @@ async fn look(volume: &Volume) -> Option<Volume> {
     if found == (info.layer, info.volume) && volume.at().gate.check() != Err(IoErrorKind::Gone) {
         return None;
     }
-    let opened = Volume::open(&cluster, &info.name, OpenMode::ReadOnly)
-        .await
-        .inspect_err(|e| failed(e))
-        .ok()?;
+    let opened = Volume::open(&cluster, &info.name, OpenMode::ReadOnly).await;
+    let opened = opened.inspect_err(|e| failed(e)).ok()?;
     tracing::info!(target: "controlpath", volume = %info.name, "the volume shows something else now; new clients see that");
     Some(opened)
 }

@@ -56,11 +56,8 @@ impl StandbyVolume {
         let reader = Volume::open(cluster, name, OpenMode::ReadOnly).await?;
         let reader = if let Some(serial) = serial { reader.with_serial(serial) } else { reader };
         reader.load_layout().await;
-        let shared = StandbyShared {
-            cluster: cluster.clone(),
-            name: name.clone(),
-            attached: OnceLock::new(),
-        };
+        let (cluster, name) = (cluster.clone(), name.clone());
+        let shared = StandbyShared { cluster, name, attached: OnceLock::new() };
         Ok(Self { shared: Arc::new(shared), reader, handle: Arc::default() })
     }
 
@@ -82,27 +79,21 @@ impl StandbyVolume {
     /// # Errors
     /// Another client has the volume, or the volume is gone.
     pub async fn attach(&self) -> Result<Volume, OpenError> {
-        let timing = self.shared.cluster.0.config.timing;
+        let StandbyShared { cluster, name, attached } = &*self.shared;
+        let timing = cluster.0.config.timing;
         let mut pause = timing.backoff_min;
         loop {
-            if let Some(volume) = self.shared.attached.get() {
+            if let Some(volume) = attached.get() {
                 return Ok(self.reader.with_attach_of(volume));
             }
-            match Volume::open_known(
-                &self.shared.cluster,
-                self.id(),
-                &self.shared.name,
-                OpenMode::Resume,
-            )
-            .await
-            {
+            match Volume::open_known(cluster, self.id(), name, OpenMode::Resume).await {
                 Ok(volume) => {
-                    volume.adopt_layout(&self.reader);
-                    let volume = self.shared.attached.get_or_init(|| volume);
+                    volume.at().layout.learn_from(&self.reader.at().layout);
+                    let volume = attached.get_or_init(|| volume);
                     return Ok(self.reader.with_attach_of(volume));
                 }
                 Err(OpenError::Attach { source, .. }) if source.kind.passes() => {
-                    tracing::warn!(target: "controlpath", volume = %self.shared.name, error = %source, "taken over, and the MDS does not answer");
+                    tracing::warn!(target: "controlpath", volume = %name, error = %source, "taken over, and the MDS does not answer");
                 }
                 Err(error) => return Err(error),
             }
@@ -116,14 +107,8 @@ impl StandbyVolume {
         if let Some(volume) = self.handle.get() {
             return Ok(volume);
         }
-        let granted = self.shared.attached.get();
-        let granted = granted.ok_or(IoError {
-            kind: IoErrorKind::Closed,
-            verb,
-            offset,
-            len,
-            source: None,
-        })?;
+        let closed = IoError { kind: IoErrorKind::Closed, verb, offset, len, source: None };
+        let granted = self.shared.attached.get().ok_or(closed)?;
         Ok(self.handle.get_or_init(|| self.reader.with_attach_of(granted)))
     }
 }

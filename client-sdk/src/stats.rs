@@ -7,10 +7,10 @@ use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_proto::load::probe_lag;
 use ogee_proto::mds::{ClientSample, LoopLag, RequestTimes};
+use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// Buckets of a latency histogram. Bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds;
@@ -151,17 +151,13 @@ fn combine(sum: RequestTimes, other: &RequestTimes, op: fn(u64, u64) -> u64) -> 
 }
 
 impl Stats {
-    fn by_leader(&self) -> MutexGuard<'_, BTreeMap<(CopysetId, ChunkserverId), RequestTimes>> {
-        self.by_leader.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a request that succeeded.
     pub(crate) fn answered(&self, times: RequestTimes) {
         self.retry_micros.fetch_add(times.retry_micros, Ordering::Relaxed);
         self.transit_micros.fetch_add(times.transit_micros, Ordering::Relaxed);
         self.server_micros.fetch_add(times.read_micros + times.write_micros, Ordering::Relaxed);
         if self.sampling.load(Ordering::Relaxed) > 0 {
-            let mut all = self.by_leader();
+            let mut all = self.by_leader.lock();
             let sum = all
                 .entry((CopysetId(times.copyset), ChunkserverId(times.chunkserver)))
                 .or_default();
@@ -171,12 +167,13 @@ impl Stats {
 
     /// Watches the IO for `time`, for `ogee why`. Samples may overlap; do not cancel one.
     pub(crate) async fn sample(&self, time: Duration) -> ClientSample {
-        let (began, before, earlier) = (clock::now(), self.snapshot(), self.by_leader().clone());
+        let (began, before, earlier) =
+            (clock::now(), self.snapshot(), self.by_leader.lock().clone());
         let mut lag = LoopLag::default();
         bump(&self.sampling);
         let Err(_elapsed) = tokio::time::timeout(time, probe_lag(|delay| lag.record(delay))).await;
         self.sampling.fetch_sub(1, Ordering::Relaxed);
-        let (now, later) = (self.snapshot(), self.by_leader().clone());
+        let (now, later) = (self.snapshot(), self.by_leader.lock().clone());
         // A flush only waits for writes, whose time is counted already.
         let grown = |of: fn(&OpStats) -> u64| {
             let sum =

@@ -34,7 +34,6 @@ use ogee_common::qos::VolumeLimits;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, DetachVolumeRequest};
 use ogee_proto::{MdsErrorKind, volume_limits};
-use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -66,7 +65,6 @@ pub enum OpenError {
         /// The requested name.
         volume: String,
         /// The refusal.
-        #[source]
         source: MdsCallError,
     },
     /// A snapshot cannot be written.
@@ -82,7 +80,6 @@ pub enum OpenError {
         /// The requested name.
         volume: String,
         /// The repository.
-        #[source]
         source: UnknownRepository,
     },
     /// An older MDS attached by name, but the name now belongs to another volume. That volume has
@@ -180,15 +177,11 @@ impl Volume {
         let attach = cluster.mds().attach_volume(request);
         let grant =
             attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
-        let granted = grant.volume.as_ref().map_or(0, |volume| volume.id);
-        if let Some(wanted) = number.filter(|wanted| wanted.0 != granted) {
+        let granted = VolumeId(grant.volume.as_ref().map_or(0, |volume| volume.id));
+        if let Some(wanted) = number.filter(|wanted| *wanted != granted) {
             // An older MDS ignores the id and attaches by path.
             backup_attach::give_back(cluster, &grant).await;
-            return Err(OpenError::OtherVolume {
-                volume: name,
-                wanted,
-                granted: VolumeId(granted),
-            });
+            return Err(OpenError::OtherVolume { volume: name, wanted, granted });
         }
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
@@ -339,8 +332,7 @@ impl Volume {
         self.at.gate.refuse_new();
         self.at.throttle.close();
         self.at.gate.close().await;
-        let fenced = self.at.gate.check() == Err(IoErrorKind::Fenced);
-        if !self.at.is_read_only() && !fenced {
+        if !self.at.is_read_only() && !self.is_fenced() {
             let (volume, epoch) = (self.at.info.volume.0, self.at.info.epoch.0);
             let request = DetachVolumeRequest { volume, epoch, unclean: self.at.gate.has_strays() };
             match self.at.cluster.mds.detach_volume(request).await {
@@ -363,11 +355,6 @@ impl Volume {
         if let Err(error) = loading.await {
             tracing::debug!(target: "controlpath", %error, "load layout");
         }
-    }
-
-    /// Learns the placements that another open volume of the same layer knows.
-    pub(crate) fn adopt_layout(&self, other: &Self) {
-        self.at.layout.learn_from(&other.at.layout);
     }
 
     /// Combines the attach of `granted` with this handle's connections and serial.
@@ -430,13 +417,9 @@ impl Volume {
         let (lane, bytes) = match verb {
             Verb::Read => (Lane::Read, len.min(LEN_MAX)),
             Verb::Write => (Lane::Write, len.min(LEN_MAX)),
-            Verb::Discard | Verb::WriteZeroes
-                if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) =>
-            {
-                return;
-            }
-            Verb::Discard | Verb::WriteZeroes => (Lane::Write, 0),
             Verb::Flush => return,
+            _ if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) => return,
+            Verb::Discard | Verb::WriteZeroes => (Lane::Write, 0),
         };
         if self.at.throttle.enter(lane, bytes).await {
             timer.was_throttled();
@@ -468,14 +451,12 @@ pub fn serial(volume: VolumeId) -> String {
 
 impl BlockDevice for Volume {
     fn info(&self) -> DeviceInfo {
+        let own = || serial(self.at.info.volume);
         DeviceInfo {
             size_bytes: self.size(),
             read_only: self.at.is_read_only(),
             sector_bytes: self.at.info.sector_bytes,
-            serial: self
-                .serial
-                .as_deref()
-                .map_or_else(|| serial(self.at.info.volume), str::to_owned),
+            serial: self.serial.as_deref().map_or_else(own, str::to_owned),
         }
     }
 

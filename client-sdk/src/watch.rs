@@ -12,6 +12,7 @@
 
 use crate::attachment::Attachment;
 use crate::backed::fetch::LazyBackup;
+use crate::control::AbortOnDrop;
 use crate::mds_client::{MdsClient, refusal};
 use crate::path::gate::DrainOutcome;
 use crate::stats::bump;
@@ -23,19 +24,10 @@ use ogee_proto::mds::{
     AckHoldRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
 };
 use ogee_proto::{BUILD_VERSION, MdsErrorKind, volume_limits};
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
-
-/// A task that ends with its owner.
-struct HoldTask(JoinHandle<()>);
-
-impl Drop for HoldTask {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
 
 /// Starts the control task of a write attach.
 pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
@@ -88,14 +80,7 @@ struct AttachWatcher {
     resubscribe: Arc<Notify>,
     backoff: (Duration, Duration),
     /// The task that drains and acknowledges the present hold.
-    holding: Option<HoldTask>,
-}
-
-/// Whether to keep watching after a stream or an event.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WatchFlow {
-    GoOn,
-    Stop,
+    holding: Option<AbortOnDrop<()>>,
 }
 
 impl AttachWatcher {
@@ -105,7 +90,7 @@ impl AttachWatcher {
             match self.mds.watch_attach(self.request.clone()).await {
                 Ok(stream) => {
                     pause = self.backoff.0;
-                    if self.follow(stream).await == WatchFlow::Stop {
+                    if self.follow(stream).await.is_break() {
                         return;
                     }
                 }
@@ -124,27 +109,21 @@ impl AttachWatcher {
         }
     }
 
-    /// Acts on the events of one stream.
-    async fn follow(&mut self, mut stream: tonic::Streaming<AttachEvent>) -> WatchFlow {
+    /// Acts on the events of one stream. Breaks when there is nothing left to watch.
+    async fn follow(&mut self, mut stream: tonic::Streaming<AttachEvent>) -> ControlFlow<()> {
         loop {
             let message = tokio::select! {
                 message = stream.message() => message,
-                () = self.resubscribe.notified() => return WatchFlow::GoOn,
+                () = self.resubscribe.notified() => return Continue(()),
             };
             match message {
-                Ok(Some(AttachEvent { event: Some(event) })) => {
-                    if self.act(event) == WatchFlow::Stop {
-                        return WatchFlow::Stop;
-                    }
-                }
+                Ok(Some(AttachEvent { event: Some(event) })) => self.act(event)?,
                 // An event that this build does not know.
                 Ok(Some(AttachEvent { event: None })) => {}
-                Ok(None) => return WatchFlow::GoOn,
+                Ok(None) => return Continue(()),
                 Err(status) => {
-                    return match refusal(&status) {
-                        Some(kind) if self.is_over(kind) => WatchFlow::Stop,
-                        _ => WatchFlow::GoOn,
-                    };
+                    let is_over = refusal(&status).is_some_and(|kind| self.is_over(kind));
+                    return if is_over { Break(()) } else { Continue(()) };
                 }
             }
         }
@@ -161,8 +140,8 @@ impl AttachWatcher {
         over
     }
 
-    fn act(&mut self, event: Event) -> WatchFlow {
-        let Some(at) = self.at.upgrade() else { return WatchFlow::Stop };
+    fn act(&mut self, event: Event) -> ControlFlow<()> {
+        let Some(at) = self.at.upgrade() else { return Break(()) };
         match event {
             Event::State(state) => {
                 // Abort the task first, so that it cannot acknowledge a hold that has ended.
@@ -182,7 +161,7 @@ impl AttachWatcher {
                 bump(&at.stats.holds);
                 at.gate.hold(token);
                 let hold = drain_and_acknowledge(Arc::downgrade(&at), token);
-                self.holding = Some(HoldTask(tokio::spawn(hold)));
+                self.holding = Some(AbortOnDrop(tokio::spawn(hold)));
             }
             Event::Sample(order) => {
                 let (stats, mds) = (at.stats.clone(), self.mds.clone());
@@ -197,10 +176,10 @@ impl AttachWatcher {
             Event::Detached(_) => {
                 tracing::warn!(target: "controlpath", volume = %at.info.name, "the volume was taken by another attach");
                 at.end(true);
-                return WatchFlow::Stop;
+                return Break(());
             }
         }
-        WatchFlow::GoOn
+        Continue(())
     }
 }
 

@@ -10,8 +10,9 @@
 
 use bytes::Bytes;
 use ogee_common::limits::{LAZY_CACHE_BYTES, LAZY_CACHE_VOLUMES_MAX};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct BlockKey {
@@ -69,19 +70,15 @@ pub(crate) struct BlockCache {
     fetching: Mutex<HashMap<BlockKey, Weak<tokio::sync::Mutex<()>>>>,
 }
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl BlockCache {
     /// Registers a volume as a user of the cache.
     pub(crate) fn join(&self) {
-        lock(&self.kept).volumes += 1;
+        self.kept.lock().volumes += 1;
     }
 
     /// Undoes `join`.
     pub(crate) fn leave(&self) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         kept.volumes -= 1;
         if kept.volumes == 0 {
             *kept = BlockLru::default();
@@ -89,12 +86,12 @@ impl BlockCache {
     }
 
     pub(crate) fn get(&self, key: &BlockKey) -> Option<Bytes> {
-        lock(&self.kept).get(key)
+        self.kept.lock().get(key)
     }
 
     /// Inserts content that the source has verified.
     pub(crate) fn insert(&self, key: BlockKey, content: Bytes) {
-        let mut kept = lock(&self.kept);
+        let mut kept = self.kept.lock();
         // The last volume may have left during the fetch.
         if kept.volumes > 0 {
             let max = LAZY_CACHE_BYTES * kept.volumes.min(LAZY_CACHE_VOLUMES_MAX);
@@ -104,7 +101,7 @@ impl BlockCache {
 
     /// The lock to take before fetching a block. Check the cache again after taking it.
     pub(crate) fn turn(&self, key: &BlockKey) -> FetchLock {
-        let mut fetching = lock(&self.fetching);
+        let mut fetching = self.fetching.lock();
         if let Some(turn) = fetching.get(key).and_then(Weak::upgrade) {
             return turn;
         }

@@ -15,7 +15,7 @@
 
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
 use crate::block_device::{Moment, ReadPiece};
-use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::attempt::{DataPath, Result};
 use crate::path::gate::WriteTicket;
 use crate::path::io::ChunkDevice;
 use crate::path::pages::Paste;
@@ -96,7 +96,7 @@ impl ChunkDevice for BackedDevice<'_> {
         self.plain
     }
 
-    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece, IoFailure> {
+    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
         if !self.reaches(span.chunk, span.offset) {
             return self.plain.read_span(copyset, span).await;
         }
@@ -116,7 +116,7 @@ impl ChunkDevice for BackedDevice<'_> {
         copyset: CopysetId,
         span: ChunkSpan,
         data: Bytes,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         self.make_present(copyset, &span).await?;
         self.plain.write_span(ticket, copyset, span, data).await
     }
@@ -126,7 +126,7 @@ impl ChunkDevice for BackedDevice<'_> {
         ticket: &WriteTicket<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let masks = self.reaches(span.chunk, span.offset);
         if masks {
             self.make_present(copyset, &span).await?;
@@ -139,7 +139,7 @@ impl ChunkDevice for BackedDevice<'_> {
         copyset: CopysetId,
         chunk: ChunkIndex,
         since: Option<Moment>,
-    ) -> Result<PageMapReply, IoFailure> {
+    ) -> Result<PageMapReply> {
         // Check before fetching the map. If the layer became complete after the fetch, the map's
         // holes would hide the pages pasted in between.
         let reaches = self.reaches(chunk, 0);
@@ -163,11 +163,11 @@ impl BackedDevice<'_> {
         span: &ChunkSpan,
         range: Range<usize>,
         filled: &mut FilledRead,
-    ) -> Result<BackupAnswer<()>, IoFailure> {
+    ) -> Result<BackupAnswer<()>> {
         let parent = &self.backup.parent;
         let start = chunk_start(span.chunk) + u64::from(span.offset);
-        let (mut at, end) =
-            (start + range.start as u64, (start + range.end as u64).min(parent.size_bytes));
+        let mut at = start + range.start as u64;
+        let end = (start + range.end as u64).min(parent.size_bytes);
         while at < end {
             let block = parent.block_of(at);
             let stop = end.min(parent.block_start(block + 1));
@@ -187,7 +187,7 @@ impl BackedDevice<'_> {
     }
 
     /// Pastes any missing page that `span` covers only partially. Call it before changing the span.
-    async fn make_present(&self, copyset: CopysetId, span: &ChunkSpan) -> Result<(), IoFailure> {
+    async fn make_present(&self, copyset: CopysetId, span: &ChunkSpan) -> Result<()> {
         for page in partial_pages(span.offset, span.len) {
             if self.reaches(span.chunk, page * PAGE_BYTES) {
                 self.make_page_present(copyset, span.chunk, page).await?;
@@ -201,7 +201,7 @@ impl BackedDevice<'_> {
         copyset: CopysetId,
         chunk: ChunkIndex,
         page: u32,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let span =
             ChunkSpan { chunk, offset: page * PAGE_BYTES, len: PAGE_BYTES, buffer_offset: 0 };
         let (_, missing) = self.plain.read_sparse(copyset, span).await?;
@@ -224,7 +224,7 @@ impl BackedDevice<'_> {
         copyset: CopysetId,
         (block, content): (u64, &Bytes),
         wanted: impl Fn(u32) -> bool,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let parent = &self.backup.parent;
         match Paste::new(parent.block_start(block), content, wanted) {
             Some(paste) => self.plain.paste(copyset, parent.layer, paste).await,
@@ -238,16 +238,13 @@ impl BackedDevice<'_> {
         &self,
         chunk: ChunkIndex,
         map: &mut PageMapReply,
-    ) -> Result<BackupAnswer<()>, IoFailure> {
+    ) -> Result<BackupAnswer<()>> {
         let parent = &self.backup.parent;
         let end = (chunk_start(chunk) + u64::from(CHUNK_BYTES)).min(parent.size_bytes);
         for block in parent.block_of(chunk_start(chunk))..=parent.block_of(end - 1) {
-            let first = page_in_chunk(chunk, parent.block_start(block));
-            let pages = first
-                ..page_in_chunk(
-                    chunk,
-                    parent.block_start(block + 1).min(end.next_multiple_of(u64::from(PAGE_BYTES))),
-                );
+            let stop =
+                parent.block_start(block + 1).min(end.next_multiple_of(u64::from(PAGE_BYTES)));
+            let pages = page_in_chunk(chunk, parent.block_start(block))..page_in_chunk(chunk, stop);
             let is_missing =
                 |map: &PageMapReply, page| !map.data.contains(page) && !map.zero.contains(page);
             if !pages.clone().any(|page| is_missing(map, page)) {

@@ -27,7 +27,8 @@ use crate::backed::source::{
 };
 use crate::block_device::IoErrorKind;
 use crate::cluster::ClusterInner;
-use crate::path::attempt::IoFailure;
+use crate::control::AbortOnDrop;
+use crate::path::attempt::{IoFailure, Result};
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
@@ -36,13 +37,12 @@ use ogee_common::limits::{
 };
 use ogee_common::rng;
 use ogee_proto::mds::{GetLayoutRequest, ListBackupParentsRequest};
+use parking_lot::Mutex;
 use std::collections::HashSet;
-use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
 
 /// The content of a block; `None`: zeros.
 pub(crate) type Block = Option<Bytes>;
@@ -88,19 +88,6 @@ pub(crate) struct LazyBackup {
     asked: tokio::sync::Mutex<Option<(Instant, RestoreStatus)>>,
 }
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Aborts a task when its waiter is dropped.
-struct OwnedTask<T>(JoinHandle<T>);
-
-impl<T> Drop for OwnedTask<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 impl LazyBackup {
     /// Also returns the queue of blocks offered for pasting.
     pub(crate) fn new(
@@ -109,25 +96,20 @@ impl LazyBackup {
         cluster: &ClusterInner,
     ) -> (Arc<Self>, mpsc::Receiver<u64>) {
         let (offers, taken) = mpsc::channel(LAZY_OFFERS_MAX);
-        let (control, cache, repository) =
-            (cluster.control().clone(), cluster.blocks.clone(), parent.repository.as_str().into());
-        cache.join();
-        let (ahead, offered, complete, asked) = Default::default();
-        (
-            Arc::new(Self {
-                parent,
-                source,
-                control,
-                cache,
-                repository,
-                ahead,
-                offers,
-                offered,
-                complete,
-                asked,
-            }),
-            taken,
-        )
+        cluster.blocks.join();
+        let backup = Self {
+            repository: parent.repository.as_str().into(),
+            parent,
+            source,
+            control: cluster.control().clone(),
+            cache: cluster.blocks.clone(),
+            ahead: PrefetchHints::default(),
+            offers,
+            offered: Mutex::default(),
+            complete: AtomicBool::new(false),
+            asked: tokio::sync::Mutex::default(),
+        };
+        (Arc::new(backup), taken)
     }
 
     /// Whether a byte of the volume may be in the backup and nowhere else.
@@ -164,11 +146,7 @@ impl LazyBackup {
     ///
     /// # Errors
     /// `Corrupt` if the block is damaged; the gate's error if the volume is closed.
-    pub(crate) async fn block(
-        &self,
-        at: &Attachment,
-        block: u64,
-    ) -> Result<BackupAnswer<Block>, IoFailure> {
+    pub(crate) async fn block(&self, at: &Attachment, block: u64) -> Result<BackupAnswer<Block>> {
         if let Some(content) = self.cached(block) {
             return Ok(BackupAnswer::Held(content));
         }
@@ -177,11 +155,7 @@ impl LazyBackup {
     }
 
     /// Like `block`, but does not slow down prefetching.
-    pub(crate) async fn fetch(
-        &self,
-        at: &Attachment,
-        block: u64,
-    ) -> Result<BackupAnswer<Block>, IoFailure> {
+    pub(crate) async fn fetch(&self, at: &Attachment, block: u64) -> Result<BackupAnswer<Block>> {
         let digest = match self.digest(at, block).await? {
             BackupAnswer::Held(Some(digest)) => digest,
             BackupAnswer::Held(None) => return Ok(BackupAnswer::Held(None)),
@@ -214,24 +188,18 @@ impl LazyBackup {
         &self,
         at: &Attachment,
         block: u64,
-    ) -> Result<BackupAnswer<bool>, IoFailure> {
+    ) -> Result<BackupAnswer<bool>> {
         Ok(match self.digest(at, block).await? {
             BackupAnswer::Held(digest) => BackupAnswer::Held(digest.is_some()),
             BackupAnswer::Complete => BackupAnswer::Complete,
         })
     }
 
-    async fn digest(
-        &self,
-        at: &Attachment,
-        block: u64,
-    ) -> Result<BackupAnswer<BlockDigest>, IoFailure> {
-        match self.source.known_digest(block) {
-            Some(digest) => Ok(BackupAnswer::Held(digest)),
-            None => {
-                self.patiently(at, block, |source| async move { source.digest(block).await }).await
-            }
+    async fn digest(&self, at: &Attachment, block: u64) -> Result<BackupAnswer<BlockDigest>> {
+        if let Some(digest) = self.source.known_digest(block) {
+            return Ok(BackupAnswer::Held(digest));
         }
+        self.patiently(at, block, |source| async move { source.digest(block).await }).await
     }
 
     /// The blocks of the boot profile, in order. Empty if the profile cannot be read.
@@ -248,7 +216,7 @@ impl LazyBackup {
         at: &Attachment,
         block: u64,
         ask: impl Fn(Arc<dyn BackupSource>) -> F,
-    ) -> Result<BackupAnswer<T>, IoFailure>
+    ) -> Result<BackupAnswer<T>>
     where
         T: Send + 'static,
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
@@ -259,7 +227,7 @@ impl LazyBackup {
             if self.is_complete() {
                 return Ok(BackupAnswer::Complete);
             }
-            let mut work = OwnedTask(self.control.spawn(ask(self.source.clone())));
+            let mut work = AbortOnDrop(self.control.spawn(ask(self.source.clone())));
             let done = tokio::select! {
                 biased;
                 done = &mut work.0 => done,
@@ -287,10 +255,7 @@ impl LazyBackup {
             if is_damaged && standing == RestoreStatus::OnBackup {
                 let why: &dyn std::error::Error = &error;
                 tracing::error!(target: "datapath", repository, backup, block, error = why, "the backup below the volume is damaged");
-                return Err(IoFailure {
-                    kind: IoErrorKind::Corrupt,
-                    source: Some(Box::new(error)),
-                });
+                return Err(IoFailure::caused(IoErrorKind::Corrupt, error));
             }
             if failures.is_multiple_of(LOG_EVERY) {
                 let why: &dyn std::error::Error = &error;
@@ -303,7 +268,7 @@ impl LazyBackup {
     }
 
     /// Waits until the MDS says that the layer is complete.
-    async fn until_complete(&self, at: &Attachment) -> Result<(), IoFailure> {
+    async fn until_complete(&self, at: &Attachment) -> Result<()> {
         loop {
             tokio::time::sleep(LAZY_ASK_EVERY).await;
             if self.standing(at, clock::now() - LAZY_ASK_EVERY).await? == RestoreStatus::Complete {
@@ -313,7 +278,7 @@ impl LazyBackup {
     }
 
     /// The layer's state at `since` or later. Concurrent callers share one MDS query.
-    async fn standing(&self, at: &Attachment, since: Instant) -> Result<RestoreStatus, IoFailure> {
+    async fn standing(&self, at: &Attachment, since: Instant) -> Result<RestoreStatus> {
         let answer = async {
             let mut asked = self.asked.lock().await;
             if self.is_complete() {
@@ -334,38 +299,25 @@ impl LazyBackup {
     }
 
     /// Asks the MDS for the backup record and, if that is gone, whether our layer still exists.
-    async fn ask(&self, at: &Attachment) -> Result<RestoreStatus, IoFailure> {
+    async fn ask(&self, at: &Attachment) -> Result<RestoreStatus> {
         let mds = &at.cluster.mds;
         let bottom = self.parent.layer.0;
-        let list = match mds
-            .list_backup_parents(ListBackupParentsRequest { after: bottom - 1 })
-            .await
-        {
+        let request = ListBackupParentsRequest { after: bottom - 1 };
+        let list = match mds.list_backup_parents(request).await {
             Ok(list) => list,
             Err(error) => {
                 tracing::debug!(target: "controlpath", layer = bottom, %error, "ask whether the volume stands on its backup");
-                return Ok(if error.kind.passes() {
-                    RestoreStatus::Unknown
-                } else {
-                    RestoreStatus::OnBackup
-                });
+                let passes = error.kind.passes();
+                return Ok(if passes { RestoreStatus::Unknown } else { RestoreStatus::OnBackup });
             }
         };
         if list.parents.iter().any(|parent| parent.layer == bottom) {
             return Ok(RestoreStatus::OnBackup);
         }
         let (layer, volume, epoch) = (at.info.layer.0, at.info.volume.0, at.info.epoch.0);
-        match mds
-            .get_layout(GetLayoutRequest {
-                layer,
-                first: 0,
-                count: 1,
-                volume,
-                epoch,
-                live: at.layout.is_live(),
-            })
-            .await
-        {
+        let live = at.layout.is_live();
+        let request = GetLayoutRequest { layer, first: 0, count: 1, volume, epoch, live };
+        match mds.get_layout(request).await {
             Ok(_) => Ok(RestoreStatus::Complete),
             Err(error) => at.judge_mds(error).map(|()| RestoreStatus::Unknown),
         }
@@ -376,13 +328,13 @@ impl LazyBackup {
         if self.claim(block) && self.offers.try_send(block).is_err() {
             self.disclaim(block);
         }
-        let follows = block > 0 && lock(&self.offered).contains(&(block - 1));
+        let follows = block > 0 && self.offered.lock().contains(&(block - 1));
         self.ahead.note(block, follows);
     }
 
     /// Claims a block for pasting. Returns false if it is already claimed.
     pub(crate) fn claim(&self, block: u64) -> bool {
-        let mut offered = lock(&self.offered);
+        let mut offered = self.offered.lock();
         if offered.len() >= LAZY_OFFERS_REMEMBERED {
             offered.clear();
         }
@@ -391,7 +343,7 @@ impl LazyBackup {
 
     /// Releases the claim on a block that was not pasted.
     pub(crate) fn disclaim(&self, block: u64) {
-        lock(&self.offered).remove(&block);
+        self.offered.lock().remove(&block);
     }
 }
 

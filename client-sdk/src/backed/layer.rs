@@ -83,17 +83,14 @@ impl BackupLayer {
     /// `Gone` if the layer no longer exists; `TimedOut` according to the cluster's policy.
     pub async fn lacking(&self, block: u64) -> Result<Vec<u64>, IoError> {
         let blocks = self.neighbours(block);
-        let present = self.present(chunk_at(self.parent.block_start(blocks.start))).await?;
-        Ok(blocks.filter(|block| !is_present(&self.parent, &present, *block)).collect())
-    }
-
-    async fn present(&self, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {
-        match self.present_at(&self.first, chunk).await {
-            Err(error) if error.kind == IoErrorKind::Gone => {
-                self.present_at(&self.base, chunk).await
+        let chunk = chunk_at(self.parent.block_start(blocks.start));
+        let present = match self.present_at(&self.first, chunk).await {
+            Err(gone) if gone.kind == IoErrorKind::Gone => {
+                self.present_at(&self.base, chunk).await?
             }
-            other => other,
-        }
+            other => other?,
+        };
+        Ok(blocks.filter(|block| !is_present(&self.parent, &present, *block)).collect())
     }
 
     async fn present_at(&self, at: &Attachment, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {

@@ -13,7 +13,7 @@ use crate::attachment::Attachment;
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
 use crate::backed::layer::is_present;
-use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::attempt::{DataPath, Result};
 use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
 use crate::path::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
@@ -22,9 +22,10 @@ use ogee_common::limits::{
     LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
     LAZY_PASTE_TIMEOUT, LAZY_PASTES_PARALLEL,
 };
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::{Notify, mpsc};
 
 /// Hints from a volume's reads to its prefetch task.
@@ -56,7 +57,7 @@ impl PrefetchHints {
     pub(crate) fn note(&self, block: u64, follows: bool) {
         let neighbours = if follows { LAZY_NEAR_SEQUENTIAL } else { 1 };
         {
-            let mut near = self.near.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut near = self.near.lock();
             (1..=neighbours).rev().for_each(|distance| near.push_front(block + distance));
             near.truncate(LAZY_NEAR_MAX);
         }
@@ -69,7 +70,7 @@ impl PrefetchHints {
     }
 
     fn next(&self) -> Option<u64> {
-        self.near.lock().unwrap_or_else(PoisonError::into_inner).pop_front()
+        self.near.lock().pop_front()
     }
 
     /// The current limit on blocks in flight.
@@ -107,31 +108,24 @@ async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &ClientSession, 
     if block >= lazy.parent.blocks() || !lazy.claim(block) {
         return;
     }
-    let filled = tokio::time::timeout(
-        LAZY_PASTE_TIMEOUT,
-        Box::pin(fill(DataPath { at: &at, session }, lazy, block)),
-    );
-    if !matches!(filled.await, Ok(Ok(()))) {
+    let filled = Box::pin(fill(DataPath { at: &at, session }, lazy, block));
+    if !matches!(tokio::time::timeout(LAZY_PASTE_TIMEOUT, filled).await, Ok(Ok(()))) {
         lazy.disclaim(block);
         tracing::debug!(target: "datapath", block, "a block was not fetched ahead");
     }
 }
 
-async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<(), IoFailure> {
+async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<()> {
     let chunk = chunk_at(lazy.parent.block_start(block));
     let Some(copyset) = path.copyset(chunk, Unplaced::Fine).await? else { return Ok(()) };
     let map = path.page_map(copyset, chunk, None).await?;
     if is_present(&lazy.parent, &map.data.union(&map.zero), block) {
         return Ok(());
     }
-    match lazy.fetch(path.at, block).await? {
-        BackupAnswer::Held(Some(content)) => {
-            BackedDevice { plain: path, backup: lazy }
-                .paste(copyset, (block, &content), |_| true)
-                .await
-        }
-        BackupAnswer::Held(None) | BackupAnswer::Complete => Ok(()),
-    }
+    let BackupAnswer::Held(Some(content)) = lazy.fetch(path.at, block).await? else {
+        return Ok(());
+    };
+    BackedDevice { plain: path, backup: lazy }.paste(copyset, (block, &content), |_| true).await
 }
 
 /// Pastes the blocks that reads have offered, while the volume is open.

@@ -4,9 +4,9 @@
 //! reached, and an atomic load afterwards. The limit bounds the memory. Each page is recorded once.
 
 use ogee_common::limits::PAGE_BYTES;
+use parking_lot::Mutex;
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// Pages that were first read one after the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl ProfileRecorder {
             return;
         }
         let page = u64::from(PAGE_BYTES);
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         for page in offset / page..(offset + u64::from(len)).div_ceil(page) {
             if seen.pages.len() >= self.limit_pages {
                 self.is_full.store(true, Ordering::Relaxed);
@@ -61,7 +61,7 @@ impl ProfileRecorder {
 
     /// The pages read so far, in order.
     pub(crate) fn runs(&self) -> Vec<PageRun> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner).runs.clone()
+        self.seen.lock().runs.clone()
     }
 }
 

@@ -95,7 +95,6 @@ pub struct BackupError {
     /// Whether a retry may help.
     pub kind: BackupErrorKind,
     /// The cause.
-    #[source]
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 

@@ -15,11 +15,11 @@ use crate::attachment::Attachment;
 use crate::limits::token_bucket::{Lane, ThrottleQueues};
 use ogee_common::clock::{self, Instant};
 use ogee_common::qos::VolumeLimits;
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -27,7 +27,7 @@ use tokio::sync::Notify;
 /// Collected under the lock and woken after it is released.
 type Wakers = SmallVec<[Waker; 16]>;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ThrottleState {
     lines: ThrottleQueues<Option<Waker>>,
     closed: bool,
@@ -51,29 +51,25 @@ impl Default for Throttle {
             active: AtomicBool::new(false),
             timed: AtomicBool::new(false),
             start: clock::now(),
-            state: Mutex::new(ThrottleState { lines: ThrottleQueues::new(), closed: false }),
+            state: Mutex::default(),
             timer: Arc::default(),
         }
     }
 }
 
 impl Throttle {
-    fn state(&self) -> MutexGuard<'_, ThrottleState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn now(&self) -> Duration {
         clock::now().saturating_duration_since(self.start)
     }
 
     pub(crate) fn limits(&self) -> VolumeLimits {
-        self.state().lines.limits()
+        self.state.lock().lines.limits()
     }
 
     /// Sets the limits and wakes IOs that may now pass. If true, the caller must start [`run`].
     #[must_use]
     pub(crate) fn set(&self, limits: VolumeLimits) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.closed || state.lines.limits() == limits {
             return false;
         }
@@ -86,7 +82,7 @@ impl Throttle {
 
     /// Removes the limits permanently.
     pub(crate) fn close(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.closed = true;
         state.lines.set(self.now(), VolumeLimits::NONE);
         self.active.store(false, Ordering::Relaxed);
@@ -107,7 +103,7 @@ impl Throttle {
     /// Queues an IO. Returns its number if it must wait, or `None` if it has passed.
     fn ask(&self, lane: Lane, bytes: u64) -> Option<u64> {
         let mut wakers = Wakers::new();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let number = state.lines.join(lane, bytes);
         // Admit other IOs too, since the timer may be late.
         state.lines.advance(self.now(), |waker| wakers.extend(waker));
@@ -135,8 +131,8 @@ impl Throttle {
 pub(crate) async fn run(at: Weak<Attachment>) {
     loop {
         let Some(strong) = at.upgrade() else { return };
-        let (due, timer) =
-            (strong.throttle.advance(strong.throttle.state()), strong.throttle.timer.clone());
+        let due = strong.throttle.advance(strong.throttle.state.lock());
+        let timer = strong.throttle.timer.clone();
         drop(strong);
         match due {
             // After either a timeout or a notification, an IO may be due.
@@ -158,7 +154,7 @@ impl Future for ThrottleWait<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let throttle = self.throttle;
-        let mut state = throttle.state();
+        let mut state = throttle.state.lock();
         match state.lines.waker(self.lane, self.number) {
             Some(slot) => {
                 if slot.as_ref().is_none_or(|waker| !waker.will_wake(cx.waker())) {
@@ -178,7 +174,7 @@ impl Future for ThrottleWait<'_> {
 impl Drop for ThrottleWait<'_> {
     fn drop(&mut self) {
         if !self.passed {
-            let mut state = self.throttle.state();
+            let mut state = self.throttle.state.lock();
             state.lines.leave(self.lane, self.number);
             self.throttle.advance(state);
             self.throttle.timer.notify_one();

@@ -143,14 +143,15 @@ struct QueuedIo<W> {
 }
 
 /// The entry at position `i` has the number `first + i`. All lower numbers have passed.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct LaneQueue<W> {
     first: u64,
     queue: VecDeque<QueuedIo<W>>,
 }
 
-/// A volume's limits and the IOs that wait for them. `W` is the waker type.
-#[derive(Debug)]
+/// A volume's limits and the IOs that wait for them. `W` is the waker type. It starts empty and
+/// unlimited. Times are durations since an origin that the caller chooses.
+#[derive(Debug, Default)]
 pub(crate) struct ThrottleQueues<W> {
     limits: VolumeLimits,
     meters: [Option<Meter>; LimitKind::ALL.len()],
@@ -160,19 +161,6 @@ pub(crate) struct ThrottleQueues<W> {
 }
 
 impl<W: Default> ThrottleQueues<W> {
-    /// Starts empty and unlimited. Times are durations since an origin that the caller chooses.
-    pub(crate) fn new() -> Self {
-        let line = || LaneQueue { first: 0, queue: VecDeque::new() };
-        let meters = [None; LimitKind::ALL.len()];
-        Self {
-            limits: VolumeLimits::NONE,
-            meters,
-            lines: [line(), line()],
-            arrivals: 0,
-            now: Duration::ZERO,
-        }
-    }
-
     pub(crate) fn limits(&self) -> VolumeLimits {
         self.limits
     }
@@ -256,11 +244,9 @@ impl<W: Default> ThrottleQueues<W> {
     fn gain(&mut self, now: Duration) {
         let elapsed = now.saturating_sub(self.now);
         self.now = self.now.max(now);
-        self.meters
-            .iter_mut()
-            .flatten()
-            .flat_map(Meter::buckets)
-            .for_each(|bucket| bucket.gain(elapsed));
+        for bucket in self.meters.iter_mut().flatten().flat_map(Meter::buckets) {
+            bucket.gain(elapsed);
+        }
     }
 
     /// Arrival number and size of the first IO in the lane that was not cancelled.

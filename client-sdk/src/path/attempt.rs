@@ -19,6 +19,7 @@ use crate::path::session::{ClientSession, Connection};
 use crate::path::verdict::{AttemptVerdict, judge, settle};
 use crate::stats::bump;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::{ChunkSpan, page_fragments};
@@ -33,9 +34,7 @@ use ogee_proto::data::{
 use ogee_proto::mds::RequestTimes;
 use smallvec::SmallVec;
 use std::error::Error;
-use std::future::Future;
 use std::ops::Range;
-use std::pin::Pin;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -49,7 +48,13 @@ pub(crate) struct IoFailure {
     pub(crate) source: Option<Box<dyn Error + Send + Sync>>,
 }
 
+pub(crate) type Result<T, E = IoFailure> = std::result::Result<T, E>;
+
 impl IoFailure {
+    pub(crate) fn caused(kind: IoErrorKind, source: impl Error + Send + Sync + 'static) -> Self {
+        Self { kind, source: Some(Box::new(source)) }
+    }
+
     /// The error of the whole IO, which is `verb` on `len` bytes at `offset`.
     pub(crate) fn during(self, verb: &'static str, offset: u64, len: u64) -> IoError {
         IoError { kind: self.kind, verb, offset, len, source: self.source }
@@ -183,7 +188,7 @@ impl<'a> DataPath<'a> {
         &self,
         request: &mut Request,
         mut account: Option<&mut UnsettledAttempts<'_>>,
-    ) -> Result<RequestOutcome, IoFailure> {
+    ) -> Result<RequestOutcome> {
         let timing = &self.at.cluster.config.timing;
         let mut pauses = RetryBackoff {
             next: timing.backoff_min,
@@ -236,7 +241,7 @@ impl<'a> DataPath<'a> {
                 && let Some(frame) = &sent.answer
                 && let Some(outcome) = verified(request, frame)
             {
-                self.count(request, &sent.target, frame, began..sent_at);
+                self.count(request.copyset, sent.target.chunkserver, frame, began..sent_at);
                 return Ok(outcome);
             }
             bump(&self.at.stats.retries);
@@ -245,18 +250,12 @@ impl<'a> DataPath<'a> {
     }
 
     /// Records where the time of a successful request went. `retries` ends with its last attempt.
-    fn count(
-        &self,
-        request: &Request,
-        target: &LeaderTarget,
-        reply: &Frame,
-        retries: Range<Instant>,
-    ) {
+    fn count(&self, copyset: CopysetId, to: ChunkserverId, reply: &Frame, retries: Range<Instant>) {
         let round_trip = clock::micros(retries.end.elapsed());
         let server = reply.header.service.micros().map_or(round_trip, |n| n.min(round_trip));
         let times = RequestTimes {
-            copyset: request.copyset.0,
-            chunkserver: target.chunkserver.0,
+            copyset: copyset.0,
+            chunkserver: to.0,
             transit_micros: round_trip - server,
             retry_micros: clock::micros(retries.end - retries.start),
             ..RequestTimes::default()
@@ -271,7 +270,7 @@ impl<'a> DataPath<'a> {
     }
 
     /// Raises the copyset's fence if necessary and returns its round, or 0 if no fence is needed.
-    async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64, IoFailure> {
+    async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64> {
         if self.at.is_read_only()
             || matches!(request.action, CopysetAction::Open | CopysetAction::Paste { .. })
         {
@@ -284,11 +283,7 @@ impl<'a> DataPath<'a> {
     }
 
     /// Raises a copyset's fence once for all waiters. Boxed because it is rare and recursive.
-    fn open(
-        &self,
-        copyset: CopysetId,
-        floor: VolumeSeq,
-    ) -> Pin<Box<dyn Future<Output = Result<u64, IoFailure>> + Send + 'a>> {
+    fn open(&self, copyset: CopysetId, floor: VolumeSeq) -> BoxFuture<'a, Result<u64>> {
         let path = *self;
         Box::pin(async move {
             let fence = path.at.fences.of(copyset);
@@ -362,17 +357,9 @@ impl<'a> DataPath<'a> {
         target: &LeaderTarget,
         seq: VolumeSeq,
     ) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
-        let (info, span) = (&self.at.info, &request.span);
-        let at = LayerHead {
-            copyset: request.copyset,
-            chunk: span.chunk,
-            layer: info.layer,
-            seq,
-            epoch: info.epoch,
-            term: target.term,
-            offset: span.offset,
-            len: span.len,
-        };
+        let Request { copyset, span: ChunkSpan { chunk, offset, len, .. }, .. } = *request;
+        let (layer, epoch, term) = (self.at.info.layer, self.at.info.epoch, target.term);
+        let at = LayerHead { copyset, chunk, layer, seq, epoch, term, offset, len };
         let none = SmallVec::new();
         let chain = || if self.at.is_read_only() { self.at.chain.clone() } else { Vec::new() };
         match &request.action {
@@ -381,12 +368,7 @@ impl<'a> DataPath<'a> {
                 (Opcode::Read, ReadHead { at, tells_missing, chain: chain() }.encode(), none)
             }
             CopysetAction::Paste { layer, pages, data } => {
-                let head = PasteHead {
-                    copyset: request.copyset,
-                    layer: *layer,
-                    chunk: span.chunk,
-                    pages: (**pages).clone(),
-                };
+                let head = PasteHead { copyset, layer: *layer, chunk, pages: (**pages).clone() };
                 (Opcode::Paste, head.encode(), smallvec::smallvec![data.clone()])
             }
             CopysetAction::Present => {
@@ -404,14 +386,9 @@ impl<'a> DataPath<'a> {
                 (Opcode::Write, head.encode(), smallvec::smallvec![data.clone()])
             }
             CopysetAction::Open => {
-                let (copyset, layer, epoch, term) =
-                    (request.copyset, info.layer, info.epoch, target.term);
                 let chain = self.at.chain.clone();
-                (
-                    Opcode::OpenLayer,
-                    OpenLayerHead { copyset, layer, epoch, seq, term, chain }.encode(),
-                    none,
-                )
+                let head = OpenLayerHead { copyset, layer, epoch, seq, term, chain };
+                (Opcode::OpenLayer, head.encode(), none)
             }
         }
     }
@@ -423,7 +400,7 @@ impl<'a> DataPath<'a> {
         sent: &SentAttempt,
         next: AttemptVerdict,
         pauses: &mut RetryBackoff,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let (at, copyset) = (self.at, request.copyset);
         let routes = &at.cluster.routes;
         match next {
@@ -503,21 +480,20 @@ fn failure(request: &Request, sent: &SentAttempt, kind: IoErrorKind) -> IoFailur
         (_, Status::Ok) => "with data that does not match its checksums".to_owned(),
         _ => String::new(),
     };
-    IoFailure {
-        kind,
-        source: Some(Box::new(ReplyError { copyset: request.copyset, status, note })),
-    }
+    IoFailure::caused(kind, ReplyError { copyset: request.copyset, status, note })
 }
 
 /// Decodes a successful reply. Returns `None` if it is malformed or fails its checksums.
 fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcome> {
     match request.action {
-        CopysetAction::Read => read_data(request, frame, &ReadReply::decode(frame.head()).ok()?)
-            .map(RequestOutcome::Read),
+        CopysetAction::Read => {
+            read_data(request, frame, &ReadReply::decode(frame.head()).ok()?.crcs)
+                .map(RequestOutcome::Read)
+        }
         CopysetAction::ReadThin => {
             let ThinReply { read, missing } = ThinReply::decode(frame.head()).ok()?;
             let pages = page_fragments(request.span.offset, request.span.len as usize).count();
-            let piece = read_data(request, frame, &read).filter(|_| missing.len() == pages)?;
+            let piece = read_data(request, frame, &read.crcs).filter(|_| missing.len() == pages)?;
             Some(RequestOutcome::Thin(piece, missing))
         }
         CopysetAction::PageMap(_) | CopysetAction::Present => PageMapReply::decode(frame.head())
@@ -527,11 +503,7 @@ fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcome> {
     }
 }
 
-fn read_data(
-    request: &Request,
-    frame: &Frame,
-    ReadReply { crcs }: &ReadReply,
-) -> Option<ReadPiece> {
+fn read_data(request: &Request, frame: &Frame, crcs: &[u32]) -> Option<ReadPiece> {
     let data = frame.payload();
     if crcs.is_empty() && data.is_empty() {
         return Some(ReadPiece::Zeros(request.span.len));

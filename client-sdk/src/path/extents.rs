@@ -6,7 +6,7 @@
 //! while the first extent continues, so a short first extent costs one or two queries.
 
 use crate::block_device::{Extent, ExtentKind, Moment};
-use crate::path::attempt::IoFailure;
+use crate::path::attempt::{IoFailure, Result};
 use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
@@ -54,7 +54,7 @@ pub(crate) async fn extents(
     offset: u64,
     len: u64,
     since: Option<Moment>,
-) -> Result<Vec<Extent>, IoFailure> {
+) -> Result<Vec<Extent>> {
     let plain = device.plain();
     let since = since.filter(|moment| plain.at.can_compare(*moment));
     let mut runs = ExtentList::default();

@@ -11,9 +11,10 @@
 //! bypassed this client (`gate.rs` explains why).
 
 use ogee_common::id::{CopysetId, VolumeSeq};
+use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::MutexGuard;
 
 /// One copyset's fence.
@@ -63,7 +64,7 @@ pub(crate) struct FenceTable(Mutex<HashMap<CopysetId, Arc<Fence>>>);
 
 impl FenceTable {
     pub(crate) fn of(&self, copyset: CopysetId) -> Arc<Fence> {
-        let mut map = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut map = self.0.lock();
         map.entry(copyset).or_default().clone()
     }
 }

@@ -34,9 +34,9 @@
 use crate::block_device::IoErrorKind;
 use ogee_common::id::VolumeSeq;
 use ogee_common::sim::{self, Canary};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// The normal value of `Gate::life`, the lifecycle state of the attach.
@@ -104,10 +104,6 @@ impl Gate {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, GateState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The seq that a write sent now carries.
     pub(crate) fn seq(&self) -> VolumeSeq {
         VolumeSeq(self.seq.load(Ordering::SeqCst))
@@ -131,7 +127,7 @@ impl Gate {
 
     /// Whether an abandoned write may still land with the current seq.
     pub(crate) fn has_strays(&self) -> bool {
-        self.state().abandoned >= self.seq()
+        self.state.lock().abandoned >= self.seq()
     }
 
     /// Whether IO that has started may go on.
@@ -178,7 +174,7 @@ impl Gate {
     }
 
     fn try_enter_write(&self) -> Result<Option<WriteTicket<'_>>, IoErrorKind> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Under the lock, so that a drain that began after `close` misses no write.
         self.check_new()?;
         if state.hold.is_some() {
@@ -200,7 +196,7 @@ impl Gate {
     /// Waits until every write that entered before the call has ended.
     pub(crate) async fn settle(&self) -> Result<(), IoErrorKind> {
         self.check_new()?;
-        let before = self.state().next;
+        let before = self.state.lock().next;
         self.wait(|state| {
             state.inflight.first().is_none_or(|first| *first >= before).then_some(())
         })
@@ -225,7 +221,7 @@ impl Gate {
 
     /// Pauses new writes. Replaces any current hold.
     pub(crate) fn hold(&self, token: u64) {
-        self.state().hold = Some(Hold { token, acknowledged: false });
+        self.state.lock().hold = Some(Hold { token, acknowledged: false });
         self.changed.notify_waiters();
     }
 
@@ -253,7 +249,7 @@ impl Gate {
 
     /// Records that the MDS refused the acknowledgement of `token` and does not rely on the hold.
     pub(crate) fn ack_refused(&self, token: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(hold) = state.hold.as_mut().filter(|h| h.token == token) {
             hold.acknowledged = false;
         }
@@ -261,7 +257,7 @@ impl Gate {
 
     /// Releases the hold `token` unless it was acknowledged. Returns whether it is still active.
     pub(crate) fn release_unacknowledged(&self, token: u64) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match state.hold {
             Some(hold) if hold.token == token && hold.acknowledged => true,
             Some(hold) if hold.token == token => {
@@ -276,7 +272,7 @@ impl Gate {
 
     /// Applies the state from the MDS: writes carry `seq` from now on, and any hold ends.
     pub(crate) fn release(&self, seq: VolumeSeq) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Before the hold ends, so that no write enters with the old seq.
         if state.hold.is_some_and(|hold| hold.acknowledged) {
             // No write is in flight, so the floor can stay.
@@ -295,7 +291,7 @@ impl Gate {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if let Some(result) = ready(&mut state) {
                     drop(state);
                     return result;
@@ -319,7 +315,7 @@ struct GateWaiter<'a> {
 impl Drop for GateWaiter<'_> {
     fn drop(&mut self) {
         if self.counted {
-            self.gate.state().watchers -= 1;
+            self.gate.state.lock().watchers -= 1;
         }
     }
 }
@@ -349,7 +345,7 @@ impl WriteTicket<'_> {
 
 impl Drop for WriteTicket<'_> {
     fn drop(&mut self) {
-        let mut state = self.gate.state();
+        let mut state = self.gate.state.lock();
         state.inflight.remove(&self.number);
         let wake = state.watchers > 0;
         drop(state);
@@ -412,7 +408,7 @@ impl UnsettledAttempts<'_> {
 impl Drop for UnsettledAttempts<'_> {
     fn drop(&mut self) {
         if self.seq.0 != 0 {
-            let mut state = self.gate.state();
+            let mut state = self.gate.state.lock();
             state.abandoned = state.abandoned.max(self.seq);
         }
     }

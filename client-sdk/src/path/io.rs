@@ -10,7 +10,7 @@ use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, Moment, ReadData, ReadPiece};
 use crate::cluster::NoSpacePolicy;
 use crate::mds_client::MdsCallError;
-use crate::path::attempt::{CopysetAction, DataPath, IoFailure, Request};
+use crate::path::attempt::{CopysetAction, DataPath, IoFailure, Request, Result};
 use crate::path::gate::WriteTicket;
 use crate::path::layout::LayoutLookup;
 use bytes::Bytes;
@@ -27,7 +27,6 @@ use ogee_proto::MdsErrorKind;
 use ogee_proto::data::PageMapReply;
 use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
-use std::future::Future;
 use std::time::Duration;
 
 /// Checks that an IO is sector-aligned, inside the device and at most `len_max` bytes long.
@@ -90,15 +89,11 @@ pub(crate) trait ChunkDevice: Sync {
 }
 
 /// The future of a [`ChunkDevice`]'s IO.
-pub(crate) trait SpanIo<T>: Future<Output = Result<T, IoFailure>> + Send {}
-impl<T, F: Future<Output = Result<T, IoFailure>> + Send> SpanIo<T> for F {}
+pub(crate) trait SpanIo<T>: Future<Output = Result<T>> + Send {}
+impl<T, F: Future<Output = Result<T>> + Send> SpanIo<T> for F {}
 
 /// Reads a validated range.
-pub(crate) async fn read(
-    device: &impl ChunkDevice,
-    offset: u64,
-    len: u32,
-) -> Result<ReadData, IoFailure> {
+pub(crate) async fn read(device: &impl ChunkDevice, offset: u64, len: u32) -> Result<ReadData> {
     let part = |span: ChunkSpan| async move {
         match device.plain().copyset(span.chunk, Unplaced::Fine).await? {
             Some(copyset) => device.read_span(copyset, span).await,
@@ -129,7 +124,7 @@ pub(crate) async fn write(
     ticket: &WriteTicket<'_>,
     offset: u64,
     data: Bytes,
-) -> Result<(), IoFailure> {
+) -> Result<()> {
     let part = |span: ChunkSpan, data: Bytes| async move {
         let copyset = device.plain().place(span.chunk).await?;
         device.write_span(ticket, copyset, span, data).await
@@ -161,7 +156,7 @@ pub(crate) async fn zero(
     ticket: &WriteTicket<'_>,
     offset: u64,
     len: u64,
-) -> Result<(), IoFailure> {
+) -> Result<()> {
     let plain = device.plain();
     let part = |span: ChunkSpan| async move {
         device.zero_span(ticket, plain.place(span.chunk).await?, span).await
@@ -208,7 +203,7 @@ impl ChunkDevice for DataPath<'_> {
         *self
     }
 
-    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece, IoFailure> {
+    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
         let _in_flight = self.session.admit(span.len).await;
         let mut request = Request { copyset, span, action: CopysetAction::Read };
         Ok(self.run(&mut request, None).await?.into_piece(span.len))
@@ -220,7 +215,7 @@ impl ChunkDevice for DataPath<'_> {
         copyset: CopysetId,
         span: ChunkSpan,
         data: Bytes,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let _in_flight = self.session.admit(span.len).await;
         let mut request =
             Request { copyset, span, action: CopysetAction::write(span.offset, data) };
@@ -232,7 +227,7 @@ impl ChunkDevice for DataPath<'_> {
         ticket: &WriteTicket<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         self.send_zero(ticket, copyset, span, false).await
     }
 
@@ -241,7 +236,7 @@ impl ChunkDevice for DataPath<'_> {
         copyset: CopysetId,
         chunk: ChunkIndex,
         since: Option<Moment>,
-    ) -> Result<PageMapReply, IoFailure> {
+    ) -> Result<PageMapReply> {
         let map = self.ask_pages(copyset, chunk, CopysetAction::PageMap(since)).await?;
         Ok(map.unwrap_or_else(PageMapReply::unknown))
     }
@@ -249,27 +244,20 @@ impl ChunkDevice for DataPath<'_> {
 
 impl DataPath<'_> {
     /// The copyset of a chunk that is about to be changed. Places its segment if necessary.
-    async fn place(self, chunk: ChunkIndex) -> Result<CopysetId, IoFailure> {
+    async fn place(self, chunk: ChunkIndex) -> Result<CopysetId> {
         self.copyset(chunk, Unplaced::Place).await?.ok_or_else(|| IoErrorKind::ReadOnly.into())
     }
 
     /// Fetches up to `count` segments from `first` and confirms that this client is still the
     /// writer. Retries until the MDS replies. Returns the exclusive end of the fetched range.
-    async fn confirm_layout(
-        &self,
-        first: SegmentIndex,
-        count: u32,
-    ) -> Result<SegmentIndex, IoFailure> {
+    async fn confirm_layout(&self, first: SegmentIndex, count: u32) -> Result<SegmentIndex> {
         let at = self.at;
         let behind = SegmentIndex(first.0 + count.min(LAYOUT_PREFETCH_SEGMENTS));
         let mut pause = at.cluster.config.timing.backoff_min;
         loop {
             at.gate.check()?;
-            match at
-                .layout
-                .confirm(&at.cluster.mds, at.info.volume, at.info.epoch, first.0..behind.0)
-                .await
-            {
+            let range = first.0..behind.0;
+            match at.layout.confirm(&at.cluster.mds, at.info.volume, at.info.epoch, range).await {
                 Ok(copysets) => {
                     at.learn_replicas(&copysets).await;
                     return Ok(behind);
@@ -284,7 +272,7 @@ impl DataPath<'_> {
         &self,
         chunk: ChunkIndex,
         unplaced: Unplaced,
-    ) -> Result<Option<CopysetId>, IoFailure> {
+    ) -> Result<Option<CopysetId>> {
         match (self.at.layout.lookup(chunk), unplaced) {
             (LayoutLookup::At(copyset), _) => Ok(Some(copyset)),
             (LayoutLookup::Unplaced, Unplaced::Fine) => Ok(None),
@@ -298,7 +286,7 @@ impl DataPath<'_> {
         &self,
         chunk: ChunkIndex,
         unplaced: Unplaced,
-    ) -> Result<Option<CopysetId>, IoFailure> {
+    ) -> Result<Option<CopysetId>> {
         let at = self.at;
         let mut pause = at.cluster.config.timing.backoff_min;
         loop {
@@ -323,7 +311,7 @@ impl DataPath<'_> {
         &self,
         error: MdsCallError,
         pause: &mut Duration,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         self.at.judge_mds(error)?;
         tokio::time::sleep(rng::jitter(*pause)).await;
         *pause = (*pause * 2).min(self.at.cluster.config.timing.backoff_max);
@@ -334,7 +322,7 @@ impl DataPath<'_> {
 impl Attachment {
     /// Returns `Ok` if a failed MDS call may be retried, or else the error for the IO. Ends the
     /// attach if the refusal requires it.
-    pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<(), IoFailure> {
+    pub(crate) fn judge_mds(&self, error: MdsCallError) -> Result<()> {
         let kind = match error.kind {
             kind if kind.passes() => return Ok(()),
             MdsErrorKind::NoSpace if self.cluster.config.no_space == NoSpacePolicy::Wait => {
@@ -348,7 +336,7 @@ impl Attachment {
             MdsErrorKind::NotFound => self.lose(),
             _ => IoErrorKind::InvalidInput,
         };
-        Err(IoFailure { kind, source: Some(Box::new(error)) })
+        Err(IoFailure::caused(kind, error))
     }
 
     /// Asks the MDS for the replicas of copysets that are new to this process. A failure is

@@ -12,7 +12,7 @@
 //! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
 //! takes 256 bytes per GiB of volume.
 
-use crate::mds_client::{MdsCallError, MdsClient};
+use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::{segment_of, slot_in_segment};
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId};
@@ -21,8 +21,10 @@ use ogee_common::limits::{
 };
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds;
+use parking_lot::RwLock;
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The copysets of a segment's chunks.
@@ -76,7 +78,7 @@ impl LayoutCache {
     }
 
     pub(crate) fn lookup(&self, chunk: ChunkIndex) -> LayoutLookup {
-        let segments = self.segments.read().unwrap_or_else(PoisonError::into_inner);
+        let segments = self.segments.read();
         match segments.get(&segment_of(chunk).0) {
             Some(CachedSegment::Placed(placement)) => {
                 LayoutLookup::At(placement[slot_in_segment(chunk)])
@@ -91,14 +93,12 @@ impl LayoutCache {
     }
 
     /// Whether the whole range is known to be unplaced, and thus was never written.
-    pub(crate) fn is_unplaced(&self, bytes: std::ops::Range<u64>) -> bool {
+    pub(crate) fn is_unplaced(&self, bytes: Range<u64>) -> bool {
         let chunk_of = |byte: u64| u32::try_from(byte / u64::from(CHUNK_BYTES)).unwrap_or(u32::MAX);
         let (first, last) = (chunk_of(bytes.start), chunk_of(bytes.end.saturating_sub(1)));
         let step = CHUNKS_PER_SEGMENT as usize;
-        let in_segments = (first - first % CHUNKS_PER_SEGMENT..=last).step_by(step);
-        in_segments
-            .into_iter()
-            .all(|chunk| self.lookup(ChunkIndex(chunk)) == LayoutLookup::Unplaced)
+        let mut chunks = (first - first % CHUNKS_PER_SEGMENT..=last).step_by(step);
+        chunks.all(|chunk| self.lookup(ChunkIndex(chunk)) == LayoutLookup::Unplaced)
     }
 
     /// Fetches the segment of `chunk` and its neighbours, and returns their copysets. A malformed
@@ -107,7 +107,7 @@ impl LayoutCache {
         &self,
         mds: &MdsClient,
         chunk: ChunkIndex,
-    ) -> Result<Vec<CopysetId>, MdsCallError> {
+    ) -> MdsResult<Vec<CopysetId>> {
         let _one_at_a_time = self.asking.lock().await;
         if self.lookup(chunk) != LayoutLookup::Unknown {
             return Ok(Vec::new());
@@ -132,8 +132,8 @@ impl LayoutCache {
         mds: &MdsClient,
         volume: VolumeId,
         epoch: AttachEpoch,
-        range: std::ops::Range<u32>,
-    ) -> Result<Vec<CopysetId>, MdsCallError> {
+        range: Range<u32>,
+    ) -> MdsResult<Vec<CopysetId>> {
         let (first, count) = (range.start, range.end - range.start);
         let (layer, volume, epoch) = (self.layer.0, volume.0, epoch.0);
         let request = mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false };
@@ -144,7 +144,7 @@ impl LayoutCache {
         &self,
         mds: &MdsClient,
         request: mds::GetLayoutRequest,
-    ) -> Result<Vec<CopysetId>, MdsCallError> {
+    ) -> MdsResult<Vec<CopysetId>> {
         let range = request.first..request.first + request.count;
         let since = clock::now();
         let layout = mds.get_layout(request).await?;
@@ -158,20 +158,16 @@ impl LayoutCache {
     /// not copied.
     pub(crate) fn learn_from(&self, other: &Self) {
         if self.layer == other.layer {
-            let known = other.segments.read().unwrap_or_else(PoisonError::into_inner);
-            let placed = known.iter().filter_map(|(index, known)| match known {
-                CachedSegment::Placed(placement) => {
-                    Some((*index, CachedSegment::Placed(Arc::clone(placement))))
-                }
-                CachedSegment::Absent { .. } => None,
-            });
-            self.segments.write().unwrap_or_else(PoisonError::into_inner).extend(placed);
+            let known = other.segments.read();
+            let placed =
+                known.iter().filter(|(_, known)| matches!(known, CachedSegment::Placed(_)));
+            self.segments.write().extend(placed.map(|(index, known)| (*index, known.clone())));
         }
     }
 
     /// Up to `max` distinct copysets of the cached segments.
     pub(crate) fn copysets(&self, max: usize) -> Vec<CopysetId> {
-        let segments = self.segments.read().unwrap_or_else(PoisonError::into_inner);
+        let segments = self.segments.read();
         let mut found = BTreeSet::new();
         for known in segments.values() {
             if let CachedSegment::Placed(placement) = known {
@@ -182,8 +178,8 @@ impl LayoutCache {
     }
 
     /// Stores the reply to a query sent at `since`. Segments of `range` not in `placed` are absent.
-    fn merge(&self, range: std::ops::Range<u32>, placed: Vec<(u32, Placement)>, since: Instant) {
-        let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
+    fn merge(&self, range: Range<u32>, placed: Vec<(u32, Placement)>, since: Instant) {
+        let mut segments = self.segments.write();
         for index in range {
             // Keep a placement that was made while the query was in flight.
             if !matches!(segments.get(&index), Some(CachedSegment::Placed(_))) {
@@ -201,59 +197,44 @@ impl LayoutCache {
         volume: VolumeId,
         epoch: AttachEpoch,
         chunk: ChunkIndex,
-    ) -> Result<Vec<CopysetId>, MdsCallError> {
+    ) -> MdsResult<Vec<CopysetId>> {
         let _one_at_a_time = self.placing.lock().await;
         if matches!(self.lookup(chunk), LayoutLookup::At(_)) {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
-        let request = mds::AllocateSegmentRequest {
-            volume: volume.0,
-            epoch: epoch.0,
-            layer: self.layer.0,
-            index,
-        };
+        let (layer, volume, epoch) = (self.layer.0, volume.0, epoch.0);
+        let request = mds::AllocateSegmentRequest { volume, epoch, layer, index };
         let layout = mds.allocate_segment(request).await?;
         let placed = self.check(&layout, &(index..index + 1))?;
         let (_, placement) =
             placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;
         let copysets = placement.to_vec();
-        let mut segments = self.segments.write().unwrap_or_else(PoisonError::into_inner);
-        segments.insert(index, CachedSegment::Placed(placement));
+        self.segments.write().insert(index, CachedSegment::Placed(placement));
         Ok(copysets)
     }
 
     /// Validates a reply and returns its placements.
-    fn check(
-        &self,
-        layout: &mds::Layout,
-        range: &std::ops::Range<u32>,
-    ) -> Result<Vec<(u32, Placement)>, MdsCallError> {
+    fn check(&self, layout: &mds::Layout, range: &Range<u32>) -> MdsResult<Vec<(u32, Placement)>> {
         if layout.layer != self.layer.0 {
             return Err(malformed("another layer"));
         }
-        let placements =
-            layout.segments.iter().filter(|s| range.contains(&s.index)).map(|segment| {
-                let ids: Vec<CopysetId> =
-                    segment.copysets.iter().map(|id| CopysetId(*id)).collect();
-                let ids: [CopysetId; CHUNKS_PER_SEGMENT as usize] =
-                    ids.try_into().map_err(|_| malformed("a segment does not have 64 copysets"))?;
-                if ids.iter().any(|id| id.0 == 0) {
-                    return Err(malformed("copyset 0"));
-                }
-                Ok((segment.index, Arc::new(ids)))
-            });
-        placements.collect()
+        let placement = |segment: &mds::Segment| {
+            let ids: [u32; CHUNKS_PER_SEGMENT as usize] = segment.copysets[..]
+                .try_into()
+                .map_err(|_| malformed("a segment does not have 64 copysets"))?;
+            if ids.contains(&0) {
+                return Err(malformed("copyset 0"));
+            }
+            Ok((segment.index, Arc::new(ids.map(CopysetId))))
+        };
+        layout.segments.iter().filter(|s| range.contains(&s.index)).map(placement).collect()
     }
 }
 
 fn malformed(what: &str) -> MdsCallError {
-    MdsCallError {
-        kind: MdsErrorKind::InvalidArgument,
-        rpc: "get_layout",
-        message: format!("malformed layout: {what}"),
-        outcome_unknown: false,
-    }
+    let message = format!("malformed layout: {what}");
+    MdsCallError::new(MdsErrorKind::InvalidArgument, "get_layout", message)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! only missing pages and changes nothing else, so it needs no fence, no seq and no write ticket.
 
 use crate::block_device::ReadPiece;
-use crate::path::attempt::{CopysetAction, DataPath, IoFailure, Request, RequestOutcome};
+use crate::path::attempt::{CopysetAction, DataPath, Request, RequestOutcome, Result};
 use crate::path::gate::WriteTicket;
 use crate::path::io::chunk_at;
 use bytes::{Bytes, BytesMut};
@@ -53,7 +53,7 @@ impl DataPath<'_> {
         &self,
         copyset: CopysetId,
         span: ChunkSpan,
-    ) -> Result<(ReadPiece, Vec<bool>), IoFailure> {
+    ) -> Result<(ReadPiece, Vec<bool>)> {
         let _in_flight = self.session.admit(span.len).await;
         let mut request = Request { copyset, span, action: CopysetAction::ReadThin };
         Ok(match self.run(&mut request, None).await? {
@@ -69,7 +69,7 @@ impl DataPath<'_> {
         copyset: CopysetId,
         span: ChunkSpan,
         masks: bool,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let _in_flight = self.session.admit(0).await;
         let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
         self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
@@ -81,7 +81,7 @@ impl DataPath<'_> {
         copyset: CopysetId,
         layer: LayerId,
         Paste { chunk, pages, data }: Paste,
-    ) -> Result<(), IoFailure> {
+    ) -> Result<()> {
         let _in_flight = self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
         let action = CopysetAction::Paste { layer, pages: Box::new(pages), data };
         self.run(&mut Request { copyset, span: whole(chunk), action }, None).await.map(drop)
@@ -93,7 +93,7 @@ impl DataPath<'_> {
         copyset: CopysetId,
         chunk: ChunkIndex,
         action: CopysetAction,
-    ) -> Result<Option<PageMapReply>, IoFailure> {
+    ) -> Result<Option<PageMapReply>> {
         let _in_flight = self.session.admit(PAGE_MAP_BYTES).await;
         Ok(match self.run(&mut Request { copyset, span: whole(chunk), action }, None).await? {
             RequestOutcome::PageMap(map) => Some(*map),

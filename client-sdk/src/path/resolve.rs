@@ -115,9 +115,8 @@ async fn ask(
         }
     };
     let head = StatusHead { copyset }.encode();
-    match tokio::time::timeout(limit, connection.link.call(Opcode::Status, &head, SmallVec::new()))
-        .await
-    {
+    let reply = connection.link.call(Opcode::Status, &head, SmallVec::new());
+    match tokio::time::timeout(limit, reply).await {
         Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => {
             StatusReply::decode(frame.head()).ok().map(|reply| (replica.chunkserver, reply))
         }

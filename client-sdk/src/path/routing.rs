@@ -10,10 +10,10 @@
 
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// A replica of a copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,13 +61,9 @@ pub(crate) enum HintSource {
 pub(crate) struct RouteTable(Mutex<HashMap<CopysetId, Route>>);
 
 impl RouteTable {
-    fn map(&self) -> MutexGuard<'_, HashMap<CopysetId, Route>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The leader, if one is known and its address too.
     pub(crate) fn target(&self, copyset: CopysetId) -> Option<LeaderTarget> {
-        let map = self.map();
+        let map = self.0.lock();
         let route = map.get(&copyset)?;
         let leader = route.leader?;
         let replica = route.replicas.iter().find(|r| r.chunkserver == leader)?;
@@ -76,22 +72,19 @@ impl RouteTable {
 
     /// The replicas; empty if nothing is known of the copyset.
     pub(crate) fn replicas(&self, copyset: CopysetId) -> Replicas {
-        self.map().get(&copyset).map(|r| r.replicas.clone()).unwrap_or_default()
+        self.0.lock().get(&copyset).map(|r| r.replicas.clone()).unwrap_or_default()
     }
 
     /// Every copyset that was used.
     pub(crate) fn known(&self) -> Vec<u32> {
-        self.map().keys().map(|c| c.0).collect()
+        self.0.lock().keys().map(|c| c.0).collect()
     }
 
     /// The distinct ids in `copysets` whose replicas are not known yet.
     pub(crate) fn unknown(&self, copysets: &[CopysetId]) -> Vec<u32> {
-        let map = self.map();
-        let mut ids: Vec<u32> = copysets
-            .iter()
-            .filter(|c| map.get(c).is_none_or(|r| r.replicas.is_empty()))
-            .map(|c| c.0)
-            .collect();
+        let map = self.0.lock();
+        let is_unknown = |c: &&CopysetId| map.get(c).is_none_or(|r| r.replicas.is_empty());
+        let mut ids: Vec<u32> = copysets.iter().filter(is_unknown).map(|c| c.0).collect();
         ids.sort_unstable();
         ids.dedup();
         ids
@@ -99,22 +92,17 @@ impl RouteTable {
 
     /// Stores the copysets reported by the MDS. Skips replicas without a usable address.
     pub(crate) fn install(&self, copysets: &[mds::Copyset]) {
+        let usable = |r: &mds::Replica| {
+            let addr = r.addr.parse().ok()?;
+            Some(ReplicaAddr { chunkserver: ChunkserverId(r.chunkserver), addr })
+        };
         for c in copysets {
-            let replicas: Replicas = c
-                .replicas
-                .iter()
-                .filter_map(|r| {
-                    Some(ReplicaAddr {
-                        chunkserver: ChunkserverId(r.chunkserver),
-                        addr: r.addr.parse().ok()?,
-                    })
-                })
-                .collect();
+            let replicas: Replicas = c.replicas.iter().filter_map(usable).collect();
             if replicas.len() < c.replicas.len() {
                 tracing::warn!(target: "controlpath", copyset = c.id, "a replica has no usable address");
             }
             if !replicas.is_empty() {
-                self.map().entry(CopysetId(c.id)).or_default().replicas = replicas;
+                self.0.lock().entry(CopysetId(c.id)).or_default().replicas = replicas;
             }
             self.learn(CopysetId(c.id), ChunkserverId(c.leader), Term(c.term), HintSource::Other);
         }
@@ -128,7 +116,7 @@ impl RouteTable {
         term: Term,
         witness: HintSource,
     ) -> bool {
-        let mut map = self.map();
+        let mut map = self.0.lock();
         let route = map.entry(copyset).or_default();
         let is_news = leader.0 != 0
             && term.0 != 0
@@ -142,7 +130,7 @@ impl RouteTable {
 
     /// Marks a target that failed a request as suspect, if it is still the presumed leader.
     pub(crate) fn forget(&self, copyset: CopysetId, target: &LeaderTarget) {
-        if let Some(route) = self.map().get_mut(&copyset)
+        if let Some(route) = self.0.lock().get_mut(&copyset)
             && route.leader == Some(target.chunkserver)
             && route.term == target.term
         {

@@ -39,10 +39,11 @@ use ogee_common::{rng, sim};
 use ogee_proto::data::{HelloHead, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status};
 use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -51,14 +52,10 @@ const PERMIT_BYTES: usize = 1024;
 /// Below the timeout of any attempt; see [`Metronome`].
 const BEAT: Duration = Duration::from_millis(500);
 
-fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
-    m.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// The session's connection to one chunkserver.
 #[derive(Debug, Default)]
 struct ConnectionSlot {
-    link: Mutex<Option<(ConnectionGeneration, Link)>>,
+    link: Mutex<Option<Connection>>,
     /// Held while connecting.
     attempts: tokio::sync::Mutex<ConnectHistory>,
 }
@@ -186,11 +183,11 @@ impl ClientSession {
 
     /// The lock for a copyset's leader discovery.
     pub(crate) fn round(&self, copyset: CopysetId) -> Round {
-        lock(&self.rounds).entry(copyset).or_default().clone()
+        self.rounds.lock().entry(copyset).or_default().clone()
     }
 
     fn slot(&self, chunkserver: ChunkserverId) -> Arc<ConnectionSlot> {
-        lock(&self.slots).entry(chunkserver).or_default().clone()
+        self.slots.lock().entry(chunkserver).or_default().clone()
     }
 
     /// The open connection to a target, if there is one. Queue the request on it at once, without
@@ -210,10 +207,8 @@ impl ClientSession {
             return Ok(connection);
         }
         if attempts.quiet.is_some_and(|(addr, until)| addr == to.addr && clock::now() < until) {
-            return Err(LinkError::Connect {
-                addr: to.addr,
-                source: std::io::ErrorKind::TimedOut.into(),
-            });
+            let source = std::io::ErrorKind::TimedOut.into();
+            return Err(LinkError::Connect { addr: to.addr, source });
         }
         attempts.generation.0 += 1;
         let generation = attempts.generation;
@@ -232,17 +227,18 @@ impl ClientSession {
         if link.process() != to.chunkserver.0 {
             return Err(LinkError::Refused { addr: to.addr, status: Status::WrongTarget });
         }
-        *lock(&slot.link) = Some((generation, link.clone()));
+        let connection = Connection { link, generation };
+        *slot.link.lock() = Some(connection.clone());
         // A successful attempt needs no quiet period.
         attempt.begun = clock::now();
-        Ok(Connection { link, generation })
+        Ok(connection)
     }
 
     /// Drops a connection that is open but presumed dead. The next request reconnects.
     pub(crate) fn retire(&self, chunkserver: ChunkserverId, connection: &Connection) {
         let slot = self.slot(chunkserver);
-        let mut link = lock(&slot.link);
-        if link.as_ref().is_some_and(|(generation, _)| *generation == connection.generation) {
+        let mut link = slot.link.lock();
+        if link.as_ref().is_some_and(|current| current.generation == connection.generation) {
             *link = None;
         }
     }
@@ -250,10 +246,7 @@ impl ClientSession {
 
 impl ConnectionSlot {
     fn usable(&self, addr: SocketAddr) -> Option<Connection> {
-        let link = lock(&self.link);
-        let (generation, link) = link.as_ref()?;
-        (link.addr() == addr && !link.is_closed())
-            .then(|| Connection { link: link.clone(), generation: *generation })
+        self.link.lock().as_ref().filter(|c| c.link.addr() == addr && !c.link.is_closed()).cloned()
     }
 }
 

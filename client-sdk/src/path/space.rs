@@ -5,7 +5,7 @@
 //! to concurrent writes. A failed query is an error, not a guess.
 
 use crate::block_device::Moment;
-use crate::path::attempt::{DataPath, IoFailure};
+use crate::path::attempt::{DataPath, Result};
 use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::id::ChunkIndex;
@@ -42,7 +42,7 @@ impl DataPath<'_> {
         &self,
         size: u64,
         mut told: impl FnMut(u32, u32),
-    ) -> Result<VolumeSpace, IoFailure> {
+    ) -> Result<VolumeSpace> {
         let parent: Option<Moment> = self.at.moments().nth(1);
         let segments = u32::try_from(size.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
         let mut space = VolumeSpace::default();
@@ -67,18 +67,11 @@ impl DataPath<'_> {
     }
 
     /// The chunk's page map; empty if the chunk is unplaced.
-    async fn stored(
-        &self,
-        chunk: ChunkIndex,
-        since: Option<Moment>,
-    ) -> Result<PageMapReply, IoFailure> {
+    async fn stored(&self, chunk: ChunkIndex, since: Option<Moment>) -> Result<PageMapReply> {
+        let none = ChunkPages::none;
         match self.copyset(chunk, Unplaced::Fine).await? {
             Some(copyset) => self.page_map(copyset, chunk, since).await,
-            None => Ok(PageMapReply {
-                data: ChunkPages::none(),
-                zero: ChunkPages::none(),
-                changed: None,
-            }),
+            None => Ok(PageMapReply { data: none(), zero: none(), changed: None }),
         }
     }
 }

@@ -66,10 +66,8 @@ pub(crate) fn settle(account: &mut UnsettledAttempts<'_>, before: VolumeSeq, nex
         | AttemptVerdict::Stale(None)
         | AttemptVerdict::Reopen
         | AttemptVerdict::NoSpace
-        | AttemptVerdict::Mismatch => {
-            account.refused(before);
-        }
-        AttemptVerdict::Never(_) => account.refused(before),
+        | AttemptVerdict::Mismatch
+        | AttemptVerdict::Never(_) => account.refused(before),
     }
 }
 

@@ -13,9 +13,10 @@
 //! write (IO timeout, dropped future) leaves the order but may still land
 //! (`docs/internals/invariants.md`). Reads are not ordered against concurrent writes.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 #[derive(Debug)]
@@ -46,15 +47,11 @@ impl WriteOrder {
     /// Takes the next place for a range of bytes. Never waits.
     #[must_use]
     pub fn enter(self: &Arc<Self>, range: Range<u64>) -> WritePlace {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let number = state.next;
         state.next += 1;
         state.active.insert(number, OrderedWrite { range, waiters: vec![] });
         WritePlace { order: self.clone(), number }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, WriteOrderState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -69,7 +66,7 @@ impl WritePlace {
 
     /// If an earlier write overlaps, returns a receiver that completes when that write ends.
     fn earlier(&self) -> Option<oneshot::Receiver<()>> {
-        let mut state = self.order.lock();
+        let mut state = self.order.0.lock();
         let mine = state.active.get(&self.number)?.range.clone();
         let overlaps =
             |entry: &OrderedWrite| entry.range.start < mine.end && mine.start < entry.range.end;
@@ -83,7 +80,7 @@ impl WritePlace {
 
 impl Drop for WritePlace {
     fn drop(&mut self) {
-        let entry = self.order.lock().active.remove(&self.number);
+        let entry = self.order.0.lock().active.remove(&self.number);
         drop(entry);
     }
 }

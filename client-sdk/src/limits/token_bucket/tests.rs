@@ -11,7 +11,7 @@ fn at_rate(rate: u64) -> RateLimit {
 }
 
 fn limited(kind: LimitKind, limit: RateLimit) -> ThrottleQueues<u32> {
-    let mut lines = ThrottleQueues::new();
+    let mut lines = ThrottleQueues::default();
     lines.set(Duration::ZERO, VolumeLimits::NONE.with(kind, limit));
     lines
 }
@@ -102,7 +102,7 @@ fn a_discard_costs_an_io_and_no_bytes() {
     let limits = VolumeLimits::NONE
         .with(LimitKind::Bytes, at_rate(1 << 20))
         .with(LimitKind::WriteIops, at_rate(20));
-    let mut lines: ThrottleQueues<u32> = ThrottleQueues::new();
+    let mut lines: ThrottleQueues<u32> = ThrottleQueues::default();
     lines.set(Duration::ZERO, limits);
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 1 << 30), "a debt of bytes");
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 0));
@@ -117,7 +117,7 @@ fn reads_do_not_wait_behind_writes_that_only_writes_are_limited_for() {
     let limits = VolumeLimits::NONE
         .with(LimitKind::WriteIops, at_rate(1))
         .with(LimitKind::Iops, at_rate(1000));
-    let mut lines: ThrottleQueues<u32> = ThrottleQueues::new();
+    let mut lines: ThrottleQueues<u32> = ThrottleQueues::default();
     lines.set(Duration::ZERO, limits);
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 512));
     assert!(!ask(&mut lines, Duration::ZERO, Lane::Write, 512));
@@ -235,7 +235,7 @@ fn limits() -> impl Strategy<Value = VolumeLimits> {
 
 /// When each IO passed, driven as `throttle.rs` does it: at arrivals, and when something is due.
 fn drive(limits: VolumeLimits, ios: &[Io]) -> Vec<Duration> {
-    let mut lines: ThrottleQueues<Option<usize>> = ThrottleQueues::new();
+    let mut lines: ThrottleQueues<Option<usize>> = ThrottleQueues::default();
     lines.set(Duration::ZERO, limits);
     let mut times = vec![None; ios.len()];
     let mut arrivals: VecDeque<(usize, Duration)> = VecDeque::new();
