@@ -46,7 +46,6 @@ pub enum ClientError {
         /// The server's socket.
         path: PathBuf,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// The peer violated the NBD protocol.

@@ -5,8 +5,7 @@
 //! bounds the output buffer.
 
 use crate::execute::OpenExport;
-use crate::handshake::{Agreement, ExportInfo, Handshake, Progress};
-use crate::handshake_error::HandshakeError;
+use crate::handshake::{Agreement, ExportInfo, Handshake, HandshakeError, Progress};
 use crate::protection::TlsOffer;
 use crate::request::RequestError;
 use crate::server::NbdTls;
@@ -14,7 +13,7 @@ use crate::stats::{Counters, Stage};
 use crate::stream::Stream;
 use crate::transmission::Transmission;
 use bytes::BytesMut;
-use ogee_client::{BlockDevice, DeviceInfo};
+use ogee_client::BlockDevice;
 use ogee_common::limits::NBD_LINGER;
 use std::io;
 use std::sync::Arc;
@@ -51,11 +50,7 @@ pub(crate) enum ConnectionError {
     )]
     Cut { requests: usize },
     #[error("{verb}")]
-    Io {
-        verb: &'static str,
-        #[source]
-        source: io::Error,
-    },
+    Io { verb: &'static str, source: io::Error },
 }
 
 pub(crate) fn io_error(verb: &'static str) -> impl FnOnce(io::Error) -> ConnectionError {
@@ -82,29 +77,20 @@ impl<D: BlockDevice> WorkerContext<D> {
         let renewed = self.exports.iter().map(|export| async {
             let device = export.device.renewed().await?;
             let sector_bytes = device.info().sector_bytes;
-            Some(OpenExport {
-                device,
-                sector_bytes,
-                order: export.order.clone(),
-                changed_since: export.changed_since.clone(),
-            })
+            let (order, changed_since) = (export.order.clone(), export.changed_since.clone());
+            Some(OpenExport { device, sector_bytes, order, changed_since })
         });
         futures_util::future::join_all(renewed).await
     }
 
     /// Returns the current export details, because volumes can grow.
     fn infos_now(&self, renewed: &[Option<OpenExport<D>>]) -> Vec<ExportInfo> {
-        let now = self
-            .exports
-            .iter()
-            .zip(renewed)
-            .map(|(export, renewed)| renewed.as_ref().unwrap_or(export).device.info());
-        let told = |(info, now): (&ExportInfo, DeviceInfo)| ExportInfo {
-            size_bytes: now.size_bytes,
-            sector_bytes: now.sector_bytes,
-            ..info.clone()
-        };
-        self.infos.iter().zip(now).map(told).collect()
+        let mut infos = self.infos.clone();
+        for ((info, export), renewed) in infos.iter_mut().zip(&self.exports).zip(renewed) {
+            let now = renewed.as_ref().unwrap_or(export).device.info();
+            (info.size_bytes, info.sector_bytes) = (now.size_bytes, now.sector_bytes);
+        }
+        infos
     }
 }
 

@@ -82,13 +82,10 @@ pub(crate) async fn execute<D: BlockDevice>(
     if let Some(place) = &work.place {
         place.turn().await;
     }
-    match call(export, work.command, work.payload, gone).await {
-        Ok(outcome) => outcome,
-        Err(error) => {
-            tracing::debug!(target: "datapath", %error, "request failed");
-            RequestOutcome::Failed(refusal(error.kind))
-        }
-    }
+    call(export, work.command, work.payload, gone).await.unwrap_or_else(|error| {
+        tracing::debug!(target: "datapath", %error, "request failed");
+        RequestOutcome::Failed(refusal(error.kind))
+    })
     // Dropping `work.place` here unblocks overlapping writes.
 }
 
@@ -104,10 +101,7 @@ async fn call<D: BlockDevice>(
             let data = odd_range::read(device, sector, offset, len).await?;
             if data.len() != len as usize {
                 tracing::error!(target: "datapath", offset, len, got = data.len(), "read of a wrong length");
-                return Ok(RequestOutcome::Failed(RequestRefusal {
-                    errno: Errno::Io,
-                    reason: "the device answered wrongly",
-                }));
+                return Ok(failed(Errno::Io, "the device answered wrongly"));
             }
             return Ok(RequestOutcome::Read { data, one_chunk });
         }
@@ -202,13 +196,11 @@ async fn write_real_zeros<D: BlockDevice>(
         result = result.and(write);
     }
     result?;
-    if at < end {
-        return Ok(RequestOutcome::Failed(RequestRefusal {
-            errno: Errno::Shutdown,
-            reason: "the connection ended",
-        }));
-    }
-    Ok(RequestOutcome::Done)
+    Ok(if at < end {
+        failed(Errno::Shutdown, "the connection ended")
+    } else {
+        RequestOutcome::Done
+    })
 }
 
 /// Reads and discards the range, to warm the chunkservers' caches.
@@ -225,6 +217,10 @@ async fn read_ahead<D: BlockDevice>(
         at += u64::from(part);
     }
     Ok(())
+}
+
+fn failed(errno: Errno, reason: &'static str) -> RequestOutcome {
+    RequestOutcome::Failed(RequestRefusal { errno, reason })
 }
 
 /// Maps an IO error to its NBD reply.

@@ -17,7 +17,6 @@
 //! allowed before it. The oldstyle handshake is not supported.
 
 use crate::context::{self, Contexts};
-use crate::handshake_error::HandshakeError;
 use crate::option;
 use crate::protection::{OptionVerdict, Protection, TlsOffer};
 use crate::wire::{
@@ -87,6 +86,54 @@ pub enum Progress {
     Aborted,
 }
 
+/// A protocol violation that closes the connection. Where the protocol allows an error reply, the
+/// server sends that instead. Socket and TLS errors are in `connection.rs`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum HandshakeError {
+    /// Flags that the server did not offer.
+    #[error("client flags {flags:#x} were not offered")]
+    ClientFlags {
+        /// The client's flags.
+        flags: u32,
+    },
+    /// An option has the wrong magic: the stream is out of sync or not NBD.
+    #[error("an option begins with {magic:#018x}, not with IHAVEOPT")]
+    Magic {
+        /// The value received.
+        magic: u64,
+    },
+    /// Longer than `NBD_OPTION_BYTES_MAX`.
+    #[error("option {option} has {len} bytes of data, at most {NBD_OPTION_BYTES_MAX} are taken")]
+    OptionTooLong {
+        /// The option.
+        option: u32,
+        /// The length received.
+        len: u32,
+    },
+    /// More than `NBD_OPTIONS_MAX`.
+    #[error("more than {NBD_OPTIONS_MAX} options")]
+    TooManyOptions,
+    /// EXPORT_NAME names an unknown export, and has no error reply.
+    #[error("EXPORT_NAME asks for {name:?}, which is not exported")]
+    UnknownExport {
+        /// The name received, truncated.
+        name: String,
+    },
+    /// EXPORT_NAME may not follow EXTENDED_HEADERS.
+    #[error("EXPORT_NAME after EXTENDED_HEADERS")]
+    ExportNameAfterExtended,
+    /// EXPORT_NAME arrived before the required TLS, and has no error reply.
+    #[error("EXPORT_NAME without TLS, which is demanded here")]
+    ExportNameWithoutTls,
+    /// Plaintext follows STARTTLS. A real client waits for the reply, so this is an attempt to
+    /// inject data into the TLS session.
+    #[error("{bytes} bytes in the clear behind STARTTLS")]
+    ClearBehindStartTls {
+        /// Number of plaintext bytes.
+        bytes: usize,
+    },
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HandshakePhase {
     Flags,
@@ -117,7 +164,7 @@ impl Handshake {
             framing: Framing::Simple,
             chosen: None,
             options: 0,
-            protection: tls.into(),
+            protection: Protection::Clear(tls),
             refused_in_clear: false,
         }
     }
@@ -125,7 +172,7 @@ impl Handshake {
     /// Whether an option was refused for lack of TLS, and the client has not started TLS since.
     #[must_use]
     pub const fn lacks_tls(&self) -> bool {
-        self.refused_in_clear && matches!(self.protection, Protection::Demanded)
+        self.refused_in_clear && matches!(self.protection, Protection::Clear(TlsOffer::Demanded))
     }
 
     /// Writes the server's greeting, which opens the handshake.
@@ -292,17 +339,10 @@ impl Handshake {
     }
 
     fn agreement(&self, exports: &[ExportInfo], export: usize) -> Agreement {
-        Agreement {
-            export,
-            framing: self.framing,
-            contexts: self
-                .chosen
-                .filter(|(of, _)| *of == export)
-                .map_or(Contexts::default(), |(_, contexts)| contexts),
-            size_bytes: exports[export].size_bytes,
-            read_only: exports[export].read_only,
-            sector_bytes: exports[export].sector_bytes,
-        }
+        let ExportInfo { size_bytes, read_only, sector_bytes, .. } = exports[export];
+        let chosen = self.chosen.filter(|(of, _)| *of == export);
+        let contexts = chosen.map_or(Contexts::default(), |(_, contexts)| contexts);
+        Agreement { export, framing: self.framing, contexts, size_bytes, read_only, sector_bytes }
     }
 
     /// Answers INFO and GO. Returns the export's index on success.
@@ -408,17 +448,12 @@ impl OptionReplies<'_> {
     }
 
     fn server(&mut self, export: &ExportInfo) {
-        let mut data = Vec::with_capacity(4 + export.name.len() + export.description.len());
-        data.put_u32(u32::try_from(export.name.len()).expect("names are bounded"));
-        data.put_slice(export.name.as_bytes());
-        data.put_slice(export.description.as_bytes());
-        self.send(option_reply::SERVER, &data);
+        let len = u32::try_from(export.name.len()).expect("names are bounded");
+        let data = [&len.to_be_bytes(), export.name.as_bytes(), export.description.as_bytes()];
+        self.send(option_reply::SERVER, &data.concat());
     }
 
     fn context(&mut self, id: u32, name: &str) {
-        let mut data = Vec::with_capacity(4 + name.len());
-        data.put_u32(id);
-        data.put_slice(name.as_bytes());
-        self.send(option_reply::META_CONTEXT, &data);
+        self.send(option_reply::META_CONTEXT, &[&id.to_be_bytes(), name.as_bytes()].concat());
     }
 }

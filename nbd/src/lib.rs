@@ -30,7 +30,6 @@ mod connection;
 mod context;
 mod execute;
 mod handshake;
-mod handshake_error;
 pub mod kernel;
 mod listen;
 mod odd_range;
@@ -45,8 +44,7 @@ mod transmission;
 pub mod wire;
 
 pub use context::{ContextExtents, Contexts, StatusExtent};
-pub use handshake::{Agreement, ExportInfo, Framing, Handshake, Progress};
-pub use handshake_error::HandshakeError;
+pub use handshake::{Agreement, ExportInfo, Framing, Handshake, HandshakeError, Progress};
 pub use listen::{ListenError, ListenOn};
 pub use protection::TlsOffer;
 pub use reply::{Replies, ReplyTo, RequestOutcome};

@@ -39,7 +39,6 @@ pub enum ListenError {
         /// The configured address.
         addr: SocketAddr,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// The process inherited no socket.
@@ -57,7 +56,6 @@ pub enum ListenError {
         /// Its zero-based index.
         index: usize,
         /// The cause.
-        #[source]
         source: io::Error,
     },
 }

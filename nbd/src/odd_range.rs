@@ -41,13 +41,8 @@ pub(crate) async fn read<D: BlockDevice>(
     if all == range {
         return device.read(offset, len).await;
     }
-    let too_long = |_| IoError {
-        kind: IoErrorKind::InvalidInput,
-        verb: "read",
-        offset,
-        len: u64::from(len),
-        source: None,
-    };
+    let kind = IoErrorKind::InvalidInput;
+    let too_long = |_| IoError { kind, verb: "read", offset, len: u64::from(len), source: None };
     let data =
         device.read(all.start, u32::try_from(all.end - all.start).map_err(too_long)?).await?;
     // The difference is less than a sector.

@@ -24,10 +24,6 @@ impl<'a> InfoRequest<'a> {
         let wants = (0..count).map(|_| fields.u16()).collect::<Option<Vec<u16>>>()?;
         fields.is_empty().then_some(Self { name, wants })
     }
-
-    fn wants(&self, kind: u16) -> bool {
-        self.wants.contains(&kind)
-    }
 }
 
 /// Encodes an export's INFO replies: size and flags always, the rest on request.
@@ -42,14 +38,11 @@ pub(crate) fn export_infos(
     size.put_u16(transmission_flags(export, framing));
     let mut all = vec![size];
     for (kind, text) in [(info::NAME, &export.name), (info::DESCRIPTION, &export.description)] {
-        if wanted.wants(kind) {
-            let mut payload = Vec::with_capacity(2 + text.len());
-            payload.put_u16(kind);
-            payload.put_slice(text.as_bytes());
-            all.push(payload);
+        if wanted.wants.contains(&kind) {
+            all.push([&kind.to_be_bytes(), text.as_bytes()].concat());
         }
     }
-    if wanted.wants(info::BLOCK_SIZE) {
+    if wanted.wants.contains(&info::BLOCK_SIZE) {
         let mut payload = Vec::with_capacity(14);
         payload.put_u16(info::BLOCK_SIZE);
         payload.put_u32(export.sector_bytes);

@@ -1,15 +1,16 @@
 //! Decides which options are allowed before TLS, and whether TLS can start. No IO.
 //!
 //! ```text
-//!   None       no TLS here: STARTTLS is refused, everything else is answered
-//!   Offered  ──┐ STARTTLS
+//!   Absent     no TLS here: STARTTLS is refused, everything else is answered
+//!   Optional ──┐ STARTTLS
 //!   Demanded ──┴────────> Begun    before it Demanded answers STARTTLS and ABORT alone; STARTTLS is refused now
 //! ```
 //!
 //! Called by `handshake.rs` for each option. Source: proto.md, "TLS support" (NOTLS, OPTIONALTLS,
 //! FORCEDTLS). SELECTIVETLS, where only some exports require TLS, is not supported.
 
-use crate::wire::{option, option_reply};
+use crate::wire::option;
+use crate::wire::option_reply::{ERR_INVALID, ERR_TLS_REQD, ERR_UNSUP};
 
 /// Whether the server offers TLS to a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,20 +26,8 @@ pub enum TlsOffer {
 /// A connection's TLS state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protection {
-    None,
-    Offered,
-    Demanded,
+    Clear(TlsOffer),
     Begun,
-}
-
-impl From<TlsOffer> for Protection {
-    fn from(offer: TlsOffer) -> Self {
-        match offer {
-            TlsOffer::Absent => Self::None,
-            TlsOffer::Optional => Self::Offered,
-            TlsOffer::Demanded => Self::Demanded,
-        }
-    }
 }
 
 /// What to do with an option.
@@ -56,23 +45,19 @@ pub(crate) enum OptionVerdict {
 
 impl Protection {
     pub(crate) fn judge(self, code: u32, data: &[u8]) -> OptionVerdict {
+        use OptionVerdict::{Answer, Close, Refuse, StartTls};
+        use TlsOffer::{Absent, Demanded, Optional};
         match (code, self) {
             (option::STARTTLS, _) if !data.is_empty() => {
-                OptionVerdict::Refuse(option_reply::ERR_INVALID, "this option takes no data")
+                Refuse(ERR_INVALID, "this option takes no data")
             }
-            (option::STARTTLS, Self::None) => {
-                OptionVerdict::Refuse(option_reply::ERR_UNSUP, "this server has no TLS")
-            }
-            (option::STARTTLS, Self::Begun) => {
-                OptionVerdict::Refuse(option_reply::ERR_INVALID, "TLS has begun already")
-            }
-            (option::STARTTLS, Self::Offered | Self::Demanded) => OptionVerdict::StartTls,
-            (option::ABORT, Self::Demanded) => OptionVerdict::Answer,
-            (option::EXPORT_NAME, Self::Demanded) => OptionVerdict::Close,
-            (_, Self::Demanded) => {
-                OptionVerdict::Refuse(option_reply::ERR_TLS_REQD, "this server wants TLS")
-            }
-            (_, Self::None | Self::Offered | Self::Begun) => OptionVerdict::Answer,
+            (option::STARTTLS, Self::Clear(Absent)) => Refuse(ERR_UNSUP, "this server has no TLS"),
+            (option::STARTTLS, Self::Begun) => Refuse(ERR_INVALID, "TLS has begun already"),
+            (option::STARTTLS, Self::Clear(Optional | Demanded)) => StartTls,
+            (option::ABORT, Self::Clear(Demanded)) => Answer,
+            (option::EXPORT_NAME, Self::Clear(Demanded)) => Close,
+            (_, Self::Clear(Demanded)) => Refuse(ERR_TLS_REQD, "this server wants TLS"),
+            (_, Self::Clear(Absent | Optional) | Self::Begun) => Answer,
         }
     }
 }

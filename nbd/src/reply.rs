@@ -83,8 +83,7 @@ impl Replies {
             self.heads.reserve(HEADS_BYTES);
         }
         match (self.framing, outcome) {
-            (Framing::Simple, RequestOutcome::Done)
-            | (Framing::Structured, RequestOutcome::Done) => self.simple(to, 0),
+            (Framing::Simple | Framing::Structured, RequestOutcome::Done) => self.simple(to, 0),
             (Framing::Extended, RequestOutcome::Done) => {
                 self.chunk(to, chunk::NONE, REPLY_FLAG_DONE, 0)
             }
@@ -165,19 +164,14 @@ impl Replies {
     fn extents(&mut self, to: ReplyTo, contexts: &[ContextExtents]) {
         for (i, context) in contexts.iter().enumerate() {
             let flags = if i + 1 == contexts.len() { REPLY_FLAG_DONE } else { 0 };
-            self.context(to, context, flags);
+            self.context(to, context.id, &context.extents, flags);
         }
     }
 
-    fn context(
-        &mut self,
-        to: ReplyTo,
-        ContextExtents { id, extents }: &ContextExtents,
-        flags: u16,
-    ) {
+    fn context(&mut self, to: ReplyTo, id: u32, extents: &[StatusExtent], flags: u16) {
         if self.framing == Framing::Extended {
             self.chunk(to, chunk::BLOCK_STATUS_EXT, flags, 8 + 16 * extents.len() as u64);
-            self.heads.put_u32(*id);
+            self.heads.put_u32(id);
             self.heads.put_u32(u32::try_from(extents.len()).expect("extents are bounded"));
             for extent in extents {
                 self.heads.put_u64(extent.len);
@@ -190,7 +184,7 @@ impl Replies {
         let cut = extents.get(whole).map(|extent| StatusExtent { len: EXTENT_32_MAX, ..*extent });
         let told = || extents[..whole].iter().copied().chain(cut);
         self.chunk(to, chunk::BLOCK_STATUS, flags, 4 + 8 * told().count() as u64);
-        self.heads.put_u32(*id);
+        self.heads.put_u32(id);
         for extent in told() {
             self.heads.put_u32(u32::try_from(extent.len).expect("it was cut"));
             self.heads.put_u32(extent.flags);

@@ -165,12 +165,10 @@ pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, RequestR
     let RequestHead { offset, len, .. } = *head;
     let has = |bit| head.flags & bit != 0;
     if head.kind == command::FLUSH {
-        let is_plain = (offset, len) == (0, 0);
-        return if is_plain {
-            Ok(Command::Flush)
-        } else {
-            refuse(Errno::Inval, "a flush has no range")
-        };
+        if (offset, len) != (0, 0) {
+            return refuse(Errno::Inval, "a flush has no range");
+        }
+        return Ok(Command::Flush);
     }
     let writes = matches!(head.kind, command::WRITE | command::TRIM | command::WRITE_ZEROES);
     if writes && agreed.read_only {
@@ -230,10 +228,8 @@ fn check_range(head: &RequestHead, agreed: &Agreement) -> Result<(), RequestRefu
     let is_inside = head.offset.checked_add(head.len).is_some_and(|end| end <= agreed.size_bytes);
     if !is_inside {
         let grows = matches!(head.kind, command::WRITE | command::WRITE_ZEROES);
-        return refuse(
-            if grows { Errno::NoSpc } else { Errno::Inval },
-            "beyond the end of the export",
-        );
+        let errno = if grows { Errno::NoSpc } else { Errno::Inval };
+        return refuse(errno, "beyond the end of the export");
     }
     Ok(())
 }

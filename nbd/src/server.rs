@@ -21,7 +21,6 @@ use ogee_common::limits::{
 };
 use ogee_proto::net::ServerTls;
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -211,10 +210,7 @@ impl NbdListening {
         self.stats.clone()
     }
 
-    /// Adds the exports, which must have the names passed to `open`.
-    ///
-    /// # Errors
-    /// [`ServeError::Contexts`].
+    /// Adds the exports, which must have the names passed to `open`, and checks their contexts.
     pub fn serve<D>(self, exports: Vec<Export<D>>) -> Result<NbdServer<D>, ServeError> {
         let Self { config, listeners, stats } = self;
         if let Some(export) = exports.iter().find(|export| !has_sound_contexts(export)) {
@@ -262,10 +258,8 @@ impl<D: BlockDevice> NbdServer<D> {
         let orders: Vec<Arc<WriteOrder>> = self.exports.iter().map(|_| Arc::default()).collect();
         let mut workers = vec![];
         for number in 0..self.config.threads {
-            workers.push(
-                ServerWorker::start(number, self.thread(number, &orders, &stopped))
-                    .map_err(ServeError::Thread)?,
-            );
+            let worker = ServerWorker::start(number, self.thread(number, &orders, &stopped));
+            workers.push(worker.map_err(ServeError::Thread)?);
         }
         let slots = Arc::new(Semaphore::new(self.config.connections_max));
         let accepting = accept_all(&self.listeners, &workers, &slots, &self.stats);

@@ -18,6 +18,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio_util::either::Either;
 
 /// An accepted connection, not yet registered with a runtime.
 #[derive(Debug)]
@@ -37,7 +38,7 @@ impl Accepted {
                     .with_interval(NBD_KEEPALIVE_INTERVAL);
                 SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
                 stream.set_nonblocking(true)?;
-                Ok(Socket::Tcp(TcpStream::from_std(stream)?).into())
+                Ok(Stream(StreamKind::Clear(Socket::Left(TcpStream::from_std(stream)?))))
             }
             Self::Unix(stream) => {
                 // Exceed the system limit if permitted, else go up to it. If both fail, sends are
@@ -46,17 +47,13 @@ impl Accepted {
                     let _ = SockRef::from(&stream).set_send_buffer_size(NBD_UNIX_SEND_BYTES);
                 }
                 stream.set_nonblocking(true)?;
-                Ok(Socket::Unix(UnixStream::from_std(stream)?).into())
+                Ok(Stream(StreamKind::Clear(Socket::Right(UnixStream::from_std(stream)?))))
             }
         }
     }
 }
 
-#[derive(Debug)]
-enum Socket {
-    Tcp(TcpStream),
-    Unix(UnixStream),
-}
+type Socket = Either<TcpStream, UnixStream>;
 
 #[derive(Debug)]
 enum StreamKind {
@@ -71,16 +68,10 @@ enum StreamKind {
 #[derive(Debug)]
 pub(crate) struct Stream(StreamKind);
 
-impl From<Socket> for Stream {
-    fn from(socket: Socket) -> Self {
-        Self(StreamKind::Clear(socket))
-    }
-}
-
 impl Stream {
     /// Whether this is a plaintext TCP connection.
     pub(crate) const fn is_clear_tcp(&self) -> bool {
-        matches!(self.0, StreamKind::Clear(Socket::Tcp(_)))
+        matches!(self.0, StreamKind::Clear(Socket::Left(_)))
     }
 
     pub(crate) const fn is_tls(&self) -> bool {
@@ -117,8 +108,8 @@ impl Stream {
             StreamKind::Gone => return true,
         };
         let fd = match socket {
-            Socket::Tcp(stream) => stream.as_fd(),
-            Socket::Unix(stream) => stream.as_fd(),
+            Socket::Left(tcp) => tcp.as_fd(),
+            Socket::Right(unix) => unix.as_fd(),
         };
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         // HUP and ERR are reported even with no events requested. A failed poll counts as open.
@@ -184,57 +175,5 @@ impl AsyncWrite for Stream {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         inside!(self, poll_shutdown(cx), gone Ok(()))
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_read(cx, buf),
-            Self::Unix(stream) => Pin::new(stream).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write(cx, buf),
-            Self::Unix(stream) => Pin::new(stream).poll_write(cx, buf),
-        }
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-            Self::Unix(stream) => Pin::new(stream).poll_write_vectored(cx, bufs),
-        }
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, _cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Tcp(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Unix(stream) => Pin::new(stream).poll_shutdown(cx),
-        }
     }
 }

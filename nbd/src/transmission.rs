@@ -32,7 +32,7 @@ use ogee_common::clock;
 use ogee_common::limits::{
     NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX, NBD_READ_BYTES, NBD_READ_BYTES_MAX,
 };
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,20 +45,16 @@ const SPARE_BYTES_MIN: usize = 4096;
 /// A new buffer holds this many writes of the most recent size.
 const WRITES_IN_BUFFER: usize = 8;
 
-struct FinishedRequest {
+/// What the connection keeps of a request until it answers it.
+struct RequestReceipt {
     to: ReplyTo,
     taken: RequestStart,
+    /// Its share of `Transmission::held`.
     held: usize,
-    outcome: RequestOutcome,
 }
 
 /// A request that has its place in the write order but has not started.
-struct PendingRequest {
-    to: ReplyTo,
-    taken: RequestStart,
-    held: usize,
-    work: RequestWork,
-}
+type PendingRequest = (RequestReceipt, RequestWork);
 
 /// The result of parsing the next request.
 enum NextRequest {
@@ -96,14 +92,12 @@ impl<'a> Transmission<'a> {
         input: BytesMut,
         counters: &'a Counters,
     ) -> Self {
-        let replies = Replies::new(agreed.framing);
-        let buffer_bytes = NBD_READ_BYTES;
         Self {
             stream,
             agreed,
             input,
-            buffer_bytes,
-            replies,
+            buffer_bytes: NBD_READ_BYTES,
+            replies: Replies::new(agreed.framing),
             unflushed: false,
             held: 0,
             closing: None,
@@ -127,7 +121,7 @@ impl<'a> Transmission<'a> {
         let mut fresh: Vec<PendingRequest> = vec![];
         poll_fn(|cx| {
             loop {
-                while let Poll::Ready(Some(FinishedRequest { to, taken, held, outcome })) =
+                while let Poll::Ready(Some((RequestReceipt { to, taken, held }, outcome))) =
                     in_flight.poll_next_unpin(cx)
                 {
                     self.held -= held;
@@ -142,7 +136,7 @@ impl<'a> Transmission<'a> {
                         NextRequest::Work(to, taken, work) => {
                             let held = work.bytes();
                             self.held += held;
-                            fresh.push(PendingRequest { to, taken, held, work });
+                            fresh.push((RequestReceipt { to, taken, held }, work));
                             progress = true;
                         }
                         NextRequest::Handled => progress = true,
@@ -155,11 +149,9 @@ impl<'a> Transmission<'a> {
                     }
                 }
                 self.drop_if_cut(&mut fresh);
-                for PendingRequest { to, taken, held, work } in fresh.drain(..) {
+                for (receipt, work) in fresh.drain(..) {
                     let work = execute(export, work, &gone);
-                    in_flight.push(async move {
-                        FinishedRequest { to, taken, held, outcome: work.await }
-                    });
+                    in_flight.push(async move { (receipt, work.await) });
                 }
                 if matches!(self.closing, Some(Err(_))) {
                     gone.store(true, Ordering::Relaxed);
@@ -189,12 +181,12 @@ impl<'a> Transmission<'a> {
 
     /// Drops the unstarted requests if any is a write and the client has hung up without DISC.
     fn drop_if_cut(&mut self, fresh: &mut Vec<PendingRequest>) {
-        if fresh.iter().any(|fresh| fresh.work.is_change())
+        if fresh.iter().any(|(_, work)| work.is_change())
             && !self.disconnected
             && self.stream.is_cut()
         {
             self.closing = Some(Err(ConnectionError::Cut { requests: fresh.len() }));
-            for PendingRequest { taken, held, .. } in fresh.drain(..) {
+            for (RequestReceipt { taken, held, .. }, _) in fresh.drain(..) {
                 self.held -= held;
                 self.counters.end(taken, false, clock::now());
             }

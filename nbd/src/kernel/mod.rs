@@ -95,7 +95,6 @@ pub enum KernelError {
         /// The operation.
         verb: &'static str,
         /// The kernel's error.
-        #[source]
         source: io::Error,
     },
     /// The netlink socket failed.
@@ -104,7 +103,6 @@ pub enum KernelError {
         /// The operation.
         verb: &'static str,
         /// The cause.
-        #[source]
         source: io::Error,
     },
     /// The kernel's reply is malformed.
@@ -113,6 +111,12 @@ pub enum KernelError {
         /// The operation.
         verb: &'static str,
     },
+}
+
+impl KernelError {
+    fn is_errno(&self, errno: i32) -> bool {
+        matches!(self, Self::Refused { source, .. } if source.raw_os_error() == Some(errno))
+    }
 }
 
 /// How a device is attached.
@@ -151,23 +155,16 @@ impl KernelNbd {
     /// [`KernelError::NoModule`] if the kernel has no NBD client loaded.
     pub fn open() -> Result<Self, KernelError> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
-        let socket = Socket::new(
-            Domain::from(FAMILY_NETLINK),
-            Type::RAW,
-            Some(Protocol::from(PROTOCOL_GENERIC)),
-        );
-        let socket = socket.map_err(failed("open"))?;
+        let (domain, protocol) = (Domain::from(FAMILY_NETLINK), Protocol::from(PROTOCOL_GENERIC));
+        let socket = Socket::new(domain, Type::RAW, Some(protocol)).map_err(failed("open"))?;
         socket.set_read_timeout(Some(ANSWER_LIMIT)).map_err(failed("set up"))?;
         let mut kernel = Self { socket, family: CONTROLLER, sequence: 0 };
         let mut ask = Request::new(CONTROLLER, GET_FAMILY, CONTROLLER_VERSION);
         ask.string(FAMILY_NAME, NBD_FAMILY);
         let verb = "look for the NBD client";
-        let answers = kernel.call(verb, ask).map_err(|error| match error {
-            KernelError::Refused { source, .. } if source.raw_os_error() == Some(ENOENT) => {
-                KernelError::NoModule
-            }
-            other => other,
-        })?;
+        let answers = kernel
+            .call(verb, ask)
+            .map_err(|error| if error.is_errno(ENOENT) { KernelError::NoModule } else { error })?;
         let id = answers.iter().find_map(|answer| Attributes(answer).find(FAMILY_ID)?.u16());
         kernel.family = id.ok_or(KernelError::Malformed { verb })?;
         Ok(kernel)
@@ -184,16 +181,11 @@ impl KernelNbd {
         sockets: &[BorrowedFd<'_>],
     ) -> Result<u32, KernelError> {
         let verb = "attach NBD device";
-        let answers = self.call(verb, connect_request(self.family, attach, sockets)).map_err(
-            |error| match (&error, attach.index) {
-                (KernelError::Refused { source, .. }, Some(index))
-                    if source.raw_os_error() == Some(EBUSY) =>
-                {
-                    KernelError::InUse { index }
-                }
-                _ => error,
-            },
-        )?;
+        let request = connect_request(self.family, attach, sockets);
+        let answers = self.call(verb, request).map_err(|error| match attach.index {
+            Some(index) if error.is_errno(EBUSY) => KernelError::InUse { index },
+            _ => error,
+        })?;
         let index = answers.iter().find_map(|answer| Attributes(answer).find(INDEX)?.u32());
         index.ok_or(KernelError::Malformed { verb })
     }
@@ -261,10 +253,8 @@ impl KernelNbd {
                     Ok(None) => return Ok(answers),
                     Err(EPERM) => return Err(KernelError::NotPermitted { verb }),
                     Err(errno) => {
-                        return Err(KernelError::Refused {
-                            verb,
-                            source: io::Error::from_raw_os_error(errno),
-                        });
+                        let source = io::Error::from_raw_os_error(errno);
+                        return Err(KernelError::Refused { verb, source });
                     }
                 }
             }
