@@ -1,12 +1,13 @@
 //! Compresses objects with zstd. Any level reads back the same way, so none of this is format.
 
-use ogee_common::checksum::crc32c;
-use std::sync::{LazyLock, Mutex, PoisonError};
-use std::thread::available_parallelism;
-use tokio::sync::Semaphore;
-use tokio::task::JoinError;
-use zstd::bulk::Compressor;
-use zstd::zstd_safe::CParameter;
+use ogee_common::checksum::{crc32c};
+use parking_lot::{Mutex};
+use std::sync::{LazyLock};
+use std::thread::{available_parallelism};
+use tokio::sync::{Semaphore};
+use tokio::task::{JoinError};
+use zstd::bulk::{Compressor};
+use zstd::zstd_safe::{CParameter};
 
 /// zstd's level and shortest match for most objects.
 const QUICK: (i32, u32) = (4, 4);
@@ -32,15 +33,14 @@ pub(crate) async fn on_a_core<T: Send + 'static>(
 
 /// Returns one zstd frame, or `None` if zstd fails. Equal content gives an equal frame.
 pub(crate) fn compress(content: &[u8]) -> Option<Vec<u8>> {
-    let idle = || IDLE.lock().unwrap_or_else(PoisonError::into_inner);
-    let reused = idle().pop();
+    let reused = IDLE.lock().pop();
     let mut compressor = reused.unwrap_or_default();
     let is_thorough = crc32c(content).is_multiple_of(THOROUGH_EVERY);
     let (level, min_match) = if is_thorough { THOROUGH } else { QUICK };
     compressor.set_parameter(CParameter::CompressionLevel(level)).ok()?;
     compressor.set_parameter(CParameter::MinMatch(min_match)).ok()?;
     let frame = compressor.compress(content).ok()?;
-    idle().push(compressor);
+    IDLE.lock().push(compressor);
     Some(frame)
 }
 

@@ -10,25 +10,23 @@
 //!   unmounted directory or a misspelt bucket looks just like a deleted backup. Only wrong content
 //!   in a reachable repository counts as damage.
 
+use bytes::{Bytes};
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
-use crate::place::Place;
-use crate::repository::Repository;
-use crate::seal::Sealer;
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use crate::place::{Place};
+use crate::repository::{Repository};
+use crate::seal::{Sealer};
 use futures_util::{FutureExt, TryStreamExt};
-use ogee_client::{
-    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
-    UnknownRepository,
-};
-use ogee_common::id::LayerId;
+use futures_util::future::{BoxFuture};
+use ogee_client::{BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest, UnknownRepository};
+use ogee_common::id::{LayerId};
 use ogee_common::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX, LAZY_LEAVES_MAX};
-use ogee_proto::mds;
+use ogee_proto::{mds};
+use parking_lot::{Mutex};
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use tokio::sync::OnceCell;
+use std::sync::{Arc, Weak};
+use tokio::sync::{OnceCell};
 
 /// The repositories that a process has access to, by name.
 #[derive(Debug, Clone, Default)]
@@ -62,7 +60,7 @@ impl BackupOpener for Repositories {
         let place = self.place(&parent.repository).ok_or_else(unknown)?;
         // Ignore the layer, so that volumes on the same backup share a source.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
-        let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = self.opened.lock();
         opened.retain(|backup| backup.strong_count() > 0);
         if let Some(backup) = opened.iter().filter_map(Weak::upgrade).find(|b| b.parent == parent) {
             return Ok(backup);
@@ -174,11 +172,11 @@ impl RepositoryBackup {
     }
 
     fn known_leaf(&self, number: usize) -> Option<Arc<[BlockRef]>> {
-        self.leaves.lock().unwrap_or_else(PoisonError::into_inner).by_number.get(&number).cloned()
+        self.leaves.lock().by_number.get(&number).cloned()
     }
 
     fn keep_leaf(&self, number: usize, leaf: &Arc<[BlockRef]>) {
-        let mut leaves = self.leaves.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaves = self.leaves.lock();
         if leaves.by_number.insert(number, leaf.clone()).is_none() {
             leaves.order.push_back(number);
         }

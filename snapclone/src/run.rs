@@ -9,25 +9,22 @@
 //! A failed run leaves its record and blocks. The volume's next backup adopts them, or they are
 //! collected.
 
-use crate::compress;
+use bytes::{Bytes};
+use crate::{compress};
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
-use crate::layout::{
-    Address, BlockRef, INDEXES, REMOVED, RUNS, parse_run_record, run_blocks, run_record,
-};
+use crate::layout::{Address, BlockRef, INDEXES, REMOVED, RUNS, parse_run_record, run_blocks, run_record};
 use crate::repository::{Repository, twice};
-use crate::throttle::Throttle;
-use bytes::Bytes;
-use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{
-    BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX,
-    BACKUP_RUN_REFRESH,
-};
-use ogee_common::rng;
+use crate::throttle::{Throttle};
+use ogee_common::{rng};
+use ogee_common::clock::{Instant, self};
+use ogee_common::limits::{BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX, BACKUP_RUN_REFRESH};
+use parking_lot::{Mutex};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::collections::{HashMap};
+use std::sync::{Arc};
+use std::sync::atomic::{AtomicU64};
+use std::sync::atomic::Ordering::{Relaxed};
 
 /// The record of an open run, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -139,10 +136,6 @@ impl Run {
         serde_json::to_vec(&record).expect("a record is text and numbers")
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<Address, u64>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Learns the blocks of the now protected bases, and returns the intact bases. Skips bases that
     /// were removed before they were protected, and the unreadable parts of damaged ones.
     async fn learn_bases(&self) -> Result<Vec<Index>, RepoError> {
@@ -170,7 +163,7 @@ impl Run {
     }
 
     fn learn(&self, blocks: impl Iterator<Item = BlockRef>) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         for block in blocks.filter(|b| !b.is_zeros()) {
             if known.len() >= BACKUP_KNOWN_BLOCKS_MAX {
                 return;
@@ -210,7 +203,7 @@ impl Run {
                 if is_sound {
                     return Ok(block);
                 }
-                self.known().remove(&block.address);
+                self.known.lock().remove(&block.address);
                 return Err(RepoError::corrupt(&block.key(), TORN));
             }
             PackedBlock::New(block, len, object) => (block, len, object),
@@ -222,7 +215,7 @@ impl Run {
             self.added.stored_bytes.fetch_add(bytes, Relaxed);
             self.added.blocks.fetch_add(1, Relaxed);
         }
-        self.known().insert(block.address, block.run);
+        self.known.lock().insert(block.address, block.run);
         Ok(block)
     }
 
@@ -254,7 +247,7 @@ impl Run {
             return PackedBlock::Zeros;
         }
         let address = self.repo.sealer.address(&[content]);
-        if let Some(run) = self.known().get(&address) {
+        if let Some(run) = self.known.lock().get(&address) {
             return PackedBlock::Known(BlockRef { run: *run, address }, content.len());
         }
         let block = BlockRef { run: self.record.target.run, address };
@@ -264,7 +257,7 @@ impl Run {
     /// Writes a heartbeat to the run's record if one is due.
     pub(crate) async fn refresh(&self) -> Result<(), RepoError> {
         {
-            let mut refreshed = self.refreshed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut refreshed = self.refreshed.lock();
             if clock::now().duration_since(*refreshed) < BACKUP_RUN_REFRESH {
                 return Ok(());
             }

@@ -2,9 +2,9 @@
 //!
 //! Invariant: in any interval, at most the rate times the interval passes, plus one request.
 
-use ogee_common::clock::{self, Instant};
-use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use ogee_common::clock::{Instant, self};
+use parking_lot::{Mutex};
+use std::time::{Duration};
 
 /// A limit of bytes per second; none by default.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ impl Throttle {
             .unwrap_or(u64::MAX);
         let cost = Duration::from_micros(micros);
         let until = {
-            let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut paid = self.paid.lock();
             let from = paid.unwrap_or_else(clock::now).max(clock::now());
             *paid = Some(from + cost);
             from

@@ -16,27 +16,27 @@
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
 //! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
-use super::book::lock;
+use crate::{shell_words};
+use crate::error::{CliError, ErrorKind};
+use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
+use crate::volume_metrics::{KINDS};
+use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
+use ogee_common::clock::{Instant, self};
+use ogee_common::id::{VolumeId};
+use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
+use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_proto::{mds};
+use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
+use parking_lot::{Mutex};
+use std::convert::{Infallible};
+use std::sync::{Arc};
 use super::daemon::{DaemonContext, DaemonMode};
-use super::guests::Guest;
+use super::guests::{Guest};
 use super::known::{AttachHistory, LaterWriter};
 use super::protocol::{ControlRefusal, Figures, KindFigures, Listed, Phase};
 use super::running::{Disk, ServedVolume, ServerThread, reserve};
-use super::spec::Spec;
-use super::state::SavedAttachment;
-use crate::error::{CliError, ErrorKind};
-use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
-use crate::shell_words;
-use crate::volume_metrics::KINDS;
-use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
-use ogee_common::clock::{self, Instant};
-use ogee_common::id::VolumeId;
-use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
-use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::mds;
-use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
-use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use super::spec::{Spec};
+use super::state::{SavedAttachment};
 use tokio::sync::{oneshot, watch};
 
 /// Why an attachment starts.
@@ -127,13 +127,13 @@ impl Attachment {
 
     /// The name of the volume or snapshot at the last MDS lookup.
     pub(super) fn name(&self) -> VolumeRef {
-        lock(&self.name).clone()
+        self.name.lock().clone()
     }
 
     /// Updates the name with the path that the MDS reported.
     pub(super) fn is_called(&self, path: &str) {
         if let Ok(path) = VolumePath::parse(path) {
-            lock(&self.name).path = path;
+            self.name.lock().path = path;
         }
     }
 
@@ -151,31 +151,31 @@ impl Attachment {
     }
 
     pub(super) fn known(&self) -> Option<AttachHistory> {
-        *lock(&self.known)
+        *self.known.lock()
     }
 
     pub(super) fn guest(&self) -> Option<Guest> {
-        lock(&self.guest).0.clone()
+        self.guest.lock().0.clone()
     }
 
     /// When the current VM became the owner.
     pub(super) fn guest_since(&self) -> Instant {
-        lock(&self.guest).1
+        self.guest.lock().1
     }
 
     /// Makes `guest` the owner.
     pub(super) fn is_for(&self, guest: Guest) {
-        *lock(&self.guest) = (Some(guest), clock::now());
+        *self.guest.lock() = (Some(guest), clock::now());
     }
 
     /// Whether the socket is served but no front end is connected.
     pub(super) fn is_idle(&self) -> bool {
-        matches!(&*self.view(), AttachmentView::Serving { stats, .. } if !stats.is_connected())
+        matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. } if !stats.is_connected())
     }
 
     /// Updates the attach history in memory only.
     pub(super) fn learn(&self, known: AttachHistory) {
-        *lock(&self.known) = Some(known);
+        *self.known.lock() = Some(known);
     }
 
     /// Whether this is known to be a writable attachment of `volume_id`.
@@ -196,12 +196,12 @@ impl Attachment {
 
     /// Whether a front end is connected.
     pub(super) fn is_connected(&self) -> bool {
-        matches!(&*self.view(), AttachmentView::Serving { stats, .. } if stats.is_connected())
+        matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. } if stats.is_connected())
     }
 
     /// Whether a front end is connected, or `None` if none has connected yet.
     pub(super) fn guest_is_there(&self) -> Option<bool> {
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Serving { stats, .. } => {
                 (stats.connections() > 0).then(|| stats.is_connected())
             }
@@ -212,7 +212,7 @@ impl Attachment {
 
     /// The volume, while it is attached and served.
     pub(super) fn volume(&self) -> Option<Volume> {
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Serving { disk, .. } => disk.volume(),
             _ => None,
         }
@@ -508,7 +508,7 @@ impl Attachment {
     fn wait_because(&self, refusal: &ControlRefusal) {
         let reason = refusal.message.clone();
         let is_told =
-            matches!(&*self.view(), AttachmentView::Waiting { reason: told } if *told == reason);
+            matches!(&*self.view.lock(), AttachmentView::Waiting { reason: told } if *told == reason);
         if !is_told {
             tracing::warn!(target: "controlpath", volume = %self.name(), reason, "volume is not served");
         }
@@ -516,17 +516,13 @@ impl Attachment {
     }
 
     fn show(&self, view: AttachmentView) {
-        *self.view() = view;
-    }
-
-    fn view(&self) -> MutexGuard<'_, AttachmentView> {
-        lock(&self.view)
+        *self.view.lock() = view;
     }
 
     /// Returns the status for a `list` reply.
     pub(super) fn listed(&self) -> Listed {
         let mut listed = Listed { volume: self.name().to_string(), ..self.spec.listed() };
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Starting => {}
             AttachmentView::Leaving => listed.state = Phase::Leaving,
             AttachmentView::Waiting { reason } => {
@@ -544,7 +540,7 @@ impl Attachment {
 
     /// Returns the statistics since the attach, or `None` if the volume is not attached.
     pub(super) fn volume_stats(&self) -> Option<(VolumeStats, Arc<VhostBlkStats>)> {
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Serving { disk, stats, .. } => {
                 Some((disk.volume()?.stats(), Arc::clone(stats)))
             }

@@ -4,13 +4,14 @@
 //! the current table, so the last write is never stale; a successful save includes the caller's
 //! change; no lock is held while waiting for anything except the file.
 
-use super::protocol::ControlRefusal;
-use super::single::SingleVolumeState;
-use super::state::{SavedAttachment, StateFile};
-use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::{Arc};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use super::protocol::{ControlRefusal};
+use super::single::{SingleVolumeState};
+use super::state::{SavedAttachment, StateFile};
+use super::table::{AttachmentTable};
 
 /// Where the table is saved for the next daemon.
 pub(super) enum TableStore {
@@ -25,7 +26,7 @@ impl TableStore {
         match self {
             Self::State(file) => file.save(volumes),
             Self::Claim(alone) => {
-                alone.claim().attached(volumes.first().and_then(|kept| kept.attach?.attaches()))
+                alone.claim.lock().attached(volumes.first().and_then(|kept| kept.attach?.attaches()))
             }
         }
     }
@@ -54,7 +55,7 @@ impl PersistentTable {
     }
 
     pub(super) fn table(&self) -> MutexGuard<'_, AttachmentTable> {
-        lock(&self.table)
+        self.table.lock()
     }
 
     /// Removes a pending detach that has completed, and saves the table.
@@ -76,13 +77,13 @@ impl PersistentTable {
         let table = Arc::clone(&self.table);
         let number = record.asked.fetch_add(1, Ordering::SeqCst) + 1;
         let write = move || -> Result<(), CliError> {
-            let mut written = lock(&record.written);
+            let mut written = record.written.lock();
             if *written >= number {
                 return Ok(());
             }
             // Every request counted so far changed the table first, so this write covers it.
             let asked = record.asked.load(Ordering::SeqCst);
-            let volumes = lock(&table).kept();
+            let volumes = table.lock().kept();
             record.file.save(volumes)?;
             *written = asked;
             Ok(())
@@ -91,8 +92,4 @@ impl PersistentTable {
         let written = tokio::task::spawn_blocking(write).await;
         Ok(written.map_err(|_| ControlRefusal::new(ErrorKind::Failure, why))??)
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

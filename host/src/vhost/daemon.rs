@@ -4,27 +4,26 @@
 //! acknowledged only after the state file is saved, so it survives a kill; no lock is held across
 //! an await.
 
-use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::PersistentTable;
-use super::guests::{self, Guest};
-use super::known::AttachHistory;
-use super::protocol::{
-    Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which,
-};
-use super::single::SingleVolumeState;
-use super::spec::Spec;
-use super::state::SavedAttachment;
-use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind};
 use crate::open::{look_up, look_up_known};
-use ogee_client::Cluster;
-use ogee_common::clock::{self, Instant};
-use ogee_common::id::VolumeId;
-use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
-use ogee_common::name::VolumeRef;
-use std::collections::HashMap;
-use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard};
+use ogee_client::{Cluster};
+use ogee_common::clock::{Instant, self};
+use ogee_common::id::{VolumeId};
+use ogee_common::limits::{VHOST_ATTACHES_PARALLEL};
+use ogee_common::name::{VolumeRef};
+use parking_lot::{MutexGuard};
+use std::collections::{HashMap};
+use std::path::{PathBuf};
+use std::sync::{Arc};
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
+use super::book::{PersistentTable};
+use super::guests::{Guest, self};
+use super::known::{AttachHistory};
+use super::protocol::{Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which};
+use super::single::{SingleVolumeState};
+use super::spec::{Spec};
+use super::state::{SavedAttachment};
+use super::table::{AttachmentTable};
 use tokio::sync::{Semaphore, oneshot};
 
 /// How the daemon is told what to serve.

@@ -4,33 +4,33 @@
 //! volume. A second signal exits immediately, which loses no acknowledged write. After a hand-over,
 //! the daemon exits without detaching.
 
-use super::Launcher;
-use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::{PersistentTable, TableStore, lock};
-use super::daemon::{Daemon, DaemonMode};
-use super::figures::DaemonFigures;
-use super::known::AttachHistory;
-use super::null_device::NullDevice;
-use super::protocol::{Listed, Phase};
-use super::running::{ServerThread, serve_failed};
-use super::spec::Spec;
-use super::state::SavedAttachment;
-use super::take_over;
 use crate::claim::{Claim, Follows};
 use crate::error::{CliError, ErrorKind};
 use crate::open::{look_up_known, look_up_served};
-use crate::signals::StopSignals;
-use crate::volume_metrics::serve_figures;
+use crate::signals::{StopSignals};
+use crate::volume_metrics::{serve_figures};
 use ogee_client::{Cluster, Volume};
-use ogee_common::id::VolumeId;
-use ogee_common::name::VolumeRef;
-use ogee_metrics::MetricsServer;
+use ogee_common::id::{VolumeId};
+use ogee_common::name::{VolumeRef};
+use ogee_metrics::{MetricsServer};
 use ogee_vhost_blk::{HandOverTerms, StopHandle, VhostBlkServer, VhostBlkStats};
-use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
+use parking_lot::{Mutex};
+use std::convert::{Infallible};
+use std::net::{SocketAddr};
+use std::num::{NonZeroU64};
+use std::sync::{Arc};
+use std::time::{Duration};
+use super::{Launcher, take_over};
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
+use super::book::{PersistentTable, TableStore};
+use super::daemon::{Daemon, DaemonMode};
+use super::figures::{DaemonFigures};
+use super::known::{AttachHistory};
+use super::null_device::{NullDevice};
+use super::protocol::{Listed, Phase};
+use super::running::{ServerThread, serve_failed};
+use super::spec::{Spec};
+use super::state::{SavedAttachment};
 
 /// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
 const METRICS_PAUSE: Duration = Duration::from_millis(100);
@@ -53,20 +53,16 @@ pub struct SingleConfig {
 
 /// State that only a single-volume daemon has.
 pub(super) struct SingleVolumeState {
-    claim: Mutex<Claim>,
+    pub(super) claim: Mutex<Claim>,
     /// See [`HandOverTerms::subject`].
     subject: String,
     pub(super) records_reads: bool,
 }
 
 impl SingleVolumeState {
-    pub(super) fn claim(&self) -> MutexGuard<'_, Claim> {
-        lock(&self.claim)
-    }
-
     /// Returns the terms to offer a successor.
     pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
-        let claim = self.claim();
+        let claim = self.claim.lock();
         let (subject, volume) = (self.subject.clone(), claim.served_before().map_or(0, |id| id.0));
         Ok(HandOverTerms { subject, client: claim.client(), volume, claim: Some(claim.file()?) })
     }
@@ -76,7 +72,7 @@ impl SingleVolumeState {
         let mut pids = stats.front_end_pid();
         loop {
             let pid = *pids.borrow_and_update();
-            if let Some(Err(error)) = pid.map(|pid| self.claim().serves(pid)) {
+            if let Some(Err(error)) = pid.map(|pid| self.claim.lock().serves(pid)) {
                 tracing::warn!(target: "controlpath", error = error.chain(), "the guest is not written down");
             }
             // The sender lives as long as `stats`.
@@ -124,7 +120,7 @@ pub async fn run(
         let metrics = addr.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
         daemon.start_only(&attachment, begin).await.map(|()| metrics)
     };
-    let metrics = start.await.inspect_err(|_| alone.claim().not_attached())?;
+    let metrics = start.await.inspect_err(|_| alone.claim.lock().not_attached())?;
     let volume = attachment.volume();
     let said =
         launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
@@ -143,7 +139,7 @@ pub async fn run(
     };
     match ended {
         AttachmentEnd::GivenBack => {
-            alone.claim().given_back_by_guest(guest);
+            alone.claim.lock().given_back_by_guest(guest);
             said.map(|()| volume)
         }
         // Keep the claim, so that the next daemon reuses the client id.

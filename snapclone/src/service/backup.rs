@@ -11,25 +11,24 @@
 //! Invariant: a task that ends as done yields exactly one backup, however many owners it had (see
 //! `succession.rs`).
 
-use super::daemon::Job;
-use super::failure::TaskFailure;
-use super::retention::Keep;
-use super::step;
-use super::task::BackupTask;
-use super::upkeep::{gc_daily, remove_unless_needed};
-use crate::error::TransferError;
+use crate::error::{TransferError};
 use crate::export::{Source, export_guarded};
-use crate::index::Index;
-use crate::layout::hex;
-use crate::repository::Repository;
+use crate::index::{Index};
+use crate::layout::{hex};
+use crate::repository::{Repository};
 use crate::succession::{RunGuard, RunName, bury, forget, published};
-use crate::throttle::Throttle;
+use crate::throttle::{Throttle};
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::{Mutex};
 use serde_json::{Value, json};
-use std::sync::{Mutex, PoisonError};
+use super::{step};
+use super::daemon::{Job};
+use super::failure::{TaskFailure};
+use super::retention::{Keep};
+use super::task::{BackupTask};
+use super::upkeep::{gc_daily, remove_unless_needed};
 
 fn result(i: &Index) -> Value {
     json!({
@@ -126,7 +125,7 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
     let done = Box::pin(copied).await;
     // The attach was read-only, so a failed detach is harmless.
     let _ = volume.detach().await;
-    match (done, guard.verdict.into_inner().unwrap_or_else(PoisonError::into_inner)) {
+    match (done, guard.verdict.into_inner()) {
         (Ok(report), _) => Ok(report.index),
         (Err(TransferError::Withdrawn), Some(verdict)) => verdict,
         (Err(error), _) => Err(error.into()),
@@ -252,7 +251,7 @@ struct LeaseGuard<'a> {
 
 impl LeaseGuard<'_> {
     fn withdraw(&self, verdict: Result<Index, TaskFailure>) -> TransferError {
-        *self.verdict.lock().unwrap_or_else(PoisonError::into_inner) = Some(verdict);
+        *self.verdict.lock() = Some(verdict);
         TransferError::Withdrawn
     }
 }

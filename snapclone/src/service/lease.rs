@@ -11,16 +11,16 @@
 //! an owner stops before the MDS may reassign the task. The two clocks only need similar rates, and
 //! a bad clock costs work, never safety.
 
-use super::failure::TaskFailure;
-use super::task::TaskNote;
-use ogee_client::MdsClient;
-use ogee_common::clock::{self, Instant};
+use ogee_client::{MdsClient};
+use ogee_common::clock::{Instant, self};
 use ogee_common::limits::{SERVICE_TASK_GIVE_UP, SERVICE_TASK_RENEW};
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
-use tokio::sync::watch;
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::{Mutex};
+use std::sync::atomic::{AtomicU64};
+use std::sync::atomic::Ordering::{Relaxed};
+use super::failure::{TaskFailure};
+use super::task::{TaskNote};
+use tokio::sync::{watch};
 
 /// The owner's view of its lease. It only moves to later variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,7 +77,7 @@ impl Lease {
 
     /// The task's current note.
     pub(super) fn noted(&self) -> TaskNote {
-        self.note.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.note.lock().clone()
     }
 
     /// Resets the progress at the start of an attempt.
@@ -106,16 +106,12 @@ impl Lease {
         });
     }
 
-    fn heard_at(&self) -> Instant {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Renews the lease. Fails with [`TaskFailure::Lost`] if it expired or was taken over.
     pub(super) async fn check(&self) -> Result<(), TaskFailure> {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
         }
-        let (asked, until) = (clock::now(), self.heard_at() + SERVICE_TASK_GIVE_UP);
+        let (asked, until) = (clock::now(), *self.heard.lock() + SERVICE_TASK_GIVE_UP);
         let request = m::RenewServiceTaskRequest {
             holder: Some(self.holder),
             done: self.done.load(Relaxed),
@@ -124,7 +120,7 @@ impl Lease {
         let answer = tokio::time::timeout_at(until, self.mds.renew_service_task(request)).await;
         match answer {
             Ok(Ok(task)) => {
-                *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = asked;
+                *self.heard.lock() = asked;
                 if task.state == "cancelling" {
                     self.worsen(LeaseState::Cancelling);
                 }
@@ -169,7 +165,7 @@ impl Lease {
         };
         match self.mds.note_service_task(request).await {
             Ok(_) => {
-                *self.note.lock().unwrap_or_else(PoisonError::into_inner) = note;
+                *self.note.lock() = note;
                 Ok(())
             }
             Err(e) if is_gone(e.kind) => {

@@ -4,12 +4,13 @@
 //! Invariants: labels come from the code or the configuration, never from a client, so cardinality
 //! is bounded. They contain no volume names or tokens.
 
-use super::task::KINDS;
 use ogee_metrics::{Figures, MetricsServer, Page};
-use std::collections::BTreeMap;
-use std::fmt;
-use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex};
+use std::{fmt};
+use std::collections::{BTreeMap};
+use std::net::{SocketAddr};
+use std::sync::{Arc};
+use super::task::{KINDS};
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceFigures {
@@ -17,10 +18,6 @@ pub(super) struct ServiceFigures {
     ended: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
     requests: Mutex<BTreeMap<(String, u16), u64>>,
     usable: Mutex<BTreeMap<String, bool>>,
-}
-
-fn open<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts a task as running until dropped.
@@ -32,7 +29,7 @@ pub(super) struct RunningTask {
 
 impl Drop for RunningTask {
     fn drop(&mut self) {
-        let mut running = open(&self.figures.running);
+        let mut running = self.figures.running.lock();
         let count = running.entry(self.kind).or_default();
         *count = count.saturating_sub(1);
     }
@@ -40,23 +37,23 @@ impl Drop for RunningTask {
 
 impl ServiceFigures {
     pub(super) fn begin(self: &Arc<Self>, kind: &'static str) -> RunningTask {
-        *open(&self.running).entry(kind).or_default() += 1;
+        *self.running.lock().entry(kind).or_default() += 1;
         RunningTask { figures: self.clone(), kind }
     }
 
     /// Counts a task that ended or was released.
     pub(super) fn ended(&self, kind: &'static str, end: &'static str) {
-        *open(&self.ended).entry((kind, end)).or_default() += 1;
+        *self.ended.lock().entry((kind, end)).or_default() += 1;
     }
 
     /// Counts a response. `route` must not come from the client.
     pub(super) fn answered(&self, route: &str, status: u16) {
-        *open(&self.requests).entry((route.to_owned(), status)).or_default() += 1;
+        *self.requests.lock().entry((route.to_owned(), status)).or_default() += 1;
     }
 
     /// Records whether a repository can accept backups.
     pub(super) fn repository(&self, name: &str, is_usable: bool) {
-        open(&self.usable).insert(name.to_owned(), is_usable);
+        self.usable.lock().insert(name.to_owned(), is_usable);
     }
 
     /// Starts the metrics server. A failure is logged but does not stop the service.
@@ -73,9 +70,9 @@ impl ServiceFigures {
 
 impl Figures for ServiceFigures {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
-        let running = open(&self.running).clone();
+        let running = self.running.lock().clone();
         page.gauges("snapclone_tasks_running", "Tasks that this instance is at", "kind", running)?;
-        let mut ended = open(&self.ended).clone();
+        let mut ended = self.ended.lock().clone();
         // Start at 0: Prometheus sees no increase in a counter that first appears as 1.
         for key in KINDS.iter().flat_map(|kind| [(*kind, "done"), (*kind, "failed")]) {
             ended.entry(key).or_default();
@@ -83,11 +80,11 @@ impl Figures for ServiceFigures {
         let ended = ended.into_iter().map(|((kind, end), n)| ([kind, end], n));
         let help = "Tasks that this instance parted with";
         page.counters_by("snapclone_tasks_ended", help, ["kind", "end"], ended)?;
-        let usable = open(&self.usable).clone();
+        let usable = self.usable.lock().clone();
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));
         let help = "Whether backups can go to it: 1 or 0";
         page.gauges("snapclone_repository_usable", help, "repository", usable)?;
-        let requests: Vec<(String, String, u64)> = open(&self.requests)
+        let requests: Vec<(String, String, u64)> = self.requests.lock()
             .iter()
             .map(|((route, status), n)| (route.clone(), status.to_string(), *n))
             .collect();

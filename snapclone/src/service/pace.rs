@@ -9,11 +9,11 @@
 //! smooths out a single slow one. The minimum expires after one to two [`FLOOR_LASTS`], so
 //! hydration finishes even on a permanently busy cluster.
 
-use ogee_common::clock::{self, Instant};
-use ogee_common::limits::HYDRATE_BLOCKS_PARALLEL;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
-use tokio::sync::Notify;
+use ogee_common::clock::{Instant, self};
+use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL};
+use parking_lot::{Mutex};
+use std::time::{Duration};
+use tokio::sync::{Notify};
 
 /// Latency is high when it exceeds the minimum times this factor, plus `LATE_SLACK`.
 const LATE_FACTOR: u32 = 3;
@@ -112,7 +112,7 @@ pub(super) struct UnderWay<'a> {
 
 impl Drop for UnderWay<'_> {
     fn drop(&mut self) {
-        self.pace.state().under_way -= 1;
+        self.pace.state.lock().under_way -= 1;
         self.pace.ended.notify_waiters();
     }
 }
@@ -128,16 +128,12 @@ impl Pace {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, PaceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until the window has room for another block.
     pub(super) async fn begin(&self) -> UnderWay<'_> {
         loop {
             let ended = self.ended.notified();
             {
-                let mut state = self.state();
+                let mut state = self.state.lock();
                 if f64::from(state.under_way) < state.window.max(1.0).floor() {
                     state.under_way += 1;
                     return UnderWay { pace: self, begun: clock::now() };
@@ -152,7 +148,7 @@ impl Pace {
         let begun = clock::now();
         let answer = ask.await;
         let now = clock::now();
-        self.state().note(asked, now.saturating_duration_since(begun), now);
+        self.state.lock().note(asked, now.saturating_duration_since(begun), now);
         answer
     }
 }
@@ -160,7 +156,7 @@ impl Pace {
 impl UnderWay<'_> {
     /// Completes the block, after a pause if the window is below one.
     pub(super) async fn end(self) {
-        let pause = self.pace.state().pause(self.begun.elapsed());
+        let pause = self.pace.state.lock().pause(self.begun.elapsed());
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
@@ -178,9 +174,9 @@ mod tests {
     fn after(pace: &Pace, now: &mut Instant, answers: u32, took: Duration) -> f64 {
         for _ in 0..answers {
             *now += took;
-            pace.state().note(LatencySource::Chunkservers, took, *now);
+            pace.state.lock().note(LatencySource::Chunkservers, took, *now);
         }
-        pace.state().window
+        pace.state.lock().window
     }
 
     #[test]
@@ -191,7 +187,7 @@ mod tests {
         assert_eq!(after(&pace, &mut now, 1, QUICK * 10), most, "one of them is nothing");
         assert_eq!(after(&pace, &mut now, 50, QUICK), most);
         assert_eq!(after(&pace, &mut now, 100, QUICK * 10), WINDOW_MIN);
-        assert_eq!(pace.state().pause(QUICK), QUICK * 7);
+        assert_eq!(pace.state.lock().pause(QUICK), QUICK * 7);
         let back = after(&pace, &mut now, 30, QUICK);
         assert!(back > 1.0 && back < most, "{back}");
         assert_eq!(after(&pace, &mut now, 200, QUICK), most);
@@ -205,21 +201,21 @@ mod tests {
         let (pace, mut now) = (Pace::new(), clock::now());
         for _ in 0..100 {
             now += QUICK;
-            pace.state().note(LatencySource::Chunkservers, QUICK / 10, now);
-            pace.state().note(LatencySource::Repository, QUICK * 10, now);
+            pace.state.lock().note(LatencySource::Chunkservers, QUICK / 10, now);
+            pace.state.lock().note(LatencySource::Repository, QUICK * 10, now);
         }
-        assert_eq!(pace.state().window, HYDRATE_BLOCKS_PARALLEL as f64);
+        assert_eq!(pace.state.lock().window, HYDRATE_BLOCKS_PARALLEL as f64);
     }
 
     #[tokio::test]
     async fn no_more_than_that_is_under_way() {
         let pace = Pace::new();
-        pace.state().window = 2.9;
+        pace.state.lock().window = 2.9;
         let (first, _second) = (pace.begin().await, pace.begin().await);
         let mut third = Box::pin(pace.begin());
         assert!(third.as_mut().now_or_never().is_none());
         first.end().await;
         let _third = third.await;
-        assert_eq!(pace.state().under_way, 2);
+        assert_eq!(pace.state.lock().under_way, 2);
     }
 }

@@ -3,21 +3,21 @@
 //! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
 //! read-only token reaches no mutating handler; metric labels are the route patterns below.
 
-use super::answer::{Answer, Json};
-use super::problem::{Problem, ProblemKind, ProblemView};
-use super::tokens::TokenRole;
-use super::views::HealthView;
-use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
-use axum::Router;
+use axum::{Router};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
-use ogee_common::clock;
-use ogee_common::limits::API_REQUEST_TIMEOUT;
-use std::sync::{Arc, PoisonError};
-use std::time::Duration;
+use ogee_common::{clock};
+use ogee_common::limits::{API_REQUEST_TIMEOUT};
+use std::sync::{Arc};
+use std::time::{Duration};
+use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
+use super::answer::{Answer, Json};
+use super::problem::{Problem, ProblemKind, ProblemView};
+use super::tokens::{TokenRole};
+use super::views::{HealthView};
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
@@ -82,13 +82,13 @@ async fn document() -> Response {
 #[utoipa::path(get, operation_id = "health", path = "/healthz", tag = "service", security(()),
     responses((status = 200, description = "the MDS answers", body = HealthView), (status = 503, description = "it does not", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
-    let last = *api.health.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = *api.health.lock();
     let answers = match last {
         Some((when, answers)) if when.elapsed() < HEALTH_EVERY => answers,
         _ => {
             let status = tokio::time::timeout(HEALTH_TIMEOUT, api.mds.cluster_status()).await;
             let answers = status.is_ok_and(|status| status.is_ok());
-            *api.health.lock().unwrap_or_else(PoisonError::into_inner) =
+            *api.health.lock() =
                 Some((clock::now(), answers));
             answers
         }

@@ -4,16 +4,15 @@
 //! cache miss lists all volumes. Listing a user's snapshots costs one call per volume with
 //! snapshots.
 
-use super::Curve;
-use super::code::Code;
-use super::params::path_of;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_client::MdsCallError;
-use ogee_common::limits::CURVE_PATHS_MAX;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
-use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use ogee_client::{MdsCallError};
+use ogee_common::limits::{CURVE_PATHS_MAX};
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::{Mutex};
+use std::collections::{HashMap};
+use super::{Curve};
+use super::code::{Code};
+use super::params::{path_of};
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;
@@ -24,12 +23,12 @@ pub(super) struct Paths(Mutex<HashMap<u64, String>>);
 
 impl Paths {
     fn get(&self, volume: u64) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned()
+        self.0.lock().get(&volume).cloned()
     }
 
     /// Caches a volume's path. Clears the cache first if it is full.
     pub(super) fn put(&self, volume: &m::Volume) {
-        let mut paths = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = self.0.lock();
         if paths.len() >= CURVE_PATHS_MAX {
             paths.clear();
         }
