@@ -9,15 +9,14 @@
 //! - An unmounted directory looks empty, so an object counts as missing only if the repository's
 //!   description exists. Nothing is made durable while the expected disk is not mounted.
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
-use crate::mounts::MountTables;
 use ogee_common::{clock, rng};
-use rustix::io::Errno;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use rustix::io::{Errno};
+use std::fs::{File, self};
+use std::io::{ErrorKind, Read, Write, self};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Directory for files that are still being written.
@@ -44,11 +43,11 @@ impl DirBackend {
         format!("file://{}", self.root.display())
     }
 
-    /// Returns an error if the directory's disk is not mounted.
-    pub(crate) fn unmounted(&self) -> Option<RepoError> {
-        let point = self.mounts.missing(&self.root)?;
+    /// Fails if the directory's disk is not mounted.
+    pub(crate) fn check_mounted(&self) -> Result<(), RepoError> {
+        let Some(point) = self.mounts.missing(&self.root) else { return Ok(()) };
         let why = "by /etc/fstab a disk belongs there, and none is mounted; mount it first";
-        Some(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
+        Err(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
     }
 
     async fn work<T: Send + 'static>(
@@ -62,11 +61,9 @@ impl DirBackend {
 
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
         let key = key.to_owned();
-        if key == REPOSITORY
-            && let Some(error) = self.unmounted()
-        {
-            return Err(error);
-        }
+        if key == REPOSITORY {
+ self.check_mounted()?;
+}
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
             if !key.starts_with(BLOCKS) {
@@ -96,9 +93,7 @@ impl DirBackend {
     }
 
     pub(crate) async fn settle(&self) -> Result<(), RepoError> {
-        if let Some(error) = self.unmounted() {
-            return Err(error);
-        }
+        self.check_mounted()?;
         self.work(|root| {
             let failed = |e| RepoError::file("flush", root.display().to_string(), e);
             let dir = File::open(root).map_err(failed)?;
@@ -129,14 +124,8 @@ impl DirBackend {
 
     pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
         let key = key.to_owned();
-        self.work(move |root| {
-            match look(root, "look for", &key, || fs::metadata(root.join(&key))) {
-                Ok(_) => Ok(true),
-                Err(e) if e.kind == RepoErrorKind::NotFound => Ok(false),
-                Err(e) => Err(e),
-            }
-        })
-        .await
+        let found = self.work(move |root| look(root, "look for", &key, || fs::metadata(root.join(&key))));
+        Ok(if_found(found.await)?.is_some())
     }
 
     pub(crate) async fn list<T: Send + 'static>(
@@ -264,9 +253,59 @@ fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, Pa
     Ok((path, temporary))
 }
 
+/// Detects that a directory's disk is listed in `/etc/fstab` but not mounted.
+///
+/// A bare mount point looks empty, or holds files written there by mistake. Invariant: if the mount
+/// tables cannot be read, no disk is reported as missing.
+#[derive(Debug, Clone)]
+struct MountTables {
+    fstab: PathBuf,
+    mountinfo: PathBuf,
+}
+
+impl Default for MountTables {
+    fn default() -> Self {
+        Self { fstab: "/etc/fstab".into(), mountinfo: "/proc/self/mountinfo".into() }
+    }
+}
+
+impl MountTables {
+    /// Returns the mount point at or above `folder` whose disk is not mounted, if any.
+    fn missing(&self, folder: &Path) -> Option<PathBuf> {
+        // Column 2 of fstab(5); field 5 of proc_pid_mountinfo(5).
+        let wanted = deepest(&fs::read_to_string(&self.fstab).ok()?, 1, folder)?;
+        let mounted = deepest(&fs::read_to_string(&self.mountinfo).ok()?, 4, folder)?;
+        (wanted.starts_with(&mounted) && wanted != mounted).then_some(wanted)
+    }
+}
+
+/// Returns the deepest mount point in `column` that contains `folder`.
+fn deepest(table: &str, column: usize, folder: &Path) -> Option<PathBuf> {
+    let folder = real(folder);
+    let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = lines.filter_map(|line| line.split_whitespace().nth(column)).map(unescaped);
+    let above =
+        points.map(PathBuf::from).filter(|point| point.is_absolute() && folder.starts_with(point));
+    above.max_by_key(|point| point.components().count())
+}
+
+/// Both tables write a blank as `\040`, a tab as `\011`, and a backslash as `\134`.
+fn unescaped(text: &str) -> String {
+    text.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
+}
+
+/// Resolves symbolic links in the part of the path that exists.
+fn real(folder: &Path) -> PathBuf {
+    let found = folder.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
+    let Some((above, real)) = found else { return folder.to_owned() };
+    // Joining an empty path would add a slash.
+    let rest = folder.strip_prefix(above).ok().filter(|rest| !rest.as_os_str().is_empty());
+    rest.map_or(real.clone(), |rest| real.join(rest))
+}
+
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{*};
 
     #[tokio::test]
     async fn nothing_is_made_or_kept_below_a_mount_point_without_its_disk() {
@@ -311,5 +350,37 @@ mod tests {
         assert_eq!(kind(Errno::PERM), RepoErrorKind::NoCreateIfAbsent);
         assert_eq!(kind(Errno::OPNOTSUPP), RepoErrorKind::NoCreateIfAbsent);
         assert_ne!(kind(Errno::NOSPC), RepoErrorKind::NoCreateIfAbsent);
+    }
+
+
+    #[test]
+    fn a_disk_that_should_be_mounted_and_is_not_is_found() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let tables = MountTables {
+            fstab: folder.path().join("fstab"),
+            mountinfo: folder.path().join("mountinfo"),
+        };
+        let missing = |at: &str| tables.missing(Path::new(at)).map(|p| p.display().to_string());
+        assert_eq!(missing("/nowhere/backup"), None, "without tables nothing is known");
+        let fstab = "# /nowhere/x is no mount point\nUUID=1 / ext4 defaults 0 1\n\
+            UUID=2 none swap sw 0 0\n\
+            UUID=3 /nowhere/backup xfs nofail 0 0\nUUID=4 /nowhere/my\\040disk xfs noauto 0 0\n";
+        fs::write(&tables.fstab, fstab).expect("written");
+        let mounted = |points: &[&str]| {
+            let lines = points
+                .iter()
+                .map(|p| format!("36 35 98:0 / {p} rw,noatime shared:1 - ext3 /dev/x rw\n"));
+            fs::write(&tables.mountinfo, lines.collect::<String>()).expect("written");
+        };
+        mounted(&["/"]);
+        assert_eq!(missing("/nowhere/backup/ogee").as_deref(), Some("/nowhere/backup"));
+        assert_eq!(missing("/nowhere/backup").as_deref(), Some("/nowhere/backup"));
+        assert_eq!(missing("/nowhere/my disk/a").as_deref(), Some("/nowhere/my disk"));
+        assert_eq!((missing("/nowhere/backups"), missing("/nowhere/x")), (None, None));
+        mounted(&["/", "/nowhere/backup"]);
+        assert_eq!(missing("/nowhere/backup/ogee"), None);
+        mounted(&["/", "/nowhere/backup/usb"]);
+        assert_eq!(missing("/nowhere/backup/usb/ogee"), None, "another disk was mounted below");
+        assert_eq!(missing("/nowhere/backup/ogee").as_deref(), Some("/nowhere/backup"));
     }
 }

@@ -1,8 +1,8 @@
 //! Repository errors. Each names the object and the operation that failed.
 
-use std::error::Error;
-use std::io;
-use tokio::task::JoinError;
+use std::{io};
+use std::error::{Error};
+use tokio::task::{JoinError};
 
 /// The class of a [`RepoError`], for callers to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +91,14 @@ impl RepoError {
             _ => (Failure, "the file system failed"),
         };
         Self::new(kind, verb, object, why).because(source)
+    }
+}
+
+/// Turns [`RepoErrorKind::NotFound`] into `None`.
+pub(crate) fn if_found<T>(read: Result<T, RepoError>) -> Result<Option<T>, RepoError> {
+    match read {
+        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
+        found => found.map(Some),
     }
 }
 

@@ -5,17 +5,17 @@
 //! visible backups were readable. The steps in [`collect`] keep their order. If a listed object
 //! disappears and no other object explains why, the collection distrusts the storage and stops.
 
+use crate::{removal};
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{IndexKey, seal_index};
 use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_record};
-use crate::removal;
 use crate::repository::{IndexSlot, Repository};
-use crate::run::{RunRecord, read_record};
+use crate::run::{open_or_over, read_record};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_common::clock;
-use ogee_common::limits::BACKUP_DELETES_PARALLEL;
+use ogee_common::{clock};
+use ogee_common::limits::{BACKUP_DELETES_PARALLEL};
 use std::collections::{BTreeSet, HashSet};
-use std::time::Duration;
+use std::time::{Duration};
 
 /// The result of [`collect`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -48,11 +48,12 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     // 1. List removal marks before looking at runs.
     let removed: HashSet<IndexKey> = repo.removed_keys().await?.into_iter().collect();
     // 2. Abandon dead runs, so that they can never publish.
-    let runs = give_up(repo, abandon_after, &mut report).await?;
+    let mut runs = give_up(repo, abandon_after, &mut report).await?;
     // 3. List candidates before open runs, so that none belongs to a run that starts later.
     let candidates = backend.list(BLOCKS, BlockRef::parse).await?;
     // 4. An open run protects itself, its bases and the runs it adopted.
-    let (open, over) = open_or_over(repo, runs).await?;
+    runs.extend(backend.list(RUNS, parse_run_record).await?);
+    let (open, over) = open_or_over(repo, Vec::from_iter(runs)).await?;
     let protected: HashSet<u64> =
         open.iter().flat_map(|(run, r)| r.adopted.iter().chain([run]).copied()).collect();
     let bases: HashSet<&IndexKey> = open.iter().flat_map(|(_, r)| &r.bases).collect();
@@ -123,22 +124,6 @@ async fn give_up(
         repo.backend.delete(&run_record(*run)).await?;
     }
     Ok(runs)
-}
-
-/// Lists the runs again, adds them to `runs`, and splits them into open and finished ones.
-async fn open_or_over(
-    repo: &Repository,
-    mut runs: BTreeSet<u64>,
-) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>), RepoError> {
-    runs.extend(repo.backend.list(RUNS, parse_run_record).await?);
-    let (mut open, mut over) = (Vec::new(), Vec::new());
-    for run in runs {
-        match read_record(repo, run).await? {
-            Some(record) => open.push((run, record)),
-            None => over.push(run),
-        }
-    }
-    Ok((open, over))
 }
 
 /// Adds all leaves and blocks of an index to `live`.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no run reuses a key of another run, so a delayed delete can never hit a newer object.
 
-use ring::digest::SHA256_OUTPUT_LEN;
+use ring::digest::{SHA256_OUTPUT_LEN};
 
 /// The repository's description.
 pub(crate) const REPOSITORY: &str = "repository.json";
@@ -18,10 +18,8 @@ pub(crate) const REMOVALS: &str = "removals/";
 const DECISION: &str = "-decision";
 /// Prefix of the records of open runs.
 pub(crate) const RUNS: &str = "runs/";
-
 /// Prefix of boot profiles, followed by the backup's run.
 pub(crate) const PROFILES: &str = "profiles/";
-
 /// Prefix of the probes that test a server for create-if-absent, followed by the time in
 /// milliseconds since 1970 and a random number.
 pub(crate) const PROBES: &str = "probes/";

@@ -11,10 +11,10 @@
 //!   in a reachable repository counts as damage.
 
 use bytes::{Bytes};
+use crate::backend::{Place};
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
-use crate::place::{Place};
 use crate::repository::{Repository};
 use crate::seal::{Sealer};
 use futures_util::{FutureExt, TryStreamExt};

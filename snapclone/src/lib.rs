@@ -5,29 +5,23 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `backend.rs`, `dir.rs`, `s3.rs` | object storage: a local directory, S3 |
-//! | `patience.rs` | S3 retries |
-//! | `seal.rs`, `key_file.rs` | object encoding: compression, encryption, content addresses |
+//! | `backend.rs`, `dir.rs`, `s3.rs` | a repository's location and storage: a local directory, S3 |
+//! | `seal.rs`, `compress.rs` | object encoding: compression, encryption, content addresses |
 //! | `layout.rs`, `index.rs` | object keys; a backup's index, leaves and Merkle root |
 //! | `repository.rs` | creating, opening, listing and reading |
-//! | `mounts.rs` | detecting an unmounted disk |
 //! | `removal.rs` | removing backups without racing lazy restores |
 //! | `run.rs` | a backup in progress: its record, deduplication, publishing |
-//! | `base.rs` | the base of an incremental backup |
 //! | `succession.rs` | publishing at most once when a backup changes owners |
-//! | `place.rs` | a repository's location as the user configures it |
 //! | `service/` | the daemon that runs tasks from the MDS |
 //! | `lazy.rs` | backups as volume parents |
 //! | `profile.rs` | boot profiles |
-//! | `export.rs`, `restore.rs`, `verify.rs`, `compare.rs`, `gc.rs` | the top-level operations |
+//! | `export.rs`, `restore.rs`, `verify.rs`, `gc.rs` | the top-level operations |
 //!
 //! Invariants: a read returns only content that matches its address; an index is written last,
 //! once, under a unique key; an object that an index or an open run refers to is never deleted.
 //! Placement is left to the MDS and policy to the caller. Only the service resolves volume names.
 
 mod backend;
-mod base;
-mod compare;
 mod compress;
 mod dir;
 mod error;
@@ -36,12 +30,8 @@ mod export;
 pub mod fuzzing;
 mod gc;
 mod index;
-mod key_file;
 mod layout;
 mod lazy;
-mod mounts;
-mod patience;
-mod place;
 mod profile;
 mod removal;
 mod repository;
@@ -54,15 +44,13 @@ mod succession;
 mod throttle;
 mod verify;
 
-pub use backend::Backend;
-pub use compare::{CompareReport, compare};
+pub use backend::{Backend, Place};
 pub use error::{RepoError, RepoErrorKind, TransferError};
 pub use export::{ExportReport, Source, export, export_guarded};
 pub use gc::{GcReport, collect};
 pub use index::{BackupId, Index};
-pub use key_file::KeyFile;
+pub use seal::KeyFile;
 pub use lazy::{Repositories, RepositoryBackup, parent_of};
-pub use place::Place;
 pub use profile::BootProfile;
 pub use removal::{Removal, standing_on};
 pub use repository::{NewRepository, Repository};
@@ -70,4 +58,4 @@ pub use restore::{RestoreReport, restore};
 pub use s3::S3Options;
 pub use succession::{NoRunName, RunGuard, RunName, Unguarded, bury, forget, published};
 pub use throttle::Throttle;
-pub use verify::{VerifyReport, verify};
+pub use verify::{CompareReport, VerifyReport, compare, verify};

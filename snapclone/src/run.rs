@@ -13,7 +13,7 @@ use bytes::{Bytes};
 use crate::{compress};
 use crate::error::{RepoError, RepoErrorKind};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
-use crate::layout::{Address, BlockRef, INDEXES, REMOVED, RUNS, parse_run_record, run_blocks, run_record};
+use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
 use crate::repository::{Repository, twice};
 use crate::throttle::{Throttle};
 use ogee_common::{rng};
@@ -44,35 +44,31 @@ pub(crate) async fn read_record(
     repo: &Repository,
     run: u64,
 ) -> Result<Option<RunRecord>, RepoError> {
-    twice(|| read_record_once(repo, run)).await
-}
-
-async fn read_record_once(repo: &Repository, run: u64) -> Result<Option<RunRecord>, RepoError> {
     let key = run_record(run);
-    match repo.backend.get(&key, BACKUP_RECORD_BYTES_MAX).await {
-        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-        Ok(json) => {
-            let why = "it is no record of a run; if no backup is running, delete it";
-            let record: RunRecord = serde_json::from_slice(&json)
-                .map_err(|e| RepoError::corrupt(&key, why).because(e))?;
-            if record.target.run == run {
-                Ok(Some(record))
-            } else {
-                Err(RepoError::corrupt(&key, why))
-            }
-        }
-    }
+    let read = || async {
+        let found = repo.backend.find(&key, BACKUP_RECORD_BYTES_MAX).await?;
+        let Some(json) = found else { return Ok(None) };
+        let why = "it is no record of a run; if no backup is running, delete it";
+        let bad = || RepoError::corrupt(&key, why);
+        let record: RunRecord = serde_json::from_slice(&json).map_err(|e| bad().because(e))?;
+        if record.target.run == run { Ok(Some(record)) } else { Err(bad()) }
+    };
+    twice(read).await
 }
 
-pub(crate) async fn open_runs(repo: &Repository) -> Result<Vec<(u64, RunRecord)>, RepoError> {
-    let mut open = Vec::new();
-    for run in repo.backend.list(RUNS, parse_run_record).await? {
-        if let Some(record) = read_record(repo, run).await? {
-            open.push((run, record));
+/// Splits `runs` into the open ones, with their records, and the finished ones.
+pub(crate) async fn open_or_over(
+    repo: &Repository,
+    runs: Vec<u64>,
+) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>), RepoError> {
+    let (mut open, mut over) = (Vec::new(), Vec::new());
+    for run in runs {
+        match read_record(repo, run).await? {
+            Some(record) => open.push((run, record)),
+            None => over.push(run),
         }
     }
-    Ok(open)
+    Ok((open, over))
 }
 
 /// What a run added so far.
@@ -103,9 +99,9 @@ impl Run {
     pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self, RepoError> {
         let run = rng::nonzero_u64();
         let (bases, newest) = choose_bases(repo, volume).await?;
-        let open = open_runs(repo).await?;
-        let mut same: Vec<_> =
-            open.into_iter().filter(|(_, r)| r.target.volume == volume).collect();
+        let runs = repo.backend.list(RUNS, parse_run_record).await?;
+        let (mut same, _) = open_or_over(repo, runs).await?;
+        same.retain(|(_, record)| record.target.volume == volume);
         let generation = same.iter().map(|(_, r)| r.target.generation).fold(newest, u64::max) + 1;
         same.truncate(BACKUP_ADOPTED_MAX);
         let record = RunRecord {
@@ -191,10 +187,8 @@ impl Run {
     ) -> Result<BlockRef, RepoError> {
         let this = self.clone();
         let packed = compress::on_a_core(move || this.pack(&content)).await;
-        let died = |e| {
-            RepoError::new(RepoErrorKind::Failure, "pack", "block", "a thread ended").because(e)
-        };
-        let (block, len, object) = match packed.map_err(died)? {
+        let packed = packed.map_err(|e| RepoError::thread("pack", "block", e))?;
+        let (block, len, object) = match packed {
             PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
             PackedBlock::Known(block, len) => {
                 // A dead run's blocks may be torn. Published blocks were flushed first.
@@ -279,8 +273,7 @@ impl Run {
             return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
         }
         backend.settle().await?;
-        backend.delete(&run_record(target.run)).await?;
-        Ok(())
+        backend.delete(&run_record(target.run)).await
     }
 }
 
@@ -302,15 +295,10 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 /// Returns the volume's newest backups followed by the newest of each other volume, and the
 /// volume's highest generation, counting removed backups.
 async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64), RepoError> {
-    let removed = repo.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await?;
-    let mut keys = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
-    let newest = keys
-        .iter()
-        .chain(&removed)
-        .filter(|k| k.volume == volume)
-        .map(|k| k.generation)
-        .max()
-        .unwrap_or(0);
+    let removed = repo.removed_keys().await?;
+    let mut keys = repo.all_keys().await?;
+    let of_volume = keys.iter().chain(&removed).filter(|k| k.volume == volume);
+    let newest = of_volume.map(|k| k.generation).max().unwrap_or(0);
     keys.retain(|key| !removed.contains(key));
     keys.sort_by_key(|key| std::cmp::Reverse(key.generation));
     let (mut own, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|k| k.volume == volume);

@@ -20,12 +20,13 @@ use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::{Throttle};
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::{MdsErrorKind, mds as m};
+use ogee_proto::{mds as m};
+use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use parking_lot::{Mutex};
 use serde_json::{Value, json};
 use super::{step};
 use super::daemon::{Job};
-use super::failure::{TaskFailure};
+use super::failure::{TaskFailure, tolerate};
 use super::retention::{Keep};
 use super::task::{BackupTask};
 use super::upkeep::{gc_daily, remove_unless_needed};
@@ -42,7 +43,7 @@ pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, Task
     let repo = job.open().await?;
     let index = publish(job, task, &repo).await?;
     step("backup-published");
-    retain(job, task, (&repo, &index)).await?;
+    retain(job, task, &repo, &index).await?;
     step("backup-retained");
     bury_and_forget(job, &repo).await?;
     step("backup-forgotten");
@@ -151,13 +152,10 @@ async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFai
     let name = own_snapshot(job, task);
     job.lease.check().await?;
     let request = m::CreateSnapshotRequest { path: task.volume.clone(), name: name.clone() };
-    match job.cluster.mds().create_snapshot(request).await {
-        Err(e) if e.kind != MdsErrorKind::AlreadyExists => {
-            Err(TaskFailure::call(&format!("create snapshot {}@{name}", task.volume), &e))
-        }
-        // If it exists, an earlier owner took it.
-        _ => Ok(VolumeRef { path, snapshot: Some(name) }),
-    }
+    let made = job.cluster.mds().create_snapshot(request).await;
+    // If it exists, an earlier owner took it.
+    tolerate(made, AlreadyExists, &format!("create snapshot {}@{name}", task.volume))?;
+    Ok(VolumeRef { path, snapshot: Some(name) })
 }
 
 /// Name prefix of the snapshots for scheduled backups.
@@ -176,7 +174,7 @@ pub(super) fn unscheduled(job: &Job<'_>) -> String {
 async fn retain(
     job: &Job<'_>,
     task: &BackupTask,
-    (repo, made): (&Repository, &Index),
+    repo: &Repository, made: &Index,
 ) -> Result<(), TaskFailure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     // Keep damaged backups: we cannot tell whether they belong to this schedule.
@@ -231,12 +229,8 @@ pub(super) async fn delete_taken(
 ) -> Result<(), TaskFailure> {
     job.lease.check().await?;
     let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
-    match job.cluster.mds().delete_snapshot(request).await {
-        Err(e) if e.kind != MdsErrorKind::NotFound => {
-            Err(TaskFailure::call(&format!("delete snapshot {volume}@{name}"), &e))
-        }
-        _ => Ok(()),
-    }
+    let deleted = job.cluster.mds().delete_snapshot(request).await;
+    tolerate(deleted, NotFound, &format!("delete snapshot {volume}@{name}")).map(drop)
 }
 
 /// Notes the run in the MDS, and checks the lease before the run publishes.

@@ -12,33 +12,31 @@
 //! concurrently than configured. An instance holds no state that a successor needs. Work runs on
 //! one thread and lease renewals on others, so work never delays a renewal.
 
-use super::config::SnapcloneConfig;
-use super::doors::{DoorError, Doors};
+use crate::backend::{Place};
+use crate::lazy::{Repositories};
+use crate::repository::{Repository};
+use ogee_client::{Cluster, ClusterConfig, MdsCallError};
+use ogee_common::{rng};
+use ogee_common::clock::{Instant, self};
+use ogee_common::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
+use ogee_proto::{mds as m};
+use ogee_proto::net::{Network, TlsError};
+use ogee_proto::service_manager::{notify_ready};
+use serde_json::{Value};
+use std::collections::{BTreeMap};
+use std::path::{PathBuf};
+use std::rc::{Rc};
+use std::sync::{Arc};
+use std::time::{Duration};
+use super::{backup, curve, group, hydrate, restore, upkeep};
+use super::api::{Api, Tokens, TokensError, self};
+use super::config::{SnapcloneConfig};
 use super::failure::{TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
-use super::metrics::ServiceFigures;
+use super::listen::{HttpListener, ListenError};
+use super::metrics::{ServiceFigures, watch_repositories};
 use super::task::{InitTask, KINDS, TaskNote, Work};
-use super::watch::watch;
-use super::{backup, group, hydrate, restore, upkeep};
-use crate::lazy::Repositories;
-use crate::place::Place;
-use crate::repository::Repository;
-use ogee_client::{Cluster, ClusterConfig, MdsCallError};
-use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{
-    SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX,
-    SERVICE_TASK_TEXT_BYTES_MAX,
-};
-use ogee_common::rng;
-use ogee_proto::mds as m;
-use ogee_proto::net::{Network, TlsError};
-use ogee_proto::service_manager::notify_ready;
-use serde_json::Value;
-use std::collections::BTreeMap;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{watch};
 use tokio::task::{JoinSet, LocalSet};
 
 /// An IO timeout is a transient failure, which the task retries.
@@ -69,9 +67,10 @@ pub async fn run(
     let (limit, metrics) = (config.tasks, config.metrics);
     let daemon = Rc::new(Daemon::new(config)?);
     let _metrics = metrics.and_then(|addr| daemon.figures.serve(addr));
-    let _watch = AbortOnDrop(tokio::spawn(watch(daemon.places.clone(), daemon.figures.clone())));
+    let watching = watch_repositories(daemon.places.clone(), daemon.figures.clone());
+    let _watch = AbortOnDrop(tokio::spawn(watching));
     let stop = watch::Sender::new(false);
-    let mut serving = doors.serve((daemon.cluster.mds(), &daemon.places), &daemon.figures, &stop);
+    let mut serving = doors.serve(&daemon, &stop);
     tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.places.len(), "snapclone serves");
     notify_ready();
     let shutdown = async {
@@ -89,7 +88,7 @@ pub async fn run(
 
 /// One instance of the service.
 #[derive(Debug)]
-pub(super) struct Daemon {
+struct Daemon {
     cluster: Cluster,
     places: BTreeMap<String, Place>,
     owner: u64,
@@ -182,14 +181,8 @@ impl Daemon {
         let kept = lease.clone();
         let keeper = AbortOnDrop(tokio::spawn(async move { kept.keep().await }));
         let _running = self.figures.begin(work.kind());
-        let job = Job {
-            cluster: &self.cluster,
-            repository: &task.repository,
-            places: &self.places,
-            lease: &lease,
-            work: &work,
-            figures: &self.figures,
-        };
+        let (cluster, repository) = (&self.cluster, &task.repository);
+        let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work };
         let outcome = Box::pin(job.outcome(stop)).await;
         tokio::select! {
             () = lease.until(LeaseState::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
@@ -242,28 +235,23 @@ enum TaskOutcome {
 
 /// A running task.
 pub(super) struct Job<'a> {
+    daemon: &'a Daemon,
     pub(super) cluster: &'a Cluster,
     pub(super) repository: &'a str,
-    places: &'a BTreeMap<String, Place>,
     pub(super) lease: &'a Lease,
     work: &'a Work,
-    figures: &'a ServiceFigures,
 }
 
 impl Job<'_> {
     /// Opens the task's repository.
     pub(super) async fn open(&self) -> Result<Repository, TaskFailure> {
-        self.place()?.open().await.map_err(|e| TaskFailure::repository(self.repository, &e))
-    }
-
-    /// The location of the task's repository.
-    pub(super) fn place(&self) -> Result<&Place, TaskFailure> {
-        self.place_of(self.repository)
+        let opened = self.place_of(self.repository)?.open().await;
+        opened.map_err(|e| TaskFailure::repository(self.repository, &e))
     }
 
     /// Looks up a repository in this instance's configuration.
     pub(super) fn place_of(&self, repository: &str) -> Result<&Place, TaskFailure> {
-        self.places.get(repository).ok_or_else(|| {
+        self.daemon.places.get(repository).ok_or_else(|| {
             TaskFailure::Final(format!("this snapclone does not know repository {repository:?}"))
         })
     }
@@ -367,7 +355,81 @@ impl Job<'_> {
 
     async fn end(&self, end: &'static str, result: String) {
         let ended = self.lease.end(end, bounded(result)).await;
-        self.figures.ended(self.work.kind(), if ended.is_ok() { end } else { "lost" });
+        self.daemon.figures.ended(self.work.kind(), if ended.is_ok() { end } else { "lost" });
         said(self.lease, end, ended);
+    }
+}
+
+/// An API that cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum DoorError {
+    /// The listener cannot be opened.
+    #[error("serve {api}")]
+    Listen {
+        /// Which API.
+        api: &'static str,
+        /// The underlying error.
+        #[source]
+        source: ListenError,
+    },
+    /// The tokens file cannot be loaded.
+    #[error("tokens file {path:?}")]
+    Tokens {
+        /// Which file.
+        path: PathBuf,
+        /// The underlying error.
+        #[source]
+        source: TokensError,
+    },
+}
+
+/// An instance's configured API listeners.
+///
+/// Invariant: all listeners are opened before any of them serves, so a bad setup fails at startup.
+struct Doors {
+    api: Option<(HttpListener, Option<Tokens>)>,
+    curve: Option<HttpListener>,
+}
+
+impl Doors {
+    /// Opens the configured listeners. Must be called within a Tokio runtime.
+    fn open(config: &SnapcloneConfig) -> Result<Self, DoorError> {
+        let mut doors = Self { api: None, curve: None };
+        if let Some(api) = &config.api {
+            let load = |path: &PathBuf| {
+                Tokens::load(path)
+                    .map_err(|source| DoorError::Tokens { path: path.clone(), source })
+            };
+            let tokens = api.tokens.as_ref().map(load).transpose()?;
+            let door = HttpListener::open(&api.listen, api.tls_dir.as_deref());
+            let door = door.map_err(|source| DoorError::Listen { api: "the REST API", source })?;
+            if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
+                tracing::warn!(target: "controlpath", listen = %api.listen, "tokens travel in the clear: set api.tls_dir");
+            }
+            tracing::info!(target: "controlpath", listen = %api.listen, "the REST API is served");
+            doors.api = Some((door, tokens));
+        }
+        if let Some(curve) = &config.curve {
+            let door = HttpListener::open(&curve.listen, None);
+            doors.curve =
+                Some(door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?);
+            tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");
+        }
+        Ok(doors)
+    }
+
+    /// Serves until `stop` is set. The caller joins the returned tasks.
+    fn serve(self, daemon: &Daemon, stop: &watch::Sender<bool>) -> JoinSet<()> {
+        let (mds, figures) = (daemon.cluster.mds(), &daemon.figures);
+        let mut serving = JoinSet::new();
+        if let Some((door, tokens)) = self.api {
+            let api = Api::new(mds.clone(), daemon.places.clone(), tokens, figures.clone());
+            serving.spawn(door.serve(api::router(Arc::new(api)), stop.subscribe()));
+        }
+        if let Some(door) = self.curve {
+            let router = curve::router(mds.clone(), figures.clone());
+            serving.spawn(door.serve(router, stop.subscribe()));
+        }
+        serving
     }
 }

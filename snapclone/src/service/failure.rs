@@ -2,12 +2,11 @@
 //!
 //! Invariant: only transient failures, such as an unreachable repository or cluster, are retried.
 
-use super::task::TaskError;
 use crate::error::{RepoError, RepoErrorKind, TransferError};
 use ogee_client::{IoErrorKind, MdsCallError, OpenError};
-#[cfg(test)]
-use ogee_proto::MdsErrorKind;
-use std::error::Error;
+use ogee_proto::{MdsErrorKind};
+use std::error::{Error};
+use super::task::{TaskError};
 
 /// Why work on a task stopped early.
 #[derive(Debug)]
@@ -67,6 +66,18 @@ impl TaskFailure {
     /// A configured repository cannot be opened.
     pub(super) fn repository(name: &str, error: &RepoError) -> Self {
         Self::of(passes(error), not_opened(name, error))
+    }
+}
+
+/// The answer of an MDS call, or `None` if the call failed with the `harmless` kind.
+pub(super) fn tolerate<T>(
+    answer: Result<T, MdsCallError>,
+    harmless: MdsErrorKind,
+    doing: &str,
+) -> Result<Option<T>, TaskFailure> {
+    match answer {
+        Err(e) if e.kind == harmless => Ok(None),
+        answer => answer.map(Some).map_err(|e| TaskFailure::call(doing, &e)),
     }
 }
 

@@ -11,18 +11,18 @@
 //! It takes no second cut once it has begun a backup of the first. Deleting a volume fails the
 //! task; the finished backups remain as bases for the next one.
 
-use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
-use super::daemon::Job;
-use super::failure::TaskFailure;
-use super::retention::{CutPart, Keep};
-use super::step;
-use super::task::{BackupTask, GroupTask};
-use super::upkeep::gc_daily;
-use crate::index::Index;
-use crate::repository::Repository;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use crate::index::{Index};
+use crate::repository::{Repository};
+use ogee_proto::{mds as m};
+use ogee_proto::MdsErrorKind::{AlreadyExists};
 use serde_json::{Value, json};
+use super::{step};
+use super::backup::{bury_and_forget, delete_taken, remove_old, self, unscheduled};
+use super::daemon::{Job};
+use super::failure::{TaskFailure, tolerate};
+use super::retention::{CutPart, Keep};
+use super::task::{BackupTask, GroupTask};
+use super::upkeep::{gc_daily};
 
 /// The snapshot name of a scheduled cut, which is numbered by its task id. `group-db-17.2` is cut
 /// 17 of group `db`, with two volumes.
@@ -77,7 +77,7 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, TaskF
         step("group-noted");
     }
     let all = backups(job, &repo).await?;
-    retain(job, task, (&repo, &all)).await?;
+    retain(job, task, &repo, &all).await?;
     step("group-retained");
     delete_snapshots(job, task, &cut).await?;
     step("group-tidied");
@@ -118,14 +118,10 @@ async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFail
         |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
     let request =
         m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
-    match job.cluster.mds().create_snapshot_group(request).await {
-        Err(e) if e.kind != MdsErrorKind::AlreadyExists => {
-            let volumes = task.volumes.join(", ");
-            Err(TaskFailure::call(&format!("take snapshots {cut} of {volumes}"), &e))
-        }
-        // The cut is atomic: if one snapshot exists, all do.
-        _ => Ok(()),
-    }
+    let made = job.cluster.mds().create_snapshot_group(request).await;
+    let doing = format!("take snapshots {cut} of {}", task.volumes.join(", "));
+    // The cut is atomic: if one snapshot exists, all do.
+    tolerate(made, AlreadyExists, &doing).map(drop)
 }
 
 async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
@@ -152,7 +148,7 @@ fn result(all: &[Index], cut: &str) -> Value {
 async fn retain(
     job: &Job<'_>,
     task: &GroupTask,
-    (repo, all): (&Repository, &[Index]),
+    repo: &Repository, all: &[Index],
 ) -> Result<(), TaskFailure> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {

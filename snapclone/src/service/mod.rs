@@ -4,15 +4,15 @@
 //! | --- | --- |
 //! | `config.rs` | `snapclone.toml` |
 //! | `task.rs` | task kinds, arguments, and the note for the next owner |
-//! | `daemon.rs` | takes, runs and ends tasks |
+//! | `daemon.rs` | opens the listeners; takes, runs and ends tasks |
 //! | `lease.rs` | an owner's lease on a task |
 //! | `failure.rs` | failure classes: lease lost, transient, permanent |
 //! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `upkeep.rs` | the tasks and their undo |
 //! | `pace.rs` | a hydrator's congestion control |
 //! | `retention.rs` | which scheduled backups to keep |
-//! | `doors.rs`, `listen.rs` | listeners and the HTTP server |
+//! | `listen.rs` | the HTTP server |
 //! | `api/`, `curve/` | the REST API; Curve's API |
-//! | `metrics.rs`, `watch.rs` | metrics; repository health checks |
+//! | `metrics.rs` | metrics; repository health checks |
 //! | `step.rs` | fault injection points for tests |
 //!
 //! Invariants: an owner checks its lease with the MDS before each externally visible step, and
@@ -26,7 +26,6 @@ mod backup;
 mod config;
 mod curve;
 mod daemon;
-mod doors;
 mod failure;
 mod group;
 mod hydrate;
@@ -40,14 +39,12 @@ mod step;
 mod task;
 mod upkeep;
 mod views;
-mod watch;
 
 pub use api::{TokenRole, Tokens, TokensError, openapi_json};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };
-pub use daemon::{ServiceError, run};
-pub use doors::DoorError;
+pub use daemon::{DoorError, ServiceError, run};
 pub use listen::{HttpListener, ListenAddr, ListenError};
 pub use retention::Keep;
 pub use task::{
@@ -56,4 +53,4 @@ pub use task::{
 };
 pub use views::{BackupView, ScheduleView, TaskView, VolumeView};
 
-use step::step;
+use step::{step};

@@ -11,22 +11,22 @@
 //! fences an earlier owner, which would write the same content anyway because backups are
 //! immutable.
 
-use super::backup::volume_path;
-use super::daemon::Job;
-use super::failure::TaskFailure;
-use super::step;
-use super::task::RestoreTask;
-use super::upkeep::resolve;
-use crate::index::Index;
-use crate::repository::Repository;
-use crate::restore::restore;
-use crate::throttle::Throttle;
+use crate::index::{Index};
+use crate::repository::{Repository};
+use crate::restore::{restore};
+use crate::throttle::{Throttle};
 use ogee_client::{OpenMode, Volume};
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{mds as m};
+use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use serde_json::{Value, json};
+use super::{step};
+use super::backup::{volume_path};
+use super::daemon::{Job};
+use super::failure::{TaskFailure, tolerate};
+use super::task::{RestoreTask};
+use super::upkeep::{resolve};
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, TaskFailure> {
@@ -76,12 +76,8 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
     job.lease.check().await?;
     // Our cancelled copy, or an earlier owner, may still hold the attach.
     let request = m::DeleteVolumeRequest { path: temporary.to_string(), owner: task.owner.clone() };
-    match job.cluster.mds().take_and_delete_volume(request).await {
-        Err(e) if e.kind != MdsErrorKind::NotFound => {
-            Err(TaskFailure::call(&format!("delete {temporary}"), &e))
-        }
-        _ => Ok(None),
-    }
+    let deleted = job.cluster.mds().take_and_delete_volume(request).await;
+    tolerate(deleted, NotFound, &format!("delete {temporary}")).map(|_| None)
 }
 
 fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
@@ -89,11 +85,8 @@ fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, TaskFailur
 }
 
 async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, TaskFailure> {
-    match job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
-        Ok(volume) => Ok(Some(volume)),
-        Err(e) if e.kind == MdsErrorKind::NotFound => Ok(None),
-        Err(e) => Err(TaskFailure::call(&format!("look for volume {path}"), &e)),
-    }
+    let found = job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
+    tolerate(found, NotFound, &format!("look for volume {path}"))
 }
 
 /// Whether the volume was made by this task.
@@ -139,7 +132,7 @@ async fn create(
             match job.cluster.mds().create_volume(request).await {
                 Ok(volume) => volume.id,
                 // An earlier owner has just created the volume. The retry will find it.
-                Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
+                Err(e) if e.kind == AlreadyExists => {
                     return Err(TaskFailure::Passing(e.message));
                 }
                 Err(e) => return Err(TaskFailure::call(&format!("create volume {temporary}"), &e)),

@@ -5,20 +5,20 @@
 //! same backup. A removal is recorded before the cluster is checked for dependent volumes
 //! (`removal.rs`).
 
-use super::daemon::Job;
-use super::failure::{TaskFailure, chain};
-use super::step;
-use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
-use crate::error::RepoErrorKind;
-use crate::gc::collect;
+use crate::error::{RepoErrorKind};
+use crate::gc::{collect};
 use crate::index::{BackupId, Index};
-use crate::removal::standing_on;
-use crate::repository::Repository;
-use crate::verify::verify;
-use ogee_common::clock;
+use crate::removal::{standing_on};
+use crate::repository::{Repository};
+use crate::verify::{verify};
+use ogee_common::{clock};
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration};
+use super::{step};
+use super::daemon::{Job};
+use super::failure::{TaskFailure, chain};
+use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
 
 /// Length of a task's idempotency key in the MDS.
 const KEY_BYTES: usize = 16;
@@ -108,7 +108,7 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Tas
 /// Creates the repository. Fails if it already exists.
 pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value, TaskFailure> {
     job.lease.check().await?;
-    let repo = match job.place()?.create(block_bytes).await {
+    let repo = match job.place_of(job.repository)?.create(block_bytes).await {
         // An earlier owner of the task may have made it.
         Err(e) if e.kind == RepoErrorKind::RepositoryExists && job.lease.fence() > 1 => {
             job.open().await?

@@ -4,9 +4,9 @@
 //! | --- | --- |
 //! | `router.rs` | routes, authentication, timeouts, metrics |
 //! | `tokens.rs` | the tokens file |
-//! | `problem.rs`, `answer.rs` | problems (RFC 9457) and responses |
+//! | `problem.rs` | problems (RFC 9457) |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
-//! | `views.rs` | objects as JSON |
+//! | `views.rs` | responses, and objects as JSON |
 //! | `volumes.rs`, `backups.rs`, `tasks.rs`, `schedules.rs` | the handlers |
 //! | `openapi.rs` | generates `docs/openapi.json` from the handlers |
 //!
@@ -15,7 +15,6 @@
 //! tasks and accept an idempotency key. Curve's API is in `super::curve`, sockets in
 //! `super::listen`.
 
-mod answer;
 mod backups;
 mod input;
 mod openapi;
@@ -32,7 +31,7 @@ pub(super) use router::router;
 pub use tokens::{TokenRole, Tokens, TokensError};
 
 use axum::extract::{State};
-use crate::place::{Place};
+use crate::backend::{Place};
 use ogee_client::{MdsClient};
 use ogee_common::clock::{Instant};
 use parking_lot::{Mutex};

@@ -4,15 +4,15 @@
 //! it alone. `detail` is for people and may change. It may quote names and invalid values from the
 //! request, but never a token.
 
-use crate::error::{RepoError, RepoErrorKind};
-use crate::service::failure::chain;
-use axum::body::Body;
+use axum::body::{Body};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use ogee_client::MdsCallError;
-use ogee_proto::MdsErrorKind;
-use serde::Serialize;
-use utoipa::ToSchema;
+use crate::error::{RepoError, RepoErrorKind};
+use crate::service::failure::{chain};
+use ogee_client::{MdsCallError};
+use ogee_proto::{MdsErrorKind};
+use serde::{Serialize};
+use utoipa::{ToSchema};
 
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 
@@ -137,15 +137,6 @@ impl Problem {
         };
         Self::new(kind, chain(error))
     }
-
-    fn view(self) -> ProblemView {
-        ProblemView {
-            kind: format!("urn:ogee:problem:{}", self.kind.word()),
-            title: self.kind.title(),
-            status: self.kind.status().as_u16(),
-            detail: self.detail,
-        }
-    }
 }
 
 /// The result of a call to the MDS.
@@ -162,8 +153,10 @@ impl<T> MdsResult<T> for Result<T, MdsCallError> {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let kind = self.kind;
-        let json = serde_json::to_vec(&self.view()).expect("a problem is text and numbers");
+        let Self { kind, detail } = self;
+        let (urn, status) = (format!("urn:ogee:problem:{}", kind.word()), kind.status().as_u16());
+        let view = ProblemView { kind: urn, title: kind.title(), status, detail };
+        let json = serde_json::to_vec(&view).expect("a problem is text and numbers");
         let bearer =
             (kind == ProblemKind::Unauthorized).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
         (kind.status(), [(header::CONTENT_TYPE, PROBLEM_JSON)], bearer, Body::from(json))

@@ -14,10 +14,9 @@ use ogee_common::limits::{API_REQUEST_TIMEOUT};
 use std::sync::{Arc};
 use std::time::{Duration};
 use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
-use super::answer::{Answer, Json};
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tokens::{TokenRole};
-use super::views::{HealthView};
+use super::views::{Answer, HealthView, Json};
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];

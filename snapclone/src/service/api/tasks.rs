@@ -1,19 +1,17 @@
 //! Creates, lists, shows and cancels tasks. `daemon.rs` runs them, and they outlive any instance
 //! ([`super`]).
 
-use super::answer::{Answer, Json};
+use axum::{Extension};
+use axum::http::{HeaderMap};
+use crate::service::{TaskView};
+use crate::service::task::{KINDS, Work};
+use ogee_proto::{MdsErrorKind, mds as m};
+use serde::{Deserialize};
+use super::{Api, Principal, Shared};
 use super::input::{Filter, Parted, after_id, page_limit, task_key};
 use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
-use super::views::PageView;
-use super::{Api, Principal, Shared};
-use crate::service::TaskView;
-use crate::service::task::{KINDS, Work};
-use axum::Extension;
-use axum::http::HeaderMap;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
-use serde::Deserialize;
-use utoipa::IntoParams;
+use super::views::{Answer, Json, PageView};
+use utoipa::{IntoParams};
 
 /// The states of tasks that have not ended; `open` means any of them.
 const OPEN_STATES: [&str; 3] = ["queued", "running", "cancelling"];
@@ -37,9 +35,7 @@ pub(super) struct TaskQuery {
 
 impl TaskQuery {
     fn check(&self) -> Result<(), Problem> {
-        let known = |state: &str| {
-            state == "open" || OPEN_STATES.contains(&state) || ENDED_STATES.contains(&state)
-        };
+        let known = |state: &str| is_open(state) || ENDED_STATES.contains(&state);
         if let Some(state) = self.state.as_deref().filter(|state| !known(state)) {
             return Err(Problem::invalid(format!("there is no state {state:?}")));
         }
@@ -57,10 +53,11 @@ impl TaskQuery {
         };
         state && self.kind.as_ref().is_none_or(|kind| *kind == task.kind)
     }
+}
 
-    fn is_open(&self) -> bool {
-        self.state.as_deref().is_some_and(|state| state == "open" || OPEN_STATES.contains(&state))
-    }
+/// Whether a filter for this state matches only tasks that have not ended.
+fn is_open(state: &str) -> bool {
+    state == "open" || OPEN_STATES.contains(&state)
 }
 
 fn task_id(text: &str) -> Result<u64, Problem> {
@@ -78,10 +75,11 @@ pub(super) async fn list(
     query.check()?;
     let limit = page_limit(query.limit)?;
     let mut start_after = after_id(LIST, query.cursor.as_deref())?;
+    let open = query.state.as_deref().is_some_and(is_open);
     let mut found: Vec<m::ServiceTask> = vec![];
     // The MDS keeps a bounded number of tasks, so this ends.
     loop {
-        let request = m::ListServiceTasksRequest { start_after, limit: 0, open: query.is_open() };
+        let request = m::ListServiceTasksRequest { start_after, limit: 0, open };
         let page = api.mds.list_service_tasks(request).await.doing("list tasks")?;
         let seen = page.tasks.last().map(|t| t.id);
         found.extend(page.tasks.into_iter().filter(|t| query.suits(t)));

@@ -4,13 +4,13 @@
 //! Invariants: only token digests stay in memory. A lookup compares against all of them in constant
 //! time. The file is refused if anyone but its owner and group has access.
 
-use axum::http::HeaderMap;
-use ogee_common::limits::API_TOKENS_MAX;
-use ogee_common::name::check_name;
+use axum::http::{HeaderMap};
+use ogee_common::limits::{API_TOKENS_MAX};
+use ogee_common::name::{check_name};
 use ring::digest::{SHA256, digest};
-use std::fmt;
-use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::{fmt};
+use std::os::unix::fs::{MetadataExt};
+use std::path::{Path};
 
 /// Minimum token length: 16 random bytes in hexadecimal.
 const TOKEN_BYTES_MIN: usize = 32;
@@ -79,9 +79,7 @@ pub enum TokensError {
 }
 
 fn digest_of(token: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.copy_from_slice(digest(&SHA256, token).as_ref());
-    out
+    digest(&SHA256, token).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 /// Compares two digests in constant time.

@@ -1,10 +1,14 @@
 //! JSON response bodies of the REST API. Sizes are in bytes, times in milliseconds since 1970 (0
 //! means not yet). No IO.
 
-use super::input::cursor;
-use ogee_proto::mds as m;
-use serde::Serialize;
-use utoipa::ToSchema;
+use axum::body::{Body};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use ogee_proto::{mds as m};
+use serde::{Serialize};
+use super::input::{cursor};
+use super::problem::{Problem};
+use utoipa::{ToSchema};
 
 /// A page of a list.
 #[derive(Debug, Serialize, ToSchema)]
@@ -81,4 +85,32 @@ pub(super) struct RepositoriesView {
 pub(super) struct HealthView {
     /// `ok`
     pub(super) status: &'static str,
+}
+
+/// What a handler returns.
+pub(super) type Answer<T> = Result<Json<T>, Problem>;
+
+/// A JSON response.
+#[derive(Debug)]
+pub(super) struct Json<T>(pub(super) StatusCode, pub(super) T);
+
+impl<T> Json<T> {
+    pub(super) fn ok(body: T) -> Self {
+        Self(StatusCode::OK, body)
+    }
+
+    pub(super) fn created(body: T) -> Self {
+        Self(StatusCode::CREATED, body)
+    }
+
+    pub(super) fn accepted(body: T) -> Self {
+        Self(StatusCode::ACCEPTED, body)
+    }
+}
+
+impl<T: Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        let json = serde_json::to_vec(&self.1).expect("answers are text and numbers");
+        (self.0, [(header::CONTENT_TYPE, "application/json")], Body::from(json)).into_response()
+    }
 }

@@ -9,15 +9,13 @@
 //! request gets the same UUID. A finished clone can be found only by its UUID, because the MDS
 //! forgets the parent of a flattened volume.
 
-use super::code::Code;
-use super::find::{check_user, is_of};
-use super::ids::CurveId;
-use super::params::{Params, file_of, path_of};
-use super::{Curve, Reply, snapshots};
-use ogee_common::name::check_name;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_common::name::{check_name};
+use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
+use super::{Curve, Reply, snapshots};
+use super::find::{check_user, is_of};
+use super::ids::{CurveId};
+use super::params::{Code, Params, file_of, path_of};
 
 /// Curve's `TaskStatus`.
 const DONE: u32 = 0;
@@ -194,30 +192,23 @@ impl Curve {
     /// `CleanCloneTask`. There is nothing to clean, so this only mimics Curve's responses.
     pub(super) async fn clean(&self, params: &Params) -> Reply {
         let (user, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
-        match self.task(uuid).await? {
-            None => Ok(json!({})),
-            Some(task) if !is_of(&task.volume, user) => Err(Code::InvalidUser),
-            Some(task) if task.status == DONE => Ok(json!({})),
-            Some(_) => Err(Code::CleanUnfinished),
-        }
+        let Some(task) = self.task(uuid).await? else { return Ok(json!({})) };
+        check_user(&task.volume, user)?;
+        if task.status == DONE { Ok(json!({})) } else { Err(Code::CleanUnfinished) }
     }
 
     /// `GetCloneTasks`.
     pub(super) async fn tasks(&self, params: &Params) -> Reply {
         let user = params.wanted("User")?;
         params.page()?;
-        let one = match (params.get("UUID"), params.get("File")) {
-            (Some(uuid), _) => Some(self.task(uuid).await?),
-            (None, Some(file)) => Some(self.volume_of(file).await?.and_then(CloneTask::of_clone)),
-            (None, None) => None,
+        let found = match (params.get("UUID"), params.get("File")) {
+            (Some(uuid), _) => self.task(uuid).await?,
+            (None, Some(file)) => self.volume_of(file).await?.and_then(CloneTask::of_clone),
+            (None, None) => return self.listed(self.clones(|v| is_of(v, user)).await?, params).await,
         };
-        let tasks = match one {
-            Some(None) => return Err(Code::NoFile),
-            Some(Some(task)) if !is_of(&task.volume, user) => return Err(Code::InvalidUser),
-            Some(Some(task)) => vec![task],
-            None => self.clones(|v| is_of(v, user)).await?,
-        };
-        self.listed(tasks, params).await
+        let task = found.ok_or(Code::NoFile)?;
+        check_user(&task.volume, user)?;
+        self.listed(vec![task], params).await
     }
 
     /// `GetCloneTaskList`: every parameter is a filter.

@@ -11,11 +11,13 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::{Mutex};
 use std::collections::{HashMap};
 use super::{Curve};
-use super::code::{Code};
-use super::params::{path_of};
+use super::params::{Code, path_of};
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;
+
+/// A snapshot and its volume.
+pub(super) type Located = (m::Volume, m::Snapshot);
 
 /// A cache of paths by volume id.
 #[derive(Debug, Default)]
@@ -120,13 +122,9 @@ impl Curve {
     }
 
     /// Looks up a snapshot and its volume by id.
-    pub(super) async fn snapshot(
-        &self,
-        volume: u64,
-        snapshot: u64,
-    ) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
+    pub(super) async fn snapshot(&self, volume: u64, id: u64) -> Result<Option<Located>, Code> {
         let Some(volume) = self.volume(volume).await? else { return Ok(None) };
-        let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == snapshot);
+        let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == id);
         Ok(found.map(|s| (volume, s)))
     }
 
@@ -134,7 +132,7 @@ impl Curve {
     pub(super) async fn snapshots_of_all(
         &self,
         mut volumes: Vec<m::Volume>,
-    ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
+    ) -> Result<Vec<Located>, Code> {
         volumes.retain(|v| v.snapshots > 0);
         let with = volumes.into_iter().map(|volume| async move {
             let list = self.snapshots_of(&volume.path).await?;

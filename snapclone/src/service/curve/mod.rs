@@ -3,7 +3,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `params.rs`, `code.rs` | request parameters, error codes |
+//! | `params.rs` | request parameters, error codes |
 //! | `ids.rs` | self-describing UUIDs |
 //! | `find.rs` | looking up volumes and snapshots by id |
 //! | `snapshots.rs`, `clones.rs` | the actions |
@@ -14,26 +14,24 @@
 //! clients cannot send tokens, so it has its own listener.
 
 mod clones;
-mod code;
 mod find;
 mod ids;
 mod params;
 mod snapshots;
 
-use super::metrics::ServiceFigures;
-use axum::Router;
+use axum::{Router};
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use code::Code;
-use find::Paths;
-use ogee_client::MdsClient;
-use ogee_common::limits::API_REQUEST_TIMEOUT;
-use ogee_common::rng;
-use params::Params;
+use axum::routing::{get};
+use find::{Paths};
+use ogee_client::{MdsClient};
+use ogee_common::{rng};
+use ogee_common::limits::{API_REQUEST_TIMEOUT};
+use params::{Code, Params};
 use serde_json::{Value, json};
-use std::sync::Arc;
+use std::sync::{Arc};
+use super::metrics::{ServiceFigures};
 
 /// The response fields, or an error code.
 type Reply = Result<Value, Code>;

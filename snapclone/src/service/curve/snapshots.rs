@@ -1,15 +1,13 @@
 //! The five snapshot actions. They use native volume snapshots, which are exact and exist as soon
 //! as the request returns.
 
-use super::code::Code;
-use super::find::{check_user, is_of};
-use super::ids::CurveId;
-use super::params::{Params, file_of, path_of};
-use super::{Curve, Reply};
-use ogee_common::name::check_name;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_common::name::{check_name};
+use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
+use super::{Curve, Reply};
+use super::find::{Located, check_user, is_of};
+use super::ids::{CurveId};
+use super::params::{Code, Params, file_of, path_of};
 
 /// Curve's `Status` of a snapshot: done.
 const DONE: u32 = 0;
@@ -41,7 +39,7 @@ fn shown(volume: &m::Volume, snapshot: &m::Snapshot) -> Value {
     })
 }
 
-fn listed(list: Vec<(m::Volume, m::Snapshot)>, params: &Params) -> Reply {
+fn listed(list: Vec<Located>, params: &Params) -> Reply {
     let page = params.page()?;
     let total = list.len();
     let items: Vec<Value> =
@@ -60,7 +58,7 @@ fn check_user_and_file(params: &Params, volume: &m::Volume, user: &str) -> Resul
 }
 
 impl Curve {
-    async fn of_uuid(&self, uuid: &str) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
+    async fn of_uuid(&self, uuid: &str) -> Result<Option<Located>, Code> {
         match CurveId::parse(uuid) {
             Some(CurveId::Snapshot { volume, snapshot }) => self.snapshot(volume, snapshot).await,
             _ => Ok(None),
@@ -138,7 +136,7 @@ impl Curve {
             }
             None => self.snapshots_by_file(params).await?,
         };
-        let suits = |(volume, snapshot): &(m::Volume, m::Snapshot)| {
+        let suits = |(volume, snapshot): &Located| {
             params.given("User").is_none_or(|user| is_of(volume, user))
                 && params.allows("Status", &status(snapshot).to_string())
         };
@@ -149,7 +147,7 @@ impl Curve {
     async fn snapshots_by_file(
         &self,
         params: &Params,
-    ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
+    ) -> Result<Vec<Located>, Code> {
         let is_of_user = |v: &m::Volume| params.given("User").is_none_or(|user| is_of(v, user));
         let volumes = match params.given("File") {
             Some(file) => self.volume_of(file).await?.into_iter().collect(),
