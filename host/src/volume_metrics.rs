@@ -5,26 +5,9 @@
 use crate::error::{CliError, ErrorKind};
 use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
 use ogee_metrics::{Figures, Latencies, MetricsServer, Page};
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::{Arc, OnceLock};
-
-/// The volumes to report, set after the metrics address is bound. Binding comes first, so that a
-/// daemon never steals a volume and then exits because the address is in use.
-#[derive(Debug, Clone, Default)]
-pub struct OpenVolumes(Arc<OnceLock<Vec<Volume>>>);
-
-impl OpenVolumes {
-    /// Sets the volumes to report. Only the first call has an effect.
-    pub fn are(&self, volumes: Vec<Volume>) {
-        let _ = self.0.set(volumes);
-    }
-
-    /// Returns the volumes, or an empty slice if they are not set yet.
-    pub fn get(&self) -> &[Volume] {
-        self.0.get().map_or(&[], Vec::as_slice)
-    }
-}
+use std::collections::{BTreeMap};
+use std::net::{SocketAddr};
+use std::sync::{Arc};
 
 /// Selects the statistics for one kind of IO.
 type FiguresOf = fn(&VolumeStats) -> &OpStats;

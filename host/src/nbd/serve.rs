@@ -5,28 +5,27 @@
 //! immediately, still without losing acknowledged writes. Invariant: every opened volume is
 //! detached again, even if a later step fails.
 
-use super::figures::ServedFigures;
-use super::file_device::FileDevice;
-use super::tls::{self, Schemes, TlsOptions};
-use crate::claim::Claim;
+use crate::{logging};
+use crate::claim::{Claim};
 use crate::error::{CliError, ErrorKind};
-use crate::logging;
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
-use crate::sdk_error::call_failed;
-use crate::signals::StopSignals;
-use crate::volume_metrics::{OpenVolumes, serve_figures};
+use crate::sdk_error::{call_failed};
+use crate::signals::{StopSignals};
+use crate::volume_metrics::{self, serve_figures};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
-use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
+use ogee_common::limits::{NBD_CHANGED_CONTEXTS_MAX};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_metrics::MetricsServer;
-use ogee_nbd::{Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdTls, ServeError};
+use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_nbd::{CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats, NbdTls, ServeError, Stage, TlsMode};
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
-use serde::Serialize;
-use std::net::SocketAddr;
-use std::num::NonZeroU64;
+use ogee_proto::net::{ClientProof, ServerTls};
+use serde::{Serialize};
+use std::net::{SocketAddr};
+use std::num::{NonZeroU64};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use super::file_device::{FileDevice};
 
 /// What the daemon needs from the program that runs it.
 pub trait NbdLauncher {
@@ -183,8 +182,7 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
 struct NbdListeners {
     listening: NbdListening,
     metrics: Option<MetricsServer>,
-    /// The volumes reported at `/metrics`.
-    volumes: OpenVolumes,
+    figures: Arc<ServedFigures>,
 }
 
 impl NbdListeners {
@@ -198,11 +196,9 @@ impl NbdListeners {
         server.threads = config.threads.unwrap_or(server.threads);
         server.tls = tls;
         let listening = NbdListening::open(names, server).map_err(serve_failed)?;
-        let volumes = OpenVolumes::default();
-        let figures =
-            || Arc::new(ServedFigures { stats: listening.stats(), volumes: volumes.clone() });
-        let metrics = config.metrics.map(|addr| serve_figures(addr, figures())).transpose()?;
-        Ok(Self { listening, metrics, volumes })
+        let figures = Arc::new(ServedFigures { stats: listening.stats(), volumes: OnceLock::new() });
+        let metrics = config.metrics.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+        Ok(Self { listening, metrics, figures })
     }
 }
 
@@ -239,7 +235,7 @@ async fn open_all(
     }
     let mut opened = attach_all(&cluster, config, &looked, volumes).await?;
     opened.sort_by_key(|(index, _)| *index);
-    place.volumes.are(opened.iter().map(|(_, volume)| volume.clone()).collect());
+    place.figures.volumes.get_or_init(|| opened.iter().map(|(_, volume)| volume.clone()).collect());
     let export = |(index, volume): (usize, Volume)| Export {
         name: names[index].clone(),
         description: format!("Ogee {} {}", names[index], volume.info().serial),
@@ -360,14 +356,14 @@ async fn serve_open<D: BlockDevice>(
     place: NbdListeners,
     signals: &mut StopSignals,
 ) -> Result<(), CliError> {
-    let NbdListeners { listening, metrics, volumes } = place;
+    let NbdListeners { listening, metrics, figures } = place;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
-    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, volumes.get()))?;
+    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, figures.volumes()))?;
     drop(exports);
     // Switch to daemon logging only now, so that a startup error is a single line.
     logging::start_for_daemon();
-    tls::warn_of_open_addresses(config.tls.as_ref(), &server.tcp_addrs());
+    warn_of_open_addresses(config.tls.as_ref(), &server.tcp_addrs());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let running = server.run(async {
         // A dropped sender also stops the server.
@@ -399,7 +395,7 @@ fn ready_view<D: BlockDevice>(
     let socket = config.socket.as_ref().map(absolute);
     let export = |(index, export): (usize, &Export<D>)| {
         let (name, info) = (export.name.clone(), export.device.info());
-        let uris = uris(&name, tls::schemes(config.tls.as_ref()), socket.as_deref(), listen);
+        let uris = uris(&name, schemes(config.tls.as_ref()), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let volume_id = volumes.get(index).map(|volume| volume.attach_info().volume.0);
         let (size_bytes, read_only) = (info.size_bytes, info.read_only);
@@ -434,6 +430,111 @@ fn serve_failed(error: ServeError) -> CliError {
     let is_nowhere = matches!(error, ServeError::Listen(ListenError::NothingInherited));
     let error = CliError::caused(kind, "NBD server", error);
     if is_nowhere { error.followed_by(advice) } else { error }
+}
+
+/// The metrics of `ogee nbd serve`: connections, requests and volume statistics.
+///
+/// Invariant: a scrape only reads counters and never touches the IO path. The NBD counters have no
+/// export or client labels.
+#[derive(Debug)]
+struct ServedFigures {
+    stats: NbdStats,
+    /// Set after the metrics address is bound. Binding comes first, so that a daemon never steals a
+    /// volume and then exits because the address is in use.
+    volumes: OnceLock<Vec<Volume>>,
+}
+
+impl ServedFigures {
+    fn volumes(&self) -> &[Volume] {
+        self.volumes.get().map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Figures for ServedFigures {
+    fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
+        let now = self.stats.now();
+        page.counter("nbd_connections", "Connections that were taken", now.connections)?;
+        let open = "Connections that have not ended";
+        page.gauge("nbd_connections_open", open, now.connections_open)?;
+        let refused = "Connections closed at once, because all were in use";
+        page.counter("nbd_connections_refused", refused, now.connections_refused)?;
+        page.counter("nbd_tls_connections", "Connections on which TLS began", now.tls_connections)?;
+        let failed = Stage::ALL.iter().map(|stage| (stage.name(), now.failed(*stage)));
+        let ended = "Connections that ended in an error";
+        page.counters("nbd_connections_failed", ended, "stage", failed)?;
+        let of = |value: fn(&CommandFigures) -> u64| {
+            CommandKind::ALL.iter().map(move |kind| (kind.name(), value(&now.of(*kind))))
+        };
+        let requests = "Requests that ended, well or not";
+        page.counters("nbd_requests", requests, "command", of(|c| c.requests))?;
+        let errors = "Requests answered with an error";
+        page.counters("nbd_request_errors", errors, "command", of(|c| c.errors))?;
+        let bytes = "Bytes of the ranges of requests that ended well";
+        page.counters("nbd_request_bytes", bytes, "command", of(|c| c.bytes))?;
+        let time =
+            "Time from when requests were taken to when their replies could be sent, added up";
+        page.counters("nbd_request_microseconds", time, "command", of(|c| c.microseconds))?;
+        page.gauge("nbd_requests_in_flight", "Requests that have not ended", now.in_flight)?;
+        volume_metrics::fill(self.volumes(), page)
+    }
+}
+
+/// TLS options of `ogee nbd serve`.
+///
+/// These are server certificates (`ogee tls daemon`), separate from the client certificates for the
+/// cluster (`--tls-dir`). With them, every client must by default use TLS and present a
+/// certificate. Without them traffic is unencrypted, and the log warns if other hosts can connect.
+#[derive(Debug, Clone)]
+pub struct TlsOptions {
+    /// The folder with ca.pem, cert.pem and key.pem.
+    pub dir: PathBuf,
+    /// Which clients must use TLS.
+    pub mode: TlsMode,
+    /// Whether clients without a certificate are accepted.
+    pub anonymous: bool,
+}
+
+/// URI schemes of an export.
+#[derive(Debug, Clone, Copy)]
+struct Schemes {
+    /// On the UNIX socket.
+    unix: &'static str,
+    /// On TCP.
+    tcp: &'static str,
+}
+
+impl TlsOptions {
+    /// Loads and validates the certificates.
+    fn load(&self) -> Result<NbdTls, CliError> {
+        let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
+        let certificates = ServerTls::load(&self.dir, proof).map_err(|e| {
+            CliError::caused(ErrorKind::Usage, "set TLS up", e)
+                .with_advice("ogee tls daemon makes a certificate")
+        })?;
+        Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
+    }
+}
+
+/// The URI schemes that clients must use.
+fn schemes(tls: Option<&TlsOptions>) -> Schemes {
+    match tls.map(|tls| tls.mode) {
+        Some(TlsMode::Required) => Schemes { unix: "nbds+unix", tcp: "nbds" },
+        Some(TlsMode::RequiredOnTcp) => Schemes { unix: "nbd+unix", tcp: "nbds" },
+        Some(TlsMode::Allowed) | None => Schemes { unix: "nbd+unix", tcp: "nbd" },
+    }
+}
+
+/// Logs a warning for each address that gives other hosts unauthenticated access.
+fn warn_of_open_addresses(tls: Option<&TlsOptions>, listen: &[SocketAddr]) {
+    let what = match tls {
+        None => "there is no TLS",
+        Some(TlsOptions { mode: TlsMode::Allowed, .. }) => "TLS is not required",
+        Some(TlsOptions { anonymous: true, .. }) => "no certificate is asked for",
+        Some(_) => return,
+    };
+    for addr in listen.iter().filter(|addr| !addr.ip().to_canonical().is_loopback()) {
+        tracing::warn!(target: "controlpath", %addr, "whoever reaches this address can read and write: {what}");
+    }
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ enum AttachmentView {
 /// One attached volume.
 pub(super) struct Attachment {
     /// The volume name in here may be stale; see [`Attachment::name`].
-    spec: Spec,
+    pub(super) spec: Spec,
     /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
     known: Mutex<Option<AttachHistory>>,
@@ -101,13 +101,11 @@ struct EndGuard<'a>(&'a Attachment);
 
 impl Drop for EndGuard<'_> {
     fn drop(&mut self) {
-        let why = "its keeper panicked; see the daemon's log";
-        let panicked = || AttachmentEnd::Failed(ControlRefusal::new(ErrorKind::Failure, why));
-        self.0.ended.send_if_modified(|ended| {
-            let was_told = ended.is_some();
-            ended.get_or_insert_with(panicked);
-            !was_told
-        });
+        if self.0.ended.borrow().is_none() {
+            let why = "its keeper panicked; see the daemon's log";
+            let refusal = ControlRefusal::new(ErrorKind::Failure, why);
+            self.0.ended.send_replace(Some(AttachmentEnd::Failed(refusal)));
+        }
     }
 }
 
@@ -135,10 +133,6 @@ impl Attachment {
         if let Ok(path) = VolumePath::parse(path) {
             self.name.lock().path = path;
         }
-    }
-
-    pub(super) fn spec(&self) -> &Spec {
-        &self.spec
     }
 
     /// Returns this attachment's entry for the state file.
@@ -256,7 +250,7 @@ impl Attachment {
                 Ok(running) => {
                     let (disk, stats) = (running.disk.clone(), Arc::clone(&running.server.stats));
                     let since_unix_ms = clock::unix_ms();
-                    self.show(AttachmentView::Serving { disk, stats, since_unix_ms });
+                    *self.view.lock() = AttachmentView::Serving { disk, stats, since_unix_ms };
                     tell(Ok(()));
                     match self.serve(site, running, &mut end).await {
                         Ok(ended) => return ended,
@@ -457,7 +451,7 @@ impl Attachment {
             _ = end.wait_for(Option::is_some) => {}
             () = server.ended() => {}
         }
-        self.show(AttachmentView::Leaving);
+        *self.view.lock() = AttachmentView::Leaving;
         let until = *end.borrow();
         // A signal during a take-over stops the server directly.
         let was_told = until.is_some() || server.is_stopped();
@@ -512,11 +506,7 @@ impl Attachment {
         if !is_told {
             tracing::warn!(target: "controlpath", volume = %self.name(), reason, "volume is not served");
         }
-        self.show(AttachmentView::Waiting { reason });
-    }
-
-    fn show(&self, view: AttachmentView) {
-        *self.view.lock() = view;
+        *self.view.lock() = AttachmentView::Waiting { reason };
     }
 
     /// Returns the status for a `list` reply.

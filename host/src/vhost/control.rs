@@ -8,23 +8,20 @@
 //! line closes the connection, because the start of the next line is unknown. Other invalid
 //! requests do not.
 
-use super::daemon::Daemon;
-use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use crate::error::{CliError, ErrorKind};
-use ogee_common::limits::{
-    VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
-    VHOST_CONTROL_LINE_BYTES_MAX,
-};
-use ogee_proto::unix_socket::BoundSocket;
-use std::fs::Permissions;
-use std::io::{self, Write};
+use ogee_common::limits::{VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE, VHOST_CONTROL_LINE_BYTES_MAX};
+use ogee_proto::unix_socket::{BoundSocket};
+use std::fs::{Permissions};
+use std::io::{Write, self};
 use std::os::unix::fs::{PermissionsExt, lchown};
-use std::path::Path;
-use std::sync::Arc;
+use std::path::{Path};
+use std::sync::{Arc};
+use super::daemon::{Daemon};
+use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::task::{JoinSet};
+use tokio::time::{timeout};
 
 /// A bound control socket, removed when dropped.
 pub(super) struct ControlSocket {
@@ -102,22 +99,19 @@ async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     loop {
-        let line = match timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await {
-            Ok(Ok(line)) => line,
-            Ok(Err(error)) => {
-                return tracing::debug!(target: "controlpath", %error, "control connection failed");
-            }
-            Err(_) => {
-                return tracing::debug!(target: "controlpath", "silent control connection closed");
-            }
+        let Ok(line) = timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await else {
+            return tracing::debug!(target: "controlpath", "silent control connection closed");
         };
         let (reply, is_last) = match line {
-            ControlLine::End => return,
-            ControlLine::Whole(line) => match parse_request(&line) {
+            Err(error) => {
+                return tracing::debug!(target: "controlpath", %error, "control connection failed");
+            }
+            Ok(ControlLine::End) => return,
+            Ok(ControlLine::Whole(line)) => match parse_request(&line) {
                 Ok(request) => (daemon.answer(request).await, false),
                 Err(refusal) => (Reply::Error(refusal), false),
             },
-            ControlLine::TooLong => {
+            Ok(ControlLine::TooLong) => {
                 let text = format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes");
                 (Reply::Error(ControlRefusal::new(ErrorKind::Usage, text)), true)
             }

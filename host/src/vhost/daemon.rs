@@ -6,23 +6,26 @@
 
 use crate::error::{CliError, ErrorKind};
 use crate::open::{look_up, look_up_known};
+use crate::volume_metrics::{fill_by_volume};
 use ogee_client::{Cluster};
 use ogee_common::clock::{Instant, self};
 use ogee_common::id::{VolumeId};
 use ogee_common::limits::{VHOST_ATTACHES_PARALLEL};
 use ogee_common::name::{VolumeRef};
+use ogee_metrics::{Page};
+use ogee_vhost_blk::{VhostBlkStats};
 use parking_lot::{MutexGuard};
-use std::collections::{HashMap};
+use std::{fmt};
+use std::collections::{BTreeMap, HashMap};
 use std::path::{PathBuf};
 use std::sync::{Arc};
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::{PersistentTable};
 use super::guests::{Guest, self};
 use super::known::{AttachHistory};
 use super::protocol::{Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which};
 use super::single::{SingleVolumeState};
 use super::spec::{Spec};
-use super::state::{SavedAttachment};
+use super::state::{PersistentTable, SavedAttachment};
 use super::table::{AttachmentTable};
 use tokio::sync::{Semaphore, oneshot};
 
@@ -83,7 +86,7 @@ impl Daemon {
     /// attach is retried until the volume is detached.
     pub(super) fn resume(&self, volumes: Vec<SavedAttachment>) -> Vec<FirstAttempt> {
         let mut added = vec![];
-        let (gone, volumes): (Vec<SavedAttachment>, Vec<SavedAttachment>) =
+        let (gone, volumes): (Vec<_>, Vec<_>) =
             volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
         for kept in gone {
             self.table().leave(kept.clone());
@@ -112,10 +115,10 @@ impl Daemon {
             tokio::time::sleep(guests::LOOK).await;
             let mut all = self.attachments();
             all.retain(|one| one.guest().is_some() && one.is_idle());
-            idle.retain(|socket, _| all.iter().any(|one| one.spec().socket == *socket));
+            idle.retain(|socket, _| all.iter().any(|one| one.spec.socket == *socket));
             for attachment in all {
                 let since =
-                    *idle.entry(attachment.spec().socket.clone()).or_insert_with(clock::now);
+                    *idle.entry(attachment.spec.socket.clone()).or_insert_with(clock::now);
                 // Check again under the table lock: the VM may be restarting right now.
                 let is_gone = |one: &Attachment| {
                     one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE
@@ -153,7 +156,7 @@ impl Daemon {
         // An incoming volume is not attached yet. It is requested a second time when its VM is
         // prepared.
         if is_it
-            && (attachment.spec().incoming || !spec.incoming)
+            && (attachment.spec.incoming || !spec.incoming)
             && (owner.is_some() || !listed.connected)
         {
             {
@@ -327,12 +330,7 @@ impl Daemon {
         } else {
             drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), left)));
         }
-        match ended {
-            AttachmentEnd::GivenBack | AttachmentEnd::NotAttached | AttachmentEnd::HandedOver => {
-                Ok(())
-            }
-            AttachmentEnd::Failed(refusal) => Err(refusal),
-        }
+        if let AttachmentEnd::Failed(refusal) = ended { Err(refusal) } else { Ok(()) }
     }
 
     /// Returns the status of every volume, sorted by socket.
@@ -341,7 +339,7 @@ impl Daemon {
     }
 
     /// Returns all attachments, sorted by socket.
-    pub(super) fn attachments(&self) -> Vec<Arc<Attachment>> {
+    fn attachments(&self) -> Vec<Arc<Attachment>> {
         self.table().all()
     }
 
@@ -375,5 +373,45 @@ impl Daemon {
 
     fn table(&self) -> MutexGuard<'_, AttachmentTable> {
         self.site.book.table()
+    }
+}
+
+/// The daemon's `/metrics`, labeled by `volume`.
+///
+/// Invariant: this only reads counters and does not affect the IO path. Attachments with the same
+/// name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
+impl ogee_metrics::Figures for Daemon {
+    fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
+        use Phase::{Fenced, Leaving, Serving, Starting, Waiting};
+        let (mut phases, mut volumes) = (vec![], vec![]);
+        let mut front_ends: BTreeMap<String, Vec<Arc<VhostBlkStats>>> = BTreeMap::new();
+        for attachment in self.attachments() {
+            let listed = attachment.listed();
+            phases.push(listed.state);
+            if let Some((io, stats)) = attachment.volume_stats() {
+                front_ends.entry(listed.volume.clone()).or_default().push(stats);
+                volumes.push((listed.volume, io));
+            }
+        }
+        let count = |phase: Phase| phases.iter().filter(|of| **of == phase).count() as u64;
+        let by_phase = [Starting, Serving, Fenced, Waiting, Leaving].map(|p| (p.word(), count(p)));
+        page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
+        let each = |value: fn(&VhostBlkStats) -> u64| {
+            let sum = move |all: &[Arc<VhostBlkStats>]| all.iter().map(|s| value(s)).sum::<u64>();
+            front_ends.iter().map(move |(volume, all)| (volume.as_str(), sum(all)))
+        };
+        let meaning = "Front ends that are connected";
+        page.gauges("vhost_front_ends", meaning, "volume", each(|s| s.is_connected().into()))?;
+        let meaning = "Front ends that connected";
+        page.counters("vhost_connections", meaning, "volume", each(VhostBlkStats::connections))?;
+        let meaning = "Requests that a dead daemon left in flight and that were run again";
+        page.counters("vhost_resubmitted_requests", meaning, "volume", each(|s| s.resubmitted()))?;
+        fill_by_volume(&volumes, page)
+    }
+}
+
+impl fmt::Debug for Daemon {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Daemon")
     }
 }

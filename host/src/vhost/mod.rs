@@ -8,23 +8,21 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `daemon.rs`, `table.rs` | attach and detach; attachments by socket |
+//! | `daemon.rs`, `table.rs` | attach, detach and `/metrics`; attachments by socket |
 //! | `attachment.rs`, `running.rs` | life cycle of one volume; its server thread |
 //! | `known.rs` | which guests may resume on a volume |
-//! | `book.rs`, `state.rs` | saving state for the next daemon; the state file |
+//! | `state.rs` | saving state for the next daemon; the state file |
 //! | `control.rs`, `protocol.rs`, `spec.rs` | the control socket and its protocol |
 //! | `guests.rs` | detaching a volume when its VM stops |
 //! | `take_over.rs` | upgrade without a reconnection |
-//! | `figures.rs`, `null_device.rs` | `/metrics`; a device for benchmarks |
+//! | `null_device.rs` | a device for benchmarks |
 //!
 //! The MDS sees the process as one client. Invariants: a failure of one volume does not affect the
 //! others. Volumes are tracked by id, never by name.
 
 mod attachment;
-mod book;
 mod control;
 mod daemon;
-mod figures;
 mod guests;
 mod known;
 mod null_device;
@@ -37,11 +35,11 @@ mod state;
 mod table;
 mod take_over;
 
-use crate::error::CliError;
-use ogee_client::Cluster;
-use protocol::Listed;
-use std::net::SocketAddr;
-use std::num::NonZeroU64;
+use crate::error::{CliError};
+use ogee_client::{Cluster};
+use protocol::{Listed};
+use std::net::{SocketAddr};
+use std::num::{NonZeroU64};
 
 /// What the daemon needs from the program that runs it.
 pub trait Launcher {

@@ -3,10 +3,10 @@
 //! `ogee vhost-blk --null SIZE` serves it to measure the overhead of the IO path. Reads return
 //! zeros. Invariant: the device never waits, fails or allocates.
 
-use bytes::Bytes;
+use bytes::{Bytes};
 use ogee_client::{BlockDevice, DeviceInfo, IoError, ReadData, ReadPiece};
-use ogee_common::limits::SECTOR_BYTES;
-use tokio::sync::watch;
+use ogee_common::limits::{SECTOR_BYTES};
+use tokio::sync::{watch};
 
 #[derive(Debug, Clone)]
 pub(crate) struct NullDevice {
@@ -16,7 +16,6 @@ pub(crate) struct NullDevice {
 
 impl NullDevice {
     /// `size_bytes` must be a multiple of 4,096.
-    #[must_use]
     pub(crate) fn new(size_bytes: u64) -> Self {
         Self { size_bytes, resized: watch::Sender::new(size_bytes) }
     }

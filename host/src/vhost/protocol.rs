@@ -13,11 +13,11 @@
 //! unknown field, command or version in a request is an error. Client and daemon are the same
 //! program, so there is only one version so far.
 
-use super::spec::Spec;
 use crate::error::{CliError, ErrorKind};
-use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
+use ogee_common::limits::{VHOST_CONTROL_LINE_BYTES_MAX};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::path::PathBuf;
+use std::path::{PathBuf};
+use super::spec::{Spec};
 
 /// The protocol version.
 pub const VERSION: u32 = 1;
@@ -90,10 +90,11 @@ pub enum Reply {
 }
 
 /// The state of an attachment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
     /// The daemon is attaching the volume.
+    #[default]
     Starting,
     /// The daemon is serving the socket.
     Serving,
@@ -119,7 +120,7 @@ impl Phase {
 }
 
 /// The status of one attachment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     /// The volume's name.
     pub volume: String,

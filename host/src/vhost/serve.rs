@@ -7,24 +7,22 @@
 //! daemon's client id. A killed daemon's successor reuses it, so the MDS grants each attach
 //! immediately.
 
-use super::Launcher;
-use super::book::{PersistentTable, TableStore};
-use super::control::ControlSocket;
-use super::daemon::{Daemon, DaemonMode};
-use super::figures::DaemonFigures;
-use super::state::{SavedAttachment, StateFile};
-use crate::claim::Claim;
+use crate::{logging};
+use crate::claim::{Claim};
 use crate::error::{CliError, ErrorKind};
-use crate::logging;
-use crate::signals::StopSignals;
-use crate::volume_metrics::serve_figures;
-use ogee_metrics::MetricsServer;
-use rustix::fs::Mode;
-use rustix::process::umask;
-use std::net::SocketAddr;
-use std::num::NonZeroU64;
-use std::path::PathBuf;
-use std::sync::Arc;
+use crate::signals::{StopSignals};
+use crate::volume_metrics::{serve_figures};
+use ogee_metrics::{MetricsServer};
+use rustix::fs::{Mode};
+use rustix::process::{umask};
+use std::net::{SocketAddr};
+use std::num::{NonZeroU64};
+use std::path::{PathBuf};
+use std::sync::{Arc};
+use super::{Launcher};
+use super::control::{ControlSocket};
+use super::daemon::{Daemon, DaemonMode};
+use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
 
 /// Stands in for the volume name in the claim. Real names have no spaces.
 const CLAIMED: &str = "many volumes";
@@ -120,7 +118,6 @@ fn prepare(
         socket_group: config.socket_group,
     };
     let daemon = Daemon::new(entrance, cluster, PersistentTable::new(state.map(TableStore::State)));
-    let serve_metrics = |addr| serve_figures(addr, Arc::new(DaemonFigures(Arc::clone(&daemon))));
-    let metrics = config.metrics.map(serve_metrics).transpose()?;
+    let metrics = config.metrics.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
     Ok(PreparedDaemon { daemon, control, metrics, volumes })
 }

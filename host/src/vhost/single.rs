@@ -22,15 +22,13 @@ use std::sync::{Arc};
 use std::time::{Duration};
 use super::{Launcher, take_over};
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::{PersistentTable, TableStore};
 use super::daemon::{Daemon, DaemonMode};
-use super::figures::{DaemonFigures};
 use super::known::{AttachHistory};
 use super::null_device::{NullDevice};
 use super::protocol::{Listed, Phase};
 use super::running::{ServerThread, serve_failed};
 use super::spec::{Spec};
-use super::state::{SavedAttachment};
+use super::state::{PersistentTable, SavedAttachment, TableStore};
 
 /// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
 const METRICS_PAUSE: Duration = Duration::from_millis(100);
@@ -111,13 +109,12 @@ pub async fn run(
     });
     let book = PersistentTable::new(Some(TableStore::Claim(Arc::clone(&alone))));
     let daemon = Daemon::new(DaemonMode::Alone(Arc::clone(&alone)), cluster, book);
-    let figures = Arc::new(DaemonFigures(Arc::clone(&daemon)));
     let saved = SavedAttachment { spec: spec.clone(), attach: Some(known), guest: None };
     let attachment = Arc::new(Attachment::new(saved, name));
     // The attach comes last: it may take the volume from a guest elsewhere.
     let start = async {
         let addr = config.metrics.filter(|_| late_metrics.is_none());
-        let metrics = addr.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+        let metrics = addr.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
         daemon.start_only(&attachment, begin).await.map(|()| metrics)
     };
     let metrics = start.await.inspect_err(|_| alone.claim.lock().not_attached())?;
@@ -128,7 +125,7 @@ pub async fn run(
         tokio::select! {
             _ = attachment.wait_ended() => {}
             () = signals.wait() => {}
-            never = metrics_when_free(late_metrics, figures) => match never {},
+            never = metrics_when_free(late_metrics, &daemon) => match never {},
         }
     }
     let guest = attachment.guest_is_there();
@@ -194,10 +191,10 @@ async fn meant(
 }
 
 /// Serves metrics as soon as the address is free, until dropped.
-async fn metrics_when_free(addr: Option<SocketAddr>, figures: Arc<DaemonFigures>) -> Infallible {
+async fn metrics_when_free(addr: Option<SocketAddr>, daemon: &Arc<Daemon>) -> Infallible {
     let mut attempts = METRICS_ATTEMPTS;
     let _server = loop {
-        match addr.map(|addr| serve_figures(addr, figures.clone())).transpose() {
+        match addr.map(|addr| serve_figures(addr, daemon.clone())).transpose() {
             Ok(server) => break server,
             Err(error) if error.kind() == ErrorKind::Conflict && attempts > 0 => attempts -= 1,
             Err(error) => {

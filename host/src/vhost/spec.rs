@@ -6,14 +6,14 @@
 //! or detect conflicts. `steal` is deliberately not stored: a restarted daemon must not take a
 //! volume back from a client that has attached it since.
 
-use super::protocol::{ControlRefusal, Listed, Phase};
-use crate::error::ErrorKind;
-use ogee_client::Volume;
-use ogee_common::limits::VHOST_QUEUES_MAX;
-use ogee_common::name::VolumeRef;
+use crate::error::{ErrorKind};
+use ogee_client::{Volume};
+use ogee_common::limits::{VHOST_QUEUES_MAX};
+use ogee_common::name::{VolumeRef};
 use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{PathBuf};
+use super::protocol::{ControlRefusal, Listed};
 
 /// One volume and its socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,17 +93,7 @@ impl Spec {
     /// Returns the status to show before the volume is served.
     pub(super) fn listed(&self) -> Listed {
         let Self { volume, socket, read_only, queues, .. } = self.clone();
-        Listed {
-            volume,
-            socket,
-            read_only,
-            state: Phase::Starting,
-            connected: false,
-            queues,
-            size_bytes: 0,
-            since_unix_ms: 0,
-            reason: None,
-        }
+        Listed { volume, socket, read_only, queues, ..Listed::default() }
     }
 
     /// Validates the fields and returns the parsed volume name. Reports the first invalid field as

@@ -5,16 +5,16 @@
 //! attach has succeeded or it was loaded from the state file, and until a detach begins. Only kept
 //! entries are saved or can be detached.
 
-use super::attachment::Attachment;
-use super::known::AttachHistory;
-use super::protocol::{ControlRefusal, Which};
-use super::state::SavedAttachment;
-use crate::error::ErrorKind;
-use ogee_common::id::VolumeId;
-use ogee_common::limits::VHOST_VOLUMES_MAX;
-use std::collections::BTreeMap;
+use crate::error::{ErrorKind};
+use ogee_common::id::{VolumeId};
+use ogee_common::limits::{VHOST_VOLUMES_MAX};
+use std::collections::{BTreeMap};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc};
+use super::attachment::{Attachment};
+use super::known::{AttachHistory};
+use super::protocol::{ControlRefusal, Which};
+use super::state::{SavedAttachment};
 
 struct TableEntry {
     attachment: Arc<Attachment>,
@@ -72,11 +72,11 @@ impl AttachmentTable {
         attachment: &Attachment,
         volume_id: VolumeId,
     ) -> Result<(), ControlRefusal> {
-        let spec = attachment.spec();
+        let spec = &attachment.spec;
         let mut others = self.entries.values().map(|entry| &entry.attachment);
-        let writer = others.find(|one| one.spec().socket != spec.socket && one.writes(volume_id));
+        let writer = others.find(|one| one.spec.socket != spec.socket && one.writes(volume_id));
         if let Some(other) = writer.filter(|_| !spec.read_only) {
-            let at = format!("{} on {}", other.name(), other.spec().socket.display());
+            let at = format!("{} on {}", other.name(), other.spec.socket.display());
             let (name, id) = (attachment.name(), volume_id.0);
             let text = format!("{name} is volume {id}, which is attached as {at}");
             return Err(ControlRefusal::new(ErrorKind::Conflict, text));
@@ -86,7 +86,7 @@ impl AttachmentTable {
     }
 
     pub(super) fn keep(&mut self, attachment: &Arc<Attachment>, is_kept: bool) {
-        if let Some(entry) = self.entries.get_mut(&attachment.spec().socket)
+        if let Some(entry) = self.entries.get_mut(&attachment.spec.socket)
             && Arc::ptr_eq(&entry.attachment, attachment)
         {
             entry.is_kept = is_kept;
@@ -95,7 +95,7 @@ impl AttachmentTable {
 
     /// Removes this attachment, but not a different one on the same socket.
     pub(super) fn remove(&mut self, attachment: &Arc<Attachment>) {
-        let socket = &attachment.spec().socket;
+        let socket = &attachment.spec.socket;
         if self.entries.get(socket).is_some_and(|entry| Arc::ptr_eq(&entry.attachment, attachment))
         {
             self.entries.remove(socket);
@@ -123,7 +123,7 @@ impl AttachmentTable {
                 }
                 _ => has_name(attachment, volume),
             },
-            Which::Socket(socket) => attachment.spec().socket == *socket,
+            Which::Socket(socket) => attachment.spec.socket == *socket,
         };
         let mut found = self.entries.values().filter(|entry| is_meant(&entry.attachment));
         let what = match which {
@@ -136,7 +136,7 @@ impl AttachmentTable {
                 let had_name =
                     self.entries.values().find(|entry| has_name(&entry.attachment, &what));
                 let hint = had_name.map_or(String::new(), |entry| {
-                    let socket = entry.attachment.spec().socket.display();
+                    let socket = entry.attachment.spec.socket.display();
                     format!("; it is not the volume on {socket}, which had this name before")
                 });
                 refused(ErrorKind::NotFound, &format!("is not attached here{hint}"))
@@ -156,7 +156,7 @@ impl AttachmentTable {
     }
 
     pub(super) fn is_kept(&self, attachment: &Attachment) -> bool {
-        let entry = self.entries.get(&attachment.spec().socket);
+        let entry = self.entries.get(&attachment.spec.socket);
         entry.is_some_and(|entry| entry.is_kept && std::ptr::eq(&*entry.attachment, attachment))
     }
 

@@ -6,18 +6,18 @@
 //! Processes are identified by [`ProcessHandle`], so an unrelated one is never signalled. A child
 //! outlives its parent.
 
-use super::place::MappingFiles;
 use crate::error::{CliError, ErrorKind, failure};
 use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
-use std::ffi::OsString;
-use std::fs::File;
+use std::ffi::{OsString};
+use std::fs::{File};
 use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
+use std::os::unix::ffi::{OsStrExt};
+use std::os::unix::net::{UnixStream};
+use std::os::unix::process::{CommandExt};
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration};
+use super::place::{MappingFiles};
 
 /// Maximum length of the readiness line.
 const READY_BYTES_MAX: usize = 64 << 10;
@@ -140,7 +140,6 @@ fn error_in(text: &str) -> Option<String> {
 }
 
 /// The server of a mapping, whoever started it.
-#[must_use]
 pub(crate) fn find_server(place: &MappingFiles) -> Option<ProcessHandle> {
     let socket = place.socket();
     ProcessHandle::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
@@ -157,7 +156,6 @@ fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
 }
 
 /// The keeper of a volume's mapping, if this is still its process.
-#[must_use]
 pub(crate) fn find_keeper(pid: u32, volume: &str) -> Option<ProcessHandle> {
     ProcessHandle::open(pid, |arguments| is_keeper(arguments, volume))
 }

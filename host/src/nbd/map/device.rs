@@ -5,13 +5,12 @@
 //! It misses a use that starts after the check, so `unmap` also opens the device exclusively, which
 //! excludes mounts and swap.
 
-use crate::error::CliError;
-use std::collections::BTreeSet;
-use std::fs::DirEntry;
+use crate::error::{CliError};
+use std::collections::{BTreeSet};
+use std::fs::{DirEntry};
 use std::path::{Path, PathBuf};
 
 /// The path of a device.
-#[must_use]
 pub(crate) fn device_path(index: u32) -> PathBuf {
     Path::new("/dev").join(format!("nbd{index}"))
 }
@@ -44,7 +43,6 @@ impl System {
         self.sys.join("block").join(format!("nbd{index}"))
     }
 
-    #[must_use]
     pub(crate) fn is_attached(&self, index: u32) -> bool {
         self.block(index).join("pid").exists()
     }
@@ -56,13 +54,11 @@ impl System {
     }
 
     /// Whether the device is attached to this backend. On older kernels any backend matches.
-    #[must_use]
     pub(crate) fn is_attached_to(&self, index: u32, backend: &str) -> bool {
         self.is_attached(index) && self.backend(index).is_none_or(|found| found == backend)
     }
 
     /// The device that is attached to this backend.
-    #[must_use]
     pub(crate) fn find(&self, backend: &str) -> Option<u32> {
         let names =
             entries(&self.sys.join("block")).filter_map(|e| e.file_name().into_string().ok());
@@ -73,7 +69,6 @@ impl System {
     }
 
     /// The logical block size of an attached device.
-    #[must_use]
     pub(crate) fn block_bytes(&self, index: u32) -> Option<u64> {
         read(&self.block(index).join("queue/logical_block_size")).trim().parse().ok()
     }

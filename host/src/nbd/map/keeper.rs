@@ -20,22 +20,21 @@
 //! it and it has not hung up. The keeper holds its own descriptors only to detect that, and never
 //! reads from them. It runs on a dedicated blocking thread.
 
-use super::child::{self, ChildSession, ReadyChild};
-use super::device::{System, device_path};
-use super::options::MappingOptions;
-use super::place::{MappingFiles, MappingRecord};
+use crate::{logging};
 use crate::error::{CliError, ErrorKind, failure};
-use crate::logging;
-use crate::process::ProcessHandle;
-use ogee_common::name::VolumeRef;
-use ogee_nbd::client::{self, Negotiated};
+use crate::process::{ProcessHandle};
+use ogee_common::name::{VolumeRef};
+use ogee_nbd::client::{Negotiated, self};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::ffi::OsString;
-use std::fs::File;
-use std::os::fd::AsFd;
-use std::os::unix::net::UnixStream;
-use std::time::Duration;
+use std::ffi::{OsString};
+use std::fs::{File};
+use std::os::fd::{AsFd};
+use std::os::unix::net::{UnixStream};
+use std::time::{Duration};
+use super::child::{ChildSession, ReadyChild, self};
+use super::device::{System, device_path};
+use super::place::{MappingFiles, MappingRecord};
 
 /// Timeout of the handshake with the local server.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
@@ -65,14 +64,12 @@ pub struct MappingPlan {
 }
 
 impl MappingPlan {
-    #[must_use]
     pub(crate) fn backend(&self) -> String {
         backend(&self.volume.to_string())
     }
 }
 
 /// The backend identifier by which the kernel knows a volume's mapping.
-#[must_use]
 pub(crate) fn backend(volume: &str) -> String {
     format!("ogee:{volume}")
 }
@@ -84,13 +81,6 @@ enum KeeperExit {
     Left,
     /// The device is not ours any more.
     Detached,
-}
-
-/// Why a wait returned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WakeReason {
-    Stop,
-    Other,
 }
 
 #[derive(Debug)]
@@ -256,12 +246,9 @@ impl Keeper<'_> {
             if let Err(error) = self.save(index, size_bytes) {
                 tracing::warn!(target: "controlpath", "{}", error.chain());
             }
-            if self.wait(wait)? == WakeReason::Stop {
-                return Ok(KeeperExit::Left);
-            }
-            if !self.system.is_attached(index) {
-                return Ok(KeeperExit::Detached);
-            }
+            if let Some(exit) = self.wait(index, wait)? {
+ return Ok(exit);
+ }
         }
     }
 
@@ -295,8 +282,9 @@ impl Keeper<'_> {
         Ok(Mended::Tried(size))
     }
 
-    /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died.
-    fn wait(&mut self, limit: Option<Duration>) -> Result<WakeReason, CliError> {
+    /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died. Says
+    /// why the keeper must end, if it must.
+    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<KeeperExit>, CliError> {
         let pid = self.server.as_ref().map(|server| server.child.id());
         let server = pid.and_then(|pid| ProcessHandle::open(pid, |_| true));
         // A server that has already exited has no pidfd, so do not wait.
@@ -313,7 +301,7 @@ impl Keeper<'_> {
         let told: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
         drop(waits);
         if told[0] {
-            return Ok(WakeReason::Stop);
+            return Ok(Some(KeeperExit::Left));
         }
         let mut dead = told[1..].iter().copied();
         self.live.retain(|_| !dead.next().unwrap_or(false));
@@ -323,7 +311,7 @@ impl Keeper<'_> {
             tracing::warn!(target: "controlpath", pid, %status, "the server ended; IO waits for the next one");
             self.server = None;
         }
-        Ok(WakeReason::Other)
+        Ok((!self.system.is_attached(index)).then_some(KeeperExit::Detached))
     }
 
     fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>, CliError> {
@@ -404,6 +392,42 @@ pub(crate) fn kernel_failed(error: KernelError) -> CliError {
         _ => (ErrorKind::Failure, ""),
     };
     CliError::new(kind, CliError::caused(kind, "the kernel's NBD client", error).chain() + advice)
+}
+
+/// How a volume is mapped. The command line and `/etc/ogee/nbdtab` set these options.
+#[derive(Debug, Clone)]
+pub struct MappingOptions {
+    /// The `N` of `/dev/nbdN`; `None` for the first free device.
+    pub device: Option<u32>,
+    /// Number of connections from the kernel to the server.
+    pub connections: u16,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Whether to take the volume from the client that has it attached.
+    pub steal: bool,
+    /// Bytes of a block of the device; `None` for the volume's logical sector.
+    pub block_size: Option<u64>,
+    /// Seconds after which the kernel resends a request.
+    pub timeout: u64,
+    /// Seconds without a server after which IO fails; `None` waits forever.
+    pub dead_timeout: Option<u64>,
+}
+
+impl MappingOptions {
+    /// The arguments that reproduce these options.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<String> {
+        let mut words = vec![
+            format!("--connections={}", self.connections),
+            format!("--timeout={}", self.timeout),
+        ];
+        words.extend(self.block_size.map(|bytes| format!("--block-size={bytes}")));
+        words.extend(self.device.map(|index| format!("--device=/dev/nbd{index}")));
+        words.extend(self.dead_timeout.map(|seconds| format!("--dead-timeout={seconds}")));
+        words.extend(self.read_only.then(|| "--read-only".to_owned()));
+        words.extend(self.steal.then(|| "--steal".to_owned()));
+        words
+    }
 }
 
 #[cfg(test)]

@@ -2,12 +2,11 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `options.rs` | options of a mapping |
-//! | `place.rs` | sockets, records, locks, logs |
-//! | `keeper.rs` | the process that keeps a mapping (drawing) |
+//! | `place.rs` | sockets, records, locks, logs; the state of each mapping |
+//! | `keeper.rs` | the options of a mapping, and the process that keeps it (drawing) |
 //! | `child.rs` | starting and finding keeper and server |
 //! | `device.rs` | what `/sys` and `/proc` say of a device |
-//! | `unmap.rs`, `list.rs` | taking a mapping down; the state of each |
+//! | `unmap.rs` | taking a mapping down |
 //!
 //! If the *server* (`ogee nbd serve`) dies, the *keeper* restarts it while the kernel holds the IO.
 //! If the keeper dies, the device and the server keep working, and another `map` starts a new
@@ -16,28 +15,24 @@
 mod child;
 mod device;
 mod keeper;
-mod list;
-mod options;
 mod place;
 mod unmap;
 
-pub use keeper::MappingPlan;
-pub use list::{MappingRow, MappingState, list};
-pub use options::MappingOptions;
-pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, records};
+pub use keeper::{MappingOptions, MappingPlan};
+pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records};
 pub use unmap::{Unmapped, find_device, unmap};
 
+use child::{ChildSession};
 use crate::error::{CliError, ErrorKind, failure};
-use crate::process::detach_if_asked;
-use crate::signals::StopSignals;
-use child::ChildSession;
+use crate::process::{detach_if_asked};
+use crate::signals::{StopSignals};
 use device::{System, device_path};
 use keeper::{kernel_failed, mapped_already};
-use ogee_nbd::kernel::KernelNbd;
+use ogee_nbd::kernel::{KernelNbd};
 use serde::{Deserialize, Serialize};
-use std::ffi::OsString;
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
+use std::ffi::{OsString};
+use std::os::unix::net::{UnixStream};
+use std::path::{PathBuf};
 
 /// A mapping that is ready. A keeper in the background sends this to its parent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -6,18 +6,18 @@
 //! 4. Disconnect the device.
 //! 5. Stop the server, which drains its requests and detaches the volume.
 
-use super::child::{self, END_LIMIT};
+use crate::error::{CliError, ErrorKind, failure};
+use ogee_nbd::kernel::{KernelNbd};
+use rustix::fs::{OFlags};
+use serde::{Serialize};
+use std::fs::{File};
+use std::os::unix::fs::{OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration};
+use super::child::{END_LIMIT, self};
 use super::device::{System, device_path};
 use super::keeper::{backend, kernel_failed};
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind, failure};
-use ogee_nbd::kernel::KernelNbd;
-use rustix::fs::OFlags;
-use serde::Serialize;
-use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// How often to check a device that a process has open. udev briefly opens every new device.
 const LOOKS: u32 = 10;
@@ -109,14 +109,13 @@ fn flushed(
     }
     let path = device_path(record.index);
     let flags = i32::try_from(OFlags::EXCL.bits()).unwrap_or_default();
-    let device =
-        File::options().read(true).custom_flags(flags).open(&path).map_err(|e| match e.kind() {
-            std::io::ErrorKind::ResourceBusy => in_use("in use"),
-            _ => CliError::file("open", &path, e),
-        })?;
-    device.sync_all().map_err(|e| {
-        CliError::file("flush", &path, e).with_advice("--force loses what is not written")
+    let opened = File::options().read(true).custom_flags(flags).open(&path);
+    let device = opened.map_err(|e| match e.kind() {
+        std::io::ErrorKind::ResourceBusy => in_use("in use"),
+        _ => CliError::file("open", &path, e),
     })?;
+    let advice = "--force loses what is not written";
+    device.sync_all().map_err(|e| CliError::file("flush", &path, e).with_advice(advice))?;
     Ok(device)
 }
 
