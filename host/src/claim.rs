@@ -30,13 +30,12 @@
 //! foreign files are never modified; the file stays while the volume may be attached, and is
 //! removed once the volume is detached and no guest is waiting.
 
-use crate::error::{CliError, ErrorKind, failure};
-use crate::process;
-use ogee_common::file_lock;
-use ogee_common::id::VolumeId;
-use ogee_common::rng;
-use rustix::fs::OFlags;
-use std::fs::{self, File, TryLockError};
+use crate::{process};
+use crate::error::{CliError, ErrorKind, Result, failure};
+use ogee_common::{file_lock, rng};
+use ogee_common::id::{VolumeId};
+use rustix::fs::{OFlags};
+use std::fs::{File, TryLockError, self};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -92,7 +91,7 @@ impl Claim {
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`] if another process holds the claim or the file is not a claim file.
-    pub fn take(socket: &Path, volume: &str) -> Result<Self, CliError> {
+    pub fn take(socket: &Path, volume: &str) -> Result<Self> {
         let path = beside(socket, ENDING);
         let file = Self::lock(&path, socket)?;
         let found = Self::read(&file, &path)?;
@@ -116,7 +115,7 @@ impl Claim {
     /// # Errors
     /// [`ErrorKind::Conflict`] if the predecessor served a different volume under this name, and a
     /// guest without an identity may still be waiting for it.
-    pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows, CliError> {
+    pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows> {
         let contents = &mut self.contents;
         let follows = match contents.volume_id {
             Some(before) if before == volume_id => return Ok(Follows::Itself),
@@ -146,13 +145,13 @@ impl Claim {
     }
 
     /// Saves a new value for [`Claim::attaches`].
-    pub fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<(), CliError> {
+    pub fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<()> {
         self.contents.attaches = attaches;
         self.save()
     }
 
     /// Records `pid` as the most recent front end.
-    pub(crate) fn serves(&mut self, pid: u32) -> Result<(), CliError> {
+    pub(crate) fn serves(&mut self, pid: u32) -> Result<()> {
         self.contents.guest = process::mark(pid);
         self.save()
     }
@@ -164,7 +163,7 @@ impl Claim {
 
     /// Overwrites the file in place. The leading lines keep their length and rarely change, so a
     /// crash during the write loses nothing.
-    fn save(&self) -> Result<(), CliError> {
+    fn save(&self) -> Result<()> {
         let failed = |e| CliError::file("write", &self.path, e);
         let mut text = self.text();
         if let Some(volume_id) = self.contents.volume_id {
@@ -185,7 +184,7 @@ impl Claim {
 
     /// Like [`Claim::identify`], but always refuses a name that now refers to a different volume.
     /// NBD needs this: the protocol has no volume identity, and the kernel reconnects by itself.
-    pub fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<(), CliError> {
+    pub fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<()> {
         self.contents.is_named = false;
         self.identify(volume_id).map(drop)
     }
@@ -197,7 +196,7 @@ impl Claim {
         volume: &str,
         file: File,
         client: u64,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         let path = beside(socket, ENDING);
         let found = Self::read(&file, &path)?;
         let (volume, found) = (volume.to_owned(), found.unwrap_or_default());
@@ -211,7 +210,7 @@ impl Claim {
     }
 
     /// Duplicates the locked file's descriptor for a hand-over.
-    pub fn file(&self) -> Result<File, CliError> {
+    pub fn file(&self) -> Result<File> {
         self.file.try_clone().map_err(failure("duplicate the claim"))
     }
 
@@ -248,7 +247,7 @@ impl Claim {
         }
     }
 
-    fn lock(path: &Path, socket: &Path) -> Result<File, CliError> {
+    fn lock(path: &Path, socket: &Path) -> Result<File> {
         let in_use = || {
             let text = format!("{}: another process serves this socket", socket.display());
             CliError::new(ErrorKind::Conflict, text)
@@ -273,7 +272,7 @@ impl Claim {
     }
 
     /// Parses the file. Returns `None` if it is empty or ends before the client id.
-    fn read(mut file: &File, path: &Path) -> Result<Option<ClaimContents>, CliError> {
+    fn read(mut file: &File, path: &Path) -> Result<Option<ClaimContents>> {
         let mut text = String::new();
         let failed = |e| CliError::file("read", path, e);
         file.rewind().map_err(failed)?;
@@ -307,7 +306,7 @@ impl Claim {
         }))
     }
 
-    fn write(&self) -> Result<(), CliError> {
+    fn write(&self) -> Result<()> {
         let failed = |e| CliError::file("write", &self.path, e);
         self.file.set_len(0).map_err(failed)?;
         (&self.file).write_all(self.text().as_bytes()).map_err(failed)
@@ -323,7 +322,7 @@ pub(crate) fn lock_file(
     file: &File,
     path: &Path,
     in_use: impl FnOnce() -> CliError,
-) -> Result<(), CliError> {
+) -> Result<()> {
     file_lock::take(file, file_lock::BRIEF).map_err(|error| match error {
         TryLockError::WouldBlock => in_use(),
         TryLockError::Error(e) => CliError::file("lock", path, e),

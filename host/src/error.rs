@@ -4,9 +4,11 @@
 //! in `--json` output. The top level prints the chain once: `ogee: import a.raw: open a.raw: No
 //! such file or directory`. These errors are final, because the SDK has already retried.
 
-use ogee_proto::unix_socket::SocketError;
-use std::error::Error;
-use std::fmt;
+use ogee_proto::unix_socket::{SocketError};
+use std::{fmt};
+use std::error::{Error};
+
+pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
 
 /// Not `Sync`, because the errors of the vhost-user crates are not.
 type Source = Box<dyn Error + Send>;

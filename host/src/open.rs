@@ -1,14 +1,12 @@
 //! Opening and closing volumes for a command.
 
-use crate::error::{CliError, ErrorKind};
-use crate::sdk_error::call_failed;
-use ogee_client::{
-    BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
-};
-use ogee_common::id::VolumeId;
-use ogee_common::name::VolumeRef;
+use crate::error::{CliError, ErrorKind, Result};
+use crate::sdk_error::{call_failed};
+use ogee_client::{BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume};
+use ogee_common::id::{VolumeId};
+use ogee_common::name::{VolumeRef};
 use ogee_proto::{MdsErrorKind, mds};
-use std::time::Duration;
+use std::time::{Duration};
 
 /// Timeout for a detach, including the wait for IO in flight.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -19,7 +17,7 @@ const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here 
     there loses its disk";
 
 /// Looks up a volume by name. For a snapshot, returns its volume.
-pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
+pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume> {
     let found =
         cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
     found.map_err(|e| call_failed(&format!("open {name}"), &e))
@@ -31,7 +29,7 @@ pub async fn look_up_known(
     cluster: &Cluster,
     last_name: &VolumeRef,
     volume_id: VolumeId,
-) -> Result<mds::Volume, CliError> {
+) -> Result<mds::Volume> {
     let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
     found.map_err(|e| call_failed(&format!("open volume {} ({last_name})", volume_id.0), &e))
 }
@@ -42,7 +40,7 @@ pub async fn look_up_served(
     cluster: &Cluster,
     name: &VolumeRef,
     before: Option<VolumeId>,
-) -> Result<mds::Volume, CliError> {
+) -> Result<mds::Volume> {
     match (look_up(cluster, name).await, before) {
         (Err(error), Some(before)) if error.kind() == ErrorKind::NotFound => {
             look_up_known(cluster, name, before).await.map_err(|_| error)
@@ -56,7 +54,7 @@ pub async fn open_volume(
     cluster: &Cluster,
     name: &VolumeRef,
     mode: OpenMode,
-) -> Result<Volume, CliError> {
+) -> Result<Volume> {
     opened(name, Volume::open(cluster, name, mode).await)
 }
 
@@ -66,11 +64,11 @@ pub async fn open_same(
     name: &VolumeRef,
     mode: OpenMode,
     volume_id: VolumeId,
-) -> Result<Volume, CliError> {
+) -> Result<Volume> {
     opened(name, Volume::open_known(cluster, volume_id, name, mode).await)
 }
 
-fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume, CliError> {
+fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume> {
     let doing = format!("open {name}");
     outcome.map_err(|error| match error {
         OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached => {
@@ -88,7 +86,7 @@ pub async fn grow_volume(
     cluster: &Cluster,
     volume: &Volume,
     size_bytes: u64,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let path = volume.attach_info().name.path.to_string();
     let doing = format!("grow {path}");
     let grown = cluster.mds().extend_volume(mds::ExtendVolumeRequest { path, size_bytes }).await;
@@ -101,7 +99,7 @@ pub async fn grow_volume(
 ///
 /// # Errors
 /// The MDS does not answer, or the IO times out. The next attach then fences this client.
-pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
+pub async fn close_volume(volume: &Volume) -> Result<()> {
     detached(&volume.attach_info().name, volume.detach()).await
 }
 
@@ -111,7 +109,7 @@ pub async fn look_up_incoming(
     cluster: &Cluster,
     name: &VolumeRef,
     serial: Option<&str>,
-) -> Result<IncomingVolume, CliError> {
+) -> Result<IncomingVolume> {
     if name.snapshot.is_some() {
         let text = format!("{name} is a snapshot; --incoming is for volumes that are written");
         return Err(CliError::new(ErrorKind::Usage, text));
@@ -134,14 +132,14 @@ pub async fn give_back(volume: &Volume) {
 pub async fn close_incoming(
     volume: &IncomingVolume,
     name: &VolumeRef,
-) -> Result<IncomingEnd, CliError> {
+) -> Result<IncomingEnd> {
     detached(name, volume.detach()).await
 }
 
 async fn detached<T>(
     name: &VolumeRef,
     detach: impl Future<Output = Result<T, DetachError>>,
-) -> Result<T, CliError> {
+) -> Result<T> {
     let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, detach).await else {
         let seconds = DETACH_TIMEOUT.as_secs();
         let text = format!("detach {name}: IO in flight has not ended within {seconds} s");

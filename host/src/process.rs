@@ -3,12 +3,12 @@
 //! Invariant: a [`ProcessHandle`] opens its pidfd before it checks the command line, so a signal
 //! never hits another process.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use std::path::PathBuf;
-use std::time::Duration;
+use std::path::{PathBuf};
+use std::time::{Duration};
 
 /// Tells a daemon to detach by creating its own session.
 pub const DETACH_VARIABLE: &str = "OGEE_DETACH";
@@ -45,7 +45,7 @@ impl ProcessHandle {
     }
 
     /// Sends SIGTERM, then SIGKILL if the process has not exited within `limit`. Blocks.
-    pub fn end(&self, limit: Duration) -> Result<(), CliError> {
+    pub fn end(&self, limit: Duration) -> Result<()> {
         self.terminate()?;
         if is_readable(&self.fd, limit).map_err(|e| self.failed("watch", e))? {
             return Ok(());
@@ -63,16 +63,16 @@ impl ProcessHandle {
     }
 
     /// Sends SIGTERM. It is not an error if the process has already exited.
-    pub fn terminate(&self) -> Result<(), CliError> {
+    pub fn terminate(&self) -> Result<()> {
         self.signal(Signal::TERM)
     }
 
     /// Sends SIGKILL. It is not an error if the process has already exited.
-    pub fn kill(&self) -> Result<(), CliError> {
+    pub fn kill(&self) -> Result<()> {
         self.signal(Signal::KILL)
     }
 
-    fn signal(&self, signal: Signal) -> Result<(), CliError> {
+    fn signal(&self, signal: Signal) -> Result<()> {
         match pidfd_send_signal(&self.fd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(e) => Err(self.failed("signal", e)),
@@ -80,7 +80,7 @@ impl ProcessHandle {
     }
 
     /// Waits for the process to exit. Returns false on timeout.
-    pub async fn wait_end(&self, limit: Duration) -> Result<bool, CliError> {
+    pub async fn wait_end(&self, limit: Duration) -> Result<bool> {
         let fd = self.fd.try_clone().map_err(|e| self.failed("watch", e))?;
         let waited = tokio::task::spawn_blocking(move || is_readable(fd, limit)).await;
         waited.map_err(|e| self.failed("watch", e))?.map_err(|e| self.failed("watch", e))

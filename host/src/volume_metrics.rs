@@ -2,7 +2,7 @@
 //!
 //! Invariant: this only reads counters and does not affect the IO path.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
 use ogee_metrics::{Figures, Latencies, MetricsServer, Page};
 use std::collections::{BTreeMap};
@@ -19,7 +19,7 @@ type FiguresOf = fn(&VolumeStats) -> &OpStats;
 pub fn serve_figures(
     addr: SocketAddr,
     figures: Arc<dyn Figures>,
-) -> Result<MetricsServer, CliError> {
+) -> Result<MetricsServer> {
     MetricsServer::start(addr, figures).map_err(|error| {
         let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;
         let kind = if is_taken { ErrorKind::Conflict } else { ErrorKind::Failure };

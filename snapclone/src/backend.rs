@@ -6,7 +6,7 @@
 //! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)).
 
 use crate::dir::{DirBackend};
-use crate::error::{RepoError, RepoErrorKind, if_found};
+use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::repository::{NewRepository, Repository};
 use crate::s3::{S3Backend, S3Options};
 use crate::seal::{KeyFile};
@@ -35,7 +35,7 @@ impl Backend {
     ///
     /// # Errors
     /// Invalid options, missing credentials, or an unreadable certificate.
-    pub fn s3(options: &S3Options) -> Result<Self, RepoError> {
+    pub fn s3(options: &S3Options) -> Result<Self> {
         Ok(Self(BackendKind::S3(S3Backend::new(options)?)))
     }
 
@@ -64,7 +64,7 @@ impl Backend {
     }
 
     /// Checks that the storage can accept backups now.
-    pub(crate) async fn is_fit(&self) -> Result<(), RepoError> {
+    pub(crate) async fn is_fit(&self) -> Result<()> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.check_mounted(),
             BackendKind::S3(s3) => s3.sound().await,
@@ -72,7 +72,7 @@ impl Backend {
     }
 
     /// Creates an object. Returns `false` if it already exists.
-    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
+    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.create(key, object).await,
             BackendKind::S3(s3) => s3.create(key, object).await,
@@ -80,7 +80,7 @@ impl Backend {
     }
 
     /// Creates or replaces an object.
-    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<(), RepoError> {
+    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.replace(key, object).await,
             BackendKind::S3(s3) => s3.replace(key, object).await,
@@ -88,7 +88,7 @@ impl Backend {
     }
 
     /// Makes all objects created so far durable. Fails if the expected disk is not mounted.
-    pub(crate) async fn settle(&self) -> Result<(), RepoError> {
+    pub(crate) async fn settle(&self) -> Result<()> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.settle().await,
             BackendKind::S3(_) => Ok(()),
@@ -96,7 +96,7 @@ impl Backend {
     }
 
     /// Reads an object of at most `max` bytes.
-    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.get(key, max).await,
             BackendKind::S3(s3) => s3.get(key, max).await,
@@ -104,11 +104,11 @@ impl Backend {
     }
 
     /// Like [`Backend::get`], but a missing object is `None`.
-    pub(crate) async fn find(&self, key: &str, max: usize) -> Result<Option<Vec<u8>>, RepoError> {
+    pub(crate) async fn find(&self, key: &str, max: usize) -> Result<Option<Vec<u8>>> {
         if_found(self.get(key, max).await)
     }
 
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
+    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.exists(key).await,
             BackendKind::S3(s3) => s3.exists(key).await,
@@ -120,7 +120,7 @@ impl Backend {
         &self,
         prefix: &str,
         keep: impl Fn(&str) -> Option<T> + Send + 'static,
-    ) -> Result<Vec<T>, RepoError> {
+    ) -> Result<Vec<T>> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.list(prefix, keep).await,
             BackendKind::S3(s3) => s3.list(prefix, keep).await,
@@ -128,7 +128,7 @@ impl Backend {
     }
 
     /// Deletes an object. A missing object is not an error.
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.delete(key).await,
             BackendKind::S3(s3) => s3.delete(key).await,
@@ -137,7 +137,7 @@ impl Backend {
 
     /// Deletes temporary objects older than `age`, which crashed writers leave behind, and returns
     /// their count. A live writer whose temporary object is that old fails.
-    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
+    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
         match &self.0 {
             BackendKind::Dir(dir) => dir.sweep(age).await,
             BackendKind::S3(s3) => s3.sweep(age).await,
@@ -175,7 +175,7 @@ impl Place {
     ///
     /// # Errors
     /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::open`].
-    pub async fn open(&self) -> Result<Repository, RepoError> {
+    pub async fn open(&self) -> Result<Repository> {
         Repository::open(self.backend()?, self.key()?).await
     }
 
@@ -183,12 +183,12 @@ impl Place {
     ///
     /// # Errors
     /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::create`].
-    pub async fn create(&self, block_bytes: Option<u32>) -> Result<Repository, RepoError> {
+    pub async fn create(&self, block_bytes: Option<u32>) -> Result<Repository> {
         let new = NewRepository { key: self.key()?, block_bytes };
         Repository::create(self.backend()?, new).await
     }
 
-    pub(crate) fn key(&self) -> Result<Option<KeyFile>, RepoError> {
+    pub(crate) fn key(&self) -> Result<Option<KeyFile>> {
         self.key_file.as_deref().map(KeyFile::read).transpose()
     }
 
@@ -196,7 +196,7 @@ impl Place {
     ///
     /// # Errors
     /// The location is invalid ([`RepoErrorKind::Unusable`]), or credentials are missing.
-    pub fn backend(&self) -> Result<Backend, RepoError> {
+    pub fn backend(&self) -> Result<Backend> {
         let bad = |what: &str, why| RepoError::new(RepoErrorKind::Unusable, "use", what, why);
         if let Some(path) = self.url.strip_prefix("file://") {
             let absolute = Path::new(path).is_absolute();

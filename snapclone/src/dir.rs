@@ -9,7 +9,7 @@
 //! - An unmounted directory looks empty, so an object counts as missing only if the repository's
 //!   description exists. Nothing is made durable while the expected disk is not mounted.
 
-use crate::error::{RepoError, RepoErrorKind, if_found};
+use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
 use ogee_common::{clock, rng};
 use rustix::io::{Errno};
@@ -44,7 +44,7 @@ impl DirBackend {
     }
 
     /// Fails if the directory's disk is not mounted.
-    pub(crate) fn check_mounted(&self) -> Result<(), RepoError> {
+    pub(crate) fn check_mounted(&self) -> Result<()> {
         let Some(point) = self.mounts.missing(&self.root) else { return Ok(()) };
         let why = "by /etc/fstab a disk belongs there, and none is mounted; mount it first";
         Err(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
@@ -52,14 +52,14 @@ impl DirBackend {
 
     async fn work<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Path) -> Result<T, RepoError> + Send + 'static,
-    ) -> Result<T, RepoError> {
+        work: impl FnOnce(&Path) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let root = self.root.clone();
         let done = tokio::task::spawn_blocking(move || work(&root)).await;
         done.map_err(|e| RepoError::thread("use", "repository", e))?
     }
 
-    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
+    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         let key = key.to_owned();
         if key == REPOSITORY {
  self.check_mounted()?;
@@ -82,7 +82,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<(), RepoError> {
+    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
         let key = key.to_owned();
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
@@ -92,7 +92,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn settle(&self) -> Result<(), RepoError> {
+    pub(crate) async fn settle(&self) -> Result<()> {
         self.check_mounted()?;
         self.work(|root| {
             let failed = |e| RepoError::file("flush", root.display().to_string(), e);
@@ -102,7 +102,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         if !self.delay.is_zero() {
             tokio::time::sleep(self.delay).await;
         }
@@ -122,7 +122,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
+    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
         let key = key.to_owned();
         let found = self.work(move |root| look(root, "look for", &key, || fs::metadata(root.join(&key))));
         Ok(if_found(found.await)?.is_some())
@@ -132,7 +132,7 @@ impl DirBackend {
         &self,
         prefix: &str,
         keep: impl Fn(&str) -> Option<T> + Send + 'static,
-    ) -> Result<Vec<T>, RepoError> {
+    ) -> Result<Vec<T>> {
         let prefix = prefix.to_owned();
         self.work(move |root| {
             let (mut found, mut folders) = (vec![], vec![prefix.clone()]);
@@ -162,7 +162,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         let key = key.to_owned();
         self.work(move |root| match fs::remove_file(root.join(&key)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(RepoError::file("delete", key, e)),
@@ -171,7 +171,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
+    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
         let now = Duration::from_millis(clock::unix_ms());
         let names = self.list("tmp/", |key| Some(key.to_owned())).await?;
         self.work(move |root| {
@@ -213,7 +213,7 @@ fn look<T>(
     verb: &'static str,
     key: &str,
     look: impl Fn() -> io::Result<T>,
-) -> Result<T, RepoError> {
+) -> Result<T> {
     let failed = |e| RepoError::file(verb, key, e);
     match look() {
         Err(e) if e.kind() == ErrorKind::NotFound && key != REPOSITORY => {
@@ -225,7 +225,7 @@ fn look<T>(
 }
 
 /// Fails unless the repository's description exists.
-fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError> {
+fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<()> {
     if root.join(REPOSITORY).try_exists().map_err(|e| RepoError::file(verb, key, e))? {
         return Ok(());
     }
@@ -235,7 +235,7 @@ fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError>
 
 /// Writes the object to a temporary file and returns its final and temporary paths. Refuses to
 /// write under a bare mount point, where the next mount would hide the object.
-fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, PathBuf), RepoError> {
+fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, PathBuf)> {
     if key != REPOSITORY {
         is_there(root, "write", key)?;
     }

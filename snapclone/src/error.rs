@@ -4,6 +4,8 @@ use std::{io};
 use std::error::{Error};
 use tokio::task::{JoinError};
 
+pub(crate) type Result<T, E = RepoError> = std::result::Result<T, E>;
+
 /// The class of a [`RepoError`], for callers to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepoErrorKind {
@@ -95,7 +97,7 @@ impl RepoError {
 }
 
 /// Turns [`RepoErrorKind::NotFound`] into `None`.
-pub(crate) fn if_found<T>(read: Result<T, RepoError>) -> Result<Option<T>, RepoError> {
+pub(crate) fn if_found<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
         Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
         found => found.map(Some),

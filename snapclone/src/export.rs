@@ -6,7 +6,7 @@
 //! by the blocks in flight, two leaves, and the deduplication table.
 
 use bytes::{Bytes};
-use crate::error::{RepoError, RepoErrorKind, TransferError};
+use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::index::{FORMAT, Index, Merkle, ref_text};
 use crate::layout::{BlockRef};
 use crate::repository::{Repository};
@@ -279,7 +279,7 @@ impl<'a> Base<'a> {
         repo: &Repository,
         new: &Index,
         leaf: usize,
-    ) -> Result<Vec<BlockRef>, RepoError> {
+    ) -> Result<Vec<BlockRef>> {
         let Some(place) = self.index.leaf_refs().nth(leaf).flatten() else { return Ok(Vec::new()) };
         let mut blocks = match repo.leaf(self.index, leaf, place).await {
             Err(e) if e.kind == RepoErrorKind::Corrupt => {

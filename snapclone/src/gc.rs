@@ -6,7 +6,7 @@
 //! disappears and no other object explains why, the collection distrusts the storage and stops.
 
 use crate::{removal};
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{IndexKey, seal_index};
 use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_record};
 use crate::repository::{IndexSlot, Repository};
@@ -39,7 +39,7 @@ pub struct GcReport {
 ///
 /// # Errors
 /// The repository fails, or a backup is damaged. Live backups are untouched, and a retry is safe.
-pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport, RepoError> {
+pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport> {
     let mut report = GcReport::default();
     let backend = &repo.backend;
     backend.is_fit().await?;
@@ -96,7 +96,7 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
 async fn delete_all(
     repo: &Repository,
     keys: impl Iterator<Item = String>,
-) -> Result<(), RepoError> {
+) -> Result<()> {
     let delete = |key: String| async move { repo.backend.delete(&key).await };
     stream::iter(keys).map(delete).buffer_unordered(BACKUP_DELETES_PARALLEL).try_collect().await
 }
@@ -106,7 +106,7 @@ async fn give_up(
     repo: &Repository,
     abandon_after: Duration,
     report: &mut GcReport,
-) -> Result<BTreeSet<u64>, RepoError> {
+) -> Result<BTreeSet<u64>> {
     let limit = u64::try_from(abandon_after.as_millis()).unwrap_or(u64::MAX);
     let runs: BTreeSet<u64> =
         repo.backend.list(RUNS, parse_run_record).await?.into_iter().collect();
@@ -131,7 +131,7 @@ async fn mark(
     repo: &Repository,
     key: &IndexKey,
     live: &mut HashSet<BlockRef>,
-) -> Result<(), RepoError> {
+) -> Result<()> {
     let index = match repo.published(key).await? {
         IndexSlot::Index(index) => index,
         IndexSlot::GivenUp => return Ok(()),

@@ -4,14 +4,12 @@
 //! a block. Invariant: the root depends only on the volume's size and content and on the
 //! repository's key, so equal content has equal roots wherever its blocks are stored.
 
-use crate::error::RepoError;
+use crate::error::{RepoError, Result};
 use crate::layout::{Address, BlockRef, INDEXES, REMOVED, hex, parse_run, unhex};
-use crate::seal::Sealer;
-use ogee_client::Moment;
+use crate::seal::{Sealer};
+use ogee_client::{Moment};
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::limits::{
-    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX,
-};
+use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX};
 use serde::{Deserialize, Serialize};
 
 /// The format of indexes and of the repository.
@@ -191,7 +189,7 @@ pub(crate) fn open_index(
     key: &str,
     object: &[u8],
     max: usize,
-) -> Result<Option<Index>, RepoError> {
+) -> Result<Option<Index>> {
     let content = sealer.open(key, object, max)?;
     let bad = |why| RepoError::corrupt(key, why);
     let (address, json) = content.split_at_checked(32).ok_or_else(|| bad("it is cut short"))?;
@@ -266,7 +264,7 @@ impl Merkle {
     }
 
     /// Fails unless the leaves that were added yield the root of `index`.
-    pub(crate) fn check(&self, index: &Index) -> Result<(), RepoError> {
+    pub(crate) fn check(&self, index: &Index) -> Result<()> {
         if self.root(index.size_bytes) == index.root {
             return Ok(());
         }

@@ -12,7 +12,7 @@
 
 use bytes::{Bytes};
 use crate::backend::{Place};
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
 use crate::repository::{Repository};
@@ -84,7 +84,7 @@ fn pin(index: &Index) -> [u8; 32] {
 ///
 /// # Errors
 /// [`RepoErrorKind::Corrupt`] if the root is malformed, which a validated index rules out.
-pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent, RepoError> {
+pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent> {
     let root: [u8; 32] =
         unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "its root is no digest"))?;
     Ok(mds::BackupParent {
@@ -218,7 +218,7 @@ impl RepositoryBackup {
     async fn judged<T>(
         &self,
         repo: &Repository,
-        read: Result<T, RepoError>,
+        read: Result<T>,
     ) -> Result<T, BackupError> {
         let is_corrupt = read.as_ref().is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
         if is_corrupt && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err() {
@@ -239,7 +239,7 @@ fn digest_of(place: BlockRef) -> BlockDigest {
 }
 
 /// Finds a run's index, even if it is marked as removed: its blocks remain until collection.
-async fn find(repo: &Repository, run: u64) -> Result<Index, RepoError> {
+async fn find(repo: &Repository, run: u64) -> Result<Index> {
     let why = "the backup below the volume is not there";
     let missing =
         || RepoError::new(RepoErrorKind::NotFound, "find", BackupId(run).to_string(), why);

@@ -4,17 +4,14 @@
 //! bounded ([`BACKUP_PROFILE_BYTES_MAX`]), an invalid one is rejected, and it is collected with its
 //! backup. The format is in `docs/internals/formats/backup.md`.
 
-use crate::error::{RepoError, RepoErrorKind};
-use crate::index::BackupId;
-use crate::layout::profile_key;
-use crate::repository::Repository;
-use ogee_client::PageRun;
-use ogee_common::limits::{
-    BACKUP_OBJECT_OVERHEAD, BACKUP_PROFILE_BYTES_MAX, BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES,
-    VOLUME_BYTES_MAX,
-};
+use crate::error::{RepoError, RepoErrorKind, Result};
+use crate::index::{BackupId};
+use crate::layout::{profile_key};
+use crate::repository::{Repository};
+use ogee_client::{PageRun};
+use ogee_common::limits::{BACKUP_OBJECT_OVERHEAD, BACKUP_PROFILE_BYTES_MAX, BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES, VOLUME_BYTES_MAX};
 use serde::{Deserialize, Serialize};
-use std::collections::HashSet;
+use std::collections::{HashSet};
 
 const FORMAT: u32 = 1;
 
@@ -35,7 +32,7 @@ impl BootProfile {
     }
 
     /// Parses and validates the output of [`BootProfile::json`].
-    pub fn parse(name: &str, json: &[u8]) -> Result<Self, RepoError> {
+    pub fn parse(name: &str, json: &[u8]) -> Result<Self> {
         let profile: Self = serde_json::from_slice(json)
             .map_err(|e| RepoError::corrupt(name, "it is no boot profile").because(e))?;
         let pages = VOLUME_BYTES_MAX / u64::from(PAGE_BYTES);
@@ -83,7 +80,7 @@ impl BootProfile {
 
 impl Repository {
     /// Reads a backup's profile, if it has one.
-    pub async fn profile(&self, backup: BackupId) -> Result<Option<BootProfile>, RepoError> {
+    pub async fn profile(&self, backup: BackupId) -> Result<Option<BootProfile>> {
         let name = profile_key(backup.0);
         let max = BACKUP_PROFILE_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
         let Some(object) = self.backend.find(&name, max).await? else { return Ok(None) };
@@ -96,7 +93,7 @@ impl Repository {
         &self,
         backup: BackupId,
         profile: &BootProfile,
-    ) -> Result<(), RepoError> {
+    ) -> Result<()> {
         let (name, json) = (profile_key(backup.0), profile.json());
         if json.len() > BACKUP_PROFILE_BYTES_MAX {
             let why = "the profile is too large; record less";

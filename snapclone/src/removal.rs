@@ -19,18 +19,17 @@
 //! A repository does not know which clusters use it. The remover asks those it knows
 //! ([`standing_on`]).
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, IndexKey};
 use crate::layout::{REMOVALS, RemovalKey};
-use crate::repository::Repository;
+use crate::repository::{Repository};
 use ogee_client::{MdsCallError, MdsClient};
-use ogee_common::clock;
+use ogee_common::{clock, rng};
 use ogee_common::limits::{BACKUP_RECORD_BYTES_MAX, REMOVAL_ASK_EVERY, REMOVAL_WAIT};
-use ogee_common::rng;
-use ogee_proto::mds::ListBackupParentsRequest;
+use ogee_proto::mds::{ListBackupParentsRequest};
 use serde::{Deserialize, Serialize};
-use std::collections::HashMap;
-use std::time::Duration;
+use std::collections::{HashMap};
+use std::time::{Duration};
 
 /// The decision of a remover.
 const GO: &[u8] = b"go";
@@ -60,7 +59,7 @@ impl Removal {
     /// # Errors
     /// [`RepoErrorKind::Abandoned`] if a collection abandoned the removal. If writing the mark
     /// fails, the next collection may still complete the removal.
-    pub async fn carry_out(self) -> Result<(), RepoError> {
+    pub async fn carry_out(self) -> Result<()> {
         let backend = &self.repo.backend;
         let decision = self.key.decision();
         // Only the remover writes `GO`, so an existing one is from our attempt whose reply was
@@ -81,13 +80,13 @@ impl Removal {
     ///
     /// # Errors
     /// If the storage fails, lazy restores are refused until a collection abandons the removal.
-    pub async fn take_back(self) -> Result<(), RepoError> {
+    pub async fn take_back(self) -> Result<()> {
         self.repo.backend.delete(&self.key.record()).await
     }
 }
 
 /// Writes the mark, then cleans up. The record goes first, since a decision alone is harmless.
-async fn finish(repo: &Repository, index: &IndexKey, key: &RemovalKey) -> Result<(), RepoError> {
+async fn finish(repo: &Repository, index: &IndexKey, key: &RemovalKey) -> Result<()> {
     // An existing mark is fine.
     repo.backend.create(&index.removed_key(), b"removed".to_vec()).await?;
     repo.backend.settle().await?;
@@ -101,7 +100,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`RepoErrorKind::NotFound`], or the record cannot be written.
-    pub async fn begin_removal(&self, id: BackupId) -> Result<Removal, RepoError> {
+    pub async fn begin_removal(&self, id: BackupId) -> Result<Removal> {
         let keys = self.index_keys().await?;
         let why = "there is no such backup";
         let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), why);
@@ -119,7 +118,7 @@ impl Repository {
     }
 
     /// Whether the backup is marked as removed or does not exist.
-    pub(crate) async fn is_removed(&self, id: BackupId) -> Result<bool, RepoError> {
+    pub(crate) async fn is_removed(&self, id: BackupId) -> Result<bool> {
         Ok(!self.index_keys().await?.iter().any(|key| key.run == id.0))
     }
 
@@ -127,7 +126,7 @@ impl Repository {
     ///
     /// # Errors
     /// See [`Repository::begin_removal`] and [`Removal::carry_out`].
-    pub async fn remove(&self, id: BackupId) -> Result<(), RepoError> {
+    pub async fn remove(&self, id: BackupId) -> Result<()> {
         self.begin_removal(id).await?.carry_out().await
     }
 
@@ -137,7 +136,7 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::NotFound`] if it is removed, [`RepoErrorKind::Abandoned`] while it is being
     /// removed.
-    pub async fn refuse_removed(&self, id: BackupId) -> Result<(), RepoError> {
+    pub async fn refuse_removed(&self, id: BackupId) -> Result<()> {
         let refused = |kind, why| RepoError::new(kind, "stand on", id.to_string(), why);
         let until = clock::now() + REMOVAL_WAIT;
         loop {
@@ -184,7 +183,7 @@ pub async fn standing_on(
 
 /// Resolves removals older than `abandon_after`: completes the decided ones and abandons the rest.
 /// Returns how many it abandoned.
-pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Result<u64, RepoError> {
+pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Result<u64> {
     let backend = &repo.backend;
     let keys = backend.list(REMOVALS, RemovalKey::parse).await?;
     if keys.is_empty() {
@@ -215,7 +214,7 @@ pub(crate) async fn give_up(repo: &Repository, abandon_after: Duration) -> Resul
 }
 
 /// Deletes leftover removal records and decisions of backups that no longer exist.
-pub(crate) async fn forget(repo: &Repository) -> Result<(), RepoError> {
+pub(crate) async fn forget(repo: &Repository) -> Result<()> {
     let keys = repo.backend.list(REMOVALS, RemovalKey::parse).await?;
     if keys.is_empty() {
         return Ok(());
@@ -229,19 +228,19 @@ pub(crate) async fn forget(repo: &Repository) -> Result<(), RepoError> {
 
 /// Lists the indexes by run. An index that is gone after its removal began never returns. Lists
 /// twice: if a missed index lost its removal record, a lazy restore would not see the removal.
-async fn indexes(repo: &Repository) -> Result<HashMap<u64, IndexKey>, RepoError> {
+async fn indexes(repo: &Repository) -> Result<HashMap<u64, IndexKey>> {
     let mut indexes = repo.all_keys().await?;
     indexes.extend(repo.all_keys().await?);
     Ok(indexes.into_iter().map(|key| (key.run, key)).collect())
 }
 
 /// Reads a removal's decision, if there is one.
-async fn decided(repo: &Repository, key: &RemovalKey) -> Result<Option<Vec<u8>>, RepoError> {
+async fn decided(repo: &Repository, key: &RemovalKey) -> Result<Option<Vec<u8>>> {
     repo.backend.find(&key.decision(), BACKUP_RECORD_BYTES_MAX).await
 }
 
 /// Whether a removal began at least `limit` ms ago and is still pending.
-async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result<bool, RepoError> {
+async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result<bool> {
     let name = key.record();
     let Some(json) = repo.backend.find(&name, BACKUP_RECORD_BYTES_MAX).await? else {
         return Ok(false);

@@ -3,7 +3,7 @@
 //! Invariant: a read returns only content that matches the requested address.
 
 use crate::backend::{Backend};
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, FORMAT, Index, IndexKey, REF_BYTES, is_block_size, open_index, parse_leaf};
 use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY, hex};
 use crate::seal::{KeyFile, Sealer};
@@ -56,7 +56,7 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::RepositoryExists`]; [`RepoErrorKind::NoCreateIfAbsent`] if the storage is
     /// unsuitable.
-    pub async fn create(backend: Backend, new: NewRepository) -> Result<Self, RepoError> {
+    pub async fn create(backend: Backend, new: NewRepository) -> Result<Self> {
         let exists = || {
             let why = "there is a repository already; nothing was changed";
             let place = backend.place();
@@ -79,7 +79,7 @@ impl Repository {
     ///
     /// # Errors
     /// [`RepoErrorKind::NoRepository`], a newer format, or a missing, unneeded or wrong key.
-    pub async fn open(backend: Backend, key: Option<KeyFile>) -> Result<Self, RepoError> {
+    pub async fn open(backend: Backend, key: Option<KeyFile>) -> Result<Self> {
         let found = backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?;
         let found = found.ok_or_else(|| backend.no_repository())?;
         let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
@@ -115,7 +115,7 @@ impl Repository {
 
     /// Lists all complete backups that are not removed, oldest first. Each unreadable backup yields
     /// an inner error.
-    pub async fn backups(&self) -> Result<Vec<Result<Index, RepoError>>, RepoError> {
+    pub async fn backups(&self) -> Result<Vec<Result<Index>>> {
         let read = self.read_indexes().await?;
         let mut found: Vec<_> = read.into_iter().map(|(_, index)| index).collect();
         found.sort_by_key(|index| index.as_ref().map_or((0, 0), age));
@@ -123,7 +123,7 @@ impl Repository {
     }
 
     /// Reads all visible indexes in key order, with an error for each unreadable one.
-    async fn read_indexes(&self) -> Result<Vec<(IndexKey, Result<Index, RepoError>)>, RepoError> {
+    async fn read_indexes(&self) -> Result<Vec<(IndexKey, Result<Index>)>> {
         let read = |key: IndexKey| async move {
             let index = self.index(&key).await;
             index.transpose().map(|index| (key, index))
@@ -137,7 +137,7 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Unusable`] if the prefix is ambiguous. If an
     /// unreadable index may be the newest match, returns its error instead of an older backup.
-    pub async fn find(&self, name: &str) -> Result<Index, RepoError> {
+    pub async fn find(&self, name: &str) -> Result<Index> {
         let keys = self.index_keys().await?;
         let fits = |k: &&IndexKey| name.len() >= 4 && BackupId(k.run).to_string().starts_with(name);
         let by_id: Vec<_> = keys.iter().filter(fits).collect();
@@ -162,7 +162,7 @@ impl Repository {
     }
 
     /// Keys of the indexes not marked as removed, sorted by volume and generation.
-    pub(crate) async fn index_keys(&self) -> Result<Vec<IndexKey>, RepoError> {
+    pub(crate) async fn index_keys(&self) -> Result<Vec<IndexKey>> {
         let removed: HashSet<_> = self.removed_keys().await?.into_iter().collect();
         let mut keys = self.all_keys().await?;
         keys.retain(|key| !removed.contains(key));
@@ -171,17 +171,17 @@ impl Repository {
     }
 
     /// Keys of all indexes and tombstones, removed or not, in any order.
-    pub(crate) async fn all_keys(&self) -> Result<Vec<IndexKey>, RepoError> {
+    pub(crate) async fn all_keys(&self) -> Result<Vec<IndexKey>> {
         self.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await
     }
 
     /// Indexes that are marked as removed.
-    pub(crate) async fn removed_keys(&self) -> Result<Vec<IndexKey>, RepoError> {
+    pub(crate) async fn removed_keys(&self) -> Result<Vec<IndexKey>> {
         self.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await
     }
 
     /// Reads an index; `None` if its run was abandoned or the index is gone.
-    pub(crate) async fn index(&self, key: &IndexKey) -> Result<Option<Index>, RepoError> {
+    pub(crate) async fn index(&self, key: &IndexKey) -> Result<Option<Index>> {
         match self.published(key).await? {
             IndexSlot::Index(index) => Ok(Some(*index)),
             IndexSlot::GivenUp | IndexSlot::Gone => Ok(None),
@@ -189,7 +189,7 @@ impl Repository {
     }
 
     /// Reads the object under a run's index key.
-    pub(crate) async fn published(&self, key: &IndexKey) -> Result<IndexSlot, RepoError> {
+    pub(crate) async fn published(&self, key: &IndexKey) -> Result<IndexSlot> {
         let name = key.key();
         let read = || async {
             let found = self.backend.find(&name, BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD);
@@ -201,11 +201,11 @@ impl Repository {
     }
 
     /// Reads a block and verifies its length and address.
-    pub(crate) async fn block(&self, block: BlockRef, len: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) async fn block(&self, block: BlockRef, len: usize) -> Result<Vec<u8>> {
         twice(|| self.block_once(block, len)).await
     }
 
-    async fn block_once(&self, block: BlockRef, len: usize) -> Result<Vec<u8>, RepoError> {
+    async fn block_once(&self, block: BlockRef, len: usize) -> Result<Vec<u8>> {
         let name = block.key();
         let object = match self.backend.get(&name, len + BACKUP_OBJECT_OVERHEAD).await {
             Err(e) if e.kind == RepoErrorKind::NotFound => {
@@ -231,7 +231,7 @@ impl Repository {
         index: &Index,
         i: usize,
         place: BlockRef,
-    ) -> Result<Vec<BlockRef>, RepoError> {
+    ) -> Result<Vec<BlockRef>> {
         let len = index.leaf_len(i);
         if place.is_zeros() {
             return Ok(vec![BlockRef::ZEROS; len]);
@@ -244,7 +244,7 @@ impl Repository {
     pub(crate) fn leaves<'a>(
         &'a self,
         index: &'a Index,
-    ) -> impl futures_util::Stream<Item = Result<(usize, Vec<BlockRef>), RepoError>> + 'a {
+    ) -> impl futures_util::Stream<Item = Result<(usize, Vec<BlockRef>)>> + 'a {
         let read = move |(i, place): (usize, Option<BlockRef>)| async move {
             let place =
                 place.ok_or_else(|| RepoError::corrupt(&index.id, "a leaf has no place"))?;
@@ -258,7 +258,7 @@ impl Repository {
         &self,
         index: &Index,
         mut each: impl FnMut(&[BlockRef]),
-    ) -> Result<(), RepoError> {
+    ) -> Result<()> {
         let mut leaves = std::pin::pin!(self.leaves(index));
         while let Some((_, blocks)) = leaves.try_next().await? {
             each(&blocks);
@@ -278,9 +278,9 @@ pub(crate) enum IndexSlot {
 }
 
 /// Retries a corrupt read once, to tell damage in transit from damage at rest.
-pub(crate) async fn twice<T, F: Future<Output = Result<T, RepoError>>>(
+pub(crate) async fn twice<T, F: Future<Output = Result<T>>>(
     read: impl Fn() -> F,
-) -> Result<T, RepoError> {
+) -> Result<T> {
     match read().await {
         Err(e) if e.kind == RepoErrorKind::Corrupt => read().await,
         done => done,
@@ -293,7 +293,7 @@ fn age(index: &Index) -> (u64, u64) {
 }
 
 /// Returns the newest backup that matches `name`. Fails if an unreadable one may be newer.
-fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result<Index, RepoError> {
+fn newest(read: Vec<(IndexKey, Result<Index>)>, name: &str) -> Result<Index> {
     let is_named = |i: &Index| i.volume == name || format!("{}@{}", i.volume, i.snapshot) == name;
     let is_of_volume = |i: &Index| {
         name.strip_prefix(&i.volume).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
@@ -326,7 +326,7 @@ fn newest(read: Vec<(IndexKey, Result<Index, RepoError>)>, name: &str) -> Result
 }
 
 /// Encodes the description of a new repository, with a fresh id.
-fn describe(new: &NewRepository) -> Result<Vec<u8>, RepoError> {
+fn describe(new: &NewRepository) -> Result<Vec<u8>> {
     let block_bytes = new.block_bytes.unwrap_or(BLOCK_BYTES);
     if !is_block_size(block_bytes) {
         let why = "the block size must be 256 KiB, 512 KiB or 1 MiB";

@@ -11,7 +11,7 @@
 
 use bytes::{Bytes};
 use crate::{compress};
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
 use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
 use crate::repository::{Repository, twice};
@@ -43,7 +43,7 @@ pub(crate) struct RunRecord {
 pub(crate) async fn read_record(
     repo: &Repository,
     run: u64,
-) -> Result<Option<RunRecord>, RepoError> {
+) -> Result<Option<RunRecord>> {
     let key = run_record(run);
     let read = || async {
         let found = repo.backend.find(&key, BACKUP_RECORD_BYTES_MAX).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn read_record(
 pub(crate) async fn open_or_over(
     repo: &Repository,
     runs: Vec<u64>,
-) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>), RepoError> {
+) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>)> {
     let (mut open, mut over) = (Vec::new(), Vec::new());
     for run in runs {
         match read_record(repo, run).await? {
@@ -96,7 +96,7 @@ pub(crate) struct Run {
 
 impl Run {
     /// Opens a run for the next backup of `volume` and loads the deduplication table.
-    pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self, RepoError> {
+    pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self> {
         let run = rng::nonzero_u64();
         let (bases, newest) = choose_bases(repo, volume).await?;
         let runs = repo.backend.list(RUNS, parse_run_record).await?;
@@ -134,7 +134,7 @@ impl Run {
 
     /// Learns the blocks of the now protected bases, and returns the intact bases. Skips bases that
     /// were removed before they were protected, and the unreadable parts of damaged ones.
-    async fn learn_bases(&self) -> Result<Vec<Index>, RepoError> {
+    async fn learn_bases(&self) -> Result<Vec<Index>> {
         let mut whole = Vec::new();
         // Read the marks before the indexes: collection deletes them in the opposite order.
         let removed = self.repo.removed_keys().await?;
@@ -169,7 +169,7 @@ impl Run {
     }
 
     /// Learns the blocks of an interrupted run, unless it has since published or been abandoned.
-    async fn learn_adopted(&self, run: u64, record: &RunRecord) -> Result<(), RepoError> {
+    async fn learn_adopted(&self, run: u64, record: &RunRecord) -> Result<()> {
         let backend = &self.repo.backend;
         if backend.exists(&record.target.key()).await? {
             return Ok(());
@@ -184,7 +184,7 @@ impl Run {
         self: &Arc<Self>,
         content: Bytes,
         throttle: &Throttle,
-    ) -> Result<BlockRef, RepoError> {
+    ) -> Result<BlockRef> {
         let this = self.clone();
         let packed = compress::on_a_core(move || this.pack(&content)).await;
         let packed = packed.map_err(|e| RepoError::thread("pack", "block", e))?;
@@ -218,7 +218,7 @@ impl Run {
         self: &Arc<Self>,
         content: Bytes,
         throttle: &Throttle,
-    ) -> Result<BlockRef, RepoError> {
+    ) -> Result<BlockRef> {
         match self.store(content.clone(), throttle).await {
             Err(e) if e.why == TORN => self.store(content, throttle).await,
             done => done,
@@ -229,7 +229,7 @@ impl Run {
         self: &Arc<Self>,
         blocks: &[BlockRef],
         throttle: &Throttle,
-    ) -> Result<BlockRef, RepoError> {
+    ) -> Result<BlockRef> {
         if blocks.iter().all(BlockRef::is_zeros) {
             return Ok(BlockRef::ZEROS);
         }
@@ -249,7 +249,7 @@ impl Run {
     }
 
     /// Writes a heartbeat to the run's record if one is due.
-    pub(crate) async fn refresh(&self) -> Result<(), RepoError> {
+    pub(crate) async fn refresh(&self) -> Result<()> {
         {
             let mut refreshed = self.refreshed.lock();
             if clock::now().duration_since(*refreshed) < BACKUP_RUN_REFRESH {
@@ -261,7 +261,7 @@ impl Run {
     }
 
     /// Publishes the index, and ends the run.
-    pub(crate) async fn publish(&self, index: &Index) -> Result<(), RepoError> {
+    pub(crate) async fn publish(&self, index: &Index) -> Result<()> {
         let (backend, target) = (&self.repo.backend, &self.record.target);
         backend.settle().await?;
         let object = seal_index(&self.repo.sealer, &target.key(), Some(index));
@@ -294,7 +294,7 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 
 /// Returns the volume's newest backups followed by the newest of each other volume, and the
 /// volume's highest generation, counting removed backups.
-async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64), RepoError> {
+async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64)> {
     let removed = repo.removed_keys().await?;
     let mut keys = repo.all_keys().await?;
     let of_volume = keys.iter().chain(&removed).filter(|k| k.volume == volume);

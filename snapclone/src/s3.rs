@@ -21,7 +21,7 @@ use aws_sdk_s3::primitives::{ByteStream};
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use aws_smithy_http_client::tls::rustls_provider::{CryptoMode};
 use bytes::{Bytes};
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{PROBES, parse_probe, probe_key};
 use ogee_common::{clock, rng};
 use ogee_common::limits::{S3_ATTEMPTS, S3_ATTEMPT_TIMEOUT, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_PROBE_KEPT, S3_RETRY_MAX, S3_RETRY_MIN};
@@ -75,7 +75,7 @@ const REFUSES: &str = "the S3 server does not know the header If-None-Match of a
     Use a newer server, another one or a folder; what is there can be copied to it";
 
 impl S3Backend {
-    pub(crate) fn new(options: &S3Options) -> Result<Self, RepoError> {
+    pub(crate) fn new(options: &S3Options) -> Result<Self> {
         let region = options.region.clone().or_else(|| variable("AWS_REGION"));
         let timeouts = TimeoutConfig::builder()
             .connect_timeout(S3_ATTEMPT_TIMEOUT / 3)
@@ -108,7 +108,7 @@ impl S3Backend {
         format!("s3://{}/{}", self.bucket, self.prefix.trim_end_matches('/'))
     }
 
-    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
+    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         self.sound().await?;
         let body = Bytes::from(object);
         let attempt = || async {
@@ -130,13 +130,13 @@ impl S3Backend {
         page.is_ok_and(|page| page.contents().iter().any(|o| o.key() == Some(&name)))
     }
 
-    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<(), RepoError> {
+    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
         self.sound().await?;
         self.put(key, object, false).await.map(drop)
     }
 
     /// Returns `false` if `if_absent` is set and the object exists.
-    async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool, RepoError> {
+    async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool> {
         let body = Bytes::from(object);
         let attempt = || async {
             self.put_once(key, body.clone(), if_absent).await.map_err(|e| failed("write", key, *e))
@@ -161,13 +161,13 @@ impl S3Backend {
 
     /// Checks that the server supports create-if-absent. Each writing process probes once, because
     /// a repository can move to another server.
-    pub(crate) async fn sound(&self) -> Result<(), RepoError> {
+    pub(crate) async fn sound(&self) -> Result<()> {
         self.is_sound.get_or_try_init(|| Box::pin(self.probe())).await.map(drop)
     }
 
     /// Creates the same object twice. The server must refuse the second put and keep the first. If
     /// this process dies, a later [`S3Backend::sweep`] deletes the object.
-    async fn probe(&self) -> Result<(), RepoError> {
+    async fn probe(&self) -> Result<()> {
         let key = probe_key(clock::unix_ms(), rng::nonzero_u64());
         let unfit = |why| RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.place(), why);
         if let Err(error) = self.put(&key, b"first".to_vec(), true).await {
@@ -194,7 +194,7 @@ impl S3Backend {
 
     /// Deletes probes of dead processes. Keeps recent probes regardless of `age`: deleting one that
     /// is in use would make the server appear to replace objects.
-    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
+    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
         let age = u64::try_from(age.max(S3_PROBE_KEPT).as_millis()).unwrap_or(u64::MAX);
         let written = |key: &str| parse_probe(key).map(|unix_ms| (key.to_owned(), unix_ms));
         let mut swept = 0;
@@ -207,11 +207,11 @@ impl S3Backend {
         Ok(swept)
     }
 
-    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         self.patience.call("read", key, || self.get_once(key, max)).await
     }
 
-    async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
         let mut body = match get.send().await {
             Ok(answer) => answer.body,
@@ -245,7 +245,7 @@ impl S3Backend {
     }
 
     /// Uses a listing, because HEAD cannot tell a missing bucket from a missing object.
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
+    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
         let found = self.list(key, |found| (found == key).then_some(())).await?;
         Ok(!found.is_empty())
     }
@@ -254,7 +254,7 @@ impl S3Backend {
         &self,
         prefix: &str,
         keep: impl Fn(&str) -> Option<T>,
-    ) -> Result<Vec<T>, RepoError> {
+    ) -> Result<Vec<T>> {
         let mut found = Vec::new();
         let mut token = None;
         loop {
@@ -280,7 +280,7 @@ impl S3Backend {
         &self,
         prefix: &str,
         token: Option<String>,
-    ) -> Result<ListObjectsV2Output, RepoError> {
+    ) -> Result<ListObjectsV2Output> {
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
         let page = list.set_continuation_token(token).send().await.map_err(|e| {
             let mut error = failed("list", prefix, e);
@@ -302,12 +302,12 @@ impl S3Backend {
         Err(RepoError::new(RepoErrorKind::Unavailable, "list", prefix, why))
     }
 
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         self.sound().await?;
         self.remove(key).await
     }
 
-    async fn remove(&self, key: &str) -> Result<(), RepoError> {
+    async fn remove(&self, key: &str) -> Result<()> {
         let attempt = || async {
             let delete = self.client.delete_object().bucket(&self.bucket).key(self.name(key));
             match delete.send().await {
@@ -376,7 +376,7 @@ where
     RepoError::new(kind, verb, key, why).because(error)
 }
 
-fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient, RepoError> {
+fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient> {
     let tls =
         aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring));
     let Some(path) = &options.ca else { return Ok(tls.build_https()) };
@@ -397,7 +397,7 @@ fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|v| !v.is_empty())
 }
 
-fn credentials(options: &S3Options) -> Result<Credentials, RepoError> {
+fn credentials(options: &S3Options) -> Result<Credentials> {
     let explicit = options.profile.is_some() || options.credentials.is_some();
     if let (false, Some(id), Some(secret)) =
         (explicit, variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY"))
@@ -456,12 +456,12 @@ impl Patience {
     ///
     /// # Errors
     /// The last attempt's error, or [`RepoErrorKind::Unavailable`] on timeout.
-    async fn call<T, F: Future<Output = Result<T, RepoError>>>(
+    async fn call<T, F: Future<Output = Result<T>>>(
         &self,
         verb: &'static str,
         key: &str,
         attempt: impl Fn() -> F,
-    ) -> Result<T, RepoError> {
+    ) -> Result<T> {
         let until = clock::now() + S3_CALL_TIMEOUT;
         let mut attempts = 0;
         let mut before = None;

@@ -16,7 +16,7 @@
 //! the header and, through the key, the name.
 
 use crate::compress::{compress};
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{Address, hex, unhex};
 use ogee_common::{rng};
 use ring::{hmac};
@@ -95,7 +95,7 @@ impl Sealer {
         name: &str,
         object: &[u8],
         content_max: usize,
-    ) -> Result<Vec<u8>, RepoError> {
+    ) -> Result<Vec<u8>> {
         let bad = |why| RepoError::corrupt(name, why);
         let (head, rest) = object.split_at_checked(HEAD).ok_or_else(|| bad("it is cut short"))?;
         if head[..4] != MAGIC {
@@ -178,7 +178,7 @@ impl KeyFile {
     ///
     /// # Errors
     /// It cannot be read, or is not a key ([`RepoErrorKind::WrongKey`]).
-    pub fn read(path: &Path) -> Result<Self, RepoError> {
+    pub fn read(path: &Path) -> Result<Self> {
         let name = path.display().to_string();
         let text = std::fs::read_to_string(path)
             .map_err(|e| RepoError::file("read key file", name.clone(), e))?;

@@ -9,10 +9,10 @@
 //! The next run still adopts the earlier run's blocks: it buries that run only after its own record
 //! protects them.
 
-use crate::error::{RepoError, TransferError};
+use crate::error::{Result, TransferError};
 use crate::index::{Index, IndexKey, seal_index};
 use crate::layout::{INDEXES, run_record};
-use crate::repository::Repository;
+use crate::repository::{Repository};
 use serde::{Deserialize, Serialize};
 
 /// Names a run by its index key. The text form is `VOLUME/GENERATION-RUN`.
@@ -64,7 +64,7 @@ impl RunGuard for Unguarded {
 }
 
 /// Returns the index that one of `runs` published, if any.
-pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, RepoError> {
+pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
     for RunName(key) in runs {
         if let Some(index) = repo.index(key).await? {
             return Ok(Some(index));
@@ -77,7 +77,7 @@ pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Ind
 ///
 /// # Errors
 /// If the repository fails, only some runs may be buried.
-pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, RepoError> {
+pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
     let mut found = None;
     for RunName(key) in runs {
         let name = key.key();
@@ -92,7 +92,7 @@ pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, 
 
 /// Deletes the records of `runs`, so that collection need not wait for them to time out. Call
 /// [`bury`] first: the tombstone keeps other runs from adopting blocks that are now unprotected.
-pub async fn forget(repo: &Repository, runs: &[RunName]) -> Result<(), RepoError> {
+pub async fn forget(repo: &Repository, runs: &[RunName]) -> Result<()> {
     for RunName(key) in runs {
         repo.backend.delete(&run_record(key.run)).await?;
     }

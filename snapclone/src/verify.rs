@@ -3,7 +3,7 @@
 //! Invariant: verification continues after a damaged block, so that it counts all damage. It stops
 //! if the repository is unreachable, because that says nothing about the backup.
 
-use crate::error::{RepoError, RepoErrorKind, TransferError};
+use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::export::{BlockState, contents, first_block, leaf_bytes};
 use crate::index::{Index, Merkle};
 use crate::layout::{BlockRef};
@@ -31,7 +31,7 @@ pub struct VerifyReport {
 }
 
 impl VerifyReport {
-    fn note(&mut self, error: RepoError) -> Result<(), RepoError> {
+    fn note(&mut self, error: RepoError) -> Result<()> {
         if error.kind != RepoErrorKind::Corrupt {
             return Err(error);
         }
@@ -52,7 +52,7 @@ pub async fn verify(
     index: &Index,
     sample: u64,
     progress: impl Fn(u64),
-) -> Result<VerifyReport, RepoError> {
+) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     let mut merkle = Merkle::new(&repo.sealer);
     let mut whole = true;

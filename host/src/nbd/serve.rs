@@ -7,7 +7,7 @@
 
 use crate::{logging};
 use crate::claim::{Claim};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
 use crate::sdk_error::{call_failed};
 use crate::signals::{StopSignals};
@@ -30,10 +30,10 @@ use super::file_device::{FileDevice};
 /// What the daemon needs from the program that runs it.
 pub trait NbdLauncher {
     /// Connects to the cluster as this client.
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError>;
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster>;
 
     /// Reports that the exports are served. An error stops the daemon.
-    fn ready(&self, ready: &NbdReadyView) -> Result<(), CliError>;
+    fn ready(&self, ready: &NbdReadyView) -> Result<()>;
 }
 
 /// Options of `ogee nbd serve`.
@@ -84,7 +84,7 @@ impl NbdServeConfig {
 
     /// Claims the UNIX socket. If this process is killed, a successor with the same socket and
     /// volumes attaches immediately as the same client.
-    fn claim(&self) -> Result<Option<Claim>, CliError> {
+    fn claim(&self) -> Result<Option<Claim>> {
         self.socket.as_ref().map(|socket| Claim::take(socket, &self.names().join(" "))).transpose()
     }
 
@@ -144,12 +144,12 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
 }
 
 /// Serves until a signal, and detaches the volumes.
-pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<(), CliError> {
+pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
     let doing = format!("serve {} over NBD", config.subject());
     serve(launcher, config).await.map_err(|e| e.within(doing))
 }
 
-async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<(), CliError> {
+async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let tls = config.tls.as_ref().map(TlsOptions::load).transpose()?;
     if let Some(path) = &config.file {
@@ -190,7 +190,7 @@ impl NbdListeners {
         config: &NbdServeConfig,
         names: &[&str],
         tls: Option<NbdTls>,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         let mut server = NbdConfig::new(config.places());
         server.connections_max = config.connections;
         server.threads = config.threads.unwrap_or(server.threads);
@@ -219,7 +219,7 @@ async fn open_all(
     tls: Option<NbdTls>,
     claim: Option<&mut Claim>,
     volumes: &mut Vec<Volume>,
-) -> Result<(NbdListeners, Vec<Export<Volume>>), CliError> {
+) -> Result<(NbdListeners, Vec<Export<Volume>>)> {
     let names = config.names();
     let place =
         NbdListeners::open(config, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
@@ -253,7 +253,7 @@ async fn attach_all(
     config: &NbdServeConfig,
     looked: &[CheckedVolume<'_>],
     volumes: &mut Vec<Volume>,
-) -> Result<Vec<(usize, Volume)>, CliError> {
+) -> Result<Vec<(usize, Volume)>> {
     let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
     let (mut opened, mut in_use) = (vec![], vec![]);
     let mut free_first: Vec<_> = looked.iter().enumerate().collect();
@@ -297,7 +297,7 @@ async fn look<'a>(
     config: &NbdServeConfig,
     name: &'a VolumeRef,
     before: Option<VolumeId>,
-) -> Result<CheckedVolume<'a>, CliError> {
+) -> Result<CheckedVolume<'a>> {
     let found = match config.number {
         Some(number) => look_up_known(cluster, name, VolumeId(number)).await?,
         None => look_up_served(cluster, name, before).await?,
@@ -321,7 +321,7 @@ async fn look<'a>(
 }
 
 /// Closes all volumes, even after a failure, and returns the first error.
-async fn close_all(volumes: &[Volume]) -> Result<(), CliError> {
+async fn close_all(volumes: &[Volume]) -> Result<()> {
     let mut result = Ok(());
     for volume in volumes {
         result = result.and(close_volume(volume).await);
@@ -342,7 +342,7 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment
     moments.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 
-fn file_export(path: &Path) -> Result<Export<FileDevice>, CliError> {
+fn file_export(path: &Path) -> Result<Export<FileDevice>> {
     let device = FileDevice::open(path).map_err(|e| CliError::file("open", path, e))?;
     let (name, description) = ("file".to_owned(), "A file, for measurements".to_owned());
     Ok(Export { name, description, device, changed_since: vec![] })
@@ -355,7 +355,7 @@ async fn serve_open<D: BlockDevice>(
     exports: Vec<Export<D>>,
     place: NbdListeners,
     signals: &mut StopSignals,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let NbdListeners { listening, metrics, figures } = place;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
@@ -505,7 +505,7 @@ struct Schemes {
 
 impl TlsOptions {
     /// Loads and validates the certificates.
-    fn load(&self) -> Result<NbdTls, CliError> {
+    fn load(&self) -> Result<NbdTls> {
         let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
         let certificates = ServerTls::load(&self.dir, proof).map_err(|e| {
             CliError::caused(ErrorKind::Usage, "set TLS up", e)

@@ -17,7 +17,7 @@
 //! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
 use crate::{shell_words};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
 use crate::volume_metrics::{KINDS};
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
@@ -217,7 +217,7 @@ impl Attachment {
         self: Arc<Self>,
         site: Arc<DaemonContext>,
         begin: StartReason,
-        first: oneshot::Sender<Result<(), CliError>>,
+        first: oneshot::Sender<Result<()>>,
     ) {
         let tell = EndGuard(&self);
         let ended = self.live(&site, begin, first).await;
@@ -229,7 +229,7 @@ impl Attachment {
         &self,
         site: &DaemonContext,
         mut begin: StartReason,
-        first: oneshot::Sender<Result<(), CliError>>,
+        first: oneshot::Sender<Result<()>>,
     ) -> AttachmentEnd {
         let (mut end, mut first) = (self.end.subscribe(), Some(first));
         let mut tell = |outcome| {
@@ -280,7 +280,7 @@ impl Attachment {
         &self,
         site: &DaemonContext,
         begin: StartReason,
-    ) -> Result<ServedVolume, CliError> {
+    ) -> Result<ServedVolume> {
         let asked = match begin {
             StartReason::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
             StartReason::Kept => None,
@@ -321,7 +321,7 @@ impl Attachment {
     }
 
     /// Looks up the volume by id, or by name if an older daemon's state file has no id.
-    async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume), CliError> {
+    async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
         let (known, name) = (self.known(), self.name());
         let found = match known {
             Some(known) => look_up_known(&site.cluster, &name, known.volume_id)
@@ -341,7 +341,7 @@ impl Attachment {
         &self,
         site: &DaemonContext,
         volume_id: VolumeId,
-    ) -> Result<IncomingVolume, CliError> {
+    ) -> Result<IncomingVolume> {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
@@ -359,7 +359,7 @@ impl Attachment {
         asked: Option<OpenMode>,
         known: AttachHistory,
         found: &mds::Volume,
-    ) -> Result<Volume, CliError> {
+    ) -> Result<Volume> {
         let name = self.name();
         let open = |mode| open_same(&site.cluster, &name, mode, known.volume_id);
         if self.spec.read_only {

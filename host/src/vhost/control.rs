@@ -8,7 +8,7 @@
 //! line closes the connection, because the start of the next line is unknown. Other invalid
 //! requests do not.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use ogee_common::limits::{VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE, VHOST_CONTROL_LINE_BYTES_MAX};
 use ogee_proto::unix_socket::{BoundSocket};
 use std::fs::{Permissions};
@@ -41,7 +41,7 @@ enum ControlLine {
 
 impl ControlSocket {
     /// Listens at `path`, accessible to the owner and optionally to `group`.
-    pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self, CliError> {
+    pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self> {
         let (socket, listener) = BoundSocket::bind(path, Some(0o600))
             .map_err(|e| CliError::caused(ErrorKind::of_socket(&e), "control socket", e))?;
         if group.is_some() {

@@ -4,7 +4,7 @@
 //! acknowledged only after the state file is saved, so it survives a kill; no lock is held across
 //! an await.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{look_up, look_up_known};
 use crate::volume_metrics::{fill_by_volume};
 use ogee_client::{Cluster};
@@ -60,7 +60,7 @@ impl DaemonContext {
 }
 
 /// Receives the result of the first attach attempt.
-pub(super) type FirstAttempt = oneshot::Receiver<Result<(), CliError>>;
+pub(super) type FirstAttempt = oneshot::Receiver<Result<()>>;
 
 pub(super) struct Daemon {
     site: Arc<DaemonContext>,
@@ -212,7 +212,7 @@ impl Daemon {
         &self,
         attachment: &Arc<Attachment>,
         begin: StartReason,
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         self.table().add(attachment)?;
         self.table().keep(attachment, true);
         self.start(attachment, begin).await
@@ -223,7 +223,7 @@ impl Daemon {
         &self,
         attachment: &Arc<Attachment>,
         begin: StartReason,
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         let ending = |_| Err(CliError::new(ErrorKind::Unavailable, "the daemon is ending"));
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {
@@ -349,7 +349,7 @@ impl Daemon {
 
     /// Detaches all volumes concurrently but keeps them in the state file. Returns true if the MDS
     /// confirmed every detach. Logs each failure and returns the first.
-    pub(super) async fn end(&self) -> Result<bool, CliError> {
+    pub(super) async fn end(&self) -> Result<bool> {
         let all = self.table().close();
         all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
         let (mut is_given_back, mut result) = (!self.table().has_left(), Ok(()));

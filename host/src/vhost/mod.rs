@@ -35,7 +35,7 @@ mod state;
 mod table;
 mod take_over;
 
-use crate::error::{CliError};
+use crate::error::{Result};
 use ogee_client::{Cluster};
 use protocol::{Listed};
 use std::net::{SocketAddr};
@@ -44,8 +44,8 @@ use std::num::{NonZeroU64};
 /// What the daemon needs from the program that runs it.
 pub trait Launcher {
     /// Connects to the cluster as this client.
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError>;
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster>;
 
     /// Reports readiness after each volume's first attach attempt. An error stops the daemon.
-    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError>;
+    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<()>;
 }

@@ -13,7 +13,7 @@
 //! unknown field, command or version in a request is an error. Client and daemon are the same
 //! program, so there is only one version so far.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use ogee_common::limits::{VHOST_CONTROL_LINE_BYTES_MAX};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::{PathBuf};
@@ -258,7 +258,7 @@ pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
 ///
 /// # Errors
 /// [`ErrorKind::Usage`] if a path is not UTF-8.
-pub fn request_line(request: Request) -> Result<String, CliError> {
+pub fn request_line(request: Request) -> Result<String> {
     let asked = RequestEnvelope { version: VERSION, request };
     let line = serde_json::to_string(&asked);
     line.map(|line| line + "\n")
@@ -276,7 +276,7 @@ pub fn reply_line(reply: Reply) -> String {
 ///
 /// # Errors
 /// The daemon's own error, or [`ErrorKind::Failure`] for a malformed line or another version.
-pub fn parse_reply(line: &[u8]) -> Result<Reply, CliError> {
+pub fn parse_reply(line: &[u8]) -> Result<Reply> {
     let wrong = |e| CliError::caused(ErrorKind::Failure, "read the daemon's answer", e);
     let answered: ReplyEnvelope = serde_json::from_slice(line).map_err(wrong)?;
     match (answered.version, answered.reply) {

@@ -5,20 +5,18 @@
 //! after the server stops, so that late IO is not refused; a volume that cannot be served is
 //! detached.
 
-use super::daemon::{DaemonContext, DaemonMode};
-use super::spec::Spec;
-use crate::error::{CliError, ErrorKind, failure};
-use crate::logging;
+use crate::{logging};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
-use ogee_common::name::VolumeRef;
-use ogee_vhost_blk::{
-    Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats,
-};
-use std::path::Path;
-use std::sync::Arc;
-use std::thread::JoinHandle;
-use tokio::sync::watch;
+use ogee_common::name::{VolumeRef};
+use ogee_vhost_blk::{Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats};
+use std::path::{Path};
+use std::sync::{Arc};
+use std::thread::{JoinHandle};
+use super::daemon::{DaemonContext, DaemonMode};
+use super::spec::{Spec};
+use tokio::sync::{watch};
 
 pub(super) fn serve_failed(error: ServeError) -> CliError {
     let kind = match &error {
@@ -35,7 +33,7 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
 /// The directory is missing ([`ErrorKind::NotFound`]), the path is not a socket
 /// ([`ErrorKind::Usage`]), the socket is in use ([`ErrorKind::Conflict`]), or the group or mode
 /// cannot be set.
-pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket, CliError> {
+pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
     let (mut config, mut folder) = (spec.config(), None);
     if let DaemonMode::Control { path, socket_mode, socket_group } = &site.entrance {
         config.socket_mode = spec.socket_mode.or(*socket_mode);
@@ -96,7 +94,7 @@ impl Disk {
         &self,
         name: &VolumeRef,
         stays: bool,
-    ) -> Result<IncomingEnd, CliError> {
+    ) -> Result<IncomingEnd> {
         match self {
             Self::Attached(volume) => close_volume(volume).await.map(|()| IncomingEnd::GivenBack),
             Self::Incoming(incoming) => {
@@ -133,7 +131,7 @@ impl ServerThread {
         device: impl BlockDevice,
         identity: Identity,
         name: &VolumeRef,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         let stop = StopHandle::new().map_err(serve_failed)?;
         let mut server =
             VhostBlkServer::on(socket, device, identity, stop.clone()).map_err(serve_failed)?;
@@ -152,7 +150,7 @@ impl ServerThread {
         server: VhostBlkServer<impl BlockDevice>,
         stop: StopHandle,
         volume: &str,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         // Start logging only now, so that an earlier error prints as a single line.
         logging::start_for_daemon();
         let stats = server.stats();
@@ -178,7 +176,7 @@ impl ServerThread {
 
     /// Stops the server, which drains requests (up to the drain timeout) and removes the socket.
     /// Returns the server's result, even if it had already exited.
-    pub(super) async fn end(mut self) -> Result<ServeEnd, CliError> {
+    pub(super) async fn end(mut self) -> Result<ServeEnd> {
         self.stop.stop();
         self.ended().await;
         let why = "the server's thread panicked; see the daemon's log";

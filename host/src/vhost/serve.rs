@@ -9,7 +9,7 @@
 
 use crate::{logging};
 use crate::claim::{Claim};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::signals::{StopSignals};
 use crate::volume_metrics::{serve_figures};
 use ogee_metrics::{MetricsServer};
@@ -49,7 +49,7 @@ pub struct ServeConfig {
 /// # Errors
 /// The control socket or metrics address cannot be bound, the state file is invalid, or a detach
 /// fails at shutdown.
-pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), CliError> {
+pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let claim = Claim::take(&config.control, CLAIMED)?;
     let PreparedDaemon { daemon, control, metrics, volumes } =
@@ -101,7 +101,7 @@ fn prepare(
     launcher: &dyn Launcher,
     config: &ServeConfig,
     client: u64,
-) -> Result<PreparedDaemon, CliError> {
+) -> Result<PreparedDaemon> {
     // The umask is process-wide, but no other thread creates files yet.
     let before = umask(Mode::from_raw_mode(0o177));
     let control = ControlSocket::bind(&config.control, config.control_group);

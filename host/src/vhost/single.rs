@@ -5,7 +5,7 @@
 //! the daemon exits without detaching.
 
 use crate::claim::{Claim, Follows};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{look_up_known, look_up_served};
 use crate::signals::{StopSignals};
 use crate::volume_metrics::{serve_figures};
@@ -59,7 +59,7 @@ pub(super) struct SingleVolumeState {
 
 impl SingleVolumeState {
     /// Returns the terms to offer a successor.
-    pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
+    pub(super) fn terms(&self) -> Result<HandOverTerms> {
         let claim = self.claim.lock();
         let (subject, volume) = (self.subject.clone(), claim.served_before().map_or(0, |id| id.0));
         Ok(HandOverTerms { subject, client: claim.client(), volume, claim: Some(claim.file()?) })
@@ -92,7 +92,7 @@ pub(super) struct ClaimedSocket {
 pub async fn run(
     launcher: &dyn Launcher,
     config: &SingleConfig,
-) -> Result<Option<Volume>, CliError> {
+) -> Result<Option<Volume>> {
     let mut signals = StopSignals::listen()?;
     let (spec, name) = (&config.spec, config.spec.name()?);
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
@@ -149,7 +149,7 @@ async fn claim(
     launcher: &dyn Launcher,
     config: &SingleConfig,
     name: &VolumeRef,
-) -> Result<ClaimedSocket, CliError> {
+) -> Result<ClaimedSocket> {
     let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
     let identify = async {
         let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
@@ -171,7 +171,7 @@ async fn meant(
     name: &VolumeRef,
     claim: &Claim,
     takes: bool,
-) -> Result<VolumeId, CliError> {
+) -> Result<VolumeId> {
     let named = VolumeId(look_up_served(cluster, name, claim.served_before()).await?.id);
     let awaited = claim.served_before().filter(|before| *before != named && claim.guest_runs());
     let Some(before) = awaited else { return Ok(named) };
@@ -212,7 +212,7 @@ pub async fn run_null(
     launcher: &dyn Launcher,
     spec: &Spec,
     size_bytes: u64,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let stop = StopHandle::new().map_err(serve_failed)?;
     let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone())

@@ -13,7 +13,7 @@
 //! saved.
 
 use crate::claim::{beside, folder_of, lock_file};
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -86,7 +86,7 @@ impl StateFile {
     /// # Errors
     /// Another daemon uses the file ([`ErrorKind::Conflict`]), or it is invalid
     /// ([`ErrorKind::Failure`]) or unreadable.
-    pub(crate) fn open(path: &Path) -> Result<(Self, Vec<SavedAttachment>), CliError> {
+    pub(crate) fn open(path: &Path) -> Result<(Self, Vec<SavedAttachment>)> {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
         let lock = lock.map_err(|e| CliError::file("open", &lock_path, e))?;
@@ -102,7 +102,7 @@ impl StateFile {
 
     /// Durably replaces the contents. Blocks. After an error, the file has either the old or the
     /// new contents.
-    pub(crate) fn save(&self, volumes: Vec<SavedAttachment>) -> Result<(), CliError> {
+    pub(crate) fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
         let text = text_of(volumes)?;
         let new = beside(&self.path, ".new");
         let mut options = File::options();
@@ -119,13 +119,13 @@ impl StateFile {
     }
 }
 
-fn text_of(volumes: Vec<SavedAttachment>) -> Result<String, CliError> {
+fn text_of(volumes: Vec<SavedAttachment>) -> Result<String> {
     let contents = StateFileContents { format: FORMAT.to_owned(), version: VERSION, volumes };
     let text = serde_json::to_string_pretty(&contents);
     text.map(|text| text + "\n").map_err(failure("write the state as JSON"))
 }
 
-fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>, CliError> {
+fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>> {
     let mut text = vec![];
     let limit = u64::try_from(VHOST_STATE_BYTES_MAX).unwrap_or(u64::MAX);
     file.take(limit + 1).read_to_end(&mut text).map_err(|e| CliError::file("read", path, e))?;
@@ -169,7 +169,7 @@ pub(super) enum TableStore {
 }
 
 impl TableStore {
-    fn save(&self, volumes: Vec<SavedAttachment>) -> Result<(), CliError> {
+    fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
         match self {
             Self::State(file) => file.save(volumes),
             Self::Claim(alone) => {
@@ -228,7 +228,7 @@ impl PersistentTable {
         let Some(record) = self.record.clone() else { return Ok(()) };
         let table = Arc::clone(&self.table);
         let number = record.asked.fetch_add(1, Ordering::SeqCst) + 1;
-        let write = move || -> Result<(), CliError> {
+        let write = move || -> Result<()> {
             let mut written = record.written.lock();
             if *written >= number {
                 return Ok(());

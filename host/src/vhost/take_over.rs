@@ -4,24 +4,21 @@
 //! then takes the sockets, the claim and the front end, and attaches last. If it fails before the
 //! running daemon has stopped, that daemon keeps serving.
 
-use super::Launcher;
-use super::attachment::StartReason;
-use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
-use super::single::ClaimedSocket;
-use super::spec::Spec;
-use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind, failure};
+use crate::claim::{Claim};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::open::{look_up_incoming, look_up_known, open_same};
-use crate::sdk_error::call_failed;
-use crate::signals::StopSignals;
+use crate::sdk_error::{call_failed};
+use crate::signals::{StopSignals};
 use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_vhost_blk::{
-    HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer,
-    WireError,
-};
-use std::num::NonZeroU64;
+use ogee_vhost_blk::{HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer, WireError};
+use std::num::{NonZeroU64};
+use super::{Launcher};
+use super::attachment::{StartReason};
+use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
+use super::single::{ClaimedSocket};
+use super::spec::{Spec};
 
 /// The string that both daemons must agree on. Do not change it: older builds compare it verbatim.
 pub(super) fn subject(spec: &Spec) -> String {
@@ -35,7 +32,7 @@ pub(super) fn subject(spec: &Spec) -> String {
 pub(super) async fn ask(
     spec: &Spec,
     signals: &mut StopSignals,
-) -> Result<Option<Upgrade>, CliError> {
+) -> Result<Option<Upgrade>> {
     let (config, terms) = (spec.config(), subject(spec));
     or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
 }
@@ -43,8 +40,8 @@ pub(super) async fn ask(
 /// Cancels `work` on a signal. Only for steps that take nothing from the running daemon.
 async fn or_stopped<T>(
     signals: &mut StopSignals,
-    work: impl Future<Output = Result<T, CliError>>,
-) -> Result<T, CliError> {
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     tokio::select! {
         done = work => done,
         () = signals.wait() => Err(failed(HandOverError::Stopped)),
@@ -57,7 +54,7 @@ pub(super) async fn run(
     spec: &Spec,
     upgrade: Upgrade,
     signals: &mut StopSignals,
-) -> Result<ClaimedSocket, CliError> {
+) -> Result<ClaimedSocket> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
     let (name, volume_id, serial) =
         (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
@@ -105,7 +102,7 @@ struct TakenServer<D: BlockDevice> {
 }
 
 impl<D: BlockDevice> TakenServer<D> {
-    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, ServedVolume), CliError> {
+    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, ServedVolume)> {
         let server = ServerThread::spawn(self.server, self.stop, &name.to_string())?;
         Ok((self.claim, ServedVolume { disk, server }))
     }
@@ -113,7 +110,7 @@ impl<D: BlockDevice> TakenServer<D> {
 
 /// Checks that the name still refers to the running daemon's volume. It may have moved since the
 /// lookup.
-fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<(), CliError> {
+fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<()> {
     if found.0 == upgrade.volume() {
         return Ok(());
     }
@@ -132,7 +129,7 @@ async fn take<D: BlockDevice>(
     device: D,
     layer: LayerId,
     signals: &mut StopSignals,
-) -> Result<TakenServer<D>, CliError> {
+) -> Result<TakenServer<D>> {
     let attaches = Claim::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
     let config = VhostBlkConfig { identity, ..spec.config() };
@@ -156,8 +153,8 @@ async fn take<D: BlockDevice>(
 }
 
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
-) -> Result<T, CliError> {
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(failure("take over"))?
 }
 

@@ -26,7 +26,7 @@ use parking_lot::{Mutex};
 use serde_json::{Value, json};
 use super::{step};
 use super::daemon::{Job};
-use super::failure::{TaskFailure, tolerate};
+use super::failure::{Result, TaskFailure, tolerate};
 use super::retention::{Keep};
 use super::task::{BackupTask};
 use super::upkeep::{gc_daily, remove_unless_needed};
@@ -39,7 +39,7 @@ fn result(i: &Index) -> Value {
 }
 
 /// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
     let repo = job.open().await?;
     let index = publish(job, task, &repo).await?;
     step("backup-published");
@@ -57,7 +57,7 @@ pub(super) async fn publish(
     job: &Job<'_>,
     task: &BackupTask,
     repo: &Repository,
-) -> Result<Index, TaskFailure> {
+) -> Result<Index> {
     match published(repo, &job.lease.noted().runs).await? {
         Some(index) => Ok(index),
         None => export(job, task, repo).await,
@@ -69,7 +69,7 @@ pub(super) async fn undo(
     job: &Job<'_>,
     task: &BackupTask,
     is_cancelled: bool,
-) -> Result<Option<Value>, TaskFailure> {
+) -> Result<Option<Value>> {
     let runs = job.lease.noted().runs;
     let mut index = None;
     if !runs.is_empty() {
@@ -89,14 +89,14 @@ pub(super) async fn undo(
 pub(super) async fn bury_and_forget(
     job: &Job<'_>,
     repo: &Repository,
-) -> Result<Option<Index>, TaskFailure> {
+) -> Result<Option<Index>> {
     let runs = job.lease.noted().runs;
     let found = bury(repo, &runs).await?;
     forget(repo, &runs).await?;
     Ok(found)
 }
 
-async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index, TaskFailure> {
+async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
     let name = snapshot(job, task).await?;
     step("backup-snapshot");
     let (mds, cluster) = (job.cluster.mds(), identity(job).await?);
@@ -134,17 +134,17 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
 }
 
 /// The cluster id in hexadecimal, as indexes store it.
-pub(super) async fn identity(job: &Job<'_>) -> Result<String, TaskFailure> {
+pub(super) async fn identity(job: &Job<'_>) -> Result<String> {
     let status = job.cluster.mds().cluster_status().await;
     Ok(hex(&status.map_err(|e| TaskFailure::call("ask for the cluster", &e))?.cluster))
 }
 
-pub(super) fn volume_path(text: &str) -> Result<VolumePath, TaskFailure> {
+pub(super) fn volume_path(text: &str) -> Result<VolumePath> {
     VolumePath::parse(text).map_err(|e| TaskFailure::Final(format!("volume {text:?}: {e}")))
 }
 
 /// Returns the snapshot to copy. Takes one if the task names none.
-async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFailure> {
+async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef> {
     let path = volume_path(&task.volume)?;
     if let Some(snapshot) = &task.snapshot {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
@@ -175,7 +175,7 @@ async fn retain(
     job: &Job<'_>,
     task: &BackupTask,
     repo: &Repository, made: &Index,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     // Keep damaged backups: we cannot tell whether they belong to this schedule.
     let mut scheduled: Vec<Index> = repo.backups().await?.into_iter().flatten().collect();
@@ -198,7 +198,7 @@ pub(super) async fn remove_old(
     job: &Job<'_>,
     repo: &Repository,
     index: &Index,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
         Ok(Some(what)) => {
@@ -214,7 +214,7 @@ pub(super) async fn remove_old(
 }
 
 /// Deletes the task's temporary snapshot, if any.
-async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), TaskFailure> {
+async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<()> {
     match task.snapshot {
         Some(_) => Ok(()),
         None => delete_taken(job, &task.volume, &own_snapshot(job, task)).await,
@@ -226,7 +226,7 @@ pub(super) async fn delete_taken(
     job: &Job<'_>,
     volume: &str,
     name: &str,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     job.lease.check().await?;
     let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
     let deleted = job.cluster.mds().delete_snapshot(request).await;
@@ -240,11 +240,11 @@ struct LeaseGuard<'a> {
     /// Runs of earlier owners.
     earlier: Vec<RunName>,
     /// The backup's outcome, if the guard withdrew the run.
-    verdict: Mutex<Option<Result<Index, TaskFailure>>>,
+    verdict: Mutex<Option<Result<Index>>>,
 }
 
 impl LeaseGuard<'_> {
-    fn withdraw(&self, verdict: Result<Index, TaskFailure>) -> TransferError {
+    fn withdraw(&self, verdict: Result<Index>) -> TransferError {
         *self.verdict.lock() = Some(verdict);
         TransferError::Withdrawn
     }

@@ -31,7 +31,7 @@ use std::time::{Duration};
 use super::{backup, curve, group, hydrate, restore, upkeep};
 use super::api::{Api, Tokens, TokensError, self};
 use super::config::{SnapcloneConfig};
-use super::failure::{TaskFailure, chain};
+use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::listen::{HttpListener, ListenError};
 use super::metrics::{ServiceFigures, watch_repositories};
@@ -207,7 +207,7 @@ fn report(ended: Result<(), tokio::task::JoinError>) {
 }
 
 /// Logs the result of ending a task.
-fn said(lease: &Lease, end: &str, result: Result<(), TaskFailure>) {
+fn said(lease: &Lease, end: &str, result: Result<()>) {
     let task = lease.task();
     match result {
         Ok(()) => tracing::info!(target: "controlpath", task, end, "task ended"),
@@ -244,13 +244,13 @@ pub(super) struct Job<'a> {
 
 impl Job<'_> {
     /// Opens the task's repository.
-    pub(super) async fn open(&self) -> Result<Repository, TaskFailure> {
+    pub(super) async fn open(&self) -> Result<Repository> {
         let opened = self.place_of(self.repository)?.open().await;
         opened.map_err(|e| TaskFailure::repository(self.repository, &e))
     }
 
     /// Looks up a repository in this instance's configuration.
-    pub(super) fn place_of(&self, repository: &str) -> Result<&Place, TaskFailure> {
+    pub(super) fn place_of(&self, repository: &str) -> Result<&Place> {
         self.daemon.places.get(repository).ok_or_else(|| {
             TaskFailure::Final(format!("this snapclone does not know repository {repository:?}"))
         })
@@ -290,7 +290,7 @@ impl Job<'_> {
         }
     }
 
-    async fn once(&self) -> Result<Value, TaskFailure> {
+    async fn once(&self) -> Result<Value> {
         match self.work {
             Work::Backup(task) => Box::pin(backup::make(self, task)).await,
             Work::Group(task) => Box::pin(group::make(self, task)).await,
@@ -304,7 +304,7 @@ impl Job<'_> {
     }
 
     /// Undoes partial work. Returns the result instead if the task had already completed.
-    async fn undo(&self, is_cancelled: bool) -> Result<Option<Value>, TaskFailure> {
+    async fn undo(&self, is_cancelled: bool) -> Result<Option<Value>> {
         match self.work {
             Work::Backup(task) => backup::undo(self, task, is_cancelled).await,
             Work::Group(task) => Box::pin(group::undo(self, task, is_cancelled)).await,
@@ -317,7 +317,7 @@ impl Job<'_> {
         }
     }
 
-    async fn undo_at_last(&self, is_cancelled: bool) -> Result<Option<Value>, TaskFailure> {
+    async fn undo_at_last(&self, is_cancelled: bool) -> Result<Option<Value>> {
         let mut attempt = 1;
         loop {
             match self.undo(is_cancelled).await {

@@ -8,6 +8,8 @@ use ogee_proto::{MdsErrorKind};
 use std::error::{Error};
 use super::task::{TaskError};
 
+pub(super) type Result<T, E = TaskFailure> = std::result::Result<T, E>;
+
 /// Why work on a task stopped early.
 #[derive(Debug)]
 pub(super) enum TaskFailure {
@@ -74,7 +76,7 @@ pub(super) fn tolerate<T>(
     answer: Result<T, MdsCallError>,
     harmless: MdsErrorKind,
     doing: &str,
-) -> Result<Option<T>, TaskFailure> {
+) -> Result<Option<T>> {
     match answer {
         Err(e) if e.kind == harmless => Ok(None),
         answer => answer.map(Some).map_err(|e| TaskFailure::call(doing, &e)),

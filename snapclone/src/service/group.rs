@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use super::{step};
 use super::backup::{bury_and_forget, delete_taken, remove_old, self, unscheduled};
 use super::daemon::{Job};
-use super::failure::{TaskFailure, tolerate};
+use super::failure::{Result, tolerate};
 use super::retention::{CutPart, Keep};
 use super::task::{BackupTask, GroupTask};
 use super::upkeep::{gc_daily};
@@ -52,7 +52,7 @@ fn made(job: &Job<'_>) -> usize {
 }
 
 /// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
     let repo = job.open().await?;
     let cut = name_of(job, task);
     // An owner that failed may have deleted the cut and died before it ended the task. Then the
@@ -89,7 +89,7 @@ pub(super) async fn undo(
     job: &Job<'_>,
     task: &GroupTask,
     is_cancelled: bool,
-) -> Result<Option<Value>, TaskFailure> {
+) -> Result<Option<Value>> {
     let (cut, note) = (name_of(job, task), job.lease.noted());
     let mut done = None;
     if note.made.is_some() || !note.runs.is_empty() {
@@ -112,7 +112,7 @@ pub(super) async fn undo(
 }
 
 /// Takes the cut, if no earlier owner has.
-async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
+async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<()> {
     job.lease.check().await?;
     let member =
         |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
@@ -124,7 +124,7 @@ async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFail
     tolerate(made, AlreadyExists, &doing).map(drop)
 }
 
-async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
+async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<()> {
     for volume in &task.volumes {
         delete_taken(job, volume, cut).await?;
     }
@@ -132,7 +132,7 @@ async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<
 }
 
 /// Lists this cluster's backups. Skips damaged ones, whose source cannot be read.
-async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>, TaskFailure> {
+async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>> {
     let cluster = backup::identity(job).await?;
     let all = repo.backups().await?.into_iter().flatten();
     Ok(all.filter(|index| index.cluster == cluster).collect())
@@ -149,7 +149,7 @@ async fn retain(
     job: &Job<'_>,
     task: &GroupTask,
     repo: &Repository, all: &[Index],
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
         let (cut, volumes) = parse(&task.group, &index.snapshot)?;

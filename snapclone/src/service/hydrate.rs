@@ -16,24 +16,22 @@
 //! rises (`pace.rs`), and a guest's client pastes the blocks it reads, and their neighbours,
 //! itself.
 
-use super::daemon::Job;
-use super::failure::{TaskFailure, chain};
-use super::pace::{LatencySource, Pace};
-use super::step;
-use super::task::HydrateTask;
-use crate::export::first_block;
-use crate::layout::BlockRef;
-use crate::lazy::RepositoryBackup;
-use crate::throttle::Throttle;
+use crate::export::{first_block};
+use crate::layout::{BlockRef};
+use crate::lazy::{RepositoryBackup};
+use crate::throttle::{Throttle};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_client::{
-    BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
-};
+use ogee_client::{BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind};
+use ogee_common::{rng};
 use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
-use ogee_common::rng;
-use ogee_proto::mds as m;
+use ogee_proto::{mds as m};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
+use super::{step};
+use super::daemon::{Job};
+use super::failure::{Result, TaskFailure, chain};
+use super::pace::{LatencySource, Pace};
+use super::task::{HydrateTask};
 
 /// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
 const PASSES_MAX: usize = 16;
@@ -70,7 +68,7 @@ struct Hydrator<'a> {
 }
 
 /// Fills the layer, unless it no longer depends on a backup.
-pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     let Some((identity, parent)) = standing(job, task.layer).await? else {
         return Ok(result(task, 0));
     };
@@ -126,7 +124,7 @@ fn result(task: &HydrateTask, read_bytes: u64) -> Value {
 async fn standing(
     job: &Job<'_>,
     layer: u64,
-) -> Result<Option<([u8; 16], BackupParent)>, TaskFailure> {
+) -> Result<Option<([u8; 16], BackupParent)>> {
     let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
     let list = job.cluster.mds().list_backup_parents(request).await;
     let list = list.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))?;
@@ -155,7 +153,7 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
 /// Retries while the repository is unavailable. Losing the lease cancels the loop.
 async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
     ask: impl Fn() -> F,
-) -> Result<T, TaskFailure> {
+) -> Result<T> {
     let mut pause = LAZY_RETRY_MIN;
     loop {
         match ask().await {

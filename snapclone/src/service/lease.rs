@@ -18,7 +18,7 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::{Mutex};
 use std::sync::atomic::{AtomicU64};
 use std::sync::atomic::Ordering::{Relaxed};
-use super::failure::{TaskFailure};
+use super::failure::{Result, TaskFailure};
 use super::task::{TaskNote};
 use tokio::sync::{watch};
 
@@ -107,7 +107,7 @@ impl Lease {
     }
 
     /// Renews the lease. Fails with [`TaskFailure::Lost`] if it expired or was taken over.
-    pub(super) async fn check(&self) -> Result<(), TaskFailure> {
+    pub(super) async fn check(&self) -> Result<()> {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
         }
@@ -154,7 +154,7 @@ impl Lease {
     pub(super) async fn write_down(
         &self,
         change: impl FnOnce(&mut TaskNote),
-    ) -> Result<(), TaskFailure> {
+    ) -> Result<()> {
         let mut note = self.noted();
         change(&mut note);
         let request = m::NoteServiceTaskRequest {
@@ -182,7 +182,7 @@ impl Lease {
     ///
     /// # Errors
     /// [`TaskFailure::Lost`], or the MDS does not answer, which leaves the task to the next owner.
-    pub(super) async fn end(&self, end: &str, result: String) -> Result<(), TaskFailure> {
+    pub(super) async fn end(&self, end: &str, result: String) -> Result<()> {
         let request =
             m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };
         match self.mds.end_service_task(request).await {

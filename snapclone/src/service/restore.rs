@@ -24,12 +24,12 @@ use serde_json::{Value, json};
 use super::{step};
 use super::backup::{volume_path};
 use super::daemon::{Job};
-use super::failure::{TaskFailure, tolerate};
+use super::failure::{Result, TaskFailure, tolerate};
 use super::task::{RestoreTask};
 use super::upkeep::{resolve};
 
 /// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     let path = volume_path(&task.volume)?;
     match stat(job, &path).await? {
         Some(volume) if is_ours(job, &volume) => return Ok(result(job, &volume)),
@@ -65,7 +65,7 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Tas
 }
 
 /// Deletes the incomplete volume.
-pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
+pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>> {
     if let Some(done) = complete(job, task).await? {
         return Ok(Some(done));
     }
@@ -80,11 +80,11 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
     tolerate(deleted, NotFound, &format!("delete {temporary}")).map(|_| None)
 }
 
-fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
+fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath> {
     volume_path(&format!("{}.restoring-{}", task.volume, job.lease.task()))
 }
 
-async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, TaskFailure> {
+async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>> {
     let found = job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
     tolerate(found, NotFound, &format!("look for volume {path}"))
 }
@@ -99,7 +99,7 @@ fn result(job: &Job<'_>, volume: &m::Volume) -> Value {
 }
 
 /// Returns the task's result if its volume already has the final name.
-async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
+async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>> {
     let Ok(path) = volume_path(&task.volume) else { return Ok(None) };
     let found = stat(job, &path).await?.filter(|volume| is_ours(job, volume));
     Ok(found.map(|volume| result(job, &volume)))
@@ -110,7 +110,7 @@ async fn create(
     task: &RestoreTask,
     temporary: &VolumePath,
     index: &Index,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let sector_bytes = match task.sector_bytes {
         0 => index.sector_bytes.unwrap_or(SECTOR_BYTES),
@@ -152,7 +152,7 @@ async fn fill(
     path: &VolumePath,
     (repo, index): (&Repository, &Index),
     throttle: &Throttle,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     job.lease.check().await?;
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadWrite { steal: true }).await;

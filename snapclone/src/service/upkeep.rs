@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::time::{Duration};
 use super::{step};
 use super::daemon::{Job};
-use super::failure::{TaskFailure, chain};
+use super::failure::{Result, TaskFailure, chain};
 use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
 
 /// Length of a task's idempotency key in the MDS.
@@ -28,7 +28,7 @@ pub(super) async fn resolve(
     job: &Job<'_>,
     repo: &Repository,
     name: &str,
-) -> Result<Index, TaskFailure> {
+) -> Result<Index> {
     if let Some(known) = job.lease.noted().backup {
         return Ok(repo.find(&known).await?);
     }
@@ -45,7 +45,7 @@ pub(super) async fn remove_unless_needed(
     job: &Job<'_>,
     repo: &Repository,
     id: BackupId,
-) -> Result<Option<String>, TaskFailure> {
+) -> Result<Option<String>> {
     let removal = repo.begin_removal(id).await?;
     step("remove-begun");
     let asked = match standing_on(job.cluster.mds(), id).await {
@@ -62,7 +62,7 @@ pub(super) async fn remove_unless_needed(
 }
 
 /// Removes a backup. A damaged one must be named by its full id.
-pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, TaskFailure> {
+pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
     let repo = job.open().await?;
     let known = job.lease.noted().backup;
     let name = known.as_deref().unwrap_or(&task.backup);
@@ -90,7 +90,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, TaskF
 }
 
 /// Verifies a backup. Damage fails the task.
-pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, TaskFailure> {
+pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
     let repo = job.open().await?;
     let index = resolve(job, &repo, &task.backup).await?;
     job.lease.begin(index.size_bytes);
@@ -106,7 +106,7 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Tas
 }
 
 /// Creates the repository. Fails if it already exists.
-pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value, TaskFailure> {
+pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value> {
     job.lease.check().await?;
     let repo = match job.place_of(job.repository)?.create(block_bytes).await {
         // An earlier owner of the task may have made it.
@@ -133,7 +133,7 @@ pub(super) async fn gc_daily(job: &Job<'_>) {
     }
 }
 
-pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value, TaskFailure> {
+pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     let repo = job.open().await?;
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;

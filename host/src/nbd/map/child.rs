@@ -6,7 +6,7 @@
 //! Processes are identified by [`ProcessHandle`], so an unrelated one is never signalled. A child
 //! outlives its parent.
 
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::{OsString};
@@ -56,7 +56,7 @@ pub(crate) fn start(
     arguments: &[OsString],
     session: ChildSession,
     stop: Option<&UnixStream>,
-) -> Result<Option<ReadyChild>, CliError> {
+) -> Result<Option<ReadyChild>> {
     let log = place.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
     let mut command = Command::new(program());
@@ -146,7 +146,7 @@ pub(crate) fn find_server(place: &MappingFiles) -> Option<ProcessHandle> {
 }
 
 /// Stops the server of a mapping, if one runs.
-pub(crate) fn end_server(place: &MappingFiles) -> Result<(), CliError> {
+pub(crate) fn end_server(place: &MappingFiles) -> Result<()> {
     find_server(place).map_or(Ok(()), |server| server.end(END_LIMIT))
 }
 

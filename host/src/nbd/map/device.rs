@@ -5,7 +5,7 @@
 //! It misses a use that starts after the check, so `unmap` also opens the device exclusively, which
 //! excludes mounts and swap.
 
-use crate::error::{CliError};
+use crate::error::{CliError, Result};
 use std::collections::{BTreeSet};
 use std::fs::{DirEntry};
 use std::path::{Path, PathBuf};
@@ -89,7 +89,7 @@ impl System {
 
     /// Describes a user of the device or its partitions: a mount, a stacked device, swap, or a
     /// process that has it open.
-    pub(crate) fn user(&self, index: u32) -> Result<Option<String>, CliError> {
+    pub(crate) fn user(&self, index: u32) -> Result<Option<String>> {
         let parts = self.parts(index);
         let numbers: BTreeSet<&str> = parts.iter().map(|(_, number)| number.as_str()).collect();
         let mounts = self.proc.join("self/mountinfo");

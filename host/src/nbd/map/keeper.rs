@@ -21,7 +21,7 @@
 //! reads from them. It runs on a dedicated blocking thread.
 
 use crate::{logging};
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::process::{ProcessHandle};
 use ogee_common::name::{VolumeRef};
 use ogee_nbd::client::{Negotiated, self};
@@ -109,8 +109,8 @@ struct Keeper<'a> {
 pub(crate) fn keep(
     plan: &MappingPlan,
     stop: &UnixStream,
-    ready: impl FnOnce(&MappingRecord) -> Result<(), CliError>,
-) -> Result<(), CliError> {
+    ready: impl FnOnce(&MappingRecord) -> Result<()>,
+) -> Result<()> {
     let lock = plan.place.lock()?;
     let kernel = KernelNbd::open().map_err(kernel_failed)?;
     // Stop a server left by a previous keeper, because we cannot watch its sockets. The kernel
@@ -151,7 +151,7 @@ pub(crate) fn keep(
 
 impl Keeper<'_> {
     /// Starts the server and attaches a device. Returns its index and size, or `None` if stopped.
-    fn attach(&mut self) -> Result<Option<(u32, u64)>, CliError> {
+    fn attach(&mut self) -> Result<Option<(u32, u64)>> {
         if self.plan.options.steal {
             // Check first, so that we do not steal the volume and then fail to get a device.
             if let Some(index) =
@@ -171,7 +171,7 @@ impl Keeper<'_> {
         attached.map(Some)
     }
 
-    fn attach_to_server(&mut self) -> Result<(u32, u64), CliError> {
+    fn attach_to_server(&mut self) -> Result<(u32, u64)> {
         let mut sockets = vec![];
         let mut size_and_flags = Negotiated { size_bytes: 0, flags: 0, block_bytes: 0 };
         for _ in 0..self.plan.options.connections {
@@ -187,7 +187,7 @@ impl Keeper<'_> {
         Ok((index, size_and_flags.size_bytes))
     }
 
-    fn connect(&self) -> Result<(UnixStream, Negotiated), CliError> {
+    fn connect(&self) -> Result<(UnixStream, Negotiated)> {
         let name = self.plan.volume.to_string();
         let connected = client::connect(&self.plan.place.socket(), &name, HANDSHAKE_LIMIT);
         connected.map_err(failure("connect the kernel"))
@@ -214,7 +214,7 @@ impl Keeper<'_> {
     }
 
     /// Restarts the server and replaces dead connections until stopped or detached.
-    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit, CliError> {
+    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit> {
         let mut pause = START_PAUSE_MIN;
         loop {
             let wait = if self.server.is_none() {
@@ -257,7 +257,7 @@ impl Keeper<'_> {
     }
 
     /// Replaces as many dead sockets as the kernel currently accepts.
-    fn mend(&mut self, index: u32) -> Result<Mended, CliError> {
+    fn mend(&mut self, index: u32) -> Result<Mended> {
         let (backend, mut size) = (self.plan.backend(), None);
         let has = self.system.block_bytes(index);
         while self.missing() > 0 {
@@ -284,7 +284,7 @@ impl Keeper<'_> {
 
     /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died. Says
     /// why the keeper must end, if it must.
-    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<KeeperExit>, CliError> {
+    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<KeeperExit>> {
         let pid = self.server.as_ref().map(|server| server.child.id());
         let server = pid.and_then(|pid| ProcessHandle::open(pid, |_| true));
         // A server that has already exited has no pidfd, so do not wait.
@@ -314,7 +314,7 @@ impl Keeper<'_> {
         Ok((!self.system.is_attached(index)).then_some(KeeperExit::Detached))
     }
 
-    fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>, CliError> {
+    fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>> {
         let MappingPlan { volume, options, place, cluster } = self.plan;
         let socket = place.socket();
         let connections = SERVER_CONNECTIONS.to_string();
@@ -333,7 +333,7 @@ impl Keeper<'_> {
         Ok(ready)
     }
 
-    fn end_server(&mut self) -> Result<(), CliError> {
+    fn end_server(&mut self) -> Result<()> {
         child::end_server(&self.plan.place)?;
         if let Some(mut server) = self.server.take() {
             // Reap the exited server.
@@ -343,7 +343,7 @@ impl Keeper<'_> {
     }
 
     /// Writes the record, if it changed.
-    fn save(&mut self, index: u32, size_bytes: u64) -> Result<(), CliError> {
+    fn save(&mut self, index: u32, size_bytes: u64) -> Result<()> {
         let record = MappingRecord {
             volume: self.plan.volume.to_string(),
             volume_id: self.number,

@@ -23,7 +23,7 @@ pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingSta
 pub use unmap::{Unmapped, find_device, unmap};
 
 use child::{ChildSession};
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::process::{detach_if_asked};
 use crate::signals::{StopSignals};
 use device::{System, device_path};
@@ -56,7 +56,7 @@ impl Mapped {
 }
 
 /// Starts a keeper in the background, unless one runs. Blocks until the mapping is ready.
-pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
+pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped> {
     let volume = plan.volume.to_string();
     if let Some(record) = plan.place.record()
         && System::default().is_attached_to(record.index, &plan.backend())
@@ -83,8 +83,8 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
 /// Runs the keeper in this process. Calls `ready` once with the mapping.
 pub async fn keep(
     plan: MappingPlan,
-    ready: impl FnOnce(&Mapped) -> Result<(), CliError> + Send + 'static,
-) -> Result<(), CliError> {
+    ready: impl FnOnce(&Mapped) -> Result<()> + Send + 'static,
+) -> Result<()> {
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.place.make_dir()?;

@@ -13,7 +13,7 @@
 //! root may access the folder, because its sockets give write access to the volumes.
 
 use crate::claim::{lock_file};
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -92,13 +92,13 @@ impl MappingFiles {
         self.dir.join(format!("{}.{extension}", self.name))
     }
 
-    pub(crate) fn make_dir(&self) -> Result<(), CliError> {
+    pub(crate) fn make_dir(&self) -> Result<()> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         made.map_err(|e| CliError::file("create", &self.dir, e))
     }
 
     /// Opens the log for appending.
-    pub(crate) fn open_log(&self) -> Result<File, CliError> {
+    pub(crate) fn open_log(&self) -> Result<File> {
         let path = self.log();
         let file = crate::open_to_append(&path)?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
@@ -109,7 +109,7 @@ impl MappingFiles {
 
     /// Makes this process the only keeper while the returned file is open. Fails with
     /// [`ErrorKind::Conflict`] if there is another one.
-    pub(crate) fn lock(&self) -> Result<File, CliError> {
+    pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
         let file = crate::open_to_append(&path)?;
         let in_use = || CliError::new(ErrorKind::Conflict, "another process keeps this mapping");
@@ -123,7 +123,7 @@ impl MappingFiles {
     }
 
     /// Writes the record atomically.
-    pub(crate) fn save(&self, record: &MappingRecord) -> Result<(), CliError> {
+    pub(crate) fn save(&self, record: &MappingRecord) -> Result<()> {
         let text =
             serde_json::to_string(record).map_err(failure("write the record of a mapping"))?;
         crate::replace_file(&self.file("json"), &text)
@@ -141,7 +141,7 @@ fn read(path: &Path) -> Option<MappingRecord> {
 }
 
 /// Reads all records in `dir`, sorted by device. A missing folder is not an error.
-pub fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
+pub fn records(dir: &Path) -> Result<Vec<MappingRecord>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(vec![]),
@@ -218,7 +218,7 @@ pub struct MappingRow {
 }
 
 /// The mappings recorded in `dir`, sorted by device.
-pub fn list(dir: &Path) -> Result<Vec<MappingRow>, CliError> {
+pub fn list(dir: &Path) -> Result<Vec<MappingRow>> {
     let system = System::default();
     Ok(records(dir)?.into_iter().map(|record| line(&system, record)).collect())
 }

@@ -6,7 +6,7 @@
 //! 4. Disconnect the device.
 //! 5. Stop the server, which drains its requests and detaches the volume.
 
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use ogee_nbd::kernel::{KernelNbd};
 use rustix::fs::{OFlags};
 use serde::{Serialize};
@@ -52,7 +52,7 @@ fn record_of_device(
 }
 
 /// Takes down a mapping recorded in `dir`. Without `force`, refuses a device that is in use.
-pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped, CliError> {
+pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped> {
     let device = device_path(record.index);
     let within = format!("unmap {} ({})", device.display(), record.volume);
     let place = MappingFiles::of(dir, &record.volume);
@@ -64,7 +64,7 @@ pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unm
     done.map_err(|e: CliError| e.within(within))
 }
 
-fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<(), CliError> {
+fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
     let system = System::default();
     // Another mapping may own the device by now.
     let is_ours = system.is_attached_to(record.index, &backend(&record.volume));
@@ -88,7 +88,7 @@ fn flushed(
     place: &MappingFiles,
     system: &System,
     record: &MappingRecord,
-) -> Result<File, CliError> {
+) -> Result<File> {
     let in_use = |how: &str| {
         CliError::new(ErrorKind::Conflict, format!("it is {how}; stop that first, or --force"))
     };

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::{Curve, Reply, snapshots};
 use super::find::{check_user, is_of};
 use super::ids::{CurveId};
-use super::params::{Code, Params, file_of, path_of};
+use super::params::{Code, Params, Result, file_of, path_of};
 
 /// Curve's `TaskStatus`.
 const DONE: u32 = 0;
@@ -78,7 +78,7 @@ impl CloneTask {
 
 impl Curve {
     /// The volume that `Source` names, and its snapshot if it names one.
-    async fn source(&self, params: &Params) -> Result<(m::Volume, Option<m::Snapshot>), Code> {
+    async fn source(&self, params: &Params) -> Result<(m::Volume, Option<m::Snapshot>)> {
         let source = params.wanted("Source")?;
         if let Some(CurveId::Snapshot { volume, snapshot }) = CurveId::parse(source) {
             let (volume, snapshot) = self.snapshot(volume, snapshot).await?.ok_or(Code::NoFile)?;
@@ -136,7 +136,7 @@ impl Curve {
     }
 
     /// A clone is always in the same pool as its source.
-    async fn refuse_other_pool(&self, source: &m::Volume, pool: &str) -> Result<(), Code> {
+    async fn refuse_other_pool(&self, source: &m::Volume, pool: &str) -> Result<()> {
         let pools = self.mds.list_pools().await.map_err(|e| Code::of("list pools", &e))?.pools;
         match pools.iter().find(|p| p.name == pool) {
             Some(found) if found.id == source.pool => Ok(()),
@@ -145,7 +145,7 @@ impl Curve {
         }
     }
 
-    async fn flatten_volume(&self, volume: &m::Volume) -> Result<(), Code> {
+    async fn flatten_volume(&self, volume: &m::Volume) -> Result<()> {
         let request = m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false };
         self.mds.flatten_volume(request).await.map(drop).map_err(|e| Code::of("flatten", &e))
     }
@@ -168,7 +168,7 @@ impl Curve {
         Ok(json!({"UUID": id.to_string()}))
     }
 
-    async fn task(&self, uuid: &str) -> Result<Option<CloneTask>, Code> {
+    async fn task(&self, uuid: &str) -> Result<Option<CloneTask>> {
         match CurveId::parse(uuid) {
             // A flattened clone looks like any other volume. Report it anyway: only its creator has
             // the UUID, and it polls for completion.
@@ -239,7 +239,7 @@ impl Curve {
         self.listed(tasks, params).await
     }
 
-    async fn clones(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<CloneTask>, Code> {
+    async fn clones(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<CloneTask>> {
         let volumes = self.volumes(|v| !v.parent.is_empty() && suits(v)).await?;
         Ok(self.in_full(volumes).await?.into_iter().filter_map(CloneTask::of_clone).collect())
     }
@@ -255,7 +255,7 @@ impl Curve {
 
     /// Returns `Src` and `FileType`. `Src` is the snapshot's UUID or the volume's path, the old
     /// name if the snapshot is gone, or empty for a flattened clone.
-    async fn src(&self, task: &CloneTask) -> Result<(String, u32), Code> {
+    async fn src(&self, task: &CloneTask) -> Result<(String, u32)> {
         if let CurveId::Recover { volume, snapshot, .. } = task.id {
             return Ok((CurveId::Snapshot { volume, snapshot }.to_string(), FROM_SNAPSHOT));
         }

@@ -11,7 +11,7 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::{Mutex};
 use std::collections::{HashMap};
 use super::{Curve};
-use super::params::{Code, path_of};
+use super::params::{Code, Result, path_of};
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;
@@ -44,7 +44,7 @@ pub(super) fn is_of(volume: &m::Volume, user: &str) -> bool {
 }
 
 /// Refuses a user who may not see and change the volume.
-pub(super) fn check_user(volume: &m::Volume, user: &str) -> Result<(), Code> {
+pub(super) fn check_user(volume: &m::Volume, user: &str) -> Result<()> {
     if is_of(volume, user) { Ok(()) } else { Err(Code::InvalidUser) }
 }
 
@@ -55,12 +55,12 @@ fn is_missing(error: &MdsCallError) -> bool {
 
 impl Curve {
     /// The volume that a `File` names; `None` also if that is no valid path.
-    pub(super) async fn volume_of(&self, file: &str) -> Result<Option<m::Volume>, Code> {
+    pub(super) async fn volume_of(&self, file: &str) -> Result<Option<m::Volume>> {
         let Some(path) = path_of(file) else { return Ok(None) };
         self.volume_at(&path).await
     }
 
-    pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>, Code> {
+    pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>> {
         match self.mds.stat_volume(m::StatVolumeRequest { path: path.to_owned() }).await {
             Ok(volume) => {
                 self.paths.put(&volume);
@@ -71,7 +71,7 @@ impl Curve {
         }
     }
 
-    pub(super) async fn volume(&self, id: u64) -> Result<Option<m::Volume>, Code> {
+    pub(super) async fn volume(&self, id: u64) -> Result<Option<m::Volume>> {
         if let Some(path) = self.paths.get(id)
             && let Some(volume) = self.volume_at(&path).await?.filter(|v| v.id == id)
         {
@@ -90,7 +90,7 @@ impl Curve {
         }
     }
 
-    async fn page(&self, start_after: String) -> Result<m::ListVolumesReply, Code> {
+    async fn page(&self, start_after: String) -> Result<m::ListVolumesReply> {
         let request = m::ListVolumesRequest { recursive: true, start_after, ..Default::default() };
         self.mds.list_volumes(request).await.map_err(|e| Code::of("list volumes", &e))
     }
@@ -99,7 +99,7 @@ impl Curve {
     pub(super) async fn volumes(
         &self,
         suits: impl Fn(&m::Volume) -> bool,
-    ) -> Result<Vec<m::Volume>, Code> {
+    ) -> Result<Vec<m::Volume>> {
         let (mut all, mut start_after) = (vec![], String::new());
         loop {
             let page = self.page(start_after).await?;
@@ -113,7 +113,7 @@ impl Curve {
     }
 
     /// Lists a volume's snapshots; empty if the volume does not exist.
-    pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>, Code> {
+    pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>> {
         match self.mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await {
             Ok(list) => Ok(list.snapshots),
             Err(e) if is_missing(&e) => Ok(vec![]),
@@ -122,7 +122,7 @@ impl Curve {
     }
 
     /// Looks up a snapshot and its volume by id.
-    pub(super) async fn snapshot(&self, volume: u64, id: u64) -> Result<Option<Located>, Code> {
+    pub(super) async fn snapshot(&self, volume: u64, id: u64) -> Result<Option<Located>> {
         let Some(volume) = self.volume(volume).await? else { return Ok(None) };
         let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == id);
         Ok(found.map(|s| (volume, s)))
@@ -132,7 +132,7 @@ impl Curve {
     pub(super) async fn snapshots_of_all(
         &self,
         mut volumes: Vec<m::Volume>,
-    ) -> Result<Vec<Located>, Code> {
+    ) -> Result<Vec<Located>> {
         volumes.retain(|v| v.snapshots > 0);
         let with = volumes.into_iter().map(|volume| async move {
             let list = self.snapshots_of(&volume.path).await?;
@@ -143,7 +143,7 @@ impl Curve {
     }
 
     /// Fetches the flatten progress of `volumes`, and drops those that no longer exist.
-    pub(super) async fn in_full(&self, volumes: Vec<m::Volume>) -> Result<Vec<m::Volume>, Code> {
+    pub(super) async fn in_full(&self, volumes: Vec<m::Volume>) -> Result<Vec<m::Volume>> {
         let each = volumes.into_iter().map(|volume| async move {
             // A volume without a parent has nothing to flatten.
             if volume.depth == 0 {

@@ -28,13 +28,13 @@ use find::{Paths};
 use ogee_client::{MdsClient};
 use ogee_common::{rng};
 use ogee_common::limits::{API_REQUEST_TIMEOUT};
-use params::{Code, Params};
+use params::{Code, Params, Result};
 use serde_json::{Value, json};
 use std::sync::{Arc};
 use super::metrics::{ServiceFigures};
 
 /// The response fields, or an error code.
-type Reply = Result<Value, Code>;
+type Reply = Result<Value>;
 
 /// State shared by all actions.
 #[derive(Debug)]

@@ -7,6 +7,8 @@ use ogee_client::{MdsCallError};
 use ogee_common::name::{VolumePath};
 use ogee_proto::{MdsErrorKind};
 
+pub(super) type Result<T, E = Code> = std::result::Result<T, E>;
+
 /// Default page size.
 const LIMIT_DEFAULT: usize = 10;
 
@@ -25,12 +27,12 @@ impl Params {
     }
 
     /// Returns a required parameter.
-    pub(super) fn wanted(&self, name: &str) -> Result<&str, Code> {
+    pub(super) fn wanted(&self, name: &str) -> Result<&str> {
         self.given(name).ok_or(Code::BadRequest)
     }
 
     /// Parses a required boolean in any of Curve's spellings.
-    pub(super) fn flag(&self, name: &str) -> Result<bool, Code> {
+    pub(super) fn flag(&self, name: &str) -> Result<bool> {
         match self.wanted(name)? {
             "true" | "True" | "TRUE" | "1" => Ok(true),
             "false" | "False" | "FALSE" | "0" => Ok(false),
@@ -38,12 +40,12 @@ impl Params {
         }
     }
 
-    fn number(&self, name: &str, default: usize) -> Result<usize, Code> {
+    fn number(&self, name: &str, default: usize) -> Result<usize> {
         self.given(name).map_or(Ok(default), |text| text.parse().map_err(|_| Code::BadRequest))
     }
 
     /// Parses `Offset` and `Limit`.
-    pub(super) fn page(&self) -> Result<Page, Code> {
+    pub(super) fn page(&self) -> Result<Page> {
         Ok(Page { offset: self.number("Offset", 0)?, limit: self.number("Limit", LIMIT_DEFAULT)? })
     }
 

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::{Curve, Reply};
 use super::find::{Located, check_user, is_of};
 use super::ids::{CurveId};
-use super::params::{Code, Params, file_of, path_of};
+use super::params::{Code, Params, Result, file_of, path_of};
 
 /// Curve's `Status` of a snapshot: done.
 const DONE: u32 = 0;
@@ -52,13 +52,13 @@ fn is_file(params: &Params, volume: &m::Volume) -> bool {
     params.given("File").is_none_or(|file| path_of(file).as_deref() == Some(volume.path.as_str()))
 }
 
-fn check_user_and_file(params: &Params, volume: &m::Volume, user: &str) -> Result<(), Code> {
+fn check_user_and_file(params: &Params, volume: &m::Volume, user: &str) -> Result<()> {
     check_user(volume, user)?;
     if is_file(params, volume) { Ok(()) } else { Err(Code::NameMismatch) }
 }
 
 impl Curve {
-    async fn of_uuid(&self, uuid: &str) -> Result<Option<Located>, Code> {
+    async fn of_uuid(&self, uuid: &str) -> Result<Option<Located>> {
         match CurveId::parse(uuid) {
             Some(CurveId::Snapshot { volume, snapshot }) => self.snapshot(volume, snapshot).await,
             _ => Ok(None),
@@ -147,7 +147,7 @@ impl Curve {
     async fn snapshots_by_file(
         &self,
         params: &Params,
-    ) -> Result<Vec<Located>, Code> {
+    ) -> Result<Vec<Located>> {
         let is_of_user = |v: &m::Volume| params.given("User").is_none_or(|user| is_of(v, user));
         let volumes = match params.given("File") {
             Some(file) => self.volume_of(file).await?.into_iter().collect(),
