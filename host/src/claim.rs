@@ -30,12 +30,12 @@
 //! foreign files are never modified; the file stays while the volume may be attached, and is
 //! removed once the volume is detached and no guest is waiting.
 
-use crate::{process};
 use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::process;
+use ogee_common::id::VolumeId;
 use ogee_common::{file_lock, rng};
-use ogee_common::id::{VolumeId};
-use rustix::fs::{OFlags};
-use std::fs::{File, TryLockError, self};
+use rustix::fs::OFlags;
+use std::fs::{self, File, TryLockError};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -191,12 +191,7 @@ impl Claim {
 
     /// Adopts the claim file received in a hand-over. The lock stays held as long as either process
     /// has the file open.
-    pub fn handed_over(
-        socket: &Path,
-        volume: &str,
-        file: File,
-        client: u64,
-    ) -> Result<Self> {
+    pub fn handed_over(socket: &Path, volume: &str, file: File, client: u64) -> Result<Self> {
         let path = beside(socket, ENDING);
         let found = Self::read(&file, &path)?;
         let (volume, found) = (volume.to_owned(), found.unwrap_or_default());
@@ -318,11 +313,7 @@ impl Claim {
 }
 
 /// Locks the open file at `path`. `in_use` makes the error if another process holds the lock.
-pub(crate) fn lock_file(
-    file: &File,
-    path: &Path,
-    in_use: impl FnOnce() -> CliError,
-) -> Result<()> {
+pub(crate) fn lock_file(file: &File, path: &Path, in_use: impl FnOnce() -> CliError) -> Result<()> {
     file_lock::take(file, file_lock::BRIEF).map_err(|error| match error {
         TryLockError::WouldBlock => in_use(),
         TryLockError::Error(e) => CliError::file("lock", path, e),

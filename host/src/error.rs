@@ -4,9 +4,9 @@
 //! in `--json` output. The top level prints the chain once: `ogee: import a.raw: open a.raw: No
 //! such file or directory`. These errors are final, because the SDK has already retried.
 
-use ogee_proto::unix_socket::{SocketError};
-use std::{fmt};
-use std::error::{Error};
+use ogee_proto::unix_socket::SocketError;
+use std::error::Error;
+use std::fmt;
 
 pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
 

@@ -1,12 +1,14 @@
 //! Opening and closing volumes for a command.
 
 use crate::error::{CliError, ErrorKind, Result};
-use crate::sdk_error::{call_failed};
-use ogee_client::{BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume};
-use ogee_common::id::{VolumeId};
-use ogee_common::name::{VolumeRef};
+use crate::sdk_error::call_failed;
+use ogee_client::{
+    BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
+};
+use ogee_common::id::VolumeId;
+use ogee_common::name::VolumeRef;
 use ogee_proto::{MdsErrorKind, mds};
-use std::time::{Duration};
+use std::time::Duration;
 
 /// Timeout for a detach, including the wait for IO in flight.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,11 +52,7 @@ pub async fn look_up_served(
 }
 
 /// Attaches a volume or a snapshot.
-pub async fn open_volume(
-    cluster: &Cluster,
-    name: &VolumeRef,
-    mode: OpenMode,
-) -> Result<Volume> {
+pub async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) -> Result<Volume> {
     opened(name, Volume::open(cluster, name, mode).await)
 }
 
@@ -82,11 +80,7 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
 }
 
 /// Grows an attached volume to at least `size_bytes` and waits until this client sees the new size.
-pub async fn grow_volume(
-    cluster: &Cluster,
-    volume: &Volume,
-    size_bytes: u64,
-) -> Result<()> {
+pub async fn grow_volume(cluster: &Cluster, volume: &Volume, size_bytes: u64) -> Result<()> {
     let path = volume.attach_info().name.path.to_string();
     let doing = format!("grow {path}");
     let grown = cluster.mds().extend_volume(mds::ExtendVolumeRequest { path, size_bytes }).await;
@@ -129,10 +123,7 @@ pub async fn give_back(volume: &Volume) {
 }
 
 /// Like [`close_volume`], for a volume that may never have been attached.
-pub async fn close_incoming(
-    volume: &IncomingVolume,
-    name: &VolumeRef,
-) -> Result<IncomingEnd> {
+pub async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) -> Result<IncomingEnd> {
     detached(name, volume.detach()).await
 }
 

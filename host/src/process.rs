@@ -7,8 +7,8 @@ use crate::error::{CliError, ErrorKind, Result};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
-use std::path::{PathBuf};
-use std::time::{Duration};
+use std::path::PathBuf;
+use std::time::Duration;
 
 /// Tells a daemon to detach by creating its own session.
 pub const DETACH_VARIABLE: &str = "OGEE_DETACH";

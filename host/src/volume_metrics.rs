@@ -5,9 +5,9 @@
 use crate::error::{CliError, ErrorKind, Result};
 use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
 use ogee_metrics::{Figures, Latencies, MetricsServer, Page};
-use std::collections::{BTreeMap};
-use std::net::{SocketAddr};
-use std::sync::{Arc};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
 
 /// Selects the statistics for one kind of IO.
 type FiguresOf = fn(&VolumeStats) -> &OpStats;
@@ -16,10 +16,7 @@ type FiguresOf = fn(&VolumeStats) -> &OpStats;
 ///
 /// # Errors
 /// The address cannot be bound ([`ErrorKind::Conflict`] if it is in use).
-pub fn serve_figures(
-    addr: SocketAddr,
-    figures: Arc<dyn Figures>,
-) -> Result<MetricsServer> {
+pub fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<MetricsServer> {
     MetricsServer::start(addr, figures).map_err(|error| {
         let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;
         let kind = if is_taken { ErrorKind::Conflict } else { ErrorKind::Failure };

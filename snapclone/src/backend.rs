@@ -5,14 +5,14 @@
 //! its own bounded retries. Storage without create-if-absent is detected and refused before it is
 //! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)).
 
-use crate::dir::{DirBackend};
+use crate::dir::DirBackend;
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::repository::{NewRepository, Repository};
 use crate::s3::{S3Backend, S3Options};
-use crate::seal::{KeyFile};
-use serde::{Deserialize};
+use crate::seal::KeyFile;
+use serde::Deserialize;
 use std::path::{Path, PathBuf};
-use std::time::{Duration};
+use std::time::Duration;
 
 /// The storage that holds a repository's objects.
 #[derive(Debug, Clone)]

@@ -1,13 +1,13 @@
 //! Compresses objects with zstd. Any level reads back the same way, so none of this is format.
 
-use ogee_common::checksum::{crc32c};
-use parking_lot::{Mutex};
-use std::sync::{LazyLock};
-use std::thread::{available_parallelism};
-use tokio::sync::{Semaphore};
-use tokio::task::{JoinError};
-use zstd::bulk::{Compressor};
-use zstd::zstd_safe::{CParameter};
+use ogee_common::checksum::crc32c;
+use parking_lot::Mutex;
+use std::sync::LazyLock;
+use std::thread::available_parallelism;
+use tokio::sync::Semaphore;
+use tokio::task::JoinError;
+use zstd::bulk::Compressor;
+use zstd::zstd_safe::CParameter;
 
 /// zstd's level and shortest match for most objects.
 const QUICK: (i32, u32) = (4, 4);

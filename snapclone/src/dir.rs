@@ -12,11 +12,11 @@
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
 use ogee_common::{clock, rng};
-use rustix::io::{Errno};
-use std::fs::{File, self};
-use std::io::{ErrorKind, Read, Write, self};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc};
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Directory for files that are still being written.
@@ -62,8 +62,8 @@ impl DirBackend {
     pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         let key = key.to_owned();
         if key == REPOSITORY {
- self.check_mounted()?;
-}
+            self.check_mounted()?;
+        }
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
             if !key.starts_with(BLOCKS) {
@@ -124,7 +124,8 @@ impl DirBackend {
 
     pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
         let key = key.to_owned();
-        let found = self.work(move |root| look(root, "look for", &key, || fs::metadata(root.join(&key))));
+        let found =
+            self.work(move |root| look(root, "look for", &key, || fs::metadata(root.join(&key))));
         Ok(if_found(found.await)?.is_some())
     }
 
@@ -305,7 +306,7 @@ fn real(folder: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[tokio::test]
     async fn nothing_is_made_or_kept_below_a_mount_point_without_its_disk() {
@@ -351,7 +352,6 @@ mod tests {
         assert_eq!(kind(Errno::OPNOTSUPP), RepoErrorKind::NoCreateIfAbsent);
         assert_ne!(kind(Errno::NOSPC), RepoErrorKind::NoCreateIfAbsent);
     }
-
 
     #[test]
     fn a_disk_that_should_be_mounted_and_is_not_is_found() {

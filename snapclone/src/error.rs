@@ -1,8 +1,8 @@
 //! Repository errors. Each names the object and the operation that failed.
 
-use std::{io};
-use std::error::{Error};
-use tokio::task::{JoinError};
+use std::error::Error;
+use std::io;
+use tokio::task::JoinError;
 
 pub(crate) type Result<T, E = RepoError> = std::result::Result<T, E>;
 

@@ -5,22 +5,22 @@
 //! published after all its blocks are stored; a block of unknown state is read. Memory is bounded
 //! by the blocks in flight, two leaves, and the deduplication table.
 
-use bytes::{Bytes};
 use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::index::{FORMAT, Index, Merkle, ref_text};
-use crate::layout::{BlockRef};
-use crate::repository::{Repository};
-use crate::run::{Run};
+use crate::layout::BlockRef;
+use crate::repository::Repository;
+use crate::run::Run;
 use crate::succession::{RunGuard, RunName, Unguarded};
-use crate::throttle::{Throttle};
+use crate::throttle::Throttle;
+use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{BlockDevice, ExtentKind, ExtentWalk, IoError, Moment, ReadData, ReadPiece};
-use ogee_common::{clock};
+use ogee_common::clock;
 use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
-use std::cmp::{Reverse};
-use std::sync::{Arc};
-use std::sync::atomic::{AtomicU64};
-use std::sync::atomic::Ordering::{Relaxed};
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The volume snapshot to back up.
 #[derive(Debug, Clone)]
@@ -121,7 +121,8 @@ pub async fn export_guarded<D: BlockDevice>(
     let (mut merkle, done) = (Merkle::new(&repo.sealer), ExportCounters::default());
     let leaves = index.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64);
     let mut walk = ExtentWalk::new(device, base.map(|base| base.moment));
-    let too_large = |_| RepoError::new(RepoErrorKind::Limit, "back up", "volume", "it is too large");
+    let too_large =
+        |_| RepoError::new(RepoErrorKind::Limit, "back up", "volume", "it is too large");
     for leaf in 0..leaves {
         let leaf = usize::try_from(leaf).map_err(too_large)?;
         let Some(held) = contents(&mut walk, &index, leaf).await? else {
@@ -274,12 +275,7 @@ impl<'a> Base<'a> {
 
     /// Returns the base's blocks in a leaf, up to the first whose length differs in the new backup.
     /// A damaged leaf yields no blocks.
-    async fn leaf(
-        &self,
-        repo: &Repository,
-        new: &Index,
-        leaf: usize,
-    ) -> Result<Vec<BlockRef>> {
+    async fn leaf(&self, repo: &Repository, new: &Index, leaf: usize) -> Result<Vec<BlockRef>> {
         let Some(place) = self.index.leaf_refs().nth(leaf).flatten() else { return Ok(Vec::new()) };
         let mut blocks = match repo.leaf(self.index, leaf, place).await {
             Err(e) if e.kind == RepoErrorKind::Corrupt => {

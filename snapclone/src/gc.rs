@@ -5,17 +5,17 @@
 //! visible backups were readable. The steps in [`collect`] keep their order. If a listed object
 //! disappears and no other object explains why, the collection distrusts the storage and stops.
 
-use crate::{removal};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{IndexKey, seal_index};
 use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_record};
+use crate::removal;
 use crate::repository::{IndexSlot, Repository};
 use crate::run::{open_or_over, read_record};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_common::{clock};
-use ogee_common::limits::{BACKUP_DELETES_PARALLEL};
+use ogee_common::clock;
+use ogee_common::limits::BACKUP_DELETES_PARALLEL;
 use std::collections::{BTreeSet, HashSet};
-use std::time::{Duration};
+use std::time::Duration;
 
 /// The result of [`collect`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -93,10 +93,7 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     Ok(report)
 }
 
-async fn delete_all(
-    repo: &Repository,
-    keys: impl Iterator<Item = String>,
-) -> Result<()> {
+async fn delete_all(repo: &Repository, keys: impl Iterator<Item = String>) -> Result<()> {
     let delete = |key: String| async move { repo.backend.delete(&key).await };
     stream::iter(keys).map(delete).buffer_unordered(BACKUP_DELETES_PARALLEL).try_collect().await
 }
@@ -127,11 +124,7 @@ async fn give_up(
 }
 
 /// Adds all leaves and blocks of an index to `live`.
-async fn mark(
-    repo: &Repository,
-    key: &IndexKey,
-    live: &mut HashSet<BlockRef>,
-) -> Result<()> {
+async fn mark(repo: &Repository, key: &IndexKey, live: &mut HashSet<BlockRef>) -> Result<()> {
     let index = match repo.published(key).await? {
         IndexSlot::Index(index) => index,
         IndexSlot::GivenUp => return Ok(()),

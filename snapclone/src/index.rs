@@ -6,10 +6,12 @@
 
 use crate::error::{RepoError, Result};
 use crate::layout::{Address, BlockRef, INDEXES, REMOVED, hex, parse_run, unhex};
-use crate::seal::{Sealer};
-use ogee_client::{Moment};
+use crate::seal::Sealer;
+use ogee_client::Moment;
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX};
+use ogee_common::limits::{
+    BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX,
+};
 use serde::{Deserialize, Serialize};
 
 /// The format of indexes and of the repository.

@@ -2,7 +2,7 @@
 //!
 //! Invariant: no run reuses a key of another run, so a delayed delete can never hit a newer object.
 
-use ring::digest::{SHA256_OUTPUT_LEN};
+use ring::digest::SHA256_OUTPUT_LEN;
 
 /// The repository's description.
 pub(crate) const REPOSITORY: &str = "repository.json";

@@ -10,23 +10,26 @@
 //!   unmounted directory or a misspelt bucket looks just like a deleted backup. Only wrong content
 //!   in a reachable repository counts as damage.
 
-use bytes::{Bytes};
-use crate::backend::{Place};
+use crate::backend::Place;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
-use crate::repository::{Repository};
-use crate::seal::{Sealer};
+use crate::repository::Repository;
+use crate::seal::Sealer;
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
-use futures_util::future::{BoxFuture};
-use ogee_client::{BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest, UnknownRepository};
-use ogee_common::id::{LayerId};
+use ogee_client::{
+    BackupError, BackupErrorKind, BackupOpener, BackupParent, BackupSource, BlockDigest,
+    UnknownRepository,
+};
+use ogee_common::id::LayerId;
 use ogee_common::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX, LAZY_LEAVES_MAX};
-use ogee_proto::{mds};
-use parking_lot::{Mutex};
+use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Weak};
-use tokio::sync::{OnceCell};
+use tokio::sync::OnceCell;
 
 /// The repositories that a process has access to, by name.
 #[derive(Debug, Clone, Default)]
@@ -215,11 +218,7 @@ impl RepositoryBackup {
     }
 
     /// Classifies a failed read. A missing object is damage only if the repository is reachable.
-    async fn judged<T>(
-        &self,
-        repo: &Repository,
-        read: Result<T>,
-    ) -> Result<T, BackupError> {
+    async fn judged<T>(&self, repo: &Repository, read: Result<T>) -> Result<T, BackupError> {
         let is_corrupt = read.as_ref().is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
         if is_corrupt && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err() {
             return read.map_err(unavailable);

@@ -5,13 +5,16 @@
 //! backup. The format is in `docs/internals/formats/backup.md`.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{BackupId};
-use crate::layout::{profile_key};
-use crate::repository::{Repository};
-use ogee_client::{PageRun};
-use ogee_common::limits::{BACKUP_OBJECT_OVERHEAD, BACKUP_PROFILE_BYTES_MAX, BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES, VOLUME_BYTES_MAX};
+use crate::index::BackupId;
+use crate::layout::profile_key;
+use crate::repository::Repository;
+use ogee_client::PageRun;
+use ogee_common::limits::{
+    BACKUP_OBJECT_OVERHEAD, BACKUP_PROFILE_BYTES_MAX, BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES,
+    VOLUME_BYTES_MAX,
+};
 use serde::{Deserialize, Serialize};
-use std::collections::{HashSet};
+use std::collections::HashSet;
 
 const FORMAT: u32 = 1;
 
@@ -89,11 +92,7 @@ impl Repository {
     }
 
     /// Stores or replaces a backup's profile. Fails with [`RepoErrorKind::Limit`] if too large.
-    pub async fn set_profile(
-        &self,
-        backup: BackupId,
-        profile: &BootProfile,
-    ) -> Result<()> {
+    pub async fn set_profile(&self, backup: BackupId, profile: &BootProfile) -> Result<()> {
         let (name, json) = (profile_key(backup.0), profile.json());
         if json.len() > BACKUP_PROFILE_BYTES_MAX {
             let why = "the profile is too large; record less";

@@ -22,14 +22,14 @@
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, IndexKey};
 use crate::layout::{REMOVALS, RemovalKey};
-use crate::repository::{Repository};
+use crate::repository::Repository;
 use ogee_client::{MdsCallError, MdsClient};
-use ogee_common::{clock, rng};
 use ogee_common::limits::{BACKUP_RECORD_BYTES_MAX, REMOVAL_ASK_EVERY, REMOVAL_WAIT};
-use ogee_proto::mds::{ListBackupParentsRequest};
+use ogee_common::{clock, rng};
+use ogee_proto::mds::ListBackupParentsRequest;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap};
-use std::time::{Duration};
+use std::collections::HashMap;
+use std::time::Duration;
 
 /// The decision of a remover.
 const GO: &[u8] = b"go";

@@ -2,16 +2,20 @@
 //!
 //! Invariant: a read returns only content that matches the requested address.
 
-use crate::backend::{Backend};
+use crate::backend::Backend;
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{BackupId, FORMAT, Index, IndexKey, REF_BYTES, is_block_size, open_index, parse_leaf};
+use crate::index::{
+    BackupId, FORMAT, Index, IndexKey, REF_BYTES, is_block_size, open_index, parse_leaf,
+};
 use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY, hex};
 use crate::seal::{KeyFile, Sealer};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_common::{rng};
-use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX};
+use ogee_common::limits::{
+    BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
+};
+use ogee_common::rng;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashSet};
+use std::collections::HashSet;
 
 /// Default block size; see `docs/internals/formats/backup.md`.
 const BLOCK_BYTES: u32 = 1 << 20;
@@ -278,9 +282,7 @@ pub(crate) enum IndexSlot {
 }
 
 /// Retries a corrupt read once, to tell damage in transit from damage at rest.
-pub(crate) async fn twice<T, F: Future<Output = Result<T>>>(
-    read: impl Fn() -> F,
-) -> Result<T> {
+pub(crate) async fn twice<T, F: Future<Output = Result<T>>>(read: impl Fn() -> F) -> Result<T> {
     match read().await {
         Err(e) if e.kind == RepoErrorKind::Corrupt => read().await,
         done => done,

@@ -9,22 +9,25 @@
 //! A failed run leaves its record and blocks. The volume's next backup adopts them, or they are
 //! collected.
 
-use bytes::{Bytes};
-use crate::{compress};
+use crate::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
 use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
 use crate::repository::{Repository, twice};
-use crate::throttle::{Throttle};
-use ogee_common::{rng};
-use ogee_common::clock::{Instant, self};
-use ogee_common::limits::{BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX, BACKUP_RUN_REFRESH};
-use parking_lot::{Mutex};
+use crate::throttle::Throttle;
+use bytes::Bytes;
+use ogee_common::clock::{self, Instant};
+use ogee_common::limits::{
+    BACKUP_ADOPTED_MAX, BACKUP_BASES_MAX, BACKUP_KNOWN_BLOCKS_MAX, BACKUP_RECORD_BYTES_MAX,
+    BACKUP_RUN_REFRESH,
+};
+use ogee_common::rng;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::collections::{HashMap};
-use std::sync::{Arc};
-use std::sync::atomic::{AtomicU64};
-use std::sync::atomic::Ordering::{Relaxed};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The record of an open run, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -40,10 +43,7 @@ pub(crate) struct RunRecord {
 }
 
 /// Reads a run's record; `None` if the run is over.
-pub(crate) async fn read_record(
-    repo: &Repository,
-    run: u64,
-) -> Result<Option<RunRecord>> {
+pub(crate) async fn read_record(repo: &Repository, run: u64) -> Result<Option<RunRecord>> {
     let key = run_record(run);
     let read = || async {
         let found = repo.backend.find(&key, BACKUP_RECORD_BYTES_MAX).await?;

@@ -9,30 +9,36 @@
 //!
 //! Credentials come from the named profile, else the environment, else the default profile.
 
-use aws_sdk_s3::{Client};
-use aws_sdk_s3::config::{BehaviorVersion, Builder, Credentials, Region, RequestChecksumCalculation, ResponseChecksumValidation};
-use aws_sdk_s3::config::http::{HttpResponse};
-use aws_sdk_s3::config::retry::{RetryConfig};
-use aws_sdk_s3::config::timeout::{TimeoutConfig};
-use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
-use aws_sdk_s3::operation::list_objects_v2::{ListObjectsV2Output};
-use aws_sdk_s3::operation::put_object::{PutObjectError};
-use aws_sdk_s3::primitives::{ByteStream};
-use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
-use aws_smithy_http_client::tls::rustls_provider::{CryptoMode};
-use bytes::{Bytes};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{PROBES, parse_probe, probe_key};
+use aws_sdk_s3::Client;
+use aws_sdk_s3::config::http::HttpResponse;
+use aws_sdk_s3::config::retry::RetryConfig;
+use aws_sdk_s3::config::timeout::TimeoutConfig;
+use aws_sdk_s3::config::{
+    BehaviorVersion, Builder, Credentials, Region, RequestChecksumCalculation,
+    ResponseChecksumValidation,
+};
+use aws_sdk_s3::error::{ProvideErrorMetadata, SdkError};
+use aws_sdk_s3::operation::list_objects_v2::ListObjectsV2Output;
+use aws_sdk_s3::operation::put_object::PutObjectError;
+use aws_sdk_s3::primitives::ByteStream;
+use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
+use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
+use bytes::Bytes;
+use ogee_common::limits::{
+    S3_ATTEMPT_TIMEOUT, S3_ATTEMPTS, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_PROBE_KEPT,
+    S3_RETRY_MAX, S3_RETRY_MIN,
+};
 use ogee_common::{clock, rng};
-use ogee_common::limits::{S3_ATTEMPTS, S3_ATTEMPT_TIMEOUT, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_PROBE_KEPT, S3_RETRY_MAX, S3_RETRY_MIN};
-use std::{env};
-use std::error::{Error};
-use std::path::{PathBuf};
-use std::sync::{Arc};
-use std::sync::atomic::{AtomicBool};
-use std::sync::atomic::Ordering::{Relaxed};
-use std::time::{Duration};
-use tokio::sync::{OnceCell};
+use std::env;
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+use tokio::sync::OnceCell;
 
 /// A bucket's location and connection options.
 #[derive(Debug, Clone, Default)]
@@ -276,11 +282,7 @@ impl S3Backend {
 
     /// Fetches one page of a listing and checks that it is complete. The library accepts a response
     /// that was cut off, and garbage collection would treat the remaining objects as deleted.
-    async fn page(
-        &self,
-        prefix: &str,
-        token: Option<String>,
-    ) -> Result<ListObjectsV2Output> {
+    async fn page(&self, prefix: &str, token: Option<String>) -> Result<ListObjectsV2Output> {
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
         let page = list.set_continuation_token(token).send().await.map_err(|e| {
             let mut error = failed("list", prefix, e);
@@ -507,8 +509,8 @@ fn pause(attempts: u32) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::{Cell};
-    use super::{*};
+    use super::*;
+    use std::cell::Cell;
 
     #[test]
     fn a_profile_is_found_among_others() {
@@ -520,7 +522,6 @@ mod tests {
         );
         assert!(profile_keys(text, "other").is_none() && profile_keys(text, "none").is_none());
     }
-
 
     fn refused() -> RepoError {
         RepoError::new(RepoErrorKind::Unavailable, "read", "x", "it is overloaded")

@@ -15,14 +15,14 @@
 //! key, derived from its name and a random 256-bit salt, so a fixed nonce is safe. The tag covers
 //! the header and, through the key, the name.
 
-use crate::compress::{compress};
+use crate::compress::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{Address, hex, unhex};
-use ogee_common::{rng};
-use ring::{hmac};
+use ogee_common::rng;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
-use std::path::{Path};
+use ring::hmac;
+use std::path::Path;
 
 const MAGIC: [u8; 4] = *b"OGEB";
 const VERSION: u8 = 1;
@@ -90,12 +90,7 @@ impl Sealer {
 
     /// Decodes the object stored under `name` into at most `content_max` bytes. Every failure is
     /// [`crate::RepoErrorKind::Corrupt`].
-    pub(crate) fn open(
-        &self,
-        name: &str,
-        object: &[u8],
-        content_max: usize,
-    ) -> Result<Vec<u8>> {
+    pub(crate) fn open(&self, name: &str, object: &[u8], content_max: usize) -> Result<Vec<u8>> {
         let bad = |why| RepoError::corrupt(name, why);
         let (head, rest) = object.split_at_checked(HEAD).ok_or_else(|| bad("it is cut short"))?;
         if head[..4] != MAGIC {

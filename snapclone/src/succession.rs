@@ -12,7 +12,7 @@
 use crate::error::{Result, TransferError};
 use crate::index::{Index, IndexKey, seal_index};
 use crate::layout::{INDEXES, run_record};
-use crate::repository::{Repository};
+use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
 /// Names a run by its index key. The text form is `VOLUME/GENERATION-RUN`.

@@ -2,9 +2,9 @@
 //!
 //! Invariant: in any interval, at most the rate times the interval passes, plus one request.
 
-use ogee_common::clock::{Instant, self};
-use parking_lot::{Mutex};
-use std::time::{Duration};
+use ogee_common::clock::{self, Instant};
+use parking_lot::Mutex;
+use std::time::Duration;
 
 /// A limit of bytes per second; none by default.
 #[derive(Debug, Default)]

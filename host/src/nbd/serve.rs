@@ -5,27 +5,30 @@
 //! immediately, still without losing acknowledged writes. Invariant: every opened volume is
 //! detached again, even if a later step fails.
 
-use crate::{logging};
-use crate::claim::{Claim};
+use super::file_device::FileDevice;
+use crate::claim::Claim;
 use crate::error::{CliError, ErrorKind, Result};
+use crate::logging;
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
-use crate::sdk_error::{call_failed};
-use crate::signals::{StopSignals};
+use crate::sdk_error::call_failed;
+use crate::signals::StopSignals;
 use crate::volume_metrics::{self, serve_figures};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
-use ogee_common::limits::{NBD_CHANGED_CONTEXTS_MAX};
+use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_metrics::{Figures, MetricsServer, Page};
-use ogee_nbd::{CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats, NbdTls, ServeError, Stage, TlsMode};
+use ogee_nbd::{
+    CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats,
+    NbdTls, ServeError, Stage, TlsMode,
+};
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
 use ogee_proto::net::{ClientProof, ServerTls};
-use serde::{Serialize};
-use std::net::{SocketAddr};
-use std::num::{NonZeroU64};
+use serde::Serialize;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use super::file_device::{FileDevice};
 
 /// What the daemon needs from the program that runs it.
 pub trait NbdLauncher {
@@ -186,18 +189,16 @@ struct NbdListeners {
 }
 
 impl NbdListeners {
-    fn open(
-        config: &NbdServeConfig,
-        names: &[&str],
-        tls: Option<NbdTls>,
-    ) -> Result<Self> {
+    fn open(config: &NbdServeConfig, names: &[&str], tls: Option<NbdTls>) -> Result<Self> {
         let mut server = NbdConfig::new(config.places());
         server.connections_max = config.connections;
         server.threads = config.threads.unwrap_or(server.threads);
         server.tls = tls;
         let listening = NbdListening::open(names, server).map_err(serve_failed)?;
-        let figures = Arc::new(ServedFigures { stats: listening.stats(), volumes: OnceLock::new() });
-        let metrics = config.metrics.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+        let figures =
+            Arc::new(ServedFigures { stats: listening.stats(), volumes: OnceLock::new() });
+        let metrics =
+            config.metrics.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
         Ok(Self { listening, metrics, figures })
     }
 }

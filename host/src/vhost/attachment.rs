@@ -16,27 +16,27 @@
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
 //! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
-use crate::{shell_words};
-use crate::error::{CliError, ErrorKind, Result};
-use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
-use crate::volume_metrics::{KINDS};
-use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
-use ogee_common::clock::{Instant, self};
-use ogee_common::id::{VolumeId};
-use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
-use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::{mds};
-use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
-use parking_lot::{Mutex};
-use std::convert::{Infallible};
-use std::sync::{Arc};
 use super::daemon::{DaemonContext, DaemonMode};
-use super::guests::{Guest};
+use super::guests::Guest;
 use super::known::{AttachHistory, LaterWriter};
 use super::protocol::{ControlRefusal, Figures, KindFigures, Listed, Phase};
 use super::running::{Disk, ServedVolume, ServerThread, reserve};
-use super::spec::{Spec};
-use super::state::{SavedAttachment};
+use super::spec::Spec;
+use super::state::SavedAttachment;
+use crate::error::{CliError, ErrorKind, Result};
+use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
+use crate::shell_words;
+use crate::volume_metrics::KINDS;
+use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::VolumeId;
+use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
+use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_proto::mds;
+use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
+use parking_lot::Mutex;
+use std::convert::Infallible;
+use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 /// Why an attachment starts.
@@ -276,11 +276,7 @@ impl Attachment {
 
     /// Attaches the volume and starts serving it. All checks come first, because the attach may
     /// take the volume from another client.
-    async fn start(
-        &self,
-        site: &DaemonContext,
-        begin: StartReason,
-    ) -> Result<ServedVolume> {
+    async fn start(&self, site: &DaemonContext, begin: StartReason) -> Result<ServedVolume> {
         let asked = match begin {
             StartReason::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
             StartReason::Kept => None,
@@ -337,11 +333,7 @@ impl Attachment {
     }
 
     /// Prepares the volume for an incoming migration.
-    async fn expect(
-        &self,
-        site: &DaemonContext,
-        volume_id: VolumeId,
-    ) -> Result<IncomingVolume> {
+    async fn expect(&self, site: &DaemonContext, volume_id: VolumeId) -> Result<IncomingVolume> {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
@@ -501,8 +493,7 @@ impl Attachment {
     /// Enters `Waiting`, and logs the reason if it changed.
     fn wait_because(&self, refusal: &ControlRefusal) {
         let reason = refusal.message.clone();
-        let is_told =
-            matches!(&*self.view.lock(), AttachmentView::Waiting { reason: told } if *told == reason);
+        let is_told = matches!(&*self.view.lock(), AttachmentView::Waiting { reason: told } if *told == reason);
         if !is_told {
             tracing::warn!(target: "controlpath", volume = %self.name(), reason, "volume is not served");
         }

@@ -8,20 +8,23 @@
 //! line closes the connection, because the start of the next line is unknown. Other invalid
 //! requests do not.
 
-use crate::error::{CliError, ErrorKind, Result};
-use ogee_common::limits::{VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE, VHOST_CONTROL_LINE_BYTES_MAX};
-use ogee_proto::unix_socket::{BoundSocket};
-use std::fs::{Permissions};
-use std::io::{Write, self};
-use std::os::unix::fs::{PermissionsExt, lchown};
-use std::path::{Path};
-use std::sync::{Arc};
-use super::daemon::{Daemon};
+use super::daemon::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
+use crate::error::{CliError, ErrorKind, Result};
+use ogee_common::limits::{
+    VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
+    VHOST_CONTROL_LINE_BYTES_MAX,
+};
+use ogee_proto::unix_socket::BoundSocket;
+use std::fs::Permissions;
+use std::io::{self, Write};
+use std::os::unix::fs::{PermissionsExt, lchown};
+use std::path::Path;
+use std::sync::Arc;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::{JoinSet};
-use tokio::time::{timeout};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 /// A bound control socket, removed when dropped.
 pub(super) struct ControlSocket {

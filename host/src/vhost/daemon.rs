@@ -4,29 +4,31 @@
 //! acknowledged only after the state file is saved, so it survives a kill; no lock is held across
 //! an await.
 
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
+use super::guests::{self, Guest};
+use super::known::AttachHistory;
+use super::protocol::{
+    Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which,
+};
+use super::single::SingleVolumeState;
+use super::spec::Spec;
+use super::state::{PersistentTable, SavedAttachment};
+use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{look_up, look_up_known};
-use crate::volume_metrics::{fill_by_volume};
-use ogee_client::{Cluster};
-use ogee_common::clock::{Instant, self};
-use ogee_common::id::{VolumeId};
-use ogee_common::limits::{VHOST_ATTACHES_PARALLEL};
-use ogee_common::name::{VolumeRef};
-use ogee_metrics::{Page};
-use ogee_vhost_blk::{VhostBlkStats};
-use parking_lot::{MutexGuard};
-use std::{fmt};
+use crate::volume_metrics::fill_by_volume;
+use ogee_client::Cluster;
+use ogee_common::clock::{self, Instant};
+use ogee_common::id::VolumeId;
+use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
+use ogee_common::name::VolumeRef;
+use ogee_metrics::Page;
+use ogee_vhost_blk::VhostBlkStats;
+use parking_lot::MutexGuard;
 use std::collections::{BTreeMap, HashMap};
-use std::path::{PathBuf};
-use std::sync::{Arc};
-use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::guests::{Guest, self};
-use super::known::{AttachHistory};
-use super::protocol::{Attach, ControlRefusal, Detach, Figures, Listed, Phase, Reply, Request, Which};
-use super::single::{SingleVolumeState};
-use super::spec::{Spec};
-use super::state::{PersistentTable, SavedAttachment};
-use super::table::{AttachmentTable};
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
 
 /// How the daemon is told what to serve.
@@ -117,8 +119,7 @@ impl Daemon {
             all.retain(|one| one.guest().is_some() && one.is_idle());
             idle.retain(|socket, _| all.iter().any(|one| one.spec.socket == *socket));
             for attachment in all {
-                let since =
-                    *idle.entry(attachment.spec.socket.clone()).or_insert_with(clock::now);
+                let since = *idle.entry(attachment.spec.socket.clone()).or_insert_with(clock::now);
                 // Check again under the table lock: the VM may be restarting right now.
                 let is_gone = |one: &Attachment| {
                     one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE
@@ -219,11 +220,7 @@ impl Daemon {
     }
 
     /// Starts an added attachment and waits for its first attempt. Removes it on failure.
-    async fn start(
-        &self,
-        attachment: &Arc<Attachment>,
-        begin: StartReason,
-    ) -> Result<()> {
+    async fn start(&self, attachment: &Arc<Attachment>, begin: StartReason) -> Result<()> {
         let ending = |_| Err(CliError::new(ErrorKind::Unavailable, "the daemon is ending"));
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {

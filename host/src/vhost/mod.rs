@@ -35,11 +35,11 @@ mod state;
 mod table;
 mod take_over;
 
-use crate::error::{Result};
-use ogee_client::{Cluster};
-use protocol::{Listed};
-use std::net::{SocketAddr};
-use std::num::{NonZeroU64};
+use crate::error::Result;
+use ogee_client::Cluster;
+use protocol::Listed;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
 
 /// What the daemon needs from the program that runs it.
 pub trait Launcher {

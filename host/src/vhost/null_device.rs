@@ -3,10 +3,10 @@
 //! `ogee vhost-blk --null SIZE` serves it to measure the overhead of the IO path. Reads return
 //! zeros. Invariant: the device never waits, fails or allocates.
 
-use bytes::{Bytes};
+use bytes::Bytes;
 use ogee_client::{BlockDevice, DeviceInfo, IoError, ReadData, ReadPiece};
-use ogee_common::limits::{SECTOR_BYTES};
-use tokio::sync::{watch};
+use ogee_common::limits::SECTOR_BYTES;
+use tokio::sync::watch;
 
 #[derive(Debug, Clone)]
 pub(crate) struct NullDevice {

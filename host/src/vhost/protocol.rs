@@ -13,11 +13,11 @@
 //! unknown field, command or version in a request is an error. Client and daemon are the same
 //! program, so there is only one version so far.
 
+use super::spec::Spec;
 use crate::error::{CliError, ErrorKind, Result};
-use ogee_common::limits::{VHOST_CONTROL_LINE_BYTES_MAX};
+use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::path::{PathBuf};
-use super::spec::{Spec};
+use std::path::PathBuf;
 
 /// The protocol version.
 pub const VERSION: u32 = 1;

@@ -5,18 +5,20 @@
 //! after the server stops, so that late IO is not refused; a volume that cannot be served is
 //! detached.
 
-use crate::{logging};
+use super::daemon::{DaemonContext, DaemonMode};
+use super::spec::Spec;
 use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::logging;
 use crate::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
-use ogee_common::name::{VolumeRef};
-use ogee_vhost_blk::{Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats};
-use std::path::{Path};
-use std::sync::{Arc};
-use std::thread::{JoinHandle};
-use super::daemon::{DaemonContext, DaemonMode};
-use super::spec::{Spec};
-use tokio::sync::{watch};
+use ogee_common::name::VolumeRef;
+use ogee_vhost_blk::{
+    Identity, ServeEnd, ServeError, StopHandle, VhostBlkServer, VhostBlkSocket, VhostBlkStats,
+};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use tokio::sync::watch;
 
 pub(super) fn serve_failed(error: ServeError) -> CliError {
     let kind = match &error {
@@ -90,11 +92,7 @@ impl Disk {
 
     /// Detaches the volume. With `stays`, a volume that a migrated guest still uses remains
     /// attached for the next daemon.
-    pub(super) async fn close(
-        &self,
-        name: &VolumeRef,
-        stays: bool,
-    ) -> Result<IncomingEnd> {
+    pub(super) async fn close(&self, name: &VolumeRef, stays: bool) -> Result<IncomingEnd> {
         match self {
             Self::Attached(volume) => close_volume(volume).await.map(|()| IncomingEnd::GivenBack),
             Self::Incoming(incoming) => {

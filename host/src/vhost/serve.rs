@@ -7,22 +7,22 @@
 //! daemon's client id. A killed daemon's successor reuses it, so the MDS grants each attach
 //! immediately.
 
-use crate::{logging};
-use crate::claim::{Claim};
-use crate::error::{CliError, ErrorKind, Result};
-use crate::signals::{StopSignals};
-use crate::volume_metrics::{serve_figures};
-use ogee_metrics::{MetricsServer};
-use rustix::fs::{Mode};
-use rustix::process::{umask};
-use std::net::{SocketAddr};
-use std::num::{NonZeroU64};
-use std::path::{PathBuf};
-use std::sync::{Arc};
-use super::{Launcher};
-use super::control::{ControlSocket};
+use super::Launcher;
+use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
+use crate::claim::Claim;
+use crate::error::{CliError, ErrorKind, Result};
+use crate::logging;
+use crate::signals::StopSignals;
+use crate::volume_metrics::serve_figures;
+use ogee_metrics::MetricsServer;
+use rustix::fs::Mode;
+use rustix::process::umask;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Stands in for the volume name in the claim. Real names have no spaces.
 const CLAIMED: &str = "many volumes";
@@ -97,11 +97,7 @@ struct PreparedDaemon {
     volumes: Vec<SavedAttachment>,
 }
 
-fn prepare(
-    launcher: &dyn Launcher,
-    config: &ServeConfig,
-    client: u64,
-) -> Result<PreparedDaemon> {
+fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result<PreparedDaemon> {
     // The umask is process-wide, but no other thread creates files yet.
     let before = umask(Mode::from_raw_mode(0o177));
     let control = ControlSocket::bind(&config.control, config.control_group);

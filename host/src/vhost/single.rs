@@ -4,31 +4,31 @@
 //! volume. A second signal exits immediately, which loses no acknowledged write. After a hand-over,
 //! the daemon exits without detaching.
 
+use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
+use super::daemon::{Daemon, DaemonMode};
+use super::known::AttachHistory;
+use super::null_device::NullDevice;
+use super::protocol::{Listed, Phase};
+use super::running::{ServerThread, serve_failed};
+use super::spec::Spec;
+use super::state::{PersistentTable, SavedAttachment, TableStore};
+use super::{Launcher, take_over};
 use crate::claim::{Claim, Follows};
 use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{look_up_known, look_up_served};
-use crate::signals::{StopSignals};
-use crate::volume_metrics::{serve_figures};
+use crate::signals::StopSignals;
+use crate::volume_metrics::serve_figures;
 use ogee_client::{Cluster, Volume};
-use ogee_common::id::{VolumeId};
-use ogee_common::name::{VolumeRef};
-use ogee_metrics::{MetricsServer};
+use ogee_common::id::VolumeId;
+use ogee_common::name::VolumeRef;
+use ogee_metrics::MetricsServer;
 use ogee_vhost_blk::{HandOverTerms, StopHandle, VhostBlkServer, VhostBlkStats};
-use parking_lot::{Mutex};
-use std::convert::{Infallible};
-use std::net::{SocketAddr};
-use std::num::{NonZeroU64};
-use std::sync::{Arc};
-use std::time::{Duration};
-use super::{Launcher, take_over};
-use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::daemon::{Daemon, DaemonMode};
-use super::known::{AttachHistory};
-use super::null_device::{NullDevice};
-use super::protocol::{Listed, Phase};
-use super::running::{ServerThread, serve_failed};
-use super::spec::{Spec};
-use super::state::{PersistentTable, SavedAttachment, TableStore};
+use parking_lot::Mutex;
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
 const METRICS_PAUSE: Duration = Duration::from_millis(100);
@@ -89,10 +89,7 @@ pub(super) struct ClaimedSocket {
 
 /// Serves one volume until a signal arrives or another daemon takes over. Returns the volume if it
 /// was attached at startup and detached at the end.
-pub async fn run(
-    launcher: &dyn Launcher,
-    config: &SingleConfig,
-) -> Result<Option<Volume>> {
+pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>> {
     let mut signals = StopSignals::listen()?;
     let (spec, name) = (&config.spec, config.spec.name()?);
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
@@ -208,11 +205,7 @@ async fn metrics_when_free(addr: Option<SocketAddr>, daemon: &Arc<Daemon>) -> In
 }
 
 /// Serves the null device until a signal arrives. Needs no cluster.
-pub async fn run_null(
-    launcher: &dyn Launcher,
-    spec: &Spec,
-    size_bytes: u64,
-) -> Result<()> {
+pub async fn run_null(launcher: &dyn Launcher, spec: &Spec, size_bytes: u64) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let stop = StopHandle::new().map_err(serve_failed)?;
     let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone())

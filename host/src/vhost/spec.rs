@@ -6,14 +6,14 @@
 //! or detect conflicts. `steal` is deliberately not stored: a restarted daemon must not take a
 //! volume back from a client that has attached it since.
 
-use crate::error::{ErrorKind};
-use ogee_client::{Volume};
-use ogee_common::limits::{VHOST_QUEUES_MAX};
-use ogee_common::name::{VolumeRef};
+use super::protocol::{ControlRefusal, Listed};
+use crate::error::ErrorKind;
+use ogee_client::Volume;
+use ogee_common::limits::VHOST_QUEUES_MAX;
+use ogee_common::name::VolumeRef;
 use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
 use serde::{Deserialize, Serialize};
-use std::path::{PathBuf};
-use super::protocol::{ControlRefusal, Listed};
+use std::path::PathBuf;
 
 /// One volume and its socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

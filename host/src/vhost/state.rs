@@ -12,23 +12,23 @@
 //! different volume or after another writer. Older files have neither. Without `--state` nothing is
 //! saved.
 
+use super::guests::Guest;
+use super::known::AttachHistory;
+use super::protocol::ControlRefusal;
+use super::single::SingleVolumeState;
+use super::spec::Spec;
+use super::table::AttachmentTable;
 use crate::claim::{beside, folder_of, lock_file};
 use crate::error::{CliError, ErrorKind, Result, failure};
 use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use std::fs::{File};
+use std::fs::File;
 use std::io::{Read, Write};
-use std::os::unix::fs::{OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use super::guests::{Guest};
-use super::known::{AttachHistory};
-use super::protocol::{ControlRefusal};
-use super::single::{SingleVolumeState};
-use super::spec::{Spec};
-use super::table::{AttachmentTable};
 
 const FORMAT: &str = "ogee-vhost-blk-state";
 const VERSION: u32 = 1;
@@ -172,9 +172,10 @@ impl TableStore {
     fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
         match self {
             Self::State(file) => file.save(volumes),
-            Self::Claim(alone) => {
-                alone.claim.lock().attached(volumes.first().and_then(|kept| kept.attach?.attaches()))
-            }
+            Self::Claim(alone) => alone
+                .claim
+                .lock()
+                .attached(volumes.first().and_then(|kept| kept.attach?.attaches())),
         }
     }
 }

@@ -5,16 +5,16 @@
 //! attach has succeeded or it was loaded from the state file, and until a detach begins. Only kept
 //! entries are saved or can be detached.
 
-use crate::error::{ErrorKind};
-use ogee_common::id::{VolumeId};
-use ogee_common::limits::{VHOST_VOLUMES_MAX};
-use std::collections::{BTreeMap};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc};
-use super::attachment::{Attachment};
-use super::known::{AttachHistory};
+use super::attachment::Attachment;
+use super::known::AttachHistory;
 use super::protocol::{ControlRefusal, Which};
-use super::state::{SavedAttachment};
+use super::state::SavedAttachment;
+use crate::error::ErrorKind;
+use ogee_common::id::VolumeId;
+use ogee_common::limits::VHOST_VOLUMES_MAX;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 struct TableEntry {
     attachment: Arc<Attachment>,

@@ -4,21 +4,24 @@
 //! then takes the sockets, the claim and the front end, and attaches last. If it fails before the
 //! running daemon has stopped, that daemon keeps serving.
 
-use crate::claim::{Claim};
+use super::Launcher;
+use super::attachment::StartReason;
+use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
+use super::single::ClaimedSocket;
+use super::spec::Spec;
+use crate::claim::Claim;
 use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::open::{look_up_incoming, look_up_known, open_same};
-use crate::sdk_error::{call_failed};
-use crate::signals::{StopSignals};
+use crate::sdk_error::call_failed;
+use crate::signals::StopSignals;
 use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_vhost_blk::{HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer, WireError};
-use std::num::{NonZeroU64};
-use super::{Launcher};
-use super::attachment::{StartReason};
-use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
-use super::single::{ClaimedSocket};
-use super::spec::{Spec};
+use ogee_vhost_blk::{
+    HandOverError, Identity, StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer,
+    WireError,
+};
+use std::num::NonZeroU64;
 
 /// The string that both daemons must agree on. Do not change it: older builds compare it verbatim.
 pub(super) fn subject(spec: &Spec) -> String {
@@ -29,10 +32,7 @@ pub(super) fn subject(spec: &Spec) -> String {
 }
 
 /// Asks the daemon on the socket for a hand-over. Returns `None` if there is no daemon.
-pub(super) async fn ask(
-    spec: &Spec,
-    signals: &mut StopSignals,
-) -> Result<Option<Upgrade>> {
+pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>> {
     let (config, terms) = (spec.config(), subject(spec));
     or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
 }

@@ -11,25 +11,25 @@
 //! Invariant: a task that ends as done yields exactly one backup, however many owners it had (see
 //! `succession.rs`).
 
-use crate::error::{TransferError};
+use super::daemon::Job;
+use super::failure::{Result, TaskFailure, tolerate};
+use super::retention::Keep;
+use super::step;
+use super::task::BackupTask;
+use super::upkeep::{gc_daily, remove_unless_needed};
+use crate::error::TransferError;
 use crate::export::{Source, export_guarded};
-use crate::index::{Index};
-use crate::layout::{hex};
-use crate::repository::{Repository};
+use crate::index::Index;
+use crate::layout::hex;
+use crate::repository::Repository;
 use crate::succession::{RunGuard, RunName, bury, forget, published};
-use crate::throttle::{Throttle};
+use crate::throttle::Throttle;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::{mds as m};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
-use parking_lot::{Mutex};
+use ogee_proto::mds as m;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-use super::{step};
-use super::daemon::{Job};
-use super::failure::{Result, TaskFailure, tolerate};
-use super::retention::{Keep};
-use super::task::{BackupTask};
-use super::upkeep::{gc_daily, remove_unless_needed};
 
 fn result(i: &Index) -> Value {
     json!({
@@ -53,11 +53,7 @@ pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
 }
 
 /// Publishes the backup, or returns the one that an earlier owner published.
-pub(super) async fn publish(
-    job: &Job<'_>,
-    task: &BackupTask,
-    repo: &Repository,
-) -> Result<Index> {
+pub(super) async fn publish(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
     match published(repo, &job.lease.noted().runs).await? {
         Some(index) => Ok(index),
         None => export(job, task, repo).await,
@@ -86,10 +82,7 @@ pub(super) async fn undo(
 }
 
 /// Stops all of the task's runs from publishing. Returns the backup if one already has.
-pub(super) async fn bury_and_forget(
-    job: &Job<'_>,
-    repo: &Repository,
-) -> Result<Option<Index>> {
+pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<Option<Index>> {
     let runs = job.lease.noted().runs;
     let found = bury(repo, &runs).await?;
     forget(repo, &runs).await?;
@@ -171,11 +164,7 @@ pub(super) fn unscheduled(job: &Job<'_>) -> String {
 }
 
 /// Removes the volume's expired scheduled backups.
-async fn retain(
-    job: &Job<'_>,
-    task: &BackupTask,
-    repo: &Repository, made: &Index,
-) -> Result<()> {
+async fn retain(job: &Job<'_>, task: &BackupTask, repo: &Repository, made: &Index) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     // Keep damaged backups: we cannot tell whether they belong to this schedule.
     let mut scheduled: Vec<Index> = repo.backups().await?.into_iter().flatten().collect();
@@ -194,11 +183,7 @@ async fn retain(
 }
 
 /// Removes an expired backup. If a volume depends on it, a later retention pass retries.
-pub(super) async fn remove_old(
-    job: &Job<'_>,
-    repo: &Repository,
-    index: &Index,
-) -> Result<()> {
+pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) -> Result<()> {
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
         Ok(Some(what)) => {
@@ -222,11 +207,7 @@ async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<()> {
 }
 
 /// Deletes a snapshot that the task took. A missing snapshot or volume is not an error.
-pub(super) async fn delete_taken(
-    job: &Job<'_>,
-    volume: &str,
-    name: &str,
-) -> Result<()> {
+pub(super) async fn delete_taken(job: &Job<'_>, volume: &str, name: &str) -> Result<()> {
     job.lease.check().await?;
     let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
     let deleted = job.cluster.mds().delete_snapshot(request).await;

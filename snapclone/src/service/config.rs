@@ -3,17 +3,17 @@
 //! Invariant: a configuration that passes [`SnapcloneConfig::validate`] can be run. Validation
 //! reports all problems together, so the operator edits the file only once.
 
-use crate::backend::{Place};
-use crate::error::{RepoError};
+use super::failure::chain;
+use super::listen::ListenAddr;
+use crate::backend::Place;
+use crate::error::RepoError;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SNAPCLONE_TASKS_MAX};
 use ogee_common::name::{NameError, check_name};
-use ogee_proto::net::{TlsConfig};
-use serde::{Deserialize};
-use std::collections::{BTreeSet};
-use std::net::{SocketAddr};
+use ogee_proto::net::TlsConfig;
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use super::failure::{chain};
-use super::listen::{ListenAddr};
 
 /// The configuration of one instance.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]

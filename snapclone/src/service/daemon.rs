@@ -12,31 +12,34 @@
 //! concurrently than configured. An instance holds no state that a successor needs. Work runs on
 //! one thread and lease renewals on others, so work never delays a renewal.
 
-use crate::backend::{Place};
-use crate::lazy::{Repositories};
-use crate::repository::{Repository};
-use ogee_client::{Cluster, ClusterConfig, MdsCallError};
-use ogee_common::{rng};
-use ogee_common::clock::{Instant, self};
-use ogee_common::limits::{SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
-use ogee_proto::{mds as m};
-use ogee_proto::net::{Network, TlsError};
-use ogee_proto::service_manager::{notify_ready};
-use serde_json::{Value};
-use std::collections::{BTreeMap};
-use std::path::{PathBuf};
-use std::rc::{Rc};
-use std::sync::{Arc};
-use std::time::{Duration};
-use super::{backup, curve, group, hydrate, restore, upkeep};
-use super::api::{Api, Tokens, TokensError, self};
-use super::config::{SnapcloneConfig};
+use super::api::{self, Api, Tokens, TokensError};
+use super::config::SnapcloneConfig;
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::listen::{HttpListener, ListenError};
 use super::metrics::{ServiceFigures, watch_repositories};
 use super::task::{InitTask, KINDS, TaskNote, Work};
-use tokio::sync::{watch};
+use super::{backup, curve, group, hydrate, restore, upkeep};
+use crate::backend::Place;
+use crate::lazy::Repositories;
+use crate::repository::Repository;
+use ogee_client::{Cluster, ClusterConfig, MdsCallError};
+use ogee_common::clock::{self, Instant};
+use ogee_common::limits::{
+    SERVICE_TASK_ATTEMPTS, SERVICE_TASK_RENEW, SERVICE_TASK_RETRY_PAUSE, SERVICE_TASK_TAKES_MAX,
+    SERVICE_TASK_TEXT_BYTES_MAX,
+};
+use ogee_common::rng;
+use ogee_proto::mds as m;
+use ogee_proto::net::{Network, TlsError};
+use ogee_proto::service_manager::notify_ready;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::{JoinSet, LocalSet};
 
 /// An IO timeout is a transient failure, which the task retries.

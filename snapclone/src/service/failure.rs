@@ -2,11 +2,11 @@
 //!
 //! Invariant: only transient failures, such as an unreachable repository or cluster, are retried.
 
+use super::task::TaskError;
 use crate::error::{RepoError, RepoErrorKind, TransferError};
 use ogee_client::{IoErrorKind, MdsCallError, OpenError};
-use ogee_proto::{MdsErrorKind};
-use std::error::{Error};
-use super::task::{TaskError};
+use ogee_proto::MdsErrorKind;
+use std::error::Error;
 
 pub(super) type Result<T, E = TaskFailure> = std::result::Result<T, E>;
 

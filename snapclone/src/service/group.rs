@@ -11,18 +11,18 @@
 //! It takes no second cut once it has begun a backup of the first. Deleting a volume fails the
 //! task; the finished backups remain as bases for the next one.
 
-use crate::index::{Index};
-use crate::repository::{Repository};
-use ogee_proto::{mds as m};
-use ogee_proto::MdsErrorKind::{AlreadyExists};
-use serde_json::{Value, json};
-use super::{step};
-use super::backup::{bury_and_forget, delete_taken, remove_old, self, unscheduled};
-use super::daemon::{Job};
+use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
+use super::daemon::Job;
 use super::failure::{Result, tolerate};
 use super::retention::{CutPart, Keep};
+use super::step;
 use super::task::{BackupTask, GroupTask};
-use super::upkeep::{gc_daily};
+use super::upkeep::gc_daily;
+use crate::index::Index;
+use crate::repository::Repository;
+use ogee_proto::MdsErrorKind::AlreadyExists;
+use ogee_proto::mds as m;
+use serde_json::{Value, json};
 
 /// The snapshot name of a scheduled cut, which is numbered by its task id. `group-db-17.2` is cut
 /// 17 of group `db`, with two volumes.
@@ -145,11 +145,7 @@ fn result(all: &[Index], cut: &str) -> Value {
 }
 
 /// Removes the group's expired cuts.
-async fn retain(
-    job: &Job<'_>,
-    task: &GroupTask,
-    repo: &Repository, all: &[Index],
-) -> Result<()> {
+async fn retain(job: &Job<'_>, task: &GroupTask, repo: &Repository, all: &[Index]) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
         let (cut, volumes) = parse(&task.group, &index.snapshot)?;

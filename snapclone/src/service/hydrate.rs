@@ -16,22 +16,24 @@
 //! rises (`pace.rs`), and a guest's client pastes the blocks it reads, and their neighbours,
 //! itself.
 
-use crate::export::{first_block};
-use crate::layout::{BlockRef};
-use crate::lazy::{RepositoryBackup};
-use crate::throttle::{Throttle};
-use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_client::{BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind};
-use ogee_common::{rng};
-use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
-use ogee_proto::{mds as m};
-use serde_json::{Value, json};
-use std::sync::atomic::{AtomicU64, Ordering};
-use super::{step};
-use super::daemon::{Job};
+use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::pace::{LatencySource, Pace};
-use super::task::{HydrateTask};
+use super::step;
+use super::task::HydrateTask;
+use crate::export::first_block;
+use crate::layout::BlockRef;
+use crate::lazy::RepositoryBackup;
+use crate::throttle::Throttle;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::{
+    BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
+};
+use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
+use ogee_common::rng;
+use ogee_proto::mds as m;
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The task fails after this many passes. In a healthy cluster the second finds nothing missing.
 const PASSES_MAX: usize = 16;
@@ -121,10 +123,7 @@ fn result(task: &HydrateTask, read_bytes: u64) -> Value {
 }
 
 /// Returns the cluster id and the layer's parent backup, if it still has one.
-async fn standing(
-    job: &Job<'_>,
-    layer: u64,
-) -> Result<Option<([u8; 16], BackupParent)>> {
+async fn standing(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupParent)>> {
     let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
     let list = job.cluster.mds().list_backup_parents(request).await;
     let list = list.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))?;

@@ -11,16 +11,16 @@
 //! an owner stops before the MDS may reassign the task. The two clocks only need similar rates, and
 //! a bad clock costs work, never safety.
 
-use ogee_client::{MdsClient};
-use ogee_common::clock::{Instant, self};
+use super::failure::{Result, TaskFailure};
+use super::task::TaskNote;
+use ogee_client::MdsClient;
+use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{SERVICE_TASK_GIVE_UP, SERVICE_TASK_RENEW};
 use ogee_proto::{MdsErrorKind, mds as m};
-use parking_lot::{Mutex};
-use std::sync::atomic::{AtomicU64};
-use std::sync::atomic::Ordering::{Relaxed};
-use super::failure::{Result, TaskFailure};
-use super::task::{TaskNote};
-use tokio::sync::{watch};
+use parking_lot::Mutex;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use tokio::sync::watch;
 
 /// The owner's view of its lease. It only moves to later variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -151,10 +151,7 @@ impl Lease {
     ///
     /// # Errors
     /// [`TaskFailure::Lost`], or the MDS does not answer; the note may still have been saved.
-    pub(super) async fn write_down(
-        &self,
-        change: impl FnOnce(&mut TaskNote),
-    ) -> Result<()> {
+    pub(super) async fn write_down(&self, change: impl FnOnce(&mut TaskNote)) -> Result<()> {
         let mut note = self.noted();
         change(&mut note);
         let request = m::NoteServiceTaskRequest {

@@ -4,19 +4,19 @@
 //! Invariants: labels come from the code or the configuration, never from a client, so cardinality
 //! is bounded. They contain no volume names or tokens.
 
+use super::failure::not_opened;
+use super::task::KINDS;
 use crate::backend::{Backend, Place};
-use crate::error::{RepoError};
-use crate::repository::{Repository};
-use ogee_common::{rng};
+use crate::error::RepoError;
+use crate::repository::Repository;
+use ogee_common::rng;
 use ogee_metrics::{Figures, MetricsServer, Page};
-use parking_lot::{Mutex};
-use std::{fmt};
-use std::collections::{BTreeMap};
-use std::net::{SocketAddr};
-use std::sync::{Arc};
-use std::time::{Duration};
-use super::failure::{not_opened};
-use super::task::{KINDS};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceFigures {
@@ -90,7 +90,9 @@ impl Figures for ServiceFigures {
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));
         let help = "Whether backups can go to it: 1 or 0";
         page.gauges("snapclone_repository_usable", help, "repository", usable)?;
-        let requests: Vec<(String, String, u64)> = self.requests.lock()
+        let requests: Vec<(String, String, u64)> = self
+            .requests
+            .lock()
             .iter()
             .map(|((route, status), n)| (route.clone(), status.to_string(), *n))
             .collect();
@@ -107,7 +109,10 @@ const WATCH_EVERY: Duration = Duration::from_secs(60);
 ///
 /// This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
 /// Invariant: the check writes nothing except the S3 probe, once per process.
-pub(super) async fn watch_repositories(places: BTreeMap<String, Place>, figures: Arc<ServiceFigures>) {
+pub(super) async fn watch_repositories(
+    places: BTreeMap<String, Place>,
+    figures: Arc<ServiceFigures>,
+) {
     let mut watched: Vec<WatchedRepository> =
         places.into_iter().map(WatchedRepository::from).collect();
     loop {
@@ -164,7 +169,7 @@ impl WatchedRepository {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     #[test]
     fn every_figure_moves() {
@@ -190,7 +195,6 @@ mod tests {
         }
         drop(running);
     }
-
 
     #[tokio::test]
     async fn a_repository_that_is_away_shows_and_is_not_made() {

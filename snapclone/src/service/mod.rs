@@ -53,4 +53,4 @@ pub use task::{
 };
 pub use views::{BackupView, ScheduleView, TaskView, VolumeView};
 
-use step::{step};
+use step::step;

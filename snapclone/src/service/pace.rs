@@ -9,11 +9,11 @@
 //! smooths out a single slow one. The minimum expires after one to two [`FLOOR_LASTS`], so
 //! hydration finishes even on a permanently busy cluster.
 
-use ogee_common::clock::{Instant, self};
-use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL};
-use parking_lot::{Mutex};
-use std::time::{Duration};
-use tokio::sync::{Notify};
+use ogee_common::clock::{self, Instant};
+use ogee_common::limits::HYDRATE_BLOCKS_PARALLEL;
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::sync::Notify;
 
 /// Latency is high when it exceeds the minimum times this factor, plus `LATE_SLACK`.
 const LATE_FACTOR: u32 = 3;

@@ -11,22 +11,22 @@
 //! fences an earlier owner, which would write the same content anyway because backups are
 //! immutable.
 
-use crate::index::{Index};
-use crate::repository::{Repository};
-use crate::restore::{restore};
-use crate::throttle::{Throttle};
+use super::backup::volume_path;
+use super::daemon::Job;
+use super::failure::{Result, TaskFailure, tolerate};
+use super::step;
+use super::task::RestoreTask;
+use super::upkeep::resolve;
+use crate::index::Index;
+use crate::repository::Repository;
+use crate::restore::restore;
+use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::{mds as m};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
+use ogee_proto::mds as m;
 use serde_json::{Value, json};
-use super::{step};
-use super::backup::{volume_path};
-use super::daemon::{Job};
-use super::failure::{Result, TaskFailure, tolerate};
-use super::task::{RestoreTask};
-use super::upkeep::{resolve};
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
@@ -85,7 +85,8 @@ fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath> {
 }
 
 async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>> {
-    let found = job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
+    let found =
+        job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
     tolerate(found, NotFound, &format!("look for volume {path}"))
 }
 

@@ -5,30 +5,26 @@
 //! same backup. A removal is recorded before the cluster is checked for dependent volumes
 //! (`removal.rs`).
 
-use crate::error::{RepoErrorKind};
-use crate::gc::{collect};
+use super::daemon::Job;
+use super::failure::{Result, TaskFailure, chain};
+use super::step;
+use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
+use crate::error::RepoErrorKind;
+use crate::gc::collect;
 use crate::index::{BackupId, Index};
-use crate::removal::{standing_on};
-use crate::repository::{Repository};
-use crate::verify::{verify};
-use ogee_common::{clock};
+use crate::removal::standing_on;
+use crate::repository::Repository;
+use crate::verify::verify;
+use ogee_common::clock;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
-use std::time::{Duration};
-use super::{step};
-use super::daemon::{Job};
-use super::failure::{Result, TaskFailure, chain};
-use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
+use std::time::Duration;
 
 /// Length of a task's idempotency key in the MDS.
 const KEY_BYTES: usize = 16;
 
 /// Resolves `name` to a backup and notes its id, or reuses the id that is already noted.
-pub(super) async fn resolve(
-    job: &Job<'_>,
-    repo: &Repository,
-    name: &str,
-) -> Result<Index> {
+pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Result<Index> {
     if let Some(known) = job.lease.noted().backup {
         return Ok(repo.find(&known).await?);
     }

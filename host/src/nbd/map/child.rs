@@ -6,18 +6,18 @@
 //! Processes are identified by [`ProcessHandle`], so an unrelated one is never signalled. A child
 //! outlives its parent.
 
+use super::place::MappingFiles;
 use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
-use std::ffi::{OsString};
-use std::fs::{File};
+use std::ffi::OsString;
+use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
-use std::os::unix::ffi::{OsStrExt};
-use std::os::unix::net::{UnixStream};
-use std::os::unix::process::{CommandExt};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
-use std::time::{Duration};
-use super::place::{MappingFiles};
+use std::time::Duration;
 
 /// Maximum length of the readiness line.
 const READY_BYTES_MAX: usize = 64 << 10;

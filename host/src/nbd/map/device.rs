@@ -6,8 +6,8 @@
 //! excludes mounts and swap.
 
 use crate::error::{CliError, Result};
-use std::collections::{BTreeSet};
-use std::fs::{DirEntry};
+use std::collections::BTreeSet;
+use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
 
 /// The path of a device.

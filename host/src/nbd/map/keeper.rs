@@ -20,21 +20,21 @@
 //! it and it has not hung up. The keeper holds its own descriptors only to detect that, and never
 //! reads from them. It runs on a dedicated blocking thread.
 
-use crate::{logging};
-use crate::error::{CliError, ErrorKind, Result, failure};
-use crate::process::{ProcessHandle};
-use ogee_common::name::{VolumeRef};
-use ogee_nbd::client::{Negotiated, self};
-use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use std::ffi::{OsString};
-use std::fs::{File};
-use std::os::fd::{AsFd};
-use std::os::unix::net::{UnixStream};
-use std::time::{Duration};
-use super::child::{ChildSession, ReadyChild, self};
+use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
 use super::place::{MappingFiles, MappingRecord};
+use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::logging;
+use crate::process::ProcessHandle;
+use ogee_common::name::VolumeRef;
+use ogee_nbd::client::{self, Negotiated};
+use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
 
 /// Timeout of the handshake with the local server.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
@@ -247,8 +247,8 @@ impl Keeper<'_> {
                 tracing::warn!(target: "controlpath", "{}", error.chain());
             }
             if let Some(exit) = self.wait(index, wait)? {
- return Ok(exit);
- }
+                return Ok(exit);
+            }
         }
     }
 

@@ -19,20 +19,22 @@ mod place;
 mod unmap;
 
 pub use keeper::{MappingOptions, MappingPlan};
-pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records};
+pub use place::{
+    DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records,
+};
 pub use unmap::{Unmapped, find_device, unmap};
 
-use child::{ChildSession};
 use crate::error::{CliError, ErrorKind, Result, failure};
-use crate::process::{detach_if_asked};
-use crate::signals::{StopSignals};
+use crate::process::detach_if_asked;
+use crate::signals::StopSignals;
+use child::ChildSession;
 use device::{System, device_path};
 use keeper::{kernel_failed, mapped_already};
-use ogee_nbd::kernel::{KernelNbd};
+use ogee_nbd::kernel::KernelNbd;
 use serde::{Deserialize, Serialize};
-use std::ffi::{OsString};
-use std::os::unix::net::{UnixStream};
-use std::path::{PathBuf};
+use std::ffi::OsString;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 
 /// A mapping that is ready. A keeper in the background sends this to its parent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]

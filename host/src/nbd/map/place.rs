@@ -12,16 +12,16 @@
 //! atomically. It may be stale, so callers check the process or device before they act on it. Only
 //! root may access the folder, because its sockets give write access to the volumes.
 
-use crate::claim::{lock_file};
+use super::child;
+use super::device::{System, device_path};
+use super::keeper::backend;
+use crate::claim::lock_file;
 use crate::error::{CliError, ErrorKind, Result, failure};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
-use std::os::unix::fs::{DirBuilderExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use super::{child};
-use super::device::{System, device_path};
-use super::keeper::{backend};
 
 /// Where sockets, records and logs of mappings are.
 pub const DIR_DEFAULT: &str = "/run/ogee/nbd";
@@ -242,7 +242,7 @@ fn line(system: &System, record: MappingRecord) -> MappingRow {
 
 #[cfg(test)]
 mod tests {
-    use super::{*};
+    use super::*;
 
     fn record(volume: &str, index: u32) -> MappingRecord {
         MappingRecord {
@@ -294,7 +294,6 @@ mod tests {
         drop(held);
         place.lock().expect("free again");
     }
-
 
     #[test]
     fn every_state_has_its_cause() {

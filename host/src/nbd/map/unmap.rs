@@ -6,18 +6,18 @@
 //! 4. Disconnect the device.
 //! 5. Stop the server, which drains its requests and detaches the volume.
 
-use crate::error::{CliError, ErrorKind, Result, failure};
-use ogee_nbd::kernel::{KernelNbd};
-use rustix::fs::{OFlags};
-use serde::{Serialize};
-use std::fs::{File};
-use std::os::unix::fs::{OpenOptionsExt};
-use std::path::{Path, PathBuf};
-use std::time::{Duration};
-use super::child::{END_LIMIT, self};
+use super::child::{self, END_LIMIT};
 use super::device::{System, device_path};
 use super::keeper::{backend, kernel_failed};
 use super::place::{MappingFiles, MappingRecord};
+use crate::error::{CliError, ErrorKind, Result, failure};
+use ogee_nbd::kernel::KernelNbd;
+use rustix::fs::OFlags;
+use serde::Serialize;
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// How often to check a device that a process has open. udev briefly opens every new device.
 const LOOKS: u32 = 10;
@@ -84,11 +84,7 @@ fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
 }
 
 /// Opens the device exclusively and flushes it.
-fn flushed(
-    place: &MappingFiles,
-    system: &System,
-    record: &MappingRecord,
-) -> Result<File> {
+fn flushed(place: &MappingFiles, system: &System, record: &MappingRecord) -> Result<File> {
     let in_use = |how: &str| {
         CliError::new(ErrorKind::Conflict, format!("it is {how}; stop that first, or --force"))
     };

@@ -3,18 +3,20 @@
 //! A listing reads the index of every backup, whatever the page size. It logs and skips damaged
 //! ones.
 
-use crate::error::{RepoErrorKind};
-use crate::repository::{Repository};
-use crate::service::{BackupView, TaskView};
-use crate::service::failure::{chain, not_opened};
-use crate::service::task::{ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work};
-use ogee_proto::{mds as m};
-use serde::{Deserialize};
-use super::{Api, Shared};
 use super::input::{Body, Filter, Parted, after, name, page_limit, volume_path};
 use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
 use super::tasks::{Caller, make};
 use super::views::{Answer, Json, PageView, RepositoriesView};
+use super::{Api, Shared};
+use crate::error::RepoErrorKind;
+use crate::repository::Repository;
+use crate::service::failure::{chain, not_opened};
+use crate::service::task::{
+    ABANDON_AFTER_SECONDS, BackupTask, GcTask, OneTask, RestoreTask, VerifyTask, Work,
+};
+use crate::service::{BackupView, TaskView};
+use ogee_proto::mds as m;
+use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 const LIST: &str = "backups";

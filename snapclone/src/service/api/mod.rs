@@ -30,15 +30,15 @@ pub use openapi::openapi_json;
 pub(super) use router::router;
 pub use tokens::{TokenRole, Tokens, TokensError};
 
-use axum::extract::{State};
-use crate::backend::{Place};
-use ogee_client::{MdsClient};
-use ogee_common::clock::{Instant};
-use parking_lot::{Mutex};
 use self::problem::{Problem, ProblemKind};
-use std::collections::{BTreeMap};
-use std::sync::{Arc};
-use super::metrics::{ServiceFigures};
+use super::metrics::ServiceFigures;
+use crate::backend::Place;
+use axum::extract::State;
+use ogee_client::MdsClient;
+use ogee_common::clock::Instant;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// State shared by all handlers.
 #[derive(Debug)]

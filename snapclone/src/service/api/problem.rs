@@ -4,15 +4,15 @@
 //! it alone. `detail` is for people and may change. It may quote names and invalid values from the
 //! request, but never a token.
 
-use axum::body::{Body};
+use crate::error::{RepoError, RepoErrorKind};
+use crate::service::failure::chain;
+use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use crate::error::{RepoError, RepoErrorKind};
-use crate::service::failure::{chain};
-use ogee_client::{MdsCallError};
-use ogee_proto::{MdsErrorKind};
-use serde::{Serialize};
-use utoipa::{ToSchema};
+use ogee_client::MdsCallError;
+use ogee_proto::MdsErrorKind;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 pub(super) const PROBLEM_JSON: &str = "application/problem+json";
 

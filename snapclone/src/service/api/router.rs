@@ -3,20 +3,20 @@
 //! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
 //! read-only token reaches no mutating handler; metric labels are the route patterns below.
 
-use axum::{Router};
+use super::problem::{Problem, ProblemKind, ProblemView};
+use super::tokens::TokenRole;
+use super::views::{Answer, HealthView, Json};
+use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
+use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::{HeaderMap, Method, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
-use ogee_common::{clock};
-use ogee_common::limits::{API_REQUEST_TIMEOUT};
-use std::sync::{Arc};
-use std::time::{Duration};
-use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
-use super::problem::{Problem, ProblemKind, ProblemView};
-use super::tokens::{TokenRole};
-use super::views::{Answer, HealthView, Json};
+use ogee_common::clock;
+use ogee_common::limits::API_REQUEST_TIMEOUT;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 2] = ["/healthz", "/openapi.json"];
@@ -87,8 +87,7 @@ pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
         _ => {
             let status = tokio::time::timeout(HEALTH_TIMEOUT, api.mds.cluster_status()).await;
             let answers = status.is_ok_and(|status| status.is_ok());
-            *api.health.lock() =
-                Some((clock::now(), answers));
+            *api.health.lock() = Some((clock::now(), answers));
             answers
         }
     };

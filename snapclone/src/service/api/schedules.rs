@@ -1,17 +1,17 @@
 //! Routes for backup schedules, one per volume path. The MDS decides when a task is due.
 
-use axum::http::{StatusCode};
-use crate::service::{ScheduleView};
-use crate::service::retention::{Keep};
-use crate::service::task::{BackupTask, Work};
-use ogee_proto::{mds as m};
-use serde::{Deserialize};
-use super::{Shared};
+use super::Shared;
 use super::input::{Body, Filter, Parted, after, cursor, page_limit, volume_path};
 use super::problem::{MdsResult, Problem, ProblemView};
 use super::views::{Answer, Json, PageView};
-use super::volumes::{PageQuery};
-use utoipa::{ToSchema};
+use super::volumes::PageQuery;
+use crate::service::ScheduleView;
+use crate::service::retention::Keep;
+use crate::service::task::{BackupTask, Work};
+use axum::http::StatusCode;
+use ogee_proto::mds as m;
+use serde::Deserialize;
+use utoipa::ToSchema;
 
 const LIST: &str = "schedules";
 

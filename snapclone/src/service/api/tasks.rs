@@ -1,17 +1,17 @@
 //! Creates, lists, shows and cancels tasks. `daemon.rs` runs them, and they outlive any instance
 //! ([`super`]).
 
-use axum::{Extension};
-use axum::http::{HeaderMap};
-use crate::service::{TaskView};
-use crate::service::task::{KINDS, Work};
-use ogee_proto::{MdsErrorKind, mds as m};
-use serde::{Deserialize};
-use super::{Api, Principal, Shared};
 use super::input::{Filter, Parted, after_id, page_limit, task_key};
 use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
 use super::views::{Answer, Json, PageView};
-use utoipa::{IntoParams};
+use super::{Api, Principal, Shared};
+use crate::service::TaskView;
+use crate::service::task::{KINDS, Work};
+use axum::Extension;
+use axum::http::HeaderMap;
+use ogee_proto::{MdsErrorKind, mds as m};
+use serde::Deserialize;
+use utoipa::IntoParams;
 
 /// The states of tasks that have not ended; `open` means any of them.
 const OPEN_STATES: [&str; 3] = ["queued", "running", "cancelling"];

@@ -4,13 +4,13 @@
 //! Invariants: only token digests stay in memory. A lookup compares against all of them in constant
 //! time. The file is refused if anyone but its owner and group has access.
 
-use axum::http::{HeaderMap};
-use ogee_common::limits::{API_TOKENS_MAX};
-use ogee_common::name::{check_name};
+use axum::http::HeaderMap;
+use ogee_common::limits::API_TOKENS_MAX;
+use ogee_common::name::check_name;
 use ring::digest::{SHA256, digest};
-use std::{fmt};
-use std::os::unix::fs::{MetadataExt};
-use std::path::{Path};
+use std::fmt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 /// Minimum token length: 16 random bytes in hexadecimal.
 const TOKEN_BYTES_MIN: usize = 32;

@@ -1,14 +1,14 @@
 //! JSON response bodies of the REST API. Sizes are in bytes, times in milliseconds since 1970 (0
 //! means not yet). No IO.
 
-use axum::body::{Body};
+use super::input::cursor;
+use super::problem::Problem;
+use axum::body::Body;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use ogee_proto::{mds as m};
-use serde::{Serialize};
-use super::input::{cursor};
-use super::problem::{Problem};
-use utoipa::{ToSchema};
+use ogee_proto::mds as m;
+use serde::Serialize;
+use utoipa::ToSchema;
 
 /// A page of a list.
 #[derive(Debug, Serialize, ToSchema)]

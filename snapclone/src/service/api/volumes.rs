@@ -1,15 +1,15 @@
 //! Routes for snapshots, clones, rollback and flatten. Each is a direct MDS call, not a task. A
 //! retry fails with `already-exists` or changes nothing.
 
-use axum::{Extension};
-use axum::http::{StatusCode};
-use crate::service::{VolumeView};
-use ogee_proto::{mds as m};
-use serde::{Deserialize};
-use super::{Api, Principal, Shared, TokenRole};
 use super::input::{Body, Filter, Parted, after_id, name, page_limit, volume_path};
 use super::problem::{MdsResult, Problem, ProblemView};
 use super::views::{Answer, Json, PageView, SnapshotView};
+use super::{Api, Principal, Shared, TokenRole};
+use crate::service::VolumeView;
+use axum::Extension;
+use axum::http::StatusCode;
+use ogee_proto::mds as m;
+use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
 #[derive(Debug, Deserialize, IntoParams)]

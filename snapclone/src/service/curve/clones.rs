@@ -9,13 +9,13 @@
 //! request gets the same UUID. A finished clone can be found only by its UUID, because the MDS
 //! forgets the parent of a flattened volume.
 
-use ogee_common::name::{check_name};
+use super::find::{check_user, is_of};
+use super::ids::CurveId;
+use super::params::{Code, Params, Result, file_of, path_of};
+use super::{Curve, Reply, snapshots};
+use ogee_common::name::check_name;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
-use super::{Curve, Reply, snapshots};
-use super::find::{check_user, is_of};
-use super::ids::{CurveId};
-use super::params::{Code, Params, Result, file_of, path_of};
 
 /// Curve's `TaskStatus`.
 const DONE: u32 = 0;
@@ -204,7 +204,9 @@ impl Curve {
         let found = match (params.get("UUID"), params.get("File")) {
             (Some(uuid), _) => self.task(uuid).await?,
             (None, Some(file)) => self.volume_of(file).await?.and_then(CloneTask::of_clone),
-            (None, None) => return self.listed(self.clones(|v| is_of(v, user)).await?, params).await,
+            (None, None) => {
+                return self.listed(self.clones(|v| is_of(v, user)).await?, params).await;
+            }
         };
         let task = found.ok_or(Code::NoFile)?;
         check_user(&task.volume, user)?;

@@ -4,14 +4,14 @@
 //! cache miss lists all volumes. Listing a user's snapshots costs one call per volume with
 //! snapshots.
 
-use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_client::{MdsCallError};
-use ogee_common::limits::{CURVE_PATHS_MAX};
-use ogee_proto::{MdsErrorKind, mds as m};
-use parking_lot::{Mutex};
-use std::collections::{HashMap};
-use super::{Curve};
+use super::Curve;
 use super::params::{Code, Result, path_of};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_client::MdsCallError;
+use ogee_common::limits::CURVE_PATHS_MAX;
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::Mutex;
+use std::collections::HashMap;
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;

@@ -19,19 +19,19 @@ mod ids;
 mod params;
 mod snapshots;
 
-use axum::{Router};
+use super::metrics::ServiceFigures;
+use axum::Router;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get};
-use find::{Paths};
-use ogee_client::{MdsClient};
-use ogee_common::{rng};
-use ogee_common::limits::{API_REQUEST_TIMEOUT};
+use axum::routing::get;
+use find::Paths;
+use ogee_client::MdsClient;
+use ogee_common::limits::API_REQUEST_TIMEOUT;
+use ogee_common::rng;
 use params::{Code, Params, Result};
 use serde_json::{Value, json};
-use std::sync::{Arc};
-use super::metrics::{ServiceFigures};
+use std::sync::Arc;
 
 /// The response fields, or an error code.
 type Reply = Result<Value>;

@@ -3,9 +3,9 @@
 //! Invariants, as in Curve: the first of duplicate parameters wins, an empty required parameter
 //! counts as missing, and unknown parameters are ignored.
 
-use ogee_client::{MdsCallError};
-use ogee_common::name::{VolumePath};
-use ogee_proto::{MdsErrorKind};
+use ogee_client::MdsCallError;
+use ogee_common::name::VolumePath;
+use ogee_proto::MdsErrorKind;
 
 pub(super) type Result<T, E = Code> = std::result::Result<T, E>;
 

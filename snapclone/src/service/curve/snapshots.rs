@@ -1,13 +1,13 @@
 //! The five snapshot actions. They use native volume snapshots, which are exact and exist as soon
 //! as the request returns.
 
-use ogee_common::name::{check_name};
+use super::find::{Located, check_user, is_of};
+use super::ids::CurveId;
+use super::params::{Code, Params, Result, file_of, path_of};
+use super::{Curve, Reply};
+use ogee_common::name::check_name;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
-use super::{Curve, Reply};
-use super::find::{Located, check_user, is_of};
-use super::ids::{CurveId};
-use super::params::{Code, Params, Result, file_of, path_of};
 
 /// Curve's `Status` of a snapshot: done.
 const DONE: u32 = 0;
@@ -144,10 +144,7 @@ impl Curve {
     }
 
     /// The snapshots of `File`, or of all volumes.
-    async fn snapshots_by_file(
-        &self,
-        params: &Params,
-    ) -> Result<Vec<Located>> {
+    async fn snapshots_by_file(&self, params: &Params) -> Result<Vec<Located>> {
         let is_of_user = |v: &m::Volume| params.given("User").is_none_or(|user| is_of(v, user));
         let volumes = match params.given("File") {
             Some(file) => self.volume_of(file).await?.into_iter().collect(),
