@@ -87,10 +87,8 @@ struct ClaimContents {
 }
 
 impl Claim {
-    /// Claims `socket` for a daemon that will attach `volume`.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] if another process holds the claim or the file is not a claim file.
+    /// Claims `socket` for a daemon that will attach `volume`. Fails with [`ErrorKind::Conflict`]
+    /// if another process holds the claim or the file is not a claim file.
     pub fn take(socket: &Path, volume: &str) -> Result<Self> {
         let path = beside(socket, ENDING);
         let file = Self::lock(&path, socket)?;
@@ -110,11 +108,9 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Records the id of the volume that this daemon will serve.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] if the predecessor served a different volume under this name, and a
-    /// guest without an identity may still be waiting for it.
+    /// Records the id of the volume that this daemon will serve. Fails with [`ErrorKind::Conflict`]
+    /// if the predecessor served a different volume under this name, and a guest without an
+    /// identity may still be waiting for it.
     pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows> {
         let contents = &mut self.contents;
         let follows = match contents.volume_id {

@@ -89,10 +89,8 @@ pub async fn grow_volume(cluster: &Cluster, volume: &Volume, size_bytes: u64) ->
     known.map_err(|e| CliError::caused(ErrorKind::Failure, doing, e))
 }
 
-/// Waits for IO in flight and detaches the volume.
-///
-/// # Errors
-/// The MDS does not answer, or the IO times out. The next attach then fences this client.
+/// Waits for IO in flight and detaches the volume. If the MDS does not answer or the IO times out,
+/// this fails, and the next attach fences this client.
 pub async fn close_volume(volume: &Volume) -> Result<()> {
     detached(&volume.attach_info().name, volume.detach()).await
 }

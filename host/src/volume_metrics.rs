@@ -12,10 +12,8 @@ use std::sync::Arc;
 /// Selects the statistics for one kind of IO.
 type FiguresOf = fn(&VolumeStats) -> &OpStats;
 
-/// Serves metrics until the returned server is dropped.
-///
-/// # Errors
-/// The address cannot be bound ([`ErrorKind::Conflict`] if it is in use).
+/// Serves metrics until the returned server is dropped. Fails if the address cannot be bound
+/// ([`ErrorKind::Conflict`] if it is in use).
 pub fn serve_figures(addr: SocketAddr, figures: Arc<dyn Figures>) -> Result<MetricsServer> {
     MetricsServer::start(addr, figures).map_err(|error| {
         let is_taken = error.source.kind() == std::io::ErrorKind::AddrInUse;

@@ -31,10 +31,8 @@ impl Backend {
         Self(BackendKind::Dir(DirBackend::new(path)))
     }
 
-    /// Uses a bucket, or a prefix in one. Does not contact the server yet.
-    ///
-    /// # Errors
-    /// Invalid options, missing credentials, or an unreadable certificate.
+    /// Uses a bucket, or a prefix in one. Does not contact the server yet. Refuses invalid options,
+    /// missing credentials and an unreadable certificate.
     pub fn s3(options: &S3Options) -> Result<Self> {
         Ok(Self(BackendKind::S3(S3Backend::new(options)?)))
     }
@@ -171,18 +169,12 @@ pub struct Place {
 }
 
 impl Place {
-    /// Opens the repository.
-    ///
-    /// # Errors
-    /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::open`].
+    /// Opens the repository. Fails like [`Place::backend`] and [`Repository::open`].
     pub async fn open(&self) -> Result<Repository> {
         Repository::open(self.backend()?, self.key()?).await
     }
 
-    /// Creates the repository.
-    ///
-    /// # Errors
-    /// [`RepoErrorKind::Unusable`] if the location is invalid; see also [`Repository::create`].
+    /// Creates the repository. Fails like [`Place::backend`] and [`Repository::create`].
     pub async fn create(&self, block_bytes: Option<u32>) -> Result<Repository> {
         let new = NewRepository { key: self.key()?, block_bytes };
         Repository::create(self.backend()?, new).await
@@ -192,10 +184,8 @@ impl Place {
         self.key_file.as_deref().map(KeyFile::read).transpose()
     }
 
-    /// Builds the storage backend without contacting a server.
-    ///
-    /// # Errors
-    /// The location is invalid ([`RepoErrorKind::Unusable`]), or credentials are missing.
+    /// Builds the storage backend without contacting a server. Fails if the location is invalid
+    /// ([`RepoErrorKind::Unusable`]), or credentials are missing.
     pub fn backend(&self) -> Result<Backend> {
         let bad = |what: &str, why| RepoError::new(RepoErrorKind::Unusable, "use", what, why);
         if let Some(path) = self.url.strip_prefix("file://") {

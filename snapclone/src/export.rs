@@ -70,10 +70,8 @@ pub(crate) struct BlockState {
 }
 
 /// Copies the whole device into the repository as one backup. Calls `progress` with the number of
-/// newly completed bytes.
-///
-/// # Errors
-/// If the device or the repository fails, no backup is made. The next one reuses the stored blocks.
+/// newly completed bytes. If the device or the repository fails, no backup is made. The next one
+/// reuses the stored blocks.
 pub async fn export<D: BlockDevice>(
     repo: &Repository,
     device: &D,

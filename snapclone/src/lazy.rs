@@ -83,9 +83,7 @@ fn pin(index: &Index) -> [u8; 32] {
     Sealer::default().address(&[&size, &block, &leaves])
 }
 
-/// Builds the record that the MDS keeps for a volume whose parent is this backup.
-///
-/// # Errors
+/// Builds the record that the MDS keeps for a volume whose parent is this backup. Fails with
 /// [`RepoErrorKind::Corrupt`] if the root is malformed, which a validated index rules out.
 pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent> {
     let root: [u8; 32] =

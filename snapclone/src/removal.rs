@@ -76,10 +76,8 @@ impl Removal {
         finish(&self.repo, &self.index, &self.key).await
     }
 
-    /// Cancels the removal and keeps the backup.
-    ///
-    /// # Errors
-    /// If the storage fails, lazy restores are refused until a collection abandons the removal.
+    /// Cancels the removal and keeps the backup. If the storage fails, lazy restores are refused
+    /// until a collection abandons the removal.
     pub async fn take_back(self) -> Result<()> {
         self.repo.backend.delete(&self.key.record()).await
     }
@@ -122,10 +120,8 @@ impl Repository {
         Ok(!self.index_keys().await?.iter().any(|key| key.run == id.0))
     }
 
-    /// Removes a backup. The caller must know that no volume depends on it.
-    ///
-    /// # Errors
-    /// See [`Repository::begin_removal`] and [`Removal::carry_out`].
+    /// Removes a backup. The caller must know that no volume depends on it. Fails like
+    /// [`Repository::begin_removal`] and [`Removal::carry_out`].
     pub async fn remove(&self, id: BackupId) -> Result<()> {
         self.begin_removal(id).await?.carry_out().await
     }

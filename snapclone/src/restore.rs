@@ -30,10 +30,8 @@ pub struct RestoreReport {
     pub read_bytes: u64,
 }
 
-/// Copies the backup to the start of `device`. Calls `progress` with the newly completed bytes.
-///
-/// # Errors
-/// A block is missing or damaged, or a write fails. The device is then partly written.
+/// Copies the backup to the start of `device`. Calls `progress` with the newly completed bytes. If
+/// a block is missing or damaged, or a write fails, the device is left partly written.
 pub async fn restore<D: BlockDevice>(
     repo: &Repository,
     index: &Index,

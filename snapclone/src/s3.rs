@@ -454,10 +454,8 @@ struct Patience {
 
 impl Patience {
     /// Retries `attempt` while it fails with [`RepoErrorKind::Unavailable`], within the budget.
-    /// `verb` and `key` are for error messages.
-    ///
-    /// # Errors
-    /// The last attempt's error, or [`RepoErrorKind::Unavailable`] on timeout.
+    /// `verb` and `key` are for error messages. Fails with the last attempt's error, or
+    /// [`RepoErrorKind::Unavailable`] on timeout.
     async fn call<T, F: Future<Output = Result<T>>>(
         &self,
         verb: &'static str,

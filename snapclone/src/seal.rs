@@ -169,10 +169,7 @@ impl std::fmt::Debug for KeyFile {
 }
 
 impl KeyFile {
-    /// Reads a key file.
-    ///
-    /// # Errors
-    /// It cannot be read, or is not a key ([`RepoErrorKind::WrongKey`]).
+    /// Reads a key file. Fails if it cannot be read, or is not a key ([`RepoErrorKind::WrongKey`]).
     pub fn read(path: &Path) -> Result<Self> {
         let name = path.display().to_string();
         let text = std::fs::read_to_string(path)

@@ -73,10 +73,8 @@ pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Ind
     Ok(None)
 }
 
-/// Stops all of `runs` from publishing. If one has already published, returns its index.
-///
-/// # Errors
-/// If the repository fails, only some runs may be buried.
+/// Stops all of `runs` from publishing. If one has already published, returns its index. If the
+/// repository fails, only some runs may be buried.
 pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
     let mut found = None;
     for RunName(key) in runs {

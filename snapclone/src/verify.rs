@@ -43,10 +43,8 @@ impl VerifyReport {
     }
 }
 
-/// Verifies every `sample`th block of a backup (1 means all).
-///
-/// # Errors
-/// The repository is unreachable. Damage is not an error: it is in the report.
+/// Verifies every `sample`th block of a backup (1 means all). Fails if the repository is
+/// unreachable. Damage is not an error: it is in the report.
 pub async fn verify(
     repo: &Repository,
     index: &Index,

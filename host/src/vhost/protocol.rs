@@ -236,10 +236,8 @@ struct ReplyEnvelope {
     reply: Reply,
 }
 
-/// Parses a request line, with or without its newline.
-///
-/// # Errors
-/// [`ErrorKind::Usage`] if the line is too long, malformed, or of another version.
+/// Parses a request line, with or without its newline. Fails with [`ErrorKind::Usage`] if the line
+/// is too long, malformed, or of another version.
 pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
     let wrong = |text: String| ControlRefusal::new(ErrorKind::Usage, text);
     if line.len() > VHOST_CONTROL_LINE_BYTES_MAX {
@@ -254,10 +252,8 @@ pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
     Ok(serde_json::from_slice::<RequestEnvelope>(line).map_err(malformed)?.request)
 }
 
-/// Encodes a request as a line, including the newline.
-///
-/// # Errors
-/// [`ErrorKind::Usage`] if a path is not UTF-8.
+/// Encodes a request as a line, including the newline. Fails with [`ErrorKind::Usage`] if a path is
+/// not UTF-8.
 pub fn request_line(request: Request) -> Result<String> {
     let asked = RequestEnvelope { version: VERSION, request };
     let line = serde_json::to_string(&asked);
@@ -272,10 +268,8 @@ pub fn reply_line(reply: Reply) -> String {
     line.expect("its only paths are sockets, which came as JSON and so are text") + "\n"
 }
 
-/// Parses a reply line.
-///
-/// # Errors
-/// The daemon's own error, or [`ErrorKind::Failure`] for a malformed line or another version.
+/// Parses a reply line. Fails with the daemon's own error, or with [`ErrorKind::Failure`] for a
+/// malformed line or another version.
 pub fn parse_reply(line: &[u8]) -> Result<Reply> {
     let wrong = |e| CliError::caused(ErrorKind::Failure, "read the daemon's answer", e);
     let answered: ReplyEnvelope = serde_json::from_slice(line).map_err(wrong)?;

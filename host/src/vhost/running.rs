@@ -29,12 +29,9 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
     CliError::caused(kind, "vhost-user socket", error)
 }
 
-/// Creates a volume's socket before the attach. The socket accepts no connections yet.
-///
-/// # Errors
-/// The directory is missing ([`ErrorKind::NotFound`]), the path is not a socket
-/// ([`ErrorKind::Usage`]), the socket is in use ([`ErrorKind::Conflict`]), or the group or mode
-/// cannot be set.
+/// Creates a volume's socket before the attach. The socket accepts no connections yet. Fails if the
+/// directory is missing ([`ErrorKind::NotFound`]), the path is not a socket ([`ErrorKind::Usage`]),
+/// the socket is in use ([`ErrorKind::Conflict`]), or the group or mode cannot be set.
 pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
     let (mut config, mut folder) = (spec.config(), None);
     if let DaemonMode::Control { path, socket_mode, socket_group } = &site.entrance {

@@ -44,11 +44,8 @@ pub struct ServeConfig {
     pub metrics: Option<SocketAddr>,
 }
 
-/// Runs `ogee vhost-blk serve`.
-///
-/// # Errors
-/// The control socket or metrics address cannot be bound, the state file is invalid, or a detach
-/// fails at shutdown.
+/// Runs `ogee vhost-blk serve`. Fails if the control socket or metrics address cannot be bound, the
+/// state file is invalid, or a detach fails at shutdown.
 pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let claim = Claim::take(&config.control, CLAIMED)?;

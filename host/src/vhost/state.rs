@@ -81,11 +81,9 @@ pub(crate) struct StateFile {
 }
 
 impl StateFile {
-    /// Locks and reads the file. A missing file counts as empty. Blocks.
-    ///
-    /// # Errors
-    /// Another daemon uses the file ([`ErrorKind::Conflict`]), or it is invalid
-    /// ([`ErrorKind::Failure`]) or unreadable.
+    /// Locks and reads the file. A missing file counts as empty. Blocks. Fails if another daemon
+    /// uses the file ([`ErrorKind::Conflict`]), or it is invalid ([`ErrorKind::Failure`]) or
+    /// unreadable.
     pub(crate) fn open(path: &Path) -> Result<(Self, Vec<SavedAttachment>)> {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);

@@ -30,11 +30,9 @@ pub(super) struct AttachmentTable {
 }
 
 impl AttachmentTable {
-    /// Adds an attachment, initially not kept.
-    ///
-    /// # Errors
-    /// The daemon is stopping ([`ErrorKind::Unavailable`]), the socket or volume is in use
-    /// ([`ErrorKind::Conflict`]), or the table is full ([`ErrorKind::NoSpace`]).
+    /// Adds an attachment, initially not kept. Fails if the daemon is stopping
+    /// ([`ErrorKind::Unavailable`]), the socket or volume is in use ([`ErrorKind::Conflict`]), or
+    /// the table is full ([`ErrorKind::NoSpace`]).
     pub(super) fn add(&mut self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
         if self.is_closed {
             return Err(ControlRefusal::new(ErrorKind::Unavailable, "the daemon is ending"));
@@ -62,11 +60,9 @@ impl AttachmentTable {
         Ok(())
     }
 
-    /// Sets the volume id of an attachment that only had a name.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] if the volume would have two writers. The MDS cannot check this: it
-    /// sees the daemon as one client, and lets a client take a volume from itself.
+    /// Sets the volume id of an attachment that only had a name. Fails with [`ErrorKind::Conflict`]
+    /// if the volume would have two writers. The MDS cannot check this: it sees the daemon as one
+    /// client, and lets a client take a volume from itself.
     pub(super) fn identify(
         &self,
         attachment: &Attachment,
@@ -103,10 +99,8 @@ impl AttachmentTable {
     }
 
     /// Finds the kept attachment that `which` selects. `number` is the id that the name currently
-    /// resolves to, if any. It takes precedence, because names in the table may be stale.
-    ///
-    /// # Errors
-    /// Nothing matches ([`ErrorKind::NotFound`]), several match ([`ErrorKind::Usage`]), or the
+    /// resolves to, if any. It takes precedence, because names in the table may be stale. Fails if
+    /// nothing matches ([`ErrorKind::NotFound`]), several match ([`ErrorKind::Usage`]), or the
     /// match is being attached or detached ([`ErrorKind::Conflict`]).
     pub(super) fn find(
         &self,

@@ -147,10 +147,8 @@ impl Lease {
         }
     }
 
-    /// Records a step in the MDS before it starts, so that the next owner can find it.
-    ///
-    /// # Errors
-    /// [`TaskFailure::Lost`], or the MDS does not answer; the note may still have been saved.
+    /// Records a step in the MDS before it starts, so that the next owner can find it. Fails if the
+    /// lease is lost or the MDS does not answer; the note may still have been saved.
     pub(super) async fn write_down(&self, change: impl FnOnce(&mut TaskNote)) -> Result<()> {
         let mut note = self.noted();
         change(&mut note);
@@ -175,10 +173,8 @@ impl Lease {
         }
     }
 
-    /// Ends or releases the task. `end` is the MDS's name for the outcome.
-    ///
-    /// # Errors
-    /// [`TaskFailure::Lost`], or the MDS does not answer, which leaves the task to the next owner.
+    /// Ends or releases the task. `end` is the MDS's name for the outcome. Fails if the lease is
+    /// lost or the MDS does not answer, which leaves the task to the next owner.
     pub(super) async fn end(&self, end: &str, result: String) -> Result<()> {
         let request =
             m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };

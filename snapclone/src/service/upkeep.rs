@@ -33,10 +33,8 @@ pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Res
     Ok(index)
 }
 
-/// Removes a backup, or returns the volume or layer of this cluster that still depends on it.
-///
-/// # Errors
-/// On failure the backup remains, unless the repository failed in the last step.
+/// Removes a backup, or returns the volume or layer of this cluster that still depends on it. On
+/// failure the backup remains, unless the repository failed in the last step.
 pub(super) async fn remove_unless_needed(
     job: &Job<'_>,
     repo: &Repository,

@@ -47,10 +47,8 @@ pub(crate) enum ChildSession {
 }
 
 /// Starts a process and blocks until it is ready. If `stop` becomes readable or is closed, stops
-/// the process and returns `Ok(None)`.
-///
-/// # Errors
-/// If the process exits first, returns its error kind and message.
+/// the process and returns `Ok(None)`. If the process exits first, returns its error kind and
+/// message.
 pub(crate) fn start(
     place: &MappingFiles,
     arguments: &[OsString],

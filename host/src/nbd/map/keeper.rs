@@ -101,11 +101,8 @@ struct Keeper<'a> {
 }
 
 /// Maps the volume and maintains the mapping until `stop` fires or the device is detached. Calls
-/// `ready` once with the mapping. Blocks.
-///
-/// # Errors
-/// The volume cannot be served or the device cannot be attached. After `ready`, server and
-/// connection failures are retried instead.
+/// `ready` once with the mapping. Blocks. Fails if the volume cannot be served or the device cannot
+/// be attached. After `ready`, server and connection failures are retried instead.
 pub(crate) fn keep(
     plan: &MappingPlan,
     stop: &UnixStream,
