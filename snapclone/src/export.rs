@@ -19,8 +19,7 @@ use ogee_common::clock;
 use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 /// The volume snapshot to back up.
 #[derive(Debug, Clone)]

@@ -303,7 +303,7 @@ mod tests {
         assert_ne!(address(&first), address(&other));
         drop((first, second));
         drop(open(3, 8));
-        assert_eq!(all.opened.lock().expect("lock").len(), 1, "what nobody has open is forgotten");
+        assert_eq!(all.opened.lock().len(), 1, "what nobody has open is forgotten");
         assert!(all.open(&parent(1, 7, "other")).is_err());
     }
 }

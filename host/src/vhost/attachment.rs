@@ -493,8 +493,7 @@ impl Attachment {
     /// Enters `Waiting`, and logs the reason if it changed.
     fn wait_because(&self, refusal: &ControlRefusal) {
         let reason = refusal.message.clone();
-        let is_told = matches!(&*self.view.lock(), AttachmentView::Waiting { reason: told } if *told == reason);
-        if !is_told {
+        if !matches!(&*self.view.lock(), AttachmentView::Waiting { reason: r } if *r == reason) {
             tracing::warn!(target: "controlpath", volume = %self.name(), reason, "volume is not served");
         }
         *self.view.lock() = AttachmentView::Waiting { reason };

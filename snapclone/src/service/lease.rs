@@ -18,8 +18,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{SERVICE_TASK_GIVE_UP, SERVICE_TASK_RENEW};
 use ogee_proto::{MdsErrorKind, mds as m};
 use parking_lot::Mutex;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::watch;
 
 /// The owner's view of its lease. It only moves to later variants.
