@@ -8,6 +8,8 @@ use ogee_proto::unix_socket::SocketError;
 use std::error::Error;
 use std::fmt;
 
+pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
+
 /// Not `Sync`, because the errors of the vhost-user crates are not.
 type Source = Box<dyn Error + Send>;
 

@@ -1,6 +1,6 @@
 //! Opening and closing volumes for a command.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::sdk_error::call_failed;
 use ogee_client::{
     BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
@@ -19,7 +19,7 @@ const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here 
     there loses its disk";
 
 /// Looks up a volume by name. For a snapshot, returns its volume.
-pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume, CliError> {
+pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume> {
     let found =
         cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
     found.map_err(|e| call_failed(&format!("open {name}"), &e))
@@ -31,7 +31,7 @@ pub async fn look_up_known(
     cluster: &Cluster,
     last_name: &VolumeRef,
     volume_id: VolumeId,
-) -> Result<mds::Volume, CliError> {
+) -> Result<mds::Volume> {
     let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
     found.map_err(|e| call_failed(&format!("open volume {} ({last_name})", volume_id.0), &e))
 }
@@ -42,7 +42,7 @@ pub async fn look_up_served(
     cluster: &Cluster,
     name: &VolumeRef,
     before: Option<VolumeId>,
-) -> Result<mds::Volume, CliError> {
+) -> Result<mds::Volume> {
     match (look_up(cluster, name).await, before) {
         (Err(error), Some(before)) if error.kind() == ErrorKind::NotFound => {
             look_up_known(cluster, name, before).await.map_err(|_| error)
@@ -52,11 +52,7 @@ pub async fn look_up_served(
 }
 
 /// Attaches a volume or a snapshot.
-pub async fn open_volume(
-    cluster: &Cluster,
-    name: &VolumeRef,
-    mode: OpenMode,
-) -> Result<Volume, CliError> {
+pub async fn open_volume(cluster: &Cluster, name: &VolumeRef, mode: OpenMode) -> Result<Volume> {
     opened(name, Volume::open(cluster, name, mode).await)
 }
 
@@ -66,11 +62,11 @@ pub async fn open_same(
     name: &VolumeRef,
     mode: OpenMode,
     volume_id: VolumeId,
-) -> Result<Volume, CliError> {
+) -> Result<Volume> {
     opened(name, Volume::open_known(cluster, volume_id, name, mode).await)
 }
 
-fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume, CliError> {
+fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume> {
     let doing = format!("open {name}");
     outcome.map_err(|error| match error {
         OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached => {
@@ -84,11 +80,7 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
 }
 
 /// Grows an attached volume to at least `size_bytes` and waits until this client sees the new size.
-pub async fn grow_volume(
-    cluster: &Cluster,
-    volume: &Volume,
-    size_bytes: u64,
-) -> Result<(), CliError> {
+pub async fn grow_volume(cluster: &Cluster, volume: &Volume, size_bytes: u64) -> Result<()> {
     let path = volume.attach_info().name.path.to_string();
     let doing = format!("grow {path}");
     let grown = cluster.mds().extend_volume(mds::ExtendVolumeRequest { path, size_bytes }).await;
@@ -97,11 +89,9 @@ pub async fn grow_volume(
     known.map_err(|e| CliError::caused(ErrorKind::Failure, doing, e))
 }
 
-/// Waits for IO in flight and detaches the volume.
-///
-/// # Errors
-/// The MDS does not answer, or the IO times out. The next attach then fences this client.
-pub async fn close_volume(volume: &Volume) -> Result<(), CliError> {
+/// Waits for IO in flight and detaches the volume. If the MDS does not answer or the IO times out,
+/// this fails, and the next attach fences this client.
+pub async fn close_volume(volume: &Volume) -> Result<()> {
     detached(&volume.attach_info().name, volume.detach()).await
 }
 
@@ -111,7 +101,7 @@ pub async fn look_up_incoming(
     cluster: &Cluster,
     name: &VolumeRef,
     serial: Option<&str>,
-) -> Result<IncomingVolume, CliError> {
+) -> Result<IncomingVolume> {
     if name.snapshot.is_some() {
         let text = format!("{name} is a snapshot; --incoming is for volumes that are written");
         return Err(CliError::new(ErrorKind::Usage, text));
@@ -131,17 +121,14 @@ pub async fn give_back(volume: &Volume) {
 }
 
 /// Like [`close_volume`], for a volume that may never have been attached.
-pub async fn close_incoming(
-    volume: &IncomingVolume,
-    name: &VolumeRef,
-) -> Result<IncomingEnd, CliError> {
+pub async fn close_incoming(volume: &IncomingVolume, name: &VolumeRef) -> Result<IncomingEnd> {
     detached(name, volume.detach()).await
 }
 
 async fn detached<T>(
     name: &VolumeRef,
     detach: impl Future<Output = Result<T, DetachError>>,
-) -> Result<T, CliError> {
+) -> Result<T> {
     let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, detach).await else {
         let seconds = DETACH_TIMEOUT.as_secs();
         let text = format!("detach {name}: IO in flight has not ended within {seconds} s");

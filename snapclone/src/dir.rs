@@ -9,9 +9,8 @@
 //! - An unmounted directory looks empty, so an object counts as missing only if the repository's
 //!   description exists. Nothing is made durable while the expected disk is not mounted.
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
-use crate::mounts::MountTables;
 use ogee_common::{clock, rng};
 use rustix::io::Errno;
 use std::fs::{self, File};
@@ -44,28 +43,26 @@ impl DirBackend {
         format!("file://{}", self.root.display())
     }
 
-    /// Returns an error if the directory's disk is not mounted.
-    pub(crate) fn unmounted(&self) -> Option<RepoError> {
-        let point = self.mounts.missing(&self.root)?;
+    /// Fails if the directory's disk is not mounted.
+    pub(crate) fn check_mounted(&self) -> Result<()> {
+        let Some(point) = self.mounts.missing(&self.root) else { return Ok(()) };
         let why = "by /etc/fstab a disk belongs there, and none is mounted; mount it first";
-        Some(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
+        Err(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
     }
 
     async fn work<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Path) -> Result<T, RepoError> + Send + 'static,
-    ) -> Result<T, RepoError> {
+        work: impl FnOnce(&Path) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let root = self.root.clone();
         let done = tokio::task::spawn_blocking(move || work(&root)).await;
         done.map_err(|e| RepoError::thread("use", "repository", e))?
     }
 
-    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
+    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         let key = key.to_owned();
-        if key == REPOSITORY
-            && let Some(error) = self.unmounted()
-        {
-            return Err(error);
+        if key == REPOSITORY {
+            self.check_mounted()?;
         }
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
@@ -85,7 +82,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<(), RepoError> {
+    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
         let key = key.to_owned();
         self.work(move |root| {
             let (path, temporary) = write_temporary(root, &key, &object)?;
@@ -95,10 +92,8 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn settle(&self) -> Result<(), RepoError> {
-        if let Some(error) = self.unmounted() {
-            return Err(error);
-        }
+    pub(crate) async fn settle(&self) -> Result<()> {
+        self.check_mounted()?;
         self.work(|root| {
             let failed = |e| RepoError::file("flush", root.display().to_string(), e);
             let dir = File::open(root).map_err(failed)?;
@@ -107,7 +102,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         if !self.delay.is_zero() {
             tokio::time::sleep(self.delay).await;
         }
@@ -127,23 +122,18 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
+    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
         let key = key.to_owned();
-        self.work(move |root| {
-            match look(root, "look for", &key, || fs::metadata(root.join(&key))) {
-                Ok(_) => Ok(true),
-                Err(e) if e.kind == RepoErrorKind::NotFound => Ok(false),
-                Err(e) => Err(e),
-            }
-        })
-        .await
+        let found =
+            self.work(move |root| look(root, "look for", &key, || fs::metadata(root.join(&key))));
+        Ok(if_found(found.await)?.is_some())
     }
 
     pub(crate) async fn list<T: Send + 'static>(
         &self,
         prefix: &str,
         keep: impl Fn(&str) -> Option<T> + Send + 'static,
-    ) -> Result<Vec<T>, RepoError> {
+    ) -> Result<Vec<T>> {
         let prefix = prefix.to_owned();
         self.work(move |root| {
             let (mut found, mut folders) = (vec![], vec![prefix.clone()]);
@@ -173,7 +163,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         let key = key.to_owned();
         self.work(move |root| match fs::remove_file(root.join(&key)) {
             Err(e) if e.kind() != ErrorKind::NotFound => Err(RepoError::file("delete", key, e)),
@@ -182,7 +172,7 @@ impl DirBackend {
         .await
     }
 
-    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
+    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
         let now = Duration::from_millis(clock::unix_ms());
         let names = self.list("tmp/", |key| Some(key.to_owned())).await?;
         self.work(move |root| {
@@ -224,7 +214,7 @@ fn look<T>(
     verb: &'static str,
     key: &str,
     look: impl Fn() -> io::Result<T>,
-) -> Result<T, RepoError> {
+) -> Result<T> {
     let failed = |e| RepoError::file(verb, key, e);
     match look() {
         Err(e) if e.kind() == ErrorKind::NotFound && key != REPOSITORY => {
@@ -236,7 +226,7 @@ fn look<T>(
 }
 
 /// Fails unless the repository's description exists.
-fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError> {
+fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<()> {
     if root.join(REPOSITORY).try_exists().map_err(|e| RepoError::file(verb, key, e))? {
         return Ok(());
     }
@@ -246,7 +236,7 @@ fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<(), RepoError>
 
 /// Writes the object to a temporary file and returns its final and temporary paths. Refuses to
 /// write under a bare mount point, where the next mount would hide the object.
-fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, PathBuf), RepoError> {
+fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, PathBuf)> {
     if key != REPOSITORY {
         is_there(root, "write", key)?;
     }
@@ -262,6 +252,56 @@ fn write_temporary(root: &Path, key: &str, object: &[u8]) -> Result<(PathBuf, Pa
         return Err(RepoError::file("write", key, e));
     }
     Ok((path, temporary))
+}
+
+/// Detects that a directory's disk is listed in `/etc/fstab` but not mounted.
+///
+/// A bare mount point looks empty, or holds files written there by mistake. Invariant: if the mount
+/// tables cannot be read, no disk is reported as missing.
+#[derive(Debug, Clone)]
+struct MountTables {
+    fstab: PathBuf,
+    mountinfo: PathBuf,
+}
+
+impl Default for MountTables {
+    fn default() -> Self {
+        Self { fstab: "/etc/fstab".into(), mountinfo: "/proc/self/mountinfo".into() }
+    }
+}
+
+impl MountTables {
+    /// Returns the mount point at or above `folder` whose disk is not mounted, if any.
+    fn missing(&self, folder: &Path) -> Option<PathBuf> {
+        // Column 2 of fstab(5); field 5 of proc_pid_mountinfo(5).
+        let wanted = deepest(&fs::read_to_string(&self.fstab).ok()?, 1, folder)?;
+        let mounted = deepest(&fs::read_to_string(&self.mountinfo).ok()?, 4, folder)?;
+        (wanted.starts_with(&mounted) && wanted != mounted).then_some(wanted)
+    }
+}
+
+/// Returns the deepest mount point in `column` that contains `folder`.
+fn deepest(table: &str, column: usize, folder: &Path) -> Option<PathBuf> {
+    let folder = real(folder);
+    let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let points = lines.filter_map(|line| line.split_whitespace().nth(column)).map(unescaped);
+    let above =
+        points.map(PathBuf::from).filter(|point| point.is_absolute() && folder.starts_with(point));
+    above.max_by_key(|point| point.components().count())
+}
+
+/// Both tables write a blank as `\040`, a tab as `\011`, and a backslash as `\134`.
+fn unescaped(text: &str) -> String {
+    text.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
+}
+
+/// Resolves symbolic links in the part of the path that exists.
+fn real(folder: &Path) -> PathBuf {
+    let found = folder.ancestors().find_map(|above| Some((above, above.canonicalize().ok()?)));
+    let Some((above, real)) = found else { return folder.to_owned() };
+    // Joining an empty path would add a slash.
+    let rest = folder.strip_prefix(above).ok().filter(|rest| !rest.as_os_str().is_empty());
+    rest.map_or(real.clone(), |rest| real.join(rest))
 }
 
 #[cfg(test)]
@@ -311,5 +351,36 @@ mod tests {
         assert_eq!(kind(Errno::PERM), RepoErrorKind::NoCreateIfAbsent);
         assert_eq!(kind(Errno::OPNOTSUPP), RepoErrorKind::NoCreateIfAbsent);
         assert_ne!(kind(Errno::NOSPC), RepoErrorKind::NoCreateIfAbsent);
+    }
+
+    #[test]
+    fn a_disk_that_should_be_mounted_and_is_not_is_found() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let tables = MountTables {
+            fstab: folder.path().join("fstab"),
+            mountinfo: folder.path().join("mountinfo"),
+        };
+        let missing = |at: &str| tables.missing(Path::new(at)).map(|p| p.display().to_string());
+        assert_eq!(missing("/nowhere/backup"), None, "without tables nothing is known");
+        let fstab = "# /nowhere/x is no mount point\nUUID=1 / ext4 defaults 0 1\n\
+            UUID=2 none swap sw 0 0\n\
+            UUID=3 /nowhere/backup xfs nofail 0 0\nUUID=4 /nowhere/my\\040disk xfs noauto 0 0\n";
+        fs::write(&tables.fstab, fstab).expect("written");
+        let mounted = |points: &[&str]| {
+            let lines = points
+                .iter()
+                .map(|p| format!("36 35 98:0 / {p} rw,noatime shared:1 - ext3 /dev/x rw\n"));
+            fs::write(&tables.mountinfo, lines.collect::<String>()).expect("written");
+        };
+        mounted(&["/"]);
+        assert_eq!(missing("/nowhere/backup/ogee").as_deref(), Some("/nowhere/backup"));
+        assert_eq!(missing("/nowhere/backup").as_deref(), Some("/nowhere/backup"));
+        assert_eq!(missing("/nowhere/my disk/a").as_deref(), Some("/nowhere/my disk"));
+        assert_eq!((missing("/nowhere/backups"), missing("/nowhere/x")), (None, None));
+        mounted(&["/", "/nowhere/backup"]);
+        assert_eq!(missing("/nowhere/backup/ogee"), None);
+        mounted(&["/", "/nowhere/backup/usb"]);
+        assert_eq!(missing("/nowhere/backup/usb/ogee"), None, "another disk was mounted below");
+        assert_eq!(missing("/nowhere/backup/ogee").as_deref(), Some("/nowhere/backup"));
     }
 }

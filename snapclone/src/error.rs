@@ -4,6 +4,8 @@ use std::error::Error;
 use std::io;
 use tokio::task::JoinError;
 
+pub(crate) type Result<T, E = RepoError> = std::result::Result<T, E>;
+
 /// The class of a [`RepoError`], for callers to act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepoErrorKind {
@@ -91,6 +93,14 @@ impl RepoError {
             _ => (Failure, "the file system failed"),
         };
         Self::new(kind, verb, object, why).because(source)
+    }
+}
+
+/// Turns [`RepoErrorKind::NotFound`] into `None`.
+pub(crate) fn if_found<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
+        found => found.map(Some),
     }
 }
 

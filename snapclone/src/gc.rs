@@ -5,12 +5,12 @@
 //! visible backups were readable. The steps in [`collect`] keep their order. If a listed object
 //! disappears and no other object explains why, the collection distrusts the storage and stops.
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{IndexKey, seal_index};
 use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_record};
 use crate::removal;
 use crate::repository::{IndexSlot, Repository};
-use crate::run::{RunRecord, read_record};
+use crate::run::{open_or_over, read_record};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::clock;
 use ogee_common::limits::BACKUP_DELETES_PARALLEL;
@@ -39,7 +39,7 @@ pub struct GcReport {
 ///
 /// # Errors
 /// The repository fails, or a backup is damaged. Live backups are untouched, and a retry is safe.
-pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport, RepoError> {
+pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcReport> {
     let mut report = GcReport::default();
     let backend = &repo.backend;
     backend.is_fit().await?;
@@ -48,11 +48,12 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     // 1. List removal marks before looking at runs.
     let removed: HashSet<IndexKey> = repo.removed_keys().await?.into_iter().collect();
     // 2. Abandon dead runs, so that they can never publish.
-    let runs = give_up(repo, abandon_after, &mut report).await?;
+    let mut runs = give_up(repo, abandon_after, &mut report).await?;
     // 3. List candidates before open runs, so that none belongs to a run that starts later.
     let candidates = backend.list(BLOCKS, BlockRef::parse).await?;
     // 4. An open run protects itself, its bases and the runs it adopted.
-    let (open, over) = open_or_over(repo, runs).await?;
+    runs.extend(backend.list(RUNS, parse_run_record).await?);
+    let (open, over) = open_or_over(repo, Vec::from_iter(runs)).await?;
     let protected: HashSet<u64> =
         open.iter().flat_map(|(run, r)| r.adopted.iter().chain([run]).copied()).collect();
     let bases: HashSet<&IndexKey> = open.iter().flat_map(|(_, r)| &r.bases).collect();
@@ -92,10 +93,7 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     Ok(report)
 }
 
-async fn delete_all(
-    repo: &Repository,
-    keys: impl Iterator<Item = String>,
-) -> Result<(), RepoError> {
+async fn delete_all(repo: &Repository, keys: impl Iterator<Item = String>) -> Result<()> {
     let delete = |key: String| async move { repo.backend.delete(&key).await };
     stream::iter(keys).map(delete).buffer_unordered(BACKUP_DELETES_PARALLEL).try_collect().await
 }
@@ -105,7 +103,7 @@ async fn give_up(
     repo: &Repository,
     abandon_after: Duration,
     report: &mut GcReport,
-) -> Result<BTreeSet<u64>, RepoError> {
+) -> Result<BTreeSet<u64>> {
     let limit = u64::try_from(abandon_after.as_millis()).unwrap_or(u64::MAX);
     let runs: BTreeSet<u64> =
         repo.backend.list(RUNS, parse_run_record).await?.into_iter().collect();
@@ -125,28 +123,8 @@ async fn give_up(
     Ok(runs)
 }
 
-/// Lists the runs again, adds them to `runs`, and splits them into open and finished ones.
-async fn open_or_over(
-    repo: &Repository,
-    mut runs: BTreeSet<u64>,
-) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>), RepoError> {
-    runs.extend(repo.backend.list(RUNS, parse_run_record).await?);
-    let (mut open, mut over) = (Vec::new(), Vec::new());
-    for run in runs {
-        match read_record(repo, run).await? {
-            Some(record) => open.push((run, record)),
-            None => over.push(run),
-        }
-    }
-    Ok((open, over))
-}
-
 /// Adds all leaves and blocks of an index to `live`.
-async fn mark(
-    repo: &Repository,
-    key: &IndexKey,
-    live: &mut HashSet<BlockRef>,
-) -> Result<(), RepoError> {
+async fn mark(repo: &Repository, key: &IndexKey, live: &mut HashSet<BlockRef>) -> Result<()> {
     let index = match repo.published(key).await? {
         IndexSlot::Index(index) => index,
         IndexSlot::GivenUp => return Ok(()),

@@ -10,10 +10,10 @@
 //!   unmounted directory or a misspelt bucket looks just like a deleted backup. Only wrong content
 //!   in a reachable repository counts as damage.
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::backend::Place;
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
-use crate::place::Place;
 use crate::repository::Repository;
 use crate::seal::Sealer;
 use bytes::Bytes;
@@ -26,8 +26,9 @@ use ogee_client::{
 use ogee_common::id::LayerId;
 use ogee_common::limits::{BACKUP_LEAF_BLOCKS, BACKUP_RECORD_BYTES_MAX, LAZY_LEAVES_MAX};
 use ogee_proto::mds;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
 
 /// The repositories that a process has access to, by name.
@@ -62,7 +63,7 @@ impl BackupOpener for Repositories {
         let place = self.place(&parent.repository).ok_or_else(unknown)?;
         // Ignore the layer, so that volumes on the same backup share a source.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
-        let mut opened = self.opened.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut opened = self.opened.lock();
         opened.retain(|backup| backup.strong_count() > 0);
         if let Some(backup) = opened.iter().filter_map(Weak::upgrade).find(|b| b.parent == parent) {
             return Ok(backup);
@@ -82,11 +83,9 @@ fn pin(index: &Index) -> [u8; 32] {
     Sealer::default().address(&[&size, &block, &leaves])
 }
 
-/// Builds the record that the MDS keeps for a volume whose parent is this backup.
-///
-/// # Errors
+/// Builds the record that the MDS keeps for a volume whose parent is this backup. Fails with
 /// [`RepoErrorKind::Corrupt`] if the root is malformed, which a validated index rules out.
-pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent, RepoError> {
+pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent> {
     let root: [u8; 32] =
         unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "its root is no digest"))?;
     Ok(mds::BackupParent {
@@ -174,11 +173,11 @@ impl RepositoryBackup {
     }
 
     fn known_leaf(&self, number: usize) -> Option<Arc<[BlockRef]>> {
-        self.leaves.lock().unwrap_or_else(PoisonError::into_inner).by_number.get(&number).cloned()
+        self.leaves.lock().by_number.get(&number).cloned()
     }
 
     fn keep_leaf(&self, number: usize, leaf: &Arc<[BlockRef]>) {
-        let mut leaves = self.leaves.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaves = self.leaves.lock();
         if leaves.by_number.insert(number, leaf.clone()).is_none() {
             leaves.order.push_back(number);
         }
@@ -217,11 +216,7 @@ impl RepositoryBackup {
     }
 
     /// Classifies a failed read. A missing object is damage only if the repository is reachable.
-    async fn judged<T>(
-        &self,
-        repo: &Repository,
-        read: Result<T, RepoError>,
-    ) -> Result<T, BackupError> {
+    async fn judged<T>(&self, repo: &Repository, read: Result<T>) -> Result<T, BackupError> {
         let is_corrupt = read.as_ref().is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
         if is_corrupt && repo.backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.is_err() {
             return read.map_err(unavailable);
@@ -241,7 +236,7 @@ fn digest_of(place: BlockRef) -> BlockDigest {
 }
 
 /// Finds a run's index, even if it is marked as removed: its blocks remain until collection.
-async fn find(repo: &Repository, run: u64) -> Result<Index, RepoError> {
+async fn find(repo: &Repository, run: u64) -> Result<Index> {
     let why = "the backup below the volume is not there";
     let missing =
         || RepoError::new(RepoErrorKind::NotFound, "find", BackupId(run).to_string(), why);
@@ -308,7 +303,7 @@ mod tests {
         assert_ne!(address(&first), address(&other));
         drop((first, second));
         drop(open(3, 8));
-        assert_eq!(all.opened.lock().expect("lock").len(), 1, "what nobody has open is forgotten");
+        assert_eq!(all.opened.lock().len(), 1, "what nobody has open is forgotten");
         assert!(all.open(&parent(1, 7, "other")).is_err());
     }
 }

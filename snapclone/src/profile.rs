@@ -4,7 +4,7 @@
 //! bounded ([`BACKUP_PROFILE_BYTES_MAX`]), an invalid one is rejected, and it is collected with its
 //! backup. The format is in `docs/internals/formats/backup.md`.
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
 use crate::layout::profile_key;
 use crate::repository::Repository;
@@ -35,7 +35,7 @@ impl BootProfile {
     }
 
     /// Parses and validates the output of [`BootProfile::json`].
-    pub fn parse(name: &str, json: &[u8]) -> Result<Self, RepoError> {
+    pub fn parse(name: &str, json: &[u8]) -> Result<Self> {
         let profile: Self = serde_json::from_slice(json)
             .map_err(|e| RepoError::corrupt(name, "it is no boot profile").because(e))?;
         let pages = VOLUME_BYTES_MAX / u64::from(PAGE_BYTES);
@@ -83,7 +83,7 @@ impl BootProfile {
 
 impl Repository {
     /// Reads a backup's profile, if it has one.
-    pub async fn profile(&self, backup: BackupId) -> Result<Option<BootProfile>, RepoError> {
+    pub async fn profile(&self, backup: BackupId) -> Result<Option<BootProfile>> {
         let name = profile_key(backup.0);
         let max = BACKUP_PROFILE_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
         let Some(object) = self.backend.find(&name, max).await? else { return Ok(None) };
@@ -92,11 +92,7 @@ impl Repository {
     }
 
     /// Stores or replaces a backup's profile. Fails with [`RepoErrorKind::Limit`] if too large.
-    pub async fn set_profile(
-        &self,
-        backup: BackupId,
-        profile: &BootProfile,
-    ) -> Result<(), RepoError> {
+    pub async fn set_profile(&self, backup: BackupId, profile: &BootProfile) -> Result<()> {
         let (name, json) = (profile_key(backup.0), profile.json());
         if json.len() > BACKUP_PROFILE_BYTES_MAX {
             let why = "the profile is too large; record less";

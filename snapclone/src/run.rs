@@ -10,11 +10,9 @@
 //! collected.
 
 use crate::compress;
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{Index, IndexKey, leaf_content, seal_index};
-use crate::layout::{
-    Address, BlockRef, INDEXES, REMOVED, RUNS, parse_run_record, run_blocks, run_record,
-};
+use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
 use crate::repository::{Repository, twice};
 use crate::throttle::Throttle;
 use bytes::Bytes;
@@ -24,10 +22,11 @@ use ogee_common::limits::{
     BACKUP_RUN_REFRESH,
 };
 use ogee_common::rng;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The record of an open run, as it is stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -43,39 +42,32 @@ pub(crate) struct RunRecord {
 }
 
 /// Reads a run's record; `None` if the run is over.
-pub(crate) async fn read_record(
-    repo: &Repository,
-    run: u64,
-) -> Result<Option<RunRecord>, RepoError> {
-    twice(|| read_record_once(repo, run)).await
-}
-
-async fn read_record_once(repo: &Repository, run: u64) -> Result<Option<RunRecord>, RepoError> {
+pub(crate) async fn read_record(repo: &Repository, run: u64) -> Result<Option<RunRecord>> {
     let key = run_record(run);
-    match repo.backend.get(&key, BACKUP_RECORD_BYTES_MAX).await {
-        Err(e) if e.kind == RepoErrorKind::NotFound => Ok(None),
-        Err(e) => Err(e),
-        Ok(json) => {
-            let why = "it is no record of a run; if no backup is running, delete it";
-            let record: RunRecord = serde_json::from_slice(&json)
-                .map_err(|e| RepoError::corrupt(&key, why).because(e))?;
-            if record.target.run == run {
-                Ok(Some(record))
-            } else {
-                Err(RepoError::corrupt(&key, why))
-            }
-        }
-    }
+    let read = || async {
+        let found = repo.backend.find(&key, BACKUP_RECORD_BYTES_MAX).await?;
+        let Some(json) = found else { return Ok(None) };
+        let why = "it is no record of a run; if no backup is running, delete it";
+        let bad = || RepoError::corrupt(&key, why);
+        let record: RunRecord = serde_json::from_slice(&json).map_err(|e| bad().because(e))?;
+        if record.target.run == run { Ok(Some(record)) } else { Err(bad()) }
+    };
+    twice(read).await
 }
 
-pub(crate) async fn open_runs(repo: &Repository) -> Result<Vec<(u64, RunRecord)>, RepoError> {
-    let mut open = Vec::new();
-    for run in repo.backend.list(RUNS, parse_run_record).await? {
-        if let Some(record) = read_record(repo, run).await? {
-            open.push((run, record));
+/// Splits `runs` into the open ones, with their records, and the finished ones.
+pub(crate) async fn open_or_over(
+    repo: &Repository,
+    runs: Vec<u64>,
+) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>)> {
+    let (mut open, mut over) = (Vec::new(), Vec::new());
+    for run in runs {
+        match read_record(repo, run).await? {
+            Some(record) => open.push((run, record)),
+            None => over.push(run),
         }
     }
-    Ok(open)
+    Ok((open, over))
 }
 
 /// What a run added so far.
@@ -103,12 +95,12 @@ pub(crate) struct Run {
 
 impl Run {
     /// Opens a run for the next backup of `volume` and loads the deduplication table.
-    pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self, RepoError> {
+    pub(crate) async fn start(repo: &Repository, volume: &str) -> Result<Self> {
         let run = rng::nonzero_u64();
         let (bases, newest) = choose_bases(repo, volume).await?;
-        let open = open_runs(repo).await?;
-        let mut same: Vec<_> =
-            open.into_iter().filter(|(_, r)| r.target.volume == volume).collect();
+        let runs = repo.backend.list(RUNS, parse_run_record).await?;
+        let (mut same, _) = open_or_over(repo, runs).await?;
+        same.retain(|(_, record)| record.target.volume == volume);
         let generation = same.iter().map(|(_, r)| r.target.generation).fold(newest, u64::max) + 1;
         same.truncate(BACKUP_ADOPTED_MAX);
         let record = RunRecord {
@@ -139,13 +131,9 @@ impl Run {
         serde_json::to_vec(&record).expect("a record is text and numbers")
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<Address, u64>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Learns the blocks of the now protected bases, and returns the intact bases. Skips bases that
     /// were removed before they were protected, and the unreadable parts of damaged ones.
-    async fn learn_bases(&self) -> Result<Vec<Index>, RepoError> {
+    async fn learn_bases(&self) -> Result<Vec<Index>> {
         let mut whole = Vec::new();
         // Read the marks before the indexes: collection deletes them in the opposite order.
         let removed = self.repo.removed_keys().await?;
@@ -170,7 +158,7 @@ impl Run {
     }
 
     fn learn(&self, blocks: impl Iterator<Item = BlockRef>) {
-        let mut known = self.known();
+        let mut known = self.known.lock();
         for block in blocks.filter(|b| !b.is_zeros()) {
             if known.len() >= BACKUP_KNOWN_BLOCKS_MAX {
                 return;
@@ -180,7 +168,7 @@ impl Run {
     }
 
     /// Learns the blocks of an interrupted run, unless it has since published or been abandoned.
-    async fn learn_adopted(&self, run: u64, record: &RunRecord) -> Result<(), RepoError> {
+    async fn learn_adopted(&self, run: u64, record: &RunRecord) -> Result<()> {
         let backend = &self.repo.backend;
         if backend.exists(&record.target.key()).await? {
             return Ok(());
@@ -195,13 +183,11 @@ impl Run {
         self: &Arc<Self>,
         content: Bytes,
         throttle: &Throttle,
-    ) -> Result<BlockRef, RepoError> {
+    ) -> Result<BlockRef> {
         let this = self.clone();
         let packed = compress::on_a_core(move || this.pack(&content)).await;
-        let died = |e| {
-            RepoError::new(RepoErrorKind::Failure, "pack", "block", "a thread ended").because(e)
-        };
-        let (block, len, object) = match packed.map_err(died)? {
+        let packed = packed.map_err(|e| RepoError::thread("pack", "block", e))?;
+        let (block, len, object) = match packed {
             PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
             PackedBlock::Known(block, len) => {
                 // A dead run's blocks may be torn. Published blocks were flushed first.
@@ -210,7 +196,7 @@ impl Run {
                 if is_sound {
                     return Ok(block);
                 }
-                self.known().remove(&block.address);
+                self.known.lock().remove(&block.address);
                 return Err(RepoError::corrupt(&block.key(), TORN));
             }
             PackedBlock::New(block, len, object) => (block, len, object),
@@ -222,7 +208,7 @@ impl Run {
             self.added.stored_bytes.fetch_add(bytes, Relaxed);
             self.added.blocks.fetch_add(1, Relaxed);
         }
-        self.known().insert(block.address, block.run);
+        self.known.lock().insert(block.address, block.run);
         Ok(block)
     }
 
@@ -231,7 +217,7 @@ impl Run {
         self: &Arc<Self>,
         content: Bytes,
         throttle: &Throttle,
-    ) -> Result<BlockRef, RepoError> {
+    ) -> Result<BlockRef> {
         match self.store(content.clone(), throttle).await {
             Err(e) if e.why == TORN => self.store(content, throttle).await,
             done => done,
@@ -242,7 +228,7 @@ impl Run {
         self: &Arc<Self>,
         blocks: &[BlockRef],
         throttle: &Throttle,
-    ) -> Result<BlockRef, RepoError> {
+    ) -> Result<BlockRef> {
         if blocks.iter().all(BlockRef::is_zeros) {
             return Ok(BlockRef::ZEROS);
         }
@@ -254,7 +240,7 @@ impl Run {
             return PackedBlock::Zeros;
         }
         let address = self.repo.sealer.address(&[content]);
-        if let Some(run) = self.known().get(&address) {
+        if let Some(run) = self.known.lock().get(&address) {
             return PackedBlock::Known(BlockRef { run: *run, address }, content.len());
         }
         let block = BlockRef { run: self.record.target.run, address };
@@ -262,9 +248,9 @@ impl Run {
     }
 
     /// Writes a heartbeat to the run's record if one is due.
-    pub(crate) async fn refresh(&self) -> Result<(), RepoError> {
+    pub(crate) async fn refresh(&self) -> Result<()> {
         {
-            let mut refreshed = self.refreshed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut refreshed = self.refreshed.lock();
             if clock::now().duration_since(*refreshed) < BACKUP_RUN_REFRESH {
                 return Ok(());
             }
@@ -274,7 +260,7 @@ impl Run {
     }
 
     /// Publishes the index, and ends the run.
-    pub(crate) async fn publish(&self, index: &Index) -> Result<(), RepoError> {
+    pub(crate) async fn publish(&self, index: &Index) -> Result<()> {
         let (backend, target) = (&self.repo.backend, &self.record.target);
         backend.settle().await?;
         let object = seal_index(&self.repo.sealer, &target.key(), Some(index));
@@ -286,8 +272,7 @@ impl Run {
             return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
         }
         backend.settle().await?;
-        backend.delete(&run_record(target.run)).await?;
-        Ok(())
+        backend.delete(&run_record(target.run)).await
     }
 }
 
@@ -308,16 +293,11 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
 
 /// Returns the volume's newest backups followed by the newest of each other volume, and the
 /// volume's highest generation, counting removed backups.
-async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64), RepoError> {
-    let removed = repo.backend.list(REMOVED, |key| IndexKey::parse(REMOVED, key)).await?;
-    let mut keys = repo.backend.list(INDEXES, |key| IndexKey::parse(INDEXES, key)).await?;
-    let newest = keys
-        .iter()
-        .chain(&removed)
-        .filter(|k| k.volume == volume)
-        .map(|k| k.generation)
-        .max()
-        .unwrap_or(0);
+async fn choose_bases(repo: &Repository, volume: &str) -> Result<(Vec<IndexKey>, u64)> {
+    let removed = repo.removed_keys().await?;
+    let mut keys = repo.all_keys().await?;
+    let of_volume = keys.iter().chain(&removed).filter(|k| k.volume == volume);
+    let newest = of_volume.map(|k| k.generation).max().unwrap_or(0);
     keys.retain(|key| !removed.contains(key));
     keys.sort_by_key(|key| std::cmp::Reverse(key.generation));
     let (mut own, others): (Vec<_>, Vec<_>) = keys.into_iter().partition(|k| k.volume == volume);

@@ -1,6 +1,6 @@
 //! A repository in a bucket of any S3-compatible server that honours `If-None-Match: *`.
 //!
-//! Invariants: every request has bounded time and attempts (`patience.rs`). An object is created by
+//! Invariants: every request has bounded time and attempts ([`Patience`]). An object is created by
 //! one conditional put, never a multipart upload. Reads stop at the caller's size limit. A 404 may
 //! refer to the bucket, so an object is missing only if the server says `NoSuchKey` or a listing
 //! omits it. Only probes are written or deleted until the server has passed the create-if-absent
@@ -9,9 +9,8 @@
 //!
 //! Credentials come from the named profile, else the environment, else the default profile.
 
-use crate::error::{RepoError, RepoErrorKind};
+use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::layout::{PROBES, parse_probe, probe_key};
-use crate::patience::Patience;
 use aws_sdk_s3::Client;
 use aws_sdk_s3::config::http::HttpResponse;
 use aws_sdk_s3::config::retry::RetryConfig;
@@ -27,12 +26,16 @@ use aws_sdk_s3::primitives::ByteStream;
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{Provider, TlsContext, TrustStore};
 use bytes::Bytes;
-use ogee_common::limits::{S3_ATTEMPT_TIMEOUT, S3_PROBE_KEPT};
+use ogee_common::limits::{
+    S3_ATTEMPT_TIMEOUT, S3_ATTEMPTS, S3_CALL_TIMEOUT, S3_FIRST_ATTEMPTS, S3_PROBE_KEPT,
+    S3_RETRY_MAX, S3_RETRY_MIN,
+};
 use ogee_common::{clock, rng};
 use std::env;
 use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 
@@ -77,7 +80,7 @@ const REFUSES: &str = "the S3 server does not know the header If-None-Match of a
     Use a newer server, another one or a folder; what is there can be copied to it";
 
 impl S3Backend {
-    pub(crate) fn new(options: &S3Options) -> Result<Self, RepoError> {
+    pub(crate) fn new(options: &S3Options) -> Result<Self> {
         let region = options.region.clone().or_else(|| variable("AWS_REGION"));
         let timeouts = TimeoutConfig::builder()
             .connect_timeout(S3_ATTEMPT_TIMEOUT / 3)
@@ -110,7 +113,7 @@ impl S3Backend {
         format!("s3://{}/{}", self.bucket, self.prefix.trim_end_matches('/'))
     }
 
-    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool, RepoError> {
+    pub(crate) async fn create(&self, key: &str, object: Vec<u8>) -> Result<bool> {
         self.sound().await?;
         let body = Bytes::from(object);
         let attempt = || async {
@@ -132,13 +135,13 @@ impl S3Backend {
         page.is_ok_and(|page| page.contents().iter().any(|o| o.key() == Some(&name)))
     }
 
-    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<(), RepoError> {
+    pub(crate) async fn replace(&self, key: &str, object: Vec<u8>) -> Result<()> {
         self.sound().await?;
         self.put(key, object, false).await.map(drop)
     }
 
     /// Returns `false` if `if_absent` is set and the object exists.
-    async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool, RepoError> {
+    async fn put(&self, key: &str, object: Vec<u8>, if_absent: bool) -> Result<bool> {
         let body = Bytes::from(object);
         let attempt = || async {
             self.put_once(key, body.clone(), if_absent).await.map_err(|e| failed("write", key, *e))
@@ -163,13 +166,13 @@ impl S3Backend {
 
     /// Checks that the server supports create-if-absent. Each writing process probes once, because
     /// a repository can move to another server.
-    pub(crate) async fn sound(&self) -> Result<(), RepoError> {
+    pub(crate) async fn sound(&self) -> Result<()> {
         self.is_sound.get_or_try_init(|| Box::pin(self.probe())).await.map(drop)
     }
 
     /// Creates the same object twice. The server must refuse the second put and keep the first. If
     /// this process dies, a later [`S3Backend::sweep`] deletes the object.
-    async fn probe(&self) -> Result<(), RepoError> {
+    async fn probe(&self) -> Result<()> {
         let key = probe_key(clock::unix_ms(), rng::nonzero_u64());
         let unfit = |why| RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.place(), why);
         if let Err(error) = self.put(&key, b"first".to_vec(), true).await {
@@ -196,7 +199,7 @@ impl S3Backend {
 
     /// Deletes probes of dead processes. Keeps recent probes regardless of `age`: deleting one that
     /// is in use would make the server appear to replace objects.
-    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64, RepoError> {
+    pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
         let age = u64::try_from(age.max(S3_PROBE_KEPT).as_millis()).unwrap_or(u64::MAX);
         let written = |key: &str| parse_probe(key).map(|unix_ms| (key.to_owned(), unix_ms));
         let mut swept = 0;
@@ -209,11 +212,11 @@ impl S3Backend {
         Ok(swept)
     }
 
-    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         self.patience.call("read", key, || self.get_once(key, max)).await
     }
 
-    async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>, RepoError> {
+    async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
         let mut body = match get.send().await {
             Ok(answer) => answer.body,
@@ -247,7 +250,7 @@ impl S3Backend {
     }
 
     /// Uses a listing, because HEAD cannot tell a missing bucket from a missing object.
-    pub(crate) async fn exists(&self, key: &str) -> Result<bool, RepoError> {
+    pub(crate) async fn exists(&self, key: &str) -> Result<bool> {
         let found = self.list(key, |found| (found == key).then_some(())).await?;
         Ok(!found.is_empty())
     }
@@ -256,7 +259,7 @@ impl S3Backend {
         &self,
         prefix: &str,
         keep: impl Fn(&str) -> Option<T>,
-    ) -> Result<Vec<T>, RepoError> {
+    ) -> Result<Vec<T>> {
         let mut found = Vec::new();
         let mut token = None;
         loop {
@@ -278,11 +281,7 @@ impl S3Backend {
 
     /// Fetches one page of a listing and checks that it is complete. The library accepts a response
     /// that was cut off, and garbage collection would treat the remaining objects as deleted.
-    async fn page(
-        &self,
-        prefix: &str,
-        token: Option<String>,
-    ) -> Result<ListObjectsV2Output, RepoError> {
+    async fn page(&self, prefix: &str, token: Option<String>) -> Result<ListObjectsV2Output> {
         let list = self.client.list_objects_v2().bucket(&self.bucket).prefix(self.name(prefix));
         let page = list.set_continuation_token(token).send().await.map_err(|e| {
             let mut error = failed("list", prefix, e);
@@ -304,12 +303,12 @@ impl S3Backend {
         Err(RepoError::new(RepoErrorKind::Unavailable, "list", prefix, why))
     }
 
-    pub(crate) async fn delete(&self, key: &str) -> Result<(), RepoError> {
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         self.sound().await?;
         self.remove(key).await
     }
 
-    async fn remove(&self, key: &str) -> Result<(), RepoError> {
+    async fn remove(&self, key: &str) -> Result<()> {
         let attempt = || async {
             let delete = self.client.delete_object().bucket(&self.bucket).key(self.name(key));
             match delete.send().await {
@@ -378,7 +377,7 @@ where
     RepoError::new(kind, verb, key, why).because(error)
 }
 
-fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient, RepoError> {
+fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClient> {
     let tls =
         aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring));
     let Some(path) = &options.ca else { return Ok(tls.build_https()) };
@@ -399,7 +398,7 @@ fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|v| !v.is_empty())
 }
 
-fn credentials(options: &S3Options) -> Result<Credentials, RepoError> {
+fn credentials(options: &S3Options) -> Result<Credentials> {
     let explicit = options.profile.is_some() || options.credentials.is_some();
     if let (false, Some(id), Some(secret)) =
         (explicit, variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY"))
@@ -439,9 +438,76 @@ fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
     Some(Credentials::new(id?, secret?, token, None, "file"))
 }
 
+/// Retries for one server, with a separate budget for each call. Clones share their state.
+///
+/// The S3 library's retries share one budget per process. A burst of errors drains it, and then
+/// calls fail at once that would have succeeded a second later. This loop replaces those retries.
+///
+/// Invariants: each call has bounded attempts and time, independent of other calls. Backoff is
+/// exponential, with jitter. Permanent errors are not retried. Retries outlast an outage of 30 s if
+/// the server has answered before, and take only a few seconds if it never has.
+#[derive(Debug, Clone, Default)]
+struct Patience {
+    has_answered: Arc<AtomicBool>,
+}
+
+impl Patience {
+    /// Retries `attempt` while it fails with [`RepoErrorKind::Unavailable`], within the budget.
+    /// `verb` and `key` are for error messages. Fails with the last attempt's error, or
+    /// [`RepoErrorKind::Unavailable`] on timeout.
+    async fn call<T, F: Future<Output = Result<T>>>(
+        &self,
+        verb: &'static str,
+        key: &str,
+        attempt: impl Fn() -> F,
+    ) -> Result<T> {
+        let until = clock::now() + S3_CALL_TIMEOUT;
+        let mut attempts = 0;
+        let mut before = None;
+        loop {
+            // Boxed because the future is large and many calls run concurrently.
+            let error = match tokio::time::timeout_at(until, Box::pin(attempt())).await {
+                Ok(Err(error)) if error.kind == RepoErrorKind::Unavailable => error,
+                Ok(done) => {
+                    self.has_answered.store(true, Relaxed);
+                    return done;
+                }
+                Err(_) => {
+                    let why = "the server takes too long, after all retries";
+                    let error = RepoError::new(RepoErrorKind::Unavailable, verb, key, why);
+                    return Err(match before {
+                        Some(before) => error.because(before),
+                        None => error,
+                    });
+                }
+            };
+            attempts += 1;
+            let most =
+                if self.has_answered.load(Relaxed) { S3_ATTEMPTS } else { S3_FIRST_ATTEMPTS };
+            let pause = rng::jitter(pause(attempts));
+            if attempts >= most || clock::now() + pause >= until {
+                return Err(error);
+            }
+            if attempts == S3_FIRST_ATTEMPTS {
+                let why: &dyn std::error::Error = &error;
+                tracing::warn!(target: "controlpath", error = why, "the storage of backups does not answer as it should; it is asked again");
+            }
+            before = Some(error);
+            tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+/// The maximum backoff after `attempts` attempts. Jitter shortens it by up to half.
+fn pause(attempts: u32) -> Duration {
+    let doubled = 1u32.checked_shl(attempts.saturating_sub(1)).unwrap_or(u32::MAX);
+    S3_RETRY_MIN.saturating_mul(doubled).min(S3_RETRY_MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::cell::Cell;
 
     #[test]
     fn a_profile_is_found_among_others() {
@@ -452,5 +518,66 @@ mod tests {
             ("a", "b=c", None)
         );
         assert!(profile_keys(text, "other").is_none() && profile_keys(text, "none").is_none());
+    }
+
+    fn refused() -> RepoError {
+        RepoError::new(RepoErrorKind::Unavailable, "read", "x", "it is overloaded")
+    }
+
+    /// Calls a server that fails for `storm`. Returns success, attempt count and elapsed time.
+    async fn in_storm(patience: &Patience, storm: Duration) -> (bool, u32, Duration) {
+        let (start, attempts) = (clock::now(), Cell::new(0));
+        let attempt = || async {
+            attempts.set(attempts.get() + 1);
+            if start.elapsed() < storm { Err(refused()) } else { Ok(()) }
+        };
+        let done = patience.call("read", "x", attempt).await;
+        (done.is_ok(), attempts.get(), start.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_storm_is_waited_out_by_each_call_and_a_server_that_never_answered_is_not() {
+        let patience = Patience::default();
+        let (is_done, attempts, took) = in_storm(&patience, Duration::from_secs(30)).await;
+        assert!(
+            !is_done && attempts == S3_FIRST_ATTEMPTS && took < Duration::from_secs(4),
+            "{attempts} attempts in {took:?}"
+        );
+        assert!(in_storm(&patience, Duration::ZERO).await.0, "it answers");
+        // Enough calls to drain any shared budget.
+        for _ in 0..200 {
+            let (is_done, _, took) = in_storm(&patience, Duration::from_secs(35)).await;
+            assert!(is_done && took <= Duration::from_secs(35) + S3_RETRY_MAX, "{took:?}");
+        }
+        let (is_done, attempts, took) = in_storm(&patience, Duration::from_secs(3600)).await;
+        assert!(
+            !is_done && attempts == S3_ATTEMPTS && took < S3_CALL_TIMEOUT,
+            "{attempts} attempts in {took:?}"
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_cannot_pass_is_not_repeated_and_what_hangs_ends() {
+        let (patience, attempts) = (Patience::default(), Cell::new(0));
+        let denied = || async {
+            attempts.set(attempts.get() + 1);
+            Err::<(), _>(RepoError::new(RepoErrorKind::Denied, "read", "x", "no"))
+        };
+        assert_eq!(
+            patience.call("read", "x", denied).await.expect_err("refused").kind,
+            RepoErrorKind::Denied
+        );
+        assert_eq!(attempts.get(), 1);
+        let start = clock::now();
+        let error = patience
+            .call("read", "x", std::future::pending::<Result<(), RepoError>>)
+            .await
+            .expect_err("it hangs");
+        assert!(
+            error.kind == RepoErrorKind::Unavailable
+                && start.elapsed() < S3_CALL_TIMEOUT + S3_RETRY_MIN,
+            "{:?}",
+            start.elapsed()
+        );
     }
 }

@@ -9,7 +9,7 @@
 //! The next run still adopts the earlier run's blocks: it buries that run only after its own record
 //! protects them.
 
-use crate::error::{RepoError, TransferError};
+use crate::error::{Result, TransferError};
 use crate::index::{Index, IndexKey, seal_index};
 use crate::layout::{INDEXES, run_record};
 use crate::repository::Repository;
@@ -64,7 +64,7 @@ impl RunGuard for Unguarded {
 }
 
 /// Returns the index that one of `runs` published, if any.
-pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, RepoError> {
+pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
     for RunName(key) in runs {
         if let Some(index) = repo.index(key).await? {
             return Ok(Some(index));
@@ -73,11 +73,9 @@ pub async fn published(repo: &Repository, runs: &[RunName]) -> Result<Option<Ind
     Ok(None)
 }
 
-/// Stops all of `runs` from publishing. If one has already published, returns its index.
-///
-/// # Errors
-/// If the repository fails, only some runs may be buried.
-pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, RepoError> {
+/// Stops all of `runs` from publishing. If one has already published, returns its index. If the
+/// repository fails, only some runs may be buried.
+pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> {
     let mut found = None;
     for RunName(key) in runs {
         let name = key.key();
@@ -92,7 +90,7 @@ pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>, 
 
 /// Deletes the records of `runs`, so that collection need not wait for them to time out. Call
 /// [`bury`] first: the tombstone keeps other runs from adopting blocks that are now unprotected.
-pub async fn forget(repo: &Repository, runs: &[RunName]) -> Result<(), RepoError> {
+pub async fn forget(repo: &Repository, runs: &[RunName]) -> Result<()> {
     for RunName(key) in runs {
         repo.backend.delete(&run_record(key.run)).await?;
     }

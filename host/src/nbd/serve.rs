@@ -5,36 +5,38 @@
 //! immediately, still without losing acknowledged writes. Invariant: every opened volume is
 //! detached again, even if a later step fails.
 
-use super::figures::ServedFigures;
 use super::file_device::FileDevice;
-use super::tls::{self, Schemes, TlsOptions};
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::logging;
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
-use crate::volume_metrics::{OpenVolumes, serve_figures};
+use crate::volume_metrics::{self, serve_figures};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_metrics::MetricsServer;
-use ogee_nbd::{Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdTls, ServeError};
+use ogee_metrics::{Figures, MetricsServer, Page};
+use ogee_nbd::{
+    CommandFigures, CommandKind, Export, ListenError, ListenOn, NbdConfig, NbdListening, NbdStats,
+    NbdTls, ServeError, Stage, TlsMode,
+};
 use ogee_proto::mds::{ListSnapshotsRequest, Snapshot};
+use ogee_proto::net::{ClientProof, ServerTls};
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// What the daemon needs from the program that runs it.
 pub trait NbdLauncher {
     /// Connects to the cluster as this client.
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError>;
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster>;
 
     /// Reports that the exports are served. An error stops the daemon.
-    fn ready(&self, ready: &NbdReadyView) -> Result<(), CliError>;
+    fn ready(&self, ready: &NbdReadyView) -> Result<()>;
 }
 
 /// Options of `ogee nbd serve`.
@@ -85,7 +87,7 @@ impl NbdServeConfig {
 
     /// Claims the UNIX socket. If this process is killed, a successor with the same socket and
     /// volumes attaches immediately as the same client.
-    fn claim(&self) -> Result<Option<Claim>, CliError> {
+    fn claim(&self) -> Result<Option<Claim>> {
         self.socket.as_ref().map(|socket| Claim::take(socket, &self.names().join(" "))).transpose()
     }
 
@@ -145,12 +147,12 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
 }
 
 /// Serves until a signal, and detaches the volumes.
-pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<(), CliError> {
+pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
     let doing = format!("serve {} over NBD", config.subject());
     serve(launcher, config).await.map_err(|e| e.within(doing))
 }
 
-async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<(), CliError> {
+async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let tls = config.tls.as_ref().map(TlsOptions::load).transpose()?;
     if let Some(path) = &config.file {
@@ -183,26 +185,21 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
 struct NbdListeners {
     listening: NbdListening,
     metrics: Option<MetricsServer>,
-    /// The volumes reported at `/metrics`.
-    volumes: OpenVolumes,
+    figures: Arc<ServedFigures>,
 }
 
 impl NbdListeners {
-    fn open(
-        config: &NbdServeConfig,
-        names: &[&str],
-        tls: Option<NbdTls>,
-    ) -> Result<Self, CliError> {
+    fn open(config: &NbdServeConfig, names: &[&str], tls: Option<NbdTls>) -> Result<Self> {
         let mut server = NbdConfig::new(config.places());
         server.connections_max = config.connections;
         server.threads = config.threads.unwrap_or(server.threads);
         server.tls = tls;
         let listening = NbdListening::open(names, server).map_err(serve_failed)?;
-        let volumes = OpenVolumes::default();
         let figures =
-            || Arc::new(ServedFigures { stats: listening.stats(), volumes: volumes.clone() });
-        let metrics = config.metrics.map(|addr| serve_figures(addr, figures())).transpose()?;
-        Ok(Self { listening, metrics, volumes })
+            Arc::new(ServedFigures { stats: listening.stats(), volumes: OnceLock::new() });
+        let metrics =
+            config.metrics.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+        Ok(Self { listening, metrics, figures })
     }
 }
 
@@ -223,7 +220,7 @@ async fn open_all(
     tls: Option<NbdTls>,
     claim: Option<&mut Claim>,
     volumes: &mut Vec<Volume>,
-) -> Result<(NbdListeners, Vec<Export<Volume>>), CliError> {
+) -> Result<(NbdListeners, Vec<Export<Volume>>)> {
     let names = config.names();
     let place =
         NbdListeners::open(config, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
@@ -239,7 +236,7 @@ async fn open_all(
     }
     let mut opened = attach_all(&cluster, config, &looked, volumes).await?;
     opened.sort_by_key(|(index, _)| *index);
-    place.volumes.are(opened.iter().map(|(_, volume)| volume.clone()).collect());
+    place.figures.volumes.get_or_init(|| opened.iter().map(|(_, volume)| volume.clone()).collect());
     let export = |(index, volume): (usize, Volume)| Export {
         name: names[index].clone(),
         description: format!("Ogee {} {}", names[index], volume.info().serial),
@@ -257,7 +254,7 @@ async fn attach_all(
     config: &NbdServeConfig,
     looked: &[CheckedVolume<'_>],
     volumes: &mut Vec<Volume>,
-) -> Result<Vec<(usize, Volume)>, CliError> {
+) -> Result<Vec<(usize, Volume)>> {
     let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
     let (mut opened, mut in_use) = (vec![], vec![]);
     let mut free_first: Vec<_> = looked.iter().enumerate().collect();
@@ -301,7 +298,7 @@ async fn look<'a>(
     config: &NbdServeConfig,
     name: &'a VolumeRef,
     before: Option<VolumeId>,
-) -> Result<CheckedVolume<'a>, CliError> {
+) -> Result<CheckedVolume<'a>> {
     let found = match config.number {
         Some(number) => look_up_known(cluster, name, VolumeId(number)).await?,
         None => look_up_served(cluster, name, before).await?,
@@ -325,7 +322,7 @@ async fn look<'a>(
 }
 
 /// Closes all volumes, even after a failure, and returns the first error.
-async fn close_all(volumes: &[Volume]) -> Result<(), CliError> {
+async fn close_all(volumes: &[Volume]) -> Result<()> {
     let mut result = Ok(());
     for volume in volumes {
         result = result.and(close_volume(volume).await);
@@ -346,7 +343,7 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment
     moments.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 
-fn file_export(path: &Path) -> Result<Export<FileDevice>, CliError> {
+fn file_export(path: &Path) -> Result<Export<FileDevice>> {
     let device = FileDevice::open(path).map_err(|e| CliError::file("open", path, e))?;
     let (name, description) = ("file".to_owned(), "A file, for measurements".to_owned());
     Ok(Export { name, description, device, changed_since: vec![] })
@@ -359,15 +356,15 @@ async fn serve_open<D: BlockDevice>(
     exports: Vec<Export<D>>,
     place: NbdListeners,
     signals: &mut StopSignals,
-) -> Result<(), CliError> {
-    let NbdListeners { listening, metrics, volumes } = place;
+) -> Result<()> {
+    let NbdListeners { listening, metrics, figures } = place;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
-    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, volumes.get()))?;
+    launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, figures.volumes()))?;
     drop(exports);
     // Switch to daemon logging only now, so that a startup error is a single line.
     logging::start_for_daemon();
-    tls::warn_of_open_addresses(config.tls.as_ref(), &server.tcp_addrs());
+    warn_of_open_addresses(config.tls.as_ref(), &server.tcp_addrs());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let running = server.run(async {
         // A dropped sender also stops the server.
@@ -399,7 +396,7 @@ fn ready_view<D: BlockDevice>(
     let socket = config.socket.as_ref().map(absolute);
     let export = |(index, export): (usize, &Export<D>)| {
         let (name, info) = (export.name.clone(), export.device.info());
-        let uris = uris(&name, tls::schemes(config.tls.as_ref()), socket.as_deref(), listen);
+        let uris = uris(&name, schemes(config.tls.as_ref()), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let volume_id = volumes.get(index).map(|volume| volume.attach_info().volume.0);
         let (size_bytes, read_only) = (info.size_bytes, info.read_only);
@@ -434,6 +431,111 @@ fn serve_failed(error: ServeError) -> CliError {
     let is_nowhere = matches!(error, ServeError::Listen(ListenError::NothingInherited));
     let error = CliError::caused(kind, "NBD server", error);
     if is_nowhere { error.followed_by(advice) } else { error }
+}
+
+/// The metrics of `ogee nbd serve`: connections, requests and volume statistics.
+///
+/// Invariant: a scrape only reads counters and never touches the IO path. The NBD counters have no
+/// export or client labels.
+#[derive(Debug)]
+struct ServedFigures {
+    stats: NbdStats,
+    /// Set after the metrics address is bound. Binding comes first, so that a daemon never steals a
+    /// volume and then exits because the address is in use.
+    volumes: OnceLock<Vec<Volume>>,
+}
+
+impl ServedFigures {
+    fn volumes(&self) -> &[Volume] {
+        self.volumes.get().map_or(&[], Vec::as_slice)
+    }
+}
+
+impl Figures for ServedFigures {
+    fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
+        let now = self.stats.now();
+        page.counter("nbd_connections", "Connections that were taken", now.connections)?;
+        let open = "Connections that have not ended";
+        page.gauge("nbd_connections_open", open, now.connections_open)?;
+        let refused = "Connections closed at once, because all were in use";
+        page.counter("nbd_connections_refused", refused, now.connections_refused)?;
+        page.counter("nbd_tls_connections", "Connections on which TLS began", now.tls_connections)?;
+        let failed = Stage::ALL.iter().map(|stage| (stage.name(), now.failed(*stage)));
+        let ended = "Connections that ended in an error";
+        page.counters("nbd_connections_failed", ended, "stage", failed)?;
+        let of = |value: fn(&CommandFigures) -> u64| {
+            CommandKind::ALL.iter().map(move |kind| (kind.name(), value(&now.of(*kind))))
+        };
+        let requests = "Requests that ended, well or not";
+        page.counters("nbd_requests", requests, "command", of(|c| c.requests))?;
+        let errors = "Requests answered with an error";
+        page.counters("nbd_request_errors", errors, "command", of(|c| c.errors))?;
+        let bytes = "Bytes of the ranges of requests that ended well";
+        page.counters("nbd_request_bytes", bytes, "command", of(|c| c.bytes))?;
+        let time =
+            "Time from when requests were taken to when their replies could be sent, added up";
+        page.counters("nbd_request_microseconds", time, "command", of(|c| c.microseconds))?;
+        page.gauge("nbd_requests_in_flight", "Requests that have not ended", now.in_flight)?;
+        volume_metrics::fill(self.volumes(), page)
+    }
+}
+
+/// TLS options of `ogee nbd serve`.
+///
+/// These are server certificates (`ogee tls daemon`), separate from the client certificates for the
+/// cluster (`--tls-dir`). With them, every client must by default use TLS and present a
+/// certificate. Without them traffic is unencrypted, and the log warns if other hosts can connect.
+#[derive(Debug, Clone)]
+pub struct TlsOptions {
+    /// The folder with ca.pem, cert.pem and key.pem.
+    pub dir: PathBuf,
+    /// Which clients must use TLS.
+    pub mode: TlsMode,
+    /// Whether clients without a certificate are accepted.
+    pub anonymous: bool,
+}
+
+/// URI schemes of an export.
+#[derive(Debug, Clone, Copy)]
+struct Schemes {
+    /// On the UNIX socket.
+    unix: &'static str,
+    /// On TCP.
+    tcp: &'static str,
+}
+
+impl TlsOptions {
+    /// Loads and validates the certificates.
+    fn load(&self) -> Result<NbdTls> {
+        let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
+        let certificates = ServerTls::load(&self.dir, proof).map_err(|e| {
+            CliError::caused(ErrorKind::Usage, "set TLS up", e)
+                .with_advice("ogee tls daemon makes a certificate")
+        })?;
+        Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
+    }
+}
+
+/// The URI schemes that clients must use.
+fn schemes(tls: Option<&TlsOptions>) -> Schemes {
+    match tls.map(|tls| tls.mode) {
+        Some(TlsMode::Required) => Schemes { unix: "nbds+unix", tcp: "nbds" },
+        Some(TlsMode::RequiredOnTcp) => Schemes { unix: "nbd+unix", tcp: "nbds" },
+        Some(TlsMode::Allowed) | None => Schemes { unix: "nbd+unix", tcp: "nbd" },
+    }
+}
+
+/// Logs a warning for each address that gives other hosts unauthenticated access.
+fn warn_of_open_addresses(tls: Option<&TlsOptions>, listen: &[SocketAddr]) {
+    let what = match tls {
+        None => "there is no TLS",
+        Some(TlsOptions { mode: TlsMode::Allowed, .. }) => "TLS is not required",
+        Some(TlsOptions { anonymous: true, .. }) => "no certificate is asked for",
+        Some(_) => return,
+    };
+    for addr in listen.iter().filter(|addr| !addr.ip().to_canonical().is_loopback()) {
+        tracing::warn!(target: "controlpath", %addr, "whoever reaches this address can read and write: {what}");
+    }
 }
 
 #[cfg(test)]

@@ -16,7 +16,6 @@
 //! and the state file; a volume is stolen only on the first attempt, and only on request; a
 //! reattach follows the rules in `known.rs`; waiters learn that the task ended, even if it panics.
 
-use super::book::lock;
 use super::daemon::{DaemonContext, DaemonMode};
 use super::guests::Guest;
 use super::known::{AttachHistory, LaterWriter};
@@ -24,7 +23,7 @@ use super::protocol::{ControlRefusal, Figures, KindFigures, Listed, Phase};
 use super::running::{Disk, ServedVolume, ServerThread, reserve};
 use super::spec::Spec;
 use super::state::SavedAttachment;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
 use crate::shell_words;
 use crate::volume_metrics::KINDS;
@@ -35,8 +34,9 @@ use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::mds;
 use ogee_vhost_blk::{Identity, ServeEnd, VhostBlkStats};
+use parking_lot::Mutex;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::{oneshot, watch};
 
 /// Why an attachment starts.
@@ -85,7 +85,7 @@ enum AttachmentView {
 /// One attached volume.
 pub(super) struct Attachment {
     /// The volume name in here may be stale; see [`Attachment::name`].
-    spec: Spec,
+    pub(super) spec: Spec,
     /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
     known: Mutex<Option<AttachHistory>>,
@@ -101,13 +101,11 @@ struct EndGuard<'a>(&'a Attachment);
 
 impl Drop for EndGuard<'_> {
     fn drop(&mut self) {
-        let why = "its keeper panicked; see the daemon's log";
-        let panicked = || AttachmentEnd::Failed(ControlRefusal::new(ErrorKind::Failure, why));
-        self.0.ended.send_if_modified(|ended| {
-            let was_told = ended.is_some();
-            ended.get_or_insert_with(panicked);
-            !was_told
-        });
+        if self.0.ended.borrow().is_none() {
+            let why = "its keeper panicked; see the daemon's log";
+            let refusal = ControlRefusal::new(ErrorKind::Failure, why);
+            self.0.ended.send_replace(Some(AttachmentEnd::Failed(refusal)));
+        }
     }
 }
 
@@ -127,18 +125,14 @@ impl Attachment {
 
     /// The name of the volume or snapshot at the last MDS lookup.
     pub(super) fn name(&self) -> VolumeRef {
-        lock(&self.name).clone()
+        self.name.lock().clone()
     }
 
     /// Updates the name with the path that the MDS reported.
     pub(super) fn is_called(&self, path: &str) {
         if let Ok(path) = VolumePath::parse(path) {
-            lock(&self.name).path = path;
+            self.name.lock().path = path;
         }
-    }
-
-    pub(super) fn spec(&self) -> &Spec {
-        &self.spec
     }
 
     /// Returns this attachment's entry for the state file.
@@ -151,31 +145,31 @@ impl Attachment {
     }
 
     pub(super) fn known(&self) -> Option<AttachHistory> {
-        *lock(&self.known)
+        *self.known.lock()
     }
 
     pub(super) fn guest(&self) -> Option<Guest> {
-        lock(&self.guest).0.clone()
+        self.guest.lock().0.clone()
     }
 
     /// When the current VM became the owner.
     pub(super) fn guest_since(&self) -> Instant {
-        lock(&self.guest).1
+        self.guest.lock().1
     }
 
     /// Makes `guest` the owner.
     pub(super) fn is_for(&self, guest: Guest) {
-        *lock(&self.guest) = (Some(guest), clock::now());
+        *self.guest.lock() = (Some(guest), clock::now());
     }
 
     /// Whether the socket is served but no front end is connected.
     pub(super) fn is_idle(&self) -> bool {
-        matches!(&*self.view(), AttachmentView::Serving { stats, .. } if !stats.is_connected())
+        matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. } if !stats.is_connected())
     }
 
     /// Updates the attach history in memory only.
     pub(super) fn learn(&self, known: AttachHistory) {
-        *lock(&self.known) = Some(known);
+        *self.known.lock() = Some(known);
     }
 
     /// Whether this is known to be a writable attachment of `volume_id`.
@@ -196,12 +190,12 @@ impl Attachment {
 
     /// Whether a front end is connected.
     pub(super) fn is_connected(&self) -> bool {
-        matches!(&*self.view(), AttachmentView::Serving { stats, .. } if stats.is_connected())
+        matches!(&*self.view.lock(), AttachmentView::Serving { stats, .. } if stats.is_connected())
     }
 
     /// Whether a front end is connected, or `None` if none has connected yet.
     pub(super) fn guest_is_there(&self) -> Option<bool> {
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Serving { stats, .. } => {
                 (stats.connections() > 0).then(|| stats.is_connected())
             }
@@ -212,7 +206,7 @@ impl Attachment {
 
     /// The volume, while it is attached and served.
     pub(super) fn volume(&self) -> Option<Volume> {
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Serving { disk, .. } => disk.volume(),
             _ => None,
         }
@@ -223,7 +217,7 @@ impl Attachment {
         self: Arc<Self>,
         site: Arc<DaemonContext>,
         begin: StartReason,
-        first: oneshot::Sender<Result<(), CliError>>,
+        first: oneshot::Sender<Result<()>>,
     ) {
         let tell = EndGuard(&self);
         let ended = self.live(&site, begin, first).await;
@@ -235,7 +229,7 @@ impl Attachment {
         &self,
         site: &DaemonContext,
         mut begin: StartReason,
-        first: oneshot::Sender<Result<(), CliError>>,
+        first: oneshot::Sender<Result<()>>,
     ) -> AttachmentEnd {
         let (mut end, mut first) = (self.end.subscribe(), Some(first));
         let mut tell = |outcome| {
@@ -256,7 +250,7 @@ impl Attachment {
                 Ok(running) => {
                     let (disk, stats) = (running.disk.clone(), Arc::clone(&running.server.stats));
                     let since_unix_ms = clock::unix_ms();
-                    self.show(AttachmentView::Serving { disk, stats, since_unix_ms });
+                    *self.view.lock() = AttachmentView::Serving { disk, stats, since_unix_ms };
                     tell(Ok(()));
                     match self.serve(site, running, &mut end).await {
                         Ok(ended) => return ended,
@@ -282,11 +276,7 @@ impl Attachment {
 
     /// Attaches the volume and starts serving it. All checks come first, because the attach may
     /// take the volume from another client.
-    async fn start(
-        &self,
-        site: &DaemonContext,
-        begin: StartReason,
-    ) -> Result<ServedVolume, CliError> {
+    async fn start(&self, site: &DaemonContext, begin: StartReason) -> Result<ServedVolume> {
         let asked = match begin {
             StartReason::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
             StartReason::Kept => None,
@@ -327,7 +317,7 @@ impl Attachment {
     }
 
     /// Looks up the volume by id, or by name if an older daemon's state file has no id.
-    async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume), CliError> {
+    async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
         let (known, name) = (self.known(), self.name());
         let found = match known {
             Some(known) => look_up_known(&site.cluster, &name, known.volume_id)
@@ -343,11 +333,7 @@ impl Attachment {
     }
 
     /// Prepares the volume for an incoming migration.
-    async fn expect(
-        &self,
-        site: &DaemonContext,
-        volume_id: VolumeId,
-    ) -> Result<IncomingVolume, CliError> {
+    async fn expect(&self, site: &DaemonContext, volume_id: VolumeId) -> Result<IncomingVolume> {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
@@ -365,7 +351,7 @@ impl Attachment {
         asked: Option<OpenMode>,
         known: AttachHistory,
         found: &mds::Volume,
-    ) -> Result<Volume, CliError> {
+    ) -> Result<Volume> {
         let name = self.name();
         let open = |mode| open_same(&site.cluster, &name, mode, known.volume_id);
         if self.spec.read_only {
@@ -457,7 +443,7 @@ impl Attachment {
             _ = end.wait_for(Option::is_some) => {}
             () = server.ended() => {}
         }
-        self.show(AttachmentView::Leaving);
+        *self.view.lock() = AttachmentView::Leaving;
         let until = *end.borrow();
         // A signal during a take-over stops the server directly.
         let was_told = until.is_some() || server.is_stopped();
@@ -507,26 +493,16 @@ impl Attachment {
     /// Enters `Waiting`, and logs the reason if it changed.
     fn wait_because(&self, refusal: &ControlRefusal) {
         let reason = refusal.message.clone();
-        let is_told =
-            matches!(&*self.view(), AttachmentView::Waiting { reason: told } if *told == reason);
-        if !is_told {
+        if !matches!(&*self.view.lock(), AttachmentView::Waiting { reason: r } if *r == reason) {
             tracing::warn!(target: "controlpath", volume = %self.name(), reason, "volume is not served");
         }
-        self.show(AttachmentView::Waiting { reason });
-    }
-
-    fn show(&self, view: AttachmentView) {
-        *self.view() = view;
-    }
-
-    fn view(&self) -> MutexGuard<'_, AttachmentView> {
-        lock(&self.view)
+        *self.view.lock() = AttachmentView::Waiting { reason };
     }
 
     /// Returns the status for a `list` reply.
     pub(super) fn listed(&self) -> Listed {
         let mut listed = Listed { volume: self.name().to_string(), ..self.spec.listed() };
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Starting => {}
             AttachmentView::Leaving => listed.state = Phase::Leaving,
             AttachmentView::Waiting { reason } => {
@@ -544,7 +520,7 @@ impl Attachment {
 
     /// Returns the statistics since the attach, or `None` if the volume is not attached.
     pub(super) fn volume_stats(&self) -> Option<(VolumeStats, Arc<VhostBlkStats>)> {
-        match &*self.view() {
+        match &*self.view.lock() {
             AttachmentView::Serving { disk, stats, .. } => {
                 Some((disk.volume()?.stats(), Arc::clone(stats)))
             }

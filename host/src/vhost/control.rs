@@ -10,7 +10,7 @@
 
 use super::daemon::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use ogee_common::limits::{
     VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
     VHOST_CONTROL_LINE_BYTES_MAX,
@@ -44,7 +44,7 @@ enum ControlLine {
 
 impl ControlSocket {
     /// Listens at `path`, accessible to the owner and optionally to `group`.
-    pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self, CliError> {
+    pub(super) fn bind(path: &Path, group: Option<u32>) -> Result<Self> {
         let (socket, listener) = BoundSocket::bind(path, Some(0o600))
             .map_err(|e| CliError::caused(ErrorKind::of_socket(&e), "control socket", e))?;
         if group.is_some() {
@@ -102,22 +102,19 @@ async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::new(read);
     loop {
-        let line = match timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await {
-            Ok(Ok(line)) => line,
-            Ok(Err(error)) => {
-                return tracing::debug!(target: "controlpath", %error, "control connection failed");
-            }
-            Err(_) => {
-                return tracing::debug!(target: "controlpath", "silent control connection closed");
-            }
+        let Ok(line) = timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await else {
+            return tracing::debug!(target: "controlpath", "silent control connection closed");
         };
         let (reply, is_last) = match line {
-            ControlLine::End => return,
-            ControlLine::Whole(line) => match parse_request(&line) {
+            Err(error) => {
+                return tracing::debug!(target: "controlpath", %error, "control connection failed");
+            }
+            Ok(ControlLine::End) => return,
+            Ok(ControlLine::Whole(line)) => match parse_request(&line) {
                 Ok(request) => (daemon.answer(request).await, false),
                 Err(refusal) => (Reply::Error(refusal), false),
             },
-            ControlLine::TooLong => {
+            Ok(ControlLine::TooLong) => {
                 let text = format!("request: longer than {VHOST_CONTROL_LINE_BYTES_MAX} bytes");
                 (Reply::Error(ControlRefusal::new(ErrorKind::Usage, text)), true)
             }

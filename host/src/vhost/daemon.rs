@@ -5,7 +5,6 @@
 //! an await.
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::PersistentTable;
 use super::guests::{self, Guest};
 use super::known::AttachHistory;
 use super::protocol::{
@@ -13,18 +12,23 @@ use super::protocol::{
 };
 use super::single::SingleVolumeState;
 use super::spec::Spec;
-use super::state::SavedAttachment;
+use super::state::{PersistentTable, SavedAttachment};
 use super::table::AttachmentTable;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{look_up, look_up_known};
+use crate::volume_metrics::fill_by_volume;
 use ogee_client::Cluster;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::VHOST_ATTACHES_PARALLEL;
 use ogee_common::name::VolumeRef;
-use std::collections::HashMap;
+use ogee_metrics::Page;
+use ogee_vhost_blk::VhostBlkStats;
+use parking_lot::MutexGuard;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::{Semaphore, oneshot};
 
 /// How the daemon is told what to serve.
@@ -58,7 +62,7 @@ impl DaemonContext {
 }
 
 /// Receives the result of the first attach attempt.
-pub(super) type FirstAttempt = oneshot::Receiver<Result<(), CliError>>;
+pub(super) type FirstAttempt = oneshot::Receiver<Result<()>>;
 
 pub(super) struct Daemon {
     site: Arc<DaemonContext>,
@@ -84,7 +88,7 @@ impl Daemon {
     /// attach is retried until the volume is detached.
     pub(super) fn resume(&self, volumes: Vec<SavedAttachment>) -> Vec<FirstAttempt> {
         let mut added = vec![];
-        let (gone, volumes): (Vec<SavedAttachment>, Vec<SavedAttachment>) =
+        let (gone, volumes): (Vec<_>, Vec<_>) =
             volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
         for kept in gone {
             self.table().leave(kept.clone());
@@ -113,10 +117,9 @@ impl Daemon {
             tokio::time::sleep(guests::LOOK).await;
             let mut all = self.attachments();
             all.retain(|one| one.guest().is_some() && one.is_idle());
-            idle.retain(|socket, _| all.iter().any(|one| one.spec().socket == *socket));
+            idle.retain(|socket, _| all.iter().any(|one| one.spec.socket == *socket));
             for attachment in all {
-                let since =
-                    *idle.entry(attachment.spec().socket.clone()).or_insert_with(clock::now);
+                let since = *idle.entry(attachment.spec.socket.clone()).or_insert_with(clock::now);
                 // Check again under the table lock: the VM may be restarting right now.
                 let is_gone = |one: &Attachment| {
                     one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE
@@ -154,7 +157,7 @@ impl Daemon {
         // An incoming volume is not attached yet. It is requested a second time when its VM is
         // prepared.
         if is_it
-            && (attachment.spec().incoming || !spec.incoming)
+            && (attachment.spec.incoming || !spec.incoming)
             && (owner.is_some() || !listed.connected)
         {
             {
@@ -210,18 +213,14 @@ impl Daemon {
         &self,
         attachment: &Arc<Attachment>,
         begin: StartReason,
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         self.table().add(attachment)?;
         self.table().keep(attachment, true);
         self.start(attachment, begin).await
     }
 
     /// Starts an added attachment and waits for its first attempt. Removes it on failure.
-    async fn start(
-        &self,
-        attachment: &Arc<Attachment>,
-        begin: StartReason,
-    ) -> Result<(), CliError> {
+    async fn start(&self, attachment: &Arc<Attachment>, begin: StartReason) -> Result<()> {
         let ending = |_| Err(CliError::new(ErrorKind::Unavailable, "the daemon is ending"));
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {
@@ -328,12 +327,7 @@ impl Daemon {
         } else {
             drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), left)));
         }
-        match ended {
-            AttachmentEnd::GivenBack | AttachmentEnd::NotAttached | AttachmentEnd::HandedOver => {
-                Ok(())
-            }
-            AttachmentEnd::Failed(refusal) => Err(refusal),
-        }
+        if let AttachmentEnd::Failed(refusal) = ended { Err(refusal) } else { Ok(()) }
     }
 
     /// Returns the status of every volume, sorted by socket.
@@ -342,7 +336,7 @@ impl Daemon {
     }
 
     /// Returns all attachments, sorted by socket.
-    pub(super) fn attachments(&self) -> Vec<Arc<Attachment>> {
+    fn attachments(&self) -> Vec<Arc<Attachment>> {
         self.table().all()
     }
 
@@ -352,7 +346,7 @@ impl Daemon {
 
     /// Detaches all volumes concurrently but keeps them in the state file. Returns true if the MDS
     /// confirmed every detach. Logs each failure and returns the first.
-    pub(super) async fn end(&self) -> Result<bool, CliError> {
+    pub(super) async fn end(&self) -> Result<bool> {
         let all = self.table().close();
         all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
         let (mut is_given_back, mut result) = (!self.table().has_left(), Ok(()));
@@ -376,5 +370,45 @@ impl Daemon {
 
     fn table(&self) -> MutexGuard<'_, AttachmentTable> {
         self.site.book.table()
+    }
+}
+
+/// The daemon's `/metrics`, labeled by `volume`.
+///
+/// Invariant: this only reads counters and does not affect the IO path. Attachments with the same
+/// name are summed. A reattached volume restarts at 0, which Prometheus treats as a counter reset.
+impl ogee_metrics::Figures for Daemon {
+    fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
+        use Phase::{Fenced, Leaving, Serving, Starting, Waiting};
+        let (mut phases, mut volumes) = (vec![], vec![]);
+        let mut front_ends: BTreeMap<String, Vec<Arc<VhostBlkStats>>> = BTreeMap::new();
+        for attachment in self.attachments() {
+            let listed = attachment.listed();
+            phases.push(listed.state);
+            if let Some((io, stats)) = attachment.volume_stats() {
+                front_ends.entry(listed.volume.clone()).or_default().push(stats);
+                volumes.push((listed.volume, io));
+            }
+        }
+        let count = |phase: Phase| phases.iter().filter(|of| **of == phase).count() as u64;
+        let by_phase = [Starting, Serving, Fenced, Waiting, Leaving].map(|p| (p.word(), count(p)));
+        page.gauges("vhost_volumes", "Volumes of this daemon", "state", by_phase)?;
+        let each = |value: fn(&VhostBlkStats) -> u64| {
+            let sum = move |all: &[Arc<VhostBlkStats>]| all.iter().map(|s| value(s)).sum::<u64>();
+            front_ends.iter().map(move |(volume, all)| (volume.as_str(), sum(all)))
+        };
+        let meaning = "Front ends that are connected";
+        page.gauges("vhost_front_ends", meaning, "volume", each(|s| s.is_connected().into()))?;
+        let meaning = "Front ends that connected";
+        page.counters("vhost_connections", meaning, "volume", each(VhostBlkStats::connections))?;
+        let meaning = "Requests that a dead daemon left in flight and that were run again";
+        page.counters("vhost_resubmitted_requests", meaning, "volume", each(|s| s.resubmitted()))?;
+        fill_by_volume(&volumes, page)
+    }
+}
+
+impl fmt::Debug for Daemon {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Daemon")
     }
 }

@@ -16,7 +16,6 @@ pub(crate) struct NullDevice {
 
 impl NullDevice {
     /// `size_bytes` must be a multiple of 4,096.
-    #[must_use]
     pub(crate) fn new(size_bytes: u64) -> Self {
         Self { size_bytes, resized: watch::Sender::new(size_bytes) }
     }

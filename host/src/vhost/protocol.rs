@@ -14,7 +14,7 @@
 //! program, so there is only one version so far.
 
 use super::spec::Spec;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
@@ -90,10 +90,11 @@ pub enum Reply {
 }
 
 /// The state of an attachment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Phase {
     /// The daemon is attaching the volume.
+    #[default]
     Starting,
     /// The daemon is serving the socket.
     Serving,
@@ -119,7 +120,7 @@ impl Phase {
 }
 
 /// The status of one attachment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listed {
     /// The volume's name.
     pub volume: String,
@@ -235,10 +236,8 @@ struct ReplyEnvelope {
     reply: Reply,
 }
 
-/// Parses a request line, with or without its newline.
-///
-/// # Errors
-/// [`ErrorKind::Usage`] if the line is too long, malformed, or of another version.
+/// Parses a request line, with or without its newline. Fails with [`ErrorKind::Usage`] if the line
+/// is too long, malformed, or of another version.
 pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
     let wrong = |text: String| ControlRefusal::new(ErrorKind::Usage, text);
     if line.len() > VHOST_CONTROL_LINE_BYTES_MAX {
@@ -253,11 +252,9 @@ pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
     Ok(serde_json::from_slice::<RequestEnvelope>(line).map_err(malformed)?.request)
 }
 
-/// Encodes a request as a line, including the newline.
-///
-/// # Errors
-/// [`ErrorKind::Usage`] if a path is not UTF-8.
-pub fn request_line(request: Request) -> Result<String, CliError> {
+/// Encodes a request as a line, including the newline. Fails with [`ErrorKind::Usage`] if a path is
+/// not UTF-8.
+pub fn request_line(request: Request) -> Result<String> {
     let asked = RequestEnvelope { version: VERSION, request };
     let line = serde_json::to_string(&asked);
     line.map(|line| line + "\n")
@@ -271,11 +268,9 @@ pub fn reply_line(reply: Reply) -> String {
     line.expect("its only paths are sockets, which came as JSON and so are text") + "\n"
 }
 
-/// Parses a reply line.
-///
-/// # Errors
-/// The daemon's own error, or [`ErrorKind::Failure`] for a malformed line or another version.
-pub fn parse_reply(line: &[u8]) -> Result<Reply, CliError> {
+/// Parses a reply line. Fails with the daemon's own error, or with [`ErrorKind::Failure`] for a
+/// malformed line or another version.
+pub fn parse_reply(line: &[u8]) -> Result<Reply> {
     let wrong = |e| CliError::caused(ErrorKind::Failure, "read the daemon's answer", e);
     let answered: ReplyEnvelope = serde_json::from_slice(line).map_err(wrong)?;
     match (answered.version, answered.reply) {

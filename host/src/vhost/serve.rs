@@ -8,13 +8,11 @@
 //! immediately.
 
 use super::Launcher;
-use super::book::{PersistentTable, TableStore};
 use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
-use super::figures::DaemonFigures;
-use super::state::{SavedAttachment, StateFile};
+use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::logging;
 use crate::signals::StopSignals;
 use crate::volume_metrics::serve_figures;
@@ -46,12 +44,9 @@ pub struct ServeConfig {
     pub metrics: Option<SocketAddr>,
 }
 
-/// Runs `ogee vhost-blk serve`.
-///
-/// # Errors
-/// The control socket or metrics address cannot be bound, the state file is invalid, or a detach
-/// fails at shutdown.
-pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<(), CliError> {
+/// Runs `ogee vhost-blk serve`. Fails if the control socket or metrics address cannot be bound, the
+/// state file is invalid, or a detach fails at shutdown.
+pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let claim = Claim::take(&config.control, CLAIMED)?;
     let PreparedDaemon { daemon, control, metrics, volumes } =
@@ -99,11 +94,7 @@ struct PreparedDaemon {
     volumes: Vec<SavedAttachment>,
 }
 
-fn prepare(
-    launcher: &dyn Launcher,
-    config: &ServeConfig,
-    client: u64,
-) -> Result<PreparedDaemon, CliError> {
+fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result<PreparedDaemon> {
     // The umask is process-wide, but no other thread creates files yet.
     let before = umask(Mode::from_raw_mode(0o177));
     let control = ControlSocket::bind(&config.control, config.control_group);
@@ -120,7 +111,6 @@ fn prepare(
         socket_group: config.socket_group,
     };
     let daemon = Daemon::new(entrance, cluster, PersistentTable::new(state.map(TableStore::State)));
-    let serve_metrics = |addr| serve_figures(addr, Arc::new(DaemonFigures(Arc::clone(&daemon))));
-    let metrics = config.metrics.map(serve_metrics).transpose()?;
+    let metrics = config.metrics.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
     Ok(PreparedDaemon { daemon, control, metrics, volumes })
 }

@@ -4,20 +4,17 @@
 //! volume. A second signal exits immediately, which loses no acknowledged write. After a hand-over,
 //! the daemon exits without detaching.
 
-use super::Launcher;
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
-use super::book::{PersistentTable, TableStore, lock};
 use super::daemon::{Daemon, DaemonMode};
-use super::figures::DaemonFigures;
 use super::known::AttachHistory;
 use super::null_device::NullDevice;
 use super::protocol::{Listed, Phase};
 use super::running::{ServerThread, serve_failed};
 use super::spec::Spec;
-use super::state::SavedAttachment;
-use super::take_over;
+use super::state::{PersistentTable, SavedAttachment, TableStore};
+use super::{Launcher, take_over};
 use crate::claim::{Claim, Follows};
-use crate::error::{CliError, ErrorKind};
+use crate::error::{CliError, ErrorKind, Result};
 use crate::open::{look_up_known, look_up_served};
 use crate::signals::StopSignals;
 use crate::volume_metrics::serve_figures;
@@ -26,10 +23,11 @@ use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_metrics::MetricsServer;
 use ogee_vhost_blk::{HandOverTerms, StopHandle, VhostBlkServer, VhostBlkStats};
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Retry delay for the metrics address, which the old daemon holds until it exits after an upgrade.
@@ -53,20 +51,16 @@ pub struct SingleConfig {
 
 /// State that only a single-volume daemon has.
 pub(super) struct SingleVolumeState {
-    claim: Mutex<Claim>,
+    pub(super) claim: Mutex<Claim>,
     /// See [`HandOverTerms::subject`].
     subject: String,
     pub(super) records_reads: bool,
 }
 
 impl SingleVolumeState {
-    pub(super) fn claim(&self) -> MutexGuard<'_, Claim> {
-        lock(&self.claim)
-    }
-
     /// Returns the terms to offer a successor.
-    pub(super) fn terms(&self) -> Result<HandOverTerms, CliError> {
-        let claim = self.claim();
+    pub(super) fn terms(&self) -> Result<HandOverTerms> {
+        let claim = self.claim.lock();
         let (subject, volume) = (self.subject.clone(), claim.served_before().map_or(0, |id| id.0));
         Ok(HandOverTerms { subject, client: claim.client(), volume, claim: Some(claim.file()?) })
     }
@@ -76,7 +70,7 @@ impl SingleVolumeState {
         let mut pids = stats.front_end_pid();
         loop {
             let pid = *pids.borrow_and_update();
-            if let Some(Err(error)) = pid.map(|pid| self.claim().serves(pid)) {
+            if let Some(Err(error)) = pid.map(|pid| self.claim.lock().serves(pid)) {
                 tracing::warn!(target: "controlpath", error = error.chain(), "the guest is not written down");
             }
             // The sender lives as long as `stats`.
@@ -95,10 +89,7 @@ pub(super) struct ClaimedSocket {
 
 /// Serves one volume until a signal arrives or another daemon takes over. Returns the volume if it
 /// was attached at startup and detached at the end.
-pub async fn run(
-    launcher: &dyn Launcher,
-    config: &SingleConfig,
-) -> Result<Option<Volume>, CliError> {
+pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>> {
     let mut signals = StopSignals::listen()?;
     let (spec, name) = (&config.spec, config.spec.name()?);
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
@@ -115,16 +106,15 @@ pub async fn run(
     });
     let book = PersistentTable::new(Some(TableStore::Claim(Arc::clone(&alone))));
     let daemon = Daemon::new(DaemonMode::Alone(Arc::clone(&alone)), cluster, book);
-    let figures = Arc::new(DaemonFigures(Arc::clone(&daemon)));
     let saved = SavedAttachment { spec: spec.clone(), attach: Some(known), guest: None };
     let attachment = Arc::new(Attachment::new(saved, name));
     // The attach comes last: it may take the volume from a guest elsewhere.
     let start = async {
         let addr = config.metrics.filter(|_| late_metrics.is_none());
-        let metrics = addr.map(|addr| serve_figures(addr, figures.clone())).transpose()?;
+        let metrics = addr.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
         daemon.start_only(&attachment, begin).await.map(|()| metrics)
     };
-    let metrics = start.await.inspect_err(|_| alone.claim().not_attached())?;
+    let metrics = start.await.inspect_err(|_| alone.claim.lock().not_attached())?;
     let volume = attachment.volume();
     let said =
         launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
@@ -132,7 +122,7 @@ pub async fn run(
         tokio::select! {
             _ = attachment.wait_ended() => {}
             () = signals.wait() => {}
-            never = metrics_when_free(late_metrics, figures) => match never {},
+            never = metrics_when_free(late_metrics, &daemon) => match never {},
         }
     }
     let guest = attachment.guest_is_there();
@@ -143,7 +133,7 @@ pub async fn run(
     };
     match ended {
         AttachmentEnd::GivenBack => {
-            alone.claim().given_back_by_guest(guest);
+            alone.claim.lock().given_back_by_guest(guest);
             said.map(|()| volume)
         }
         // Keep the claim, so that the next daemon reuses the client id.
@@ -156,7 +146,7 @@ async fn claim(
     launcher: &dyn Launcher,
     config: &SingleConfig,
     name: &VolumeRef,
-) -> Result<ClaimedSocket, CliError> {
+) -> Result<ClaimedSocket> {
     let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
     let identify = async {
         let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
@@ -178,7 +168,7 @@ async fn meant(
     name: &VolumeRef,
     claim: &Claim,
     takes: bool,
-) -> Result<VolumeId, CliError> {
+) -> Result<VolumeId> {
     let named = VolumeId(look_up_served(cluster, name, claim.served_before()).await?.id);
     let awaited = claim.served_before().filter(|before| *before != named && claim.guest_runs());
     let Some(before) = awaited else { return Ok(named) };
@@ -198,10 +188,10 @@ async fn meant(
 }
 
 /// Serves metrics as soon as the address is free, until dropped.
-async fn metrics_when_free(addr: Option<SocketAddr>, figures: Arc<DaemonFigures>) -> Infallible {
+async fn metrics_when_free(addr: Option<SocketAddr>, daemon: &Arc<Daemon>) -> Infallible {
     let mut attempts = METRICS_ATTEMPTS;
     let _server = loop {
-        match addr.map(|addr| serve_figures(addr, figures.clone())).transpose() {
+        match addr.map(|addr| serve_figures(addr, daemon.clone())).transpose() {
             Ok(server) => break server,
             Err(error) if error.kind() == ErrorKind::Conflict && attempts > 0 => attempts -= 1,
             Err(error) => {
@@ -215,11 +205,7 @@ async fn metrics_when_free(addr: Option<SocketAddr>, figures: Arc<DaemonFigures>
 }
 
 /// Serves the null device until a signal arrives. Needs no cluster.
-pub async fn run_null(
-    launcher: &dyn Launcher,
-    spec: &Spec,
-    size_bytes: u64,
-) -> Result<(), CliError> {
+pub async fn run_null(launcher: &dyn Launcher, spec: &Spec, size_bytes: u64) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let stop = StopHandle::new().map_err(serve_failed)?;
     let server = VhostBlkServer::bind(NullDevice::new(size_bytes), spec.config(), stop.clone())

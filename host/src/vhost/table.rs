@@ -30,11 +30,9 @@ pub(super) struct AttachmentTable {
 }
 
 impl AttachmentTable {
-    /// Adds an attachment, initially not kept.
-    ///
-    /// # Errors
-    /// The daemon is stopping ([`ErrorKind::Unavailable`]), the socket or volume is in use
-    /// ([`ErrorKind::Conflict`]), or the table is full ([`ErrorKind::NoSpace`]).
+    /// Adds an attachment, initially not kept. Fails if the daemon is stopping
+    /// ([`ErrorKind::Unavailable`]), the socket or volume is in use ([`ErrorKind::Conflict`]), or
+    /// the table is full ([`ErrorKind::NoSpace`]).
     pub(super) fn add(&mut self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
         if self.is_closed {
             return Err(ControlRefusal::new(ErrorKind::Unavailable, "the daemon is ending"));
@@ -62,21 +60,19 @@ impl AttachmentTable {
         Ok(())
     }
 
-    /// Sets the volume id of an attachment that only had a name.
-    ///
-    /// # Errors
-    /// [`ErrorKind::Conflict`] if the volume would have two writers. The MDS cannot check this: it
-    /// sees the daemon as one client, and lets a client take a volume from itself.
+    /// Sets the volume id of an attachment that only had a name. Fails with [`ErrorKind::Conflict`]
+    /// if the volume would have two writers. The MDS cannot check this: it sees the daemon as one
+    /// client, and lets a client take a volume from itself.
     pub(super) fn identify(
         &self,
         attachment: &Attachment,
         volume_id: VolumeId,
     ) -> Result<(), ControlRefusal> {
-        let spec = attachment.spec();
+        let spec = &attachment.spec;
         let mut others = self.entries.values().map(|entry| &entry.attachment);
-        let writer = others.find(|one| one.spec().socket != spec.socket && one.writes(volume_id));
+        let writer = others.find(|one| one.spec.socket != spec.socket && one.writes(volume_id));
         if let Some(other) = writer.filter(|_| !spec.read_only) {
-            let at = format!("{} on {}", other.name(), other.spec().socket.display());
+            let at = format!("{} on {}", other.name(), other.spec.socket.display());
             let (name, id) = (attachment.name(), volume_id.0);
             let text = format!("{name} is volume {id}, which is attached as {at}");
             return Err(ControlRefusal::new(ErrorKind::Conflict, text));
@@ -86,7 +82,7 @@ impl AttachmentTable {
     }
 
     pub(super) fn keep(&mut self, attachment: &Arc<Attachment>, is_kept: bool) {
-        if let Some(entry) = self.entries.get_mut(&attachment.spec().socket)
+        if let Some(entry) = self.entries.get_mut(&attachment.spec.socket)
             && Arc::ptr_eq(&entry.attachment, attachment)
         {
             entry.is_kept = is_kept;
@@ -95,7 +91,7 @@ impl AttachmentTable {
 
     /// Removes this attachment, but not a different one on the same socket.
     pub(super) fn remove(&mut self, attachment: &Arc<Attachment>) {
-        let socket = &attachment.spec().socket;
+        let socket = &attachment.spec.socket;
         if self.entries.get(socket).is_some_and(|entry| Arc::ptr_eq(&entry.attachment, attachment))
         {
             self.entries.remove(socket);
@@ -103,10 +99,8 @@ impl AttachmentTable {
     }
 
     /// Finds the kept attachment that `which` selects. `number` is the id that the name currently
-    /// resolves to, if any. It takes precedence, because names in the table may be stale.
-    ///
-    /// # Errors
-    /// Nothing matches ([`ErrorKind::NotFound`]), several match ([`ErrorKind::Usage`]), or the
+    /// resolves to, if any. It takes precedence, because names in the table may be stale. Fails if
+    /// nothing matches ([`ErrorKind::NotFound`]), several match ([`ErrorKind::Usage`]), or the
     /// match is being attached or detached ([`ErrorKind::Conflict`]).
     pub(super) fn find(
         &self,
@@ -123,7 +117,7 @@ impl AttachmentTable {
                 }
                 _ => has_name(attachment, volume),
             },
-            Which::Socket(socket) => attachment.spec().socket == *socket,
+            Which::Socket(socket) => attachment.spec.socket == *socket,
         };
         let mut found = self.entries.values().filter(|entry| is_meant(&entry.attachment));
         let what = match which {
@@ -136,7 +130,7 @@ impl AttachmentTable {
                 let had_name =
                     self.entries.values().find(|entry| has_name(&entry.attachment, &what));
                 let hint = had_name.map_or(String::new(), |entry| {
-                    let socket = entry.attachment.spec().socket.display();
+                    let socket = entry.attachment.spec.socket.display();
                     format!("; it is not the volume on {socket}, which had this name before")
                 });
                 refused(ErrorKind::NotFound, &format!("is not attached here{hint}"))
@@ -156,7 +150,7 @@ impl AttachmentTable {
     }
 
     pub(super) fn is_kept(&self, attachment: &Attachment) -> bool {
-        let entry = self.entries.get(&attachment.spec().socket);
+        let entry = self.entries.get(&attachment.spec.socket);
         entry.is_some_and(|entry| entry.is_kept && std::ptr::eq(&*entry.attachment, attachment))
     }
 

@@ -10,7 +10,7 @@ use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
 use super::single::ClaimedSocket;
 use super::spec::Spec;
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::open::{look_up_incoming, look_up_known, open_same};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
@@ -32,10 +32,7 @@ pub(super) fn subject(spec: &Spec) -> String {
 }
 
 /// Asks the daemon on the socket for a hand-over. Returns `None` if there is no daemon.
-pub(super) async fn ask(
-    spec: &Spec,
-    signals: &mut StopSignals,
-) -> Result<Option<Upgrade>, CliError> {
+pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>> {
     let (config, terms) = (spec.config(), subject(spec));
     or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
 }
@@ -43,8 +40,8 @@ pub(super) async fn ask(
 /// Cancels `work` on a signal. Only for steps that take nothing from the running daemon.
 async fn or_stopped<T>(
     signals: &mut StopSignals,
-    work: impl Future<Output = Result<T, CliError>>,
-) -> Result<T, CliError> {
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     tokio::select! {
         done = work => done,
         () = signals.wait() => Err(failed(HandOverError::Stopped)),
@@ -57,7 +54,7 @@ pub(super) async fn run(
     spec: &Spec,
     upgrade: Upgrade,
     signals: &mut StopSignals,
-) -> Result<ClaimedSocket, CliError> {
+) -> Result<ClaimedSocket> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
     let (name, volume_id, serial) =
         (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
@@ -105,7 +102,7 @@ struct TakenServer<D: BlockDevice> {
 }
 
 impl<D: BlockDevice> TakenServer<D> {
-    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, ServedVolume), CliError> {
+    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, ServedVolume)> {
         let server = ServerThread::spawn(self.server, self.stop, &name.to_string())?;
         Ok((self.claim, ServedVolume { disk, server }))
     }
@@ -113,7 +110,7 @@ impl<D: BlockDevice> TakenServer<D> {
 
 /// Checks that the name still refers to the running daemon's volume. It may have moved since the
 /// lookup.
-fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<(), CliError> {
+fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<()> {
     if found.0 == upgrade.volume() {
         return Ok(());
     }
@@ -132,7 +129,7 @@ async fn take<D: BlockDevice>(
     device: D,
     layer: LayerId,
     signals: &mut StopSignals,
-) -> Result<TakenServer<D>, CliError> {
+) -> Result<TakenServer<D>> {
     let attaches = Claim::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
     let config = VhostBlkConfig { identity, ..spec.config() };
@@ -156,8 +153,8 @@ async fn take<D: BlockDevice>(
 }
 
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
-) -> Result<T, CliError> {
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(failure("take over"))?
 }
 

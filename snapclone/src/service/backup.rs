@@ -12,7 +12,7 @@
 //! `succession.rs`).
 
 use super::daemon::Job;
-use super::failure::TaskFailure;
+use super::failure::{Result, TaskFailure, tolerate};
 use super::retention::Keep;
 use super::step;
 use super::task::BackupTask;
@@ -26,10 +26,10 @@ use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::Throttle;
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::MdsErrorKind;
+use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds as m;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
-use std::sync::{Mutex, PoisonError};
 
 fn result(i: &Index) -> Value {
     json!({
@@ -39,11 +39,11 @@ fn result(i: &Index) -> Value {
 }
 
 /// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
     let repo = job.open().await?;
     let index = publish(job, task, &repo).await?;
     step("backup-published");
-    retain(job, task, (&repo, &index)).await?;
+    retain(job, task, &repo, &index).await?;
     step("backup-retained");
     bury_and_forget(job, &repo).await?;
     step("backup-forgotten");
@@ -53,11 +53,7 @@ pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value, Task
 }
 
 /// Publishes the backup, or returns the one that an earlier owner published.
-pub(super) async fn publish(
-    job: &Job<'_>,
-    task: &BackupTask,
-    repo: &Repository,
-) -> Result<Index, TaskFailure> {
+pub(super) async fn publish(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
     match published(repo, &job.lease.noted().runs).await? {
         Some(index) => Ok(index),
         None => export(job, task, repo).await,
@@ -69,7 +65,7 @@ pub(super) async fn undo(
     job: &Job<'_>,
     task: &BackupTask,
     is_cancelled: bool,
-) -> Result<Option<Value>, TaskFailure> {
+) -> Result<Option<Value>> {
     let runs = job.lease.noted().runs;
     let mut index = None;
     if !runs.is_empty() {
@@ -86,17 +82,14 @@ pub(super) async fn undo(
 }
 
 /// Stops all of the task's runs from publishing. Returns the backup if one already has.
-pub(super) async fn bury_and_forget(
-    job: &Job<'_>,
-    repo: &Repository,
-) -> Result<Option<Index>, TaskFailure> {
+pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<Option<Index>> {
     let runs = job.lease.noted().runs;
     let found = bury(repo, &runs).await?;
     forget(repo, &runs).await?;
     Ok(found)
 }
 
-async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index, TaskFailure> {
+async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
     let name = snapshot(job, task).await?;
     step("backup-snapshot");
     let (mds, cluster) = (job.cluster.mds(), identity(job).await?);
@@ -126,7 +119,7 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
     let done = Box::pin(copied).await;
     // The attach was read-only, so a failed detach is harmless.
     let _ = volume.detach().await;
-    match (done, guard.verdict.into_inner().unwrap_or_else(PoisonError::into_inner)) {
+    match (done, guard.verdict.into_inner()) {
         (Ok(report), _) => Ok(report.index),
         (Err(TransferError::Withdrawn), Some(verdict)) => verdict,
         (Err(error), _) => Err(error.into()),
@@ -134,17 +127,17 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
 }
 
 /// The cluster id in hexadecimal, as indexes store it.
-pub(super) async fn identity(job: &Job<'_>) -> Result<String, TaskFailure> {
+pub(super) async fn identity(job: &Job<'_>) -> Result<String> {
     let status = job.cluster.mds().cluster_status().await;
     Ok(hex(&status.map_err(|e| TaskFailure::call("ask for the cluster", &e))?.cluster))
 }
 
-pub(super) fn volume_path(text: &str) -> Result<VolumePath, TaskFailure> {
+pub(super) fn volume_path(text: &str) -> Result<VolumePath> {
     VolumePath::parse(text).map_err(|e| TaskFailure::Final(format!("volume {text:?}: {e}")))
 }
 
 /// Returns the snapshot to copy. Takes one if the task names none.
-async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFailure> {
+async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef> {
     let path = volume_path(&task.volume)?;
     if let Some(snapshot) = &task.snapshot {
         return Ok(VolumeRef { path, snapshot: Some(snapshot.clone()) });
@@ -152,13 +145,10 @@ async fn snapshot(job: &Job<'_>, task: &BackupTask) -> Result<VolumeRef, TaskFai
     let name = own_snapshot(job, task);
     job.lease.check().await?;
     let request = m::CreateSnapshotRequest { path: task.volume.clone(), name: name.clone() };
-    match job.cluster.mds().create_snapshot(request).await {
-        Err(e) if e.kind != MdsErrorKind::AlreadyExists => {
-            Err(TaskFailure::call(&format!("create snapshot {}@{name}", task.volume), &e))
-        }
-        // If it exists, an earlier owner took it.
-        _ => Ok(VolumeRef { path, snapshot: Some(name) }),
-    }
+    let made = job.cluster.mds().create_snapshot(request).await;
+    // If it exists, an earlier owner took it.
+    tolerate(made, AlreadyExists, &format!("create snapshot {}@{name}", task.volume))?;
+    Ok(VolumeRef { path, snapshot: Some(name) })
 }
 
 /// Name prefix of the snapshots for scheduled backups.
@@ -174,11 +164,7 @@ pub(super) fn unscheduled(job: &Job<'_>) -> String {
 }
 
 /// Removes the volume's expired scheduled backups.
-async fn retain(
-    job: &Job<'_>,
-    task: &BackupTask,
-    (repo, made): (&Repository, &Index),
-) -> Result<(), TaskFailure> {
+async fn retain(job: &Job<'_>, task: &BackupTask, repo: &Repository, made: &Index) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     // Keep damaged backups: we cannot tell whether they belong to this schedule.
     let mut scheduled: Vec<Index> = repo.backups().await?.into_iter().flatten().collect();
@@ -197,11 +183,7 @@ async fn retain(
 }
 
 /// Removes an expired backup. If a volume depends on it, a later retention pass retries.
-pub(super) async fn remove_old(
-    job: &Job<'_>,
-    repo: &Repository,
-    index: &Index,
-) -> Result<(), TaskFailure> {
+pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) -> Result<()> {
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
         Ok(Some(what)) => {
@@ -217,7 +199,7 @@ pub(super) async fn remove_old(
 }
 
 /// Deletes the task's temporary snapshot, if any.
-async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), TaskFailure> {
+async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<()> {
     match task.snapshot {
         Some(_) => Ok(()),
         None => delete_taken(job, &task.volume, &own_snapshot(job, task)).await,
@@ -225,19 +207,11 @@ async fn delete_snapshot(job: &Job<'_>, task: &BackupTask) -> Result<(), TaskFai
 }
 
 /// Deletes a snapshot that the task took. A missing snapshot or volume is not an error.
-pub(super) async fn delete_taken(
-    job: &Job<'_>,
-    volume: &str,
-    name: &str,
-) -> Result<(), TaskFailure> {
+pub(super) async fn delete_taken(job: &Job<'_>, volume: &str, name: &str) -> Result<()> {
     job.lease.check().await?;
     let request = m::DeleteSnapshotRequest { path: volume.to_owned(), name: name.to_owned() };
-    match job.cluster.mds().delete_snapshot(request).await {
-        Err(e) if e.kind != MdsErrorKind::NotFound => {
-            Err(TaskFailure::call(&format!("delete snapshot {volume}@{name}"), &e))
-        }
-        _ => Ok(()),
-    }
+    let deleted = job.cluster.mds().delete_snapshot(request).await;
+    tolerate(deleted, NotFound, &format!("delete snapshot {volume}@{name}")).map(drop)
 }
 
 /// Notes the run in the MDS, and checks the lease before the run publishes.
@@ -247,12 +221,12 @@ struct LeaseGuard<'a> {
     /// Runs of earlier owners.
     earlier: Vec<RunName>,
     /// The backup's outcome, if the guard withdrew the run.
-    verdict: Mutex<Option<Result<Index, TaskFailure>>>,
+    verdict: Mutex<Option<Result<Index>>>,
 }
 
 impl LeaseGuard<'_> {
-    fn withdraw(&self, verdict: Result<Index, TaskFailure>) -> TransferError {
-        *self.verdict.lock().unwrap_or_else(PoisonError::into_inner) = Some(verdict);
+    fn withdraw(&self, verdict: Result<Index>) -> TransferError {
+        *self.verdict.lock() = Some(verdict);
         TransferError::Withdrawn
     }
 }

@@ -5,8 +5,8 @@
 
 use super::failure::chain;
 use super::listen::ListenAddr;
+use crate::backend::Place;
 use crate::error::RepoError;
-use crate::place::Place;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SNAPCLONE_TASKS_MAX};
 use ogee_common::name::{NameError, check_name};
 use ogee_proto::net::TlsConfig;
@@ -223,9 +223,8 @@ impl SnapcloneConfig {
                 problems.push(ConfigProblem::SocketTls);
             }
         }
-        if let Some(curve) =
-            self.curve.as_ref().filter(|curve| !curve.trust_network && !curve.listen.is_local())
-        {
+        let guarded = self.curve.as_ref().filter(|curve| !curve.trust_network);
+        if let Some(curve) = guarded.filter(|curve| !curve.listen.is_local()) {
             problems.push(ConfigProblem::CurveOpen(curve.listen.clone()));
         }
     }

@@ -13,14 +13,14 @@
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
-use super::failure::TaskFailure;
+use super::failure::{Result, tolerate};
 use super::retention::{CutPart, Keep};
 use super::step;
 use super::task::{BackupTask, GroupTask};
 use super::upkeep::gc_daily;
 use crate::index::Index;
 use crate::repository::Repository;
-use ogee_proto::MdsErrorKind;
+use ogee_proto::MdsErrorKind::AlreadyExists;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 
@@ -52,7 +52,7 @@ fn made(job: &Job<'_>) -> usize {
 }
 
 /// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
     let repo = job.open().await?;
     let cut = name_of(job, task);
     // An owner that failed may have deleted the cut and died before it ended the task. Then the
@@ -77,7 +77,7 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value, TaskF
         step("group-noted");
     }
     let all = backups(job, &repo).await?;
-    retain(job, task, (&repo, &all)).await?;
+    retain(job, task, &repo, &all).await?;
     step("group-retained");
     delete_snapshots(job, task, &cut).await?;
     step("group-tidied");
@@ -89,7 +89,7 @@ pub(super) async fn undo(
     job: &Job<'_>,
     task: &GroupTask,
     is_cancelled: bool,
-) -> Result<Option<Value>, TaskFailure> {
+) -> Result<Option<Value>> {
     let (cut, note) = (name_of(job, task), job.lease.noted());
     let mut done = None;
     if note.made.is_some() || !note.runs.is_empty() {
@@ -112,23 +112,19 @@ pub(super) async fn undo(
 }
 
 /// Takes the cut, if no earlier owner has.
-async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
+async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<()> {
     job.lease.check().await?;
     let member =
         |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
     let request =
         m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
-    match job.cluster.mds().create_snapshot_group(request).await {
-        Err(e) if e.kind != MdsErrorKind::AlreadyExists => {
-            let volumes = task.volumes.join(", ");
-            Err(TaskFailure::call(&format!("take snapshots {cut} of {volumes}"), &e))
-        }
-        // The cut is atomic: if one snapshot exists, all do.
-        _ => Ok(()),
-    }
+    let made = job.cluster.mds().create_snapshot_group(request).await;
+    let doing = format!("take snapshots {cut} of {}", task.volumes.join(", "));
+    // The cut is atomic: if one snapshot exists, all do.
+    tolerate(made, AlreadyExists, &doing).map(drop)
 }
 
-async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<(), TaskFailure> {
+async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<()> {
     for volume in &task.volumes {
         delete_taken(job, volume, cut).await?;
     }
@@ -136,7 +132,7 @@ async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<
 }
 
 /// Lists this cluster's backups. Skips damaged ones, whose source cannot be read.
-async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>, TaskFailure> {
+async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>> {
     let cluster = backup::identity(job).await?;
     let all = repo.backups().await?.into_iter().flatten();
     Ok(all.filter(|index| index.cluster == cluster).collect())
@@ -149,11 +145,7 @@ fn result(all: &[Index], cut: &str) -> Value {
 }
 
 /// Removes the group's expired cuts.
-async fn retain(
-    job: &Job<'_>,
-    task: &GroupTask,
-    (repo, all): (&Repository, &[Index]),
-) -> Result<(), TaskFailure> {
+async fn retain(job: &Job<'_>, task: &GroupTask, repo: &Repository, all: &[Index]) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
         let (cut, volumes) = parse(&task.group, &index.snapshot)?;

@@ -17,7 +17,7 @@
 //! itself.
 
 use super::daemon::Job;
-use super::failure::{TaskFailure, chain};
+use super::failure::{Result, TaskFailure, chain};
 use super::pace::{LatencySource, Pace};
 use super::step;
 use super::task::HydrateTask;
@@ -70,7 +70,7 @@ struct Hydrator<'a> {
 }
 
 /// Fills the layer, unless it no longer depends on a backup.
-pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     let Some((identity, parent)) = standing(job, task.layer).await? else {
         return Ok(result(task, 0));
     };
@@ -123,10 +123,7 @@ fn result(task: &HydrateTask, read_bytes: u64) -> Value {
 }
 
 /// Returns the cluster id and the layer's parent backup, if it still has one.
-async fn standing(
-    job: &Job<'_>,
-    layer: u64,
-) -> Result<Option<([u8; 16], BackupParent)>, TaskFailure> {
+async fn standing(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupParent)>> {
     let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
     let list = job.cluster.mds().list_backup_parents(request).await;
     let list = list.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))?;
@@ -155,7 +152,7 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
 /// Retries while the repository is unavailable. Losing the lease cancels the loop.
 async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
     ask: impl Fn() -> F,
-) -> Result<T, TaskFailure> {
+) -> Result<T> {
     let mut pause = LAZY_RETRY_MIN;
     loop {
         match ask().await {

@@ -11,15 +11,14 @@
 //! an owner stops before the MDS may reassign the task. The two clocks only need similar rates, and
 //! a bad clock costs work, never safety.
 
-use super::failure::TaskFailure;
+use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
 use ogee_client::MdsClient;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{SERVICE_TASK_GIVE_UP, SERVICE_TASK_RENEW};
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, PoisonError};
 use tokio::sync::watch;
 
 /// The owner's view of its lease. It only moves to later variants.
@@ -77,7 +76,7 @@ impl Lease {
 
     /// The task's current note.
     pub(super) fn noted(&self) -> TaskNote {
-        self.note.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.note.lock().clone()
     }
 
     /// Resets the progress at the start of an attempt.
@@ -106,16 +105,12 @@ impl Lease {
         });
     }
 
-    fn heard_at(&self) -> Instant {
-        *self.heard.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Renews the lease. Fails with [`TaskFailure::Lost`] if it expired or was taken over.
-    pub(super) async fn check(&self) -> Result<(), TaskFailure> {
+    pub(super) async fn check(&self) -> Result<()> {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
         }
-        let (asked, until) = (clock::now(), self.heard_at() + SERVICE_TASK_GIVE_UP);
+        let (asked, until) = (clock::now(), *self.heard.lock() + SERVICE_TASK_GIVE_UP);
         let request = m::RenewServiceTaskRequest {
             holder: Some(self.holder),
             done: self.done.load(Relaxed),
@@ -124,7 +119,7 @@ impl Lease {
         let answer = tokio::time::timeout_at(until, self.mds.renew_service_task(request)).await;
         match answer {
             Ok(Ok(task)) => {
-                *self.heard.lock().unwrap_or_else(PoisonError::into_inner) = asked;
+                *self.heard.lock() = asked;
                 if task.state == "cancelling" {
                     self.worsen(LeaseState::Cancelling);
                 }
@@ -151,14 +146,9 @@ impl Lease {
         }
     }
 
-    /// Records a step in the MDS before it starts, so that the next owner can find it.
-    ///
-    /// # Errors
-    /// [`TaskFailure::Lost`], or the MDS does not answer; the note may still have been saved.
-    pub(super) async fn write_down(
-        &self,
-        change: impl FnOnce(&mut TaskNote),
-    ) -> Result<(), TaskFailure> {
+    /// Records a step in the MDS before it starts, so that the next owner can find it. Fails if the
+    /// lease is lost or the MDS does not answer; the note may still have been saved.
+    pub(super) async fn write_down(&self, change: impl FnOnce(&mut TaskNote)) -> Result<()> {
         let mut note = self.noted();
         change(&mut note);
         let request = m::NoteServiceTaskRequest {
@@ -169,7 +159,7 @@ impl Lease {
         };
         match self.mds.note_service_task(request).await {
             Ok(_) => {
-                *self.note.lock().unwrap_or_else(PoisonError::into_inner) = note;
+                *self.note.lock() = note;
                 Ok(())
             }
             Err(e) if is_gone(e.kind) => {
@@ -182,11 +172,9 @@ impl Lease {
         }
     }
 
-    /// Ends or releases the task. `end` is the MDS's name for the outcome.
-    ///
-    /// # Errors
-    /// [`TaskFailure::Lost`], or the MDS does not answer, which leaves the task to the next owner.
-    pub(super) async fn end(&self, end: &str, result: String) -> Result<(), TaskFailure> {
+    /// Ends or releases the task. `end` is the MDS's name for the outcome. Fails if the lease is
+    /// lost or the MDS does not answer, which leaves the task to the next owner.
+    pub(super) async fn end(&self, end: &str, result: String) -> Result<()> {
         let request =
             m::EndServiceTaskRequest { holder: Some(self.holder), end: end.to_owned(), result };
         match self.mds.end_service_task(request).await {

@@ -4,12 +4,19 @@
 //! Invariants: labels come from the code or the configuration, never from a client, so cardinality
 //! is bounded. They contain no volume names or tokens.
 
+use super::failure::not_opened;
 use super::task::KINDS;
+use crate::backend::{Backend, Place};
+use crate::error::RepoError;
+use crate::repository::Repository;
+use ogee_common::rng;
 use ogee_metrics::{Figures, MetricsServer, Page};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::time::Duration;
 
 #[derive(Debug, Default)]
 pub(super) struct ServiceFigures {
@@ -17,10 +24,6 @@ pub(super) struct ServiceFigures {
     ended: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
     requests: Mutex<BTreeMap<(String, u16), u64>>,
     usable: Mutex<BTreeMap<String, bool>>,
-}
-
-fn open<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
-    of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Counts a task as running until dropped.
@@ -32,7 +35,7 @@ pub(super) struct RunningTask {
 
 impl Drop for RunningTask {
     fn drop(&mut self) {
-        let mut running = open(&self.figures.running);
+        let mut running = self.figures.running.lock();
         let count = running.entry(self.kind).or_default();
         *count = count.saturating_sub(1);
     }
@@ -40,23 +43,23 @@ impl Drop for RunningTask {
 
 impl ServiceFigures {
     pub(super) fn begin(self: &Arc<Self>, kind: &'static str) -> RunningTask {
-        *open(&self.running).entry(kind).or_default() += 1;
+        *self.running.lock().entry(kind).or_default() += 1;
         RunningTask { figures: self.clone(), kind }
     }
 
     /// Counts a task that ended or was released.
     pub(super) fn ended(&self, kind: &'static str, end: &'static str) {
-        *open(&self.ended).entry((kind, end)).or_default() += 1;
+        *self.ended.lock().entry((kind, end)).or_default() += 1;
     }
 
     /// Counts a response. `route` must not come from the client.
     pub(super) fn answered(&self, route: &str, status: u16) {
-        *open(&self.requests).entry((route.to_owned(), status)).or_default() += 1;
+        *self.requests.lock().entry((route.to_owned(), status)).or_default() += 1;
     }
 
     /// Records whether a repository can accept backups.
     pub(super) fn repository(&self, name: &str, is_usable: bool) {
-        open(&self.usable).insert(name.to_owned(), is_usable);
+        self.usable.lock().insert(name.to_owned(), is_usable);
     }
 
     /// Starts the metrics server. A failure is logged but does not stop the service.
@@ -73,9 +76,9 @@ impl ServiceFigures {
 
 impl Figures for ServiceFigures {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
-        let running = open(&self.running).clone();
+        let running = self.running.lock().clone();
         page.gauges("snapclone_tasks_running", "Tasks that this instance is at", "kind", running)?;
-        let mut ended = open(&self.ended).clone();
+        let mut ended = self.ended.lock().clone();
         // Start at 0: Prometheus sees no increase in a counter that first appears as 1.
         for key in KINDS.iter().flat_map(|kind| [(*kind, "done"), (*kind, "failed")]) {
             ended.entry(key).or_default();
@@ -83,11 +86,13 @@ impl Figures for ServiceFigures {
         let ended = ended.into_iter().map(|((kind, end), n)| ([kind, end], n));
         let help = "Tasks that this instance parted with";
         page.counters_by("snapclone_tasks_ended", help, ["kind", "end"], ended)?;
-        let usable = open(&self.usable).clone();
+        let usable = self.usable.lock().clone();
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));
         let help = "Whether backups can go to it: 1 or 0";
         page.gauges("snapclone_repository_usable", help, "repository", usable)?;
-        let requests: Vec<(String, String, u64)> = open(&self.requests)
+        let requests: Vec<(String, String, u64)> = self
+            .requests
+            .lock()
             .iter()
             .map(|((route, status), n)| (route.clone(), status.to_string(), *n))
             .collect();
@@ -95,6 +100,70 @@ impl Figures for ServiceFigures {
             requests.iter().map(|(route, status, n)| ([route.as_str(), status.as_str()], *n));
         let help = "Requests to the API that were answered";
         page.counters_by("snapclone_requests", help, ["route", "status"], requests)
+    }
+}
+
+const WATCH_EVERY: Duration = Duration::from_secs(60);
+
+/// Checks every minute that each configured repository can accept backups. Runs forever.
+///
+/// This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
+/// Invariant: the check writes nothing except the S3 probe, once per process.
+pub(super) async fn watch_repositories(
+    places: BTreeMap<String, Place>,
+    figures: Arc<ServiceFigures>,
+) {
+    let mut watched: Vec<WatchedRepository> =
+        places.into_iter().map(WatchedRepository::from).collect();
+    loop {
+        for repository in &mut watched {
+            let is_usable = repository.look().await;
+            figures.repository(&repository.name, is_usable);
+        }
+        tokio::time::sleep(rng::jitter(WATCH_EVERY)).await;
+    }
+}
+
+struct WatchedRepository {
+    name: String,
+    place: Place,
+    /// Cached, so that the S3 server is probed only once.
+    backend: Option<Backend>,
+    was_usable: bool,
+}
+
+impl From<(String, Place)> for WatchedRepository {
+    fn from((name, place): (String, Place)) -> Self {
+        Self { name, place, backend: None, was_usable: true }
+    }
+}
+
+impl WatchedRepository {
+    /// Returns whether the repository is usable, and logs each change.
+    async fn look(&mut self) -> bool {
+        let found = Box::pin(self.open()).await;
+        let name = &self.name;
+        match &found {
+            Err(error) if self.was_usable => {
+                let why = not_opened(name, error);
+                tracing::warn!(target: "controlpath", why, "no backup can be made");
+            }
+            Ok(()) if !self.was_usable => {
+                tracing::info!(target: "controlpath", name, "backups can be made again");
+            }
+            _ => {}
+        }
+        self.was_usable = found.is_ok();
+        self.was_usable
+    }
+
+    async fn open(&mut self) -> Result<(), RepoError> {
+        let backend = match &self.backend {
+            Some(backend) => backend.clone(),
+            None => self.backend.insert(self.place.backend()?).clone(),
+        };
+        Repository::open(backend.clone(), self.place.key()?).await?;
+        backend.is_fit().await
     }
 }
 
@@ -125,5 +194,20 @@ mod tests {
             assert!(text.contains(line), "{line}: {text}");
         }
         drop(running);
+    }
+
+    #[tokio::test]
+    async fn a_repository_that_is_away_shows_and_is_not_made() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let (repo, away) = (folder.path().join("repo"), folder.path().join("away"));
+        let place = Place { url: format!("file://{}", repo.display()), ..Place::default() };
+        let mut watched = WatchedRepository::from(("main".to_owned(), place.clone()));
+        assert!(!watched.look().await && !repo.exists());
+        place.create(None).await.expect("made");
+        assert!(watched.look().await);
+        std::fs::rename(&repo, &away).expect("taken away");
+        assert!(!watched.look().await);
+        std::fs::rename(&away, &repo).expect("brought back");
+        assert!(watched.look().await);
     }
 }

@@ -13,7 +13,7 @@
 
 use super::backup::volume_path;
 use super::daemon::Job;
-use super::failure::TaskFailure;
+use super::failure::{Result, TaskFailure, tolerate};
 use super::step;
 use super::task::RestoreTask;
 use super::upkeep::resolve;
@@ -24,12 +24,12 @@ use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::MdsErrorKind;
+use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 
 /// Runs the task, resuming an earlier owner's work.
-pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, TaskFailure> {
+pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     let path = volume_path(&task.volume)?;
     match stat(job, &path).await? {
         Some(volume) if is_ours(job, &volume) => return Ok(result(job, &volume)),
@@ -65,7 +65,7 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value, Tas
 }
 
 /// Deletes the incomplete volume.
-pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
+pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>> {
     if let Some(done) = complete(job, task).await? {
         return Ok(Some(done));
     }
@@ -76,24 +76,18 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
     job.lease.check().await?;
     // Our cancelled copy, or an earlier owner, may still hold the attach.
     let request = m::DeleteVolumeRequest { path: temporary.to_string(), owner: task.owner.clone() };
-    match job.cluster.mds().take_and_delete_volume(request).await {
-        Err(e) if e.kind != MdsErrorKind::NotFound => {
-            Err(TaskFailure::call(&format!("delete {temporary}"), &e))
-        }
-        _ => Ok(None),
-    }
+    let deleted = job.cluster.mds().take_and_delete_volume(request).await;
+    tolerate(deleted, NotFound, &format!("delete {temporary}")).map(|_| None)
 }
 
-fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath, TaskFailure> {
+fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath> {
     volume_path(&format!("{}.restoring-{}", task.volume, job.lease.task()))
 }
 
-async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>, TaskFailure> {
-    match job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
-        Ok(volume) => Ok(Some(volume)),
-        Err(e) if e.kind == MdsErrorKind::NotFound => Ok(None),
-        Err(e) => Err(TaskFailure::call(&format!("look for volume {path}"), &e)),
-    }
+async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>> {
+    let found =
+        job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
+    tolerate(found, NotFound, &format!("look for volume {path}"))
 }
 
 /// Whether the volume was made by this task.
@@ -106,7 +100,7 @@ fn result(job: &Job<'_>, volume: &m::Volume) -> Value {
 }
 
 /// Returns the task's result if its volume already has the final name.
-async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>, TaskFailure> {
+async fn complete(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Value>> {
     let Ok(path) = volume_path(&task.volume) else { return Ok(None) };
     let found = stat(job, &path).await?.filter(|volume| is_ours(job, volume));
     Ok(found.map(|volume| result(job, &volume)))
@@ -117,7 +111,7 @@ async fn create(
     task: &RestoreTask,
     temporary: &VolumePath,
     index: &Index,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let sector_bytes = match task.sector_bytes {
         0 => index.sector_bytes.unwrap_or(SECTOR_BYTES),
@@ -139,7 +133,7 @@ async fn create(
             match job.cluster.mds().create_volume(request).await {
                 Ok(volume) => volume.id,
                 // An earlier owner has just created the volume. The retry will find it.
-                Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
+                Err(e) if e.kind == AlreadyExists => {
                     return Err(TaskFailure::Passing(e.message));
                 }
                 Err(e) => return Err(TaskFailure::call(&format!("create volume {temporary}"), &e)),
@@ -159,7 +153,7 @@ async fn fill(
     path: &VolumePath,
     (repo, index): (&Repository, &Index),
     throttle: &Throttle,
-) -> Result<(), TaskFailure> {
+) -> Result<()> {
     job.lease.check().await?;
     let name = VolumeRef { path: path.clone(), snapshot: None };
     let opened = Volume::open(job.cluster, &name, OpenMode::ReadWrite { steal: true }).await;

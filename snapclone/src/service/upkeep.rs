@@ -6,7 +6,7 @@
 //! (`removal.rs`).
 
 use super::daemon::Job;
-use super::failure::{TaskFailure, chain};
+use super::failure::{Result, TaskFailure, chain};
 use super::step;
 use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
 use crate::error::RepoErrorKind;
@@ -24,11 +24,7 @@ use std::time::Duration;
 const KEY_BYTES: usize = 16;
 
 /// Resolves `name` to a backup and notes its id, or reuses the id that is already noted.
-pub(super) async fn resolve(
-    job: &Job<'_>,
-    repo: &Repository,
-    name: &str,
-) -> Result<Index, TaskFailure> {
+pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Result<Index> {
     if let Some(known) = job.lease.noted().backup {
         return Ok(repo.find(&known).await?);
     }
@@ -37,15 +33,13 @@ pub(super) async fn resolve(
     Ok(index)
 }
 
-/// Removes a backup, or returns the volume or layer of this cluster that still depends on it.
-///
-/// # Errors
-/// On failure the backup remains, unless the repository failed in the last step.
+/// Removes a backup, or returns the volume or layer of this cluster that still depends on it. On
+/// failure the backup remains, unless the repository failed in the last step.
 pub(super) async fn remove_unless_needed(
     job: &Job<'_>,
     repo: &Repository,
     id: BackupId,
-) -> Result<Option<String>, TaskFailure> {
+) -> Result<Option<String>> {
     let removal = repo.begin_removal(id).await?;
     step("remove-begun");
     let asked = match standing_on(job.cluster.mds(), id).await {
@@ -62,7 +56,7 @@ pub(super) async fn remove_unless_needed(
 }
 
 /// Removes a backup. A damaged one must be named by its full id.
-pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, TaskFailure> {
+pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
     let repo = job.open().await?;
     let known = job.lease.noted().backup;
     let name = known.as_deref().unwrap_or(&task.backup);
@@ -90,7 +84,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value, TaskF
 }
 
 /// Verifies a backup. Damage fails the task.
-pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, TaskFailure> {
+pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
     let repo = job.open().await?;
     let index = resolve(job, &repo, &task.backup).await?;
     job.lease.begin(index.size_bytes);
@@ -106,9 +100,9 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value, Tas
 }
 
 /// Creates the repository. Fails if it already exists.
-pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value, TaskFailure> {
+pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value> {
     job.lease.check().await?;
-    let repo = match job.place()?.create(block_bytes).await {
+    let repo = match job.place_of(job.repository)?.create(block_bytes).await {
         // An earlier owner of the task may have made it.
         Err(e) if e.kind == RepoErrorKind::RepositoryExists && job.lease.fence() > 1 => {
             job.open().await?
@@ -133,7 +127,7 @@ pub(super) async fn gc_daily(job: &Job<'_>) {
     }
 }
 
-pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value, TaskFailure> {
+pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     let repo = job.open().await?;
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;

@@ -7,7 +7,7 @@
 //! outlives its parent.
 
 use super::place::MappingFiles;
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
@@ -47,16 +47,14 @@ pub(crate) enum ChildSession {
 }
 
 /// Starts a process and blocks until it is ready. If `stop` becomes readable or is closed, stops
-/// the process and returns `Ok(None)`.
-///
-/// # Errors
-/// If the process exits first, returns its error kind and message.
+/// the process and returns `Ok(None)`. If the process exits first, returns its error kind and
+/// message.
 pub(crate) fn start(
     place: &MappingFiles,
     arguments: &[OsString],
     session: ChildSession,
     stop: Option<&UnixStream>,
-) -> Result<Option<ReadyChild>, CliError> {
+) -> Result<Option<ReadyChild>> {
     let log = place.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
     let mut command = Command::new(program());
@@ -140,14 +138,13 @@ fn error_in(text: &str) -> Option<String> {
 }
 
 /// The server of a mapping, whoever started it.
-#[must_use]
 pub(crate) fn find_server(place: &MappingFiles) -> Option<ProcessHandle> {
     let socket = place.socket();
     ProcessHandle::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
 }
 
 /// Stops the server of a mapping, if one runs.
-pub(crate) fn end_server(place: &MappingFiles) -> Result<(), CliError> {
+pub(crate) fn end_server(place: &MappingFiles) -> Result<()> {
     find_server(place).map_or(Ok(()), |server| server.end(END_LIMIT))
 }
 
@@ -157,7 +154,6 @@ fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
 }
 
 /// The keeper of a volume's mapping, if this is still its process.
-#[must_use]
 pub(crate) fn find_keeper(pid: u32, volume: &str) -> Option<ProcessHandle> {
     ProcessHandle::open(pid, |arguments| is_keeper(arguments, volume))
 }

@@ -22,9 +22,8 @@
 
 use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
-use super::options::MappingOptions;
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::logging;
 use crate::process::ProcessHandle;
 use ogee_common::name::VolumeRef;
@@ -65,14 +64,12 @@ pub struct MappingPlan {
 }
 
 impl MappingPlan {
-    #[must_use]
     pub(crate) fn backend(&self) -> String {
         backend(&self.volume.to_string())
     }
 }
 
 /// The backend identifier by which the kernel knows a volume's mapping.
-#[must_use]
 pub(crate) fn backend(volume: &str) -> String {
     format!("ogee:{volume}")
 }
@@ -84,13 +81,6 @@ enum KeeperExit {
     Left,
     /// The device is not ours any more.
     Detached,
-}
-
-/// Why a wait returned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WakeReason {
-    Stop,
-    Other,
 }
 
 #[derive(Debug)]
@@ -111,16 +101,13 @@ struct Keeper<'a> {
 }
 
 /// Maps the volume and maintains the mapping until `stop` fires or the device is detached. Calls
-/// `ready` once with the mapping. Blocks.
-///
-/// # Errors
-/// The volume cannot be served or the device cannot be attached. After `ready`, server and
-/// connection failures are retried instead.
+/// `ready` once with the mapping. Blocks. Fails if the volume cannot be served or the device cannot
+/// be attached. After `ready`, server and connection failures are retried instead.
 pub(crate) fn keep(
     plan: &MappingPlan,
     stop: &UnixStream,
-    ready: impl FnOnce(&MappingRecord) -> Result<(), CliError>,
-) -> Result<(), CliError> {
+    ready: impl FnOnce(&MappingRecord) -> Result<()>,
+) -> Result<()> {
     let lock = plan.place.lock()?;
     let kernel = KernelNbd::open().map_err(kernel_failed)?;
     // Stop a server left by a previous keeper, because we cannot watch its sockets. The kernel
@@ -161,7 +148,7 @@ pub(crate) fn keep(
 
 impl Keeper<'_> {
     /// Starts the server and attaches a device. Returns its index and size, or `None` if stopped.
-    fn attach(&mut self) -> Result<Option<(u32, u64)>, CliError> {
+    fn attach(&mut self) -> Result<Option<(u32, u64)>> {
         if self.plan.options.steal {
             // Check first, so that we do not steal the volume and then fail to get a device.
             if let Some(index) =
@@ -181,7 +168,7 @@ impl Keeper<'_> {
         attached.map(Some)
     }
 
-    fn attach_to_server(&mut self) -> Result<(u32, u64), CliError> {
+    fn attach_to_server(&mut self) -> Result<(u32, u64)> {
         let mut sockets = vec![];
         let mut size_and_flags = Negotiated { size_bytes: 0, flags: 0, block_bytes: 0 };
         for _ in 0..self.plan.options.connections {
@@ -197,7 +184,7 @@ impl Keeper<'_> {
         Ok((index, size_and_flags.size_bytes))
     }
 
-    fn connect(&self) -> Result<(UnixStream, Negotiated), CliError> {
+    fn connect(&self) -> Result<(UnixStream, Negotiated)> {
         let name = self.plan.volume.to_string();
         let connected = client::connect(&self.plan.place.socket(), &name, HANDSHAKE_LIMIT);
         connected.map_err(failure("connect the kernel"))
@@ -224,7 +211,7 @@ impl Keeper<'_> {
     }
 
     /// Restarts the server and replaces dead connections until stopped or detached.
-    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit, CliError> {
+    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit> {
         let mut pause = START_PAUSE_MIN;
         loop {
             let wait = if self.server.is_none() {
@@ -256,11 +243,8 @@ impl Keeper<'_> {
             if let Err(error) = self.save(index, size_bytes) {
                 tracing::warn!(target: "controlpath", "{}", error.chain());
             }
-            if self.wait(wait)? == WakeReason::Stop {
-                return Ok(KeeperExit::Left);
-            }
-            if !self.system.is_attached(index) {
-                return Ok(KeeperExit::Detached);
+            if let Some(exit) = self.wait(index, wait)? {
+                return Ok(exit);
             }
         }
     }
@@ -270,7 +254,7 @@ impl Keeper<'_> {
     }
 
     /// Replaces as many dead sockets as the kernel currently accepts.
-    fn mend(&mut self, index: u32) -> Result<Mended, CliError> {
+    fn mend(&mut self, index: u32) -> Result<Mended> {
         let (backend, mut size) = (self.plan.backend(), None);
         let has = self.system.block_bytes(index);
         while self.missing() > 0 {
@@ -295,8 +279,9 @@ impl Keeper<'_> {
         Ok(Mended::Tried(size))
     }
 
-    /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died.
-    fn wait(&mut self, limit: Option<Duration>) -> Result<WakeReason, CliError> {
+    /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died. Says
+    /// why the keeper must end, if it must.
+    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<KeeperExit>> {
         let pid = self.server.as_ref().map(|server| server.child.id());
         let server = pid.and_then(|pid| ProcessHandle::open(pid, |_| true));
         // A server that has already exited has no pidfd, so do not wait.
@@ -313,7 +298,7 @@ impl Keeper<'_> {
         let told: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
         drop(waits);
         if told[0] {
-            return Ok(WakeReason::Stop);
+            return Ok(Some(KeeperExit::Left));
         }
         let mut dead = told[1..].iter().copied();
         self.live.retain(|_| !dead.next().unwrap_or(false));
@@ -323,10 +308,10 @@ impl Keeper<'_> {
             tracing::warn!(target: "controlpath", pid, %status, "the server ended; IO waits for the next one");
             self.server = None;
         }
-        Ok(WakeReason::Other)
+        Ok((!self.system.is_attached(index)).then_some(KeeperExit::Detached))
     }
 
-    fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>, CliError> {
+    fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>> {
         let MappingPlan { volume, options, place, cluster } = self.plan;
         let socket = place.socket();
         let connections = SERVER_CONNECTIONS.to_string();
@@ -345,7 +330,7 @@ impl Keeper<'_> {
         Ok(ready)
     }
 
-    fn end_server(&mut self) -> Result<(), CliError> {
+    fn end_server(&mut self) -> Result<()> {
         child::end_server(&self.plan.place)?;
         if let Some(mut server) = self.server.take() {
             // Reap the exited server.
@@ -355,7 +340,7 @@ impl Keeper<'_> {
     }
 
     /// Writes the record, if it changed.
-    fn save(&mut self, index: u32, size_bytes: u64) -> Result<(), CliError> {
+    fn save(&mut self, index: u32, size_bytes: u64) -> Result<()> {
         let record = MappingRecord {
             volume: self.plan.volume.to_string(),
             volume_id: self.number,
@@ -404,6 +389,42 @@ pub(crate) fn kernel_failed(error: KernelError) -> CliError {
         _ => (ErrorKind::Failure, ""),
     };
     CliError::new(kind, CliError::caused(kind, "the kernel's NBD client", error).chain() + advice)
+}
+
+/// How a volume is mapped. The command line and `/etc/ogee/nbdtab` set these options.
+#[derive(Debug, Clone)]
+pub struct MappingOptions {
+    /// The `N` of `/dev/nbdN`; `None` for the first free device.
+    pub device: Option<u32>,
+    /// Number of connections from the kernel to the server.
+    pub connections: u16,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Whether to take the volume from the client that has it attached.
+    pub steal: bool,
+    /// Bytes of a block of the device; `None` for the volume's logical sector.
+    pub block_size: Option<u64>,
+    /// Seconds after which the kernel resends a request.
+    pub timeout: u64,
+    /// Seconds without a server after which IO fails; `None` waits forever.
+    pub dead_timeout: Option<u64>,
+}
+
+impl MappingOptions {
+    /// The arguments that reproduce these options.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<String> {
+        let mut words = vec![
+            format!("--connections={}", self.connections),
+            format!("--timeout={}", self.timeout),
+        ];
+        words.extend(self.block_size.map(|bytes| format!("--block-size={bytes}")));
+        words.extend(self.device.map(|index| format!("--device=/dev/nbd{index}")));
+        words.extend(self.dead_timeout.map(|seconds| format!("--dead-timeout={seconds}")));
+        words.extend(self.read_only.then(|| "--read-only".to_owned()));
+        words.extend(self.steal.then(|| "--steal".to_owned()));
+        words
+    }
 }
 
 #[cfg(test)]

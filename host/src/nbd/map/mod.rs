@@ -2,12 +2,11 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `options.rs` | options of a mapping |
-//! | `place.rs` | sockets, records, locks, logs |
-//! | `keeper.rs` | the process that keeps a mapping (drawing) |
+//! | `place.rs` | sockets, records, locks, logs; the state of each mapping |
+//! | `keeper.rs` | the options of a mapping, and the process that keeps it (drawing) |
 //! | `child.rs` | starting and finding keeper and server |
 //! | `device.rs` | what `/sys` and `/proc` say of a device |
-//! | `unmap.rs`, `list.rs` | taking a mapping down; the state of each |
+//! | `unmap.rs` | taking a mapping down |
 //!
 //! If the *server* (`ogee nbd serve`) dies, the *keeper* restarts it while the kernel holds the IO.
 //! If the keeper dies, the device and the server keep working, and another `map` starts a new
@@ -16,18 +15,16 @@
 mod child;
 mod device;
 mod keeper;
-mod list;
-mod options;
 mod place;
 mod unmap;
 
-pub use keeper::MappingPlan;
-pub use list::{MappingRow, MappingState, list};
-pub use options::MappingOptions;
-pub use place::{DIR_DEFAULT, MappingFiles, MappingRecord, records};
+pub use keeper::{MappingOptions, MappingPlan};
+pub use place::{
+    DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records,
+};
 pub use unmap::{Unmapped, find_device, unmap};
 
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use crate::process::detach_if_asked;
 use crate::signals::StopSignals;
 use child::ChildSession;
@@ -61,7 +58,7 @@ impl Mapped {
 }
 
 /// Starts a keeper in the background, unless one runs. Blocks until the mapping is ready.
-pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
+pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped> {
     let volume = plan.volume.to_string();
     if let Some(record) = plan.place.record()
         && System::default().is_attached_to(record.index, &plan.backend())
@@ -88,8 +85,8 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped, CliError> {
 /// Runs the keeper in this process. Calls `ready` once with the mapping.
 pub async fn keep(
     plan: MappingPlan,
-    ready: impl FnOnce(&Mapped) -> Result<(), CliError> + Send + 'static,
-) -> Result<(), CliError> {
+    ready: impl FnOnce(&Mapped) -> Result<()> + Send + 'static,
+) -> Result<()> {
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.place.make_dir()?;

@@ -1,4 +1,4 @@
-//! The files of a mapping, by default in `/run/ogee/nbd`.
+//! The files of a mapping, by default in `/run/ogee/nbd`, and what `ogee nbd ls` makes of them.
 //!
 //! ```text
 //! DIR/NAME.sock          the server's socket
@@ -12,8 +12,11 @@
 //! atomically. It may be stale, so callers check the process or device before they act on it. Only
 //! root may access the folder, because its sockets give write access to the volumes.
 
+use super::child;
+use super::device::{System, device_path};
+use super::keeper::backend;
 use crate::claim::lock_file;
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -72,18 +75,15 @@ impl MappingFiles {
     }
 
     /// The server's socket.
-    #[must_use]
     pub(crate) fn socket(&self) -> PathBuf {
         self.file("sock")
     }
 
     /// The shared log of keeper and server.
-    #[must_use]
     pub(crate) fn log(&self) -> PathBuf {
         self.file("log")
     }
 
-    #[must_use]
     pub(crate) fn dir(&self) -> &Path {
         &self.dir
     }
@@ -92,13 +92,13 @@ impl MappingFiles {
         self.dir.join(format!("{}.{extension}", self.name))
     }
 
-    pub(crate) fn make_dir(&self) -> Result<(), CliError> {
+    pub(crate) fn make_dir(&self) -> Result<()> {
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         made.map_err(|e| CliError::file("create", &self.dir, e))
     }
 
     /// Opens the log for appending.
-    pub(crate) fn open_log(&self) -> Result<File, CliError> {
+    pub(crate) fn open_log(&self) -> Result<File> {
         let path = self.log();
         let file = crate::open_to_append(&path)?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
@@ -109,7 +109,7 @@ impl MappingFiles {
 
     /// Makes this process the only keeper while the returned file is open. Fails with
     /// [`ErrorKind::Conflict`] if there is another one.
-    pub(crate) fn lock(&self) -> Result<File, CliError> {
+    pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
         let file = crate::open_to_append(&path)?;
         let in_use = || CliError::new(ErrorKind::Conflict, "another process keeps this mapping");
@@ -123,7 +123,7 @@ impl MappingFiles {
     }
 
     /// Writes the record atomically.
-    pub(crate) fn save(&self, record: &MappingRecord) -> Result<(), CliError> {
+    pub(crate) fn save(&self, record: &MappingRecord) -> Result<()> {
         let text =
             serde_json::to_string(record).map_err(failure("write the record of a mapping"))?;
         crate::replace_file(&self.file("json"), &text)
@@ -141,7 +141,7 @@ fn read(path: &Path) -> Option<MappingRecord> {
 }
 
 /// Reads all records in `dir`, sorted by device. A missing folder is not an error.
-pub fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
+pub fn records(dir: &Path) -> Result<Vec<MappingRecord>> {
     let entries = match std::fs::read_dir(dir) {
         Ok(entries) => entries,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(vec![]),
@@ -152,6 +152,92 @@ pub fn records(dir: &Path) -> Result<Vec<MappingRecord>, CliError> {
     let mut records: Vec<MappingRecord> = json.filter_map(|path| read(&path)).collect();
     records.sort_by(|a, b| (a.index, &a.volume).cmp(&(b.index, &b.volume)));
     Ok(records)
+}
+
+/// The state of a mapping.
+///
+/// ```text
+/// Mapped <── a connection dies, is replaced ──> Reconnecting
+///    └── the keeper dies ──> Unattended ── map ──> Mapped        any ── the device is detached ──> Gone ── map or unmap ──> (nothing)
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MappingState {
+    /// All connections are up.
+    Mapped,
+    /// Some connections are down. IO uses the others, or waits.
+    Reconnecting,
+    /// The keeper is gone, so dead connections are not replaced. Run `map` again.
+    Unattended,
+    /// The device is no longer attached to the volume.
+    Gone,
+}
+
+impl MappingState {
+    fn of(record: &MappingRecord, is_attached: bool, is_kept: bool) -> Self {
+        match (is_attached, is_kept) {
+            (false, _) => Self::Gone,
+            (true, false) => Self::Unattended,
+            (true, true) if record.live < record.connections => Self::Reconnecting,
+            (true, true) => Self::Mapped,
+        }
+    }
+
+    /// The name used in tables and JSON.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Mapped => "mapped",
+            Self::Reconnecting => "reconnecting",
+            Self::Unattended => "unattended",
+            Self::Gone => "gone",
+        }
+    }
+}
+
+/// A mapping as it is now.
+#[derive(Debug, Serialize)]
+pub struct MappingRow {
+    /// `/dev/nbdN`.
+    pub device: PathBuf,
+    /// The volume's name when it was mapped.
+    pub volume: String,
+    /// The device size.
+    pub size_bytes: u64,
+    /// Whether writes are refused.
+    pub read_only: bool,
+    /// Its state.
+    pub state: MappingState,
+    /// Configured number of connections.
+    pub connections: u16,
+    /// Number of live connections.
+    pub live_connections: u16,
+    /// Process id of the server, as last recorded.
+    pub server_pid: Option<u32>,
+    /// Process id of the keeper, if it runs.
+    pub keeper_pid: Option<u32>,
+}
+
+/// The mappings recorded in `dir`, sorted by device.
+pub fn list(dir: &Path) -> Result<Vec<MappingRow>> {
+    let system = System::default();
+    Ok(records(dir)?.into_iter().map(|record| line(&system, record)).collect())
+}
+
+fn line(system: &System, record: MappingRecord) -> MappingRow {
+    let is_attached = system.is_attached_to(record.index, &backend(&record.volume));
+    let keeper = child::find_keeper(record.keeper_pid, &record.volume);
+    let state = MappingState::of(&record, is_attached, keeper.is_some());
+    MappingRow {
+        device: device_path(record.index),
+        size_bytes: record.size_bytes,
+        read_only: record.read_only,
+        state,
+        connections: record.connections,
+        live_connections: if state == MappingState::Gone { 0 } else { record.live },
+        server_pid: record.server_pid,
+        keeper_pid: keeper.map(|keeper| keeper.pid),
+        volume: record.volume,
+    }
 }
 
 #[cfg(test)]
@@ -207,5 +293,42 @@ mod tests {
         assert_eq!(place.lock().expect_err("held").kind(), ErrorKind::Conflict);
         drop(held);
         place.lock().expect("free again");
+    }
+
+    #[test]
+    fn every_state_has_its_cause() {
+        let record = |live| MappingRecord {
+            volume: "vm1".to_owned(),
+            volume_id: None,
+            index: 0,
+            size_bytes: 1 << 30,
+            read_only: false,
+            connections: 4,
+            live,
+            keeper_pid: 1,
+            server_pid: Some(2),
+        };
+        assert_eq!(MappingState::of(&record(4), true, true), MappingState::Mapped);
+        assert_eq!(MappingState::of(&record(3), true, true), MappingState::Reconnecting);
+        assert_eq!(MappingState::of(&record(4), true, false), MappingState::Unattended);
+        assert_eq!(MappingState::of(&record(4), false, true), MappingState::Gone);
+        let words = [
+            MappingState::Mapped,
+            MappingState::Reconnecting,
+            MappingState::Unattended,
+            MappingState::Gone,
+        ]
+        .map(MappingState::word);
+        let json = [
+            MappingState::Mapped,
+            MappingState::Reconnecting,
+            MappingState::Unattended,
+            MappingState::Gone,
+        ]
+        .map(|s| serde_json::json!(s));
+        assert_eq!(
+            json.map(|word| word.as_str().unwrap_or_default().to_owned()),
+            words.map(str::to_owned)
+        );
     }
 }

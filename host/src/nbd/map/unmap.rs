@@ -10,7 +10,7 @@ use super::child::{self, END_LIMIT};
 use super::device::{System, device_path};
 use super::keeper::{backend, kernel_failed};
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind, failure};
+use crate::error::{CliError, ErrorKind, Result, failure};
 use ogee_nbd::kernel::KernelNbd;
 use rustix::fs::OFlags;
 use serde::Serialize;
@@ -52,7 +52,7 @@ fn record_of_device(
 }
 
 /// Takes down a mapping recorded in `dir`. Without `force`, refuses a device that is in use.
-pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped, CliError> {
+pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped> {
     let device = device_path(record.index);
     let within = format!("unmap {} ({})", device.display(), record.volume);
     let place = MappingFiles::of(dir, &record.volume);
@@ -64,7 +64,7 @@ pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unm
     done.map_err(|e: CliError| e.within(within))
 }
 
-fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<(), CliError> {
+fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
     let system = System::default();
     // Another mapping may own the device by now.
     let is_ours = system.is_attached_to(record.index, &backend(&record.volume));
@@ -84,11 +84,7 @@ fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
 }
 
 /// Opens the device exclusively and flushes it.
-fn flushed(
-    place: &MappingFiles,
-    system: &System,
-    record: &MappingRecord,
-) -> Result<File, CliError> {
+fn flushed(place: &MappingFiles, system: &System, record: &MappingRecord) -> Result<File> {
     let in_use = |how: &str| {
         CliError::new(ErrorKind::Conflict, format!("it is {how}; stop that first, or --force"))
     };
@@ -109,14 +105,13 @@ fn flushed(
     }
     let path = device_path(record.index);
     let flags = i32::try_from(OFlags::EXCL.bits()).unwrap_or_default();
-    let device =
-        File::options().read(true).custom_flags(flags).open(&path).map_err(|e| match e.kind() {
-            std::io::ErrorKind::ResourceBusy => in_use("in use"),
-            _ => CliError::file("open", &path, e),
-        })?;
-    device.sync_all().map_err(|e| {
-        CliError::file("flush", &path, e).with_advice("--force loses what is not written")
+    let opened = File::options().read(true).custom_flags(flags).open(&path);
+    let device = opened.map_err(|e| match e.kind() {
+        std::io::ErrorKind::ResourceBusy => in_use("in use"),
+        _ => CliError::file("open", &path, e),
     })?;
+    let advice = "--force loses what is not written";
+    device.sync_all().map_err(|e| CliError::file("flush", &path, e).with_advice(advice))?;
     Ok(device)
 }
 

@@ -3,11 +3,10 @@
 //! A listing reads the index of every backup, whatever the page size. It logs and skips damaged
 //! ones.
 
-use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, name, page_limit, volume_path};
 use super::problem::{MdsResult, Problem, ProblemKind, ProblemView};
 use super::tasks::{Caller, make};
-use super::views::{PageView, RepositoriesView};
+use super::views::{Answer, Json, PageView, RepositoriesView};
 use super::{Api, Shared};
 use crate::error::RepoErrorKind;
 use crate::repository::Repository;

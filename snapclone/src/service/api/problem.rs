@@ -137,15 +137,6 @@ impl Problem {
         };
         Self::new(kind, chain(error))
     }
-
-    fn view(self) -> ProblemView {
-        ProblemView {
-            kind: format!("urn:ogee:problem:{}", self.kind.word()),
-            title: self.kind.title(),
-            status: self.kind.status().as_u16(),
-            detail: self.detail,
-        }
-    }
 }
 
 /// The result of a call to the MDS.
@@ -162,8 +153,10 @@ impl<T> MdsResult<T> for Result<T, MdsCallError> {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let kind = self.kind;
-        let json = serde_json::to_vec(&self.view()).expect("a problem is text and numbers");
+        let Self { kind, detail } = self;
+        let (urn, status) = (format!("urn:ogee:problem:{}", kind.word()), kind.status().as_u16());
+        let view = ProblemView { kind: urn, title: kind.title(), status, detail };
+        let json = serde_json::to_vec(&view).expect("a problem is text and numbers");
         let bearer =
             (kind == ProblemKind::Unauthorized).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
         (kind.status(), [(header::CONTENT_TYPE, PROBLEM_JSON)], bearer, Body::from(json))

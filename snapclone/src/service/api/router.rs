@@ -3,10 +3,9 @@
 //! Invariants: a request without a valid token reaches only `/healthz` and `/openapi.json`; a
 //! read-only token reaches no mutating handler; metric labels are the route patterns below.
 
-use super::answer::{Answer, Json};
 use super::problem::{Problem, ProblemKind, ProblemView};
 use super::tokens::TokenRole;
-use super::views::HealthView;
+use super::views::{Answer, HealthView, Json};
 use super::{Api, Principal, backups, openapi, schedules, tasks, volumes};
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
@@ -16,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{delete, get, post, put};
 use ogee_common::clock;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Paths that need no token.
@@ -82,14 +81,13 @@ async fn document() -> Response {
 #[utoipa::path(get, operation_id = "health", path = "/healthz", tag = "service", security(()),
     responses((status = 200, description = "the MDS answers", body = HealthView), (status = 503, description = "it does not", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn health(State(api): State<Arc<Api>>) -> Answer<HealthView> {
-    let last = *api.health.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = *api.health.lock();
     let answers = match last {
         Some((when, answers)) if when.elapsed() < HEALTH_EVERY => answers,
         _ => {
             let status = tokio::time::timeout(HEALTH_TIMEOUT, api.mds.cluster_status()).await;
             let answers = status.is_ok_and(|status| status.is_ok());
-            *api.health.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some((clock::now(), answers));
+            *api.health.lock() = Some((clock::now(), answers));
             answers
         }
     };

@@ -1,10 +1,9 @@
 //! Routes for backup schedules, one per volume path. The MDS decides when a task is due.
 
 use super::Shared;
-use super::answer::{Answer, Json};
 use super::input::{Body, Filter, Parted, after, cursor, page_limit, volume_path};
 use super::problem::{MdsResult, Problem, ProblemView};
-use super::views::PageView;
+use super::views::{Answer, Json, PageView};
 use super::volumes::PageQuery;
 use crate::service::ScheduleView;
 use crate::service::retention::Keep;

@@ -79,9 +79,7 @@ pub enum TokensError {
 }
 
 fn digest_of(token: &[u8]) -> [u8; 32] {
-    let mut out = [0; 32];
-    out.copy_from_slice(digest(&SHA256, token).as_ref());
-    out
+    digest(&SHA256, token).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 /// Compares two digests in constant time.

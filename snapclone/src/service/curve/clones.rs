@@ -9,14 +9,12 @@
 //! request gets the same UUID. A finished clone can be found only by its UUID, because the MDS
 //! forgets the parent of a flattened volume.
 
-use super::code::Code;
 use super::find::{check_user, is_of};
 use super::ids::CurveId;
-use super::params::{Params, file_of, path_of};
+use super::params::{Code, Params, Result, file_of, path_of};
 use super::{Curve, Reply, snapshots};
 use ogee_common::name::check_name;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
 use serde_json::{Value, json};
 
 /// Curve's `TaskStatus`.
@@ -80,7 +78,7 @@ impl CloneTask {
 
 impl Curve {
     /// The volume that `Source` names, and its snapshot if it names one.
-    async fn source(&self, params: &Params) -> Result<(m::Volume, Option<m::Snapshot>), Code> {
+    async fn source(&self, params: &Params) -> Result<(m::Volume, Option<m::Snapshot>)> {
         let source = params.wanted("Source")?;
         if let Some(CurveId::Snapshot { volume, snapshot }) = CurveId::parse(source) {
             let (volume, snapshot) = self.snapshot(volume, snapshot).await?.ok_or(Code::NoFile)?;
@@ -138,7 +136,7 @@ impl Curve {
     }
 
     /// A clone is always in the same pool as its source.
-    async fn refuse_other_pool(&self, source: &m::Volume, pool: &str) -> Result<(), Code> {
+    async fn refuse_other_pool(&self, source: &m::Volume, pool: &str) -> Result<()> {
         let pools = self.mds.list_pools().await.map_err(|e| Code::of("list pools", &e))?.pools;
         match pools.iter().find(|p| p.name == pool) {
             Some(found) if found.id == source.pool => Ok(()),
@@ -147,7 +145,7 @@ impl Curve {
         }
     }
 
-    async fn flatten_volume(&self, volume: &m::Volume) -> Result<(), Code> {
+    async fn flatten_volume(&self, volume: &m::Volume) -> Result<()> {
         let request = m::FlattenVolumeRequest { path: volume.path.clone(), cancel: false };
         self.mds.flatten_volume(request).await.map(drop).map_err(|e| Code::of("flatten", &e))
     }
@@ -170,7 +168,7 @@ impl Curve {
         Ok(json!({"UUID": id.to_string()}))
     }
 
-    async fn task(&self, uuid: &str) -> Result<Option<CloneTask>, Code> {
+    async fn task(&self, uuid: &str) -> Result<Option<CloneTask>> {
         match CurveId::parse(uuid) {
             // A flattened clone looks like any other volume. Report it anyway: only its creator has
             // the UUID, and it polls for completion.
@@ -194,30 +192,25 @@ impl Curve {
     /// `CleanCloneTask`. There is nothing to clean, so this only mimics Curve's responses.
     pub(super) async fn clean(&self, params: &Params) -> Reply {
         let (user, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
-        match self.task(uuid).await? {
-            None => Ok(json!({})),
-            Some(task) if !is_of(&task.volume, user) => Err(Code::InvalidUser),
-            Some(task) if task.status == DONE => Ok(json!({})),
-            Some(_) => Err(Code::CleanUnfinished),
-        }
+        let Some(task) = self.task(uuid).await? else { return Ok(json!({})) };
+        check_user(&task.volume, user)?;
+        if task.status == DONE { Ok(json!({})) } else { Err(Code::CleanUnfinished) }
     }
 
     /// `GetCloneTasks`.
     pub(super) async fn tasks(&self, params: &Params) -> Reply {
         let user = params.wanted("User")?;
         params.page()?;
-        let one = match (params.get("UUID"), params.get("File")) {
-            (Some(uuid), _) => Some(self.task(uuid).await?),
-            (None, Some(file)) => Some(self.volume_of(file).await?.and_then(CloneTask::of_clone)),
-            (None, None) => None,
+        let found = match (params.get("UUID"), params.get("File")) {
+            (Some(uuid), _) => self.task(uuid).await?,
+            (None, Some(file)) => self.volume_of(file).await?.and_then(CloneTask::of_clone),
+            (None, None) => {
+                return self.listed(self.clones(|v| is_of(v, user)).await?, params).await;
+            }
         };
-        let tasks = match one {
-            Some(None) => return Err(Code::NoFile),
-            Some(Some(task)) if !is_of(&task.volume, user) => return Err(Code::InvalidUser),
-            Some(Some(task)) => vec![task],
-            None => self.clones(|v| is_of(v, user)).await?,
-        };
-        self.listed(tasks, params).await
+        let task = found.ok_or(Code::NoFile)?;
+        check_user(&task.volume, user)?;
+        self.listed(vec![task], params).await
     }
 
     /// `GetCloneTaskList`: every parameter is a filter.
@@ -248,7 +241,7 @@ impl Curve {
         self.listed(tasks, params).await
     }
 
-    async fn clones(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<CloneTask>, Code> {
+    async fn clones(&self, suits: impl Fn(&m::Volume) -> bool) -> Result<Vec<CloneTask>> {
         let volumes = self.volumes(|v| !v.parent.is_empty() && suits(v)).await?;
         Ok(self.in_full(volumes).await?.into_iter().filter_map(CloneTask::of_clone).collect())
     }
@@ -264,7 +257,7 @@ impl Curve {
 
     /// Returns `Src` and `FileType`. `Src` is the snapshot's UUID or the volume's path, the old
     /// name if the snapshot is gone, or empty for a flattened clone.
-    async fn src(&self, task: &CloneTask) -> Result<(String, u32), Code> {
+    async fn src(&self, task: &CloneTask) -> Result<(String, u32)> {
         if let CurveId::Recover { volume, snapshot, .. } = task.id {
             return Ok((CurveId::Snapshot { volume, snapshot }.to_string(), FROM_SNAPSHOT));
         }

@@ -5,18 +5,19 @@
 //! snapshots.
 
 use super::Curve;
-use super::code::Code;
-use super::params::path_of;
+use super::params::{Code, Result, path_of};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::MdsCallError;
 use ogee_common::limits::CURVE_PATHS_MAX;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 /// Concurrent MDS calls per request.
 const CALLS_PARALLEL: usize = 8;
+
+/// A snapshot and its volume.
+pub(super) type Located = (m::Volume, m::Snapshot);
 
 /// A cache of paths by volume id.
 #[derive(Debug, Default)]
@@ -24,12 +25,12 @@ pub(super) struct Paths(Mutex<HashMap<u64, String>>);
 
 impl Paths {
     fn get(&self, volume: u64) -> Option<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned()
+        self.0.lock().get(&volume).cloned()
     }
 
     /// Caches a volume's path. Clears the cache first if it is full.
     pub(super) fn put(&self, volume: &m::Volume) {
-        let mut paths = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paths = self.0.lock();
         if paths.len() >= CURVE_PATHS_MAX {
             paths.clear();
         }
@@ -43,7 +44,7 @@ pub(super) fn is_of(volume: &m::Volume, user: &str) -> bool {
 }
 
 /// Refuses a user who may not see and change the volume.
-pub(super) fn check_user(volume: &m::Volume, user: &str) -> Result<(), Code> {
+pub(super) fn check_user(volume: &m::Volume, user: &str) -> Result<()> {
     if is_of(volume, user) { Ok(()) } else { Err(Code::InvalidUser) }
 }
 
@@ -54,12 +55,12 @@ fn is_missing(error: &MdsCallError) -> bool {
 
 impl Curve {
     /// The volume that a `File` names; `None` also if that is no valid path.
-    pub(super) async fn volume_of(&self, file: &str) -> Result<Option<m::Volume>, Code> {
+    pub(super) async fn volume_of(&self, file: &str) -> Result<Option<m::Volume>> {
         let Some(path) = path_of(file) else { return Ok(None) };
         self.volume_at(&path).await
     }
 
-    pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>, Code> {
+    pub(super) async fn volume_at(&self, path: &str) -> Result<Option<m::Volume>> {
         match self.mds.stat_volume(m::StatVolumeRequest { path: path.to_owned() }).await {
             Ok(volume) => {
                 self.paths.put(&volume);
@@ -70,7 +71,7 @@ impl Curve {
         }
     }
 
-    pub(super) async fn volume(&self, id: u64) -> Result<Option<m::Volume>, Code> {
+    pub(super) async fn volume(&self, id: u64) -> Result<Option<m::Volume>> {
         if let Some(path) = self.paths.get(id)
             && let Some(volume) = self.volume_at(&path).await?.filter(|v| v.id == id)
         {
@@ -89,7 +90,7 @@ impl Curve {
         }
     }
 
-    async fn page(&self, start_after: String) -> Result<m::ListVolumesReply, Code> {
+    async fn page(&self, start_after: String) -> Result<m::ListVolumesReply> {
         let request = m::ListVolumesRequest { recursive: true, start_after, ..Default::default() };
         self.mds.list_volumes(request).await.map_err(|e| Code::of("list volumes", &e))
     }
@@ -98,7 +99,7 @@ impl Curve {
     pub(super) async fn volumes(
         &self,
         suits: impl Fn(&m::Volume) -> bool,
-    ) -> Result<Vec<m::Volume>, Code> {
+    ) -> Result<Vec<m::Volume>> {
         let (mut all, mut start_after) = (vec![], String::new());
         loop {
             let page = self.page(start_after).await?;
@@ -112,7 +113,7 @@ impl Curve {
     }
 
     /// Lists a volume's snapshots; empty if the volume does not exist.
-    pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>, Code> {
+    pub(super) async fn snapshots_of(&self, path: &str) -> Result<Vec<m::Snapshot>> {
         match self.mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await {
             Ok(list) => Ok(list.snapshots),
             Err(e) if is_missing(&e) => Ok(vec![]),
@@ -121,13 +122,9 @@ impl Curve {
     }
 
     /// Looks up a snapshot and its volume by id.
-    pub(super) async fn snapshot(
-        &self,
-        volume: u64,
-        snapshot: u64,
-    ) -> Result<Option<(m::Volume, m::Snapshot)>, Code> {
+    pub(super) async fn snapshot(&self, volume: u64, id: u64) -> Result<Option<Located>> {
         let Some(volume) = self.volume(volume).await? else { return Ok(None) };
-        let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == snapshot);
+        let found = self.snapshots_of(&volume.path).await?.into_iter().find(|s| s.id == id);
         Ok(found.map(|s| (volume, s)))
     }
 
@@ -135,7 +132,7 @@ impl Curve {
     pub(super) async fn snapshots_of_all(
         &self,
         mut volumes: Vec<m::Volume>,
-    ) -> Result<Vec<(m::Volume, m::Snapshot)>, Code> {
+    ) -> Result<Vec<Located>> {
         volumes.retain(|v| v.snapshots > 0);
         let with = volumes.into_iter().map(|volume| async move {
             let list = self.snapshots_of(&volume.path).await?;
@@ -146,7 +143,7 @@ impl Curve {
     }
 
     /// Fetches the flatten progress of `volumes`, and drops those that no longer exist.
-    pub(super) async fn in_full(&self, volumes: Vec<m::Volume>) -> Result<Vec<m::Volume>, Code> {
+    pub(super) async fn in_full(&self, volumes: Vec<m::Volume>) -> Result<Vec<m::Volume>> {
         let each = volumes.into_iter().map(|volume| async move {
             // A volume without a parent has nothing to flatten.
             if volume.depth == 0 {

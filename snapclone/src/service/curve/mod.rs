@@ -3,7 +3,7 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `params.rs`, `code.rs` | request parameters, error codes |
+//! | `params.rs` | request parameters, error codes |
 //! | `ids.rs` | self-describing UUIDs |
 //! | `find.rs` | looking up volumes and snapshots by id |
 //! | `snapshots.rs`, `clones.rs` | the actions |
@@ -14,7 +14,6 @@
 //! clients cannot send tokens, so it has its own listener.
 
 mod clones;
-mod code;
 mod find;
 mod ids;
 mod params;
@@ -26,17 +25,16 @@ use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use code::Code;
 use find::Paths;
 use ogee_client::MdsClient;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
 use ogee_common::rng;
-use params::Params;
+use params::{Code, Params, Result};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// The response fields, or an error code.
-type Reply = Result<Value, Code>;
+type Reply = Result<Value>;
 
 /// State shared by all actions.
 #[derive(Debug)]
