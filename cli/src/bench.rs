@@ -4,6 +4,7 @@ use crate::connect::Context;
 use crate::error::CliError;
 use ogee_bench::{BenchContext, Process, Report};
 use ogee_client::Cluster;
+use ogee_dev::{DaemonPlace, DevCluster};
 use std::time::Duration;
 
 impl BenchContext for Context {
@@ -13,8 +14,14 @@ impl BenchContext for Context {
 
     fn daemons(&self) -> Result<Vec<Process>, CliError> {
         let Some(dir) = self.dev_cluster() else { return Ok(vec![]) };
-        let all = crate::dev::processes(&dir)?.into_iter();
-        Ok(all.map(|d| Process { name: d.name, pid: d.pid, metrics: d.metrics }).collect())
+        let running = |d: DaemonPlace| {
+            ogee_dev::find(&d).map(|found| Process {
+                name: d.name,
+                pid: found.pid,
+                metrics: d.metrics,
+            })
+        };
+        Ok(DevCluster::open(&dir)?.daemons().into_iter().filter_map(running).collect())
     }
 
     fn is_quiet(&self) -> bool {

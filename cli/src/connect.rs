@@ -5,9 +5,7 @@
 //! The host's configuration is used entirely or not at all, so that one cluster's certificates are
 //! never presented to another. The MDS is not contacted before the command's first call.
 
-use crate::dev;
 use crate::error::{CliError, ErrorKind};
-use crate::host_conf::{self, HostConf};
 use crate::open::open_volume;
 use crate::output::Output;
 use crate::sdk_error::call_failed;
@@ -17,6 +15,7 @@ use ogee_client::{
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::net::{Network, TlsConfig};
+use ogee_setup::host_conf::{self, HostConf};
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
 use std::num::NonZeroU64;
@@ -168,7 +167,7 @@ impl Context {
         let is_named = |list: String| !list.trim().is_empty();
         let elsewhere =
             !self.global.mds.is_empty() || std::env::var("OGEE_MDS").is_ok_and(is_named);
-        Some(self.dev_dir()).filter(|dir| !elsewhere && dev::is_dev_dir(dir))
+        Some(self.dev_dir()).filter(|dir| !elsewhere && ogee_dev::is_dev_dir(dir))
     }
 
     /// Whether a cluster is configured for [`Context::cluster`].
@@ -190,7 +189,7 @@ impl Context {
         !self.global.mds.is_empty()
             || self.global.dir.is_some()
             || by_variable
-            || dev::is_dev_dir(&self.dev_dir())
+            || ogee_dev::is_dev_dir(&self.dev_dir())
     }
 
     /// Takes the TLS settings from the options, the dev cluster or the host's configuration.
@@ -206,7 +205,7 @@ impl Context {
                     || std::env::var_os("OGEE_TLS_LOOPBACK").is_some_and(|v| v == "1");
                 Some(TlsConfig { dir, loopback })
             }
-            (None, Some(dev)) => dev::client_tls(&dev)?,
+            (None, Some(dev)) => ogee_dev::client_tls(&dev)?,
             (None, None) => {
                 let conf = self.host_conf()?;
                 let loopback = conf.get("OGEE_TLS_LOOPBACK") == Some("1");
@@ -222,7 +221,7 @@ impl Context {
             return checked(&self.global.mds, "--mds");
         }
         if let Some(dir) = &self.global.dir {
-            return dev::mds_addrs(dir);
+            return ogee_dev::mds_addrs(dir);
         }
         if let Ok(list) = std::env::var("OGEE_MDS")
             && !list.trim().is_empty()
@@ -231,8 +230,8 @@ impl Context {
             return checked(&list, "OGEE_MDS");
         }
         let dir = self.dev_dir();
-        if std::env::var_os("OGEE_DIR").is_some() || dev::is_dev_dir(&dir) {
-            return dev::mds_addrs(&dir);
+        if std::env::var_os("OGEE_DIR").is_some() || ogee_dev::is_dev_dir(&dir) {
+            return ogee_dev::mds_addrs(&dir);
         }
         if let Some(list) = self.host_conf()?.get("OGEE_MDS") {
             let list: Vec<String> = list.split(',').map(str::to_owned).collect();

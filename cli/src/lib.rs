@@ -3,29 +3,28 @@
 //! | file or folder | what |
 //! | --- | --- |
 //! | `args.rs` | the command line as a whole; arguments of a group are in the group's file |
-//! | `connect.rs`, `host_conf.rs` | cluster selection |
-//! | `setup/` | `setup`: the configuration of a host |
+//! | `connect.rs` | cluster selection |
+//! | `setup.rs` | `setup`: the configuration of a host |
 //! | `manual.rs` | the man pages and shell completion, for packages |
 //! | `cluster.rs` | `status`, `cluster`, `pool` |
 //! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
 //! | `trash.rs` | `trash` |
-//! | `image/`, `qcow2/`, `sparse.rs` | `image import`; the qcow2 format; holes and zeros |
-//! | `export/`, `checksum.rs`, `tree_hash.rs`, `copy_out.rs` | `export`, `checksum`; reading a whole volume in order |
-//! | `import_diff.rs`, `rbd_diff.rs` | `import-diff`: what changed between two snapshots, applied to a copy; its format |
-//! | `backup/`, `half_made.rs` | `backup`, `restore`; volumes that are being filled |
+//! | `image.rs`, `export.rs`, `import_diff.rs`, `checksum.rs` | `image import`, `export`, `import-diff`, `checksum` |
+//! | `backup/` | `backup`, `restore` |
 //! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `tls.rs` | `tls`: certificates |
-//! | `why/` | `why` |
+//! | `why.rs` | `why` |
 //! | `bench.rs`, `console.rs` | start the crates of the same names |
-//! | `dev/` | `dev`: a cluster on this machine |
+//! | `dev.rs` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
 //! | `task.rs` | `task`; submitting tasks to snapclone |
-//! | `output/`, `names.rs` | tables, JSON, progress; names |
+//! | `output/`, `names.rs` | tables, JSON; names |
 //!
-//! The hosts' daemons, errors, logging, signals and opening volumes are in [`ogee_host`].
+//! The hosts' daemons, errors, logging, signals and opening volumes are in [`ogee_host`]. The
+//! work behind other commands is in [`ogee_image`], [`ogee_setup`] and [`ogee_dev`].
 //!
 //! Invariants: an error is exactly one line on standard error, with the exit code that `ogee
 //! --help` documents; a failing command prints nothing on standard output; names and sizes are
@@ -39,12 +38,9 @@ mod checksum;
 mod cluster;
 mod connect;
 mod console;
-mod copy_out;
 mod daemon;
 mod dev;
 mod export;
-mod half_made;
-mod host_conf;
 mod image;
 mod import_diff;
 mod libvirt;
@@ -53,19 +49,15 @@ mod mds;
 mod names;
 mod nbd;
 mod output;
-pub mod qcow2;
 mod qos;
-mod rbd_diff;
 mod scrub;
 mod setup;
 mod snapshot;
 mod socket_access;
 mod space;
-mod sparse;
 mod task;
 mod tls;
 mod trash;
-mod tree_hash;
 mod verify;
 mod vhost;
 mod volume;
@@ -115,7 +107,7 @@ fn act(cli: Cli) -> Result<(), CliError> {
     match cli.command {
         Command::LibvirtXml(args) => libvirt::run(&context, &args),
         Command::Tls(command) => tls::run(&context, command),
-        Command::Setup(args) => setup::run(&context, &args),
+        Command::Setup(args) => setup::run(&context, args),
         Command::Manual(args) => manual::run(&context, &args),
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&args),

@@ -1,4 +1,4 @@
-//! The `ogee` command. Everything is in the library, so that parsers can be fuzzed and tested.
+//! The `ogee` command. Everything is in the library.
 
 use std::process::ExitCode;
 

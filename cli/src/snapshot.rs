@@ -9,9 +9,7 @@ use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
 use crate::volume::VolumeDetails;
 use clap::{Args, Subcommand};
-use ogee_client::{Cluster, Moment};
 use ogee_common::clock;
-use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
@@ -221,24 +219,6 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
     }
 }
 
-/// Looks up a snapshot by name. A missing snapshot is `None`; a missing volume is an error.
-pub(crate) async fn find_snapshot(
-    cluster: &Cluster,
-    volume: &VolumePath,
-    name: &str,
-) -> Result<Option<m::Snapshot>, CliError> {
-    let reply =
-        cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-    let reply = reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
-    Ok(reply.snapshots.into_iter().find(|snapshot| snapshot.name == name))
-}
-
-/// The moment that a snapshot shows.
-#[must_use]
-pub(crate) fn moment_of(snapshot: &m::Snapshot) -> Moment {
-    Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }
-}
-
 fn request_of(snapshot: &SnapshotRef) -> m::CreateSnapshotRequest {
     m::CreateSnapshotRequest { path: snapshot.volume.to_string(), name: snapshot.name.clone() }
 }
@@ -284,7 +264,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
 pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
     let mds = context.connected_mds().await?;
     let snapshot = args.snapshot;
-    let before = crate::volume::stat(&mds, &snapshot.volume).await?.size_bytes;
+    let before = ogee_host::lookup::stat(&mds, &snapshot.volume).await?.size_bytes;
     let request = m::RollbackVolumeRequest {
         path: snapshot.volume.to_string(),
         snapshot: snapshot.name.clone(),

@@ -8,8 +8,7 @@ use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 
 pub(crate) const EXAMPLES: &str = "\

@@ -2,26 +2,22 @@
 
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
-use crate::names;
 use crate::output::{Output, Progress, Table, counted, date};
 use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
 use crate::sdk_error::call_failed;
-use crate::task;
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
+use crate::{names, task};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_proto::mds as m;
-use ogee_proto::{MdsErrorKind, volume_limits};
+use ogee_host::lookup::{list, stat};
+use ogee_proto::{MdsErrorKind, mds as m, volume_limits};
 use ogee_snapclone::service::VolumeView;
 use serde::Serialize;
 use std::time::Duration;
-
-/// Page size of a listing.
-const PAGE_VOLUMES: u32 = 1000;
 
 /// Poll interval of `flatten --wait`.
 const FLATTEN_LOOK: Duration = Duration::from_millis(500);
@@ -286,11 +282,6 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
     }
 }
 
-pub(crate) async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
-    let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
-    reply.map_err(|e| call_failed(&format!("volume {path}"), &e))
-}
-
 async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), CliError> {
     let path = args.volume.to_string();
     let request = m::CreateVolumeRequest {
@@ -382,31 +373,6 @@ async fn hydrate(mds: &MdsClient, out: Output, args: &HydrateArgs) -> Result<(),
     out.result(&serde_json::json!({"volume": path, "task": task}), |_| {
         format!("task {task} fills {path}: ogee task watch {task}")
     })
-}
-
-/// All pages of a folder's listing.
-pub(crate) async fn list(
-    mds: &MdsClient,
-    folder: &str,
-    recursive: bool,
-) -> Result<Vec<m::Volume>, CliError> {
-    let mut volumes: Vec<m::Volume> = Vec::new();
-    loop {
-        let request = m::ListVolumesRequest {
-            directory: folder.to_owned(),
-            recursive,
-            start_after: volumes.last().map(|v| v.path.clone()).unwrap_or_default(),
-            limit: PAGE_VOLUMES,
-        };
-        let reply = mds.list_volumes(request).await;
-        let name = if folder.is_empty() { "/" } else { folder };
-        let reply = reply.map_err(|e| call_failed(&format!("list folder {name}"), &e))?;
-        let more = reply.more && !reply.volumes.is_empty();
-        volumes.extend(reply.volumes);
-        if !more {
-            return Ok(volumes);
-        }
-    }
 }
 
 async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {

@@ -10,12 +10,13 @@ use crate::output::Progress;
 use crate::sdk_error::io_failed;
 use crate::space::SpaceView;
 use crate::trash::describe_time;
-use crate::volume::{VolumeDetails, describe, stat};
+use crate::volume::{VolumeDetails, describe};
 use clap::Args;
 use ogee_client::{BlockDevice, MdsClient, OpenMode, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
+use ogee_host::lookup::stat;
 use serde::Serialize;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Production lines of a file; more than this no one holds in the head.
 const FILE_LINES_MAX: usize = 800;
 /// Folders whose paths documents name.
-const FOLDERS: [&str; 16] = [
+const FOLDERS: [&str; 19] = [
     "bench",
     "console",
     "common",
@@ -17,6 +17,9 @@ const FOLDERS: [&str; 16] = [
     "snapclone",
     "server",
     "host",
+    "image",
+    "setup",
+    "dev",
     "cli",
     "vm-tests",
     "docs",

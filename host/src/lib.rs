@@ -3,15 +3,20 @@
 //!
 //! This crate parses no arguments and prints no results: `cli` does both.
 
+pub mod blame;
 pub mod claim;
 pub mod error;
+pub mod half_made;
 pub mod logging;
+pub mod lookup;
 pub mod nbd;
 pub mod open;
 pub mod process;
+pub mod progress;
 pub mod sdk_error;
 pub mod signals;
 pub mod vhost;
+pub mod vhost_control;
 pub mod volume_metrics;
 
 use error::CliError;

@@ -5,14 +5,12 @@
 //! volume. All reads go through the cluster, and every block read is checked against the backup's
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
-use super::boot::BootArgs;
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
-use crate::half_made::{VolumeSpec, create_on};
 use crate::names;
 use crate::open::{close_volume, open_volume};
-use crate::output::{Progress, date, elapsed_ms};
+use crate::output::{Progress, date, elapsed_ms, milliseconds};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
@@ -22,6 +20,8 @@ use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
+use ogee_host::half_made::{VolumeSpec, create_on};
+use ogee_image::boot::BootArgs;
 use ogee_proto::mds as m;
 use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
 use serde::Serialize;
@@ -246,7 +246,7 @@ async fn try_out(
     report.sector_bytes = volume.info().sector_bytes;
     check(context, &volume, (repo, index), (args.sample, &mut *report)).await?;
     if args.boot.boot {
-        report.boot_seconds = Some(args.boot.run(&volume).await? / 1000.0);
+        report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);
     }
     close_volume(&volume).await
 }

@@ -7,11 +7,10 @@
 //! | `create.rs` | `backup create` |
 //! | `list.rs` | `backup ls`, `show`, `verify`, `rm`, `gc` |
 //! | `restore.rs` | `restore` |
-//! | `drill.rs`, `boot.rs` | `backup drill` |
+//! | `drill.rs` | `backup drill` |
 //! | `profile.rs` | `backup profile` |
 //! | `schedule.rs` | `backup schedule` |
 
-mod boot;
 mod create;
 mod drill;
 mod init;

@@ -7,24 +7,22 @@
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::{COMMAND_IO_TIMEOUT, Context};
 use crate::error::{CliError, ErrorKind};
-use crate::half_made::{
-    ReplacedVolume, VolumeSpec, create, create_on, refuse_taken, rename, take_back, take_place,
-};
-use crate::names;
 use crate::open::{close_volume, look_up, open_volume};
 use crate::output::{Progress, elapsed_ms};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
-use crate::task;
 use crate::volume::sector_size;
+use crate::{names, task};
 use clap::Args;
 use ogee_client::{Cluster, OpenMode};
 use ogee_common::clock;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_host::half_made::{
+    ReplacedVolume, VolumeSpec, create, create_on, refuse_taken, rename, take_back, take_place,
+};
+use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_snapclone::service::{RestoreTask, Work};
 use ogee_snapclone::{Index, Repository, RestoreReport, Throttle, parent_of, restore};
 use serde::Serialize;

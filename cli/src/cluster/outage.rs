@@ -67,7 +67,7 @@ pub(super) async fn run(context: &Context) -> Result<(), CliError> {
     let troubled: HashMap<_, _> =
         copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
     let volumes =
-        if troubled.is_empty() { vec![] } else { crate::volume::list(&mds, "", true).await? };
+        if troubled.is_empty() { vec![] } else { ogee_host::lookup::list(&mds, "", true).await? };
     let calls = stream::iter(volumes).map(|volume| affected(&mds, volume, &troubled));
     let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.map_err(failed)?;
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();

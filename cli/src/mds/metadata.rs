@@ -2,13 +2,13 @@
 
 use crate::connect::{Context, Mds};
 use crate::error::{CliError, ErrorKind};
-use crate::export::{PartialFile, Replace};
 use crate::output::{Progress, counted, date};
 use crate::sdk_error::call_failed;
 use bytes::Bytes;
 use clap::Args;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
+use ogee_image::export::{PartialFile, Replace};
 use ogee_proto::mds as m;
 use ogee_proto::metadata_copy::MetadataCopy;
 use serde::Serialize;

@@ -5,12 +5,11 @@
 //! not an error, because the command has done its work. Progress goes to standard error, and only
 //! if that is a terminal.
 
-mod progress;
 mod time;
 
 pub(crate) use ogee_common::table::Table;
-pub(crate) use progress::Progress;
-pub(crate) use time::{bytes_per_second, date, elapsed_ms};
+pub(crate) use ogee_host::progress::Progress;
+pub(crate) use time::{bytes_per_second, date, elapsed_ms, milliseconds};
 
 use crate::error::{CliError, ErrorKind};
 use serde::Serialize;

@@ -47,7 +47,7 @@ pub(crate) fn elapsed_ms(start: Instant) -> f64 {
     milliseconds(now().duration_since(start))
 }
 
-fn milliseconds(time: Duration) -> f64 {
+pub(crate) fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }
 

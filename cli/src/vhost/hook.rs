@@ -5,12 +5,12 @@
 //! Ogee volumes is never blocked, even if the daemon is down; a VM whose disk cannot be served does
 //! not start, and libvirt shows the reason; the disks of running VMs are never touched.
 
-use super::client::ask;
 use super::{HookArgs, client};
 use crate::error::{CliError, ErrorKind};
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
 use ogee_host::vhost::spec::Spec;
+use ogee_host::vhost_control::ask;
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};

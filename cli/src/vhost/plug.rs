@@ -4,7 +4,7 @@
 //! libvirt rejects the disk, the volume is detached again.
 
 use super::ControlArgs;
-use super::client::{ask, default_socket};
+use super::client::default_socket;
 use crate::connect::{Context, open_for_reading};
 use crate::error::{CliError, ErrorKind};
 use crate::open::close_volume;
@@ -12,6 +12,7 @@ use clap::Args;
 use ogee_common::name::VolumeRef;
 use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
 use ogee_host::vhost::spec::Spec;
+use ogee_host::vhost_control::ask;
 use ogee_vhost_blk::LibvirtDisk;
 use std::io::Write as _;
 use std::path::Path;

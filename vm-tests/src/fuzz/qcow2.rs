@@ -1,7 +1,7 @@
 //! Fuzzes the qcow2 reader. The input is used as a whole image, and again after a valid header to
 //! reach the tables.
 
-use ogee_cli::qcow2::{Header, Reader};
+use ogee_image::qcow2::{Header, Reader};
 use std::io::{Seek, SeekFrom, Write};
 
 /// Limits on the bytes per range and the ranges per image that are read.

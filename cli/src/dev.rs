@@ -1,0 +1,263 @@
+//! `ogee dev`: runs a whole cluster on this machine with one command, for experiments and tests.
+
+use crate::cluster::StatusView;
+use crate::connect::Context;
+use crate::error::{CliError, ErrorKind};
+use crate::output::{Table, counted, elapsed_ms};
+use clap::{Args, Subcommand};
+use ogee_common::clock;
+use ogee_dev::{DaemonPlace, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
+use serde::Serialize;
+use std::path::Path;
+use std::time::Duration;
+
+/// Timeout of the cluster status query. The daemons are listed even if it expires.
+const ANSWER_LIMIT: Duration = Duration::from_secs(8);
+
+/// The commands.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum DevCommand {
+    /// Start the cluster in --dir, or its stopped daemons, and wait until it serves
+    #[command(
+        after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds 3\n\n\
+        The first run makes the folder and chooses ports; later runs keep data and ports and start only what is dead.\n\
+        More chunkservers than before are added; fewer, or another number of MDS, is refused."
+    )]
+    Up(UpArgs),
+    /// Show the daemons and whether the cluster serves
+    #[command(after_help = "Example:\n  ogee dev status --dir /var/tmp/try --json")]
+    Status,
+    /// Stop the cluster and keep its data
+    #[command(after_help = "Example:\n  ogee dev down --dir /var/tmp/try")]
+    Down,
+    /// Stop the cluster and delete its data
+    #[command(after_help = "Example:\n  ogee dev destroy --dir /var/tmp/try --yes")]
+    Destroy(DestroyArgs),
+}
+
+pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), CliError> {
+    match command {
+        DevCommand::Up(args) => run_up(context, args).await,
+        DevCommand::Status => status(context).await,
+        DevCommand::Down => down(context).await,
+        DevCommand::Destroy(_) => destroy(context).await,
+    }
+}
+
+/// Arguments of `dev up`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct UpArgs {
+    /// Number of chunkservers; a new cluster has 3 by default
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    chunkservers: Option<u16>,
+    /// Number of MDS nodes: 1, 3 or 5; a new cluster has 1 by default
+    // This overrides the global --mds, so it needs the same id and type.
+    #[arg(long, value_name = "N", value_parser = mds_count)]
+    mds: Option<String>,
+    /// Copysets of a new cluster; by default the MDS chooses
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    copysets: Option<u32>,
+    /// Encrypt all connections, with certificates made for this cluster; for a new cluster only
+    #[arg(long)]
+    tls: bool,
+    /// Start a new chunkserver in place of one whose data folder is now empty
+    #[arg(long)]
+    new_disks: bool,
+    /// Wait this long for the cluster to serve, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    timeout: u64,
+}
+
+fn mds_count(text: &str) -> Result<String, &'static str> {
+    if matches!(text, "1" | "3" | "5") {
+        Ok(text.to_owned())
+    } else {
+        Err("an MDS group has 1, 3 or 5 nodes")
+    }
+}
+
+impl UpArgs {
+    /// The requested number of MDS nodes.
+    fn mds_nodes(&self) -> Result<Option<usize>, CliError> {
+        let Some(text) = &self.mds else { return Ok(None) };
+        let bad = |e| CliError::caused(ErrorKind::Usage, format!("--mds {text}"), e);
+        text.parse().map(Some).map_err(bad)
+    }
+}
+
+/// One daemon in the JSON output.
+#[derive(Debug, Serialize)]
+struct StartedDaemon {
+    name: String,
+    pid: u32,
+    addr: String,
+    log: String,
+    started: bool,
+}
+
+/// What `dev up` reports.
+#[derive(Debug, Serialize)]
+struct UpView {
+    mds: Vec<String>,
+    daemons: Vec<StartedDaemon>,
+    dir: String,
+    elapsed_ms: f64,
+}
+
+impl UpView {
+    fn text(&self) -> String {
+        let mut table = Table::new(&["NAME", "PID", "ADDRESS", "STATE", "LOG"]);
+        for d in &self.daemons {
+            let state = if d.started { "started" } else { "was running" };
+            table.row([
+                d.name.clone(),
+                d.pid.to_string(),
+                d.addr.clone(),
+                state.to_owned(),
+                d.log.clone(),
+            ]);
+        }
+        let (seconds, mds) = (self.elapsed_ms / 1000.0, self.mds.join(","));
+        format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
+    }
+}
+
+/// Runs `dev up`.
+async fn run_up(context: &Context, args: UpArgs) -> Result<(), CliError> {
+    let dir = context.dev_dir();
+    let doing = format!("start the cluster in {}", dir.display());
+    up(context, &dir, args).await.map_err(|e| e.within(doing))
+}
+
+async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError> {
+    let start = clock::now();
+    let request = UpRequest {
+        chunkservers: args.chunkservers.map(usize::from),
+        mds: args.mds_nodes()?,
+        copysets: args.copysets,
+        tls: args.tls,
+        new_disks: args.new_disks,
+        timeout: Duration::from_secs(args.timeout),
+    };
+    let (dev, members) = ogee_dev::up(dir, &request, &|line| context.out.warn(line)).await?;
+    let view = |m: &Member| StartedDaemon {
+        name: m.place.name.clone(),
+        pid: m.pid(),
+        addr: m.place.addr.to_string(),
+        log: m.place.log().display().to_string(),
+        started: m.started().is_some(),
+    };
+    let daemons = members.iter().map(view).collect();
+    let up = UpView {
+        mds: dev.mds_addrs(),
+        daemons,
+        dir: dev.root.display().to_string(),
+        elapsed_ms: elapsed_ms(start),
+    };
+    context.out.result(&up, UpView::text)
+}
+
+/// Arguments of `dev destroy`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct DestroyArgs {
+    /// Yes, delete all volumes of the cluster
+    #[arg(long, required = true)]
+    yes: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct DownView {
+    dir: String,
+    daemons: Vec<StoppedDaemon>,
+}
+
+/// Runs `dev down`.
+async fn down(context: &Context) -> Result<(), CliError> {
+    let dev = DevCluster::open(&context.dev_dir())?;
+    let daemons = ogee_dev::down(&dev).await?;
+    let view = DownView { dir: dev.root.display().to_string(), daemons };
+    context.out.result(&view, |v| {
+        let stopped = v.daemons.iter().filter(|d| d.outcome != StopOutcome::NotRunning).count();
+        let killed: Vec<&str> = v
+            .daemons
+            .iter()
+            .filter(|d| d.outcome == StopOutcome::Killed)
+            .map(|d| d.name.as_str())
+            .collect();
+        let note = if killed.is_empty() {
+            String::new()
+        } else {
+            format!(" (killed: {})", killed.join(", "))
+        };
+        format!("stopped {}{note}; the data stays in {}", counted(stopped, "daemon"), v.dir)
+    })
+}
+
+async fn destroy(context: &Context) -> Result<(), CliError> {
+    let dev = DevCluster::open(&context.dev_dir())?;
+    ogee_dev::destroy(&dev).await?;
+    let dir = dev.root.display().to_string();
+    context.out.result(&serde_json::json!({"destroyed": dir}), |_| {
+        format!("destroyed the cluster in {dir}")
+    })
+}
+
+#[derive(Debug, Serialize)]
+struct DaemonView {
+    name: String,
+    /// From the last start. It is stale unless `alive` is set.
+    pid: Option<u32>,
+    addr: String,
+    log: String,
+    alive: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct DevStatusView {
+    mds: Vec<String>,
+    daemons: Vec<DaemonView>,
+    dir: String,
+    /// Absent when the MDS does not answer.
+    cluster: Option<StatusView>,
+}
+
+/// Runs `dev status`. Dead daemons are reported, but are not an error.
+async fn status(context: &Context) -> Result<(), CliError> {
+    let dev = DevCluster::open(&context.dev_dir())?;
+    let daemons: Vec<DaemonView> = dev.daemons().iter().map(view).collect();
+    let mds = dev.mds_addrs();
+    let any_mds = daemons.iter().any(|d| d.alive && mds.contains(&d.addr));
+    let cluster = if any_mds { ask(&dev).await } else { None };
+    let status = DevStatusView { mds, daemons, dir: dev.root.display().to_string(), cluster };
+    context.out.result(&status, |s| {
+        let mut table = Table::new(&["NAME", "PID", "ADDRESS", "STATE", "LOG"]);
+        for d in &s.daemons {
+            let pid = d.pid.filter(|_| d.alive).map_or_else(|| "-".to_owned(), |p| p.to_string());
+            let state = if d.alive { "running" } else { "dead" };
+            table.row([d.name.clone(), pid, d.addr.clone(), state.to_owned(), d.log.clone()]);
+        }
+        match &s.cluster {
+            Some(cluster) => format!("{table}\n{}", cluster.text()),
+            None => format!(
+                "{table}\nthe MDS does not answer; start what is dead: ogee dev up --dir {}",
+                s.dir
+            ),
+        }
+    })
+}
+
+fn view(place: &DaemonPlace) -> DaemonView {
+    let running = ogee_dev::find(place).map(|r| r.pid);
+    DaemonView {
+        name: place.name.clone(),
+        pid: running.or_else(|| ogee_dev::recorded_pid(place)),
+        addr: place.addr.to_string(),
+        log: place.log().display().to_string(),
+        alive: running.is_some(),
+    }
+}
+
+async fn ask(dev: &DevCluster) -> Option<StatusView> {
+    let cluster = dev.connect("ogee dev status").ok()?;
+    tokio::time::timeout(ANSWER_LIMIT, StatusView::ask(cluster.mds())).await.ok()?.ok()
+}

@@ -1,0 +1,117 @@
+//! The command `ogee export`.
+
+use crate::connect::{Context, open_for_reading};
+use crate::error::CliError;
+use crate::names;
+use crate::open::close_volume;
+use crate::output::{Progress, bytes_per_second, elapsed_ms};
+use crate::signals::StopSignals;
+use clap::Args;
+use ogee_client::BlockDevice;
+use ogee_common::clock;
+use ogee_common::name::VolumeRef;
+use ogee_common::size::ByteLen;
+use ogee_image::export::{self, ExportFormat, ExportRequest, Replace, shown};
+use serde::Serialize;
+use std::path::PathBuf;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  ogee export golden@v1 golden.raw
+  ogee export vm1@backup vm1.qcow2 --format qcow2 --compress
+  ogee export vm1@backup - | zstd >vm1.raw.zst
+  ogee export vm1@backup /dev/sdb --force
+  ogee export vm1@tuesday - --since monday | ssh other ogee import-diff vm1 -
+
+With - the disk goes to standard output, and what there is to say to standard error. A shell learns
+that an export in a pipe failed only with `set -o pipefail`. A block device must not be in use; what
+it holds is lost.";
+
+/// Arguments of `ogee export`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ExportArgs {
+    /// What to export. A snapshot is consistent; a volume that is being written is not
+    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+    source: VolumeRef,
+    /// A new file, which appears when it is complete; a block device; or - for standard output
+    #[arg(value_name = "TARGET")]
+    target: PathBuf,
+    /// Format of the image; by default raw, with --since rbd-diff
+    #[arg(long, value_enum)]
+    format: Option<ExportFormat>,
+    /// Compress the image: qcow2 and vmdk
+    #[arg(long)]
+    compress: bool,
+    /// Write only what changed since this snapshot, for `ogee import-diff` and `rbd import-diff`
+    #[arg(long, value_name = "SNAPSHOT", value_parser = names::plain)]
+    since: Option<String>,
+    /// Replace the file if it exists; overwrite the block device
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ExportView {
+    source: String,
+    file: String,
+    size_bytes: u64,
+    /// Bytes of data in the image; zeros are left out.
+    data_bytes: u64,
+    seconds: f64,
+    bytes_per_second: u64,
+}
+
+/// Runs `ogee export`. A failed export never leaves a partial file under the target's name.
+pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<(), CliError> {
+    let doing = format!("export {} to {}", args.source, shown(&args.target));
+    export(context, args).await.map_err(|e| e.within(doing))
+}
+
+async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
+    let usual = if args.since.is_some() { ExportFormat::RbdDiff } else { ExportFormat::Raw };
+    let args = ExportRequest {
+        source: args.source,
+        target: args.target,
+        format: args.format.unwrap_or(usual),
+        compress: args.compress,
+        since: args.since,
+        replace: if args.force { Replace::Yes } else { Replace::No },
+    };
+    args.check().await?;
+    let mut signals = StopSignals::listen()?;
+    let target = export::find_target(&args, &mut signals).await?;
+    let is_stdout = target.is_stdout();
+    let (cluster, volume) = open_for_reading(context, &args.source).await?;
+    let size_bytes = volume.info().size_bytes;
+    let start = clock::now();
+    let progress = Progress::new("export", size_bytes, context.out.is_json());
+    let written =
+        export::write_until((&cluster, &volume), target, &args, &progress, &mut signals).await;
+    progress.finish();
+    if let Err(e) = close_volume(&volume).await {
+        context.out.warn(&e.chain());
+    }
+    let data_bytes = written?;
+    let seconds = elapsed_ms(start) / 1000.0;
+    let report = ExportView {
+        source: args.source.to_string(),
+        file: args.target.display().to_string(),
+        size_bytes,
+        data_bytes,
+        seconds,
+        bytes_per_second: bytes_per_second(size_bytes, seconds),
+    };
+    let text = |r: &ExportView| {
+        let (size, rate) = (ByteLen(r.size_bytes), ByteLen(r.bytes_per_second));
+        let (data, target) = (ByteLen(r.data_bytes), shown(&args.target));
+        let source = &r.source;
+        let seconds = r.seconds;
+        format!(
+            "exported {source} to {target}: {size} in {seconds:.1} s ({rate}/s), {data} of data"
+        )
+    };
+    match is_stdout {
+        true => context.out.result_beside_data(&report, text),
+        false => context.out.result(&report, text),
+    }
+}

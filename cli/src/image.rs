@@ -1,0 +1,225 @@
+//! `ogee image import`.
+//!
+//! The volume is named `VOLUME.importing` until all data is flushed, so it never looks complete too
+//! early, even after `kill -9`. After an error or SIGINT the command deletes it.
+
+use crate::connect::Context;
+use crate::error::{CliError, ErrorKind};
+use crate::names;
+use crate::open::{close_volume, grow_volume, open_volume};
+use crate::output::{Progress, bytes_per_second, elapsed_ms};
+use crate::signals::StopSignals;
+use crate::volume::{sector_size, volume_size};
+use clap::{Args, Subcommand};
+use ogee_client::{Cluster, OpenMode};
+use ogee_common::clock;
+use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::size::ByteLen;
+use ogee_host::half_made::{VolumeSpec, create, refuse_taken, rename, take_back};
+use ogee_image::import::{
+    Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, UploadStats, WantedChecksum,
+    has_gpt, rounded_up, sector_bytes, target_size, warnings,
+};
+use serde::Serialize;
+use std::path::PathBuf;
+
+/// Suffix of the volume's name until the import is complete.
+const SUFFIX: &str = ".importing";
+
+const IMPORT_EXAMPLES: &str = "\
+Examples:
+  ogee image import debian-12.qcow2 golden
+  ogee image import appliance.ova appliance
+  ogee image import disk.raw tenant-a/web/disk0 --size 64G --owner tenant-a
+  ssh old-host 'zstd -c /dev/vg0/web' | ogee image import - web
+  ogee image import https://HOST/noble.img noble --checksum https://HOST/SHA256SUMS
+
+It reads raw, qcow2, VMDK, VHD, VHDX and VDI images, also compressed (gzip, xz, zstd, bzip2) or in a
+tar or OVA. A packed or piped image that is not raw is unpacked into TMPDIR (/var/tmp) first.";
+
+/// The commands of `ogee image`.
+#[derive(Debug, Clone, Subcommand)]
+pub(crate) enum ImageCommand {
+    /// Create a volume from a disk image; holes and zeros take no space
+    #[command(after_help = IMPORT_EXAMPLES)]
+    Import(ImportArgs),
+}
+
+/// Arguments of `image import`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct ImportArgs {
+    /// The image: a file, a block device, a pipe, a URL (https://...), or - for standard input
+    file: PathBuf,
+    /// The new volume; missing folders are created
+    #[arg(value_parser = VolumePath::parse)]
+    volume: VolumePath,
+    /// Size of the volume; default: that of the image
+    #[arg(long, value_parser = volume_size)]
+    size: Option<u64>,
+    /// Format of the image; auto detects it from the content and rejects unknown formats
+    #[arg(long, value_enum, default_value_t = ImageFormat::Auto)]
+    format: ImageFormat,
+    /// The file's checksum as sha256:HEX or sha512:HEX, or the URL or path of the publisher's list,
+    /// such as SHA256SUMS. On a mismatch no volume is created
+    #[arg(long, value_name = "SUM|LIST", value_parser = WantedChecksum::parse)]
+    checksum: Option<WantedChecksum>,
+    /// The owner, who may delete the volume
+    #[arg(long, value_parser = names::plain)]
+    owner: Option<String>,
+    /// The pool of chunkservers that holds it
+    #[arg(long, value_parser = names::plain, default_value = "default")]
+    pool: String,
+    /// Logical sector size, 512 or 4096; cannot be changed later. Default: taken from the image's
+    /// partition table (GPT), otherwise 512
+    #[arg(long, value_name = "BYTES", value_parser = sector_size)]
+    sector_size: Option<u32>,
+    /// Also read files that the image refers to (backing file, extents). Use only with your own
+    /// images: an image can refer to any file on this host
+    #[arg(long)]
+    allow_references: bool,
+    /// Read a mounted device, or an image that a running VM writes to; the copy may be damaged
+    #[arg(long)]
+    force_share: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct ImportView {
+    volume: String,
+    format: &'static str,
+    size_bytes: u64,
+    image_bytes: u64,
+    read_bytes: u64,
+    written_bytes: u64,
+    seconds: f64,
+    /// Image bytes per second, including holes.
+    bytes_per_second: u64,
+}
+
+impl ImportView {
+    fn text(&self) -> String {
+        format!(
+            "imported {}: {} image of {} in {:.1} s ({}/s), {} written",
+            self.volume,
+            self.format,
+            ByteLen(self.image_bytes),
+            self.seconds,
+            ByteLen(self.bytes_per_second),
+            ByteLen(self.written_bytes),
+        )
+    }
+}
+
+/// Runs `ogee image`. A failure leaves at most an `.importing` volume, which the error mentions.
+pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
+    let ImageCommand::Import(args) = command;
+    let doing = format!("import {} as {}", args.file.display(), args.volume);
+    import(context, args).await.map_err(|e| e.within(doing))
+}
+
+async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
+    let (image, progress) = open_image(context, &args).await?;
+    let size_bytes = target_size(image.size_bytes(), args.size)?;
+    let sector_bytes = sector_bytes(&image, args.sector_size)?;
+    let mut signals = StopSignals::listen()?;
+    let cluster = context.copying_cluster()?;
+    refuse_taken(&cluster, &args.volume).await?;
+    let wish = VolumeSpec {
+        path: &args.volume,
+        suffix: SUFFIX,
+        size_bytes,
+        owner: args.owner.as_deref(),
+        pool: &args.pool,
+        sector_bytes,
+        limits: None,
+    };
+    for warning in warnings(&image)? {
+        context.out.warn(&warning);
+    }
+    let has_gpt = has_gpt(&image)?;
+    let temporary = create(&cluster, &wish).await?;
+    let (start, format) = (clock::now(), image.format_name());
+    let filled = tokio::select! {
+        filled = fill(&cluster, &temporary, image, args.size, &progress) => filled,
+        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
+    };
+    progress.finish();
+    let copied = match filled {
+        Ok(copied) => match rename(&cluster, &temporary, &args.volume).await {
+            Ok(()) => copied,
+            Err(e) => return Err(take_back(&cluster, &temporary, e).await),
+        },
+        Err(e) => return Err(take_back(&cluster, &temporary, e).await),
+    };
+    let seconds = elapsed_ms(start) / 1000.0;
+    let report = ImportView {
+        volume: args.volume.to_string(),
+        format,
+        size_bytes: size_bytes.max(target_size(copied.image_bytes, args.size)?),
+        image_bytes: copied.image_bytes,
+        read_bytes: copied.read_bytes,
+        written_bytes: copied.written_bytes,
+        seconds,
+        bytes_per_second: bytes_per_second(copied.image_bytes, seconds),
+    };
+    // The size of a stream is known only now.
+    let rounded = rounded_up(report.image_bytes, report.size_bytes, has_gpt);
+    if let Some(warning) = rounded.filter(|_| args.size.is_none()) {
+        context.out.warn(&warning);
+    }
+    context.out.result(&report, ImportView::text)
+}
+
+/// Opens the image and creates its progress bar.
+async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress), CliError> {
+    let allowed =
+        SafetyOverrides { references: args.allow_references, force_share: args.force_share };
+    let (path, checksum) = (args.file.clone(), args.checksum.clone());
+    let is_open = path.to_str().is_some_and(|p| p.starts_with("http://")) && checksum.is_none();
+    let quiet = context.out.is_json();
+    let wanted = ImageRequest { path, format: args.format, allowed, checksum };
+    let packed = match OpenedImage::open(wanted).await? {
+        OpenedImage::Ready(image) => {
+            let progress = Progress::new("import", image.size_bytes(), quiet);
+            return Ok((image, progress));
+        }
+        OpenedImage::Packed(packed) => packed,
+    };
+    // Check the name before unpacking gigabytes.
+    refuse_taken(&context.copying_cluster()?, &args.volume).await?;
+    if is_open {
+        context.out.warn(
+            "without a --checksum, anybody on the way can change an image that comes over http",
+        );
+    }
+    let reading = match packed.input_bytes() {
+        Some(bytes) => Progress::new("read", bytes, quiet),
+        None => Progress::open_ended("read", quiet),
+    };
+    let image = packed.unpack(&reading).await?;
+    if image.is_stream() {
+        return Ok((image, reading));
+    }
+    reading.finish();
+    let progress = Progress::new("import", image.size_bytes(), quiet);
+    Ok((image, progress))
+}
+
+/// Attaches, copies, flushes and detaches.
+async fn fill(
+    cluster: &Cluster,
+    path: &VolumePath,
+    image: Image,
+    wanted_bytes: Option<u64>,
+    progress: &Progress,
+) -> Result<UploadStats, CliError> {
+    let name = VolumeRef { path: path.clone(), snapshot: None };
+    let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
+    let grow = async |image_bytes| {
+        grow_volume(cluster, &volume, target_size(image_bytes, wanted_bytes)?).await
+    };
+    let copied = image.upload(&volume, progress, grow).await;
+    let closed = close_volume(&volume).await;
+    let copied = copied?;
+    closed?;
+    Ok(copied)
+}

@@ -1,0 +1,67 @@
+//! `ogee setup`: writes a cluster host's configuration to `/etc/ogee`.
+
+use crate::connect::{Context, host_name};
+use crate::error::CliError;
+use clap::Args;
+use ogee_setup::{HostOptions, SetupReport, set_up, start_command};
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  ogee setup 10.0.0.1 --one-host --start             # a cluster on one host, in three folders
+  ogee setup 10.0.0.1 --disk /srv/disk1 --start      # the first of several hosts
+  ogee setup 10.0.0.2 --disk /srv/disk1 --join 10.0.0.1 --start
+  ogee setup 10.0.0.2 --disk /srv/disk2 --start      # one more disk in a host
+
+It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are yours to edit; a
+second run keeps them.
+Then make the pool, once: ogee pool create default";
+
+/// Arguments of `setup`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SetupArgs {
+    /// The address at which other hosts reach this one
+    #[arg(value_name = "ADDRESS")]
+    address: IpAddr,
+    /// Mount point of a disk for Ogee, which gets its own chunkserver; may be repeated. If no disk
+    /// is ever given, data is stored in folders under /var/lib/ogee
+    #[arg(long = "disk", value_name = "DIR")]
+    disks: Vec<PathBuf>,
+    /// Join the cluster of these hosts; by default a new cluster is created
+    #[arg(long, value_name = "ADDRESS", value_delimiter = ',')]
+    join: Vec<IpAddr>,
+    /// Keep all three replicas on this host: each disk is a separate zone
+    #[arg(long, conflicts_with_all = ["join", "zone"])]
+    one_host: bool,
+    /// This host's fault domain, for example its rack; by default the host name
+    #[arg(long, value_name = "NAME", value_parser = crate::names::plain)]
+    zone: Option<String>,
+    /// Start the daemons now and at each boot
+    #[arg(long)]
+    start: bool,
+    /// Use this folder as the system root
+    #[arg(long, value_name = "DIR", default_value = "/", hide = true, conflicts_with = "start")]
+    root: PathBuf,
+}
+
+fn text(report: &SetupReport) -> String {
+    let mut lines: Vec<String> =
+        report.written.iter().map(|path| format!("wrote {path}")).collect();
+    if lines.is_empty() {
+        lines.push("the configuration is complete".to_owned());
+    }
+    let units = report.units.join(" ");
+    lines.push(match (report.started, report.new_units) {
+        (true, _) => format!("running: {units}"),
+        (false, true) => format!("next: {}", start_command(&units)),
+        (false, false) => format!("the units stay as they are: {units}"),
+    });
+    lines.join("\n")
+}
+
+pub(crate) fn run(context: &Context, args: SetupArgs) -> Result<(), CliError> {
+    let SetupArgs { address, ref disks, ref join, one_host, zone, start, ref root } = args;
+    let host = HostOptions { address, host: host_name(), disks, join, one_host, zone, start, root };
+    context.out.result(&set_up(host)?, text)
+}

@@ -1,0 +1,57 @@
+//! Certificates of a dev cluster created with `--tls`: `DIR/tls/{authority,daemon,client}`.
+//!
+//! All daemons share one certificate for the loopback addresses. TLS is enabled even on loopback.
+
+use super::record::DevClusterRecord;
+use crate::error::{CliError, ErrorKind};
+use ogee_proto::net::{KEY_FILE, Network, TlsConfig};
+use ogee_setup::tls::{self, Holder};
+use std::path::{Path, PathBuf};
+
+/// Validity period of the certificates.
+const DAYS: u32 = 3650;
+
+/// The folder of all certificates and keys.
+pub(super) fn folder(root: &Path) -> PathBuf {
+    root.join("tls")
+}
+
+fn place(root: &Path, who: &str) -> PathBuf {
+    folder(root).join(who)
+}
+
+/// The daemons' TLS configuration; `None` for a cluster without TLS.
+#[must_use]
+pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsConfig> {
+    record.tls.then(|| TlsConfig { dir: place(root, "daemon"), loopback: true })
+}
+
+/// The clients' TLS configuration; `None` for a cluster without TLS.
+pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>, CliError> {
+    let uses_tls = DevClusterRecord::load(dir)?.is_some_and(|record| record.tls);
+    Ok(uses_tls.then(|| TlsConfig { dir: place(dir, "client"), loopback: true }))
+}
+
+/// The network settings for connecting to the dev cluster in `dir`.
+pub(crate) fn dev_network(dir: &Path) -> Result<Network, CliError> {
+    let config = client_tls(dir)?;
+    Network::new(config.as_ref()).map_err(|e| CliError::caused(ErrorKind::Failure, "set TLS up", e))
+}
+
+/// Creates the certificates if needed. The client key is written last, so it marks a complete set.
+pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<(), CliError> {
+    if !record.tls || place(root, "client").join(KEY_FILE).exists() {
+        return Ok(());
+    }
+    let all = folder(root);
+    if all.exists() {
+        // Left by a run that was killed; no daemon has started yet.
+        std::fs::remove_dir_all(&all).map_err(|e| CliError::file("remove", &all, e))?;
+    }
+    std::fs::create_dir(&all).map_err(|e| CliError::file("create", &all, e))?;
+    let addresses = ["127.0.0.1", "::1", "localhost"].map(str::to_owned);
+    let authority = place(root, "authority");
+    tls::authority(&authority)?;
+    tls::issue(&authority, &place(root, "daemon"), Holder::Daemon(&addresses), DAYS)?;
+    tls::issue(&authority, &place(root, "client"), Holder::Client("dev"), DAYS)
+}

@@ -1,0 +1,165 @@
+//! The configuration files of a dev cluster's daemons.
+
+use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB};
+use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
+use ogee_mds::{MdsConfig, PeerConfig};
+use ogee_proto::net::TlsConfig;
+use std::net::SocketAddr;
+use std::path::Path;
+
+/// A daemon of a dev cluster.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct DevDaemon<'a> {
+    /// Index among daemons of the same kind, from 1.
+    pub number: u32,
+    /// Its data directory.
+    pub data: &'a Path,
+    /// Listen address.
+    pub listen: SocketAddr,
+    /// Address of the metrics endpoint.
+    pub metrics: Option<SocketAddr>,
+    /// Addresses of all MDS nodes.
+    pub mds: &'a [SocketAddr],
+    /// Its certificates, if the cluster has any.
+    pub tls: Option<&'a TlsConfig>,
+}
+
+/// A chunkserver is marked out after this much silence. Same as the configuration default.
+const REBUILD_AFTER_SECONDS: u32 = 600;
+
+/// By default, deleted items can be restored for a day.
+const TRASH_HOURS: u32 = 24;
+
+/// A dev cluster also allows experiments that would be unwise in production.
+const COPYSETS_MAX: u32 = COPYSETS_PER_CHUNKSERVER_LIMIT;
+
+/// The line that lets an empty data directory become a member, as `mds_config` writes it.
+const BOOTSTRAP: &str = "bootstrap = true";
+
+/// Renders the configuration for the first start of a dev MDS node.
+pub(crate) fn mds_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
+    let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
+    let peers = (1u32..).zip(mds).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
+    let config = MdsConfig {
+        node: number,
+        cluster: "dev".to_owned(),
+        data_dir: data.to_owned(),
+        listen,
+        bootstrap: true,
+        metrics,
+        rebuild_after_seconds: REBUILD_AFTER_SECONDS,
+        trash_hours: TRASH_HOURS,
+        copysets_per_chunkserver_max: COPYSETS_MAX,
+        tls: tls.cloned(),
+        peers,
+    };
+    toml::to_string(&config)
+}
+
+/// Turns `bootstrap` off for later starts: a node that lost its data must not rejoin as if it were
+/// new. Returns `None` if it is already off.
+#[must_use]
+pub(crate) fn settled_config(text: &str) -> Option<String> {
+    let settled = |line: &str| {
+        if line.trim() == BOOTSTRAP { "bootstrap = false".to_owned() } else { line.to_owned() }
+    };
+    let new: Vec<String> = text.lines().map(settled).collect();
+    let new = new.join("\n") + "\n";
+    (new.trim_end() != text.trim_end()).then_some(new)
+}
+
+/// Page metadata cache of a dev chunkserver, enough for 64 GiB of data. It is small because several
+/// run on one machine.
+const METADATA_CACHE_MIB: u32 = 64;
+
+/// Same as the configuration default.
+const REBUILD_MIB_PER_SECOND: u32 = 128;
+
+/// Same as the configuration default: a week.
+const SCRUB_INTERVAL_HOURS: u32 = 168;
+
+/// Same as the configuration default: a day.
+const COMPARE_INTERVAL_HOURS: u32 = 24;
+
+/// Same as the configuration default.
+const SCRUB_MIB_PER_SECOND: u32 = 32;
+
+/// Same as the configuration default.
+const FLATTEN_MIB_PER_SECOND: u32 = 32;
+
+/// Renders the configuration of a dev chunkserver. Each one gets its own zone.
+pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
+    let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
+    let config = ChunkserverConfig {
+        data_dir: data.to_owned(),
+        listen,
+        mds: mds.to_vec(),
+        pool: "default".to_owned(),
+        zone: format!("zone-{number}"),
+        host: format!("dev-{number}"),
+        capacity_bytes: None,
+        reserve_bytes: None,
+        metadata_cache_mib: METADATA_CACHE_MIB,
+        large_write_kib: LARGE_WRITE_KIB,
+        rebuild_mib_per_second: REBUILD_MIB_PER_SECOND,
+        scrub_interval_hours: SCRUB_INTERVAL_HOURS,
+        compare_interval_hours: COMPARE_INTERVAL_HOURS,
+        scrub_mib_per_second: SCRUB_MIB_PER_SECOND,
+        flatten_mib_per_second: FLATTEN_MIB_PER_SECOND,
+        metrics,
+        tls: tls.cloned(),
+    };
+    toml::to_string(&config)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_dev_configuration_is_one_that_an_mds_takes() {
+        let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let tls = TlsConfig { dir: "/x/tls/daemon".into(), loopback: true };
+        let text = mds_config(&DevDaemon {
+            number: 2,
+            data: Path::new("/x/mds-2/data"),
+            listen: addr(2),
+            metrics: Some(addr(9)),
+            mds: &[addr(1), addr(2), addr(3)],
+            tls: Some(&tls),
+        })
+        .expect("written");
+        let config: MdsConfig = toml::from_str(&text).expect("read");
+        config.validate().expect("valid");
+        assert_eq!((config.node, config.listen, config.bootstrap), (2, addr(2), true));
+        assert_eq!((config.metrics, &config.tls), (Some(addr(9)), &Some(tls)));
+        assert_eq!(
+            config.peers.iter().map(|p| (p.id, p.addr)).collect::<Vec<_>>(),
+            vec![(1, addr(1)), (2, addr(2)), (3, addr(3))]
+        );
+        let settled = settled_config(&text).expect("a first start's configuration changes");
+        let later: MdsConfig = toml::from_str(&settled).expect("read");
+        assert_eq!(later, MdsConfig { bootstrap: false, ..config });
+        assert_eq!(settled_config(&settled), None);
+    }
+
+    #[test]
+    fn the_dev_configuration_is_one_that_a_chunkserver_takes() {
+        let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));
+        let tls = TlsConfig { dir: "/x/tls/daemon".into(), loopback: true };
+        let text = chunkserver_config(&DevDaemon {
+            number: 2,
+            data: Path::new("/x/cs-2/data"),
+            listen: addr(2),
+            metrics: Some(addr(9)),
+            mds: &[addr(1)],
+            tls: Some(&tls),
+        })
+        .expect("written");
+        let config: ChunkserverConfig = toml::from_str(&text).expect("read");
+        config.validate().expect("valid");
+        assert_eq!((config.zone.as_str(), config.pool.as_str()), ("zone-2", "default"));
+        assert_eq!((config.listen, config.mds), (addr(2), vec![addr(1)]));
+        assert_eq!((config.metrics, &config.tls), (Some(addr(9)), &Some(tls)));
+    }
+}

@@ -1,0 +1,107 @@
+//! Stops a dev cluster, and deletes it.
+
+use super::layout::{self, DaemonPlace};
+use super::record::DevClusterRecord;
+use super::{certificates, process};
+use crate::DevCluster;
+use crate::error::{CliError, ErrorKind};
+use ogee_host::process::ProcessHandle;
+use serde::Serialize;
+use std::path::Path;
+use std::time::Duration;
+
+/// From SIGTERM to SIGKILL.
+const TERM_LIMIT: Duration = Duration::from_secs(10);
+/// From SIGKILL to giving up: the kernel may have to finish a write.
+const KILL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The result of stopping a daemon.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum StopOutcome {
+    /// It was not running.
+    NotRunning,
+    /// It ended after SIGTERM.
+    Stopped,
+    /// It needed SIGKILL.
+    Killed,
+}
+
+/// What became of a daemon.
+#[derive(Debug, Serialize)]
+pub struct StoppedDaemon {
+    /// `mds-1`, `cs-2`.
+    pub name: String,
+    /// Its process id, if it ran.
+    pub pid: Option<u32>,
+    /// How it ended.
+    pub outcome: StopOutcome,
+}
+
+/// Stops all daemons and keeps their data.
+pub async fn down(dev: &DevCluster) -> Result<Vec<StoppedDaemon>, CliError> {
+    let _lock = layout::lock(&dev.root)?;
+    stop_all(&dev.root, &dev.record).await
+}
+
+/// Stops the cluster and deletes it, but only files that `dev up` created.
+pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<(), CliError> {
+    let _lock = layout::lock(root)?;
+    stop_all(root, record).await?;
+    let daemons = layout::daemons(root, record).into_iter().map(|place| place.dir);
+    for dir in daemons.chain(record.tls.then(|| certificates::folder(root))) {
+        match std::fs::remove_dir_all(&dir) {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                return Err(CliError::file("delete", &dir, e));
+            }
+            _ => {}
+        }
+    }
+    // Delete the record last, so that `destroy` can be retried after a crash.
+    for name in ["dev.toml", ".lock"] {
+        let path = root.join(name);
+        std::fs::remove_file(&path).map_err(|e| CliError::file("delete", &path, e))?;
+    }
+    // This fails if the user keeps other files in the folder.
+    let _ = std::fs::remove_dir(root);
+    Ok(())
+}
+
+/// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
+async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedDaemon>, CliError> {
+    let found: Vec<(DaemonPlace, Option<ProcessHandle>)> = layout::daemons(root, record)
+        .into_iter()
+        .map(|place| (place.clone(), process::find(&place)))
+        .collect();
+    for running in found.iter().filter_map(|(_, running)| running.as_ref()) {
+        running.terminate()?;
+    }
+    let deadline = ogee_common::clock::now() + TERM_LIMIT;
+    let mut views = Vec::new();
+    for (place, running) in found {
+        let outcome = match &running {
+            None => StopOutcome::NotRunning,
+            Some(running) => stop_one(&place, running, deadline).await?,
+        };
+        views.push(StoppedDaemon { name: place.name, pid: running.map(|r| r.pid), outcome });
+    }
+    Ok(views)
+}
+
+async fn stop_one(
+    place: &DaemonPlace,
+    running: &ProcessHandle,
+    deadline: ogee_common::clock::Instant,
+) -> Result<StopOutcome, CliError> {
+    let left = deadline.saturating_duration_since(ogee_common::clock::now());
+    if running.wait_end(left).await? {
+        return Ok(StopOutcome::Stopped);
+    }
+    running.kill()?;
+    if running.wait_end(KILL_LIMIT).await? {
+        return Ok(StopOutcome::Killed);
+    }
+    let text =
+        format!("{} (process {}) does not end, not even by SIGKILL", place.name, running.pid);
+    Err(CliError::new(ErrorKind::Failure, text))
+}

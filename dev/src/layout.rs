@@ -1,0 +1,165 @@
+//! The folder layout of a dev cluster.
+//!
+//! ```text
+//! DIR/dev.toml            addresses        DIR/mds-1/mds.toml          configuration
+//! DIR/.lock               one command      DIR/mds-1/data/             the daemon's own
+//!                         at a time        DIR/mds-1/pid, log
+//!                                          DIR/cs-1/chunkserver.toml, data/, pid, log
+//! ```
+
+use super::record::DevClusterRecord;
+use crate::config::{self, DevDaemon};
+use crate::error::{CliError, ErrorKind};
+use ogee_common::file_lock;
+use ogee_host::replace_file;
+use ogee_proto::net::TlsConfig;
+use std::fs::{File, TryLockError};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+/// The file in an MDS's data directory that makes it a member (`docs/internals/formats/mds.md`).
+const MDS_IDENTITY: &str = "identity";
+
+/// What a daemon is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// `ogee mds`.
+    Mds,
+    /// `ogee chunkserver`.
+    Chunkserver,
+}
+
+impl Role {
+    /// The subcommand that runs it.
+    #[must_use]
+    pub(crate) const fn command(self) -> &'static str {
+        match self {
+            Self::Mds => "mds",
+            Self::Chunkserver => "chunkserver",
+        }
+    }
+}
+
+/// One daemon of a dev cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DaemonPlace {
+    /// `mds-1`, `cs-2`.
+    pub name: String,
+    /// MDS or chunkserver.
+    pub role: Role,
+    /// Its number within its role, starting at 1.
+    pub number: u32,
+    /// Where it listens.
+    pub addr: SocketAddr,
+    /// Address of its metrics endpoint; `None` in clusters that predate metrics.
+    pub metrics: Option<SocketAddr>,
+    /// Its folder.
+    pub dir: PathBuf,
+}
+
+impl DaemonPlace {
+    #[must_use]
+    pub(crate) fn config(&self) -> PathBuf {
+        self.dir.join(format!("{}.toml", self.role.command()))
+    }
+
+    /// Its standard output and error.
+    #[must_use]
+    pub fn log(&self) -> PathBuf {
+        self.dir.join("log")
+    }
+
+    /// The file with the process id of its last start.
+    #[must_use]
+    pub(crate) fn pid_file(&self) -> PathBuf {
+        self.dir.join("pid")
+    }
+
+    #[must_use]
+    pub(crate) fn data(&self) -> PathBuf {
+        self.dir.join("data")
+    }
+
+    /// Creates the folder and the configuration file if they are missing. Never overwrites the
+    /// file.
+    pub(crate) fn prepare(
+        &self,
+        mds: &[SocketAddr],
+        tls: Option<&TlsConfig>,
+    ) -> Result<(), CliError> {
+        let data = self.data();
+        std::fs::create_dir_all(&data).map_err(|e| CliError::file("create", &data, e))?;
+        let config = self.config();
+        if config.exists() {
+            return Ok(());
+        }
+        let (number, listen, metrics) = (self.number, self.addr, self.metrics);
+        let daemon = DevDaemon { number, data: &data, listen, metrics, mds, tls };
+        let text = match self.role {
+            Role::Mds => config::mds_config(&daemon),
+            Role::Chunkserver => config::chunkserver_config(&daemon),
+        };
+        let text = text.map_err(|e| {
+            CliError::caused(ErrorKind::Failure, format!("write {}", config.display()), e)
+        })?;
+        replace_file(&config, &text)
+    }
+
+    /// Called once the cluster has served. From then on, an MDS node that lost its data must not
+    /// start as a new one. A node that has not joined yet (two of three can serve) still may.
+    pub(crate) fn settle(&self) -> Result<(), CliError> {
+        if self.role != Role::Mds || !self.data().join(MDS_IDENTITY).exists() {
+            return Ok(());
+        }
+        let config = self.config();
+        let text =
+            std::fs::read_to_string(&config).map_err(|e| CliError::file("read", &config, e))?;
+        config::settled_config(&text).map_or(Ok(()), |settled| replace_file(&config, &settled))
+    }
+}
+
+/// The daemons of a cluster, the MDS first.
+#[must_use]
+pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace> {
+    let place = |role: Role,
+                 short: &str,
+                 list: &[SocketAddr],
+                 metrics: &[SocketAddr]|
+     -> Vec<DaemonPlace> {
+        let numbered = (1u32..).zip(list);
+        let mut metrics = metrics.iter().copied();
+        let place = |(number, addr): (u32, &SocketAddr)| {
+            let name = format!("{short}-{number}");
+            DaemonPlace {
+                dir: root.join(&name),
+                name,
+                role,
+                number,
+                addr: *addr,
+                metrics: metrics.next(),
+            }
+        };
+        numbered.map(place).collect()
+    };
+    let mut all = place(Role::Mds, "mds", &record.mds, &record.mds_metrics);
+    all.extend(place(Role::Chunkserver, "cs", &record.chunkservers, &record.chunkserver_metrics));
+    all
+}
+
+/// Excludes other commands from the same folder until dropped.
+#[derive(Debug)]
+pub(crate) struct DirLock(#[allow(dead_code)] File); // held, never read
+
+/// Locks the folder. Fails with [`ErrorKind::Conflict`] if another command holds the lock.
+pub(crate) fn lock(root: &Path) -> Result<DirLock, CliError> {
+    let path = root.join(".lock");
+    let file = File::create(&path).map_err(|e| CliError::file("create", &path, e))?;
+    match file_lock::take(&file, file_lock::BRIEF) {
+        Ok(()) => Ok(DirLock(file)),
+        Err(TryLockError::WouldBlock) => {
+            let text = format!("another ogee dev command works on {}; wait for it", root.display());
+            Err(CliError::new(ErrorKind::Conflict, text))
+        }
+        Err(TryLockError::Error(e)) => Err(CliError::file("lock", &path, e)),
+    }
+}

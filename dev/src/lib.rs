@@ -1,0 +1,74 @@
+//! Runs a whole cluster on this machine, for experiments and tests.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `record.rs` | `dev.toml`: the addresses, chosen once and kept |
+//! | `certificates.rs` | the cluster's own certificate authority, with `--tls` |
+//! | `layout.rs`, `config.rs` | folders, configuration files, pid files and logs of the daemons |
+//! | `ports.rs` | free ports outside the ephemeral range |
+//! | `process.rs` | starts, finds and stops detached daemons |
+//! | `ready.rs` | waits until the cluster serves |
+//! | `up.rs`, `down.rs` | start and stop the whole cluster |
+//!
+//! Invariants: a folder belongs to one cluster, and only `destroy` touches its data. Every step can
+//! be retried after a crash. A lock keeps two commands from changing one folder at once. The
+//! daemons are the production ones: `ogee mds --config FILE` and `ogee chunkserver --config FILE`.
+
+mod certificates;
+mod config;
+mod down;
+mod layout;
+mod ports;
+mod process;
+mod ready;
+mod record;
+mod up;
+
+pub use certificates::client_tls;
+pub use down::{StopOutcome, StoppedDaemon, destroy, down};
+pub use layout::{DaemonPlace, Role};
+pub use process::{NEW_DISK_VARIABLE, find, recorded_pid};
+pub use ready::Member;
+pub use record::{is_dev_dir, mds_addrs};
+pub use up::{UpRequest, up};
+
+use error::CliError;
+use ogee_client::{Cluster, ClusterConfig};
+use ogee_host::{error, sdk_error};
+use record::DevClusterRecord;
+use std::path::{Path, PathBuf};
+
+/// A dev cluster that exists, whether it runs or not.
+#[derive(Debug)]
+pub struct DevCluster {
+    /// Its folder. The path is canonical, because daemons are identified by their command line.
+    pub root: PathBuf,
+    record: DevClusterRecord,
+}
+
+impl DevCluster {
+    /// Reads the cluster in `dir`. Fails with `NotFound` if there is none.
+    pub fn open(dir: &Path) -> Result<Self, CliError> {
+        let record = record::load_existing(dir)?;
+        let root = dir.canonicalize().map_err(|e| CliError::file("open", dir, e))?;
+        Ok(Self { root, record })
+    }
+
+    /// Its daemons, the MDS first.
+    pub fn daemons(&self) -> Vec<DaemonPlace> {
+        layout::daemons(&self.root, &self.record)
+    }
+
+    /// The addresses of its MDS nodes.
+    pub fn mds_addrs(&self) -> Vec<String> {
+        self.record.mds.iter().map(ToString::to_string).collect()
+    }
+
+    /// A client that connects at its first call.
+    pub fn connect(&self, description: &str) -> Result<Cluster, CliError> {
+        let (mds, description) = (self.mds_addrs(), description.to_owned());
+        let network = certificates::dev_network(&self.root)?;
+        let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };
+        Cluster::connect_lazy(config).map_err(|e| sdk_error::call_failed("connect", &e))
+    }
+}

@@ -1,0 +1,152 @@
+//! Starts, finds and stops the detached processes of a dev cluster.
+//!
+//! Invariant: we only signal a process whose command line matches the daemon's exactly, through a
+//! pidfd opened before that check. So a reused process id is never hit. A daemon is found by its
+//! pid file or, if a crash lost the file, by scanning `/proc`.
+
+use super::layout::DaemonPlace;
+use crate::error::{CliError, ErrorKind};
+use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
+use ogee_host::replace_file;
+use std::ffi::OsStr;
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+
+/// The equivalent of a chunkserver's `--new-disk`. It is an environment variable because daemons
+/// are identified by their exact arguments.
+pub const NEW_DISK_VARIABLE: &str = "OGEE_NEW_DISK";
+/// How much of a log's tail is searched for its last line.
+const LOG_TAIL_BYTES: u64 = 4096;
+
+/// The process that runs this daemon, if any.
+#[must_use]
+pub fn find(daemon: &DaemonPlace) -> Option<ProcessHandle> {
+    recorded_pid(daemon).and_then(|pid| open_checked(daemon, pid)).or_else(|| search(daemon))
+}
+
+/// The process id of the daemon's last start. It may be stale.
+#[must_use]
+pub fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
+    std::fs::read_to_string(daemon.pid_file()).ok()?.trim().parse().ok()
+}
+
+/// Starts the daemon from this executable in the background, with output to its log. With
+/// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
+pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
+    let log = daemon.log();
+    let out = ogee_host::open_to_append(&log)?;
+    let err = out.try_clone().map_err(|e| CliError::file("open", &log, e))?;
+    let spawned = Command::new(program())
+        .arg0("ogee")
+        .args([
+            OsStr::new(daemon.role.command()),
+            OsStr::new("--config"),
+            daemon.config().as_os_str(),
+        ])
+        .env(DETACH_VARIABLE, "1")
+        .envs(on_new_disk.then_some((NEW_DISK_VARIABLE, "1")))
+        .current_dir(&daemon.dir)
+        .stdin(Stdio::null())
+        .stdout(out)
+        .stderr(err)
+        .spawn();
+    let child = spawned
+        .map_err(|e| CliError::caused(ErrorKind::Failure, format!("start {}", daemon.name), e))?;
+    replace_file(&daemon.pid_file(), &format!("{}\n", child.id()))?;
+    Ok(child)
+}
+
+/// The last line of the daemon's log, for an error message.
+#[must_use]
+pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
+    let tail = || -> std::io::Result<Vec<u8>> {
+        let mut file = std::fs::File::open(daemon.log())?;
+        let len = file.metadata()?.len();
+        file.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES)))?;
+        let mut bytes = Vec::new();
+        file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    let bytes = tail().unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    text.lines()
+        .rev()
+        .map(str::trim)
+        .find(|line| !line.is_empty())
+        .unwrap_or("(its log is empty)")
+        .to_owned()
+}
+
+/// Opens the process if it is the daemon and alive.
+fn open_checked(daemon: &DaemonPlace, pid: u32) -> Option<ProcessHandle> {
+    ProcessHandle::open(pid, |arguments| is_daemon(daemon, arguments))
+}
+
+/// Looks for the daemon among all processes.
+fn search(daemon: &DaemonPlace) -> Option<ProcessHandle> {
+    ProcessHandle::search(|arguments| is_daemon(daemon, arguments))
+}
+
+/// Whether the command line is `ogee mds --config FILE` (or `chunkserver`) with this daemon's file.
+fn is_daemon(daemon: &DaemonPlace, arguments: &[&[u8]]) -> bool {
+    let config = daemon.config();
+    arguments == [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Role;
+
+    fn place(dir: &std::path::Path) -> DaemonPlace {
+        let addr = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
+        DaemonPlace {
+            name: "cs-1".to_owned(),
+            role: Role::Chunkserver,
+            number: 1,
+            addr,
+            metrics: None,
+            dir: dir.to_owned(),
+        }
+    }
+
+    /// Starts a shell that ignores `arguments` and waits for input.
+    fn process(arguments: &[&OsStr]) -> Child {
+        let shell = Command::new("sh")
+            .arg0("ogee")
+            .args(["-c", "read line"])
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .spawn();
+        shell.expect("a shell")
+    }
+
+    #[tokio::test]
+    async fn a_stranger_with_the_recorded_process_id_is_never_found() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let daemon = place(dir.path());
+        let mut stranger = process(&[]);
+        std::fs::write(daemon.pid_file(), stranger.id().to_string()).expect("written");
+        assert!(find(&daemon).is_none());
+        assert_eq!(recorded_pid(&daemon), Some(stranger.id()));
+        drop(stranger.stdin.take());
+        assert!(stranger.wait().is_ok());
+        // An unused process id, and invalid ones.
+        for text in ["4194304999", "0", "-1", "x", ""] {
+            std::fs::write(daemon.pid_file(), text).expect("written");
+            assert!(find(&daemon).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_last_line_of_a_log_is_found() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let daemon = place(dir.path());
+        assert_eq!(last_log_line(&daemon), "(its log is empty)");
+        std::fs::write(daemon.log(), format!("{}\nthe end\n\n", "x".repeat(10_000)))
+            .expect("written");
+        assert_eq!(last_log_line(&daemon), "the end");
+    }
+}

@@ -1,0 +1,277 @@
+//! Waits until a dev cluster serves: the MDS has a leader, every chunkserver reports, a pool
+//! exists, and every copyset has a leader.
+//!
+//! The conditions are polled until a deadline. If a newly started daemon exits, the wait fails with
+//! the last line of its log.
+
+use super::layout::{DaemonPlace, Role};
+use super::ports;
+use super::process::{self, last_log_line};
+use crate::error::{CliError, ErrorKind};
+use crate::sdk_error::call_failed;
+use ogee_client::MdsClient;
+use ogee_common::clock::{Instant, now};
+use ogee_common::limits::REPLICAS_DEFAULT;
+use ogee_host::process::ProcessHandle;
+use ogee_proto::{MdsErrorKind, mds as m};
+use std::process::Child;
+use std::time::Duration;
+
+/// Name of the pool to create.
+const POOL: &str = "default";
+/// A port that is still in use after this time belongs to another process.
+const PORT_LIMIT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ReadyOptions {
+    /// Copysets of the pool if it must be created; 0 lets the MDS choose.
+    pub copysets: u32,
+    /// Timeout of the wait.
+    pub limit: Duration,
+}
+
+/// A daemon of the cluster.
+#[derive(Debug)]
+pub struct Member {
+    /// Its name, address and folder.
+    pub place: DaemonPlace,
+    /// Whether a chunkserver with an empty folder starts as a new one.
+    pub on_new_disk: bool,
+    /// Its process.
+    pub(crate) process: Process,
+}
+
+/// How a daemon was started.
+#[derive(Debug)]
+pub(crate) enum Process {
+    /// It was already running. It may just have been killed and be about to exit.
+    Found(ProcessHandle),
+    /// This command started it at the given time.
+    Started(Child, Instant),
+}
+
+impl Member {
+    /// Finds the daemon, or starts it.
+    pub(crate) async fn ensure(place: DaemonPlace, on_new_disk: bool) -> Result<Self, CliError> {
+        if let Some(running) = process::find(&place) {
+            return Ok(Self { place, on_new_disk, process: Process::Found(running) });
+        }
+        ports::wait_free(&place.name, place.addr, PORT_LIMIT).await?;
+        let at = now();
+        let child = process::start(&place, on_new_disk)?;
+        Ok(Self { place, on_new_disk, process: Process::Started(child, at) })
+    }
+
+    /// Its process id.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        match &self.process {
+            Process::Found(running) => running.pid,
+            Process::Started(child, _) => child.id(),
+        }
+    }
+
+    /// When this command started it, if it did.
+    #[must_use]
+    pub const fn started(&self) -> Option<Instant> {
+        match &self.process {
+            Process::Found(_) => None,
+            Process::Started(_, at) => Some(*at),
+        }
+    }
+}
+
+/// Waits until the cluster serves.
+///
+/// # Errors
+/// A daemon exited, or the deadline passed ([`ErrorKind::Unavailable`]). The message names the
+/// unmet condition.
+pub(crate) async fn wait(
+    mds: &MdsClient,
+    members: &mut [Member],
+    warn: &dyn Fn(&str),
+    ReadyOptions { copysets, limit }: ReadyOptions,
+) -> Result<(), CliError> {
+    let deadline = now() + limit;
+    let mut missing = "an answer of the MDS".to_owned();
+    loop {
+        let look =
+            tokio::time::timeout_at(deadline, look_while_alive(mds, members, warn, copysets)).await;
+        match look {
+            Ok(Ok(None)) => return Ok(()),
+            Ok(Ok(Some(still))) => missing = still,
+            Ok(Err(e)) => return Err(e),
+            Err(_) => {
+                let logs = members
+                    .first()
+                    .and_then(|m| m.place.dir.parent())
+                    .map(|d| d.display().to_string());
+                let text = format!(
+                    "the cluster does not serve after {} s: still waiting for {missing}; see the logs {}/*/log",
+                    limit.as_secs(),
+                    logs.unwrap_or_default()
+                );
+                return Err(CliError::new(ErrorKind::Unavailable, text));
+            }
+        }
+        tokio::time::sleep(POLL).await;
+    }
+}
+
+/// Checks once, but aborts if a daemon exits: a call to a dead MDS would take long to fail.
+async fn look_while_alive(
+    mds: &MdsClient,
+    members: &mut [Member],
+    warn: &dyn Fn(&str),
+    copysets: u32,
+) -> Result<Option<String>, CliError> {
+    // Check the daemons at least once, because `look` may always finish before the first poll.
+    if let Some(again) = revive(members).await? {
+        return Ok(Some(again));
+    }
+    // Copy what `look` needs, because `revive` borrows the members at the same time.
+    let chunkservers: Vec<ExpectedChunkserver> =
+        members.iter().filter_map(ExpectedChunkserver::of).collect();
+    let look = look(mds, &chunkservers, warn, copysets);
+    tokio::pin!(look);
+    loop {
+        tokio::select! {
+            found = &mut look => return found,
+            () = tokio::time::sleep(POLL) => {
+                if let Some(again) = revive(members).await? {
+                    return Ok(Some(again));
+                }
+            }
+        }
+    }
+}
+
+/// Restarts a daemon that was found running and has since exited, and returns what to wait for.
+/// Fails if a daemon that this command started has exited.
+async fn revive(members: &mut [Member]) -> Result<Option<String>, CliError> {
+    for member in members {
+        match &mut member.process {
+            Process::Found(running) if running.has_ended() => {
+                *member = Member::ensure(member.place.clone(), member.on_new_disk).await?;
+                return Ok(Some(format!("the start of {}", member.place.name)));
+            }
+            Process::Found(_) => {}
+            Process::Started(child, _) => {
+                if let Ok(Some(status)) = child.try_wait() {
+                    let (name, line, log) =
+                        (&member.place.name, last_log_line(&member.place), member.place.log());
+                    let text =
+                        format!("{name} ended with {status}: {line} (see {})", log.display());
+                    return Err(CliError::new(ErrorKind::Failure, text));
+                }
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// A chunkserver that must report.
+#[derive(Debug, Clone)]
+struct ExpectedChunkserver {
+    name: String,
+    addr: String,
+    started: Option<Instant>,
+}
+
+impl ExpectedChunkserver {
+    fn of(member: &Member) -> Option<Self> {
+        let (place, started) = (&member.place, member.started());
+        (place.role == Role::Chunkserver).then(|| Self {
+            name: place.name.clone(),
+            addr: place.addr.to_string(),
+            started,
+        })
+    }
+
+    /// Whether the MDS has heard from this process, not only from its predecessor.
+    fn is_up(&self, known: &[m::Chunkserver]) -> bool {
+        let heard = |c: &m::Chunkserver| {
+            let silent = Duration::from_millis(c.silent_ms);
+            c.state == "up" && self.started.is_none_or(|at| silent < now().duration_since(at))
+        };
+        known.iter().any(|c| c.addr == self.addr && heard(c))
+    }
+}
+
+/// Returns the first unmet condition, or `None` if the cluster serves.
+async fn look(
+    mds: &MdsClient,
+    chunkservers: &[ExpectedChunkserver],
+    warn: &dyn Fn(&str),
+    copysets: u32,
+) -> Result<Option<String>, CliError> {
+    match mds.cluster_status().await {
+        Ok(status) if status.outdated_by != 0 => {
+            let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
+            return Err(CliError::new(ErrorKind::Unavailable, text));
+        }
+        _ => {}
+    }
+    let known = match mds.list_chunkservers().await {
+        Ok(list) => list.chunkservers,
+        Err(e) if e.kind == MdsErrorKind::Unavailable => {
+            return Ok(Some("a leader of the MDS".to_owned()));
+        }
+        Err(e) => return Err(call_failed("list chunkservers", &e)),
+    };
+    if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known)) {
+        return Ok(Some(format!("a report of {}", silent.name)));
+    }
+    if let Some(missing) = ensure_pool(mds, chunkservers.len(), warn, copysets).await? {
+        return Ok(Some(missing));
+    }
+    let status = match mds.cluster_status().await {
+        Ok(status) => status,
+        Err(e) if e.kind == MdsErrorKind::Unavailable => {
+            return Ok(Some("a leader of the MDS".to_owned()));
+        }
+        Err(e) => return Err(call_failed("cluster status", &e)),
+    };
+    let (led, all) = (status.copysets_with_leader, status.copysets);
+    Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))
+}
+
+/// Creates the pool if it does not exist.
+async fn ensure_pool(
+    mds: &MdsClient,
+    chunkservers: usize,
+    warn: &dyn Fn(&str),
+    copysets: u32,
+) -> Result<Option<String>, CliError> {
+    let pools = match mds.list_pools().await {
+        Ok(list) => list.pools,
+        Err(e) if e.kind == MdsErrorKind::Unavailable => {
+            return Ok(Some("a leader of the MDS".to_owned()));
+        }
+        Err(e) => return Err(call_failed("list pools", &e)),
+    };
+    if let Some(pool) = pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
+        if copysets != 0 && copysets != pool.copysets {
+            let text = format!(
+                "it has {} copysets, which cannot be changed; leave --copysets out",
+                pool.copysets
+            );
+            return Err(CliError::new(ErrorKind::Conflict, text));
+        }
+        return Ok(None);
+    }
+    let replicas = u32::try_from(chunkservers).unwrap_or(u32::MAX).min(REPLICAS_DEFAULT);
+    if replicas < REPLICAS_DEFAULT {
+        warn(&format!(
+            "{chunkservers} chunkservers keep {replicas} copies of the data; three survive the loss of one"
+        ));
+    }
+    let request = m::CreatePoolRequest { name: POOL.to_owned(), replicas, copysets };
+    match mds.create_pool(request).await {
+        Ok(_) => Ok(None),
+        Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(None),
+        Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(Some("the pool".to_owned())),
+        Err(e) => Err(call_failed(&format!("create pool {POOL}"), &e)),
+    }
+}

@@ -1,0 +1,169 @@
+//! Creates or extends a dev cluster, and starts its daemons.
+
+use super::certificates;
+use super::ready::{self, Member, ReadyOptions};
+use super::record::DevClusterRecord;
+use super::{layout, ports};
+use crate::DevCluster;
+use crate::error::{CliError, ErrorKind};
+use std::path::Path;
+use std::time::Duration;
+
+const CHUNKSERVERS_DEFAULT: usize = 3;
+
+/// What the cluster should have. `None` keeps what it has, or takes the default for a new one.
+#[derive(Debug, Clone, Default)]
+pub struct UpRequest {
+    /// The number of chunkservers, which can only grow.
+    pub chunkservers: Option<usize>,
+    /// The number of MDS nodes.
+    pub mds: Option<usize>,
+    /// The copysets of its pool.
+    pub copysets: Option<u32>,
+    /// Encrypt all connections.
+    pub tls: bool,
+    /// Start a new chunkserver in place of one whose data folder is empty.
+    pub new_disks: bool,
+    /// How long to wait until the cluster serves.
+    pub timeout: Duration,
+}
+
+/// Starts the daemons that do not run, and waits until the cluster in `dir` serves.
+pub async fn up(
+    dir: &Path,
+    args: &UpRequest,
+    warn: &dyn Fn(&str),
+) -> Result<(DevCluster, Vec<Member>), CliError> {
+    std::fs::create_dir_all(dir).map_err(|e| CliError::file("create", dir, e))?;
+    let root = dir.canonicalize().map_err(|e| CliError::file("open", dir, e))?;
+    let _lock = layout::lock(&root)?;
+    let record = record_for(&root, args)?;
+    certificates::prepare(&root, &record)?;
+    let tls = certificates::daemon_tls(&root, &record);
+    let mut members = Vec::new();
+    for place in layout::daemons(&root, &record) {
+        place.prepare(&record.mds, tls.as_ref())?;
+        members.push(Member::ensure(place, args.new_disks).await?);
+    }
+    let dev = DevCluster { root, record };
+    let cluster = dev.connect("ogee dev up")?;
+    let wanted = ReadyOptions { copysets: args.copysets.unwrap_or(0), limit: args.timeout };
+    ready::wait(cluster.mds(), &mut members, warn, wanted).await?;
+    for member in &members {
+        member.place.settle()?;
+    }
+    Ok((dev, members))
+}
+
+/// Loads the record, creates or extends it as requested, and saves it.
+fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliError> {
+    let (wanted, mds_wanted) = (args.chunkservers, args.mds);
+    let Some(mut record) = DevClusterRecord::load(root)? else {
+        let (mds, chunkservers) = (mds_wanted.unwrap_or(1), wanted.unwrap_or(CHUNKSERVERS_DEFAULT));
+        refuse_foreign(root)?;
+        let mut mds_addrs = ports::choose(2 * (mds + chunkservers))?;
+        let mut chunkserver_addrs = mds_addrs.split_off(mds);
+        let mut mds_metrics = chunkserver_addrs.split_off(chunkservers);
+        let chunkserver_metrics = mds_metrics.split_off(mds);
+        let record = DevClusterRecord {
+            mds: mds_addrs,
+            chunkservers: chunkserver_addrs,
+            mds_metrics,
+            chunkserver_metrics,
+            tls: args.tls,
+        };
+        record.save(root)?;
+        return Ok(record);
+    };
+    if let Some(mds) = mds_wanted
+        && mds != record.mds.len()
+    {
+        let text = format!(
+            "it has {} MDS nodes, which cannot be changed; leave --mds out",
+            record.mds.len()
+        );
+        return Err(CliError::new(ErrorKind::Conflict, text));
+    }
+    if args.tls && !record.tls {
+        let text = "it was made without TLS, which cannot be changed here; leave --tls out";
+        return Err(CliError::new(ErrorKind::Conflict, text));
+    }
+    let have = record.chunkservers.len();
+    match wanted {
+        Some(wanted) if wanted < have => {
+            let text = format!(
+                "it has {have} chunkservers, and none can be taken away; leave --chunkservers out"
+            );
+            Err(CliError::new(ErrorKind::Conflict, text))
+        }
+        Some(wanted) if wanted > have => {
+            let mut addrs = ports::choose(2 * (wanted - have))?;
+            // Metrics addresses match by position, so do not append to an incomplete list.
+            let metrics = addrs.split_off(wanted - have);
+            if record.chunkserver_metrics.len() == have {
+                record.chunkserver_metrics.extend(metrics);
+            }
+            record.chunkservers.extend(addrs);
+            record.save(root)?;
+            Ok(record)
+        }
+        _ => Ok(record),
+    }
+}
+
+/// Refuses to create a cluster in a folder that has daemon data but no record.
+fn refuse_foreign(root: &Path) -> Result<(), CliError> {
+    match ["mds-1", "cs-1"].iter().find(|name| root.join(name).exists()) {
+        None => Ok(()),
+        Some(name) => {
+            let text =
+                format!("{} holds {name} but no dev.toml; choose another folder", root.display());
+            Err(CliError::new(ErrorKind::Conflict, text))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn args(chunkservers: Option<usize>, mds: Option<usize>) -> UpRequest {
+        UpRequest { chunkservers, mds, ..UpRequest::default() }
+    }
+
+    #[test]
+    fn ports_are_kept_and_chunkservers_are_only_added() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let root = dir.path().to_owned();
+        let first = record_for(&root, &args(None, None)).expect("made");
+        assert_eq!((first.mds.len(), first.chunkservers.len()), (1, 3));
+        assert_eq!(record_for(&root, &args(None, None)).expect("kept"), first);
+        assert_eq!(record_for(&root, &args(Some(3), Some(1))).expect("kept"), first);
+        let more = record_for(&root, &args(Some(5), None)).expect("extended");
+        assert_eq!(
+            (&more.mds, &more.chunkservers[..3], more.chunkservers.len()),
+            (&first.mds, &first.chunkservers[..], 5)
+        );
+        assert_eq!(
+            (&more.mds_metrics, &more.chunkserver_metrics[..3]),
+            (&first.mds_metrics, &first.chunkserver_metrics[..])
+        );
+        assert_eq!((more.mds_metrics.len(), more.chunkserver_metrics.len()), (1, 5));
+        let encrypted = UpRequest { tls: true, ..args(None, None) };
+        for refused in [args(Some(4), None), args(None, Some(3)), encrypted] {
+            assert_eq!(
+                record_for(&root, &refused).expect_err("refused").kind(),
+                ErrorKind::Conflict
+            );
+        }
+        assert_eq!(DevClusterRecord::load(&root).expect("read"), Some(more));
+    }
+
+    #[test]
+    fn a_folder_with_a_strangers_data_is_left_alone() {
+        let dir = tempfile::tempdir().expect("a folder");
+        std::fs::create_dir(dir.path().join("cs-1")).expect("made");
+        let error = record_for(dir.path(), &args(None, None)).expect_err("refused");
+        assert!(error.chain().contains("cs-1"), "{}", error.chain());
+    }
+}

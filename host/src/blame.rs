@@ -1,0 +1,180 @@
+//! Divides the time of a volume's IOs among its causes. Pure.
+//!
+//! The client measures limits, retries, transit and the time in each leader. The rest is estimated
+//! from what the chunkservers measured meanwhile:
+//! - A late event loop delays all that passes through it, so its part is taken out first.
+//! - A write waits for a majority. Only the slowest replica of the fastest majority is blamed.
+//!
+//! Invariant: the parts add up to the IOs' time, apart from rounding.
+
+use ogee_proto::mds::{ClientSample, DiskLoad, IoSample, LoopLag, RequestTimes};
+use serde::Serialize;
+use std::collections::BTreeMap;
+
+/// Where time goes. The number is a chunkserver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(tag = "cause", content = "chunkserver", rename_all = "kebab-case")]
+pub enum DelayCause {
+    /// The volume's IO limits.
+    Limits,
+    /// Queues in the client.
+    Client,
+    /// The client waits for a CPU.
+    ClientHost,
+    /// Requests that got no answer at first.
+    Retries,
+    /// The way to the leader and back.
+    Network(u32),
+    /// The leader waits for other replicas.
+    Replication(u32),
+    /// The chunkserver waits for a CPU.
+    Host(u32),
+    /// Reads and flushes.
+    Disk(u32),
+}
+
+/// A request passes an event loop twice.
+const PASSES: u64 = 2;
+
+/// The percentage of `micros`, spent by `requests`, that a late event loop explains.
+fn lag_percent(lag: LoopLag, requests: u64, micros: u64) -> u64 {
+    let by_delay = 100 * PASSES * requests * lag.mean_micros() / micros.max(1);
+    by_delay.min(PASSES * lag.late_percent()).min(100)
+}
+
+fn flush_micros(load: &DiskLoad) -> u64 {
+    load.flush_micros / load.flushes.max(1)
+}
+
+struct DelayLedger<'a> {
+    sample: &'a IoSample,
+    micros: BTreeMap<DelayCause, u64>,
+}
+
+impl DelayLedger<'_> {
+    fn load(&self, id: u32) -> Option<DiskLoad> {
+        self.sample.chunkservers.iter().find(|c| c.id == id)?.load
+    }
+
+    fn add(&mut self, cause: DelayCause, micros: u64) {
+        *self.micros.entry(cause).or_default() += micros;
+    }
+
+    /// Books a percentage of `micros`, and returns the rest.
+    fn take(&mut self, cause: DelayCause, percent: u64, micros: u64) -> u64 {
+        self.add(cause, micros * percent / 100);
+        micros - micros * percent / 100
+    }
+
+    /// The replicas whose answer completes the majority. Those of similar speed take turns.
+    fn deciding(&self, copyset: u32) -> Option<Vec<(u32, DiskLoad)>> {
+        let replicas = &self.sample.copysets.iter().find(|c| c.id == copyset)?.replicas;
+        let loads =
+            replicas.iter().filter_map(|r| Some((r.chunkserver, self.load(r.chunkserver)?)));
+        let mut loads: Vec<_> = loads.filter(|(_, load)| load.flushes > 0).collect();
+        let delay =
+            |(_, load): &(u32, DiskLoad)| flush_micros(load) + load.loop_lag().mean_micros();
+        loads.sort_by_key(delay);
+        let median = delay(loads.get(replicas.len() / 2)?);
+        loads.retain(|other| (median / 3..=median * 3).contains(&delay(other)));
+        Some(loads)
+    }
+
+    fn book(&mut self, times: &RequestTimes, client_lag: LoopLag) {
+        let (leader, requests) = (times.chunkserver, times.reads + times.writes);
+        self.add(DelayCause::Retries, times.retry_micros);
+        let parts = [times.transit_micros, times.read_micros, times.write_micros];
+        let lag = self.load(leader).unwrap_or_default().loop_lag();
+        let stalled = lag_percent(lag, requests, parts.iter().sum());
+        let [transit, read, write] =
+            parts.map(|part| self.take(DelayCause::Host(leader), stalled, part));
+        let stalled = lag_percent(client_lag, requests, transit);
+        let transit = self.take(DelayCause::ClientHost, stalled, transit);
+        self.add(DelayCause::Network(leader), transit);
+        self.add(DelayCause::Disk(leader), read);
+        let Some(deciding) = self.deciding(times.copyset) else {
+            return self.add(DelayCause::Replication(leader), write);
+        };
+        let turns = deciding.len() as u64;
+        for (id, load) in deciding {
+            let stalled =
+                if id == leader { 0 } else { lag_percent(load.loop_lag(), times.writes, write) };
+            let write = self.take(DelayCause::Host(id), stalled, write / turns);
+            // While the log is busy, a write also waits for the flush in progress.
+            let percent = 100 + (100 * load.flush_micros / load.micros.max(1)).min(100);
+            let flushing = write.min(times.writes * flush_micros(&load) * percent / 100 / turns);
+            self.add(DelayCause::Disk(id), flushing);
+            self.add(DelayCause::Replication(leader), write - flushing);
+        }
+    }
+}
+
+/// Microseconds of all IOs by cause, largest first.
+pub fn blame(sample: &IoSample, client: &ClientSample) -> Vec<(DelayCause, u64)> {
+    let mut ledger = DelayLedger { sample, micros: BTreeMap::new() };
+    let lag = client.lag.unwrap_or_default();
+    client.requests.iter().for_each(|times| ledger.book(times, lag));
+    let limits = client.limit_micros.min(client.io_micros);
+    let (rest, booked) = (client.io_micros - limits, ledger.micros.values().sum::<u64>());
+    // The requests of a large IO overlap.
+    for micros in ledger.micros.values_mut().filter(|_| booked > rest) {
+        let scaled = u128::from(*micros) * u128::from(rest) / u128::from(booked);
+        *micros = u64::try_from(scaled).unwrap_or(rest);
+    }
+    let own = rest.saturating_sub(booked);
+    let own = ledger.take(DelayCause::ClientHost, lag_percent(lag, client.ios, own), own);
+    ledger.add(DelayCause::Client, own);
+    ledger.add(DelayCause::Limits, limits);
+    let mut parts: Vec<_> = ledger.micros.into_iter().filter(|(_, micros)| *micros > 0).collect();
+    parts.sort_by_key(|(_, micros)| std::cmp::Reverse(*micros));
+    parts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_proto::mds::{Chunkserver, Copyset, Replica};
+
+    /// One write of `millis`, led by chunkserver 1, on disks that flush in so many ms (0: down).
+    fn first_cause(millis: u64, disks: [u64; 3]) -> DelayCause {
+        let load = |ms| DiskLoad {
+            micros: 3_000_000,
+            flushes: 1,
+            flush_micros: 1000 * ms,
+            ..DiskLoad::default()
+        };
+        let disk = |(id, ms)| Chunkserver {
+            id,
+            load: (ms > 0).then(|| load(ms)),
+            ..Chunkserver::default()
+        };
+        let replicas =
+            (1..=3).map(|chunkserver| Replica { chunkserver, ..Replica::default() }).collect();
+        let sample = IoSample {
+            chunkservers: (1..).zip(disks).map(disk).collect(),
+            copysets: vec![Copyset { replicas, ..Copyset::default() }],
+            ..IoSample::default()
+        };
+        let write = RequestTimes {
+            chunkserver: 1,
+            writes: 1,
+            write_micros: 1000 * millis,
+            ..RequestTimes::default()
+        };
+        let client = ClientSample {
+            ios: 1,
+            io_micros: 1000 * millis + 50,
+            requests: vec![write],
+            ..ClientSample::default()
+        };
+        let parts = blame(&sample, &client);
+        assert_eq!(parts.iter().map(|(_, micros)| micros).sum::<u64>(), client.io_micros);
+        parts[0].0
+    }
+
+    #[test]
+    fn a_slow_disk_is_blamed_only_if_the_majority_needs_it() {
+        assert_eq!(first_cause(50, [1, 0, 50]), DelayCause::Disk(3));
+        assert_eq!(first_cause(50, [1, 1, 50]), DelayCause::Replication(1));
+    }
+}

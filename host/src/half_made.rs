@@ -1,0 +1,193 @@
+//! Volumes that are being filled. Such a volume has a temporary name until all its data is flushed,
+//! so it never looks complete too early, even after `kill -9`.
+//!
+//! Used by `image import` and `restore`. Invariant: a failure leaves at most the volume under its
+//! temporary name, and the error then says so.
+
+use crate::error::{CliError, ErrorKind};
+use crate::open::{give_back, open_volume};
+use crate::sdk_error::call_failed;
+use ogee_client::{Cluster, MdsCallError, OpenMode};
+use ogee_common::clock;
+use ogee_common::id::VolumeId;
+use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_proto::MdsErrorKind;
+use ogee_proto::mds as m;
+use serde::Serialize;
+use std::fmt;
+
+/// Describes the volume to create.
+#[derive(Debug)]
+pub struct VolumeSpec<'a> {
+    /// The final name.
+    pub path: &'a VolumePath,
+    /// Appended to the name until the volume is complete.
+    pub suffix: &'a str,
+    /// Size of the volume.
+    pub size_bytes: u64,
+    /// The owner, who may delete the volume.
+    pub owner: Option<&'a str>,
+    /// The pool of chunkservers that holds it.
+    pub pool: &'a str,
+    /// Logical sector size.
+    pub sector_bytes: u32,
+    /// IO rate limits.
+    pub limits: Option<m::VolumeLimits>,
+}
+
+/// Fails early if the name is taken, before gigabytes are copied. The final rename is the
+/// authoritative check.
+pub async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
+    match cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
+        Ok(_) => {
+            let text = format!(
+                "{path} exists; choose another name or delete it first: ogee volume rm {path}"
+            );
+            Err(CliError::new(ErrorKind::Conflict, text)
+                .with_reason(MdsErrorKind::AlreadyExists.as_str()))
+        }
+        Err(e) if e.kind == MdsErrorKind::NotFound => Ok(()),
+        Err(e) => Err(call_failed("look for the volume", &e)),
+    }
+}
+
+/// Creates the volume under its temporary name.
+pub async fn create(cluster: &Cluster, wish: &VolumeSpec<'_>) -> Result<VolumePath, CliError> {
+    let (path, request) = wish.request()?;
+    let made = cluster.mds().create_volume(request).await;
+    made.map_err(|e| not_created(&path, &e))?;
+    Ok(path)
+}
+
+/// Creates the volume under its temporary name, with a backup as its parent.
+pub async fn create_on(
+    cluster: &Cluster,
+    wish: &VolumeSpec<'_>,
+    backup: m::BackupParent,
+) -> Result<(VolumePath, m::Volume), CliError> {
+    let (path, request) = wish.request()?;
+    let made = cluster
+        .mds()
+        .create_lazy_volume(m::CreateLazyVolumeRequest {
+            volume: Some(request),
+            backup: Some(backup),
+        })
+        .await;
+    Ok((path.clone(), made.map_err(|e| not_created(&path, &e))?))
+}
+
+fn not_created(path: &VolumePath, error: &MdsCallError) -> CliError {
+    let failed = call_failed(&format!("create volume {path}"), error);
+    if error.kind == MdsErrorKind::AlreadyExists {
+        failed.with_advice(&format!(
+            "the same command runs already, or one was killed; then: ogee volume rm {path} --force"
+        ))
+    } else {
+        failed
+    }
+}
+
+impl VolumeSpec<'_> {
+    /// Returns the temporary name and the request to create it.
+    fn request(&self) -> Result<(VolumePath, m::CreateVolumeRequest), CliError> {
+        let name = format!("{}{}", self.path, self.suffix);
+        let path = VolumePath::parse(&name)
+            .map_err(|e| CliError::caused(ErrorKind::Usage, name.clone(), e))?;
+        let request = m::CreateVolumeRequest {
+            path: name,
+            size_bytes: self.size_bytes,
+            owner: self.owner.unwrap_or_default().to_owned(),
+            create_parents: true,
+            pool: self.pool.to_owned(),
+            sector_bytes: self.sector_bytes,
+            limits: self.limits,
+        };
+        Ok((path, request))
+    }
+}
+
+/// Renames a volume. Fails if the new name is taken.
+pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Result<(), CliError> {
+    let (path, new_path) = (from.to_string(), to.to_string());
+    let done = cluster
+        .mds()
+        .rename_volume(m::RenameVolumeRequest {
+            path,
+            new_path,
+            create_parents: false,
+            with_schedules: false,
+        })
+        .await;
+    done.map(drop).map_err(|e| call_failed(&format!("rename {from} to {to}"), &e))
+}
+
+/// Describes a volume that another one replaced.
+#[derive(Debug, Serialize)]
+pub struct ReplacedVolume {
+    /// The old volume's new name.
+    replaced: String,
+    /// The serial number that guests see now.
+    serial: String,
+    /// The one that they saw before.
+    serial_before: String,
+}
+
+impl fmt::Display for ReplacedVolume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { replaced, serial, serial_before } = self;
+        write!(
+            f,
+            "\nwhat it was before is {replaced}\nguests see another serial number, {serial}; those that find the disk by the old one need --serial {serial_before}"
+        )
+    }
+}
+
+/// Renames `from` to `to`, and keeps the old `to` as `NAME.replaced-TIME`. Attaches the old volume
+/// meanwhile, so that no client can open it under its old name.
+///
+/// # Errors
+/// The old volume is in use, or the MDS does not answer. Both volumes then keep their names, unless
+/// the error says otherwise.
+pub async fn take_place(
+    cluster: &Cluster,
+    from: &VolumePath,
+    to: &VolumePath,
+) -> Result<ReplacedVolume, CliError> {
+    let aside = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
+    let aside = VolumePath::parse(&aside)
+        .map_err(|e| CliError::caused(ErrorKind::Usage, aside.clone(), e))?;
+    let (replaced, old) = (aside.to_string(), VolumeRef { path: to.clone(), snapshot: None });
+    let new = crate::lookup::stat(cluster.mds(), from).await?;
+    let held = open_volume(cluster, &old, OpenMode::ReadWrite { steal: false }).await?;
+    let moved = match rename(cluster, to, &aside).await {
+        Ok(()) => rename(cluster, from, to).await,
+        refused => refused,
+    };
+    // A rename whose reply was lost may have succeeded, so try to undo after either failure.
+    let done = match moved {
+        Ok(()) => Ok(()),
+        Err(e) => match rename(cluster, &aside, to).await {
+            Err(back) if back.kind() != ErrorKind::NotFound => {
+                Err(e.with_advice(&format!("what {to} was is called {aside} now")))
+            }
+            _ => Err(e),
+        },
+    };
+    give_back(&held).await;
+    done?;
+    let [serial, serial_before] =
+        [VolumeId(new.id), held.attach_info().volume].map(ogee_client::serial);
+    Ok(ReplacedVolume { replaced, serial, serial_before })
+}
+
+/// Deletes the incomplete volume and returns `why`, with cleanup advice if the delete fails.
+pub async fn take_back(cluster: &Cluster, path: &VolumePath, why: CliError) -> CliError {
+    // An interrupted copy may still have the volume attached.
+    let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
+    match cluster.mds().take_and_delete_volume(request).await {
+        Ok(()) => why,
+        Err(_) => why.with_advice(&format!(
+            "the half-made volume is left; delete it: ogee volume rm {path} --force"
+        )),
+    }
+}

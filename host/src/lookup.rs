@@ -1,0 +1,60 @@
+//! Questions to the MDS that several commands ask.
+
+use crate::error::CliError;
+use crate::sdk_error::call_failed;
+use ogee_client::{Cluster, MdsClient, Moment};
+use ogee_common::id::{LayerId, VolumeSeq};
+use ogee_common::name::VolumePath;
+use ogee_proto::mds as m;
+
+/// Looks up a volume.
+pub async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
+    let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
+    reply.map_err(|e| call_failed(&format!("volume {path}"), &e))
+}
+
+/// All pages of a folder's listing.
+pub async fn list(
+    mds: &MdsClient,
+    folder: &str,
+    recursive: bool,
+) -> Result<Vec<m::Volume>, CliError> {
+    let mut volumes: Vec<m::Volume> = Vec::new();
+    loop {
+        let request = m::ListVolumesRequest {
+            directory: folder.to_owned(),
+            recursive,
+            start_after: volumes.last().map(|v| v.path.clone()).unwrap_or_default(),
+            limit: PAGE_VOLUMES,
+        };
+        let reply = mds.list_volumes(request).await;
+        let name = if folder.is_empty() { "/" } else { folder };
+        let reply = reply.map_err(|e| call_failed(&format!("list folder {name}"), &e))?;
+        let more = reply.more && !reply.volumes.is_empty();
+        volumes.extend(reply.volumes);
+        if !more {
+            return Ok(volumes);
+        }
+    }
+}
+
+/// Page size of a listing.
+const PAGE_VOLUMES: u32 = 1000;
+
+/// Looks up a snapshot by name. A missing snapshot is `None`; a missing volume is an error.
+pub async fn find_snapshot(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    name: &str,
+) -> Result<Option<m::Snapshot>, CliError> {
+    let reply =
+        cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
+    let reply = reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
+    Ok(reply.snapshots.into_iter().find(|snapshot| snapshot.name == name))
+}
+
+/// The moment that a snapshot shows.
+#[must_use]
+pub fn moment_of(snapshot: &m::Snapshot) -> Moment {
+    Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }
+}

@@ -1,0 +1,64 @@
+//! Progress of a long copy: a bar with rate and time left, on a terminal only.
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
+use std::io::IsTerminal;
+
+/// A progress bar, hidden if standard error is not a terminal or output is JSON. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Progress(ProgressBar);
+
+impl Progress {
+    /// A bar that counts items, with a label such as `rebuild`.
+    #[must_use]
+    pub fn items(name: &'static str, total: u64, quiet: bool) -> Self {
+        Self::with_template(name, total, quiet, "{msg} [{bar:32}] {pos}/{len} ETA {eta}")
+    }
+
+    /// A bar that counts bytes, with a label such as `import`.
+    #[must_use]
+    pub fn new(name: &'static str, total_bytes: u64, quiet: bool) -> Self {
+        Self::with_template(
+            name,
+            total_bytes,
+            quiet,
+            "{msg} [{bar:32}] {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta}",
+        )
+    }
+
+    /// A byte counter with an unknown total.
+    #[must_use]
+    pub fn open_ended(name: &'static str, quiet: bool) -> Self {
+        Self::with_template(name, 0, quiet, "{msg} {bytes} {binary_bytes_per_sec}")
+    }
+
+    /// For work whose total is an estimate that changes.
+    pub fn set_left(&self, left: u64) {
+        let total = self.0.length().unwrap_or(0).max(self.0.position() + left);
+        self.0.set_length(total);
+        self.0.set_position(total - left);
+    }
+
+    fn with_template(name: &'static str, total: u64, quiet: bool, template: &str) -> Self {
+        let visible = !quiet && std::io::stderr().is_terminal();
+        let target =
+            if visible { ProgressDrawTarget::stderr() } else { ProgressDrawTarget::hidden() };
+        let bar = ProgressBar::with_draw_target(Some(total), target);
+        // Clear the bar on drop, so that an error starts on an empty line.
+        let bar = bar.with_finish(ProgressFinish::AndClear);
+        if let Ok(style) = ProgressStyle::with_template(template) {
+            bar.set_style(style.progress_chars("=> "));
+        }
+        bar.set_message(name);
+        Self(bar)
+    }
+
+    /// Counts more bytes or items as done.
+    pub fn advance(&self, bytes: u64) {
+        self.0.inc(bytes);
+    }
+
+    /// Removes the bar, before a result or an error is printed.
+    pub fn finish(&self) {
+        self.0.finish_and_clear();
+    }
+}

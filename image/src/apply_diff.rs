@@ -1,0 +1,412 @@
+//! Advances a copy of a volume from one snapshot to the next.
+//!
+//! The diff comes from `ogee export --since` or `rbd export-diff` (`rbd_diff.rs`). Before writing,
+//! the command attaches the volume exclusively and checks that it matches the start snapshot. It
+//! creates the end snapshot last, so that snapshot exists only if the diff is fully applied.
+//!
+//! A failure rolls the volume back, unless the end snapshot was already requested: the cluster
+//! might still create it, and it would then capture the old content. If the process dies, the next
+//! run finds unexpected changes, and `--rollback` undoes them.
+
+use crate::error::{CliError, ErrorKind};
+use crate::open::{close_volume, give_back, grow_volume, open_volume};
+use crate::rbd_diff::{DiffError, DiffHeader, DiffRange, DiffReader};
+use crate::sdk_error::{call_failed, io_failed};
+use crate::signals::StopSignals;
+use bytes::Bytes;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, Moment, OpenMode, Volume};
+use ogee_common::limits::REQUEST_BYTES_MAX;
+use ogee_common::name::{VolumePath, VolumeRef, check_name};
+use ogee_common::size::ByteLen;
+use ogee_host::lookup::{find_snapshot, moment_of};
+use ogee_host::progress::Progress;
+use ogee_proto::mds as m;
+use std::fs::File;
+use std::io::{BufReader, Read};
+use std::path::{Path, PathBuf};
+use tokio::sync::mpsc;
+
+const WRITES_IN_FLIGHT: usize = 16;
+
+#[derive(Debug)]
+enum DiffChange {
+    Data { offset: u64, data: Bytes },
+    Zeros { offset: u64, len: u64 },
+}
+
+impl DiffChange {
+    fn range(&self) -> std::ops::Range<u64> {
+        match self {
+            Self::Data { offset, data } => *offset..offset + data.len() as u64,
+            Self::Zeros { offset, len } => *offset..offset + len,
+        }
+    }
+}
+
+/// A diff whose header has been read.
+pub struct Difference {
+    /// Where the diff starts and ends.
+    pub header: DiffHeader,
+    reader: DiffReader<Box<dyn Read + Send>>,
+}
+
+impl Difference {
+    /// Reads the header from a file, or from standard input if `file` is `-`.
+    pub async fn open(file: PathBuf, signals: &mut StopSignals) -> Result<Self, CliError> {
+        tokio::select! {
+            difference = tokio::task::spawn_blocking(move || open(&file)) => {
+                difference.map_err(|e| CliError::caused(ErrorKind::Failure, "read the difference", e))?
+            }
+            () = signals.wait() => Err(interrupted()),
+        }
+    }
+
+    /// Applies the diff and returns the bytes of data written. With `rollback`, first rolls the
+    /// volume back to the start snapshot. `quiet` hides the progress bar.
+    pub async fn apply(
+        self,
+        cluster: &Cluster,
+        volume: &VolumePath,
+        rollback: bool,
+        signals: &mut StopSignals,
+        quiet: bool,
+    ) -> Result<u64, CliError> {
+        let header = self.header.clone();
+        let since = check(cluster, volume, &header).await?;
+        if rollback {
+            roll_back(cluster, volume, &header).await?;
+        }
+        let name = VolumeRef { path: volume.clone(), snapshot: None };
+        let device = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
+        let fits = tokio::select! {
+            fits = check_content(cluster, &device, since, &header) => fits,
+            () = signals.wait() => Err(interrupted()),
+        };
+        if let Err(e) = fits {
+            // Nothing was written, so no rollback is needed.
+            give_back(&device).await;
+            return Err(e);
+        }
+        let progress = Progress::new("import-diff", header.size_bytes, quiet);
+        let applied = write_then_seal(
+            write_difference(&device, self, &progress),
+            signals.wait(),
+            take_snapshot(cluster, volume, header.to.as_deref()),
+        );
+        let applied = applied.await;
+        progress.finish();
+        let closed = close_volume(&device).await;
+        let data_bytes = match applied {
+            Ok(data_bytes) => data_bytes,
+            Err(ApplyFailure::Data(e)) => return Err(undo(cluster, volume, &header, e).await),
+            Err(ApplyFailure::Snapshot(e)) => return Err(left_there(volume, &header, e)),
+        };
+        closed?;
+        Ok(data_bytes)
+    }
+}
+
+fn interrupted() -> CliError {
+    CliError::new(ErrorKind::Failure, "interrupted")
+}
+
+fn unusable(error: DiffError) -> CliError {
+    CliError::caused(ErrorKind::Failure, "read the difference", error)
+}
+
+/// Reads the header. Blocks.
+fn open(path: &Path) -> Result<Difference, CliError> {
+    let file: Box<dyn Read + Send> = if path == Path::new("-") {
+        Box::new(BufReader::new(std::io::stdin()))
+    } else {
+        Box::new(BufReader::new(File::open(path).map_err(|e| CliError::file("open", path, e))?))
+    };
+    let (header, reader) = DiffReader::open(file).map_err(unusable)?;
+    for name in header.from.iter().chain(&header.to) {
+        let bad = |e| CliError::caused(ErrorKind::Usage, format!("its snapshot {name:?}"), e);
+        check_name(name).map_err(bad)?;
+    }
+    Ok(Difference { header, reader })
+}
+
+/// Checks that the start snapshot exists and the end snapshot does not. Returns the start moment.
+async fn check(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    header: &DiffHeader,
+) -> Result<Option<Moment>, CliError> {
+    let known = find_snapshot(cluster, volume, header.to.as_deref().unwrap_or_default()).await;
+    let known = known.map_err(|e| match (e.kind(), &header.from) {
+        (ErrorKind::NotFound, None) => {
+            let size = header.size_bytes;
+            e.followed_by(&format!("make it: ogee volume create {volume} --size {size}"))
+        }
+        _ => e,
+    });
+    if let (Some(_), Some(to)) = (known?, &header.to) {
+        let text = format!(
+            "{volume}@{to} exists. If `ogee checksum {volume}@{to}` prints what it prints for this \
+            snapshot at the source, the difference was applied before and all is done. Otherwise: \
+            ogee snapshot rm {volume}@{to}, and repeat this with --rollback"
+        );
+        return Err(CliError::new(ErrorKind::Conflict, text));
+    }
+    let Some(from) = &header.from else { return Ok(None) };
+    let snapshot = find_snapshot(cluster, volume, from).await?.ok_or_else(|| {
+        let text = format!(
+            "the difference starts from the snapshot {from}, which {volume} does not have; \
+            first apply the one that ends there"
+        );
+        CliError::new(ErrorKind::NotFound, text)
+    })?;
+    Ok(Some(moment_of(&snapshot)))
+}
+
+async fn roll_back(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    header: &DiffHeader,
+) -> Result<(), CliError> {
+    let Some(snapshot) = header.from.clone() else {
+        let text = "the difference starts from an empty disk, so there is nothing to roll back to; \
+            apply it to a new volume";
+        return Err(CliError::new(ErrorKind::Usage, text));
+    };
+    let (path, doing) = (volume.to_string(), format!("roll back to {volume}@{snapshot}"));
+    let request = m::RollbackVolumeRequest { path, snapshot, detach: false };
+    let done = cluster.mds().rollback_volume(request).await;
+    done.map(drop).map_err(|e| call_failed(&doing, &e))
+}
+
+/// Checks that the volume is unchanged after `since`, and grows it if needed. Our attach keeps
+/// other writers out.
+async fn check_content(
+    cluster: &Cluster,
+    device: &Volume,
+    since: Option<Moment>,
+    header: &DiffHeader,
+) -> Result<(), CliError> {
+    let (volume, size) = (&device.attach_info().name.path, device.info().size_bytes);
+    let conflict = |text| Err(CliError::new(ErrorKind::Conflict, text));
+    let mut walk = ExtentWalk::new(device, since);
+    while let Some(extent) = walk.next(u64::MAX).await.map_err(io_failed)? {
+        match &header.from {
+            Some(from) if extent.changed => {
+                return conflict(format!(
+                    "{volume} was written to since {from}; to lose what was written, add --rollback"
+                ));
+            }
+            None if extent.kind != ExtentKind::Hole => {
+                return conflict(format!(
+                    "the difference starts from an empty disk, and {volume} is not empty; \
+                    apply it to a new volume"
+                ));
+            }
+            _ => {}
+        }
+    }
+    if size > header.size_bytes {
+        let (has, needs) = (ByteLen(size), ByteLen(header.size_bytes));
+        return conflict(format!("{volume} has {has}, more than the {needs} of the difference"));
+    }
+    if size < header.size_bytes {
+        grow_volume(cluster, device, header.size_bytes).await?;
+    }
+    Ok(())
+}
+
+/// The step in which applying the diff failed.
+#[derive(Debug)]
+enum ApplyFailure {
+    /// The data may be partially written.
+    Data(CliError),
+    /// All data is written; the snapshot may or may not exist.
+    Snapshot(CliError),
+}
+
+/// Runs `write`, then `seal`. `stop` cancels `write`, but never `seal`.
+async fn write_then_seal<T>(
+    write: impl Future<Output = Result<T, CliError>>,
+    stop: impl Future<Output = ()>,
+    seal: impl Future<Output = Result<(), CliError>>,
+) -> Result<T, ApplyFailure> {
+    let written = tokio::select! {
+        written = write => written,
+        () = stop => Err(interrupted()),
+    };
+    let written = written.map_err(ApplyFailure::Data)?;
+    seal.await.map_err(ApplyFailure::Snapshot)?;
+    Ok(written)
+}
+
+/// Writes all changes and flushes; returns the bytes of data.
+async fn write_difference(
+    device: &Volume,
+    difference: Difference,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
+    let reading = tokio::task::spawn_blocking(move || read_all(difference.reader, &sender));
+    let written = write_all(device, receiver, progress).await;
+    // After a write error, do not join the reader: it may be blocked on input.
+    let data_bytes = written?;
+    let read = reading.await;
+    let read = read.map_err(|e| CliError::caused(ErrorKind::Failure, "read the difference", e))?;
+    read.map_err(unusable)?;
+    device.flush().await.map_err(io_failed)?;
+    Ok(data_bytes)
+}
+
+/// Creates the diff's end snapshot, if it has one.
+async fn take_snapshot(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    name: Option<&str>,
+) -> Result<(), CliError> {
+    let Some(name) = name else { return Ok(()) };
+    let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };
+    let made = cluster.mds().create_snapshot(request).await;
+    made.map(drop).map_err(|e| call_failed(&format!("create snapshot {volume}@{name}"), &e))
+}
+
+/// Reads all changes, cut into requests. Blocks.
+fn read_all(
+    mut reader: DiffReader<Box<dyn Read + Send>>,
+    sender: &mpsc::Sender<DiffChange>,
+) -> Result<(), DiffError> {
+    while let Some(range) = reader.next()? {
+        let (mut offset, len) = match range {
+            DiffRange::Data { offset, len } => (offset, len),
+            DiffRange::Zeros { offset, len } => {
+                if sender.blocking_send(DiffChange::Zeros { offset, len }).is_err() {
+                    return Ok(());
+                }
+                continue;
+            }
+        };
+        let end = offset + len;
+        while offset < end {
+            let now = u32::try_from(end - offset).unwrap_or(u32::MAX).min(REQUEST_BYTES_MAX);
+            let data = Bytes::from(reader.data(now as usize)?);
+            if sender.blocking_send(DiffChange::Data { offset, data }).is_err() {
+                return Ok(());
+            }
+            offset += u64::from(now);
+        }
+    }
+    Ok(())
+}
+
+/// Writes changes concurrently while offsets ascend. A change at an earlier offset first waits for
+/// all writes in flight.
+async fn write_all<D: BlockDevice>(
+    device: &D,
+    mut changes: mpsc::Receiver<DiffChange>,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    let (mut writing, mut data_bytes, mut reached) = (FuturesUnordered::new(), 0, 0);
+    loop {
+        let change = tokio::select! {
+            Some(written) = writing.next() => {
+                data_bytes += written?;
+                continue;
+            }
+            change = changes.recv(), if writing.len() < WRITES_IN_FLIGHT => change,
+        };
+        let Some(change) = change else { break };
+        let range = change.range();
+        while range.start < reached
+            && let Some(written) = writing.next().await
+        {
+            data_bytes += written?;
+        }
+        progress.advance(range.end.saturating_sub(reached));
+        reached = reached.max(range.end);
+        writing.push(write(device, change));
+    }
+    while let Some(written) = writing.next().await {
+        data_bytes += written?;
+    }
+    Ok(data_bytes)
+}
+
+async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64, CliError> {
+    let len = match change {
+        DiffChange::Data { offset, data } => {
+            let len = data.len() as u64;
+            device.write(offset, data).await.map(|()| len)
+        }
+        DiffChange::Zeros { offset, len } => device.discard(offset, len).await.map(|()| 0),
+    };
+    len.map_err(io_failed)
+}
+
+/// Rolls back if possible, and returns `why` with a note on the volume's state.
+async fn undo(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    header: &DiffHeader,
+    why: CliError,
+) -> CliError {
+    if header.from.is_none() {
+        return left_there(volume, header, why);
+    }
+    match roll_back(cluster, volume, header).await {
+        Ok(()) => why.followed_by(&format!("{volume} is as it was before")),
+        Err(_) => left_there(volume, header, why),
+    }
+}
+
+/// Adds advice for a volume that was not rolled back.
+fn left_there(volume: &VolumePath, header: &DiffHeader, why: CliError) -> CliError {
+    let advice = match header.from {
+        Some(_) => "what was written is still there; repeat this with --rollback".to_owned(),
+        None => format!(
+            "{volume} has a part of the disk now; delete it (ogee volume rm {volume}) \
+            and make a new one"
+        ),
+    };
+    why.followed_by(&advice)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_client::MemoryDevice;
+
+    #[tokio::test]
+    async fn a_later_record_wins_over_an_earlier_one() {
+        let device = MemoryDevice::with_data(vec![9; 64 << 10], false);
+        let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
+        let data = |offset, byte| DiffChange::Data { offset, data: Bytes::from(vec![byte; 4096]) };
+        let zeros = DiffChange::Zeros { offset: 4096, len: 8192 };
+        for change in [data(0, 1), data(4096, 2), data(0, 3), zeros] {
+            sender.send(change).await.expect("taken");
+        }
+        drop(sender);
+        let quiet = Progress::new("test", 0, true);
+        let written = write_all(&device, receiver, &quiet).await.expect("written");
+        let bytes = device.read(0, 16_384).await.expect("read").to_vec();
+        assert_eq!(written, 3 * 4096);
+        assert!(bytes[..4096] == [3; 4096] && bytes[4096..12_288] == [0; 8192]);
+        assert!(bytes[12_288..] == [9; 4096]);
+    }
+    #[tokio::test]
+    async fn a_stop_does_not_leave_a_snapshot_that_was_asked_for() {
+        let stop = tokio::sync::Notify::new();
+        let sealed = std::cell::Cell::new(false);
+        let seal = async {
+            stop.notify_one();
+            tokio::task::yield_now().await;
+            sealed.set(true);
+            Ok(())
+        };
+        let done = write_then_seal(async { Ok(7) }, stop.notified(), seal).await;
+        assert!(matches!(done, Ok(7)) && sealed.get());
+        let stopped = write_then_seal(std::future::pending::<Result<u64, _>>(), async {}, async {
+            panic!("sealed what is not complete")
+        });
+        assert!(matches!(stopped.await, Err(ApplyFailure::Data(_))));
+    }
+}

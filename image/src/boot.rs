@@ -1,0 +1,290 @@
+//! Checks that a restored disk boots: starts QEMU and waits for a text on the serial console.
+//!
+//! This process serves the disk over NBD, which needs no shared memory. Invariants: QEMU exits
+//! before the check returns, or when this process is killed; the guest has no network. Sending
+//! keystrokes to the guest is deliberately not supported.
+
+use crate::error::{CliError, ErrorKind};
+use clap::Args;
+use ogee_client::{BlockDevice, Volume};
+use ogee_common::{clock, rng};
+use ogee_nbd::{Export, ListenOn, NbdConfig, NbdServer};
+use std::ffi::OsString;
+use std::fs::File;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::Command;
+use tokio::sync::oneshot;
+
+/// How much console output is kept for the error message.
+const TAIL_BYTES: usize = 4096;
+/// Name of the export.
+const EXPORT: &str = "drill";
+
+/// Options for the boot check.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Boot")]
+pub struct BootArgs {
+    /// Boot the volume in QEMU, without a network, and wait for a text on its serial console
+    #[arg(long)]
+    pub boot: bool,
+    /// The text to wait for
+    #[arg(long, value_name = "TEXT", default_value = "login:", requires = "boot", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    expect: String,
+    /// How long to wait for the text, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, requires = "boot")]
+    boot_timeout: u64,
+    /// Guest memory in MiB
+    #[arg(long, value_name = "MIB", default_value_t = 1024, requires = "boot")]
+    memory: u32,
+    /// The QEMU to use: a path, or a name on PATH
+    #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64", requires = "boot")]
+    qemu: PathBuf,
+    /// Firmware for disks that do not boot with BIOS, e.g. /usr/share/ovmf/OVMF.fd
+    #[arg(long, value_name = "FILE", requires = "boot")]
+    firmware: Option<PathBuf>,
+    /// QEMU accelerator: kvm or tcg; defaults to kvm if available
+    #[arg(long, value_name = "NAME", requires = "boot")]
+    accel: Option<String>,
+}
+
+/// A temporary folder for the socket and QEMU's stderr. Removed on drop.
+struct ScratchFolder(PathBuf);
+
+impl ScratchFolder {
+    fn make() -> Result<Self, CliError> {
+        let path = std::env::temp_dir().join(format!("ogee-drill-{:016x}", rng::nonzero_u64()));
+        std::fs::DirBuilder::new()
+            .mode(0o700)
+            .create(&path)
+            .map_err(|e| CliError::file("create", &path, e))?;
+        Ok(Self(path))
+    }
+}
+
+impl Drop for ScratchFolder {
+    fn drop(&mut self) {
+        // On failure, the system's cleanup of temporary files removes it.
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+impl BootArgs {
+    /// Checks that QEMU is installed and runs. Called before the drill changes anything.
+    pub async fn check(&self) -> Result<(), CliError> {
+        let name = self.qemu.display();
+        match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
+            Ok(output) if output.status.success() => Ok(()),
+            Ok(output) => Err(CliError::new(
+                ErrorKind::Usage,
+                format!("{name} --version ended with {}", output.status),
+            )),
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+                let text = format!(
+                    "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
+                );
+                Err(CliError::new(ErrorKind::NotFound, text))
+            }
+            Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("run {name}"), e)),
+        }
+    }
+
+    /// The text to wait for.
+    pub fn expected(&self) -> &str {
+        &self.expect
+    }
+
+    /// Boots the volume and returns the time until the expected text appeared.
+    pub async fn run(&self, volume: &Volume) -> Result<Duration, CliError> {
+        let scratch = ScratchFolder::make()?;
+        let socket = scratch.0.join("disk");
+        let failed = |e| CliError::caused(ErrorKind::Failure, "serve the disk to QEMU", e);
+        let export = Export {
+            name: EXPORT.to_owned(),
+            description: String::new(),
+            device: volume.clone(),
+            changed_since: vec![],
+        };
+        let config = NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: None }]);
+        let server = NbdServer::bind(vec![export], config).map_err(failed)?;
+        let (stop, stopped) = oneshot::channel::<()>();
+        let serving = server.run(async {
+            // Dropping the sender stops the server.
+            let _ = stopped.await;
+        });
+        let mut serving = Box::pin(serving);
+        let booted = tokio::select! {
+            booted = self.watch(&scratch.0, (socket.as_path(), volume.info().sector_bytes)) => booted,
+            ended = &mut serving => return Err(ended.err().map_or_else(|| CliError::new(ErrorKind::Failure, "the disk is not served any more"), failed)),
+        };
+        drop(stop);
+        let drained = serving.await.map_err(failed);
+        let took = booted?;
+        drained.map(|()| took)
+    }
+
+    async fn watch(
+        &self,
+        scratch: &Path,
+        (socket, sector_bytes): (&Path, u32),
+    ) -> Result<Duration, CliError> {
+        let said = scratch.join("said");
+        let log = File::create(&said).map_err(|e| CliError::file("create", &said, e))?;
+        let failed =
+            |e| CliError::caused(ErrorKind::Failure, "start QEMU through setpriv (util-linux)", e);
+        let start = clock::now();
+        // The kernel kills QEMU when the spawning thread exits, even after kill -9.
+        let mut command = Command::new("setpriv");
+        command
+            .args(["--pdeathsig", "KILL", "--"])
+            .arg(&self.qemu)
+            .args(self.arguments(socket, sector_bytes));
+        // A separate process group keeps Ctrl-C away from QEMU; this process stops it.
+        command
+            .process_group(0)
+            .kill_on_drop(true)
+            .stdin(Stdio::null())
+            .stdout(Stdio::piped())
+            .stderr(log);
+        let mut child = command.spawn().map_err(failed)?;
+        let screen = child
+            .stdout
+            .take()
+            .ok_or_else(|| CliError::new(ErrorKind::Failure, "QEMU has no console"))?;
+        let mut heard = ConsoleMatcher::new(&self.expect);
+        let limit = Duration::from_secs(self.boot_timeout);
+        let ended = tokio::time::timeout(limit, listen(screen, &mut heard)).await;
+        let took = clock::now().duration_since(start);
+        // This fails only if QEMU has already exited.
+        let _ = child.kill().await;
+        let expected = &self.expect;
+        let why = match ended {
+            Ok(Ok(true)) => return Ok(took),
+            Ok(Ok(false)) => {
+                let complaint = std::fs::read_to_string(&said).unwrap_or_default();
+                format!("QEMU ended before the guest said {expected:?}: {}", last_line(&complaint))
+            }
+            Ok(Err(e)) => {
+                return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e));
+            }
+            Err(_) if self.accel.is_none() && heard.text().is_empty() => {
+                let why = format!(
+                    "not even the guest's firmware spoke within {} s; if KVM does not work on \
+                     this machine, add --accel tcg",
+                    limit.as_secs()
+                );
+                return Err(CliError::new(ErrorKind::Failure, why));
+            }
+            Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
+        };
+        Err(CliError::new(
+            ErrorKind::Failure,
+            format!("{why}; its console ends: {}", last_line(&heard.text())),
+        ))
+    }
+
+    fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {
+        let mut words: Vec<OsString> = vec![];
+        let mut add = |list: &[&str]| words.extend(list.iter().map(OsString::from));
+        // graphics=off sends firmware and boot loader output to the serial line.
+        add(&[
+            "-nodefaults",
+            "-display",
+            "none",
+            "-no-reboot",
+            "-serial",
+            "stdio",
+            "-M",
+            "q35,graphics=off",
+            "-cpu",
+            "max",
+        ]);
+        match &self.accel {
+            Some(name) => add(&["-accel", name]),
+            None => add(&["-accel", "kvm", "-accel", "tcg"]),
+        }
+        add(&["-smp", "2", "-m", &self.memory.to_string()]);
+        // QEMU escapes a comma in an option by doubling it.
+        let path = socket.to_string_lossy().replace(',', ",,");
+        add(&[
+            "-blockdev",
+            &format!(
+                "driver=nbd,node-name=disk,server.type=unix,server.path={path},export={EXPORT},discard=unmap"
+            ),
+        ]);
+        let sectors = format!("logical_block_size={sector_bytes},physical_block_size=4096");
+        add(&["-device", &format!("virtio-blk-pci,drive=disk,bootindex=0,{sectors}")]);
+        words.extend(self.firmware.iter().flat_map(|file| [OsString::from("-bios"), file.into()]));
+        words
+    }
+}
+
+/// Reads until the expected text appears. Returns `false` if the console closes first.
+async fn listen(
+    mut screen: impl AsyncRead + Unpin,
+    heard: &mut ConsoleMatcher,
+) -> std::io::Result<bool> {
+    let mut buffer = [0; TAIL_BYTES];
+    loop {
+        match screen.read(&mut buffer).await? {
+            0 => return Ok(false),
+            len if heard.hears(&buffer[..len]) => return Ok(true),
+            _ => {}
+        }
+    }
+}
+
+/// Searches console output for a text, keeping only a bounded tail.
+struct ConsoleMatcher {
+    wanted: Vec<u8>,
+    tail: Vec<u8>,
+}
+
+impl ConsoleMatcher {
+    fn new(wanted: &str) -> Self {
+        Self { wanted: wanted.into(), tail: vec![] }
+    }
+
+    /// Appends output and returns whether the text appeared, possibly split across reads.
+    fn hears(&mut self, more: &[u8]) -> bool {
+        self.tail.extend_from_slice(more);
+        let found = self.tail.windows(self.wanted.len()).any(|window| window == self.wanted);
+        let keep = TAIL_BYTES.max(self.wanted.len());
+        self.tail.drain(..self.tail.len().saturating_sub(keep));
+        found
+    }
+
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&self.tail).into_owned()
+    }
+}
+
+/// The last non-empty line, without control characters.
+fn last_line(text: &str) -> String {
+    let plain =
+        |line: &str| line.chars().filter(|c| !c.is_control()).collect::<String>().trim().to_owned();
+    text.lines().map(plain).rfind(|line| !line.is_empty()).unwrap_or_else(|| "(nothing)".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_text_is_heard_also_when_it_comes_in_pieces() {
+        let mut heard = ConsoleMatcher::new("login:");
+        assert!(!heard.hears(&[b'x'; 10_000]) && !heard.hears(b"\nvm lo"));
+        assert!(heard.tail.len() <= TAIL_BYTES);
+        assert!(heard.hears(b"gin: "));
+        assert_eq!(last_line(&heard.text()), "vm login:");
+        let mut heard = ConsoleMatcher::new("login:");
+        assert!(
+            !listen(&b"Booting from Hard Disk...\r\n\x07\r\n"[..], &mut heard).await.expect("read")
+        );
+        assert_eq!(last_line(&heard.text()), "Booting from Hard Disk...");
+        assert_eq!(last_line(""), "(nothing)");
+    }
+}

@@ -1,0 +1,233 @@
+//! A file that appears under its name only when it is complete and durable.
+//!
+//! It is written as `NAME.partial` in the same folder. Invariants: a crash or error leaves at most
+//! the `.partial` file, which the next attempt replaces; a lock keeps two processes from writing
+//! the same `.partial`.
+
+use crate::error::{CliError, ErrorKind};
+use crate::import::claim_for_writing;
+use ogee_common::file_lock;
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::io::Errno;
+use std::fs::{File, OpenOptions, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
+
+/// Dropping this without [`PartialFile::commit`] removes the file.
+#[derive(Debug)]
+pub struct PartialFile {
+    file: File,
+    partial: PathBuf,
+    target: PathBuf,
+    replace: Replace,
+    /// The file that will be replaced, locked so that no VM starts on it.
+    _old: Option<File>,
+    /// A scratch folder in which an external program writes the file.
+    workshop: Option<PathBuf>,
+    committed: bool,
+}
+
+impl PartialFile {
+    /// Starts writing `target`. If `replace` allows it, the commit replaces an existing file.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] if the target exists or another process uses it.
+    pub fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
+        let exists = target.symlink_metadata().is_ok();
+        if exists && replace == Replace::No {
+            return Err(taken(target));
+        }
+        if exists && !target.is_file() {
+            let text = format!("{} is not a regular file", target.display());
+            return Err(CliError::new(ErrorKind::Usage, text));
+        }
+        let old = exists.then(|| File::open(target)).transpose();
+        let old = old.map_err(|e| CliError::file("open", target, e))?;
+        if let Some(old) = &old {
+            claim_for_writing(old, target)?;
+        }
+        let mut name = target.as_os_str().to_owned();
+        name.push(".partial");
+        let partial = PathBuf::from(name);
+        let open =
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
+        let file = open.map_err(|e| CliError::file("create", &partial, e))?;
+        match file_lock::take(&file, file_lock::BRIEF) {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => {
+                let text = format!("{} is being written by another process", partial.display());
+                return Err(CliError::new(ErrorKind::Conflict, text));
+            }
+            Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &partial, e)),
+        }
+        let target = target.to_owned();
+        let this =
+            Self { file, partial, target, replace, _old: old, workshop: None, committed: false };
+        // Data from an earlier attempt must not show through the holes.
+        this.file.set_len(0).map_err(|e| CliError::file("empty", &this.partial, e))?;
+        Ok(this)
+    }
+
+    /// Duplicates the file handle for a writer.
+    pub fn handle(&self) -> Result<File, CliError> {
+        self.file.try_clone().map_err(|e| CliError::file("open", &self.partial, e))
+    }
+
+    /// Returns a path for an external program to write to. It has the final file name, because some
+    /// formats embed that name. Call [`PartialFile::take_over`] afterwards.
+    pub(crate) fn workshop(&mut self) -> Result<PathBuf, CliError> {
+        let mut name = self.partial.as_os_str().to_owned();
+        name.push(".d");
+        let folder = PathBuf::from(name);
+        // Remove leftovers of a killed process. We hold the lock, so they are not in use.
+        let _ = std::fs::remove_dir_all(&folder);
+        std::fs::create_dir(&folder).map_err(|e| CliError::file("create", &folder, e))?;
+        let place = folder.join(self.target.file_name().unwrap_or_default());
+        self.workshop = Some(folder);
+        Ok(place)
+    }
+
+    /// Adopts the file that an external program wrote.
+    pub(crate) fn take_over(&mut self, made: &Path) -> Result<(), CliError> {
+        let file = File::open(made).map_err(|e| CliError::file("open", made, e))?;
+        // Lock before the rename, so that other processes never find `.partial` unlocked.
+        file.lock().map_err(|e| CliError::file("lock", made, e))?;
+        std::fs::rename(made, &self.partial)
+            .map_err(|e| CliError::file("rename to", &self.partial, e))?;
+        self.file = file;
+        Ok(())
+    }
+
+    /// Syncs the file, renames it to the target, and syncs the folder. Blocks.
+    pub fn commit(mut self) -> Result<(), CliError> {
+        self.file.sync_all().map_err(|e| CliError::file("sync", &self.partial, e))?;
+        let renamed = match self.replace {
+            Replace::Yes => std::fs::rename(&self.partial, &self.target),
+            Replace::No => rename_if_free(&self.partial, &self.target),
+        };
+        renamed.map_err(|e| match e.kind() {
+            io::ErrorKind::AlreadyExists => taken(&self.target),
+            _ => CliError::file("rename to", &self.target, e),
+        })?;
+        self.committed = true;
+        let parent = match self.target.parent() {
+            Some(p) if !p.as_os_str().is_empty() => p,
+            _ => Path::new("."),
+        };
+        let synced = File::open(parent).and_then(|d| d.sync_all());
+        synced.map_err(|e| CliError::file("sync", parent, e))
+    }
+}
+
+fn taken(target: &Path) -> CliError {
+    let text = format!("{} exists; give another name or --force", target.display());
+    CliError::new(ErrorKind::Conflict, text)
+}
+
+fn rename_if_free(from: &Path, to: &Path) -> io::Result<()> {
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        // NFS and some other file systems cannot check and rename in one step.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => match to.symlink_metadata() {
+            Ok(_) => Err(io::ErrorKind::AlreadyExists.into()),
+            Err(_) => std::fs::rename(from, to),
+        },
+        renamed => renamed.map_err(io::Error::from),
+    }
+}
+
+impl Drop for PartialFile {
+    fn drop(&mut self) {
+        if let Some(folder) = &self.workshop {
+            // Best effort: the next attempt removes a leftover folder.
+            let _ = std::fs::remove_dir_all(folder);
+        }
+        if !self.committed {
+            // Best effort: the next attempt replaces a leftover `.partial`.
+            let _ = std::fs::remove_file(&self.partial);
+        }
+    }
+}
+
+/// Whether an existing file may be replaced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Replace {
+    /// Keep the file and fail.
+    No,
+    /// Replace the file once the new one is complete.
+    Yes,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::FileExt;
+
+    #[test]
+    fn nothing_stays_without_a_commit() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let target = dir.path().join("a.raw");
+        let partial = PartialFile::create(&target, Replace::No).expect("created");
+        partial.handle().expect("a handle").write_all_at(b"half", 0).expect("written");
+        assert!(!target.exists());
+        let second = PartialFile::create(&target, Replace::No).expect_err("two writers");
+        assert_eq!(second.kind(), ErrorKind::Conflict);
+        drop(partial);
+        assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 0);
+    }
+
+    #[test]
+    fn an_existing_file_is_kept_until_the_commit() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let target = dir.path().join("a.raw");
+        std::fs::write(&target, b"old").expect("written");
+        assert_eq!(
+            PartialFile::create(&target, Replace::No).expect_err("kept").kind(),
+            ErrorKind::Conflict
+        );
+        let partial = PartialFile::create(&target, Replace::Yes).expect("created");
+        partial.handle().expect("a handle").write_all_at(b"new", 0).expect("written");
+        assert_eq!(std::fs::read(&target).expect("read"), b"old");
+        partial.commit().expect("committed");
+        assert_eq!(std::fs::read(&target).expect("read"), b"new");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 1);
+    }
+
+    #[test]
+    fn what_another_program_wrote_appears_complete_too() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let target = dir.path().join("a.vmdk");
+        let mut partial = PartialFile::create(&target, Replace::No).expect("created");
+        let place = partial.workshop().expect("a folder");
+        assert_eq!(place.file_name(), target.file_name());
+        std::fs::write(&place, b"made").expect("written");
+        partial.take_over(&place).expect("taken over");
+        assert!(
+            !target.exists() && PartialFile::create(&target, Replace::No).is_err(),
+            "still locked"
+        );
+        partial.commit().expect("committed");
+        assert_eq!(std::fs::read(&target).expect("read"), b"made");
+        assert_eq!(std::fs::read_dir(dir.path()).expect("list").count(), 1);
+    }
+
+    #[test]
+    fn a_failed_second_try_does_not_remove_the_first_ones_file() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let target = dir.path().join("a.raw");
+        let first = PartialFile::create(&target, Replace::No).expect("created");
+        drop(PartialFile::create(&target, Replace::No).expect_err("locked"));
+        first.handle().expect("a handle").write_all_at(b"x", 0).expect("written");
+        first.commit().expect("committed");
+        assert_eq!(std::fs::read(&target).expect("read"), b"x");
+    }
+
+    #[test]
+    fn a_file_that_appears_before_the_commit_is_kept() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let target = dir.path().join("a.raw");
+        let partial = PartialFile::create(&target, Replace::No).expect("created");
+        std::fs::write(&target, b"other").expect("written");
+        assert_eq!(partial.commit().expect_err("kept").kind(), ErrorKind::Conflict);
+        assert_eq!(std::fs::read(&target).expect("read"), b"other");
+    }
+}

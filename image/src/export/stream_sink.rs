@@ -1,0 +1,170 @@
+//! Writes a disk to an open file at its current position: a pipe, a redirection or a tape.
+//!
+//! Writes are sequential, and the file is never truncated, renamed or replaced. If writing starts
+//! at the end of a regular file (`ogee export vm1 - > vm1.raw`), zeros become holes.
+
+use crate::copy_out::Sink;
+use crate::error::{CliError, ErrorKind};
+use crate::sparse::is_zero;
+use ogee_client::{ReadData, ReadPiece};
+use rustix::fs::{OFlags, fcntl_getfl};
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom, Write};
+
+/// Zeros to write where no holes can be made.
+static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+
+#[derive(Debug)]
+pub(crate) struct StreamSink {
+    file: File,
+    /// For messages.
+    name: String,
+    is_file: bool,
+    makes_holes: bool,
+    data_bytes: u64,
+}
+
+impl StreamSink {
+    /// Starts at the file's current position.
+    pub(crate) fn new(mut file: File, name: String) -> Result<Self, CliError> {
+        let asked = file.metadata().and_then(|meta| {
+            let appends = fcntl_getfl(&file)?.contains(OFlags::APPEND);
+            let ends_here = meta.is_file() && meta.len() <= file.stream_position()?;
+            Ok((meta.is_file(), ends_here && !appends))
+        });
+        let (is_file, makes_holes) = asked.map_err(|e| failed(&name, e))?;
+        Ok(Self { file, name, is_file, makes_holes, data_bytes: 0 })
+    }
+
+    /// Extends and syncs a regular file. Returns the number of data bytes written.
+    pub(crate) fn finish(mut self) -> Result<u64, CliError> {
+        self.end().map_err(|e| failed(&self.name, e))?;
+        Ok(self.data_bytes)
+    }
+
+    fn end(&mut self) -> io::Result<()> {
+        if self.makes_holes {
+            let end = self.file.stream_position()?;
+            self.file.set_len(end)?;
+        }
+        if self.is_file { self.file.sync_all() } else { Ok(()) }
+    }
+
+    fn write_zeros(&mut self, len: u64) -> io::Result<()> {
+        if self.makes_holes {
+            let step = i64::try_from(len).unwrap_or(i64::MAX);
+            return self.file.seek(SeekFrom::Current(step)).map(drop);
+        }
+        let mut left = len;
+        while left > 0 {
+            let now = left.min(ZEROS.len() as u64);
+            self.file.write_all(&ZEROS[..usize::try_from(now).unwrap_or(ZEROS.len())])?;
+            left -= now;
+        }
+        Ok(())
+    }
+}
+
+impl Sink for StreamSink {
+    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<(), CliError> {
+        for piece in &data.pieces {
+            let written = match piece {
+                ReadPiece::Data(bytes) if !is_zero(bytes) => {
+                    self.data_bytes += bytes.len() as u64;
+                    self.file.write_all(bytes)
+                }
+                zeros => self.write_zeros(zeros.len() as u64),
+            };
+            written.map_err(|e| failed(&self.name, e))?;
+        }
+        Ok(())
+    }
+
+    fn zeros(&mut self, _offset: u64, len: u64) -> Result<(), CliError> {
+        self.write_zeros(len).map_err(|e| failed(&self.name, e))
+    }
+}
+
+/// Converts a write error on a file or pipe.
+pub(super) fn failed(name: &str, error: io::Error) -> CliError {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => {
+            let text = format!("write to {name}: its reader ended before the disk did");
+            CliError::new(ErrorKind::Failure, text)
+        }
+        io::ErrorKind::StorageFull => {
+            CliError::caused(ErrorKind::NoSpace, format!("write to {name}"), error)
+        }
+        _ => CliError::caused(ErrorKind::Failure, format!("write to {name}"), error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::copy_out::copy_out;
+    use bytes::Bytes;
+    use ogee_client::{BlockDevice, MemoryDevice};
+    use ogee_host::progress::Progress;
+    use std::io::Read;
+    use std::os::unix::fs::MetadataExt;
+
+    const SIZE: usize = (5 << 20) + 4096;
+
+    async fn device() -> (MemoryDevice, Vec<u8>) {
+        let device = MemoryDevice::new(SIZE);
+        device.write(4 << 20, Bytes::from(vec![7; 8192])).await.expect("written");
+        let len = u32::try_from(SIZE).expect("fits");
+        let bytes = device.read(0, len).await.expect("read").to_vec();
+        (device, bytes)
+    }
+
+    async fn copy(file: File) -> u64 {
+        let sink = StreamSink::new(file, "here".to_owned()).expect("started");
+        let quiet = Progress::new("test", 0, true);
+        let sink = copy_out(&device().await.0, sink, &quiet).await.expect("copied");
+        sink.finish().expect("finished")
+    }
+
+    #[tokio::test]
+    async fn a_file_that_ends_here_gets_holes_and_one_with_old_content_does_not() {
+        let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
+        let (new, old) = (dir.path().join("new"), dir.path().join("old"));
+        assert_eq!(copy(File::create(&new).expect("created")).await, 1 << 20);
+        let bytes = device().await.1;
+        assert!(std::fs::read(&new).expect("read") == bytes);
+        assert!(std::fs::metadata(&new).expect("stat").blocks() * 512 < 3 << 20);
+        std::fs::write(&old, vec![9; SIZE + 100]).expect("written");
+        copy(File::options().write(true).open(&old).expect("opened")).await;
+        let read = std::fs::read(&old).expect("read");
+        assert!(read[..SIZE] == bytes && read[SIZE..] == [9; 100], "nothing is truncated");
+    }
+
+    #[tokio::test]
+    async fn a_file_that_is_appended_to_keeps_what_it_has() {
+        let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
+        let path = dir.path().join("log");
+        std::fs::write(&path, b"head").expect("written");
+        copy(File::options().append(true).open(&path).expect("opened")).await;
+        let read = std::fs::read(&path).expect("read");
+        assert!(read.starts_with(b"head") && read[4..] == device().await.1);
+    }
+
+    #[tokio::test]
+    async fn a_pipe_gets_every_byte_and_a_reader_that_left_is_an_error() {
+        let (mut reader, writer) = io::pipe().expect("a pipe");
+        let all = std::thread::spawn(move || {
+            let mut all = vec![];
+            reader.read_to_end(&mut all).map(|_| all)
+        });
+        copy(File::from(std::os::fd::OwnedFd::from(writer))).await;
+        assert!(all.join().expect("ended").expect("read") == device().await.1);
+        let (reader, writer) = io::pipe().expect("a pipe");
+        drop(reader);
+        let writer = File::from(std::os::fd::OwnedFd::from(writer));
+        let sink = StreamSink::new(writer, "here".to_owned()).expect("started");
+        let quiet = Progress::new("test", 0, true);
+        let error = copy_out(&device().await.0, sink, &quiet).await.expect_err("nobody reads");
+        assert_eq!(error.chain(), "write to here: its reader ended before the disk did");
+    }
+}

@@ -1,0 +1,234 @@
+//! Chooses the sink for a target and a format, and copies the volume into it.
+
+use super::convert::{self, Conversion, convert};
+use super::device_sink::{DeviceSink, open_device};
+use super::diff_sink::DiffSink;
+use super::image_sink::ImageSink;
+use super::partial_file::{PartialFile, Replace};
+use super::stream_sink::StreamSink;
+use super::target::Target;
+use crate::copy_out::{copy_changes, copy_out};
+use crate::error::{CliError, ErrorKind};
+use crate::rbd_diff::DiffHeader;
+use crate::signals::StopSignals;
+use clap::ValueEnum;
+use ogee_client::{BlockDevice, Cluster, Moment, Volume};
+use ogee_common::name::VolumeRef;
+use ogee_host::lookup::{find_snapshot, moment_of};
+use ogee_host::progress::Progress;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+/// The format of an exported image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ExportFormat {
+    /// The bytes of the disk, with holes
+    Raw,
+    /// QEMU copy-on-write, version 3
+    Qcow2,
+    /// VMware; needs qemu-img
+    Vmdk,
+    /// Hyper-V; needs qemu-img
+    Vhdx,
+    /// A diff in `rbd export-diff` format; without --since, against an empty disk
+    RbdDiff,
+}
+
+/// What to export, where to, and how.
+#[derive(Debug, Clone)]
+pub struct ExportRequest {
+    /// The volume or snapshot.
+    pub source: VolumeRef,
+    /// A file, a block device, or `-` for standard output.
+    pub target: PathBuf,
+    /// The format of the image.
+    pub format: ExportFormat,
+    /// Compress a qcow2 or VMDK image.
+    pub compress: bool,
+    /// The snapshot that a diff starts from.
+    pub since: Option<String>,
+    /// Whether an existing target may be overwritten.
+    pub replace: Replace,
+}
+
+impl ExportRequest {
+    /// The qemu-img settings, if the format needs qemu-img.
+    fn conversion(&self) -> Option<Conversion> {
+        let (format, options): (_, &[&str]) = match (self.format, self.compress) {
+            (ExportFormat::Qcow2, true) => ("qcow2", &["-c"]),
+            (ExportFormat::Vmdk, true) => ("vmdk", &["-c", "-o", "subformat=streamOptimized"]),
+            (ExportFormat::Vmdk, false) => ("vmdk", &[]),
+            (ExportFormat::Vhdx, _) => ("vhdx", &[]),
+            (ExportFormat::Raw | ExportFormat::Qcow2 | ExportFormat::RbdDiff, _) => return None,
+        };
+        Some(Conversion { format, options })
+    }
+
+    /// Rejects invalid combinations, and a format that needs qemu-img if that is missing.
+    pub async fn check(&self) -> Result<(), CliError> {
+        let is_diff = self.format == ExportFormat::RbdDiff;
+        let has_compression = matches!(self.format, ExportFormat::Qcow2 | ExportFormat::Vmdk);
+        let path = &self.source.path;
+        let text = if self.compress && !has_compression {
+            let text = "--compress is for --format qcow2 and vmdk; for others: ogee export VOLUME - | zstd";
+            text.to_owned()
+        } else if self.since.is_some() && !is_diff {
+            "--since writes a difference; leave --format out".to_owned()
+        } else if is_diff && self.source.snapshot.is_none() {
+            format!(
+                "a difference ends at a snapshot; make one: ogee snapshot create {path}@NAME, \
+                and export {path}@NAME"
+            )
+        } else if self.conversion().is_some() {
+            return convert::check().await;
+        } else {
+            return Ok(());
+        };
+        Err(CliError::new(ErrorKind::Usage, text))
+    }
+}
+
+fn interrupted() -> CliError {
+    CliError::new(ErrorKind::Failure, "interrupted")
+}
+
+/// The target's name in messages.
+pub fn shown(target: &Path) -> String {
+    let is_stdout = target == Path::new("-");
+    if is_stdout { "standard output".to_owned() } else { target.display().to_string() }
+}
+
+/// Advice after a failed export to a block device.
+const IN_PART: &str = "the device was overwritten in part; repeat the export";
+
+/// Advice for all other targets.
+const NOT_MADE: &str = "the export is not complete; repeat it";
+
+/// Resolves the target and checks that it suits the format. Waits until a FIFO has a reader.
+pub async fn find_target(
+    args: &ExportRequest,
+    signals: &mut StopSignals,
+) -> Result<Target, CliError> {
+    let (path, replace) = (args.target.clone(), args.replace);
+    let target = tokio::select! {
+        found = blocking(move || Target::find(&path, replace)) => found?,
+        () = signals.wait() => return Err(interrupted()),
+    };
+    let text = match (&target, args.format) {
+        (Target::File(_), _)
+        | (_, ExportFormat::Raw)
+        | (Target::Stream(_), ExportFormat::RbdDiff) => return Ok(target),
+        (Target::Stream(_), _) => {
+            "this format cannot go through a pipe: its tables are written after the data; \
+            export to a file first"
+        }
+        (Target::Device(_), _) => "only --format raw can be written to a block device",
+    };
+    Err(CliError::new(ErrorKind::Usage, text))
+}
+
+/// Copies the volume and returns the bytes of data in the copy.
+async fn write(
+    (cluster, volume): (&Cluster, &Volume),
+    target: Target,
+    args: &ExportRequest,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    match target {
+        Target::File(path) => write_file((cluster, volume), &path, args, progress).await,
+        Target::Device(path) => {
+            let sink = DeviceSink::new(open_device(&path, volume.info().size_bytes)?, &path);
+            let copied = copy_out(volume, sink, progress).await;
+            blocking(move || copied?.finish()).await.map_err(|e| e.followed_by(IN_PART))
+        }
+        Target::Stream(file) if args.format == ExportFormat::RbdDiff => {
+            write_difference((cluster, volume), file, args, progress).await
+        }
+        Target::Stream(file) => {
+            let sink = StreamSink::new(file, shown(&args.target))?;
+            let sink = copy_out(volume, sink, progress).await?;
+            blocking(move || sink.finish()).await
+        }
+    }
+}
+
+async fn write_file(
+    (cluster, volume): (&Cluster, &Volume),
+    path: &Path,
+    args: &ExportRequest,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    let mut partial = PartialFile::create(path, args.replace)?;
+    let size_bytes = volume.info().size_bytes;
+    let data_bytes = if let Some(conversion) = args.conversion() {
+        let place = partial.workshop()?;
+        let data_bytes = convert(volume, &place, conversion).await?;
+        partial.take_over(&place)?;
+        data_bytes
+    } else if args.format == ExportFormat::RbdDiff {
+        write_difference((cluster, volume), partial.handle()?, args, progress).await?
+    } else {
+        let sink = match args.format {
+            ExportFormat::Qcow2 => ImageSink::qcow2(partial.handle()?, path, size_bytes),
+            ExportFormat::Raw | ExportFormat::Vmdk | ExportFormat::Vhdx | ExportFormat::RbdDiff => {
+                ImageSink::raw(partial.handle()?, path, size_bytes)?
+            }
+        };
+        let sink = copy_out(volume, sink, progress).await?;
+        blocking(move || sink.finish()).await?
+    };
+    blocking(move || partial.commit()).await?;
+    Ok(data_bytes)
+}
+
+async fn write_difference(
+    (cluster, volume): (&Cluster, &Volume),
+    file: File,
+    args: &ExportRequest,
+    progress: &Progress,
+) -> Result<u64, CliError> {
+    let (since, header) = difference(cluster, volume, args).await?;
+    let sink = DiffSink::new(file, shown(&args.target), &header)?;
+    let sink = copy_changes(volume, since, sink, progress).await?;
+    blocking(move || sink.finish()).await
+}
+
+/// Returns the diff's starting moment and its header.
+async fn difference(
+    cluster: &Cluster,
+    volume: &Volume,
+    args: &ExportRequest,
+) -> Result<(Option<Moment>, DiffHeader), CliError> {
+    let (path, to) = (&volume.attach_info().name.path, args.source.snapshot.clone());
+    let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
+    let Some(name) = &args.since else { return Ok((None, header)) };
+    let snapshot = find_snapshot(cluster, path, name).await?;
+    let missing = || CliError::new(ErrorKind::NotFound, format!("there is no {path}@{name}"));
+    let snapshot = snapshot.ok_or_else(missing)?;
+    Ok((Some(moment_of(&snapshot)), header))
+}
+
+/// Runs blocking file work off the runtime.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
+) -> Result<T, CliError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => done,
+        Err(e) => Err(CliError::caused(ErrorKind::Failure, "write the image", e)),
+    }
+}
+
+/// Copies the volume unless a signal comes first, and returns the bytes of data in the copy.
+pub async fn write_until(
+    (cluster, volume): (&Cluster, &Volume),
+    target: Target,
+    args: &ExportRequest,
+    progress: &Progress,
+    signals: &mut StopSignals,
+) -> Result<u64, CliError> {
+    let advice = if matches!(target, Target::Device(_)) { IN_PART } else { NOT_MADE };
+    tokio::select! {
+        written = write((cluster, volume), target, args, progress) => written,
+        () = signals.wait() => Err(interrupted().followed_by(advice)),
+    }
+}

@@ -1,0 +1,97 @@
+//! Fits a volume to an image: its size and sector size, and what the user should know.
+
+use super::kind::{FileKind, gpt_sector_bytes, recognise};
+use super::open::Image;
+use crate::error::{CliError, ErrorKind};
+use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use ogee_common::size::ByteLen;
+
+/// The size of the volume for an image of `image_bytes`.
+pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
+    let least = image_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
+    if least > VOLUME_BYTES_MAX {
+        let text = format!(
+            "the image has {}; a volume has at most {}",
+            ByteLen(image_bytes),
+            ByteLen(VOLUME_BYTES_MAX)
+        );
+        return Err(CliError::new(ErrorKind::Usage, text));
+    }
+    match wanted {
+        Some(size) if size < least => {
+            let text = format!("--size {size} is too small: the image has {image_bytes} bytes");
+            Err(CliError::new(ErrorKind::Usage, text))
+        }
+        Some(size) => Ok(size),
+        None => Ok(least),
+    }
+}
+
+/// Chooses the sector size. A guest cannot find a GPT that was written for another size.
+pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
+    match (wanted, gpt_sector_bytes(&image.head()?)) {
+        (Some(wanted), Some(made_for)) if wanted != made_for => {
+            let text = format!(
+                "the image was partitioned for sectors of {made_for} bytes, and a guest would find \
+                 no partitions on a volume with {wanted}; leave out --sector-size"
+            );
+            Err(CliError::new(ErrorKind::Usage, text))
+        }
+        (Some(wanted), _) => Ok(wanted),
+        (None, made_for) => Ok(made_for.unwrap_or(SECTOR_BYTES)),
+    }
+}
+
+/// What is unusual about the image, one sentence each.
+pub fn warnings(image: &Image) -> Result<Vec<String>, CliError> {
+    let mut all = vec![];
+    if let FileKind::Packed(_) = recognise(&image.head()?, &[]) {
+        let what = "the disk begins like a compressed file, and is imported as it is";
+        all.push(format!("{what}: --format raw unpacks nothing"));
+    }
+    let snapshots = image.snapshot_names()?;
+    if !snapshots.is_empty() {
+        let what = "the image's internal snapshots are not imported, only its current state";
+        all.push(format!("{what}: {snapshots:?}"));
+    }
+    Ok(all)
+}
+
+/// The warning for a volume that is larger than its image.
+pub fn rounded_up(image_bytes: u64, size_bytes: u64, has_gpt: bool) -> Option<String> {
+    let effect = if has_gpt {
+        "the second partition table (GPT) is not at the end; the disk works, and `sgdisk -e DISK` \
+         in the guest moves it"
+    } else {
+        "zeros were added at the end"
+    };
+    (size_bytes != image_bytes).then(|| {
+        format!("the volume has {size_bytes} bytes and the image {image_bytes}, so {effect}")
+    })
+}
+
+/// Whether the disk has a GPT for one sector size.
+pub fn has_gpt(image: &Image) -> Result<bool, CliError> {
+    Ok(gpt_sector_bytes(&image.head()?).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_volume_holds_the_image_whole() {
+        assert_eq!(target_size(5 << 30, None).expect("fits"), 5 << 30);
+        assert_eq!(target_size((5 << 30) + 1, None).expect("fits"), (5 << 30) + 4096);
+        assert_eq!(target_size(0, None).expect("fits"), VOLUME_BYTES_MIN);
+        assert_eq!(target_size(5 << 30, Some(6 << 30)).expect("fits"), 6 << 30);
+        assert_eq!(
+            target_size(5 << 30, Some(4 << 30)).expect_err("too small").kind(),
+            ErrorKind::Usage
+        );
+        assert_eq!(
+            target_size(VOLUME_BYTES_MAX + 1, None).expect_err("too large").kind(),
+            ErrorKind::Usage
+        );
+    }
+}

@@ -1,0 +1,39 @@
+//! Reads a disk image and copies it to a volume. Start with [`OpenedImage::open`].
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `kind.rs` | file type detection |
+//! | `open.rs` | opens a path or standard input as a disk |
+//! | `web.rs`, `checksum.rs` | downloads and published checksums |
+//! | `input.rs` | streamed input, verified at its end |
+//! | `unpack.rs` | compressed files and tar archives |
+//! | `stream.rs` | copies a streamed raw disk as it arrives |
+//! | `in_use.rs` | detects other users of a file or device |
+//! | `source.rs`, `upload.rs` | built-in parallel copy of raw and qcow2 |
+//! | `qemu.rs` | all other formats, copied by `qemu-img` over NBD |
+//! | `data_map.rs` | detects that such an image is cut short |
+//! | `fit.rs` | the size and sector size that the volume needs |
+
+mod checksum;
+mod data_map;
+mod fit;
+mod in_use;
+mod input;
+mod kind;
+mod open;
+mod qemu;
+mod source;
+mod stream;
+mod unpack;
+mod upload;
+mod web;
+
+#[cfg(test)]
+mod tests;
+
+pub use checksum::{Checksum, WantedChecksum};
+pub use fit::{has_gpt, rounded_up, sector_bytes, target_size, warnings};
+pub(crate) use in_use::{claim_for_writing, open_exclusively};
+pub use open::{Image, ImageFormat, ImageRequest, OpenedImage, PackedImage};
+pub use qemu::SafetyOverrides;
+pub use upload::UploadStats;

@@ -1,0 +1,366 @@
+//! Imports through `qemu-img`: VMDK, VHD, VHDX, VDI, and qcow2 with rare features.
+//!
+//! `qemu-img` writes into the new volume over a private NBD socket. Invariants: the image is
+//! untrusted, so its format is always explicit and never probed, no backing file is opened unless
+//! the user allows it, and `qemu-img` has a memory limit and a timeout for inspecting the image.
+
+use super::data_map::DataFiles;
+use super::kind::{Driver, HEAD_BYTES};
+use super::upload::UploadStats;
+use crate::error::{CliError, ErrorKind};
+use crate::sdk_error::io_failed;
+use ogee_client::BlockDevice;
+use ogee_host::progress::Progress;
+use ogee_nbd::{CommandKind, Export, ListenOn, NbdConfig, NbdServer, NbdStats};
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use serde_json::{Value, json};
+use std::fs::{File, Permissions};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+/// Inspecting an image takes milliseconds, unless it was crafted to hang `qemu-img`.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Memory limit for `qemu-img`, because a header can make it allocate gigabytes.
+const MEMORY_BYTES: u64 = 2 << 30;
+/// The name of the volume on the private socket.
+const EXPORT: &str = "import";
+
+/// An image that `qemu-img` has inspected.
+#[derive(Debug)]
+pub(super) struct QemuImage {
+    /// Kept open so that `qemu-img` reopens this very file, even if its path is replaced.
+    _file: File,
+    path: PathBuf,
+    driver: Driver,
+    /// The path passed to `qemu-img`.
+    seen_as: String,
+    /// The `json:` block node to open, with all drivers explicit.
+    node: String,
+    force_share: bool,
+    references: bool,
+    data_files: DataFiles,
+    /// Virtual size of the disk.
+    pub size_bytes: u64,
+    /// Names of the internal snapshots.
+    pub snapshots: Vec<String>,
+    /// The disk's first bytes.
+    pub head: Vec<u8>,
+}
+
+/// Safety checks that the user has waived.
+#[derive(Debug, Clone, Copy)]
+pub struct SafetyOverrides {
+    /// Open other files that the image names.
+    pub references: bool,
+    /// Read an image that a VM writes to.
+    pub force_share: bool,
+}
+
+impl QemuImage {
+    /// Inspects an image. Fails if `qemu-img` is missing or rejects it, or if it refers to other
+    /// files without permission.
+    pub(super) async fn open(
+        file: File,
+        path: &Path,
+        driver: Driver,
+        allowed: SafetyOverrides,
+    ) -> Result<Self, CliError> {
+        let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
+        // If the image was piped or unpacked, `path` names another file or none.
+        let is_at_path =
+            path.metadata().is_ok_and(|m| (m.dev(), m.ino()) == (meta.dev(), meta.ino()));
+        let seen_as = if allowed.references && is_at_path {
+            // Relative references are resolved against the image's folder.
+            std::path::absolute(path)
+                .map_err(|e| CliError::file("find", path, e))?
+                .to_string_lossy()
+                .into_owned()
+        } else {
+            format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())
+        };
+        let protocol = if meta.file_type().is_block_device() { "host_device" } else { "file" };
+        let protocol = json!({"driver": protocol, "filename": &seen_as});
+        let mut node = json!({"driver": driver.qemu_name(), "file": protocol});
+        if !allowed.references {
+            node["backing"] = Value::Null;
+        }
+        if driver == Driver::Vhd {
+            // Otherwise QEMU rounds the size to cylinders for some creators, truncating the disk.
+            node["force_size_calc"] = "current_size".into();
+        }
+        let (path, node) = (path.to_owned(), format!("json:{node}"));
+        let SafetyOverrides { references, force_share } = allowed;
+        let (size_bytes, snapshots, head) = (0, vec![], vec![]);
+        let mut image = Self {
+            _file: file,
+            path,
+            driver,
+            seen_as,
+            node,
+            force_share,
+            references,
+            data_files: DataFiles::default(),
+            size_bytes,
+            snapshots,
+            head,
+        };
+        image.describe().await?;
+        image.head = image.read_head().await?;
+        Ok(image)
+    }
+
+    pub(super) const fn format_name(&self) -> &'static str {
+        self.driver.name()
+    }
+
+    async fn describe(&mut self) -> Result<(), CliError> {
+        let mut args = vec!["info", "--output=json", &self.node];
+        args.extend(self.references.then_some("--backing-chain"));
+        let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "read what qemu-img info says", e))?;
+        let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
+        let info = chain.first().unwrap_or(&answer);
+        if !self.references
+            && let Some(other) = other_file(info, &self.seen_as)
+        {
+            return Err(refers_to(&self.path, &format!("{other:?}")));
+        }
+        let size = info["virtual-size"].as_u64();
+        self.size_bytes =
+            size.ok_or_else(|| CliError::new(ErrorKind::Failure, "qemu-img info names no size"))?;
+        let snapshots = info["snapshots"].as_array().into_iter().flatten();
+        self.snapshots = snapshots.filter_map(|s| s["name"].as_str().map(str::to_owned)).collect();
+        self.data_files = DataFiles::of(chain, &self.seen_as, self.folder());
+        Ok(())
+    }
+
+    /// Where `qemu-img` runs. It resolves a relative data file there, not in the image's folder.
+    fn folder(&self) -> &Path {
+        Path::new(&self.seen_as).parent().filter(|_| self.references).unwrap_or(Path::new("/"))
+    }
+
+    /// Fails if a file ends before its data. The map can be long, so it is read line by line.
+    async fn refuse_cut_files(&self) -> Result<(), CliError> {
+        let failed = |e| CliError::caused(ErrorKind::Failure, "run qemu-img", e);
+        let mut child = self.start(&["map", "--output=json", &self.node])?;
+        let stdout = child.stdout.take();
+        let check = async {
+            let Some(stdout) = stdout else { return Ok(()) };
+            let mut lines = BufReader::new(stdout).lines();
+            while let Some(line) = lines.next_line().await.map_err(failed)? {
+                if let Some(file) = self.data_files.cut_file(&line)? {
+                    let file =
+                        if file == Path::new(&self.seen_as) { self.path.as_path() } else { file };
+                    let text = format!(
+                        "{} is cut short: some of its data lie beyond its end; get it again",
+                        file.display()
+                    );
+                    return Err(CliError::new(ErrorKind::Usage, text));
+                }
+            }
+            Ok(())
+        };
+        let ended = async { child.wait_with_output().await.map_err(failed) };
+        let ((), output) = tokio::try_join!(check, ended)?;
+        if output.status.success() { Ok(()) } else { Err(self.refused(&output.stderr)) }
+    }
+
+    async fn read_head(&self) -> Result<Vec<u8>, CliError> {
+        let folder = private_folder()?;
+        let copy = folder.path().join("head");
+        let (size, from) = (format!("bs={HEAD_BYTES}"), format!("if={}", self.node));
+        self.ask(&["dd", "-O", "raw", &size, "count=1", &from, &format!("of={}", copy.display())])
+            .await?;
+        std::fs::read(&copy).map_err(|e| CliError::file("read", &copy, e))
+    }
+
+    /// Runs a short `qemu-img` command with a timeout.
+    async fn ask(&self, args: &[&str]) -> Result<Output, CliError> {
+        let child = self.start(args)?;
+        let Ok(ended) = tokio::time::timeout(LOOK_TIMEOUT, child.wait_with_output()).await else {
+            let text =
+                format!("qemu-img does not finish reading the header of {}", self.path.display());
+            return Err(CliError::new(ErrorKind::Failure, text));
+        };
+        let output = ended.map_err(|e| CliError::caused(ErrorKind::Failure, "run qemu-img", e))?;
+        if output.status.success() { Ok(output) } else { Err(self.refused(&output.stderr)) }
+    }
+
+    fn start(&self, args: &[&str]) -> Result<Child, CliError> {
+        let mut command = Command::new("qemu-img");
+        command.args(&args[..1]).args(self.force_share.then_some("-U")).args(&args[1..]);
+        // Keep the terminal's SIGINT away from qemu-img: we stop it and then clean up.
+        command.process_group(0).kill_on_drop(true).env("LC_ALL", "C");
+        command.current_dir(self.folder());
+        let child =
+            command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let child = child.map_err(|e| {
+            if e.kind() == std::io::ErrorKind::NotFound {
+                let text = format!(
+                    "{} images are read by qemu-img, which is not installed: apt install \
+                     qemu-utils, or dnf install qemu-img",
+                    self.format_name()
+                );
+                return CliError::new(ErrorKind::Failure, text);
+            }
+            CliError::caused(ErrorKind::Failure, "start qemu-img", e)
+        })?;
+        let limit = Rlimit { current: Some(MEMORY_BYTES), maximum: Some(MEMORY_BYTES) };
+        if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
+        {
+            // Fails only if the process has already exited.
+            let _ = prlimit(Some(pid), Resource::As, limit);
+        }
+        Ok(child)
+    }
+
+    /// Converts `qemu-img`'s stderr into an error that shows the user's path.
+    fn refused(&self, stderr: &[u8]) -> CliError {
+        let text = String::from_utf8_lossy(stderr).replace(&self.node, "the image");
+        let text = text.replace(&self.seen_as, &self.path.display().to_string());
+        let line = text
+            .lines()
+            .rfind(|l| !l.trim().is_empty())
+            .unwrap_or("qemu-img failed without a word")
+            .to_owned();
+        let kind =
+            if line.contains("No space left") { ErrorKind::NoSpace } else { ErrorKind::Failure };
+        CliError::new(kind, line)
+    }
+
+    /// Copies the disk to the start of `device`, which must read as zeros, and flushes. A failure
+    /// leaves the device partially written.
+    pub(super) async fn upload<D: BlockDevice>(
+        &self,
+        device: &D,
+        progress: &Progress,
+    ) -> Result<UploadStats, CliError> {
+        self.refuse_cut_files().await?;
+        let folder = private_folder()?;
+        let socket = folder.path().join("nbd");
+        let config =
+            NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
+        let (name, description, changed_since) = (EXPORT.to_owned(), String::new(), vec![]);
+        let export = Export { name, description, device: device.clone(), changed_since };
+        let served = |e| CliError::caused(ErrorKind::Failure, "serve the volume to qemu-img", e);
+        let server = NbdServer::bind(vec![export], config).map_err(served)?;
+        let stats = server.stats();
+        let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+        let serving = server.run(async {
+            // A dropped sender also stops the server.
+            let _ = stopped.await;
+        });
+        let to = format!("nbd+unix:///{EXPORT}?socket={}", socket.display());
+        let copying = async {
+            let done = self.convert(&to, progress).await;
+            let _ = stop.send(());
+            done
+        };
+        let (served_well, copied) = tokio::join!(serving, copying);
+        copied?;
+        served_well.map_err(served)?;
+        device.flush().await.map_err(io_failed)?;
+        let written_bytes = written(&stats);
+        Ok(UploadStats { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })
+    }
+
+    async fn convert(&self, to: &str, progress: &Progress) -> Result<(), CliError> {
+        // The volume is new, so zeros need not be written.
+        let args = [
+            "convert",
+            "-p",
+            "-n",
+            "--target-is-zero",
+            "-W",
+            "-m",
+            "16",
+            "-O",
+            "raw",
+            &self.node,
+            to,
+        ];
+        let mut child = self.start(&args)?;
+        let (stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
+        let mut said = vec![];
+        let listen = async {
+            if let Some(stderr) = &mut stderr {
+                // Best effort: stderr is only used in the error message.
+                let _ = stderr.read_to_end(&mut said).await;
+            }
+        };
+        tokio::join!(follow(stdout, self.size_bytes, progress), listen);
+        let status = child
+            .wait()
+            .await
+            .map_err(|e| CliError::caused(ErrorKind::Failure, "run qemu-img", e))?;
+        if status.success() { Ok(()) } else { Err(self.refused(&said)) }
+    }
+}
+
+/// The error for an image that refers to other files.
+pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
+    let text = format!(
+        "{} wants the content of another file of this host: {what}; if somebody else made the \
+         image, do not import it; if both are your own, give --allow-references",
+        path.display()
+    );
+    CliError::new(ErrorKind::Usage, text)
+}
+
+/// The first external file that the image refers to.
+fn other_file(info: &Value, own: &str) -> Option<String> {
+    let data = &info["format-specific"]["data"];
+    let extents =
+        data["extents"].as_array().into_iter().flatten().map(|extent| &extent["filename"]);
+    let named = [&info["backing-filename"], &data["data-file"]].into_iter().chain(extents);
+    named.filter_map(Value::as_str).find(|name| *name != own).map(str::to_owned)
+}
+
+/// Tracks the progress of `qemu-img -p`, which repeatedly prints text like `(12.34/100%)`.
+async fn follow(stdout: Option<impl AsyncRead + Unpin>, size_bytes: u64, progress: &Progress) {
+    let Some(mut stdout) = stdout else { return };
+    let (mut piece, mut shown) = ([0; 4096], 0);
+    while let Ok(len @ 1..) = stdout.read(&mut piece).await {
+        let text = String::from_utf8_lossy(&piece[..len]).into_owned();
+        let last = text
+            .rsplit('(')
+            .find_map(|part| part.split_once("/100%)").map(|(number, _)| number.to_owned()));
+        let Some((whole, parts)) = last.as_deref().and_then(|number| number.split_once('.')) else {
+            continue;
+        };
+        let (Ok(whole), Ok(parts)) = (whole.parse::<u64>(), parts.parse::<u64>()) else { continue };
+        let done =
+            (size_bytes / 10_000).saturating_mul(whole.saturating_mul(100).saturating_add(parts));
+        progress.advance(done.saturating_sub(shown));
+        shown = done.max(shown);
+    }
+}
+
+fn written(stats: &NbdStats) -> u64 {
+    stats.now().of(CommandKind::Write).bytes
+}
+
+/// Creates a temporary folder in `/tmp`, because socket paths must be short.
+fn private_folder() -> Result<tempfile::TempDir, CliError> {
+    let made = tempfile::Builder::new()
+        .prefix("ogee-import-")
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in("/tmp");
+    made.map_err(|e| CliError::file("make a folder in", Path::new("/tmp"), e))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_users_cannot_enter_the_temporary_folder() {
+        let folder = private_folder().expect("a folder");
+        assert_eq!(folder.path().metadata().expect("stat").permissions().mode() & 0o777, 0o700);
+    }
+}

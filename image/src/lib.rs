@@ -1,0 +1,25 @@
+//! Moves whole disks between volumes and files, devices, pipes or the web.
+//!
+//! | file or folder | what |
+//! | --- | --- |
+//! | [`import`], [`export`] | from an image to a volume, and back |
+//! | [`apply_diff`], `rbd_diff.rs` | what changed between two snapshots, applied to a copy; its format |
+//! | [`qcow2`], `sparse.rs` | the qcow2 format; holes and zeros |
+//! | [`content_hash`], `tree_hash.rs` | checksums of a volume |
+//! | `copy_out.rs` | reads a whole volume in order |
+//! | [`boot`] | checks that a disk boots |
+
+pub mod apply_diff;
+pub mod boot;
+pub mod content_hash;
+mod copy_out;
+pub mod export;
+pub mod import;
+pub mod qcow2;
+mod rbd_diff;
+mod sparse;
+mod tree_hash;
+
+pub use rbd_diff::DiffHeader;
+
+use ogee_host::{error, open, sdk_error, signals};

@@ -1,0 +1,214 @@
+//! Writes a cluster host's configuration to `/etc/ogee`, and makes its certificates ([`tls`]).
+//!
+//! `plan.rs` computes the files; this module inspects the host, writes them and starts the units.
+//! Invariants: all checks precede the first write; user edits are preserved, and only the lists of
+//! MDS nodes grow; the command is idempotent. A chunkserver's data folder is below its disk's mount
+//! point and only this command creates it, so the daemon cannot start without its disk.
+
+pub mod host_conf;
+mod plan;
+pub mod tls;
+
+use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
+use error::{CliError, ErrorKind};
+use ogee_host::error;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use serde::Serialize;
+use std::io::{self, Write};
+use std::net::{IpAddr, TcpListener};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+const CONFIG_DIR: &str = "etc/ogee";
+/// The user that the units run as.
+const USER: &str = "ogee";
+
+/// What the user says about this host.
+#[derive(Debug)]
+pub struct HostOptions<'a> {
+    /// The address at which other hosts reach this one.
+    pub address: IpAddr,
+    /// The host name.
+    pub host: String,
+    /// Mount points of its disks.
+    pub disks: &'a [PathBuf],
+    /// Other hosts that run an MDS node.
+    pub join: &'a [IpAddr],
+    /// Give each new chunkserver its own zone.
+    pub one_host: bool,
+    /// The zone of new chunkservers, if it was named.
+    pub zone: Option<String>,
+    /// Start the units.
+    pub start: bool,
+    /// The system's root folder.
+    pub root: &'a Path,
+}
+
+/// What [`set_up`] did.
+#[derive(Debug, Serialize)]
+pub struct SetupReport {
+    /// Files that were written or changed.
+    pub written: Vec<String>,
+    /// The units of this host.
+    pub units: Vec<String>,
+    /// Whether one of them is new.
+    pub new_units: bool,
+    /// Whether they were started.
+    pub started: bool,
+}
+
+/// The command line that starts these units, now and at each boot.
+pub fn start_command(units: &str) -> String {
+    format!("systemctl enable --now {units}")
+}
+
+/// Writes the configuration of this host, and starts its units if asked to.
+pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport, CliError> {
+    let config_dir = args.root.join(CONFIG_DIR);
+    if args.root == Path::new("/") {
+        check_address(args.address)?;
+    }
+    let disks = args.disks.iter().map(|dir| disk(args.root, dir)).collect::<Result<Vec<_>, _>>()?;
+    let files = HostFiles::read(&config_dir)?;
+    let request = SetupRequest {
+        address: args.address,
+        host: args.host,
+        zone: args.zone,
+        one_host: args.one_host,
+        join: args.join.to_vec(),
+        disks,
+    };
+    let SetupPlan { write, folders, units, new_units } = plan::plan(&request, &files)
+        .map_err(|e| e.within(format!("set up {}", config_dir.display())))?;
+    let owner = owner(args.root)?;
+    for folder in folders {
+        make_folder(args.root, &folder, 0o700, owner)?;
+    }
+    let mut written = vec![];
+    for (name, text) in write {
+        let path = config_dir.join(name);
+        replace(&path, &text)?;
+        written.push(path.display().to_string());
+    }
+    if args.start {
+        // Start sequentially, so that chunkserver ids follow the order of the disks.
+        units.iter().try_for_each(|unit| start(unit))?;
+    }
+    Ok(SetupReport { written, units, new_units, started: args.start })
+}
+
+/// Checks that the address is local, so that the daemons can listen on it.
+fn check_address(address: IpAddr) -> Result<(), CliError> {
+    let text = format!("{address} is no address of this host; see: ip address");
+    let refused = || CliError::new(ErrorKind::Usage, text.clone());
+    if address.is_unspecified() {
+        return Err(refused());
+    }
+    TcpListener::bind((address, 0)).map(|_| ()).map_err(|_| refused())
+}
+
+/// Validates a `--disk` argument, which must be a mount point.
+fn disk(root: &Path, dir: &Path) -> Result<Disk, CliError> {
+    let refused =
+        |why: &str| CliError::new(ErrorKind::Usage, format!("--disk {}: {why}", dir.display()));
+    if !dir.is_absolute() {
+        return Err(refused("give an absolute path"));
+    }
+    let place = within(root, dir);
+    match is_mount_point(&place) {
+        Ok(true) => Disk::mounted(dir).ok_or_else(|| {
+            refused("give a folder whose name has only letters, digits, '.', '_' and '-'")
+        }),
+        Ok(false) => {
+            Err(refused("no disk is mounted there; mount one first, and name it in /etc/fstab"))
+        }
+        Err(e) => Err(CliError::file("open", &place, e)),
+    }
+}
+
+fn is_mount_point(dir: &Path) -> io::Result<bool> {
+    let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::TYPE)?;
+    Ok(found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Resolves an absolute path under `root`.
+fn within(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// User and group of the daemons.
+fn owner(root: &Path) -> Result<(u32, u32), CliError> {
+    let path = root.join("etc/passwd");
+    let users = std::fs::read_to_string(&path).map_err(|e| CliError::file("read", &path, e))?;
+    plan::ids_of(&users, USER).ok_or_else(|| {
+        let text = format!("there is no user {USER}: install Ogee's package, which makes it");
+        CliError::new(ErrorKind::NotFound, text)
+    })
+}
+
+/// Refuses to run a daemon as root on a folder of the package's user. The unit could not open the
+/// files that it would leave. `command` starts the daemon.
+pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<(), CliError> {
+    let Ok((user, _)) = owner(Path::new("/")) else { return Ok(()) };
+    let is_theirs = data_dir.metadata().is_ok_and(|found| found.uid() == user);
+    if user == 0 || !is_theirs || !rustix::process::geteuid().is_root() {
+        return Ok(());
+    }
+    let folder = data_dir.display();
+    let text =
+        format!("{folder} belongs to {USER}, not to root; type: runuser -u {USER} -- {command}");
+    Err(CliError::new(ErrorKind::Usage, text))
+}
+
+/// Creates a daemon's folder and any missing parents. Leaves existing folders unchanged.
+fn make_folder(
+    root: &Path,
+    folder: &Path,
+    mode: u32,
+    (user, group): (u32, u32),
+) -> Result<(), CliError> {
+    let path = within(root, folder);
+    if path.is_dir() {
+        return Ok(());
+    }
+    if let Some(parent) = folder.parent() {
+        make_folder(root, parent, 0o755, (user, group))?;
+    }
+    let made = std::fs::DirBuilder::new().mode(mode).create(&path);
+    made.and_then(|()| chown(&path, Some(user), Some(group)))
+        .map_err(|e| CliError::file("create", &path, e))
+}
+
+/// Replaces a file atomically. The daemons' user can read it regardless of the umask.
+fn replace(path: &Path, text: &str) -> Result<(), CliError> {
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir).map_err(|e| CliError::file("create", dir, e))?;
+    }
+    let temporary = path.with_extension("new");
+    let opened = std::fs::OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o644)
+        .open(&temporary);
+    let written = opened.and_then(|mut file| {
+        file.write_all(text.as_bytes())?;
+        file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+        file.sync_all()
+    });
+    written
+        .and_then(|()| std::fs::rename(&temporary, path))
+        .map_err(|e| CliError::file("write", path, e))
+}
+
+/// Enables and starts a systemd unit. Returns once the daemon is ready.
+fn start(unit: &str) -> Result<(), CliError> {
+    let done = Command::new("systemctl").args(["enable", "--now", unit]).output();
+    let done = done.map_err(|e| CliError::caused(ErrorKind::Failure, start_command(unit), e))?;
+    if done.status.success() {
+        return Ok(());
+    }
+    let text = format!("{unit} does not start; its last lines say why: journalctl -n 5 -u {unit}");
+    Err(CliError::new(ErrorKind::Failure, text))
+}

@@ -1,0 +1,202 @@
+//! One host becomes three, and every run twice.
+
+use super::*;
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().expect("an address")
+}
+
+fn request(address: &str, disks: &[&str]) -> SetupRequest {
+    let disks = disks.iter().map(|dir| Disk::mounted(Path::new(dir)).expect(dir)).collect();
+    let host = format!("node-{}", &address[address.len() - 1..]);
+    SetupRequest { address: ip(address), host, zone: None, one_host: false, join: vec![], disks }
+}
+
+/// Does what the plan says; it must have nothing to do then.
+fn apply(request: &SetupRequest, files: &mut HostFiles) -> SetupPlan {
+    let done = plan(request, files).expect("a plan");
+    for (path, text) in &done.write {
+        match path.strip_prefix("chunkserver/").and_then(|name| name.strip_suffix(".toml")) {
+            Some(name) => drop(files.chunkservers.insert(name.to_owned(), text.clone())),
+            None if path == MDS_FILE => files.mds = Some(text.clone()),
+            None => files.client = Some(text.clone()),
+        }
+    }
+    let again = plan(request, files).expect("a second run");
+    assert_eq!(
+        (again.write, again.units),
+        (vec![], done.units.clone()),
+        "a second run changes nothing"
+    );
+    done
+}
+
+fn chunkserver(files: &HostFiles, name: &str) -> ChunkserverConfig {
+    read_chunkserver(name, &files.chunkservers[name]).expect("a configuration")
+}
+
+fn mds(files: &HostFiles) -> MdsConfig {
+    read_mds(files.mds.as_deref().expect("a file")).expect("a configuration")
+}
+
+fn refusal(request: &SetupRequest, files: &HostFiles) -> String {
+    let error = plan(request, files).expect_err("refused").chain();
+    assert!(!error.contains('\n'), "{error}");
+    error
+}
+
+#[test]
+fn one_host_has_three_zones() {
+    let mut files = HostFiles::default();
+    let one = SetupRequest { one_host: true, ..request("10.0.0.1", &[]) };
+    let done = apply(&one, &mut files);
+    let units =
+        ["ogee-mds", "ogee-chunkserver@disk1", "ogee-chunkserver@disk2", "ogee-chunkserver@disk3"];
+    assert_eq!(done.units, units);
+    assert_eq!(done.folders, [1, 2, 3].map(|n| PathBuf::from(format!("/var/lib/ogee/disk{n}"))));
+    let (mds, second) = (mds(&files), chunkserver(&files, "disk2"));
+    assert_eq!((mds.node, mds.bootstrap, mds.peers.len()), (1, true, 0));
+    assert_eq!((second.zone.as_str(), second.host.as_str()), ("node-1-disk2", "node-1"));
+    assert_eq!(
+        (second.listen.to_string().as_str(), &second.mds[..]),
+        ("10.0.0.1:7101", &[mds.listen][..])
+    );
+    let two = SetupRequest { disks: request("10.0.0.1", &["/srv/a", "/srv/b"]).disks, ..one };
+    assert!(refusal(&two, &HostFiles::default()).contains("name 3 disks"));
+}
+
+#[test]
+fn one_host_becomes_three() {
+    let (mut first, mut third) = (HostFiles::default(), HostFiles::default());
+    apply(&request("10.0.0.1", &["/srv/disk1"]), &mut first);
+    let joins = SetupRequest {
+        join: vec![ip("10.0.0.1"), ip("10.0.0.2")],
+        ..request("10.0.0.3", &["/srv/disk1"])
+    };
+    apply(&joins, &mut third);
+    let third_mds = mds(&third);
+    assert_eq!((third_mds.node, third_mds.bootstrap, third_mds.peers.len()), (0, true, 2));
+    let all = ["10.0.0.3:7000", "10.0.0.1:7000", "10.0.0.2:7000"]
+        .map(|addr| addr.parse().expect("an address"));
+    let disk = chunkserver(&third, "disk1");
+    assert_eq!(
+        (disk.data_dir, disk.zone.as_str(), &disk.mds[..]),
+        ("/srv/disk1/ogee".into(), "node-3", &all[..])
+    );
+    let hears =
+        SetupRequest { join: vec![ip("10.0.0.2"), ip("10.0.0.3")], ..request("10.0.0.1", &[]) };
+    let done = apply(&hears, &mut first);
+    assert_eq!((done.write.len(), done.folders.len(), done.new_units), (3, 0, false));
+    assert_eq!(
+        (mds(&first).node, mds(&first).peers.len(), chunkserver(&first, "disk1").mds.len()),
+        (1, 2, 3)
+    );
+    let client = first.client.as_deref().expect("a file");
+    assert!(client.ends_with("\nOGEE_MDS=10.0.0.1:7000,10.0.0.2:7000,10.0.0.3:7000\n"), "{client}");
+}
+
+#[test]
+fn a_disk_is_added_in_the_zone_of_its_host() {
+    let mut files = HostFiles::default();
+    apply(
+        &SetupRequest { zone: Some("rack-7".to_owned()), ..request("10.0.0.1", &["/srv/disk1"]) },
+        &mut files,
+    );
+    apply(&request("10.0.0.1", &["/srv/disk2"]), &mut files);
+    let new = chunkserver(&files, "disk2");
+    assert_eq!((new.zone.as_str(), new.listen.port()), ("rack-7", 7101));
+    let taken = refusal(&request("10.0.0.1", &["/mnt/disk1"]), &files);
+    assert!(taken.contains("/mnt/disk1/ogee") && taken.contains("another name"), "{taken}");
+    assert_eq!(
+        apply(&request("10.0.0.1", &[]), &mut files).write,
+        [],
+        "no folder where disks are named"
+    );
+}
+
+#[test]
+fn what_a_person_wrote_stays() {
+    let mut files = HostFiles::default();
+    apply(&request("10.0.0.1", &["/srv/disk1"]), &mut files);
+    let edited = files
+        .mds
+        .take()
+        .expect("a file")
+        .replace("cluster = \"ogee\"", "# ours\ncluster = \"prod\"\ntrash_hours = 48");
+    files.mds = Some(edited);
+    let hears = SetupRequest { join: vec![ip("10.0.0.2")], ..request("10.0.0.1", &[]) };
+    apply(&hears, &mut files);
+    assert!(files.mds.as_deref().is_some_and(|text| text.contains("# ours\n")));
+    assert_eq!((mds(&files).trash_hours, mds(&files).peers.len()), (48, 1));
+    let many_lines = files.mds.take().expect("a file").replace("peers = [", "peers = [\n");
+    files.mds = Some(many_lines);
+    let more = SetupRequest { join: vec![ip("10.0.0.3")], ..hears };
+    assert!(refusal(&more, &files).contains("by hand: peers = [{ addr = \"10.0.0.2:7000\" }, "));
+    assert!(refusal(&request("10.0.0.9", &[]), &files).contains("listen"));
+}
+
+#[test]
+fn the_configuration_of_another_cluster_is_left_alone() {
+    let with = |client: &str| HostFiles { client: Some(client.to_owned()), ..HostFiles::default() };
+    let wanted = request("10.0.0.1", &["/srv/disk1"]);
+    assert!(
+        refusal(&wanted, &with("OGEE_MDS=10.9.9.9:7000\n"))
+            .contains("another cluster, 10.9.9.9:7000")
+    );
+    for (client, expected) in [
+        ("OGEE_MDS=mds.example:7000\n", None),
+        ("OGEE_MDS=\"10.0.0.1:7000\"\n", None),
+        (
+            "OGEE_TLS_DIR=/etc/ogee/tls",
+            Some("OGEE_TLS_DIR=/etc/ogee/tls\nOGEE_MDS=10.0.0.1:7000\n"),
+        ),
+    ] {
+        let done = plan(&wanted, &with(client)).expect("a plan");
+        let written =
+            done.write.iter().find(|(path, _)| path == CLIENT_FILE).map(|(_, text)| text.as_str());
+        assert_eq!(written, expected, "{client}");
+    }
+}
+
+#[test]
+fn names_that_cannot_be_instances_are_refused() {
+    for bad in ["/", "/srv/my disk", "/srv/.."] {
+        assert_eq!(Disk::mounted(Path::new(bad)), None, "{bad}");
+    }
+}
+
+#[test]
+fn the_daemons_user_is_found() {
+    let users = "root:x:0:0::/root:/bin/sh\nbroken\nogee:x:998:997:Ogee:/:/usr/sbin/nologin\n";
+    assert_eq!(ids_of(users, "ogee"), Some((998, 997)));
+    assert_eq!(ids_of(users, "oge"), None);
+}
+
+/// An example with each setting that is commented out.
+fn complete(example: &str) -> String {
+    let setting = |line: &str| {
+        line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).map(str::to_owned)
+    };
+    example.lines().map(|line| setting(line).unwrap_or_else(|| line.to_owned()) + "\n").collect()
+}
+
+#[test]
+fn the_packaged_examples_name_every_setting_and_its_default() {
+    let mds = include_str!("../../../packaging/examples/mds.toml");
+    let (short, whole) = (read_mds(mds).expect("valid"), read_mds(&complete(mds)).expect("valid"));
+    assert!(whole.metrics.is_some() && whole.tls.is_some());
+    assert_eq!(MdsConfig { metrics: None, tls: None, ..whole }, short);
+    let disk = include_str!("../../../packaging/examples/chunkserver.toml");
+    let read = |text: &str| read_chunkserver("chunkserver.toml", text).expect("valid");
+    let (short, whole) = (read(disk), read(&complete(disk)));
+    let keys = |text: &str| toml::from_str::<toml::Table>(text).expect("a table").len();
+    assert_eq!(keys(&complete(disk)), toml::Table::try_from(&whole).expect("a table").len());
+    let defaults = ChunkserverConfig {
+        metrics: None,
+        tls: None,
+        capacity_bytes: None,
+        reserve_bytes: None,
+        ..whole
+    };
+    assert_eq!(defaults, short);
+}
