@@ -8,7 +8,7 @@ use crate::console::{self, ConsoleArgs};
 use crate::daemon::DaemonArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
 use crate::dev::DevCommand;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::export::{self, ExportArgs};
 use crate::image::ImageCommand;
 use crate::import_diff::{self, ImportDiffArgs};
@@ -29,6 +29,7 @@ use crate::why::WhyArgs;
 use clap::error::ErrorKind as ClapKind;
 use clap::{Parser, Subcommand};
 use ogee_bench::BenchArgs;
+use ogee_host::fail;
 
 const AFTER_HELP: &str = "\
 Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
@@ -196,9 +197,9 @@ where
             Ok(Parsed::Show(error.render().to_string()))
         }
         ClapKind::DisplayHelpOnMissingArgumentOrSubcommand | ClapKind::MissingSubcommand => {
-            Err(CliError::new(ErrorKind::Usage, "a command is missing; see: ogee --help"))
+            Err(fail::usage("a command is missing; see: ogee --help"))
         }
-        _ => Err(CliError::new(ErrorKind::Usage, sentence(&error.render().to_string()))),
+        _ => Err(fail::usage(sentence(&error.render().to_string()))),
     }
 }
 

@@ -8,6 +8,7 @@ use clap::Args;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::Doing;
 use serde::Serialize;
 
 /// Arguments of `ogee checksum`.
@@ -42,7 +43,7 @@ pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<(), Cli
     if let Err(e) = close_volume(&volume).await {
         context.out.warn(&e.chain());
     }
-    let sum = hashed.map_err(|e| e.within(format!("checksum {name}")))?;
+    let sum = hashed.doing(format!("checksum {name}"))?;
     let (sha256, sha256_tree) =
         if args.tree { (None, Some(sum.clone())) } else { (Some(sum.clone()), None) };
     let result = Checksum { sha256, sha256_tree, bytes, seconds: elapsed_ms(start) / 1000.0 };

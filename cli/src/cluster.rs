@@ -14,13 +14,13 @@ use crate::error::CliError;
 use crate::mds::{MdsNodeView, margin};
 use crate::names;
 use crate::output::{Output, Table, counted};
-use crate::sdk_error::call_failed;
 use crate::space::SpaceView;
 use clap::{Args, Subcommand};
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, REPLICAS_DEFAULT};
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -327,7 +327,6 @@ impl StatusView {
         )
     }
 
-    #[must_use]
     pub(crate) fn text(&self) -> String {
         let lines = [
             ("cluster", self.cluster.clone()),
@@ -489,8 +488,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 }
 
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<(), CliError> {
-    let view =
-        StatusView::ask(&*context.mds()?).await.map_err(|e| call_failed("cluster status", &e))?;
+    let view = StatusView::ask(&*context.mds()?).await.doing("cluster status")?;
     context.out.result(&view, StatusView::text)?;
     if args.exit_code {
         view.health.exit_unless_served();
@@ -533,14 +531,13 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
                 replicas: args.replicas,
                 copysets: args.copysets,
             };
-            let reply = mds.create_pool(request).await;
-            let pool = reply.map_err(|e| call_failed(&format!("create pool {name}"), &e))?;
+            let pool = mds.create_pool(request).await.doing(format!("create pool {name}"))?;
             wait_led(&mds, context.out, &pool).await;
             let text = |p: &PoolView| format!("created pool {name} with {} copysets", p.copysets);
             context.out.result(&PoolView::from(pool), text)
         }
         PoolCommand::Ls => {
-            let reply = mds.list_pools().await.map_err(|e| call_failed("list pools", &e))?;
+            let reply = mds.list_pools().await.doing("list pools")?;
             let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
             context.out.result(&pools, |pools| {
                 let mut table =
@@ -561,11 +558,7 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
 }
 
 async fn chunkservers(context: &Context) -> Result<(), CliError> {
-    let reply = context
-        .mds()?
-        .list_chunkservers()
-        .await
-        .map_err(|e| call_failed("list chunkservers", &e))?;
+    let reply = context.mds()?.list_chunkservers().await.doing("list chunkservers")?;
     let list: Vec<ChunkserverView> =
         reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
     context.out.result(&list, |list| {
@@ -602,7 +595,7 @@ async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> 
     let doing = || format!("chunkserver {id}");
     let mds = context.mds()?;
     let request = m::SetOutRequest { chunkserver: id, out };
-    mds.set_out(request).await.map_err(|e| call_failed(&doing(), &e))?;
+    mds.set_out(request).await.doing(doing())?;
     if out && let Ok(list) = mds.list_moves().await {
         moves::warn_of_stranded(context, list.stranded);
     }
@@ -625,13 +618,12 @@ struct RemovedView {
 async fn remove(context: &Context, id: u32) -> Result<(), CliError> {
     let removed =
         context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
-    removed.map_err(|e| call_failed(&format!("remove chunkserver {id}"), &e))?;
+    removed.doing(format!("remove chunkserver {id}"))?;
     context.out.result(&RemovedView { removed: id }, |_| format!("chunkserver {id} is forgotten"))
 }
 
 async fn copysets(context: &Context) -> Result<(), CliError> {
-    let reply =
-        context.mds()?.list_copysets().await.map_err(|e| call_failed("list copysets", &e))?;
+    let reply = context.mds()?.list_copysets().await.doing("list copysets")?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {
         let mut table = Table::new(&["ID", "LEADER", "TERM", "CHUNKSERVERS", "STATE"]);

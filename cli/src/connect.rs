@@ -5,15 +5,15 @@
 //! The host's configuration is used entirely or not at all, so that one cluster's certificates are
 //! never presented to another. The MDS is not contacted before the command's first call.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::open::open_volume;
 use crate::output::Output;
-use crate::sdk_error::call_failed;
 use clap::Args;
 use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume,
 };
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing, OrError};
 use ogee_proto::net::{Network, TlsConfig};
 use ogee_setup::host_conf::{self, HostConf};
 use ogee_snapclone::Repositories;
@@ -71,7 +71,6 @@ pub(crate) const COMMAND_IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Context {
     /// The folder of the dev cluster: `--dir`, `OGEE_DIR` or the default.
-    #[must_use]
     pub(crate) fn dev_dir(&self) -> PathBuf {
         let named =
             self.global.dir.clone().or_else(|| std::env::var_os("OGEE_DIR").map(PathBuf::from));
@@ -140,8 +139,7 @@ impl Context {
             },
         };
         let doing = || format!("repositories of {}", path.display());
-        let all = SnapcloneConfig::load_repositories(&path)
-            .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+        let all = SnapcloneConfig::load_repositories(&path).or_usage(doing())?;
         Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.place)))))
     }
 
@@ -154,12 +152,11 @@ impl Context {
     /// Like [`Context::mds`], but connects now, so that later timings exclude connection setup.
     pub(crate) async fn connected_mds(&self) -> Result<Mds, CliError> {
         let mds = self.mds()?;
-        mds.cluster_status().await.map_err(|e| call_failed("connect", &e))?;
+        mds.cluster_status().await.doing("connect")?;
         Ok(mds)
     }
 
     /// The folder of the dev cluster that the command talks to; `None` if it is another cluster.
-    #[must_use]
     pub(crate) fn dev_cluster(&self) -> Option<PathBuf> {
         if self.global.dir.is_some() {
             return self.global.dir.clone();
@@ -171,7 +168,6 @@ impl Context {
     }
 
     /// Whether a cluster is configured for [`Context::cluster`].
-    #[must_use]
     pub(crate) fn names_cluster(&self) -> bool {
         self.names_other_cluster()
             || self.host_conf().is_ok_and(|conf| conf.get("OGEE_MDS").is_some())
@@ -212,8 +208,7 @@ impl Context {
                 conf.get("OGEE_TLS_DIR").map(|dir| TlsConfig { dir: dir.into(), loopback })
             }
         };
-        Network::new(config.as_ref())
-            .map_err(|e| CliError::caused(ErrorKind::Usage, "set TLS up", e))
+        Network::new(config.as_ref()).or_usage("set TLS up")
     }
 
     fn mds_addrs(&self) -> Result<Vec<String>, CliError> {
@@ -238,7 +233,7 @@ impl Context {
             return checked(&list, host_conf::PATH);
         }
         let text = "no cluster is named: give --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up";
-        Err(CliError::new(ErrorKind::Usage, text))
+        Err(fail::usage(text))
     }
 }
 
@@ -254,7 +249,7 @@ pub(crate) async fn open_for_reading(
 }
 
 fn connect(config: ClusterConfig) -> Result<Cluster, CliError> {
-    Cluster::connect_lazy(config).map_err(|e| call_failed("connect", &e))
+    Cluster::connect_lazy(config).doing("connect")
 }
 
 /// The MDS client together with the connection that carries it.
@@ -283,7 +278,7 @@ fn checked(list: &[String], origin: &str) -> Result<Vec<String>, CliError> {
         None => Ok(list),
         Some(bad) => {
             let text = format!("{origin}: {bad:?} is not an address; write host:port[,host:port]");
-            Err(CliError::new(ErrorKind::Usage, text))
+            Err(fail::usage(text))
         }
     }
 }
@@ -298,6 +293,7 @@ pub(crate) fn host_name() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn addresses_are_checked() {

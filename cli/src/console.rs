@@ -1,10 +1,11 @@
 //! `ogee console`: serves [`ogee_console`] until it is told to stop.
 
 use crate::connect::{Context, GlobalArgs};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_common::rng;
+use ogee_host::fail::{self, OrError};
 use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens};
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -54,16 +55,15 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), CliE
             Tokens::parse(&format!("local admin {token}"))
         }
         None => {
-            let text = format!("other hosts can reach {listen}: give --tokens FILE");
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(format!("other hosts can reach {listen}: give --tokens FILE")));
         }
     };
     let path = args.tokens.unwrap_or_default().display().to_string();
-    let tokens = tokens.map_err(|e| CliError::caused(ErrorKind::Usage, path, e))?;
+    let tokens = tokens.or_usage(path)?;
     crate::logging::start_for_daemon();
     let mut signals = StopSignals::listen()?;
-    let listener = HttpListener::open(&listen, args.https_dir.as_deref())
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "serve the console", e))?;
+    let listener =
+        HttpListener::open(&listen, args.https_dir.as_deref()).or_failure("serve the console")?;
     if args.https_dir.is_none() && !listen.is_local() {
         context.out.warn("tokens travel in the clear: give --https-dir");
     }

@@ -7,6 +7,7 @@ use crate::output::{Table, counted, elapsed_ms};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_dev::{DaemonPlace, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
+use ogee_host::fail::Doing;
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
@@ -126,7 +127,7 @@ impl UpView {
 async fn run_up(context: &Context, args: UpArgs) -> Result<(), CliError> {
     let dir = context.dev_dir();
     let doing = format!("start the cluster in {}", dir.display());
-    up(context, &dir, args).await.map_err(|e| e.within(doing))
+    up(context, &dir, args).await.doing(doing)
 }
 
 async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError> {

@@ -11,6 +11,7 @@ use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::Doing;
 use ogee_image::export::{self, ExportFormat, ExportRequest, Replace, shown};
 use serde::Serialize;
 use std::path::PathBuf;
@@ -64,7 +65,7 @@ struct ExportView {
 /// Runs `ogee export`. A failed export never leaves a partial file under the target's name.
 pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     let doing = format!("export {} to {}", args.source, shown(&args.target));
-    export(context, args).await.map_err(|e| e.within(doing))
+    export(context, args).await.doing(doing)
 }
 
 async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {

@@ -4,7 +4,7 @@
 //! early, even after `kill -9`. After an error or SIGINT the command deletes it.
 
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::names;
 use crate::open::{close_volume, grow_volume, open_volume};
 use crate::output::{Progress, bytes_per_second, elapsed_ms};
@@ -15,6 +15,7 @@ use ogee_client::{Cluster, OpenMode};
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing};
 use ogee_host::half_made::{VolumeSpec, create, refuse_taken, rename, take_back};
 use ogee_image::import::{
     Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, UploadStats, WantedChecksum,
@@ -113,7 +114,7 @@ impl ImportView {
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
     let ImageCommand::Import(args) = command;
     let doing = format!("import {} as {}", args.file.display(), args.volume);
-    import(context, args).await.map_err(|e| e.within(doing))
+    import(context, args).await.doing(doing)
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
@@ -140,7 +141,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     let (start, format) = (clock::now(), image.format_name());
     let filled = tokio::select! {
         filled = fill(&cluster, &temporary, image, args.size, &progress) => filled,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
+        () = signals.wait() => Err(fail::interrupted()),
     };
     progress.finish();
     let copied = match filled {

@@ -8,6 +8,7 @@ use clap::Args;
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::Doing;
 use ogee_image::DiffHeader;
 use ogee_image::apply_diff::Difference;
 use serde::Serialize;
@@ -52,7 +53,7 @@ pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<(), C
         false => args.file.display().to_string(),
     };
     let doing = format!("bring {} up to date from {from}", args.volume);
-    import(context, args).await.map_err(|e| e.within(doing))
+    import(context, args).await.doing(doing)
 }
 
 async fn import(context: &Context, args: ImportDiffArgs) -> Result<(), CliError> {

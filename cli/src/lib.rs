@@ -66,8 +66,9 @@ mod why;
 
 use args::{Cli, Command, Parsed};
 use connect::Context;
-use error::{CliError, ErrorKind};
+use error::CliError;
 use mds::MdsArgs;
+use ogee_host::fail::{self, OrError};
 use ogee_host::{error, logging, open, sdk_error, signals};
 use output::Output;
 use std::ffi::OsString;
@@ -153,9 +154,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
         | Command::Tls(_)
         | Command::LibvirtXml(_)
         | Command::Setup(_)
-        | Command::Manual(_) => {
-            Err(CliError::new(ErrorKind::Failure, "this command talks to no cluster"))
-        }
+        | Command::Manual(_) => Err(fail::failure("this command talks to no cluster")),
     }
 }
 
@@ -163,8 +162,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
 fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime =
-        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime = runtime.or_failure("start the runtime")?;
     let done = runtime.block_on(work);
     runtime.shutdown_timeout(BLOCKING_END_LIMIT);
     done

@@ -10,6 +10,7 @@ use clap::{Args, ValueEnum};
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::parse_bytes;
+use ogee_host::fail::{self, OnFile};
 use ogee_vhost_blk::{
     LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, NUM_QUEUES_DEFAULT,
     SOCKET_PATH_BYTES_MAX, VirtType,
@@ -116,7 +117,7 @@ impl LibvirtXmlView {
 pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliError> {
     let socket = match &args.socket {
         // libvirt has a different working directory.
-        Some(path) => std::path::absolute(path).map_err(|e| CliError::file("find", path, e))?,
+        Some(path) => std::path::absolute(path).on_file("find", path)?,
         None => default_socket(&args.volume),
     };
     let len = socket.as_os_str().len();
@@ -125,7 +126,7 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliErr
             "{}: {len} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}",
             socket.display()
         );
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     let disk = disk(args, &socket).map_err(refused)?;
     let printed = LibvirtXmlView {

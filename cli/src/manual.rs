@@ -4,10 +4,11 @@
 
 use crate::args::Cli;
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 use clap_mangen::Man;
+use ogee_host::fail::OrError;
 use serde::Serialize;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -27,9 +28,7 @@ struct ManualView {
 
 pub(crate) fn run(context: &Context, args: &ManualArgs) -> Result<(), CliError> {
     let dir = &args.folder;
-    let pages = write_all(dir).map_err(|e| {
-        CliError::caused(ErrorKind::Failure, format!("write to {}", dir.display()), e)
-    })?;
+    let pages = write_all(dir).or_failure(format!("write to {}", dir.display()))?;
     context.out.result(&ManualView { pages }, |view| format!("wrote {} man pages", view.pages))
 }
 

@@ -4,13 +4,13 @@
 //! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: only valid limits parse, so a
 //! mistake is a usage error and never reaches the MDS.
 
-use crate::error::{CliError, ErrorKind};
-use crate::sdk_error::call_failed;
+use crate::error::CliError;
 use clap::Args;
 use ogee_client::MdsClient;
 use ogee_common::name::VolumePath;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -42,7 +42,6 @@ pub(crate) struct LimitArgs {
 }
 
 impl LimitArgs {
-    #[must_use]
     pub(crate) fn changes(&self) -> LimitChanges {
         let given = [
             (LimitKind::Iops, self.iops),
@@ -75,11 +74,10 @@ pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume, Cl
         let text = format!(
             "set volume {path}: name at least one limit, for example --iops 500 or --iops none"
         );
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     let request = m::SetVolumeLimitsRequest { path: path.clone(), limits: Some(changes.into()) };
-    let reply = mds.set_volume_limits(request).await;
-    reply.map_err(|e| call_failed(&format!("set volume {path}"), &e))
+    mds.set_volume_limits(request).await.doing(format!("set volume {path}"))
 }
 
 /// Parses one limit, for clap.
@@ -124,7 +122,6 @@ const fn is_zero(number: &u64) -> bool {
 /// JSON output for a volume's limits, by kind. Unset limits are omitted.
 pub(crate) type LimitsView = BTreeMap<&'static str, LimitView>;
 
-#[must_use]
 pub(crate) fn view(limits: VolumeLimits) -> LimitsView {
     let of = |limit: RateLimit| LimitView {
         rate: limit.rate,
@@ -135,7 +132,6 @@ pub(crate) fn view(limits: VolumeLimits) -> LimitsView {
 }
 
 /// Formats limits like `iops 500 (2000 for 30 s), write_bytes 100 MiB/s`.
-#[must_use]
 pub(crate) fn describe(limits: &LimitsView) -> String {
     let rate = |name: &str, rate: u64| {
         if name.ends_with("bytes") { format!("{}/s", ByteLen(rate)) } else { rate.to_string() }

@@ -1,11 +1,11 @@
 //! `ogee scrub`: tells chunkservers to verify all their data, and shows their progress.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Progress, Table, counted};
-use crate::sdk_error::call_failed;
 use clap::{Args, Subcommand};
 use ogee_common::clock;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -163,7 +163,7 @@ pub(crate) fn text(list: &Vec<ScrubView>) -> String {
 }
 
 async fn list(mds: &Mds) -> Result<Vec<ScrubView>, CliError> {
-    let reply = mds.list_scrubs().await.map_err(|e| call_failed("list scrubs", &e))?;
+    let reply = mds.list_scrubs().await.doing("list scrubs")?;
     Ok(reply.scrubs.into_iter().map(ScrubView::from).collect())
 }
 
@@ -178,7 +178,7 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
     let what = format!(
         "{verb}: {left} bad pages could not be mended, {different} records differ from another replica's, {skipped} replicas were not in order"
     );
-    Err(CliError::new(ErrorKind::Failure, what))
+    Err(fail::failure(what))
 }
 
 /// Fails unless every chunkserver has finished a scrub since `before`. If a scrub is cancelled
@@ -194,8 +194,7 @@ fn check_finished(before: &[ScrubView], views: &[ScrubView]) -> Result<(), CliEr
         return Ok(());
     }
     let ids = unfinished.join(", ");
-    let what = format!("scrub: chunkserver {ids} did not finish; see: ogee scrub status");
-    Err(CliError::new(ErrorKind::Failure, what))
+    Err(fail::failure(format!("scrub: chunkserver {ids} did not finish; see: ogee scrub status")))
 }
 
 /// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended.
@@ -237,7 +236,7 @@ async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, C
         cancel,
         ..Default::default()
     };
-    let reply = mds.order_scrub(request).await.map_err(|e| call_failed("order a scrub", &e))?;
+    let reply = mds.order_scrub(request).await.doing("order a scrub")?;
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
 

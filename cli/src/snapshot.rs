@@ -12,6 +12,7 @@ use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -165,8 +166,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             [snapshot] => {
                 let start = clock::now();
                 let reply = mds.create_snapshot(request_of(snapshot)).await;
-                let reply =
-                    reply.map_err(|e| call_failed(&format!("create snapshot {snapshot}"), &e))?;
+                let reply = reply.doing(format!("create snapshot {snapshot}"))?;
                 let timed =
                     Timed { result: SnapshotView::from(reply), elapsed_ms: elapsed_ms(start) };
                 out.result(&timed, |t| {
@@ -179,9 +179,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 };
                 let start = clock::now();
                 let reply = mds.create_snapshot_group(request).await;
-                let reply = reply.map_err(|e| {
-                    call_failed(&format!("create snapshots {}", joined(several)), &e)
-                })?;
+                let reply = reply.doing(format!("create snapshots {}", joined(several)))?;
                 let snapshots = reply.snapshots.into_iter().map(SnapshotView::from).collect();
                 let result = GroupView { group: reply.group, snapshots };
                 let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
@@ -191,8 +189,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         SnapshotCommand::Ls(SnapshotLsArgs { volume }) => {
             let reply =
                 mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-            let reply =
-                reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
+            let reply = reply.doing(format!("list snapshots of {volume}"))?;
             let snapshots: Vec<SnapshotView> =
                 reply.snapshots.into_iter().map(SnapshotView::from).collect();
             out.result(&snapshots, |s| listing(s))
@@ -208,9 +205,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             } else {
                 mds.discard_snapshot(request).await
             };
-            let until = done
-                .map_err(|e| call_failed(&format!("delete snapshot {snapshot}"), &e))?
-                .until_unix_ms;
+            let until = done.doing(format!("delete snapshot {snapshot}"))?.until_unix_ms;
             let result =
                 serde_json::json!({"deleted": snapshot.to_string(), "until_unix_ms": until});
             let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
@@ -255,8 +250,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
         create_parents: true,
     };
     let start = clock::now();
-    let reply = mds.clone_volume(request).await;
-    let reply = reply.map_err(|e| call_failed(&format!("clone {source} to {target}"), &e))?;
+    let reply = mds.clone_volume(request).await.doing(format!("clone {source} to {target}"))?;
     let timed = Timed { result: VolumeDetails::from(reply), elapsed_ms: elapsed_ms(start) };
     context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
 }

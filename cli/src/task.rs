@@ -3,13 +3,13 @@
 //! Invariant: each request has an idempotency key, so a lost reply never creates a duplicate task.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Progress, Table, counted, date};
-use crate::sdk_error::call_failed;
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use ogee_snapclone::service::{HydrateTask, TaskView, Work};
 use serde_json::Value;
@@ -113,8 +113,7 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), C
         TaskCommand::Watch(TaskArg { task }) => watch(context, &mds, task).await,
         TaskCommand::Cancel(TaskArg { task }) => {
             let done = mds.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
-            let view =
-                TaskView::from(done.map_err(|e| call_failed(&format!("cancel task {task}"), &e))?);
+            let view = TaskView::from(done.doing(format!("cancel task {task}"))?);
             context.out.result(&view, |v| match v.state.as_str() {
                 "cancelling" => format!("task {task} is being cancelled: ogee task watch {task}"),
                 state => format!("task {task} has ended: {state}"),
@@ -155,13 +154,12 @@ async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskVi
         key: key.into(),
     };
     let made = mds.create_service_task(request).await;
-    made.map(TaskView::from)
-        .map_err(|e| call_failed(&format!("make a task of kind {}", work.kind()), &e))
+    made.map(TaskView::from).doing(format!("make a task of kind {}", work.kind()))
 }
 
 async fn stat(mds: &Mds, id: u64) -> Result<TaskView, CliError> {
     let found = mds.stat_service_task(m::ServiceTaskRequest { id }).await;
-    found.map(TaskView::from).map_err(|e| call_failed(&format!("task {id}"), &e))
+    found.map(TaskView::from).doing(format!("task {id}"))
 }
 
 async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
@@ -171,7 +169,7 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
         let page = mds
             .list_service_tasks(m::ListServiceTasksRequest { start_after, limit: 0, open })
             .await;
-        let page = page.map_err(|e| call_failed("list tasks", &e))?;
+        let page = page.doing("list tasks")?;
         let more = page.more && !page.tasks.is_empty();
         tasks.extend(page.tasks.into_iter().map(TaskView::from));
         if !more {
@@ -225,7 +223,7 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<(), CliError> {
     }
     match view.state.as_str() {
         "done" => context.out.result(&view, |v| format!("task {} is done: {}", v.task, v.result)),
-        "cancelled" => Err(CliError::new(ErrorKind::Conflict, format!("task {id} was cancelled"))),
-        _ => Err(CliError::new(ErrorKind::Failure, format!("task {id} failed: {}", why(&view)))),
+        "cancelled" => Err(fail::conflict(format!("task {id} was cancelled"))),
+        _ => Err(fail::failure(format!("task {id} failed: {}", why(&view)))),
     }
 }

@@ -1,13 +1,14 @@
 //! `ogee trash`: deleted volumes and snapshots, and volume contents from before a rollback.
 
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Table, counted, date};
 use crate::sdk_error::call_failed;
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 
@@ -139,7 +140,7 @@ impl TrashView {
 }
 
 async fn list(mds: &MdsClient) -> Result<Vec<TrashView>, CliError> {
-    let reply = mds.list_trash().await.map_err(|e| call_failed("list the trash", &e))?;
+    let reply = mds.list_trash().await.doing("list the trash")?;
     let mut all: Vec<TrashView> = reply.items.into_iter().map(TrashView::from).collect();
     all.sort_by_key(|item| item.deleted_unix_ms);
     Ok(all)
@@ -149,13 +150,11 @@ async fn list(mds: &MdsClient) -> Result<Vec<TrashView>, CliError> {
 async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError> {
     let name = which.what.to_string();
     let fits = |item: &TrashView| item.name() == name && which.id.is_none_or(|id| id == item.id);
-    let found = list(mds).await?.into_iter().rfind(fits);
-    found.ok_or_else(|| {
-        CliError::new(
-            ErrorKind::NotFound,
-            format!("{name} is not in the trash; see: ogee trash ls"),
-        )
-    })
+    list(mds)
+        .await?
+        .into_iter()
+        .rfind(fits)
+        .ok_or_else(|| fail::not_found(format!("{name} is not in the trash; see: ogee trash ls")))
 }
 
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), CliError> {
@@ -186,7 +185,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
             let item = find(&mds, &which).await?;
             let (volume, snapshot) = item.numbers();
             let done = mds.purge_trash(m::PurgeTrashRequest { volume, snapshot }).await;
-            done.map_err(|e| call_failed(&format!("delete {} for good", item.name()), &e))?;
+            done.doing(format!("delete {} for good", item.name()))?;
             out.result(&serde_json::json!({"deleted": item.name()}), |_| {
                 format!("{} is deleted for good", item.name())
             })
@@ -198,8 +197,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
         }
         TrashCommand::Empty => {
             let done = mds.purge_trash(m::PurgeTrashRequest::default()).await;
-            let m::PurgeTrashReply { purged, kept } =
-                done.map_err(|e| call_failed("empty the trash", &e))?;
+            let m::PurgeTrashReply { purged, kept } = done.doing("empty the trash")?;
             out.result(&serde_json::json!({"deleted": purged, "kept": kept}), |_| match kept {
                 0 => format!("the trash is empty; {purged} deleted for good"),
                 _ => format!("{purged} deleted for good; {kept} stay, because clones stand on them (ogee trash ls)"),
@@ -215,7 +213,7 @@ pub(crate) async fn keep(
     hours: Option<u32>,
 ) -> Result<(), CliError> {
     let done = mds.set_trash_time(m::SetTrashTimeRequest { path: volume.to_string(), hours }).await;
-    done.map(drop).map_err(|e| call_failed(&format!("set the trash time of {volume}"), &e))
+    done.map(drop).doing(format!("set the trash time of {volume}"))
 }
 
 pub(crate) fn describe_time(hours: Option<u32>) -> String {

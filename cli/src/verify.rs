@@ -5,13 +5,13 @@
 //! a leader change loses the order, the waiting command resubmits it.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::Progress;
 use crate::scrub::{ScrubView, judge, text};
-use crate::sdk_error::call_failed;
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(),
             "verify: replicas on chunkserver {} were not verified; see: ogee cluster chunkservers",
             absent.join(", ")
         );
-        return Err(CliError::new(ErrorKind::Failure, what));
+        return Err(fail::failure(what));
     }
     judge("verify", &views)
 }
@@ -78,7 +78,7 @@ async fn order(mds: &Mds, args: &VerifyVolumeArgs) -> Result<m::OrderScrubReply,
         (args.source.path.to_string(), args.source.snapshot.clone().unwrap_or_default());
     let request =
         m::OrderScrubRequest { volume, snapshot, cancel: args.cancel, ..Default::default() };
-    mds.order_scrub(request).await.map_err(|e| call_failed("order a verification", &e))
+    mds.order_scrub(request).await.doing("order a verification")
 }
 
 /// Shows progress until no chunkserver is verifying.
@@ -92,8 +92,7 @@ async fn watch(
     let mut shown = 0;
     let mut progress: Option<Progress> = None;
     loop {
-        let all =
-            mds.list_scrubs().await.map_err(|e| call_failed("list verifications", &e))?.scrubs;
+        let all = mds.list_scrubs().await.doing("list verifications")?.scrubs;
         let own: Vec<m::Scrub> =
             all.into_iter().filter(|s| ordered.chunkservers.contains(&s.chunkserver)).collect();
         let obeyed = |s: &m::Scrub| s.verify.map_or(0, |r| r.order);
@@ -102,7 +101,7 @@ async fn watch(
                 "verify: chunkserver {} was ordered to verify another volume, or to stop; try again later",
                 other.chunkserver
             );
-            return Err(CliError::new(ErrorKind::Conflict, what));
+            return Err(fail::conflict(what));
         }
         let is_late = begun.elapsed() >= BEGIN_LIMIT;
         let is_lost = |s: &m::Scrub| {

@@ -1,7 +1,7 @@
 //! `ogee volume`: the namespace of volumes.
 
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Output, Progress, Table, counted, date};
 use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
 use crate::sdk_error::call_failed;
@@ -13,6 +13,7 @@ use ogee_client::MdsClient;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::fail::{self, Doing};
 use ogee_host::lookup::{list, stat};
 use ogee_proto::{MdsErrorKind, mds as m, volume_limits};
 use ogee_snapclone::service::VolumeView;
@@ -251,8 +252,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
         VolumeCommand::Resize(args) => {
             let path = args.volume.to_string();
             let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: args.size };
-            let done = mds.extend_volume(request).await;
-            let volume = done.map_err(|e| call_failed(&format!("resize volume {path}"), &e))?;
+            let volume = mds.extend_volume(request).await.doing(format!("resize volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} has {}", ByteLen(v.view.size_bytes))
             })
@@ -273,8 +273,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
                 create_parents: true,
                 with_schedules: true,
             };
-            let done = mds.rename_volume(request).await;
-            let volume = done.map_err(|e| call_failed(&format!("rename volume {path}"), &e))?;
+            let volume = mds.rename_volume(request).await.doing(format!("rename volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} is now {}, also in its backup schedule if it has one", v.view.path)
             })
@@ -293,8 +292,7 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), Cl
         sector_bytes: args.sector_size,
         limits: Some(args.limits.changes().into()),
     };
-    let reply = mds.create_volume(request).await;
-    let volume = reply.map_err(|e| call_failed(&format!("create volume {path}"), &e))?;
+    let volume = mds.create_volume(request).await.doing(format!("create volume {path}"))?;
     out.result(&VolumeDetails::from(volume), |v| {
         format!("created {} with {}", v.view.path, ByteLen(v.view.size_bytes))
     })
@@ -330,8 +328,7 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
 async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(), CliError> {
     let path = args.volume.to_string();
     let request = m::FlattenVolumeRequest { path: path.clone(), cancel: args.cancel };
-    let reply = mds.flatten_volume(request).await;
-    let mut volume = reply.map_err(|e| call_failed(&format!("flatten volume {path}"), &e))?;
+    let mut volume = mds.flatten_volume(request).await.doing(format!("flatten volume {path}"))?;
     if args.wait && volume.flatten_total > 0 {
         let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.is_json());
         let mut shown = 0;
@@ -343,10 +340,9 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
         }
         bar.finish();
         if volume.depth > 0 {
-            return Err(CliError::new(
-                ErrorKind::Failure,
-                format!("flatten of {path} was stopped: by --cancel or a rollback"),
-            ));
+            return Err(fail::failure(format!(
+                "flatten of {path} was stopped: by --cancel or a rollback"
+            )));
         }
     }
     out.result(&VolumeDetails::from(volume), |v| {

@@ -4,12 +4,12 @@ use crate::connect::Context;
 use crate::error::CliError;
 use crate::output::{Table, counted};
 use crate::qos;
-use crate::sdk_error::call_failed;
 use clap::Args;
 use ogee_common::clock::Micros;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_host::blame::{DelayCause, blame};
+use ogee_host::fail::Doing;
 use ogee_proto::{mds as m, volume_limits};
 use serde::Serialize;
 use std::mem::discriminant;
@@ -223,7 +223,7 @@ impl WhyView {
 pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError> {
     let request = m::SampleIoRequest { path: args.volume.to_string(), millis: 1000 * args.seconds };
     let sample = context.mds()?.sample_io(request).await;
-    let sample = sample.map_err(|e| call_failed(&format!("watch volume {}", args.volume), &e))?;
+    let sample = sample.doing(format!("watch volume {}", args.volume))?;
     context.out.result(&WhyView::of(&sample), WhyView::text)
 }
 

@@ -3,7 +3,8 @@
 //! All daemons share one certificate for the loopback addresses. TLS is enabled even on loopback.
 
 use super::record::DevClusterRecord;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail::{OnFile, OrError};
 use ogee_proto::net::{KEY_FILE, Network, TlsConfig};
 use ogee_setup::tls::{self, Holder};
 use std::path::{Path, PathBuf};
@@ -21,7 +22,6 @@ fn place(root: &Path, who: &str) -> PathBuf {
 }
 
 /// The daemons' TLS configuration; `None` for a cluster without TLS.
-#[must_use]
 pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsConfig> {
     record.tls.then(|| TlsConfig { dir: place(root, "daemon"), loopback: true })
 }
@@ -35,7 +35,7 @@ pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>, CliError> {
 /// The network settings for connecting to the dev cluster in `dir`.
 pub(crate) fn dev_network(dir: &Path) -> Result<Network, CliError> {
     let config = client_tls(dir)?;
-    Network::new(config.as_ref()).map_err(|e| CliError::caused(ErrorKind::Failure, "set TLS up", e))
+    Network::new(config.as_ref()).or_failure("set TLS up")
 }
 
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.
@@ -46,9 +46,9 @@ pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<(), CliE
     let all = folder(root);
     if all.exists() {
         // Left by a run that was killed; no daemon has started yet.
-        std::fs::remove_dir_all(&all).map_err(|e| CliError::file("remove", &all, e))?;
+        std::fs::remove_dir_all(&all).on_file("remove", &all)?;
     }
-    std::fs::create_dir(&all).map_err(|e| CliError::file("create", &all, e))?;
+    std::fs::create_dir(&all).on_file("create", &all)?;
     let addresses = ["127.0.0.1", "::1", "localhost"].map(str::to_owned);
     let authority = place(root, "authority");
     tls::authority(&authority)?;

@@ -58,7 +58,6 @@ pub(crate) fn mds_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Er
 
 /// Turns `bootstrap` off for later starts: a node that lost its data must not rejoin as if it were
 /// new. Returns `None` if it is already off.
-#[must_use]
 pub(crate) fn settled_config(text: &str) -> Option<String> {
     let settled = |line: &str| {
         if line.trim() == BOOTSTRAP { "bootstrap = false".to_owned() } else { line.to_owned() }

@@ -4,7 +4,8 @@ use super::layout::{self, DaemonPlace};
 use super::record::DevClusterRecord;
 use super::{certificates, process};
 use crate::DevCluster;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail::{self, OnFile};
 use ogee_host::process::ProcessHandle;
 use serde::Serialize;
 use std::path::Path;
@@ -60,7 +61,7 @@ pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<(), Cli
     // Delete the record last, so that `destroy` can be retried after a crash.
     for name in ["dev.toml", ".lock"] {
         let path = root.join(name);
-        std::fs::remove_file(&path).map_err(|e| CliError::file("delete", &path, e))?;
+        std::fs::remove_file(&path).on_file("delete", &path)?;
     }
     // This fails if the user keeps other files in the folder.
     let _ = std::fs::remove_dir(root);
@@ -103,5 +104,5 @@ async fn stop_one(
     }
     let text =
         format!("{} (process {}) does not end, not even by SIGKILL", place.name, running.pid);
-    Err(CliError::new(ErrorKind::Failure, text))
+    Err(fail::failure(text))
 }

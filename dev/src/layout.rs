@@ -9,8 +9,9 @@
 
 use super::record::DevClusterRecord;
 use crate::config::{self, DevDaemon};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_common::file_lock;
+use ogee_host::fail::{self, OnFile, OrError};
 use ogee_host::replace_file;
 use ogee_proto::net::TlsConfig;
 use std::fs::{File, TryLockError};
@@ -31,7 +32,6 @@ pub enum Role {
 
 impl Role {
     /// The subcommand that runs it.
-    #[must_use]
     pub(crate) const fn command(self) -> &'static str {
         match self {
             Self::Mds => "mds",
@@ -58,7 +58,6 @@ pub struct DaemonPlace {
 }
 
 impl DaemonPlace {
-    #[must_use]
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join(format!("{}.toml", self.role.command()))
     }
@@ -70,12 +69,10 @@ impl DaemonPlace {
     }
 
     /// The file with the process id of its last start.
-    #[must_use]
     pub(crate) fn pid_file(&self) -> PathBuf {
         self.dir.join("pid")
     }
 
-    #[must_use]
     pub(crate) fn data(&self) -> PathBuf {
         self.dir.join("data")
     }
@@ -88,7 +85,7 @@ impl DaemonPlace {
         tls: Option<&TlsConfig>,
     ) -> Result<(), CliError> {
         let data = self.data();
-        std::fs::create_dir_all(&data).map_err(|e| CliError::file("create", &data, e))?;
+        std::fs::create_dir_all(&data).on_file("create", &data)?;
         let config = self.config();
         if config.exists() {
             return Ok(());
@@ -99,9 +96,7 @@ impl DaemonPlace {
             Role::Mds => config::mds_config(&daemon),
             Role::Chunkserver => config::chunkserver_config(&daemon),
         };
-        let text = text.map_err(|e| {
-            CliError::caused(ErrorKind::Failure, format!("write {}", config.display()), e)
-        })?;
+        let text = text.or_failure(format!("write {}", config.display()))?;
         replace_file(&config, &text)
     }
 
@@ -112,14 +107,12 @@ impl DaemonPlace {
             return Ok(());
         }
         let config = self.config();
-        let text =
-            std::fs::read_to_string(&config).map_err(|e| CliError::file("read", &config, e))?;
+        let text = std::fs::read_to_string(&config).on_file("read", &config)?;
         config::settled_config(&text).map_or(Ok(()), |settled| replace_file(&config, &settled))
     }
 }
 
 /// The daemons of a cluster, the MDS first.
-#[must_use]
 pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace> {
     let place = |role: Role,
                  short: &str,
@@ -153,12 +146,12 @@ pub(crate) struct DirLock(#[allow(dead_code)] File); // held, never read
 /// Locks the folder. Fails with [`ErrorKind::Conflict`] if another command holds the lock.
 pub(crate) fn lock(root: &Path) -> Result<DirLock, CliError> {
     let path = root.join(".lock");
-    let file = File::create(&path).map_err(|e| CliError::file("create", &path, e))?;
+    let file = File::create(&path).on_file("create", &path)?;
     match file_lock::take(&file, file_lock::BRIEF) {
         Ok(()) => Ok(DirLock(file)),
         Err(TryLockError::WouldBlock) => {
             let text = format!("another ogee dev command works on {}; wait for it", root.display());
-            Err(CliError::new(ErrorKind::Conflict, text))
+            Err(fail::conflict(text))
         }
         Err(TryLockError::Error(e)) => Err(CliError::file("lock", &path, e)),
     }

@@ -34,6 +34,7 @@ pub use up::{UpRequest, up};
 
 use error::CliError;
 use ogee_client::{Cluster, ClusterConfig};
+use ogee_host::fail::OnFile;
 use ogee_host::{error, sdk_error};
 use record::DevClusterRecord;
 use std::path::{Path, PathBuf};
@@ -50,7 +51,7 @@ impl DevCluster {
     /// Reads the cluster in `dir`. Fails with `NotFound` if there is none.
     pub fn open(dir: &Path) -> Result<Self, CliError> {
         let record = record::load_existing(dir)?;
-        let root = dir.canonicalize().map_err(|e| CliError::file("open", dir, e))?;
+        let root = dir.canonicalize().on_file("open", dir)?;
         Ok(Self { root, record })
     }
 

@@ -6,6 +6,7 @@
 use crate::error::{CliError, ErrorKind};
 use ogee_common::clock::now;
 use ogee_common::rng;
+use ogee_host::fail::{self, OrError};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
@@ -28,17 +29,10 @@ pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
     for _ in 0..count {
         let listener = (0..TRIES)
             .find_map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, random_port(end))).ok());
-        let none = || {
-            CliError::new(
-                ErrorKind::Failure,
-                format!("no free port from {LOWEST} to {end} on 127.0.0.1"),
-            )
-        };
+        let none = || fail::failure(format!("no free port from {LOWEST} to {end} on 127.0.0.1"));
         let listener = listener.ok_or_else(none)?;
         let addr = listener.local_addr();
-        addrs.push(addr.map_err(|e| {
-            CliError::caused(ErrorKind::Failure, "read the address of a free port", e)
-        })?);
+        addrs.push(addr.or_failure("read the address of a free port")?);
         bound.push(listener);
     }
     Ok(addrs)
@@ -67,7 +61,7 @@ pub(crate) async fn wait_free(
                 let text = format!(
                     "{daemon} cannot listen on {addr}: another process uses the port; stop that process"
                 );
-                return Err(CliError::new(ErrorKind::Conflict, text));
+                return Err(fail::conflict(text));
             }
         }
     }

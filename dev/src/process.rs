@@ -5,7 +5,8 @@
 //! pid file or, if a crash lost the file, by scanning `/proc`.
 
 use super::layout::DaemonPlace;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail::{OnFile, OrError};
 use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
 use ogee_host::replace_file;
 use std::ffi::OsStr;
@@ -37,7 +38,7 @@ pub fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
 pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
     let log = daemon.log();
     let out = ogee_host::open_to_append(&log)?;
-    let err = out.try_clone().map_err(|e| CliError::file("open", &log, e))?;
+    let err = out.try_clone().on_file("open", &log)?;
     let spawned = Command::new(program())
         .arg0("ogee")
         .args([
@@ -52,14 +53,12 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, Cl
         .stdout(out)
         .stderr(err)
         .spawn();
-    let child = spawned
-        .map_err(|e| CliError::caused(ErrorKind::Failure, format!("start {}", daemon.name), e))?;
+    let child = spawned.or_failure(format!("start {}", daemon.name))?;
     replace_file(&daemon.pid_file(), &format!("{}\n", child.id()))?;
     Ok(child)
 }
 
 /// The last line of the daemon's log, for an error message.
-#[must_use]
 pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
     let tail = || -> std::io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(daemon.log())?;

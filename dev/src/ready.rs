@@ -7,11 +7,12 @@
 use super::layout::{DaemonPlace, Role};
 use super::ports;
 use super::process::{self, last_log_line};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::sdk_error::call_failed;
 use ogee_client::MdsClient;
 use ogee_common::clock::{Instant, now};
 use ogee_common::limits::REPLICAS_DEFAULT;
+use ogee_host::fail;
 use ogee_host::process::ProcessHandle;
 use ogee_proto::{MdsErrorKind, mds as m};
 use std::process::Child;
@@ -112,7 +113,7 @@ pub(crate) async fn wait(
                     limit.as_secs(),
                     logs.unwrap_or_default()
                 );
-                return Err(CliError::new(ErrorKind::Unavailable, text));
+                return Err(fail::unavailable(text));
             }
         }
         tokio::time::sleep(POLL).await;
@@ -163,7 +164,7 @@ async fn revive(members: &mut [Member]) -> Result<Option<String>, CliError> {
                         (&member.place.name, last_log_line(&member.place), member.place.log());
                     let text =
                         format!("{name} ended with {status}: {line} (see {})", log.display());
-                    return Err(CliError::new(ErrorKind::Failure, text));
+                    return Err(fail::failure(text));
                 }
             }
         }
@@ -209,7 +210,7 @@ async fn look(
     match mds.cluster_status().await {
         Ok(status) if status.outdated_by != 0 => {
             let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
-            return Err(CliError::new(ErrorKind::Unavailable, text));
+            return Err(fail::unavailable(text));
         }
         _ => {}
     }
@@ -257,7 +258,7 @@ async fn ensure_pool(
                 "it has {} copysets, which cannot be changed; leave --copysets out",
                 pool.copysets
             );
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(fail::conflict(text));
         }
         return Ok(None);
     }

@@ -11,6 +11,7 @@
 //! The file is replaced atomically by rename. The rest of the folder layout derives from it.
 
 use crate::error::{CliError, ErrorKind};
+use ogee_host::fail::{self, OrError};
 use ogee_host::replace_file;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -53,10 +54,7 @@ impl DevClusterRecord {
         };
         let record: Self = toml::from_str(&text).map_err(bad)?;
         if record.mds.is_empty() {
-            return Err(CliError::new(
-                ErrorKind::Failure,
-                format!("{} names no mds", path.display()),
-            ));
+            return Err(fail::failure(format!("{} names no mds", path.display())));
         }
         Ok(Some(record))
     }
@@ -64,10 +62,7 @@ impl DevClusterRecord {
     /// Writes the record in `dir` atomically.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), CliError> {
         let path = file_of(dir);
-        let body = toml::to_string(self);
-        let body = body.map_err(|e| {
-            CliError::caused(ErrorKind::Failure, format!("write {}", path.display()), e)
-        })?;
+        let body = toml::to_string(self).or_failure(format!("write {}", path.display()))?;
         replace_file(&path, &format!("{HEADER}{body}"))
     }
 }
@@ -92,7 +87,7 @@ pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord, CliError> {
     let none = || {
         let text =
             format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
-        CliError::new(ErrorKind::NotFound, text)
+        fail::not_found(text)
     };
     DevClusterRecord::load(dir)?.ok_or_else(none)
 }

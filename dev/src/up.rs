@@ -1,11 +1,11 @@
 //! Creates or extends a dev cluster, and starts its daemons.
 
-use super::certificates;
 use super::ready::{self, Member, ReadyOptions};
 use super::record::DevClusterRecord;
-use super::{layout, ports};
+use super::{certificates, layout, ports};
 use crate::DevCluster;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail::{self, OnFile};
 use std::path::Path;
 use std::time::Duration;
 
@@ -34,8 +34,8 @@ pub async fn up(
     args: &UpRequest,
     warn: &dyn Fn(&str),
 ) -> Result<(DevCluster, Vec<Member>), CliError> {
-    std::fs::create_dir_all(dir).map_err(|e| CliError::file("create", dir, e))?;
-    let root = dir.canonicalize().map_err(|e| CliError::file("open", dir, e))?;
+    std::fs::create_dir_all(dir).on_file("create", dir)?;
+    let root = dir.canonicalize().on_file("open", dir)?;
     let _lock = layout::lock(&root)?;
     let record = record_for(&root, args)?;
     certificates::prepare(&root, &record)?;
@@ -82,11 +82,11 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliErro
             "it has {} MDS nodes, which cannot be changed; leave --mds out",
             record.mds.len()
         );
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        return Err(fail::conflict(text));
     }
     if args.tls && !record.tls {
         let text = "it was made without TLS, which cannot be changed here; leave --tls out";
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        return Err(fail::conflict(text));
     }
     let have = record.chunkservers.len();
     match wanted {
@@ -94,7 +94,7 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliErro
             let text = format!(
                 "it has {have} chunkservers, and none can be taken away; leave --chunkservers out"
             );
-            Err(CliError::new(ErrorKind::Conflict, text))
+            Err(fail::conflict(text))
         }
         Some(wanted) if wanted > have => {
             let mut addrs = ports::choose(2 * (wanted - have))?;
@@ -118,7 +118,7 @@ fn refuse_foreign(root: &Path) -> Result<(), CliError> {
         Some(name) => {
             let text =
                 format!("{} holds {name} but no dev.toml; choose another folder", root.display());
-            Err(CliError::new(ErrorKind::Conflict, text))
+            Err(fail::conflict(text))
         }
     }
 }
@@ -126,6 +126,7 @@ fn refuse_foreign(root: &Path) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     fn args(chunkservers: Option<usize>, mds: Option<usize>) -> UpRequest {
         UpRequest { chunkservers, mds, ..UpRequest::default() }

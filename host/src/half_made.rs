@@ -5,14 +5,14 @@
 //! temporary name, and the error then says so.
 
 use crate::error::{CliError, ErrorKind};
+use crate::fail::{self, Doing, OrError};
 use crate::open::{give_back, open_volume};
 use crate::sdk_error::call_failed;
 use ogee_client::{Cluster, MdsCallError, OpenMode};
 use ogee_common::clock;
 use ogee_common::id::VolumeId;
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_proto::MdsErrorKind;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 use std::fmt;
 
@@ -43,8 +43,7 @@ pub async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), Cl
             let text = format!(
                 "{path} exists; choose another name or delete it first: ogee volume rm {path}"
             );
-            Err(CliError::new(ErrorKind::Conflict, text)
-                .with_reason(MdsErrorKind::AlreadyExists.as_str()))
+            Err(fail::conflict(text).with_reason(MdsErrorKind::AlreadyExists.as_str()))
         }
         Err(e) if e.kind == MdsErrorKind::NotFound => Ok(()),
         Err(e) => Err(call_failed("look for the volume", &e)),
@@ -91,8 +90,7 @@ impl VolumeSpec<'_> {
     /// Returns the temporary name and the request to create it.
     fn request(&self) -> Result<(VolumePath, m::CreateVolumeRequest), CliError> {
         let name = format!("{}{}", self.path, self.suffix);
-        let path = VolumePath::parse(&name)
-            .map_err(|e| CliError::caused(ErrorKind::Usage, name.clone(), e))?;
+        let path = VolumePath::parse(&name).or_usage(name.clone())?;
         let request = m::CreateVolumeRequest {
             path: name,
             size_bytes: self.size_bytes,
@@ -118,7 +116,7 @@ pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Re
             with_schedules: false,
         })
         .await;
-    done.map(drop).map_err(|e| call_failed(&format!("rename {from} to {to}"), &e))
+    done.map(drop).doing(format!("rename {from} to {to}"))
 }
 
 /// Describes a volume that another one replaced.
@@ -154,8 +152,7 @@ pub async fn take_place(
     to: &VolumePath,
 ) -> Result<ReplacedVolume, CliError> {
     let aside = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
-    let aside = VolumePath::parse(&aside)
-        .map_err(|e| CliError::caused(ErrorKind::Usage, aside.clone(), e))?;
+    let aside = VolumePath::parse(&aside).or_usage(aside.clone())?;
     let (replaced, old) = (aside.to_string(), VolumeRef { path: to.clone(), snapshot: None });
     let new = crate::lookup::stat(cluster.mds(), from).await?;
     let held = open_volume(cluster, &old, OpenMode::ReadWrite { steal: false }).await?;

@@ -6,6 +6,7 @@
 pub mod blame;
 pub mod claim;
 pub mod error;
+pub mod fail;
 pub mod half_made;
 pub mod logging;
 pub mod lookup;

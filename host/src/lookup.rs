@@ -1,7 +1,7 @@
 //! Questions to the MDS that several commands ask.
 
 use crate::error::CliError;
-use crate::sdk_error::call_failed;
+use crate::fail::Doing;
 use ogee_client::{Cluster, MdsClient, Moment};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::name::VolumePath;
@@ -10,7 +10,7 @@ use ogee_proto::mds as m;
 /// Looks up a volume.
 pub async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
     let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
-    reply.map_err(|e| call_failed(&format!("volume {path}"), &e))
+    reply.doing(format!("volume {path}"))
 }
 
 /// All pages of a folder's listing.
@@ -29,7 +29,7 @@ pub async fn list(
         };
         let reply = mds.list_volumes(request).await;
         let name = if folder.is_empty() { "/" } else { folder };
-        let reply = reply.map_err(|e| call_failed(&format!("list folder {name}"), &e))?;
+        let reply = reply.doing(format!("list folder {name}"))?;
         let more = reply.more && !reply.volumes.is_empty();
         volumes.extend(reply.volumes);
         if !more {
@@ -49,7 +49,7 @@ pub async fn find_snapshot(
 ) -> Result<Option<m::Snapshot>, CliError> {
     let reply =
         cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-    let reply = reply.map_err(|e| call_failed(&format!("list snapshots of {volume}"), &e))?;
+    let reply = reply.doing(format!("list snapshots of {volume}"))?;
     Ok(reply.snapshots.into_iter().find(|snapshot| snapshot.name == name))
 }
 

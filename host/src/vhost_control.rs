@@ -4,6 +4,7 @@
 //! [`VHOST_CONTROL_REPLY_LIMIT`]. A timeout does not cancel the request in the daemon.
 
 use crate::error::{CliError, ErrorKind};
+use crate::fail;
 use crate::vhost::protocol::{Reply, Request, parse_reply, request_line};
 use ogee_common::limits::{VHOST_CONTROL_REPLY_BYTES_MAX, VHOST_CONTROL_REPLY_LIMIT};
 use std::io::{self, ErrorKind as IoKind};
@@ -48,7 +49,7 @@ pub async fn ask(control: &Path, request: Request) -> Result<Reply, CliError> {
                 "the daemon at {} has not answered within {limit} s; it goes on with it",
                 control.display()
             );
-            Err(CliError::new(ErrorKind::Unavailable, text))
+            Err(fail::unavailable(text))
         }
     }
 }

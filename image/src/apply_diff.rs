@@ -11,7 +11,7 @@
 use crate::error::{CliError, ErrorKind};
 use crate::open::{close_volume, give_back, grow_volume, open_volume};
 use crate::rbd_diff::{DiffError, DiffHeader, DiffRange, DiffReader};
-use crate::sdk_error::{call_failed, io_failed};
+use crate::sdk_error::io_failed;
 use crate::signals::StopSignals;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
@@ -19,6 +19,7 @@ use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, Moment, OpenMode
 use ogee_common::limits::REQUEST_BYTES_MAX;
 use ogee_common::name::{VolumePath, VolumeRef, check_name};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing, OnFile, OrError};
 use ogee_host::lookup::{find_snapshot, moment_of};
 use ogee_host::progress::Progress;
 use ogee_proto::mds as m;
@@ -56,9 +57,9 @@ impl Difference {
     pub async fn open(file: PathBuf, signals: &mut StopSignals) -> Result<Self, CliError> {
         tokio::select! {
             difference = tokio::task::spawn_blocking(move || open(&file)) => {
-                difference.map_err(|e| CliError::caused(ErrorKind::Failure, "read the difference", e))?
+                difference.or_failure("read the difference")?
             }
-            () = signals.wait() => Err(interrupted()),
+            () = signals.wait() => Err(fail::interrupted()),
         }
     }
 
@@ -81,7 +82,7 @@ impl Difference {
         let device = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
         let fits = tokio::select! {
             fits = check_content(cluster, &device, since, &header) => fits,
-            () = signals.wait() => Err(interrupted()),
+            () = signals.wait() => Err(fail::interrupted()),
         };
         if let Err(e) = fits {
             // Nothing was written, so no rollback is needed.
@@ -107,10 +108,6 @@ impl Difference {
     }
 }
 
-fn interrupted() -> CliError {
-    CliError::new(ErrorKind::Failure, "interrupted")
-}
-
 fn unusable(error: DiffError) -> CliError {
     CliError::caused(ErrorKind::Failure, "read the difference", error)
 }
@@ -120,7 +117,7 @@ fn open(path: &Path) -> Result<Difference, CliError> {
     let file: Box<dyn Read + Send> = if path == Path::new("-") {
         Box::new(BufReader::new(std::io::stdin()))
     } else {
-        Box::new(BufReader::new(File::open(path).map_err(|e| CliError::file("open", path, e))?))
+        Box::new(BufReader::new(File::open(path).on_file("open", path)?))
     };
     let (header, reader) = DiffReader::open(file).map_err(unusable)?;
     for name in header.from.iter().chain(&header.to) {
@@ -150,7 +147,7 @@ async fn check(
             snapshot at the source, the difference was applied before and all is done. Otherwise: \
             ogee snapshot rm {volume}@{to}, and repeat this with --rollback"
         );
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        return Err(fail::conflict(text));
     }
     let Some(from) = &header.from else { return Ok(None) };
     let snapshot = find_snapshot(cluster, volume, from).await?.ok_or_else(|| {
@@ -158,7 +155,7 @@ async fn check(
             "the difference starts from the snapshot {from}, which {volume} does not have; \
             first apply the one that ends there"
         );
-        CliError::new(ErrorKind::NotFound, text)
+        fail::not_found(text)
     })?;
     Ok(Some(moment_of(&snapshot)))
 }
@@ -171,12 +168,11 @@ async fn roll_back(
     let Some(snapshot) = header.from.clone() else {
         let text = "the difference starts from an empty disk, so there is nothing to roll back to; \
             apply it to a new volume";
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     };
     let (path, doing) = (volume.to_string(), format!("roll back to {volume}@{snapshot}"));
     let request = m::RollbackVolumeRequest { path, snapshot, detach: false };
-    let done = cluster.mds().rollback_volume(request).await;
-    done.map(drop).map_err(|e| call_failed(&doing, &e))
+    cluster.mds().rollback_volume(request).await.map(drop).doing(&doing)
 }
 
 /// Checks that the volume is unchanged after `since`, and grows it if needed. Our attach keeps
@@ -188,7 +184,7 @@ async fn check_content(
     header: &DiffHeader,
 ) -> Result<(), CliError> {
     let (volume, size) = (&device.attach_info().name.path, device.info().size_bytes);
-    let conflict = |text| Err(CliError::new(ErrorKind::Conflict, text));
+    let conflict = |text| Err(fail::conflict(text));
     let mut walk = ExtentWalk::new(device, since);
     while let Some(extent) = walk.next(u64::MAX).await.map_err(io_failed)? {
         match &header.from {
@@ -233,7 +229,7 @@ async fn write_then_seal<T>(
 ) -> Result<T, ApplyFailure> {
     let written = tokio::select! {
         written = write => written,
-        () = stop => Err(interrupted()),
+        () = stop => Err(fail::interrupted()),
     };
     let written = written.map_err(ApplyFailure::Data)?;
     seal.await.map_err(ApplyFailure::Snapshot)?;
@@ -252,7 +248,7 @@ async fn write_difference(
     // After a write error, do not join the reader: it may be blocked on input.
     let data_bytes = written?;
     let read = reading.await;
-    let read = read.map_err(|e| CliError::caused(ErrorKind::Failure, "read the difference", e))?;
+    let read = read.or_failure("read the difference")?;
     read.map_err(unusable)?;
     device.flush().await.map_err(io_failed)?;
     Ok(data_bytes)
@@ -267,7 +263,7 @@ async fn take_snapshot(
     let Some(name) = name else { return Ok(()) };
     let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };
     let made = cluster.mds().create_snapshot(request).await;
-    made.map(drop).map_err(|e| call_failed(&format!("create snapshot {volume}@{name}"), &e))
+    made.map(drop).doing(format!("create snapshot {volume}@{name}"))
 }
 
 /// Reads all changes, cut into requests. Blocks.

@@ -8,6 +8,7 @@ use crate::error::{CliError, ErrorKind};
 use clap::Args;
 use ogee_client::{BlockDevice, Volume};
 use ogee_common::{clock, rng};
+use ogee_host::fail::{self, OnFile};
 use ogee_nbd::{Export, ListenOn, NbdConfig, NbdServer};
 use std::ffi::OsString;
 use std::fs::File;
@@ -57,10 +58,7 @@ struct ScratchFolder(PathBuf);
 impl ScratchFolder {
     fn make() -> Result<Self, CliError> {
         let path = std::env::temp_dir().join(format!("ogee-drill-{:016x}", rng::nonzero_u64()));
-        std::fs::DirBuilder::new()
-            .mode(0o700)
-            .create(&path)
-            .map_err(|e| CliError::file("create", &path, e))?;
+        std::fs::DirBuilder::new().mode(0o700).create(&path).on_file("create", &path)?;
         Ok(Self(path))
     }
 }
@@ -78,15 +76,14 @@ impl BootArgs {
         let name = self.qemu.display();
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
             Ok(output) if output.status.success() => Ok(()),
-            Ok(output) => Err(CliError::new(
-                ErrorKind::Usage,
-                format!("{name} --version ended with {}", output.status),
-            )),
+            Ok(output) => {
+                Err(fail::usage(format!("{name} --version ended with {}", output.status)))
+            }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
                 let text = format!(
                     "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
                 );
-                Err(CliError::new(ErrorKind::NotFound, text))
+                Err(fail::not_found(text))
             }
             Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("run {name}"), e)),
         }
@@ -118,7 +115,7 @@ impl BootArgs {
         let mut serving = Box::pin(serving);
         let booted = tokio::select! {
             booted = self.watch(&scratch.0, (socket.as_path(), volume.info().sector_bytes)) => booted,
-            ended = &mut serving => return Err(ended.err().map_or_else(|| CliError::new(ErrorKind::Failure, "the disk is not served any more"), failed)),
+            ended = &mut serving => return Err(ended.err().map_or_else(|| fail::failure("the disk is not served any more"), failed)),
         };
         drop(stop);
         let drained = serving.await.map_err(failed);
@@ -132,7 +129,7 @@ impl BootArgs {
         (socket, sector_bytes): (&Path, u32),
     ) -> Result<Duration, CliError> {
         let said = scratch.join("said");
-        let log = File::create(&said).map_err(|e| CliError::file("create", &said, e))?;
+        let log = File::create(&said).on_file("create", &said)?;
         let failed =
             |e| CliError::caused(ErrorKind::Failure, "start QEMU through setpriv (util-linux)", e);
         let start = clock::now();
@@ -150,10 +147,7 @@ impl BootArgs {
             .stdout(Stdio::piped())
             .stderr(log);
         let mut child = command.spawn().map_err(failed)?;
-        let screen = child
-            .stdout
-            .take()
-            .ok_or_else(|| CliError::new(ErrorKind::Failure, "QEMU has no console"))?;
+        let screen = child.stdout.take().ok_or_else(|| fail::failure("QEMU has no console"))?;
         let mut heard = ConsoleMatcher::new(&self.expect);
         let limit = Duration::from_secs(self.boot_timeout);
         let ended = tokio::time::timeout(limit, listen(screen, &mut heard)).await;
@@ -176,14 +170,11 @@ impl BootArgs {
                      this machine, add --accel tcg",
                     limit.as_secs()
                 );
-                return Err(CliError::new(ErrorKind::Failure, why));
+                return Err(fail::failure(why));
             }
             Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
         };
-        Err(CliError::new(
-            ErrorKind::Failure,
-            format!("{why}; its console ends: {}", last_line(&heard.text())),
-        ))
+        Err(fail::failure(format!("{why}; its console ends: {}", last_line(&heard.text()))))
     }
 
     fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {

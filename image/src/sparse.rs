@@ -12,7 +12,6 @@ use std::ops::Range;
 static ZEROS: [u8; 4096] = [0; 4096];
 
 /// Whether all bytes are zero.
-#[must_use]
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }

@@ -10,8 +10,9 @@ mod plan;
 pub mod tls;
 
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
-use error::{CliError, ErrorKind};
+use error::CliError;
 use ogee_host::error;
+use ogee_host::fail::{self, Doing, OnFile, OrError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
 use std::io::{self, Write};
@@ -79,8 +80,8 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport, CliError> {
         join: args.join.to_vec(),
         disks,
     };
-    let SetupPlan { write, folders, units, new_units } = plan::plan(&request, &files)
-        .map_err(|e| e.within(format!("set up {}", config_dir.display())))?;
+    let SetupPlan { write, folders, units, new_units } =
+        plan::plan(&request, &files).doing(format!("set up {}", config_dir.display()))?;
     let owner = owner(args.root)?;
     for folder in folders {
         make_folder(args.root, &folder, 0o700, owner)?;
@@ -101,7 +102,7 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport, CliError> {
 /// Checks that the address is local, so that the daemons can listen on it.
 fn check_address(address: IpAddr) -> Result<(), CliError> {
     let text = format!("{address} is no address of this host; see: ip address");
-    let refused = || CliError::new(ErrorKind::Usage, text.clone());
+    let refused = || fail::usage(text.clone());
     if address.is_unspecified() {
         return Err(refused());
     }
@@ -110,8 +111,7 @@ fn check_address(address: IpAddr) -> Result<(), CliError> {
 
 /// Validates a `--disk` argument, which must be a mount point.
 fn disk(root: &Path, dir: &Path) -> Result<Disk, CliError> {
-    let refused =
-        |why: &str| CliError::new(ErrorKind::Usage, format!("--disk {}: {why}", dir.display()));
+    let refused = |why: &str| fail::usage(format!("--disk {}: {why}", dir.display()));
     if !dir.is_absolute() {
         return Err(refused("give an absolute path"));
     }
@@ -140,10 +140,9 @@ fn within(root: &Path, path: &Path) -> PathBuf {
 /// User and group of the daemons.
 fn owner(root: &Path) -> Result<(u32, u32), CliError> {
     let path = root.join("etc/passwd");
-    let users = std::fs::read_to_string(&path).map_err(|e| CliError::file("read", &path, e))?;
+    let users = std::fs::read_to_string(&path).on_file("read", &path)?;
     plan::ids_of(&users, USER).ok_or_else(|| {
-        let text = format!("there is no user {USER}: install Ogee's package, which makes it");
-        CliError::new(ErrorKind::NotFound, text)
+        fail::not_found(format!("there is no user {USER}: install Ogee's package, which makes it"))
     })
 }
 
@@ -158,7 +157,7 @@ pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<(), CliError> {
     let folder = data_dir.display();
     let text =
         format!("{folder} belongs to {USER}, not to root; type: runuser -u {USER} -- {command}");
-    Err(CliError::new(ErrorKind::Usage, text))
+    Err(fail::usage(text))
 }
 
 /// Creates a daemon's folder and any missing parents. Leaves existing folders unchanged.
@@ -176,14 +175,13 @@ fn make_folder(
         make_folder(root, parent, 0o755, (user, group))?;
     }
     let made = std::fs::DirBuilder::new().mode(mode).create(&path);
-    made.and_then(|()| chown(&path, Some(user), Some(group)))
-        .map_err(|e| CliError::file("create", &path, e))
+    made.and_then(|()| chown(&path, Some(user), Some(group))).on_file("create", &path)
 }
 
 /// Replaces a file atomically. The daemons' user can read it regardless of the umask.
 fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     if let Some(dir) = path.parent() {
-        std::fs::create_dir_all(dir).map_err(|e| CliError::file("create", dir, e))?;
+        std::fs::create_dir_all(dir).on_file("create", dir)?;
     }
     let temporary = path.with_extension("new");
     let opened = std::fs::OpenOptions::new()
@@ -197,18 +195,16 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
         file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
         file.sync_all()
     });
-    written
-        .and_then(|()| std::fs::rename(&temporary, path))
-        .map_err(|e| CliError::file("write", path, e))
+    written.and_then(|()| std::fs::rename(&temporary, path)).on_file("write", path)
 }
 
 /// Enables and starts a systemd unit. Returns once the daemon is ready.
 fn start(unit: &str) -> Result<(), CliError> {
     let done = Command::new("systemctl").args(["enable", "--now", unit]).output();
-    let done = done.map_err(|e| CliError::caused(ErrorKind::Failure, start_command(unit), e))?;
+    let done = done.or_failure(start_command(unit))?;
     if done.status.success() {
         return Ok(());
     }
     let text = format!("{unit} does not start; its last lines say why: journalctl -n 5 -u {unit}");
-    Err(CliError::new(ErrorKind::Failure, text))
+    Err(fail::failure(text))
 }

@@ -3,9 +3,10 @@
 //! In an existing file only the list of MDS nodes changes, and it only grows. The daemon's own
 //! parser validates each new text before anything is written.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_chunkserver::ChunkserverConfig;
 use ogee_common::name::check_name;
+use ogee_host::fail;
 use ogee_mds::{MdsConfig, PeerConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -142,7 +143,7 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
         let text = format!(
             "--one-host keeps {REPLICAS} replicas: name {REPLICAS} disks, or none to use folders"
         );
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     let chunkservers = known.keys().map(|name| format!("ogee-chunkserver@{name}"));
     let units = std::iter::once("ogee-mds".to_owned()).chain(chunkservers).collect();
@@ -182,7 +183,7 @@ fn mds_file(
             "{MDS_FILE} has listen = \"{}\", not {}: change it there first",
             config.listen, request.address
         );
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        return Err(fail::conflict(text));
     }
     let own = SocketAddr::new(request.address, config.listen.port());
     let named: Vec<SocketAddr> = config.peers.iter().map(|peer| peer.addr).collect();
@@ -201,16 +202,14 @@ fn mds_file(
 }
 
 fn read_mds(text: &str) -> Result<MdsConfig, CliError> {
-    let wrong =
-        |why: &dyn std::fmt::Display| CliError::new(ErrorKind::Usage, format!("{MDS_FILE}: {why}"));
+    let wrong = |why: &dyn std::fmt::Display| fail::usage(format!("{MDS_FILE}: {why}"));
     let config: MdsConfig = toml::from_str(text).map_err(|e| wrong(&e))?;
     config.validate().map_err(|e| wrong(&e))?;
     Ok(config)
 }
 
 fn read_chunkserver(file: &str, text: &str) -> Result<ChunkserverConfig, CliError> {
-    let wrong =
-        |why: &dyn std::fmt::Display| CliError::new(ErrorKind::Usage, format!("{file}: {why}"));
+    let wrong = |why: &dyn std::fmt::Display| fail::usage(format!("{file}: {why}"));
     let config: ChunkserverConfig = toml::from_str(text).map_err(|e| wrong(&e))?;
     config.validate().map_err(|e| wrong(&e))?;
     Ok(config)
@@ -258,10 +257,9 @@ fn with_line(text: &str, key: &str, value: &str) -> Option<String> {
 }
 
 fn by_hand(file: &str, key: &str, value: &str) -> CliError {
-    CliError::new(
-        ErrorKind::Conflict,
-        format!("{file}: the list of MDS nodes has to be changed by hand: {key} = {value}"),
-    )
+    fail::conflict(format!(
+        "{file}: the list of MDS nodes has to be changed by hand: {key} = {value}"
+    ))
 }
 
 /// The clients' file if it is new or changes.
@@ -288,7 +286,7 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
             "{CLIENT_FILE} names another cluster, {}: take the line {KEY}= out first",
             list(&named)
         );
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        return Err(fail::conflict(text));
     }
     let all = adding(&named, nodes.iter().copied());
     Ok((all != named).then(|| with_line(present, KEY, &list(&all))).flatten())
@@ -333,7 +331,7 @@ fn new_disks(
             let (name, dir) = (&disk.name, disk.data_dir.display());
             let text =
                 format!("{dir}: another disk is called {name}; mount this one under another name");
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(fail::conflict(text));
         }
         new.push(disk.clone());
     }
@@ -379,7 +377,7 @@ fn zone(
         _ => {
             let text = "the disks of this host are in several zones: say --zone NAME, or \
                         --one-host for a zone of its own";
-            Err(CliError::new(ErrorKind::Usage, text))
+            Err(fail::usage(text))
         }
     }
 }

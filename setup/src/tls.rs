@@ -6,6 +6,7 @@
 
 use crate::error::{CliError, ErrorKind};
 use ogee_common::clock;
+use ogee_host::fail::OnFile;
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -111,8 +112,7 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
     if matches!(holder, Holder::Client(_)) {
         for (file, other) in NBD_NAMES {
             let link = out.join(other);
-            std::os::unix::fs::symlink(file, &link)
-                .map_err(|e| CliError::file("create", &link, e))?;
+            std::os::unix::fs::symlink(file, &link).on_file("create", &link)?;
         }
     }
     // Write the key last, so that its presence marks the folder as complete.
@@ -120,14 +120,14 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
 }
 
 fn make_folder(dir: &Path) -> Result<(), CliError> {
-    std::fs::create_dir(dir).map_err(|e| CliError::file("create", dir, e))
+    std::fs::create_dir(dir).on_file("create", dir)
 }
 
 fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
     let opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     let written =
         opened.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));
-    written.map_err(|e| CliError::file("write", path, e))
+    written.on_file("write", path)
 }
 
 #[cfg(test)]

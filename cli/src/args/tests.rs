@@ -1,6 +1,7 @@
 //! Every command parses with its documented arguments, and wrong ones are refused in one sentence.
 
 use super::*;
+use crate::error::ErrorKind;
 use clap::CommandFactory;
 
 fn refusal(line: &str) -> String {

@@ -6,7 +6,7 @@
 
 use super::place::{RepoArgs, transfer_failed};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Progress, elapsed_ms};
 use crate::sdk_error::call_failed;
@@ -17,6 +17,7 @@ use ogee_client::{BlockDevice, Cluster, OpenMode};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_common::{clock, rng};
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use ogee_snapclone::service::{BackupTask, GroupTask, Work};
 use ogee_snapclone::{ExportReport, Repository, Source, Throttle, export};
@@ -61,7 +62,7 @@ struct CreatedBackup {
 /// Runs `backup create`. A failed copy leaves no backup of that volume.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let doing = format!("back up {}", joined(&args.sources));
-    create(context, args).await.map_err(|e| e.within(doing))
+    create(context, args).await.doing(doing)
 }
 
 fn joined(names: &[VolumeRef]) -> String {
@@ -79,7 +80,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
     let done = tokio::select! {
         done = copy_all(context, &cluster, &repo, &names, (&args, &throttle)) => done,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted; the next backup of the volume goes on from here")),
+        () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume goes on from here")),
     };
     for name in taken {
         let (path, snapshot) = (name.path.to_string(), name.snapshot.clone().unwrap_or_default());
@@ -138,14 +139,13 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
         let volume = source.path.to_string();
         let list =
             cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
-        let list = list.map_err(|e| call_failed("look for the volume", &e))?;
+        let list = list.doing("look for the volume")?;
         if let Some(name) =
             source.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name))
         {
-            return Err(CliError::new(
-                ErrorKind::NotFound,
-                format!("there is no snapshot {name:?} of volume {volume:?}"),
-            ));
+            return Err(fail::not_found(format!(
+                "there is no snapshot {name:?} of volume {volume:?}"
+            )));
         }
     }
     let (throttle, full) = (args.throttle.unwrap_or(0), args.full);
@@ -159,7 +159,7 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
         }),
         several if several.iter().any(|source| source.snapshot.is_some()) => {
             let text = "with --detach several volumes are backed up as they are at one moment: name no snapshots, or one of them in each command";
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         several => {
             let volumes = several.iter().map(|source| source.path.to_string()).collect();
@@ -194,7 +194,7 @@ async fn snapshots_of(
                 .map(drop)
         }
     };
-    made.map_err(|e| call_failed(&format!("create snapshot {}", joined(&taken)), &e))?;
+    made.doing(format!("create snapshot {}", joined(&taken)))?;
     let all = sources
         .iter()
         .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
@@ -226,12 +226,11 @@ async fn copy(
     name: &VolumeRef,
     (args, throttle): (&CreateArgs, &Throttle),
 ) -> Result<ExportReport, CliError> {
-    let status =
-        cluster.mds().cluster_status().await.map_err(|e| call_failed("ask for the cluster", &e))?;
+    let status = cluster.mds().cluster_status().await.doing("ask for the cluster")?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let list =
         cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: name.path.to_string() }).await;
-    let list = list.map_err(|e| call_failed(&format!("list snapshots of {}", name.path), &e))?;
+    let list = list.doing(format!("list snapshots of {}", name.path))?;
     let found = list.snapshots.iter().find(|s| s.name == snapshot);
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
     let source = Source {

@@ -7,7 +7,7 @@
 
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::names;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Progress, date, elapsed_ms, milliseconds};
@@ -20,6 +20,7 @@ use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
+use ogee_host::fail::{self, Doing, OrError};
 use ogee_host::half_made::{VolumeSpec, create_on};
 use ogee_image::boot::BootArgs;
 use ogee_proto::mds as m;
@@ -130,7 +131,7 @@ impl DrillReport {
 
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
     let doing = format!("drill of {}", args.backup);
-    drill_and_report(context, &args).await.map_err(|e| e.within(doing))
+    drill_and_report(context, &args).await.doing(doing)
 }
 
 async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), CliError> {
@@ -142,8 +143,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), Cli
         Err(e) => report.error = Some(e.chain()),
     }
     if let Some(file) = &args.report {
-        let json = serde_json::to_string_pretty(&report)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "write the report as JSON", e))?;
+        let json = serde_json::to_string_pretty(&report).or_failure("write the report as JSON")?;
         let written = ogee_host::replace_file(file, &format!("{json}\n"));
         // The drill's own error takes precedence.
         if done.is_ok() {
@@ -168,15 +168,15 @@ async fn drill(
     report.describe(&index);
     let cluster = context.copying_cluster_with(repositories)?;
     let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
+        .or_failure("name the volume")?;
     let tried = tokio::select! {
         tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report))) => tried,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
+        () = signals.wait() => Err(fail::interrupted()),
     };
     // Always remove: an interrupted create may have succeeded.
     let removed = tokio::select! {
         removed = remove(&cluster, &path) => removed,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
+        () = signals.wait() => Err(fail::failure(format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
     };
     match (tried, removed) {
         (Err(e), Err(left)) => Err(e.with_advice(&left.chain())),
@@ -199,19 +199,14 @@ async fn repository(
         ));
     }
     let name = args.name()?;
-    let all = context.repositories()?;
-    let all = all.ok_or_else(|| {
-        CliError::new(
-            ErrorKind::Usage,
-            format!("--repo {name} is no place, and no --repo-config says where it is"),
-        )
+    let all = context.repositories()?.ok_or_else(|| {
+        fail::usage(format!("--repo {name} is no place, and no --repo-config says where it is"))
     })?;
     let place = all.place(&name).ok_or_else(|| {
         let names = all.names().collect::<Vec<_>>().join(", ");
-        CliError::new(
-            ErrorKind::Usage,
-            format!("there is no repository {name:?} in the configuration, which has: {names}"),
-        )
+        fail::usage(format!(
+            "there is no repository {name:?} in the configuration, which has: {names}"
+        ))
     })?;
     let repo =
         place.open().await.map_err(|e| repo_failed(e).within(format!("open repository {name}")))?;
@@ -268,10 +263,9 @@ async fn check(
         (compared.data_bytes, elapsed_ms(start) / 1000.0);
     match compared.differs_at {
         None => Ok(()),
-        Some(at) => Err(CliError::new(
-            ErrorKind::Failure,
-            format!("the volume is not what was backed up: it differs in the block at byte {at}"),
-        )),
+        Some(at) => Err(fail::failure(format!(
+            "the volume is not what was backed up: it differs in the block at byte {at}"
+        ))),
     }
 }
 

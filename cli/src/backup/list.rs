@@ -2,7 +2,7 @@
 
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Progress, Table, counted, date, elapsed_ms};
 use crate::sdk_error::call_failed;
 use crate::task;
@@ -10,6 +10,7 @@ use clap::Args;
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
+use ogee_host::fail;
 use ogee_snapclone::service::{BackupView, GcTask, OneTask, VerifyTask, Work};
 use ogee_snapclone::{BackupId, collect, standing_on};
 use std::time::Duration;
@@ -142,7 +143,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), C
         let first = report.damage.into_iter().next();
         return Err(match first {
             Some(first) => repo_failed(first).within(text),
-            None => CliError::new(ErrorKind::Failure, text),
+            None => fail::failure(text),
         });
     }
     let result = serde_json::json!({
@@ -205,7 +206,7 @@ async fn refusal(mds: &MdsClient, id: BackupId) -> Option<CliError> {
         Ok(Some(what)) => {
             let text = format!("{what} stands on backup {id}");
             Some(
-                CliError::new(ErrorKind::Conflict, text)
+                fail::conflict(text)
                     .with_advice("wait until its hydrate task is done: ogee task ls --open"),
             )
         }

@@ -4,6 +4,7 @@ use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::io_failed;
 use clap::Args;
 use ogee_common::name::check_name;
+use ogee_host::fail;
 use ogee_snapclone::{Place, RepoError, RepoErrorKind, Repository, TransferError};
 use std::path::PathBuf;
 
@@ -98,7 +99,7 @@ impl RepoArgs {
         let plain = Place { url: self.repo.clone(), ..Place::default() };
         if self.place() != plain || check_name(&self.repo).is_err() {
             let text = "with --detach or --lazy --repo is the name of a repository in snapclone's configuration, and says how to reach it by itself";
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         Ok(self.repo.clone())
     }
@@ -157,6 +158,6 @@ pub(crate) fn transfer_failed(error: TransferError) -> CliError {
     match error {
         TransferError::Repo(e) => repo_failed(e),
         TransferError::Volume(e) => io_failed(e),
-        e @ TransferError::Withdrawn => CliError::new(ErrorKind::Conflict, e.to_string()),
+        e @ TransferError::Withdrawn => fail::conflict(e.to_string()),
     }
 }

@@ -3,9 +3,10 @@
 
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use clap::{Args, Subcommand};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::OrError;
 use ogee_snapclone::BootProfile;
 use std::path::PathBuf;
 
@@ -48,8 +49,7 @@ pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()
     match command {
         ProfileCommand::Record(args) => {
             let name = args.from.display().to_string();
-            let read = std::fs::read(&args.from)
-                .map_err(|e| CliError::caused(ErrorKind::Usage, format!("read {name}"), e))?;
+            let read = std::fs::read(&args.from).or_usage(format!("read {name}"))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
             let repo = args.repo.open().await?;
             let index = repo.find(&args.backup).await.map_err(repo_failed)?;

@@ -6,10 +6,9 @@
 
 use super::place::{RepoArgs, repo_failed, transfer_failed};
 use crate::connect::{COMMAND_IO_TIMEOUT, Context};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::open::{close_volume, look_up, open_volume};
 use crate::output::{Progress, elapsed_ms};
-use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{names, task};
@@ -19,6 +18,7 @@ use ogee_common::clock;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::fail::{self, Doing};
 use ogee_host::half_made::{
     ReplacedVolume, VolumeSpec, create, create_on, refuse_taken, rename, take_back, take_place,
 };
@@ -109,12 +109,10 @@ async fn look_first(
     if old.attached {
         let text =
             format!("{} is in use by {}; stop that client first", args.volume, old.attached_by);
-        return Err(
-            CliError::new(ErrorKind::Conflict, text).with_reason(MdsErrorKind::Attached.as_str())
-        );
+        return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
     }
     let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));
-    let list = cluster.mds().list_pools().await.map_err(|e| call_failed("list pools", &e))?;
+    let list = cluster.mds().list_pools().await.doing("list pools")?;
     Ok(VolumeSettings {
         owner,
         pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
@@ -153,7 +151,7 @@ fn and_replaced(replaced: Option<&ReplacedVolume>) -> String {
 /// Runs `ogee restore`. A failure leaves at most a `.restoring` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let doing = format!("restore {} as {}", args.backup, args.volume);
-    act(context, args).await.map_err(|e| e.within(doing))
+    act(context, args).await.doing(doing)
 }
 
 async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
@@ -184,7 +182,7 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let progress = Progress::new("restore", index.size_bytes, context.out.is_json());
     let filled = tokio::select! {
         filled = fill(&cluster, &temporary, (&repo, &index), &throttle, &progress) => filled,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
+        () = signals.wait() => Err(fail::interrupted()),
     };
     progress.finish();
     let named = match filled {
@@ -231,9 +229,8 @@ struct LazyRestoreView {
 /// Creates a volume on top of the backup and submits a task to hydrate it.
 async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let name = args.repo.name()?;
-    let usage = |text: String| CliError::new(ErrorKind::Usage, text);
-    let all = context.repositories()?;
-    let all = all.ok_or_else(|| {
+    let usage = |text: String| fail::usage(text);
+    let all = context.repositories()?.ok_or_else(|| {
         usage(
             "with --lazy name the configuration of the repositories: --repo-config FILE".to_owned(),
         )

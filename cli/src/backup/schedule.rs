@@ -1,13 +1,13 @@
 //! `ogee backup schedule`: periodic backups.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::names;
 use crate::output::{Table, counted, date};
-use crate::sdk_error::call_failed;
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use ogee_snapclone::service::{BackupTask, GroupTask, Keep, ScheduleView, Work};
 use std::time::Duration;
@@ -125,7 +125,7 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
         ScheduleCommand::Rm(RmArgs { name }) => {
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
-            gone.map_err(|e| call_failed(&format!("end the schedule of {name}"), &e))?;
+            gone.doing(format!("end the schedule of {name}"))?;
             context.out.result(&serde_json::json!({"removed": name.to_string()}), |_| {
                 format!("{name} is not backed up by a schedule any more")
             })
@@ -138,10 +138,9 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
     let doing = format!("schedule backups of {}", volumes.join(", "));
     for (i, path) in volumes.iter().enumerate() {
         if volumes[..i].contains(path) {
-            return Err(CliError::new(ErrorKind::Usage, format!("{doing}: {path} is named twice")));
+            return Err(fail::usage(format!("{doing}: {path} is named twice")));
         }
-        let found = mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await;
-        found.map_err(|e| call_failed(&doing, &e))?;
+        mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await.doing(&doing)?;
     }
     let keep = Keep {
         last: args.keep_last,
@@ -150,10 +149,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         weekly: args.keep_weekly,
     };
     if !keep.keeps_any() {
-        return Err(CliError::new(
-            ErrorKind::Usage,
-            format!("{doing}: at least one backup must stay: --keep-last 1"),
-        ));
+        return Err(fail::usage(format!("{doing}: at least one backup must stay: --keep-last 1")));
     }
     let (throttle, full, keep) = (args.throttle.unwrap_or(0), false, Some(keep));
     let (name, work) = match (args.group, &volumes[..]) {
@@ -172,10 +168,9 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
             }),
         ),
         (None, _) => {
-            return Err(CliError::new(
-                ErrorKind::Usage,
-                format!("{doing}: several volumes are a group, which needs a name: --group NAME"),
-            ));
+            return Err(fail::usage(format!(
+                "{doing}: several volumes are a group, which needs a name: --group NAME"
+            )));
         }
     };
     let request = m::SetScheduleRequest {
@@ -185,8 +180,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         arguments: work.arguments(),
         every_ms: u64::try_from(args.every.as_millis()).unwrap_or(u64::MAX),
     };
-    let view =
-        ScheduleView::from(mds.set_schedule(request).await.map_err(|e| call_failed(&doing, &e))?);
+    let view = ScheduleView::from(mds.set_schedule(request).await.doing(&doing)?);
     context.out.result(&view, |v| {
         let (what, every, next) =
             (v.volumes.join(", "), interval(v.every_seconds), date(v.next_due_unix_ms));
@@ -201,7 +195,7 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
         let page = mds
             .list_schedules(m::ListSchedulesRequest { start_after })
             .await
-            .map_err(|e| call_failed("list schedules", &e))?;
+            .doing("list schedules")?;
         let more = page.more && !page.schedules.is_empty();
         list.extend(page.schedules.into_iter().map(ScheduleView::from));
         if !more {

@@ -3,10 +3,10 @@
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::output::{Progress, Table, counted};
-use crate::sdk_error::call_failed;
 use indicatif::HumanDuration;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -95,7 +95,7 @@ impl MovesView {
 }
 
 async fn list(mds: &Mds) -> Result<MovesView, CliError> {
-    Ok(mds.list_moves().await.map_err(|e| call_failed("list moves", &e))?.into())
+    Ok(mds.list_moves().await.doing("list moves")?.into())
 }
 
 /// Says so if replicas wait in vain.

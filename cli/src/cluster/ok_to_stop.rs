@@ -2,9 +2,10 @@
 
 use super::OkToStopArgs;
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::counted;
 use crate::sdk_error::call_failed;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
@@ -41,7 +42,7 @@ impl OkToStopView {
         self.mds.extend(nodes.map(|node| node.id));
         if !disks.iter().any(|c| named(&c)) {
             let text = format!("no chunkserver is on {host}: ogee cluster chunkservers");
-            return Err(CliError::new(ErrorKind::NotFound, text));
+            return Err(fail::not_found(text));
         }
         Ok(())
     }
@@ -86,10 +87,10 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
     let doubtful = status.mds.iter().filter(is_doubtful).count();
     let mut voters = 0;
     for id in ids {
-        let node = status.mds.iter().find(|n| n.id == *id);
-        let node = node.ok_or_else(|| {
-            CliError::new(ErrorKind::NotFound, format!("there is no MDS node {id}: ogee mds ls"))
-        })?;
+        let node =
+            status.mds.iter().find(|n| n.id == *id).ok_or_else(|| {
+                fail::not_found(format!("there is no MDS node {id}: ogee mds ls"))
+            })?;
         voters += usize::from(votes(node));
     }
     let left =
@@ -113,7 +114,7 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), Cli
         if args.host.len() > mds_may_fail as usize && nodes.iter().any(is_elsewhere) {
             let text = "an MDS node that must not stop may be on that host; ask with chunkserver \
                 ids and --mds-node instead: ogee mds ls";
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(fail::conflict(text));
         }
     }
     for ids in [&mut view.chunkservers, &mut view.mds] {
@@ -123,18 +124,17 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), Cli
     let mut objections = vec![];
     if !view.chunkservers.is_empty() {
         let request = m::CheckStopRequest { chunkservers: view.chunkservers.clone() };
-        let reply =
-            mds.check_stop(request).await.map_err(|e| call_failed("look at the copysets", &e))?;
+        let reply = mds.check_stop(request).await.doing("look at the copysets")?;
         objections.extend(objection(&reply));
     }
     if !view.mds.is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(NODES_AWAITED_MS)).await;
-        let status = mds.cluster_status().await.map_err(|e| call_failed("look at the MDS", &e))?;
+        let status = mds.cluster_status().await.doing("look at the MDS")?;
         objections.extend(mds_objection(&status, &view.mds)?);
     }
     if !objections.is_empty() {
         let text = format!("do not stop {} now: {}", view.subject(), objections.join("; "));
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        return Err(fail::conflict(text));
     }
     context.out.result(&view, |v| format!("ok: all guests are served without {}", v.subject()))
 }

@@ -2,9 +2,9 @@
 
 use super::OrphansArgs;
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Table, counted};
-use crate::sdk_error::call_failed;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -23,7 +23,7 @@ pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
 
 pub(super) async fn run(context: &Context, args: &OrphansArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
-    let list = mds.list_orphans().await.map_err(|e| call_failed("list orphans", &e))?.orphans;
+    let list = mds.list_orphans().await.doing("list orphans")?.orphans;
     let Some((chunkserver, replica)) = args.delete else {
         let view = |o: &m::Orphan| OrphanView {
             chunkserver: o.chunkserver,
@@ -47,12 +47,9 @@ pub(super) async fn run(context: &Context, args: &OrphansArgs) -> Result<(), Cli
     let Some(orphan) =
         list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica))
     else {
-        return Err(CliError::new(
-            ErrorKind::NotFound,
-            format!("{doing}: there is none; see: ogee cluster orphans"),
-        ));
+        return Err(fail::not_found(format!("{doing}: there is none; see: ogee cluster orphans")));
     };
-    mds.delete_orphan(orphan).await.map_err(|e| call_failed(&doing, &e))?;
+    mds.delete_orphan(orphan).await.doing(&doing)?;
     context.out.result(&OrphanView { chunkserver, replica, copyset: orphan.copyset }, |o| {
         format!("replica {} is deleted from chunkserver {}", o.replica, o.chunkserver)
     })

@@ -7,6 +7,7 @@ use crate::error::CliError;
 use crate::output::{Progress, Table, counted};
 use crate::sdk_error::call_failed;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
@@ -123,13 +124,11 @@ pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Cl
     let mds = context.mds()?;
     if let Some(bytes_per_second) = args.limit {
         let limited = mds.limit_rebalance(m::LimitRebalanceRequest { bytes_per_second }).await;
-        limited.map_err(|e| call_failed("limit the moves of replicas", &e))?;
+        limited.doing("limit the moves of replicas")?;
     }
     if args.pause || args.resume {
         let request = m::PauseRebalanceRequest { paused: args.pause };
-        mds.pause_rebalance(request)
-            .await
-            .map_err(|e| call_failed("change the balance of replicas", &e))?;
+        mds.pause_rebalance(request).await.doing("change the balance of replicas")?;
     }
     let mut view = RebalanceView::ask(&mds).await?;
     let progress = Progress::new("balance", view.bytes_left, context.global.json || !args.watch);

@@ -4,7 +4,7 @@ use super::UpgradeArgs;
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::output::{Table, counted};
-use crate::sdk_error::call_failed;
+use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -120,7 +120,7 @@ pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<(), CliE
     let request =
         m::UpgradeClusterRequest { finalize: args.finalize, without_silent: args.without_silent };
     let doing = if args.finalize { "finalise the upgrade" } else { "show the versions" };
-    let versions = mds.upgrade_cluster(request).await.map_err(|e| call_failed(doing, &e))?;
+    let versions = mds.upgrade_cluster(request).await.doing(doing)?;
     context.out.result(&UpgradeView::from(versions), UpgradeView::text)
 }
 

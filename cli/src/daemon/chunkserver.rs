@@ -1,12 +1,13 @@
 //! `ogee chunkserver`.
 
 use super::{DaemonArgs, allow_many_files};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::logging;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
 use ogee_dev::NEW_DISK_VARIABLE;
+use ogee_host::fail::OrError;
 use ogee_host::process::detach_if_asked;
 use ogee_setup::refuse_root_on;
 
@@ -47,8 +48,7 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
             std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok()),
         ),
     };
-    let config = ChunkserverConfig::load(file)
-        .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    let config = ChunkserverConfig::load(file).or_usage(doing())?;
     let flags = [(args.new_disk, " --new-disk"), (args.accept_older_copy, " --accept-older-copy")];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     refuse_root_on(
@@ -57,13 +57,11 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     )?;
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime =
-        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime = runtime.or_failure("start the runtime")?;
     runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };
-        let done = ogee_chunkserver::run_with(config, options, shutdown).await;
-        done.map_err(|e| CliError::caused(ErrorKind::Failure, doing(), e))
+        ogee_chunkserver::run_with(config, options, shutdown).await.or_failure(doing())
     })
 }
 

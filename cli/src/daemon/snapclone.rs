@@ -1,9 +1,10 @@
 //! `ogee snapclone`: runs the tasks queued in the MDS.
 
 use super::{DaemonArgs, allow_many_files};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::logging;
 use crate::signals::StopSignals;
+use ogee_host::fail::OrError;
 use ogee_snapclone::service::{self, SnapcloneConfig};
 
 /// Tasks run on the calling thread; lease renewals run on these workers.
@@ -13,20 +14,17 @@ const WORKER_THREADS: usize = 2;
 pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
     allow_many_files();
     let doing = || format!("snapclone {}", args.config.display());
-    let config = SnapcloneConfig::load(&args.config)
-        .map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    let config = SnapcloneConfig::load(&args.config).or_usage(doing())?;
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .enable_all()
         .build();
-    let runtime =
-        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime = runtime.or_failure("start the runtime")?;
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };
-        let done = Box::pin(service::run(config, shutdown)).await;
-        done.map_err(|e| CliError::caused(ErrorKind::Failure, doing(), e))
+        Box::pin(service::run(config, shutdown)).await.or_failure(doing())
     });
     // Do not wait for the block writes of released tasks; nothing depends on them.
     runtime.shutdown_background();

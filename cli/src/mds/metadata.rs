@@ -1,13 +1,14 @@
 //! `ogee mds backup` and `ogee mds recover`.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Progress, counted, date};
 use crate::sdk_error::call_failed;
 use bytes::Bytes;
 use clap::Args;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing, OnFile, OrError};
 use ogee_image::export::{PartialFile, Replace};
 use ogee_proto::mds as m;
 use ogee_proto::metadata_copy::MetadataCopy;
@@ -92,7 +93,7 @@ pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), C
     may_replace(file, &copy)?;
     let bytes = copy.encode();
     let partial = PartialFile::create(file, Replace::Yes)?;
-    partial.handle()?.write_all(&bytes).map_err(|e| CliError::file("write", file, e))?;
+    partial.handle()?.write_all(&bytes).on_file("write", file)?;
     partial.commit()?;
     let view = BackupView {
         file: file.display().to_string(),
@@ -111,12 +112,7 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<(), CliError> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(CliError::file("read", file, e)),
     };
-    let refuse = |why| {
-        Err(CliError::new(
-            ErrorKind::Conflict,
-            format!("{} {why}; give another name", file.display()),
-        ))
-    };
+    let refuse = |why| Err(fail::conflict(format!("{} {why}; give another name", file.display())));
     match MetadataCopy::decode_head(&old) {
         Err(_) => refuse("exists and is no copy of metadata"),
         Ok(old) if old.cluster != copy.cluster => refuse("is a copy of another cluster's metadata"),
@@ -195,7 +191,7 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
         let planned = finish(true).await.map_err(failed)?;
         // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
         if planned.volumes == 0 {
-            return Err(CliError::new(ErrorKind::Conflict, NO_COPY));
+            return Err(fail::conflict(NO_COPY));
         }
     }
     let done = finish(args.dry_run).await.map_err(failed)?;
@@ -213,9 +209,9 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
 }
 
 async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
-    let bytes = Bytes::from(std::fs::read(file).map_err(|e| CliError::file("read", file, e))?);
+    let bytes = Bytes::from(std::fs::read(file).on_file("read", file)?);
     let doing = || format!("use {}", file.display());
-    MetadataCopy::decode(&bytes).map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    MetadataCopy::decode(&bytes).or_usage(doing())?;
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
         let piece = bytes.slice(offset..end);
@@ -226,7 +222,7 @@ async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
             bytes: piece,
             last: end == bytes.len(),
         };
-        if !mds.offer_copy(piece).await.map_err(|e| call_failed(&doing(), &e))?.wanted {
+        if !mds.offer_copy(piece).await.doing(doing())?.wanted {
             break;
         }
     }
@@ -244,7 +240,7 @@ async fn gather(
     let mut progress: Option<(Progress, u64)> = None;
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery }).await;
-        let state = state.map_err(|e| call_failed("recover the metadata", &e))?;
+        let state = state.doing("recover the metadata")?;
         let silent: Vec<&m::RecoveryMember> = state
             .members
             .iter()
@@ -275,7 +271,7 @@ fn no_report(
 ) -> CliError {
     if silent.is_empty() {
         let text = "no chunkserver reports; are they running, and do their configurations name these metadata servers?";
-        return CliError::new(ErrorKind::Unavailable, text);
+        return fail::unavailable(text);
     }
     let names: Vec<String> =
         silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)).collect();
@@ -287,7 +283,7 @@ fn no_report(
         names.join(", "),
         args.command_without(&ids)
     );
-    CliError::new(ErrorKind::Unavailable, text)
+    fail::unavailable(text)
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@ mod metadata;
 use self::metadata::{BackupArgs, RecoverArgs};
 use crate::connect::Context;
 use crate::daemon::{self, DaemonArgs};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Table, counted};
-use crate::sdk_error::call_failed;
 use clap::{Args, Subcommand};
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -68,12 +68,8 @@ pub(crate) struct NodeArg {
 
 /// Runs a node in the foreground.
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
-    let missing = || {
-        CliError::new(
-            ErrorKind::Usage,
-            "mds: give --config FILE to run a node, or a command; see: ogee mds --help",
-        )
-    };
+    let missing =
+        || fail::usage("mds: give --config FILE to run a node, or a command; see: ogee mds --help");
     daemon::mds::run(args.daemon.as_ref().ok_or_else(missing)?)
 }
 
@@ -164,7 +160,7 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), Cl
         MdsCommand::Rm(NodeArg { node }) => {
             let removed =
                 context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
-            removed.map_err(|e| call_failed(&format!("remove MDS node {node}"), &e))?;
+            removed.doing(format!("remove MDS node {node}"))?;
             context.out.result(&RemovedView { removed: node }, |_| {
                 format!("MDS node {node} is removed; its process ends by itself")
             })
@@ -173,8 +169,7 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), Cl
 }
 
 async fn list(context: &Context) -> Result<(), CliError> {
-    let reply =
-        context.mds()?.list_mds_nodes().await.map_err(|e| call_failed("list MDS nodes", &e))?;
+    let reply = context.mds()?.list_mds_nodes().await.doing("list MDS nodes")?;
     let margin = margin(reply.may_fail);
     let nodes: Vec<MdsNodeView> = reply.nodes.into_iter().map(MdsNodeView::from).collect();
     context.out.result(&nodes, |nodes| {

@@ -4,11 +4,12 @@
 use super::options::{MapOptions, device_index};
 use super::table::{self, NbdtabEntry, TABLE_DEFAULT};
 use crate::connect::{Context, GlobalArgs};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::Table;
 use clap::Args;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing, OrError};
 use ogee_host::nbd::map::{
     self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, MappingRow,
     records,
@@ -88,7 +89,7 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError
         return map_all(context, &args).await;
     }
     let Some(volume) = args.volume.clone() else {
-        return Err(CliError::new(ErrorKind::Usage, "name a volume, or give --all"));
+        return Err(fail::usage("name a volume, or give --all"));
     };
     let within = format!("map {volume}");
     let plan = plan(context, &args.dir, NbdtabEntry { volume, options: args.options });
@@ -104,7 +105,7 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError
         let is_background = std::env::var_os(DETACH_VARIABLE).is_some();
         return kept.map_err(|e| if is_background { e } else { e.within(within) });
     }
-    let mapped = map_one(context, plan).await.map_err(|e| e.within(within))?;
+    let mapped = map_one(context, plan).await.doing(within)?;
     out.result(&mapped, |mapped| mapped.device.display().to_string())
 }
 
@@ -133,11 +134,8 @@ fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
 
 /// Maps the table's entries in order. Existing mappings stay as they are.
 async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
-    if args.options
-        != MapOptions::parse(std::iter::empty())
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "options", e))?
-    {
-        return Err(CliError::new(ErrorKind::Usage, "with --all the options are in the table"));
+    if args.options != MapOptions::parse(std::iter::empty()).or_failure("options")? {
+        return Err(fail::usage("with --all the options are in the table"));
     }
     let (mut mapped, mut failed) = (vec![], None);
     for entry in table::read(&args.table)? {
@@ -170,8 +168,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped, CliError> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
     let work = tokio::task::spawn_blocking(move || mapping::start_keeper(&plan));
-    let mapped =
-        work.await.map_err(|e| CliError::caused(ErrorKind::Failure, "start the keeper", e))??;
+    let mapped = work.await.or_failure("start the keeper")??;
     if mapped.was_mapped
         && let Some(volume_id) = place.record().and_then(|record| record.volume_id)
         && let Ok(found) = context.mds()?.stat_volume(StatVolumeRequest { path }).await
@@ -192,7 +189,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
     );
     let advice =
         format!("when nobody uses that device any more: ogee nbd unmap {device}, then map again");
-    Err(CliError::new(ErrorKind::Conflict, text).with_advice(&advice))
+    Err(fail::conflict(text).with_advice(&advice))
 }
 
 /// Runs `ogee nbd unmap`.
@@ -209,8 +206,7 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), Cli
     let by_volume = mapped.iter().position(|record| record.volume == *name);
     let by_device = || mapping::find_device(&mapped, device_index(target).ok()?);
     let Some(found) = by_volume.or_else(by_device) else {
-        let text = format!("{target}: not mapped by ogee; see: ogee nbd ls");
-        return Err(CliError::new(ErrorKind::NotFound, text));
+        return Err(fail::not_found(format!("{target}: not mapped by ogee; see: ogee nbd ls")));
     };
     let record = mapped.swap_remove(found);
     let unmapped = mapping::unmap(&args.dir.socket_dir, record, args.force).await?;
@@ -277,6 +273,7 @@ fn ls_table(lines: &[MappingRow]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn a_device_is_not_named_for_a_volume_that_only_got_its_name() {

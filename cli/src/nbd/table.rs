@@ -10,8 +10,9 @@
 //! with an error. The table does not select the cluster; `OGEE_MDS` or `--mds` does.
 
 use super::options::MapOptions;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, OnFile};
 use std::path::Path;
 
 pub(crate) const TABLE_DEFAULT: &str = "/etc/ogee/nbdtab";
@@ -29,10 +30,9 @@ pub(crate) struct NbdtabEntry {
 /// Reads the table. Fails with [`ErrorKind::NotFound`] if it is missing, and with
 /// [`ErrorKind::Usage`] if it is invalid.
 pub(crate) fn read(path: &Path) -> Result<Vec<NbdtabEntry>, CliError> {
-    let text = std::fs::read_to_string(path).map_err(|e| CliError::file("read", path, e))?;
-    parse(&text).map_err(|mistakes| {
-        CliError::new(ErrorKind::Usage, format!("{}: {}", path.display(), mistakes.join("; ")))
-    })
+    let text = std::fs::read_to_string(path).on_file("read", path)?;
+    parse(&text)
+        .map_err(|mistakes| fail::usage(format!("{}: {}", path.display(), mistakes.join("; "))))
 }
 
 /// Returns the entries, or all errors with their line numbers.

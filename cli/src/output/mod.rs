@@ -12,6 +12,7 @@ pub(crate) use ogee_host::progress::Progress;
 pub(crate) use time::{bytes_per_second, date, elapsed_ms, milliseconds};
 
 use crate::error::{CliError, ErrorKind};
+use ogee_host::fail::OrError;
 use serde::Serialize;
 use std::io::Write;
 
@@ -22,12 +23,10 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    #[must_use]
     pub(crate) const fn new(json: bool) -> Self {
         Self { json }
     }
 
-    #[must_use]
     pub(crate) const fn is_json(self) -> bool {
         self.json
     }
@@ -69,8 +68,7 @@ impl Output {
 }
 
 fn to_json<T: Serialize>(value: &T) -> Result<String, CliError> {
-    serde_json::to_string(value)
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "write the result as JSON", e))
+    serde_json::to_string(value).or_failure("write the result as JSON")
 }
 
 /// One write and one flush, so that a program that reads a pipe gets the whole line at once.
@@ -86,7 +84,6 @@ fn print_line(line: &str) -> Result<(), CliError> {
 }
 
 /// `1 volume`, `2 volumes`.
-#[must_use]
 pub(crate) fn counted(n: usize, noun: &str) -> String {
     if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }

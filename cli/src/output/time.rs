@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 /// A Unix time in milliseconds as a date in UTC; `-` for 0.
-#[must_use]
 pub(crate) fn date(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return "-".to_owned();
@@ -42,7 +41,6 @@ const fn civil(days: u64) -> (u64, u64, u64) {
 }
 
 /// Milliseconds since `start`, with microsecond resolution.
-#[must_use]
 pub(crate) fn elapsed_ms(start: Instant) -> f64 {
     milliseconds(now().duration_since(start))
 }

@@ -4,10 +4,11 @@
 
 use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::output::{Table, date};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing, OnFile};
 use ogee_host::vhost::protocol::{
     Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which,
 };
@@ -59,7 +60,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
     let doing = format!("attach {}", spec.volume);
     let request =
         Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
-    expect_done(ask(&args.control.control, request).await).map_err(|e| e.within(doing))?;
+    expect_done(ask(&args.control.control, request).await).doing(doing)?;
     context
         .out
         .result(&attached, |it| format!("attached: {} on {}", it.volume, it.socket.display()))
@@ -70,26 +71,26 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
         (None, None) => {
-            return Err(CliError::new(ErrorKind::Usage, "name a volume, or give --socket"));
+            return Err(fail::usage("name a volume, or give --socket"));
         }
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
     let doing = format!("detach {what}");
-    expect_done(ask(&args.control.control, request).await).map_err(|e| e.within(doing))?;
+    expect_done(ask(&args.control.control, request).await).doing(doing)?;
     let volume = args.volume.as_ref().map(ToString::to_string);
     let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
 pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
-    match ask(&args.control, Request::List).await.map_err(|e| e.within("list volumes"))? {
+    match ask(&args.control, Request::List).await.doing("list volumes")? {
         Reply::List(volumes) => context.out.result(&volumes, |volumes| list_table(volumes)),
         _ => Err(not_asked_for()),
     }
 }
 
 pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
-    match ask(&args.control, Request::Stats).await.map_err(|e| e.within("ask for figures"))? {
+    match ask(&args.control, Request::Stats).await.doing("ask for figures")? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),
     }
@@ -101,7 +102,7 @@ pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathB
 }
 
 pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
-    std::path::absolute(path).map_err(|e| CliError::file("find", path, e))
+    std::path::absolute(path).on_file("find", path)
 }
 
 fn expect_done(reply: Result<Reply, CliError>) -> Result<(), CliError> {
@@ -112,7 +113,7 @@ fn expect_done(reply: Result<Reply, CliError>) -> Result<(), CliError> {
 }
 
 fn not_asked_for() -> CliError {
-    CliError::new(ErrorKind::Failure, "the daemon answered something else than it was asked")
+    fail::failure("the daemon answered something else than it was asked")
 }
 
 fn yes_no(is: bool) -> String {

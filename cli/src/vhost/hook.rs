@@ -6,8 +6,9 @@
 //! not start, and libvirt shows the reason; the disks of running VMs are never touched.
 
 use super::{HookArgs, client};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_common::limits::VHOST_QUEUES_MAX;
+use ogee_host::fail::{Doing, OrError};
 use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
 use ogee_host::vhost::spec::Spec;
 use ogee_host::vhost_control::ask;
@@ -29,15 +30,13 @@ pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
     };
     let mut xml = String::new();
     let read = std::io::stdin().take(XML_BYTES_MAX).read_to_string(&mut xml);
-    read.map_err(|e| {
-        CliError::caused(ErrorKind::Usage, "read the machine's XML from standard input", e)
-    })?;
+    read.or_usage("read the machine's XML from standard input")?;
     let control = client::absolute(&args.control.control)?;
     for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
         disk.incoming = incoming && !disk.read_only;
         let doing = format!("{} of {}", disk.socket.display(), args.guest);
         if starts {
-            attach(&control, disk, &args.guest).await.map_err(|e| e.within(doing))?;
+            attach(&control, disk, &args.guest).await.doing(doing)?;
         } else if let Err(error) = detach(&control, disk.socket, &args.guest).await {
             // Only log: the VM is gone anyway, and the daemon detects that by itself.
             eprintln!("ogee: {doing}: {}", error.chain());
@@ -70,8 +69,7 @@ async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<(), Cli
 
 /// The VM's disks whose sockets are in `folder`, where each socket is named after its volume.
 fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
-    let document = roxmltree::Document::parse(xml)
-        .map_err(|e| CliError::caused(ErrorKind::Usage, "the machine's XML", e))?;
+    let document = roxmltree::Document::parse(xml).or_usage("the machine's XML")?;
     // QEMU uses one queue per vCPU unless the disk sets a count.
     let cpus = document.root_element().children().find(|node| node.has_tag_name("vcpu"));
     let cpus = cpus.and_then(|node| node.text()?.trim().parse().ok()).unwrap_or(1);

@@ -17,6 +17,7 @@ use crate::error::CliError;
 use crate::socket_access::{socket_group, socket_mode};
 use clap::{Args, Subcommand};
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing};
 use ogee_host::vhost::spec::serial;
 use single::VhostBlkArgs;
 use std::net::SocketAddr;
@@ -213,7 +214,7 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
     match (args.many, args.one) {
         (Some(ManyCommand::Serve(args)), _) => {
             let doing = format!("serve volumes by {}", args.control.display());
-            serve::run(context, &args).await.map_err(|e| e.within(doing))
+            serve::run(context, &args).await.doing(doing)
         }
         (Some(ManyCommand::Attach(args)), _) => client::attach(context, args).await,
         (Some(ManyCommand::Plug(args)), _) => plug::run(context, &args).await,
@@ -223,9 +224,6 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
         (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
         (None, Some(args)) => single::run(context, &args).await,
         // Not reached: without a subcommand, clap requires the single-volume arguments.
-        (None, None) => Err(CliError::new(
-            crate::error::ErrorKind::Usage,
-            "name a volume and --socket; see --help",
-        )),
+        (None, None) => Err(fail::usage("name a volume and --socket; see --help")),
     }
 }

@@ -10,6 +10,7 @@ use crate::error::{CliError, ErrorKind};
 use crate::open::close_volume;
 use clap::Args;
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing, OrError};
 use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
 use ogee_host::vhost::spec::Spec;
 use ogee_host::vhost_control::ask;
@@ -45,8 +46,7 @@ pub(super) struct PlugArgs {
 
 pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<(), CliError> {
     let (volume, guest) = (args.volume.to_string(), &args.guest);
-    let target =
-        plug(context, args).await.map_err(|e| e.within(format!("add {volume} to {guest}")))?;
+    let target = plug(context, args).await.doing(format!("add {volume} to {guest}"))?;
     let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
     context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
 }
@@ -56,14 +56,13 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
     let socket = default_socket(control, &args.volume)?;
     let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
-    let target = target
-        .ok_or_else(|| CliError::new(ErrorKind::Usage, "vda to vdz are taken; give --target"))?;
+    let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; give --target"))?;
     let spec = Spec {
         read_only: args.volume.snapshot.is_some(),
         ..Spec::new(args.volume.to_string(), socket.clone())
     };
     let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
-    let disk = disk.map_err(|e| CliError::caused(ErrorKind::Usage, "describe the disk", e))?;
+    let disk = disk.or_usage("describe the disk")?;
     if machine.runs {
         ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) }))
             .await?;
@@ -98,8 +97,7 @@ struct DomainInfo {
 impl DomainInfo {
     /// Fails if the VM already uses `socket`: QEMU would hang on a second connection.
     fn read(xml: &str, socket: &Path) -> Result<Self, CliError> {
-        let document = roxmltree::Document::parse(xml)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "the machine's XML", e))?;
+        let document = roxmltree::Document::parse(xml).or_failure("the machine's XML")?;
         let domain = document.root_element();
         let has = |tag, attribute, value: &str| {
             domain
@@ -107,7 +105,7 @@ impl DomainInfo {
                 .any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value))
         };
         if has("source", "path", &socket.to_string_lossy()) {
-            return Err(CliError::new(ErrorKind::Conflict, "the machine has this disk already"));
+            return Err(fail::conflict("the machine has this disk already"));
         }
         let name =
             domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
@@ -132,10 +130,7 @@ fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
     let done = child.wait_with_output().map_err(failed)?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
-        return Err(CliError::new(
-            ErrorKind::Failure,
-            format!("virsh: {}", said.trim().replace('\n', ": ")),
-        ));
+        return Err(fail::failure(format!("virsh: {}", said.trim().replace('\n', ": "))));
     }
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }

@@ -8,6 +8,7 @@ use ogee_client::Cluster;
 use ogee_common::limits::PAGE_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::fail::{Doing, OnFile};
 use ogee_host::shell_words;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
@@ -139,7 +140,7 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
     let doing = format!("serve {} on {}", spec.volume, args.socket.display());
     let launch = SingleLauncher { context, args };
     if let Some(size_bytes) = args.null {
-        return single::run_null(&launch, &spec, size_bytes).await.map_err(|e| e.within(doing));
+        return single::run_null(&launch, &spec, size_bytes).await.doing(doing);
     }
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
     let config = SingleConfig {
@@ -149,10 +150,9 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
         metrics,
         records_reads: args.record_profile.is_some(),
     };
-    let served = single::run(&launch, &config).await.map_err(|e| e.within(doing))?;
+    let served = single::run(&launch, &config).await.doing(doing)?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
-    std::fs::write(path, BootProfile::new(&volume.recorded()).json())
-        .map_err(|e| CliError::file("write", path, e))
+    std::fs::write(path, BootProfile::new(&volume.recorded()).json()).on_file("write", path)
 }
 
 struct SingleLauncher<'a> {

@@ -7,6 +7,7 @@
 use crate::error::{CliError, ErrorKind};
 use ogee_client::Volume;
 use ogee_common::rng;
+use ogee_host::fail::{self, OnFile, OrError};
 use ogee_nbd::{Export, ListenOn, NbdConfig, NbdServer};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -31,8 +32,7 @@ struct SocketFolder(PathBuf);
 impl SocketFolder {
     fn make() -> Result<Self, CliError> {
         let path = std::env::temp_dir().join(format!("ogee-export-{:016x}", rng::nonzero_u64()));
-        let made = std::fs::DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(|e| CliError::file("create", &path, e))?;
+        std::fs::DirBuilder::new().mode(0o700).create(&path).on_file("create", &path)?;
         Ok(Self(path))
     }
 }
@@ -49,13 +49,12 @@ pub(super) async fn check() -> Result<(), CliError> {
     match Command::new("qemu-img").arg("--version").stdin(Stdio::null()).output().await {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
-            let text = format!("qemu-img --version ended with {}", output.status);
-            Err(CliError::new(ErrorKind::Failure, text))
+            Err(fail::failure(format!("qemu-img --version ended with {}", output.status)))
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             let text = "this format needs qemu-img; install it \
                 (Debian, Ubuntu: apt install qemu-utils; Fedora, RHEL: dnf install qemu-img)";
-            Err(CliError::new(ErrorKind::NotFound, text))
+            Err(fail::not_found(text))
         }
         Err(e) => Err(CliError::caused(ErrorKind::Failure, "run qemu-img", e)),
     }
@@ -87,7 +86,7 @@ pub(super) async fn convert(
     let converted = tokio::select! {
         converted = run(&socket, path, conversion) => converted,
         ended = &mut serving => {
-            let stopped = || CliError::new(ErrorKind::Failure, "the disk is not served any more");
+            let stopped = || fail::failure("the disk is not served any more");
             return Err(ended.err().map_or_else(stopped, failed));
         }
     };
@@ -108,8 +107,7 @@ async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<(), C
     command.arg(format!("json:{source}")).arg(path);
     // A separate process group keeps Ctrl-C away from qemu-img; this process stops it.
     command.process_group(0).kill_on_drop(true).stdin(Stdio::null());
-    let done = command.output().await;
-    let done = done.map_err(|e| CliError::caused(ErrorKind::Failure, "run qemu-img", e))?;
+    let done = command.output().await.or_failure("run qemu-img")?;
     if done.status.success() {
         return Ok(());
     }

@@ -10,6 +10,7 @@ use crate::error::{CliError, ErrorKind};
 use crate::import::{claim_for_writing, open_exclusively};
 use ogee_client::{ReadData, ReadPiece};
 use ogee_common::size::ByteLen;
+use ogee_host::fail::OnFile;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
@@ -28,7 +29,7 @@ const ZEROS_MIN: u64 = 64 << 10;
 pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File, CliError> {
     let mut file = open_exclusively(path, true)?;
     claim_for_writing(&file, path)?;
-    let has = file.seek(SeekFrom::End(0)).map_err(|e| CliError::file("measure", path, e))?;
+    let has = file.seek(SeekFrom::End(0)).on_file("measure", path)?;
     if has < size_bytes {
         let (has, needs) = (ByteLen(has), ByteLen(size_bytes));
         let path = path.display();
@@ -49,7 +50,6 @@ pub(crate) struct DeviceSink {
 
 impl DeviceSink {
     /// `file` comes from [`open_device`]; `path` is for error messages.
-    #[must_use]
     pub(crate) fn new(file: File, path: &Path) -> Self {
         Self { file, path: path.to_owned(), head: None, data_bytes: 0 }
     }

@@ -7,6 +7,7 @@ use crate::sparse::{is_zero, nonzero_runs};
 use bytes::Bytes;
 use ogee_client::{ReadData, ReadPiece};
 use ogee_common::limits::PAGE_BYTES;
+use ogee_host::fail::OnFile;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -37,7 +38,6 @@ impl ImageSink {
     }
 
     /// Like [`ImageSink::raw`], but writes qcow2 version 3.
-    #[must_use]
     pub(crate) fn qcow2(file: File, path: &Path, size_bytes: u64) -> Self {
         let layout = ImageWriter::Qcow2(Box::new(Writer::new(file, size_bytes)));
         Self { path: path.to_owned(), data_bytes: 0, layout }
@@ -63,8 +63,7 @@ impl Sink for ImageSink {
                 for run in nonzero_runs(&bytes, PAGE_BYTES as usize) {
                     self.data_bytes += run.len() as u64;
                     let at = offset + run.start as u64;
-                    file.write_all_at(&bytes[run], at)
-                        .map_err(|e| CliError::file("write", &self.path, e))?;
+                    file.write_all_at(&bytes[run], at).on_file("write", &self.path)?;
                 }
             }
             ImageWriter::Qcow2(writer) => {

@@ -4,9 +4,10 @@
 //! the `.partial` file, which the next attempt replaces; a lock keeps two processes from writing
 //! the same `.partial`.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::import::claim_for_writing;
 use ogee_common::file_lock;
+use ogee_host::fail::{self, OnFile};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions, TryLockError};
@@ -38,11 +39,9 @@ impl PartialFile {
             return Err(taken(target));
         }
         if exists && !target.is_file() {
-            let text = format!("{} is not a regular file", target.display());
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(format!("{} is not a regular file", target.display())));
         }
-        let old = exists.then(|| File::open(target)).transpose();
-        let old = old.map_err(|e| CliError::file("open", target, e))?;
+        let old = exists.then(|| File::open(target)).transpose().on_file("open", target)?;
         if let Some(old) = &old {
             claim_for_writing(old, target)?;
         }
@@ -51,12 +50,12 @@ impl PartialFile {
         let partial = PathBuf::from(name);
         let open =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
-        let file = open.map_err(|e| CliError::file("create", &partial, e))?;
+        let file = open.on_file("create", &partial)?;
         match file_lock::take(&file, file_lock::BRIEF) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
                 let text = format!("{} is being written by another process", partial.display());
-                return Err(CliError::new(ErrorKind::Conflict, text));
+                return Err(fail::conflict(text));
             }
             Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &partial, e)),
         }
@@ -64,13 +63,13 @@ impl PartialFile {
         let this =
             Self { file, partial, target, replace, _old: old, workshop: None, committed: false };
         // Data from an earlier attempt must not show through the holes.
-        this.file.set_len(0).map_err(|e| CliError::file("empty", &this.partial, e))?;
+        this.file.set_len(0).on_file("empty", &this.partial)?;
         Ok(this)
     }
 
     /// Duplicates the file handle for a writer.
     pub fn handle(&self) -> Result<File, CliError> {
-        self.file.try_clone().map_err(|e| CliError::file("open", &self.partial, e))
+        self.file.try_clone().on_file("open", &self.partial)
     }
 
     /// Returns a path for an external program to write to. It has the final file name, because some
@@ -81,7 +80,7 @@ impl PartialFile {
         let folder = PathBuf::from(name);
         // Remove leftovers of a killed process. We hold the lock, so they are not in use.
         let _ = std::fs::remove_dir_all(&folder);
-        std::fs::create_dir(&folder).map_err(|e| CliError::file("create", &folder, e))?;
+        std::fs::create_dir(&folder).on_file("create", &folder)?;
         let place = folder.join(self.target.file_name().unwrap_or_default());
         self.workshop = Some(folder);
         Ok(place)
@@ -89,18 +88,17 @@ impl PartialFile {
 
     /// Adopts the file that an external program wrote.
     pub(crate) fn take_over(&mut self, made: &Path) -> Result<(), CliError> {
-        let file = File::open(made).map_err(|e| CliError::file("open", made, e))?;
+        let file = File::open(made).on_file("open", made)?;
         // Lock before the rename, so that other processes never find `.partial` unlocked.
-        file.lock().map_err(|e| CliError::file("lock", made, e))?;
-        std::fs::rename(made, &self.partial)
-            .map_err(|e| CliError::file("rename to", &self.partial, e))?;
+        file.lock().on_file("lock", made)?;
+        std::fs::rename(made, &self.partial).on_file("rename to", &self.partial)?;
         self.file = file;
         Ok(())
     }
 
     /// Syncs the file, renames it to the target, and syncs the folder. Blocks.
     pub fn commit(mut self) -> Result<(), CliError> {
-        self.file.sync_all().map_err(|e| CliError::file("sync", &self.partial, e))?;
+        self.file.sync_all().on_file("sync", &self.partial)?;
         let renamed = match self.replace {
             Replace::Yes => std::fs::rename(&self.partial, &self.target),
             Replace::No => rename_if_free(&self.partial, &self.target),
@@ -114,14 +112,12 @@ impl PartialFile {
             Some(p) if !p.as_os_str().is_empty() => p,
             _ => Path::new("."),
         };
-        let synced = File::open(parent).and_then(|d| d.sync_all());
-        synced.map_err(|e| CliError::file("sync", parent, e))
+        File::open(parent).and_then(|d| d.sync_all()).on_file("sync", parent)
     }
 }
 
 fn taken(target: &Path) -> CliError {
-    let text = format!("{} exists; give another name or --force", target.display());
-    CliError::new(ErrorKind::Conflict, text)
+    fail::conflict(format!("{} exists; give another name or --force", target.display()))
 }
 
 fn rename_if_free(from: &Path, to: &Path) -> io::Result<()> {
@@ -160,6 +156,7 @@ pub enum Replace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
     use std::os::unix::fs::FileExt;
 
     #[test]

@@ -7,6 +7,7 @@ use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::sparse::is_zero;
 use ogee_client::{ReadData, ReadPiece};
+use ogee_host::fail;
 use rustix::fs::{OFlags, fcntl_getfl};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -89,8 +90,7 @@ impl Sink for StreamSink {
 pub(super) fn failed(name: &str, error: io::Error) -> CliError {
     match error.kind() {
         io::ErrorKind::BrokenPipe => {
-            let text = format!("write to {name}: its reader ended before the disk did");
-            CliError::new(ErrorKind::Failure, text)
+            fail::failure(format!("write to {name}: its reader ended before the disk did"))
         }
         io::ErrorKind::StorageFull => {
             CliError::caused(ErrorKind::NoSpace, format!("write to {name}"), error)

@@ -6,7 +6,8 @@
 
 use super::device_sink::open_device;
 use super::partial_file::Replace;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail::{self, OnFile};
 use std::fs::File;
 use std::io::IsTerminal;
 use std::os::fd::{AsFd, AsRawFd};
@@ -32,7 +33,7 @@ impl Target {
     /// and for a block device unless `replace` allows it.
     pub(crate) fn find(path: &Path, replace: Replace) -> Result<Self, CliError> {
         if let Some(open) = open_file(path) {
-            return Self::stream(open.map_err(|e| CliError::file("open", path, e))?);
+            return Self::stream(open.on_file("open", path)?);
         }
         let Ok(meta) = path.metadata() else { return Ok(Self::File(path.to_owned())) };
         let (kind, shown) = (meta.file_type(), path.display());
@@ -45,27 +46,27 @@ impl Target {
                 "{shown} is a block device, and all it holds would be lost; \
                 if that is meant: --force"
             );
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(fail::conflict(text));
         }
         if kind.is_block_device() {
             return Ok(Self::Device(path.to_owned()));
         }
         if kind.is_fifo() || kind.is_char_device() {
             let file = File::options().write(true).open(path);
-            return Self::stream(file.map_err(|e| CliError::file("open", path, e))?);
+            return Self::stream(file.on_file("open", path)?);
         }
         let what = match kind.is_dir() {
             true => "a folder; name a file in it",
             false => "a socket; name a file, a pipe or a device",
         };
-        Err(CliError::new(ErrorKind::Usage, format!("{shown} is {what}")))
+        Err(fail::usage(format!("{shown} is {what}")))
     }
 
     fn stream(file: File) -> Result<Self, CliError> {
         if file.is_terminal() {
             let text =
                 "it is a terminal; name a file, or use a pipe: ogee export VOLUME - | COMMAND";
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         if file.metadata().is_ok_and(|meta| meta.file_type().is_block_device())
             && let Ok(device) = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))

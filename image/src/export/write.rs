@@ -14,6 +14,7 @@ use crate::signals::StopSignals;
 use clap::ValueEnum;
 use ogee_client::{BlockDevice, Cluster, Moment, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_host::fail;
 use ogee_host::lookup::{find_snapshot, moment_of};
 use ogee_host::progress::Progress;
 use std::fs::File;
@@ -84,12 +85,8 @@ impl ExportRequest {
         } else {
             return Ok(());
         };
-        Err(CliError::new(ErrorKind::Usage, text))
+        Err(fail::usage(text))
     }
-}
-
-fn interrupted() -> CliError {
-    CliError::new(ErrorKind::Failure, "interrupted")
 }
 
 /// The target's name in messages.
@@ -112,7 +109,7 @@ pub async fn find_target(
     let (path, replace) = (args.target.clone(), args.replace);
     let target = tokio::select! {
         found = blocking(move || Target::find(&path, replace)) => found?,
-        () = signals.wait() => return Err(interrupted()),
+        () = signals.wait() => return Err(fail::interrupted()),
     };
     let text = match (&target, args.format) {
         (Target::File(_), _)
@@ -124,7 +121,7 @@ pub async fn find_target(
         }
         (Target::Device(_), _) => "only --format raw can be written to a block device",
     };
-    Err(CliError::new(ErrorKind::Usage, text))
+    Err(fail::usage(text))
 }
 
 /// Copies the volume and returns the bytes of data in the copy.
@@ -203,7 +200,7 @@ async fn difference(
     let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
     let Some(name) = &args.since else { return Ok((None, header)) };
     let snapshot = find_snapshot(cluster, path, name).await?;
-    let missing = || CliError::new(ErrorKind::NotFound, format!("there is no {path}@{name}"));
+    let missing = || fail::not_found(format!("there is no {path}@{name}"));
     let snapshot = snapshot.ok_or_else(missing)?;
     Ok((Some(moment_of(&snapshot)), header))
 }
@@ -229,6 +226,6 @@ pub async fn write_until(
     let advice = if matches!(target, Target::Device(_)) { IN_PART } else { NOT_MADE };
     tokio::select! {
         written = write((cluster, volume), target, args, progress) => written,
-        () = signals.wait() => Err(interrupted().followed_by(advice)),
+        () = signals.wait() => Err(fail::interrupted().followed_by(advice)),
     }
 }

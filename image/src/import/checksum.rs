@@ -3,7 +3,8 @@
 //! The caller does all IO. Only SHA-256 and SHA-512 are supported; other lines in a checksum list
 //! are ignored.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail;
 use sha2::{Digest, Sha256, Sha512};
 use std::fmt;
 
@@ -68,7 +69,7 @@ impl Checksum {
             "the checksum is wrong: the file has {found}, and {self} was expected; nothing was \
              imported; get the image and its checksum again"
         );
-        Err(CliError::new(ErrorKind::Failure, text))
+        Err(fail::failure(text))
     }
 }
 
@@ -112,8 +113,7 @@ pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum, CliError>
         }
         found = match found {
             Some(old) if old.algorithm == checksum.algorithm && old != checksum => {
-                let text = format!("the list has two different checksums of {name}");
-                return Err(CliError::new(ErrorKind::Usage, text));
+                return Err(fail::usage(format!("the list has two different checksums of {name}")));
             }
             Some(old) if old.algorithm > checksum.algorithm => Some(old),
             Some(_) | None => Some(checksum),
@@ -124,7 +124,7 @@ pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum, CliError>
             "the list has no SHA-256 or SHA-512 checksum of {name}; look into it, and give the \
              checksum itself: --checksum sha256:HEX"
         );
-        CliError::new(ErrorKind::Usage, text)
+        fail::usage(text)
     })
 }
 

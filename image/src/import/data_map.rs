@@ -4,7 +4,8 @@
 //! compare `qemu-img map` with the lengths of the files. The map has no file offsets for compressed
 //! clusters and for VHDX, but QEMU notices itself when those are cut short.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
+use ogee_host::fail::OrError;
 use serde::Deserialize;
 use serde_json::Value;
 use std::fs::File;
@@ -71,8 +72,8 @@ impl DataFiles {
         if line.is_empty() {
             return Ok(None);
         }
-        let range: MappedRange = serde_json::from_str(line)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "read what qemu-img map says", e))?;
+        let range: MappedRange =
+            serde_json::from_str(line).or_failure("read what qemu-img map says")?;
         let Some(offset) = range.offset.filter(|_| range.data) else { return Ok(None) };
         let end = offset.saturating_add(range.length);
         let file = self.0.get(range.depth).into_iter().flatten().find(|f| range.start < f.disk_end);

@@ -2,9 +2,10 @@
 
 use super::kind::{FileKind, gpt_sector_bytes, recognise};
 use super::open::Image;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::size::ByteLen;
+use ogee_host::fail;
 
 /// The size of the volume for an image of `image_bytes`.
 pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
@@ -15,12 +16,12 @@ pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliErro
             ByteLen(image_bytes),
             ByteLen(VOLUME_BYTES_MAX)
         );
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     match wanted {
         Some(size) if size < least => {
             let text = format!("--size {size} is too small: the image has {image_bytes} bytes");
-            Err(CliError::new(ErrorKind::Usage, text))
+            Err(fail::usage(text))
         }
         Some(size) => Ok(size),
         None => Ok(least),
@@ -35,7 +36,7 @@ pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError>
                 "the image was partitioned for sectors of {made_for} bytes, and a guest would find \
                  no partitions on a volume with {wanted}; leave out --sector-size"
             );
-            Err(CliError::new(ErrorKind::Usage, text))
+            Err(fail::usage(text))
         }
         (Some(wanted), _) => Ok(wanted),
         (None, made_for) => Ok(made_for.unwrap_or(SECTOR_BYTES)),
@@ -78,6 +79,7 @@ pub fn has_gpt(image: &Image) -> Result<bool, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn the_volume_holds_the_image_whole() {

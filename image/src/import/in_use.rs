@@ -5,9 +5,10 @@
 //! that no VM starts on the image during the copy. Other programs take no locks, so we also compare
 //! the modification time after the copy.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
+use ogee_host::fail::{self, OnFile};
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -39,13 +40,13 @@ impl FileStamp {
                  same, and the copy may be damaged)",
                 path.display()
             );
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(fail::conflict(text));
         }
         Self::of(file, path)
     }
 
     fn of(file: &File, path: &Path) -> Result<Self, CliError> {
-        let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
+        let meta = file.metadata().on_file("stat", path)?;
         Ok(Self { len: meta.len(), modified: meta.modified().ok() })
     }
 
@@ -58,7 +59,7 @@ impl FileStamp {
             "{} was changed while it was read; wait until nobody writes to it",
             path.display()
         );
-        Err(CliError::new(ErrorKind::Conflict, text))
+        Err(fail::conflict(text))
     }
 }
 
@@ -70,7 +71,7 @@ pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError
     }
     let path = path.display();
     let text = format!("a running VM or another program uses {path}; see which: fuser -v {path}");
-    Err(CliError::new(ErrorKind::Conflict, text))
+    Err(fail::conflict(text))
 }
 
 /// Opens a block device so that nobody can mount it. Fails with [`ErrorKind::Conflict`] if it is
@@ -87,7 +88,7 @@ pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File, CliErro
             "{path} is in use: it or a partition of it is mounted, or a program has it{anyway}; \
              see: lsblk {path}"
         );
-        CliError::new(ErrorKind::Conflict, text)
+        fail::conflict(text)
     })
 }
 

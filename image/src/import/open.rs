@@ -18,6 +18,7 @@ use crate::error::{CliError, ErrorKind};
 use crate::qcow2::{Feature, Qcow2Error, Reader};
 use clap::ValueEnum;
 use ogee_client::BlockDevice;
+use ogee_host::fail::{self, Doing, OnFile, OrError};
 use ogee_host::progress::Progress;
 use std::fs::File;
 use std::io::{IsTerminal, Seek};
@@ -93,15 +94,14 @@ impl OpenedImage {
         if path.metadata().is_ok_and(|m| m.file_type().is_fifo()) {
             let path = path.clone();
             // Waits for a writer.
-            let pipe =
-                blocking(move || File::open(&path).map_err(|e| CliError::file("open", &path, e)));
+            let pipe = blocking(move || File::open(&path).on_file("open", &path));
             let input = Input::file(pipe.await?, None, checksum);
             return Ok(Self::Packed(PackedImage { input, wanted }));
         }
         // Do not block on a character device; it is rejected below.
         let nonblock = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let file = File::options().read(true).custom_flags(nonblock).open(path);
-        Self::of_file(file.map_err(|e| CliError::file("open", path, e))?, wanted, checksum).await
+        Self::of_file(file.on_file("open", path)?, wanted, checksum).await
     }
 
     async fn of_web(
@@ -112,7 +112,7 @@ impl OpenedImage {
         if wanted.allowed.references {
             let text = "an image from the web gets no other files of this host; download all its \
                 files first, or leave out --allow-references";
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         let algorithm = checksum.as_ref().map_or(Algorithm::Sha256, Checksum::algorithm);
         let needs_length = checksum.is_none();
@@ -136,7 +136,7 @@ impl OpenedImage {
         if !force && file.metadata().is_ok_and(|m| m.file_type().is_block_device()) {
             // Standard input has no path of its own.
             let device = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
-            let device = device.map_err(|e| CliError::file("find", &wanted.path, e))?;
+            let device = device.on_file("find", &wanted.path)?;
             file = open_exclusively(&device, false)?;
         }
         let unchanged = FileStamp::since_now(&file, &wanted.path, force)?;
@@ -149,9 +149,9 @@ impl OpenedImage {
             return Ok(Self::Packed(PackedImage { input, wanted }));
         }
         if checksum.is_some() {
-            let again = file.try_clone().map_err(|e| CliError::file("open", &wanted.path, e))?;
+            let again = file.try_clone().on_file("open", &wanted.path)?;
             blocking(move || Input::file(again, Some(watched), checksum).finish()).await?;
-            file.rewind().map_err(|e| CliError::file("read", &wanted.path, e))?;
+            file.rewind().on_file("read", &wanted.path)?;
         }
         Image::of_file(file, &wanted, (!force).then_some(unchanged)).await.map(Self::Ready)
     }
@@ -160,8 +160,7 @@ impl OpenedImage {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
 ) -> Result<T, CliError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|e| CliError::caused(ErrorKind::Failure, "read the image", e))?
+    tokio::task::spawn_blocking(work).await.or_failure("read the image")?
 }
 
 /// Resolves `--checksum`, reading the list if it names one.
@@ -175,7 +174,7 @@ async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>, Cl
     if is_stdin(&wanted.path) {
         let text = "a list of checksums has none of standard input; give the checksum itself: \
             --checksum sha256:HEX";
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     let name = web::file_name(&path).to_owned();
     let doing = format!("read the checksums in {place}");
@@ -183,11 +182,10 @@ async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>, Cl
         if web::is_address(&place) {
             return Ok(Client::of_host(place.starts_with("https:")).text(&place)?);
         }
-        let list = std::fs::read(&place).map_err(|e| CliError::file("open", Path::new(&place), e));
+        let list = std::fs::read(&place).on_file("open", Path::new(&place));
         list.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     });
-    let found = list.await.and_then(|list| find_in_list(&list, &name));
-    found.map(Some).map_err(|e| e.within(doing))
+    list.await.and_then(|list| find_in_list(&list, &name)).map(Some).doing(doing)
 }
 
 impl PackedImage {
@@ -218,7 +216,7 @@ impl PackedImage {
             Ok(unpacked)
         });
         let doing = format!("unpack {}", path.display());
-        match unpacked.await.map_err(|e| e.within(doing))? {
+        match unpacked.await.doing(doing)? {
             UnpackedImage::File(file) => Image::of_file(file, &wanted, None).await,
             UnpackedImage::Disk { head, disk, was_packed } => {
                 let known = if was_packed { None } else { input.total_bytes() };
@@ -252,9 +250,7 @@ impl Image {
     ) -> Result<Self, CliError> {
         let path = shown(&wanted.path);
         let watched = match unchanged {
-            Some(unchanged) => {
-                Some((file.try_clone().map_err(|e| CliError::file("open", &path, e))?, unchanged))
-            }
+            Some(unchanged) => Some((file.try_clone().on_file("open", &path)?, unchanged)),
             None => None,
         };
         let (head, tail) = ends(&file, &path)?;
@@ -271,10 +267,7 @@ impl Image {
                     foreign(file, &path, (Driver::Vmdk, &head, &tail), wanted.allowed).await?
                 }
                 FileKind::NoDisk(what) => {
-                    return Err(CliError::new(
-                        ErrorKind::Usage,
-                        format!("{} {what}", path.display()),
-                    ));
+                    return Err(fail::usage(format!("{} {what}", path.display())));
                 }
                 FileKind::Packed(_) | FileKind::Tar | FileKind::Unknown => {
                     return Err(unknown(&path));
@@ -370,7 +363,7 @@ fn raw(file: File, path: &Path) -> Result<Disk, CliError> {
 }
 
 async fn qcow2(file: File, path: &Path, allowed: SafetyOverrides) -> Result<Disk, CliError> {
-    let again = file.try_clone().map_err(|e| CliError::file("open", path, e))?;
+    let again = file.try_clone().on_file("open", path)?;
     match Reader::open(file) {
         Ok(reader) => Ok(Disk::Own(Arc::new(ImageSource::qcow2(reader, path)))),
         Err(Qcow2Error::Unsupported(Feature::ExtendedL2 | Feature::Zstd)) => {
@@ -406,7 +399,7 @@ async fn foreign(
     {
         let text =
             format!("{} has only the differences to another VHD; merge them first", path.display());
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     Ok(Disk::Qemu(Box::new(QemuImage::open(file, path, driver, allowed).await?)))
 }
@@ -430,7 +423,7 @@ fn unknown(path: &Path) -> CliError {
          the plain bytes of a disk, unpack it first if it is compressed, and say so: --format raw",
         path.display()
     );
-    CliError::new(ErrorKind::Usage, text)
+    fail::usage(text)
 }
 
 /// The first and the last bytes of a file.
@@ -438,9 +431,7 @@ fn ends(file: &File, path: &Path) -> Result<(Vec<u8>, Vec<u8>), CliError> {
     let size = raw_size(file, path)?;
     let read = |at: u64, len: usize| {
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(usize::MAX).min(len)];
-        file.read_exact_at(&mut bytes, at)
-            .map_err(|e| CliError::file("read", path, e))
-            .map(|()| bytes)
+        file.read_exact_at(&mut bytes, at).on_file("read", path).map(|()| bytes)
     };
     Ok((read(0, HEAD_BYTES)?, read(size.saturating_sub(TAIL_BYTES as u64), TAIL_BYTES)?))
 }
@@ -454,10 +445,10 @@ fn stdin() -> Result<File, CliError> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
         let text = "- is standard input, and that is a terminal; give a file, or pipe an image in";
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     let file = stdin.as_fd().try_clone_to_owned();
-    file.map(File::from).map_err(|e| CliError::file("open", Path::new("standard input"), e))
+    file.map(File::from).on_file("open", Path::new("standard input"))
 }
 
 /// The input's name in messages.

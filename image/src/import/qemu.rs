@@ -10,6 +10,7 @@ use super::upload::UploadStats;
 use crate::error::{CliError, ErrorKind};
 use crate::sdk_error::io_failed;
 use ogee_client::BlockDevice;
+use ogee_host::fail::{self, OnFile, OrError};
 use ogee_host::progress::Progress;
 use ogee_nbd::{CommandKind, Export, ListenOn, NbdConfig, NbdServer, NbdStats};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -70,16 +71,13 @@ impl QemuImage {
         driver: Driver,
         allowed: SafetyOverrides,
     ) -> Result<Self, CliError> {
-        let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
+        let meta = file.metadata().on_file("stat", path)?;
         // If the image was piped or unpacked, `path` names another file or none.
         let is_at_path =
             path.metadata().is_ok_and(|m| (m.dev(), m.ino()) == (meta.dev(), meta.ino()));
         let seen_as = if allowed.references && is_at_path {
             // Relative references are resolved against the image's folder.
-            std::path::absolute(path)
-                .map_err(|e| CliError::file("find", path, e))?
-                .to_string_lossy()
-                .into_owned()
+            std::path::absolute(path).on_file("find", path)?.to_string_lossy().into_owned()
         } else {
             format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd())
         };
@@ -122,7 +120,7 @@ impl QemuImage {
         let mut args = vec!["info", "--output=json", &self.node];
         args.extend(self.references.then_some("--backing-chain"));
         let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "read what qemu-img info says", e))?;
+            .or_failure("read what qemu-img info says")?;
         let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
         let info = chain.first().unwrap_or(&answer);
         if !self.references
@@ -131,8 +129,7 @@ impl QemuImage {
             return Err(refers_to(&self.path, &format!("{other:?}")));
         }
         let size = info["virtual-size"].as_u64();
-        self.size_bytes =
-            size.ok_or_else(|| CliError::new(ErrorKind::Failure, "qemu-img info names no size"))?;
+        self.size_bytes = size.ok_or_else(|| fail::failure("qemu-img info names no size"))?;
         let snapshots = info["snapshots"].as_array().into_iter().flatten();
         self.snapshots = snapshots.filter_map(|s| s["name"].as_str().map(str::to_owned)).collect();
         self.data_files = DataFiles::of(chain, &self.seen_as, self.folder());
@@ -160,7 +157,7 @@ impl QemuImage {
                         "{} is cut short: some of its data lie beyond its end; get it again",
                         file.display()
                     );
-                    return Err(CliError::new(ErrorKind::Usage, text));
+                    return Err(fail::usage(text));
                 }
             }
             Ok(())
@@ -176,7 +173,7 @@ impl QemuImage {
         let (size, from) = (format!("bs={HEAD_BYTES}"), format!("if={}", self.node));
         self.ask(&["dd", "-O", "raw", &size, "count=1", &from, &format!("of={}", copy.display())])
             .await?;
-        std::fs::read(&copy).map_err(|e| CliError::file("read", &copy, e))
+        std::fs::read(&copy).on_file("read", &copy)
     }
 
     /// Runs a short `qemu-img` command with a timeout.
@@ -185,9 +182,9 @@ impl QemuImage {
         let Ok(ended) = tokio::time::timeout(LOOK_TIMEOUT, child.wait_with_output()).await else {
             let text =
                 format!("qemu-img does not finish reading the header of {}", self.path.display());
-            return Err(CliError::new(ErrorKind::Failure, text));
+            return Err(fail::failure(text));
         };
-        let output = ended.map_err(|e| CliError::caused(ErrorKind::Failure, "run qemu-img", e))?;
+        let output = ended.or_failure("run qemu-img")?;
         if output.status.success() { Ok(output) } else { Err(self.refused(&output.stderr)) }
     }
 
@@ -206,7 +203,7 @@ impl QemuImage {
                      qemu-utils, or dnf install qemu-img",
                     self.format_name()
                 );
-                return CliError::new(ErrorKind::Failure, text);
+                return fail::failure(text);
             }
             CliError::caused(ErrorKind::Failure, "start qemu-img", e)
         })?;
@@ -294,10 +291,7 @@ impl QemuImage {
             }
         };
         tokio::join!(follow(stdout, self.size_bytes, progress), listen);
-        let status = child
-            .wait()
-            .await
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "run qemu-img", e))?;
+        let status = child.wait().await.or_failure("run qemu-img")?;
         if status.success() { Ok(()) } else { Err(self.refused(&said)) }
     }
 }
@@ -309,7 +303,7 @@ pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
          image, do not import it; if both are your own, give --allow-references",
         path.display()
     );
-    CliError::new(ErrorKind::Usage, text)
+    fail::usage(text)
 }
 
 /// The first external file that the image refers to.
@@ -351,7 +345,7 @@ fn private_folder() -> Result<tempfile::TempDir, CliError> {
         .prefix("ogee-import-")
         .permissions(Permissions::from_mode(0o700))
         .tempdir_in("/tmp");
-    made.map_err(|e| CliError::file("make a folder in", Path::new("/tmp"), e))
+    made.on_file("make a folder in", Path::new("/tmp"))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 use crate::error::{CliError, ErrorKind};
 use crate::qcow2::Reader;
 use crate::sparse;
+use ogee_host::fail::{self, OnFile};
 use rustix::fs::{SeekFrom, seek};
 use std::fs::File;
 use std::ops::Range;
@@ -32,7 +33,6 @@ impl ImageSource {
         Ok(Self { path: path.to_owned(), size_bytes, content: ImageReader::Raw(file) })
     }
 
-    #[must_use]
     pub(super) fn qcow2(reader: Reader, path: &Path) -> Self {
         Self {
             path: path.to_owned(),
@@ -42,12 +42,10 @@ impl ImageSource {
     }
 
     /// Virtual size of the disk.
-    #[must_use]
     pub(crate) const fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    #[must_use]
     pub(crate) const fn format_name(&self) -> &'static str {
         match self.content {
             ImageReader::Raw(_) => "raw",
@@ -72,7 +70,7 @@ impl ImageSource {
         match &self.content {
             ImageReader::Raw(file) => {
                 let range = sparse::next_data(file, from, self.size_bytes);
-                let range = range.map_err(|e| CliError::file("find data in", &self.path, e))?;
+                let range = range.on_file("find data in", &self.path)?;
                 Ok(range.map(|r| r.start..r.end.min(r.start.saturating_add(max_bytes))))
             }
             ImageReader::Qcow2(reader) => {
@@ -89,8 +87,7 @@ impl ImageSource {
         let part = &mut buffer[..inside];
         match &self.content {
             ImageReader::Raw(file) => {
-                file.read_exact_at(part, offset)
-                    .map_err(|e| CliError::file("read", &self.path, e))?;
+                file.read_exact_at(part, offset).on_file("read", &self.path)?;
             }
             ImageReader::Qcow2(reader) => {
                 reader.read_at(offset, part).map_err(|e| self.damaged(e))?
@@ -110,7 +107,7 @@ impl ImageSource {
 
 /// The length of a regular file or block device. Any other type is an [`ErrorKind::Usage`].
 pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
-    let meta = file.metadata().map_err(|e| CliError::file("stat", path, e))?;
+    let meta = file.metadata().on_file("stat", path)?;
     if meta.is_file() {
         return Ok(meta.len());
     }
@@ -121,5 +118,5 @@ pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
         "{} is neither a regular file nor a block device nor a pipe; name an image",
         path.display()
     );
-    Err(CliError::new(ErrorKind::Usage, text))
+    Err(fail::usage(text))
 }

@@ -7,13 +7,14 @@
 use super::input::{Input, not_read};
 use super::kind::{TAIL_BYTES, partitioned_bytes};
 use super::upload::{BLOCK_BYTES, BLOCKS_IN_FLIGHT, CELL_BYTES, UploadStats};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::sdk_error::io_failed;
 use crate::sparse::nonzero_runs;
 use bytes::Bytes;
 use futures_util::{TryStreamExt, stream};
 use ogee_client::BlockDevice;
 use ogee_common::limits::PAGE_BYTES;
+use ogee_host::fail::{self, OrError};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -92,8 +93,7 @@ impl StreamedDisk {
         };
         pieces.try_for_each_concurrent(BLOCKS_IN_FLIGHT, write).await?;
         let read = reading.await;
-        let image_bytes =
-            read.map_err(|e| CliError::caused(ErrorKind::Failure, "read the image", e))??;
+        let image_bytes = read.or_failure("read the image")??;
         make_room(image_bytes).await?;
         device.flush().await.map_err(io_failed)?;
         Ok(UploadStats {
@@ -164,7 +164,7 @@ pub(super) fn refuse_cut(
                  {whole}; get all of it, or take it as it is (unpack it first): --format {format}",
                 path.display()
             );
-            Err(CliError::new(ErrorKind::Usage, text))
+            Err(fail::usage(text))
         }
         Some(_) | None => Ok(()),
     }

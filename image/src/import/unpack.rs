@@ -6,11 +6,12 @@
 
 use super::input::not_read;
 use super::kind::{FileKind, HEAD_BYTES, Packing, recognise};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::sparse::nonzero_runs;
 use liblzma::stream::{CONCATENATED, Stream};
 use ogee_common::limits::VOLUME_BYTES_MAX;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing};
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::os::unix::fs::FileExt;
@@ -88,7 +89,7 @@ pub(super) fn plain(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage, Cl
 }
 
 fn too_deep() -> CliError {
-    CliError::new(ErrorKind::Usage, "too many archives lie in each other; unpack them first")
+    fail::usage("too many archives lie in each other; unpack them first")
 }
 
 fn layer(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
@@ -98,9 +99,7 @@ fn layer(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
         FileKind::Packed(_) | FileKind::Tar if layers == 0 => Err(too_deep()),
         FileKind::Packed(packing) => layer(&mut Decoder::new(packing, &mut whole)?, layers - 1),
         FileKind::Tar => only_disk(&mut whole, layers - 1),
-        FileKind::NoDisk(what) => {
-            Err(CliError::new(ErrorKind::Usage, format!("what is in it {what}")))
-        }
+        FileKind::NoDisk(what) => Err(fail::usage(format!("what is in it {what}"))),
         // Detection runs again on the whole file, where a VHD footer is visible.
         FileKind::Raw | FileKind::Qcow2 | FileKind::Foreign(_) | FileKind::Unknown => {
             spool(&mut whole)
@@ -166,7 +165,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
             all.any(|e| e.is_ok_and(|e| e.key_bytes().starts_with(b"GNU.sparse")))
         }) {
             let text = format!("{name:?} is a sparse file of a newer kind of tar; {PIPE}");
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         let head = head_of(&mut entry)?;
         if matches!(recognise(&head, &[]), FileKind::NoDisk(_) | FileKind::Unknown) {
@@ -176,20 +175,18 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
             let size = ByteLen(entry.size());
             let text =
                 format!("{name:?} in it has {size} and may be a disk of unknown kind; {PIPE}");
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         if let Some((first, _)) = found {
             let text = format!("it has several disks, {first:?} and {name:?}; {PIPE}");
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         let disk = layer(&mut Cursor::new(&head).chain(&mut entry), layers);
-        found = Some((name.clone(), disk.map_err(|e| e.within(format!("{name:?}")))?));
+        found = Some((name.clone(), disk.doing(format!("{name:?}"))?));
     }
     // A decoder verifies its checksum only at its own end, which lies behind the end of the tar.
     io::copy(archive.into_inner(), &mut io::sink()).map_err(not_read)?;
-    let none = || {
-        CliError::new(ErrorKind::Usage, format!("no file in it is known as a disk image; {PIPE}"))
-    };
+    let none = || fail::usage(format!("no file in it is known as a disk image; {PIPE}"));
     found.map(|(_, file)| file).ok_or_else(none)
 }
 
@@ -219,7 +216,7 @@ pub(super) fn spool(input: &mut dyn Read) -> Result<File, CliError> {
                 "what is in it is larger than a volume can be ({})",
                 ByteLen(VOLUME_BYTES_MAX)
             );
-            return Err(CliError::new(ErrorKind::Usage, text));
+            return Err(fail::usage(text));
         }
         if len < piece.len() {
             break;
