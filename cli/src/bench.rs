@@ -25,7 +25,7 @@ impl BenchContext for Context {
     }
 
     fn is_quiet(&self) -> bool {
-        self.out.is_json()
+        self.out.json
     }
 
     fn print(&self, report: &Report) -> Result<(), CliError> {

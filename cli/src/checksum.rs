@@ -1,9 +1,8 @@
 //! `ogee checksum`: SHA-256 of a volume or snapshot, equal to `sha256sum` of its raw export.
 
-use crate::connect::{Context, open_for_reading};
+use crate::connect::{Context, end_reading, open_for_reading};
 use crate::error::CliError;
-use crate::open::close_volume;
-use crate::output::{Progress, elapsed_ms};
+use crate::output::{Progress, elapsed_seconds};
 use clap::Args;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
@@ -37,15 +36,12 @@ pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<(), Cli
     let (_cluster, volume) = open_for_reading(context, &name).await?;
     let bytes = volume.info().size_bytes;
     let start = clock::now();
-    let progress = Progress::new("checksum", bytes, context.out.is_json());
+    let progress = Progress::new("checksum", bytes, context.out.json);
     let hashed = ogee_image::content_hash::sha256(&volume, args.tree, &progress).await;
-    progress.finish();
-    if let Err(e) = close_volume(&volume).await {
-        context.out.warn(&e.chain());
-    }
+    end_reading(context, &volume, &progress).await;
     let sum = hashed.doing(format!("checksum {name}"))?;
     let (sha256, sha256_tree) =
         if args.tree { (None, Some(sum.clone())) } else { (Some(sum.clone()), None) };
-    let result = Checksum { sha256, sha256_tree, bytes, seconds: elapsed_ms(start) / 1000.0 };
+    let result = Checksum { sha256, sha256_tree, bytes, seconds: elapsed_seconds(start) };
     context.out.result(&result, |_| format!("{sum}  {name}"))
 }

@@ -13,7 +13,7 @@ use crate::connect::Context;
 use crate::error::CliError;
 use crate::mds::{MdsNodeView, margin};
 use crate::names;
-use crate::output::{Output, Table, counted};
+use crate::output::{Output, fields, joined, or_dash, table};
 use crate::space::SpaceView;
 use clap::{Args, Subcommand};
 use ogee_client::{MdsCallError, MdsClient};
@@ -21,8 +21,10 @@ use ogee_common::clock::now;
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, REPLICAS_DEFAULT};
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_host::fail::Doing;
+use ogee_host::text::hex;
 use ogee_proto::mds as m;
 use serde::Serialize;
+use serde_json::json;
 use std::time::Duration;
 
 /// How long `pool create` waits for a new pool to serve.
@@ -59,12 +61,20 @@ pub(crate) enum ClusterCommand {
     #[command(
         after_help = "Examples:\n  ogee cluster orphans\n  ogee cluster orphans --delete 5:17   # replica 17 on chunkserver 5"
     )]
-    Orphans(OrphansArgs),
+    Orphans {
+        /// Delete this orphan, identified as in the list
+        #[arg(long, value_name = "CHUNKSERVER:REPLICA", value_parser = orphans::parse)]
+        delete: Option<(u32, u64)>,
+    },
     /// Replicas that are being rebuilt
     #[command(
         after_help = "Examples:\n  ogee cluster moves\n  ogee cluster moves --watch   # until all is done, with ETA"
     )]
-    Moves(MovesArgs),
+    Moves {
+        /// Wait until nothing is left to move
+        #[arg(long)]
+        watch: bool,
+    },
     /// Volumes that an outage hits: their IO waits, or the next failure would stop it
     #[command(after_help = "Example:\n  ogee cluster outage")]
     Outage,
@@ -104,22 +114,6 @@ pub(crate) struct ChunkserverArg {
     /// Chunkserver id; see: ogee cluster chunkservers
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     id: u32,
-}
-
-/// Arguments of `cluster orphans`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct OrphansArgs {
-    /// Delete this orphan, identified as in the list
-    #[arg(long, value_name = "CHUNKSERVER:REPLICA", value_parser = orphans::parse)]
-    delete: Option<(u32, u64)>,
-}
-
-/// Arguments of `cluster moves`.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct MovesArgs {
-    /// Wait until nothing is left to move
-    #[arg(long)]
-    watch: bool,
 }
 
 /// Arguments of `cluster ok-to-stop`.
@@ -173,23 +167,19 @@ pub(crate) struct UpgradeArgs {
 pub(crate) enum PoolCommand {
     /// Create a pool from the chunkservers that name it in their configuration
     #[command(after_help = "Example:\n  ogee pool create default --replicas 3 --copysets 16")]
-    Create(PoolCreateArgs),
+    Create {
+        /// The pool
+        #[arg(value_parser = names::plain)]
+        name: String,
+        /// Replicas of each chunk, each in a different zone
+        #[arg(long, default_value_t = REPLICAS_DEFAULT)]
+        replicas: u32,
+        /// Number of copysets; 0 lets the MDS choose
+        #[arg(long, default_value_t = 0)]
+        copysets: u32,
+    },
     /// List the pools
     Ls,
-}
-
-/// Arguments of `pool create`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct PoolCreateArgs {
-    /// The pool
-    #[arg(value_parser = names::plain)]
-    name: String,
-    /// Replicas of each chunk, each in a different zone
-    #[arg(long, default_value_t = REPLICAS_DEFAULT)]
-    replicas: u32,
-    /// Number of copysets; 0 lets the MDS choose
-    #[arg(long, default_value_t = 0)]
-    copysets: u32,
 }
 
 /// JSON output of `ogee status`.
@@ -244,7 +234,7 @@ impl From<m::ClusterStatusReply> for StatusView {
         let (health, reasons) = health::judge(&s);
         let mds = s.mds.into_iter().map(MdsNodeView::from).collect();
         Self {
-            cluster: s.cluster.iter().map(|b| format!("{b:02x}")).collect(),
+            cluster: hex(&s.cluster),
             mds,
             mds_may_fail: s.mds_may_fail,
             term: s.term,
@@ -303,10 +293,10 @@ impl StatusView {
 
     /// Describes the MDS nodes and how many more may fail.
     fn mds(&self) -> String {
-        let nodes: Vec<String> = self.mds.iter().map(MdsNodeView::brief).collect();
+        let nodes = joined(self.mds.iter().map(MdsNodeView::brief), ", ");
         let tells = self.mds.len() > 1 && self.mds.iter().all(|n| !n.role.is_empty());
         let margin = if tells { format!("; {}", margin(self.mds_may_fail)) } else { String::new() };
-        format!("{}{margin}", nodes.join(", "))
+        nodes + &margin
     }
 
     fn capacity(&self) -> String {
@@ -328,25 +318,19 @@ impl StatusView {
     }
 
     pub(crate) fn text(&self) -> String {
+        let (led, copysets) = (self.copysets_with_leader, self.copysets);
         let lines = [
             ("cluster", self.cluster.clone()),
             ("mds", self.mds()),
             ("chunkservers", self.up()),
-            (
-                "copysets",
-                format!("{} of {} with a leader", self.copysets_with_leader, self.copysets),
-            ),
+            ("copysets", format!("{led} of {copysets} with a leader")),
             ("degraded", self.degraded()),
             ("volumes", self.volumes.to_string()),
             ("capacity", self.capacity()),
-            (
-                "space",
-                self.space.as_ref().map_or_else(|| "not counted yet".to_owned(), SpaceView::text),
-            ),
+            ("space", SpaceView::describe(self.space.as_ref())),
             ("tasks", self.tasks.to_string()),
         ];
-        let lines = lines.map(|(name, value)| format!("{name:<13} {value}")).join("\n");
-        format!("{}\n{lines}", health::headline(self.health, &self.reasons))
+        format!("{}\n{}", health::headline(self.health, &self.reasons), fields(&lines))
     }
 }
 
@@ -436,11 +420,8 @@ struct CopysetView {
 
 impl From<m::Copyset> for CopysetView {
     fn from(c: m::Copyset) -> Self {
-        let replica = |r: m::Replica| ReplicaView {
-            replica: r.replica,
-            chunkserver: r.chunkserver,
-            addr: r.addr,
-        };
+        let replica =
+            |m::Replica { replica, chunkserver, addr }| ReplicaView { replica, chunkserver, addr };
         let replicas = c.replicas.into_iter().map(replica).collect();
         Self { id: c.id, pool: c.pool, leader: c.leader, term: c.term, replicas, state: c.state }
     }
@@ -458,14 +439,8 @@ struct PoolView {
 
 impl From<m::Pool> for PoolView {
     fn from(p: m::Pool) -> Self {
-        Self {
-            id: p.id,
-            name: p.name,
-            replicas: p.replicas,
-            copysets: p.copysets,
-            chunkservers: p.chunkservers,
-            zones: p.zones,
-        }
+        let m::Pool { id, name, replicas, copysets, chunkservers, zones } = p;
+        Self { id, name, replicas, copysets, chunkservers, zones }
     }
 }
 
@@ -478,8 +453,8 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
         ClusterCommand::Out(ChunkserverArg { id }) => set_out(context, id, true).await,
         ClusterCommand::In(ChunkserverArg { id }) => set_out(context, id, false).await,
         ClusterCommand::Rm(ChunkserverArg { id }) => remove(context, id).await,
-        ClusterCommand::Orphans(args) => orphans::run(context, &args).await,
-        ClusterCommand::Moves(args) => moves::run(context, args.watch).await,
+        ClusterCommand::Orphans { delete } => orphans::run(context, delete).await,
+        ClusterCommand::Moves { watch } => moves::run(context, watch).await,
         ClusterCommand::Outage => outage::run(context).await,
         ClusterCommand::OkToStop(args) => ok_to_stop::run(context, args).await,
         ClusterCommand::Rebalance(args) => rebalance::run(context, args).await,
@@ -501,21 +476,13 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     let deadline = now() + POOL_SERVES;
     loop {
         let list = mds.list_copysets().await.unwrap_or_default();
-        let led = list
-            .copysets
-            .iter()
-            .filter(|copyset| copyset.pool == pool.id && copyset.leader != 0)
-            .count();
+        let led = list.copysets.iter().filter(|c| c.pool == pool.id && c.leader != 0).count();
         if led >= pool.copysets as usize {
             return;
         }
         if now() >= deadline {
-            let text = format!(
-                "{led} of its {} copysets have a leader so far: ogee status says when guests are served",
-                pool.copysets
-            );
-            out.warn(&text);
-            return;
+            let text = format!("{led} of its {} copysets have a leader so far", pool.copysets);
+            return out.warn(&format!("{text}: ogee status says when guests are served"));
         }
         tokio::time::sleep(POOL_POLL).await;
     }
@@ -524,13 +491,8 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
 pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {
-        PoolCommand::Create(args) => {
-            let name = args.name;
-            let request = m::CreatePoolRequest {
-                name: name.clone(),
-                replicas: args.replicas,
-                copysets: args.copysets,
-            };
+        PoolCommand::Create { name, replicas, copysets } => {
+            let request = m::CreatePoolRequest { name: name.clone(), replicas, copysets };
             let pool = mds.create_pool(request).await.doing(format!("create pool {name}"))?;
             wait_led(&mds, context.out, &pool).await;
             let text = |p: &PoolView| format!("created pool {name} with {} copysets", p.copysets);
@@ -540,18 +502,13 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
             let reply = mds.list_pools().await.doing("list pools")?;
             let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
             context.out.result(&pools, |pools| {
-                let mut table =
-                    Table::new(&["NAME", "REPLICAS", "COPYSETS", "CHUNKSERVERS", "ZONES"]);
-                for p in pools {
-                    table.row([
-                        p.name.clone(),
-                        p.replicas.to_string(),
-                        p.copysets.to_string(),
-                        p.chunkservers.to_string(),
-                        p.zones.to_string(),
-                    ]);
-                }
-                format!("{table}{}", counted(pools.len(), "pool"))
+                table(pools)
+                    .column("NAME", |p| &p.name)
+                    .column("REPLICAS", |p| p.replicas)
+                    .column("COPYSETS", |p| p.copysets)
+                    .column("CHUNKSERVERS", |p| p.chunkservers)
+                    .column("ZONES", |p| p.zones)
+                    .counted("pool")
             })
         }
     }
@@ -562,83 +519,54 @@ async fn chunkservers(context: &Context) -> Result<(), CliError> {
     let list: Vec<ChunkserverView> =
         reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
     context.out.result(&list, |list| {
-        let mut table = Table::new(&[
-            "ID", "ADDRESS", "STATE", "POOL", "ZONE", "HOST", "FREE", "CAPACITY", "COPYSETS",
-            "LEADS", "ERROR",
-        ]);
-        for c in list {
-            table.row([
-                c.id.to_string(),
-                c.addr.clone(),
-                c.standing(),
-                c.pool.clone(),
-                c.zone.clone(),
-                c.host.clone(),
-                ByteLen(c.free_bytes).to_string(),
-                ByteLen(c.capacity_bytes).to_string(),
-                c.copysets.to_string(),
-                c.leaders.to_string(),
-                if c.disk_error.is_empty() { &c.slow } else { &c.disk_error }.clone(),
-            ]);
-        }
-        format!("{table}{}", counted(list.len(), "chunkserver"))
+        table(list)
+            .column("ID", |c| c.id)
+            .column("ADDRESS", |c| &c.addr)
+            .column("STATE", |c| c.standing())
+            .column("POOL", |c| &c.pool)
+            .column("ZONE", |c| &c.zone)
+            .column("HOST", |c| &c.host)
+            .column("FREE", |c| ByteLen(c.free_bytes))
+            .column("CAPACITY", |c| ByteLen(c.capacity_bytes))
+            .column("COPYSETS", |c| c.copysets)
+            .column("LEADS", |c| c.leaders)
+            .column("ERROR", |c| if c.disk_error.is_empty() { &c.slow } else { &c.disk_error })
+            .counted("chunkserver")
     })
-}
-
-#[derive(Debug, Serialize)]
-struct OutView {
-    chunkserver: u32,
-    out: bool,
 }
 
 async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> {
-    let doing = || format!("chunkserver {id}");
     let mds = context.mds()?;
     let request = m::SetOutRequest { chunkserver: id, out };
-    mds.set_out(request).await.doing(doing())?;
+    mds.set_out(request).await.doing(format!("chunkserver {id}"))?;
     if out && let Ok(list) = mds.list_moves().await {
         moves::warn_of_stranded(context, list.stranded);
     }
-    context.out.result(&OutView { chunkserver: id, out }, |_| {
-        if out {
-            format!(
-                "chunkserver {id} is out; its replicas move elsewhere: ogee cluster moves --watch"
-            )
-        } else {
-            format!("chunkserver {id} is in use again")
-        }
-    })
-}
-
-#[derive(Debug, Serialize)]
-struct RemovedView {
-    removed: u32,
+    let now = match out {
+        true => "out; its replicas move elsewhere: ogee cluster moves --watch",
+        false => "in use again",
+    };
+    let view = json!({"chunkserver": id, "out": out});
+    context.out.result(&view, |_| format!("chunkserver {id} is {now}"))
 }
 
 async fn remove(context: &Context, id: u32) -> Result<(), CliError> {
     let removed =
         context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
     removed.doing(format!("remove chunkserver {id}"))?;
-    context.out.result(&RemovedView { removed: id }, |_| format!("chunkserver {id} is forgotten"))
+    context.out.result(&json!({"removed": id}), |_| format!("chunkserver {id} is forgotten"))
 }
 
 async fn copysets(context: &Context) -> Result<(), CliError> {
     let reply = context.mds()?.list_copysets().await.doing("list copysets")?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {
-        let mut table = Table::new(&["ID", "LEADER", "TERM", "CHUNKSERVERS", "STATE"]);
-        for c in list {
-            let replicas: Vec<String> =
-                c.replicas.iter().map(|r| r.chunkserver.to_string()).collect();
-            let leader = if c.leader == 0 { "-".to_owned() } else { c.leader.to_string() };
-            table.row([
-                c.id.to_string(),
-                leader,
-                c.term.to_string(),
-                replicas.join(" "),
-                c.state.clone(),
-            ]);
-        }
-        format!("{table}{}", counted(list.len(), "copyset"))
+        table(list)
+            .column("ID", |c| c.id)
+            .column("LEADER", |c| or_dash((c.leader != 0).then_some(c.leader)))
+            .column("TERM", |c| c.term)
+            .column("CHUNKSERVERS", |c| joined(c.replicas.iter().map(|r| r.chunkserver), " "))
+            .column("STATE", |c| &c.state)
+            .counted("copyset")
     })
 }

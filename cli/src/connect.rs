@@ -6,8 +6,8 @@
 //! never presented to another. The MDS is not contacted before the command's first call.
 
 use crate::error::CliError;
-use crate::open::open_volume;
-use crate::output::Output;
+use crate::open::{close_volume, open_volume};
+use crate::output::{Output, Progress};
 use clap::Args;
 use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume,
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The folder of the dev cluster when none is named.
-pub(crate) const DEFAULT_DIR: &str = "./ogee-dev";
+const DEFAULT_DIR: &str = "./ogee-dev";
 
 /// Options that every command takes.
 #[derive(Debug, Clone, Default, Args)]
@@ -67,39 +67,36 @@ pub(crate) struct Context {
 }
 
 /// Commands time out on slow IO so that the user sees an error. A served disk waits forever.
-pub(crate) const COMMAND_IO_TIMEOUT: Duration = Duration::from_secs(60);
+const COMMAND_IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Context {
     /// The folder of the dev cluster: `--dir`, `OGEE_DIR` or the default.
     pub(crate) fn dev_dir(&self) -> PathBuf {
-        let named =
-            self.global.dir.clone().or_else(|| std::env::var_os("OGEE_DIR").map(PathBuf::from));
+        let named = self.global.dir.clone().or_else(|| path_variable("OGEE_DIR"));
         named.unwrap_or_else(|| PathBuf::from(DEFAULT_DIR))
     }
 
-    /// Connects to the cluster. `io_timeout` bounds each volume IO; `None` waits forever. Fails
-    /// with [`ErrorKind::Usage`] if no address is known.
-    pub(crate) fn cluster(&self, io_timeout: Option<Duration>) -> Result<Cluster, CliError> {
-        self.cluster_as(None, io_timeout)
+    /// Connects to the cluster. Fails with a usage error if no address is known.
+    pub(crate) fn cluster(&self) -> Result<Cluster, CliError> {
+        self.cluster_as(None, Some(COMMAND_IO_TIMEOUT))
     }
 
     /// Connects for a command that copies volumes. The connection ignores their IO limits.
     pub(crate) fn copying_cluster(&self) -> Result<Cluster, CliError> {
-        let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
-        connect(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
+        connect(self.copying_config()?)
     }
 
     /// Like [`Context::copying_cluster`], but reads backups only from the given repositories.
     pub(crate) fn copying_cluster_with(&self, backups: Repositories) -> Result<Cluster, CliError> {
-        let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
-        connect(ClusterConfig {
-            limits: LimitsPolicy::Ignore,
-            backups: Some(Arc::new(backups)),
-            ..config
-        })
+        connect(ClusterConfig { backups: Some(Arc::new(backups)), ..self.copying_config()? })
     }
 
-    /// Like [`Context::cluster`], with a given client id.
+    fn copying_config(&self) -> Result<ClusterConfig, CliError> {
+        let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
+        Ok(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
+    }
+
+    /// Like [`Context::cluster`], with a given client id. Without `io_timeout`, IO waits forever.
     pub(crate) fn cluster_as(
         &self,
         client: Option<NonZeroU64>,
@@ -116,15 +113,8 @@ impl Context {
         let description = format!("{} ogee {}", host_name(), std::process::id());
         let (mds, network) = (self.mds_addrs()?, self.network()?);
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
-        Ok(ClusterConfig {
-            mds,
-            network,
-            description,
-            client,
-            io_timeout,
-            backups,
-            ..ClusterConfig::default()
-        })
+        let usual = ClusterConfig::default();
+        Ok(ClusterConfig { mds, network, description, client, io_timeout, backups, ..usual })
     }
 
     /// Loads the repositories available to this process; `None` if no file is configured.
@@ -138,15 +128,14 @@ impl Context {
                 None => return Ok(None),
             },
         };
-        let doing = || format!("repositories of {}", path.display());
-        let all = SnapcloneConfig::load_repositories(&path).or_usage(doing())?;
+        let all = SnapcloneConfig::load_repositories(&path);
+        let all = all.or_usage(format!("repositories of {}", path.display()))?;
         Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.place)))))
     }
 
     /// An MDS client for commands that open no volume.
     pub(crate) fn mds(&self) -> Result<Mds, CliError> {
-        let cluster = self.cluster(Some(COMMAND_IO_TIMEOUT))?;
-        Ok(Mds { client: cluster.mds().clone(), _cluster: cluster })
+        self.cluster().map(Mds)
     }
 
     /// Like [`Context::mds`], but connects now, so that later timings exclude connection setup.
@@ -161,9 +150,7 @@ impl Context {
         if self.global.dir.is_some() {
             return self.global.dir.clone();
         }
-        let is_named = |list: String| !list.trim().is_empty();
-        let elsewhere =
-            !self.global.mds.is_empty() || std::env::var("OGEE_MDS").is_ok_and(is_named);
+        let elsewhere = !self.global.mds.is_empty() || mds_variable().is_some();
         Some(self.dev_dir()).filter(|dir| !elsewhere && ogee_dev::is_dev_dir(dir))
     }
 
@@ -179,22 +166,17 @@ impl Context {
     }
 
     fn names_other_cluster(&self) -> bool {
-        let is_named = |list: String| !list.trim().is_empty();
-        let by_variable =
-            std::env::var("OGEE_MDS").is_ok_and(is_named) || std::env::var_os("OGEE_DIR").is_some();
-        !self.global.mds.is_empty()
-            || self.global.dir.is_some()
-            || by_variable
-            || ogee_dev::is_dev_dir(&self.dev_dir())
+        !self.global.mds.is_empty() || mds_variable().is_some() || self.names_dev_cluster()
+    }
+
+    fn names_dev_cluster(&self) -> bool {
+        let is_named = self.global.dir.is_some() || path_variable("OGEE_DIR").is_some();
+        is_named || ogee_dev::is_dev_dir(&self.dev_dir())
     }
 
     /// Takes the TLS settings from the options, the dev cluster or the host's configuration.
     fn network(&self) -> Result<Network, CliError> {
-        let dir = self
-            .global
-            .tls_dir
-            .clone()
-            .or_else(|| std::env::var_os("OGEE_TLS_DIR").map(PathBuf::from));
+        let dir = self.global.tls_dir.clone().or_else(|| path_variable("OGEE_TLS_DIR"));
         let config = match (dir, self.dev_cluster()) {
             (Some(dir), _) => {
                 let loopback = self.global.tls_loopback
@@ -218,27 +200,22 @@ impl Context {
         if let Some(dir) = &self.global.dir {
             return ogee_dev::mds_addrs(dir);
         }
-        if let Ok(list) = std::env::var("OGEE_MDS")
-            && !list.trim().is_empty()
-        {
-            let list: Vec<String> = list.split(',').map(str::to_owned).collect();
-            return checked(&list, "OGEE_MDS");
+        let split = |list: &str| list.split(',').map(str::to_owned).collect::<Vec<_>>();
+        if let Some(list) = mds_variable() {
+            return checked(&split(&list), "OGEE_MDS");
         }
-        let dir = self.dev_dir();
-        if std::env::var_os("OGEE_DIR").is_some() || ogee_dev::is_dev_dir(&dir) {
-            return ogee_dev::mds_addrs(&dir);
+        if self.names_dev_cluster() {
+            return ogee_dev::mds_addrs(&self.dev_dir());
         }
         if let Some(list) = self.host_conf()?.get("OGEE_MDS") {
-            let list: Vec<String> = list.split(',').map(str::to_owned).collect();
-            return checked(&list, host_conf::PATH);
+            return checked(&split(list), host_conf::PATH);
         }
         let text = "no cluster is named: give --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up";
         Err(fail::usage(text))
     }
 }
 
-/// Opens a volume or snapshot read-only. Callers only warn if closing fails, because by then they
-/// have read everything.
+/// Opens a volume or snapshot read-only.
 pub(crate) async fn open_for_reading(
     context: &Context,
     name: &VolumeRef,
@@ -248,22 +225,35 @@ pub(crate) async fn open_for_reading(
     Ok((cluster, volume))
 }
 
+/// Ends a read. A failed close is only a warning, because everything has been read.
+pub(crate) async fn end_reading(context: &Context, volume: &Volume, progress: &Progress) {
+    progress.finish();
+    if let Err(e) = close_volume(volume).await {
+        context.out.warn(&e.chain());
+    }
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).map(PathBuf::from)
+}
+
+fn mds_variable() -> Option<String> {
+    std::env::var("OGEE_MDS").ok().filter(|list| !list.trim().is_empty())
+}
+
 fn connect(config: ClusterConfig) -> Result<Cluster, CliError> {
     Cluster::connect_lazy(config).doing("connect")
 }
 
 /// The MDS client together with the connection that carries it.
 #[derive(Debug)]
-pub(crate) struct Mds {
-    client: MdsClient,
-    _cluster: Cluster,
-}
+pub(crate) struct Mds(Cluster);
 
 impl std::ops::Deref for Mds {
     type Target = MdsClient;
 
     fn deref(&self) -> &MdsClient {
-        &self.client
+        self.0.mds()
     }
 }
 

@@ -2,12 +2,12 @@
 
 use crate::cluster::StatusView;
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
-use crate::output::{Table, counted, elapsed_ms};
+use crate::error::CliError;
+use crate::output::{counted, elapsed_ms, joined, or_dash, table};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_dev::{DaemonPlace, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
-use ogee_host::fail::Doing;
+use ogee_host::fail::{Doing, OrError};
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
@@ -33,7 +33,11 @@ pub(crate) enum DevCommand {
     Down,
     /// Stop the cluster and delete its data
     #[command(after_help = "Example:\n  ogee dev destroy --dir /var/tmp/try --yes")]
-    Destroy(DestroyArgs),
+    Destroy {
+        /// Yes, delete all volumes of the cluster
+        #[arg(long, required = true)]
+        yes: bool,
+    },
 }
 
 pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), CliError> {
@@ -41,7 +45,7 @@ pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), Cl
         DevCommand::Up(args) => run_up(context, args).await,
         DevCommand::Status => status(context).await,
         DevCommand::Down => down(context).await,
-        DevCommand::Destroy(_) => destroy(context).await,
+        DevCommand::Destroy { .. } => destroy(context).await,
     }
 }
 
@@ -70,20 +74,9 @@ pub(crate) struct UpArgs {
 }
 
 fn mds_count(text: &str) -> Result<String, &'static str> {
-    if matches!(text, "1" | "3" | "5") {
-        Ok(text.to_owned())
-    } else {
-        Err("an MDS group has 1, 3 or 5 nodes")
-    }
-}
-
-impl UpArgs {
-    /// The requested number of MDS nodes.
-    fn mds_nodes(&self) -> Result<Option<usize>, CliError> {
-        let Some(text) = &self.mds else { return Ok(None) };
-        let bad = |e| CliError::caused(ErrorKind::Usage, format!("--mds {text}"), e);
-        text.parse().map(Some).map_err(bad)
-    }
+    matches!(text, "1" | "3" | "5")
+        .then(|| text.to_owned())
+        .ok_or("an MDS group has 1, 3 or 5 nodes")
 }
 
 /// One daemon in the JSON output.
@@ -107,17 +100,12 @@ struct UpView {
 
 impl UpView {
     fn text(&self) -> String {
-        let mut table = Table::new(&["NAME", "PID", "ADDRESS", "STATE", "LOG"]);
-        for d in &self.daemons {
-            let state = if d.started { "started" } else { "was running" };
-            table.row([
-                d.name.clone(),
-                d.pid.to_string(),
-                d.addr.clone(),
-                state.to_owned(),
-                d.log.clone(),
-            ]);
-        }
+        let table = table(&self.daemons)
+            .column("NAME", |d| &d.name)
+            .column("PID", |d| d.pid)
+            .column("ADDRESS", |d| &d.addr)
+            .column("STATE", |d| if d.started { "started" } else { "was running" })
+            .column("LOG", |d| &d.log);
         let (seconds, mds) = (self.elapsed_ms / 1000.0, self.mds.join(","));
         format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
     }
@@ -134,7 +122,7 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError>
     let start = clock::now();
     let request = UpRequest {
         chunkservers: args.chunkservers.map(usize::from),
-        mds: args.mds_nodes()?,
+        mds: args.mds.map(|n| n.parse().or_usage(format!("--mds {n}"))).transpose()?,
         copysets: args.copysets,
         tls: args.tls,
         new_disks: args.new_disks,
@@ -158,14 +146,6 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError>
     context.out.result(&up, UpView::text)
 }
 
-/// Arguments of `dev destroy`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct DestroyArgs {
-    /// Yes, delete all volumes of the cluster
-    #[arg(long, required = true)]
-    yes: bool,
-}
-
 #[derive(Debug, Serialize)]
 struct DownView {
     dir: String,
@@ -179,17 +159,9 @@ async fn down(context: &Context) -> Result<(), CliError> {
     let view = DownView { dir: dev.root.display().to_string(), daemons };
     context.out.result(&view, |v| {
         let stopped = v.daemons.iter().filter(|d| d.outcome != StopOutcome::NotRunning).count();
-        let killed: Vec<&str> = v
-            .daemons
-            .iter()
-            .filter(|d| d.outcome == StopOutcome::Killed)
-            .map(|d| d.name.as_str())
-            .collect();
-        let note = if killed.is_empty() {
-            String::new()
-        } else {
-            format!(" (killed: {})", killed.join(", "))
-        };
+        let killed = v.daemons.iter().filter(|d| d.outcome == StopOutcome::Killed);
+        let killed = joined(killed.map(|d| &d.name), ", ");
+        let note = if killed.is_empty() { killed } else { format!(" (killed: {killed})") };
         format!("stopped {}{note}; the data stays in {}", counted(stopped, "daemon"), v.dir)
     })
 }
@@ -231,12 +203,12 @@ async fn status(context: &Context) -> Result<(), CliError> {
     let cluster = if any_mds { ask(&dev).await } else { None };
     let status = DevStatusView { mds, daemons, dir: dev.root.display().to_string(), cluster };
     context.out.result(&status, |s| {
-        let mut table = Table::new(&["NAME", "PID", "ADDRESS", "STATE", "LOG"]);
-        for d in &s.daemons {
-            let pid = d.pid.filter(|_| d.alive).map_or_else(|| "-".to_owned(), |p| p.to_string());
-            let state = if d.alive { "running" } else { "dead" };
-            table.row([d.name.clone(), pid, d.addr.clone(), state.to_owned(), d.log.clone()]);
-        }
+        let table = table(&s.daemons)
+            .column("NAME", |d| &d.name)
+            .column("PID", |d| or_dash(d.pid.filter(|_| d.alive)))
+            .column("ADDRESS", |d| &d.addr)
+            .column("STATE", |d| if d.alive { "running" } else { "dead" })
+            .column("LOG", |d| &d.log);
         match &s.cluster {
             Some(cluster) => format!("{table}\n{}", cluster.text()),
             None => format!(

@@ -1,10 +1,9 @@
 //! The command `ogee export`.
 
-use crate::connect::{Context, open_for_reading};
+use crate::connect::{Context, end_reading, open_for_reading};
 use crate::error::CliError;
 use crate::names;
-use crate::open::close_volume;
-use crate::output::{Progress, bytes_per_second, elapsed_ms};
+use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_client::BlockDevice;
@@ -85,15 +84,12 @@ async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     let (cluster, volume) = open_for_reading(context, &args.source).await?;
     let size_bytes = volume.info().size_bytes;
     let start = clock::now();
-    let progress = Progress::new("export", size_bytes, context.out.is_json());
+    let progress = Progress::new("export", size_bytes, context.out.json);
     let written =
         export::write_until((&cluster, &volume), target, &args, &progress, &mut signals).await;
-    progress.finish();
-    if let Err(e) = close_volume(&volume).await {
-        context.out.warn(&e.chain());
-    }
+    end_reading(context, &volume, &progress).await;
     let data_bytes = written?;
-    let seconds = elapsed_ms(start) / 1000.0;
+    let seconds = elapsed_seconds(start);
     let report = ExportView {
         source: args.source.to_string(),
         file: args.target.display().to_string(),
@@ -105,11 +101,8 @@ async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     let text = |r: &ExportView| {
         let (size, rate) = (ByteLen(r.size_bytes), ByteLen(r.bytes_per_second));
         let (data, target) = (ByteLen(r.data_bytes), shown(&args.target));
-        let source = &r.source;
-        let seconds = r.seconds;
-        format!(
-            "exported {source} to {target}: {size} in {seconds:.1} s ({rate}/s), {data} of data"
-        )
+        let what = format!("{size} in {seconds:.1} s ({rate}/s), {data} of data");
+        format!("exported {} to {target}: {what}", r.source)
     };
     match is_stdout {
         true => context.out.result_beside_data(&report, text),

@@ -6,20 +6,21 @@
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::names;
-use crate::open::{close_volume, grow_volume, open_volume};
-use crate::output::{Progress, bytes_per_second, elapsed_ms};
+use crate::open::grow_volume;
+use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::volume::{sector_size, volume_size};
 use clap::{Args, Subcommand};
-use ogee_client::{Cluster, OpenMode};
+use ogee_client::Volume;
 use ogee_common::clock;
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
-use ogee_host::fail::{self, Doing};
-use ogee_host::half_made::{VolumeSpec, create, refuse_taken, rename, take_back};
+use ogee_host::fail::Doing;
+use ogee_host::half_made::{VolumeSpec, create, fill_with, or_take_back, refuse_taken, rename};
+use ogee_host::work::unless_stopped;
 use ogee_image::import::{
-    Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, UploadStats, WantedChecksum,
-    has_gpt, rounded_up, sector_bytes, target_size, warnings,
+    Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, WantedChecksum, has_gpt,
+    rounded_up, sector_bytes, target_size, warnings,
 };
 use serde::Serialize;
 use std::path::PathBuf;
@@ -96,20 +97,6 @@ struct ImportView {
     bytes_per_second: u64,
 }
 
-impl ImportView {
-    fn text(&self) -> String {
-        format!(
-            "imported {}: {} image of {} in {:.1} s ({}/s), {} written",
-            self.volume,
-            self.format,
-            ByteLen(self.image_bytes),
-            self.seconds,
-            ByteLen(self.bytes_per_second),
-            ByteLen(self.written_bytes),
-        )
-    }
-}
-
 /// Runs `ogee image`. A failure leaves at most an `.importing` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
     let ImageCommand::Import(args) = command;
@@ -139,19 +126,16 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     let has_gpt = has_gpt(&image)?;
     let temporary = create(&cluster, &wish).await?;
     let (start, format) = (clock::now(), image.format_name());
-    let filled = tokio::select! {
-        filled = fill(&cluster, &temporary, image, args.size, &progress) => filled,
-        () = signals.wait() => Err(fail::interrupted()),
+    let copy = async |volume: &Volume| {
+        let grow =
+            async |bytes| grow_volume(&cluster, volume, target_size(bytes, args.size)?).await;
+        image.upload(volume, &progress, grow).await
     };
+    let filled = unless_stopped(&mut signals, fill_with(&cluster, &temporary, copy)).await;
     progress.finish();
-    let copied = match filled {
-        Ok(copied) => match rename(&cluster, &temporary, &args.volume).await {
-            Ok(()) => copied,
-            Err(e) => return Err(take_back(&cluster, &temporary, e).await),
-        },
-        Err(e) => return Err(take_back(&cluster, &temporary, e).await),
-    };
-    let seconds = elapsed_ms(start) / 1000.0;
+    let copied = or_take_back(&cluster, &temporary, filled).await?;
+    or_take_back(&cluster, &temporary, rename(&cluster, &temporary, &args.volume).await).await?;
+    let seconds = elapsed_seconds(start);
     let report = ImportView {
         volume: args.volume.to_string(),
         format,
@@ -167,7 +151,12 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     if let Some(warning) = rounded.filter(|_| args.size.is_none()) {
         context.out.warn(&warning);
     }
-    context.out.result(&report, ImportView::text)
+    context.out.result(&report, |r| {
+        let [size, rate, written] =
+            [r.image_bytes, r.bytes_per_second, r.written_bytes].map(ByteLen);
+        let what = format!("{format} image of {size} in {seconds:.1} s ({rate}/s)");
+        format!("imported {}: {what}, {written} written", r.volume)
+    })
 }
 
 /// Opens the image and creates its progress bar.
@@ -176,7 +165,7 @@ async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Prog
         SafetyOverrides { references: args.allow_references, force_share: args.force_share };
     let (path, checksum) = (args.file.clone(), args.checksum.clone());
     let is_open = path.to_str().is_some_and(|p| p.starts_with("http://")) && checksum.is_none();
-    let quiet = context.out.is_json();
+    let quiet = context.out.json;
     let wanted = ImageRequest { path, format: args.format, allowed, checksum };
     let packed = match OpenedImage::open(wanted).await? {
         OpenedImage::Ready(image) => {
@@ -203,24 +192,4 @@ async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Prog
     reading.finish();
     let progress = Progress::new("import", image.size_bytes(), quiet);
     Ok((image, progress))
-}
-
-/// Attaches, copies, flushes and detaches.
-async fn fill(
-    cluster: &Cluster,
-    path: &VolumePath,
-    image: Image,
-    wanted_bytes: Option<u64>,
-    progress: &Progress,
-) -> Result<UploadStats, CliError> {
-    let name = VolumeRef { path: path.clone(), snapshot: None };
-    let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
-    let grow = async |image_bytes| {
-        grow_volume(cluster, &volume, target_size(image_bytes, wanted_bytes)?).await
-    };
-    let copied = image.upload(&volume, progress, grow).await;
-    let closed = close_volume(&volume).await;
-    let copied = copied?;
-    closed?;
-    Ok(copied)
 }

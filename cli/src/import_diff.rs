@@ -2,7 +2,7 @@
 
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::elapsed_ms;
+use crate::output::elapsed_seconds;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_common::clock;
@@ -60,10 +60,10 @@ async fn import(context: &Context, args: ImportDiffArgs) -> Result<(), CliError>
     let mut signals = StopSignals::listen()?;
     let difference = Difference::open(args.file, &mut signals).await?;
     let (header, volume, start) = (difference.header.clone(), &args.volume, clock::now());
-    let (cluster, quiet) = (context.copying_cluster()?, context.out.is_json());
+    let (cluster, quiet) = (context.copying_cluster()?, context.out.json);
     let data_bytes = difference.apply(&cluster, volume, args.rollback, &mut signals, quiet).await?;
     let DiffHeader { from, to, .. } = header;
-    let seconds = elapsed_ms(start) / 1000.0;
+    let seconds = elapsed_seconds(start);
     let result = ImportDiffView { volume: volume.to_string(), from, to, data_bytes, seconds };
     context.out.result(&result, |r| {
         let now = r.to.as_ref().map_or_else(|| "up to date".to_owned(), |to| format!("at {to}"));

@@ -98,13 +98,13 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 
 fn parse_and_act(arguments: Vec<OsString>) -> Result<(), CliError> {
     match args::parse(arguments)? {
-        Parsed::Show(text) => Output::new(false).say(&text),
+        Parsed::Show(text) => output::print_line(&text),
         Parsed::Run(cli) => act(*cli),
     }
 }
 
 fn act(cli: Cli) -> Result<(), CliError> {
-    let context = Context { out: Output::new(cli.global.json), global: cli.global };
+    let context = Context { out: Output { json: cli.global.json }, global: cli.global };
     match cli.command {
         Command::LibvirtXml(args) => libvirt::run(&context, &args),
         Command::Tls(command) => tls::run(&context, command),
@@ -148,13 +148,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
         Command::Why(args) => why::run(c, args).await,
         Command::Console(args) => console::run(c, args).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,
-        Command::Mds(_)
-        | Command::Chunkserver(_)
-        | Command::Snapclone(_)
-        | Command::Tls(_)
-        | Command::LibvirtXml(_)
-        | Command::Setup(_)
-        | Command::Manual(_) => Err(fail::failure("this command talks to no cluster")),
+        _ => Err(fail::failure("this command talks to no cluster")),
     }
 }
 

@@ -5,12 +5,12 @@
 //! output modes.
 
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use clap::{Args, ValueEnum};
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::parse_bytes;
-use ogee_host::fail::{self, OnFile};
+use ogee_host::fail::{self, OnFile, OrError};
 use ogee_vhost_blk::{
     LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, NUM_QUEUES_DEFAULT,
     SOCKET_PATH_BYTES_MAX, VirtType,
@@ -118,31 +118,23 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliErr
     let socket = match &args.socket {
         // libvirt has a different working directory.
         Some(path) => std::path::absolute(path).on_file("find", path)?,
-        None => default_socket(&args.volume),
+        None => Path::new(SOCKET_FOLDER).join(format!("{}.sock", args.volume)),
     };
     let len = socket.as_os_str().len();
     if len > SOCKET_PATH_BYTES_MAX {
-        let text = format!(
-            "{}: {len} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}",
-            socket.display()
-        );
-        return Err(fail::usage(text));
+        let text = format!("{len} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}");
+        return Err(fail::usage(format!("{}: {text}", socket.display())));
     }
-    let disk = disk(args, &socket).map_err(refused)?;
+    let disk = disk(args, &socket).or_usage("libvirt XML")?;
     let printed = LibvirtXmlView {
         volume: args.volume.to_string(),
         memory_backing_xml: LIBVIRT_MEMORY_BACKING,
         disk_xml: disk.xml(),
-        domain_xml: args.domain.then(|| domain(args, disk)).transpose().map_err(refused)?,
+        domain_xml: args.domain.then(|| domain(args, disk)).transpose().or_usage("libvirt XML")?,
         socket,
         device_alone: args.device,
     };
     context.out.result(&printed, LibvirtXmlView::text)
-}
-
-/// The socket on which the host's daemon serves the volume.
-fn default_socket(volume: &VolumeRef) -> PathBuf {
-    Path::new(SOCKET_FOLDER).join(format!("{volume}.sock"))
 }
 
 fn disk(args: &LibvirtXmlArgs, socket: &Path) -> Result<LibvirtDisk, LibvirtError> {
@@ -164,8 +156,4 @@ fn domain(args: &LibvirtXmlArgs, disk: LibvirtDisk) -> Result<String, LibvirtErr
         Virt::Qemu => VirtType::Qemu,
     };
     Ok(domain.xml())
-}
-
-fn refused(error: LibvirtError) -> CliError {
-    CliError::caused(ErrorKind::Usage, "libvirt XML", error)
 }

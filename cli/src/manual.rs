@@ -9,7 +9,6 @@ use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 use clap_mangen::Man;
 use ogee_host::fail::OrError;
-use serde::Serialize;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -21,15 +20,10 @@ pub(crate) struct ManualArgs {
     folder: PathBuf,
 }
 
-#[derive(Debug, Serialize)]
-struct ManualView {
-    pages: usize,
-}
-
 pub(crate) fn run(context: &Context, args: &ManualArgs) -> Result<(), CliError> {
     let dir = &args.folder;
     let pages = write_all(dir).or_failure(format!("write to {}", dir.display()))?;
-    context.out.result(&ManualView { pages }, |view| format!("wrote {} man pages", view.pages))
+    context.out.result(&serde_json::json!({"pages": pages}), |_| format!("wrote {pages} man pages"))
 }
 
 fn write_all(dir: &Path) -> io::Result<usize> {

@@ -2,7 +2,7 @@
 
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::{Progress, Table, counted};
+use crate::output::{Progress, counted, joined, table};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_host::fail::{self, Doing};
@@ -23,10 +23,21 @@ pub(crate) enum ScrubCommand {
         Exit code of --watch: 1 if anything bad was found that could not be mended, replicas differ, \
         or a scrub did not finish."
     )]
-    Start(StartArgs),
+    Start {
+        /// Which chunkservers.
+        #[command(flatten)]
+        which: WhichArgs,
+        /// Wait until all scrubs have finished
+        #[arg(long)]
+        watch: bool,
+    },
     /// Show each chunkserver's scrub progress and latest results
     #[command(after_help = "Examples:\n  ogee scrub status\n  ogee scrub status --json")]
-    Status(StatusArgs),
+    Status {
+        /// Wait until no scrub is running
+        #[arg(long)]
+        watch: bool,
+    },
     /// Stop scrubs that are running
     #[command(after_help = "Example:\n  ogee scrub cancel 3")]
     Cancel(WhichArgs),
@@ -41,25 +52,6 @@ pub(crate) struct WhichArgs {
     /// Only chunkservers in this pool
     #[arg(long, default_value = "")]
     pool: String,
-}
-
-/// Arguments of `scrub start`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct StartArgs {
-    /// Which chunkservers.
-    #[command(flatten)]
-    which: WhichArgs,
-    /// Wait until all scrubs have finished
-    #[arg(long)]
-    watch: bool,
-}
-
-/// Arguments of `scrub status`.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct StatusArgs {
-    /// Wait until no scrub is running
-    #[arg(long)]
-    watch: bool,
 }
 
 /// Progress and results of one chunkserver's scrub or verification.
@@ -110,15 +102,6 @@ impl From<m::Scrub> for ScrubView {
 }
 
 impl ScrubView {
-    pub(crate) fn is_under_way(&self) -> bool {
-        matches!(self.state, "ordered" | "running")
-    }
-
-    /// Returns `(done, total)` rows.
-    pub(crate) fn rows(&self) -> (u64, u64) {
-        (self.done_rows.min(self.total_rows), self.total_rows)
-    }
-
     fn percent(&self) -> String {
         match self.total_rows {
             _ if self.state == "done" => "100%".to_owned(),
@@ -128,38 +111,23 @@ impl ScrubView {
     }
 }
 
-pub(crate) fn text(list: &Vec<ScrubView>) -> String {
+pub(crate) fn text(list: &[ScrubView]) -> String {
     let now = clock::unix_ms();
     let ago = |at: u64| {
         if at == 0 { "-".to_owned() } else { format!("{} s ago", now.saturating_sub(at) / 1000) }
     };
-    let mut table = Table::new(&[
-        "CHUNKSERVER",
-        "STATE",
-        "DONE",
-        "PAGES",
-        "BAD",
-        "MENDED",
-        "DIFFER",
-        "SKIPPED",
-        "STARTED",
-        "FINISHED",
-    ]);
-    for s in list {
-        table.row([
-            s.chunkserver.to_string(),
-            s.state.to_owned(),
-            s.percent(),
-            s.pages.to_string(),
-            s.bad_pages.to_string(),
-            s.mended_pages.to_string(),
-            s.different_records.to_string(),
-            s.skipped_copysets.to_string(),
-            ago(s.started_unix_ms),
-            ago(s.finished_unix_ms),
-        ]);
-    }
-    format!("{table}{}", counted(list.len(), "chunkserver"))
+    table(list)
+        .column("CHUNKSERVER", |s| s.chunkserver)
+        .column("STATE", |s| s.state)
+        .column("DONE", |s| s.percent())
+        .column("PAGES", |s| s.pages)
+        .column("BAD", |s| s.bad_pages)
+        .column("MENDED", |s| s.mended_pages)
+        .column("DIFFER", |s| s.different_records)
+        .column("SKIPPED", |s| s.skipped_copysets)
+        .column("STARTED", |s| ago(s.started_unix_ms))
+        .column("FINISHED", |s| ago(s.finished_unix_ms))
+        .counted("chunkserver")
 }
 
 async fn list(mds: &Mds) -> Result<Vec<ScrubView>, CliError> {
@@ -185,39 +153,39 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
 /// before it begins, the chunkserver still reports the previous one as done.
 fn check_finished(before: &[ScrubView], views: &[ScrubView]) -> Result<(), CliError> {
     let end = |s: &ScrubView| (s.chunkserver, s.finished_unix_ms);
-    let unfinished: Vec<String> = views
-        .iter()
-        .filter(|s| s.state != "done" || before.iter().any(|old| end(old) == end(s)))
-        .map(|s| s.chunkserver.to_string())
-        .collect();
-    if unfinished.is_empty() {
+    let is_old = |s: &ScrubView| before.iter().any(|old| end(old) == end(s));
+    let unfinished = views.iter().filter(|s| s.state != "done" || is_old(s));
+    let ids = joined(unfinished.map(|s| s.chunkserver), ", ");
+    if ids.is_empty() {
         return Ok(());
     }
-    let ids = unfinished.join(", ");
     Err(fail::failure(format!("scrub: chunkserver {ids} did not finish; see: ogee scrub status")))
+}
+
+/// Moves the bar to the rows that are done. The first call makes the bar; dropping it removes it.
+pub(crate) fn show_progress(
+    context: &Context,
+    bar: &mut Option<Progress>,
+    name: &'static str,
+    views: &[ScrubView],
+) {
+    let total = views.iter().map(|s| s.total_rows).sum();
+    let bar = bar.get_or_insert_with(|| Progress::items(name, total, context.out.json));
+    bar.reach(views.iter().map(|s| s.done_rows.min(s.total_rows)).sum());
 }
 
 /// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended.
 async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>, CliError> {
-    let mut shown = 0;
-    let mut progress: Option<Progress> = None;
+    let mut progress = None;
     loop {
         let all = list(mds).await?;
         let own: Vec<ScrubView> =
             all.into_iter().filter(|s| ids.is_empty() || ids.contains(&s.chunkserver)).collect();
-        if !own.iter().any(ScrubView::is_under_way) {
-            if let Some(bar) = &progress {
-                bar.finish();
-            }
+        if !own.iter().any(|s| matches!(s.state, "ordered" | "running")) {
             return Ok(own);
         }
-        let total: u64 = own.iter().map(|s| s.total_rows).sum();
-        let done: u64 = own.iter().map(|s| s.done_rows.min(s.total_rows)).sum();
         if own.iter().all(|s| s.state != "ordered") {
-            let bar = progress
-                .get_or_insert_with(|| Progress::items("scrub", total, context.out.is_json()));
-            bar.advance(done.saturating_sub(shown));
-            shown = shown.max(done);
+            show_progress(context, &mut progress, "scrub", &own);
         }
         tokio::time::sleep(LOOK).await;
     }
@@ -230,12 +198,8 @@ struct OrderView {
 }
 
 async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, CliError> {
-    let request = m::OrderScrubRequest {
-        chunkservers: which.ids,
-        pool: which.pool,
-        cancel,
-        ..Default::default()
-    };
+    let WhichArgs { ids: chunkservers, pool } = which;
+    let request = m::OrderScrubRequest { chunkservers, pool, cancel, ..Default::default() };
     let reply = mds.order_scrub(request).await.doing("order a scrub")?;
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
@@ -243,27 +207,24 @@ async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, C
 pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {
-        ScrubCommand::Start(StartArgs { which, watch: false }) => {
+        ScrubCommand::Start { which, watch: false } => {
             let view = order(&mds, which, false).await?;
             context.out.result(&view, |v| {
-                format!(
-                    "{} scrub from the beginning; see: ogee scrub status --watch",
-                    counted(v.chunkservers.len(), "chunkserver")
-                )
+                let servers = counted(v.chunkservers.len(), "chunkserver");
+                format!("{servers} scrub from the beginning; see: ogee scrub status --watch")
             })
         }
-        ScrubCommand::Start(StartArgs { which, watch: true }) => {
+        ScrubCommand::Start { which, watch: true } => {
             let before = list(&mds).await?;
             let ordered = order(&mds, which, false).await?;
             let views = watch(context, &mds, &ordered.chunkservers).await?;
-            context.out.result(&views, text)?;
+            context.out.result(&views, |views| text(views))?;
             judge("scrub", &views)?;
             check_finished(&before, &views)
         }
-        ScrubCommand::Status(args) => {
-            let views =
-                if args.watch { watch(context, &mds, &[]).await? } else { list(&mds).await? };
-            context.out.result(&views, text)
+        ScrubCommand::Status { watch: waits } => {
+            let views = if waits { watch(context, &mds, &[]).await? } else { list(&mds).await? };
+            context.out.result(&views, |views| text(views))
         }
         ScrubCommand::Cancel(which) => {
             let view = order(&mds, which, true).await?;

@@ -4,7 +4,7 @@
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::names::{self, SnapshotRef};
-use crate::output::{Table, counted, date, elapsed_ms};
+use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
 use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
 use crate::volume::VolumeDetails;
@@ -26,40 +26,28 @@ pub(crate) enum SnapshotCommand {
         Several snapshots are made all or none, and are one moment: none of them has a write that was made after\n\
         another's was acknowledged without having that other one too."
     )]
-    Create(SnapshotCreateArgs),
+    Create {
+        /// The snapshot; snapshots of several volumes are taken at the same instant
+        #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot, required = true)]
+        snapshots: Vec<SnapshotRef>,
+    },
     /// List the snapshots of a volume
     #[command(after_help = "Example:\n  ogee snapshot ls tenant-a/web/disk0")]
-    Ls(SnapshotLsArgs),
+    Ls {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+    },
     /// Delete a snapshot that has no clones
     #[command(after_help = "Example:\n  ogee snapshot rm tenant-a/web/disk0@before-upgrade")]
-    Rm(SnapshotRmArgs),
-}
-
-/// Arguments of `snapshot rm`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct SnapshotRmArgs {
-    /// The snapshot
-    #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot)]
-    snapshot: SnapshotRef,
-    /// Delete it permanently, bypassing the trash
-    #[arg(long)]
-    now: bool,
-}
-
-/// Arguments of `snapshot create`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct SnapshotCreateArgs {
-    /// The snapshot; snapshots of several volumes are taken at the same instant
-    #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot, required = true)]
-    snapshots: Vec<SnapshotRef>,
-}
-
-/// Arguments of `snapshot ls`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct SnapshotLsArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
+    Rm {
+        /// The snapshot
+        #[arg(value_name = "VOLUME@SNAPSHOT", value_parser = names::snapshot)]
+        snapshot: SnapshotRef,
+        /// Delete it permanently, bypassing the trash
+        #[arg(long)]
+        now: bool,
+    },
 }
 
 /// Arguments of `ogee clone`.
@@ -162,7 +150,7 @@ struct RollbackView {
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), CliError> {
     let (mds, out) = (context.connected_mds().await?, context.out);
     match command {
-        SnapshotCommand::Create(SnapshotCreateArgs { snapshots }) => match &snapshots[..] {
+        SnapshotCommand::Create { snapshots } => match &snapshots[..] {
             [snapshot] => {
                 let start = clock::now();
                 let reply = mds.create_snapshot(request_of(snapshot)).await;
@@ -174,31 +162,25 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 })
             }
             several => {
-                let request = m::CreateSnapshotGroupRequest {
-                    members: several.iter().map(request_of).collect(),
-                };
+                let members = several.iter().map(request_of).collect();
                 let start = clock::now();
-                let reply = mds.create_snapshot_group(request).await;
-                let reply = reply.doing(format!("create snapshots {}", joined(several)))?;
+                let reply =
+                    mds.create_snapshot_group(m::CreateSnapshotGroupRequest { members }).await;
+                let reply = reply.doing(format!("create snapshots {}", first_names(several)))?;
                 let snapshots = reply.snapshots.into_iter().map(SnapshotView::from).collect();
                 let result = GroupView { group: reply.group, snapshots };
                 let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
                 out.result(&timed, |t| created(several, t))
             }
         },
-        SnapshotCommand::Ls(SnapshotLsArgs { volume }) => {
-            let reply =
-                mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-            let reply = reply.doing(format!("list snapshots of {volume}"))?;
-            let snapshots: Vec<SnapshotView> =
-                reply.snapshots.into_iter().map(SnapshotView::from).collect();
+        SnapshotCommand::Ls { volume } => {
+            let found = ogee_host::lookup::snapshots(&mds, &volume).await?;
+            let snapshots: Vec<SnapshotView> = found.into_iter().map(SnapshotView::from).collect();
             out.result(&snapshots, |s| listing(s))
         }
-        SnapshotCommand::Rm(SnapshotRmArgs { snapshot, now }) => {
-            let request = m::DeleteSnapshotRequest {
-                path: snapshot.volume.to_string(),
-                name: snapshot.name.clone(),
-            };
+        SnapshotCommand::Rm { snapshot, now } => {
+            let (path, name) = (snapshot.volume.to_string(), snapshot.name.clone());
+            let request = m::DeleteSnapshotRequest { path, name };
             let start = clock::now();
             let done = if now {
                 mds.delete_snapshot(request).await.map(|()| m::Discarded::default())
@@ -219,11 +201,9 @@ fn request_of(snapshot: &SnapshotRef) -> m::CreateSnapshotRequest {
 }
 
 /// The first few names.
-fn joined(snapshots: &[SnapshotRef]) -> String {
+fn first_names(snapshots: &[SnapshotRef]) -> String {
     const SHOWN: usize = 4;
-    let names: Vec<String> = snapshots.iter().take(SHOWN).map(ToString::to_string).collect();
-    let dots = if snapshots.len() > SHOWN { ", ..." } else { "" };
-    format!("{}{dots}", names.join(", "))
+    joined(snapshots.iter().take(SHOWN), ", ") + if snapshots.len() > SHOWN { ", ..." } else { "" }
 }
 
 /// One line per snapshot, and one about the cut.
@@ -232,11 +212,8 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     let line =
         |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.how());
     let lines: String = snapshots.iter().zip(made).map(line).collect();
-    format!(
-        "{lines}{} as one cut, group {group}, in {:.1} ms",
-        counted(made.len(), "snapshot"),
-        timed.elapsed_ms
-    )
+    let all = counted(made.len(), "snapshot");
+    format!("{lines}{all} as one cut, group {group}, in {:.1} ms", timed.elapsed_ms)
 }
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(), CliError> {
@@ -276,30 +253,19 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
     let (volume, name) = (&snapshot.volume, &snapshot.name);
     context.out.result(&timed, |t| {
         let done = format!("rolled {volume} back to {name} in {:.1} ms", t.elapsed_ms);
-        let (now, before) = (t.result.result.view.size_bytes, t.result.size_bytes_before);
-        let resized = before.map(|before| {
-            format!(
-                "\nits size is that of the snapshot, too: {}, was {}",
-                ByteLen(now),
-                ByteLen(before)
-            )
-        });
-        done + &resized.unwrap_or_default()
+        let Some(before) = resized.map(ByteLen) else { return done };
+        let now = ByteLen(t.result.result.view.size_bytes);
+        format!("{done}\nits size is that of the snapshot, too: {now}, was {before}")
     })
 }
 
 fn listing(snapshots: &[SnapshotView]) -> String {
-    let mut table = Table::new(&["NAME", "SIZE", "CLONES", "STATE", "GROUP", "CREATED"]);
-    for s in snapshots {
-        let state = if s.ready { "ready" } else { "sealing" };
-        table.row([
-            s.name.clone(),
-            ByteLen(s.size_bytes).to_string(),
-            s.clones.to_string(),
-            state.to_owned(),
-            s.group.map_or_else(|| "-".to_owned(), |group| group.to_string()),
-            date(s.created_unix_ms),
-        ]);
-    }
-    format!("{table}{}", counted(snapshots.len(), "snapshot"))
+    table(snapshots)
+        .column("NAME", |s| &s.name)
+        .column("SIZE", |s| ByteLen(s.size_bytes))
+        .column("CLONES", |s| s.clones)
+        .column("STATE", |s| if s.ready { "ready" } else { "sealing" })
+        .column("GROUP", |s| or_dash(s.group))
+        .column("CREATED", |s| date(s.created_unix_ms))
+        .counted("snapshot")
 }

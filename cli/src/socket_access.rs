@@ -20,11 +20,8 @@ pub(crate) fn socket_mode(text: &str) -> Result<u32, String> {
 pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
     if text.bytes().all(|b| b.is_ascii_digit()) {
         // To chown(2), `u32::MAX` means "leave unchanged".
-        return text
-            .parse()
-            .ok()
-            .filter(|id| *id != u32::MAX)
-            .ok_or_else(|| format!("{text} is no group id"));
+        let id = text.parse().ok().filter(|id| *id != u32::MAX);
+        return id.ok_or_else(|| format!("{text} is no group id"));
     }
     for file in GROUP_FILES {
         match std::fs::read(file) {

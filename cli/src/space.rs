@@ -3,6 +3,7 @@
 //! Invariant: missing or incomplete figures from the MDS never fail a command, because the rest of
 //! its output is still valid.
 
+use crate::output::joined;
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
@@ -38,7 +39,12 @@ impl SpaceView {
         (space.counted > 0).then(|| Self::from(space))
     }
 
-    pub(crate) fn text(&self) -> String {
+    /// The text of a usage that may not be known.
+    pub(crate) fn describe(space: Option<&Self>) -> String {
+        space.map_or_else(|| "not counted yet".to_owned(), Self::text)
+    }
+
+    fn text(&self) -> String {
         let parts = [
             (self.volume_bytes, "data"),
             (self.snapshot_bytes, "snapshots"),
@@ -47,12 +53,9 @@ impl SpaceView {
             (self.log_bytes + self.metadata_bytes, "logs and metadata"),
         ];
         let total: u64 = parts.iter().map(|(bytes, _)| bytes).sum();
-        let told: Vec<String> = parts
-            .iter()
-            .filter(|(bytes, _)| *bytes > 0)
-            .map(|(bytes, what)| format!("{what} {}", ByteLen(*bytes)))
-            .collect();
-        let split = if told.is_empty() { String::new() } else { format!(": {}", told.join(", ")) };
+        let told = parts.iter().filter(|(bytes, _)| *bytes > 0);
+        let told = joined(told.map(|(bytes, what)| format!("{what} {}", ByteLen(*bytes))), ", ");
+        let split = if told.is_empty() { told } else { format!(": {told}") };
         let missing = match self.disks - self.disks_counted.min(self.disks) {
             0 => String::new(),
             n => format!("; {n} of {} disks not counted", self.disks),

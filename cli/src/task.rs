@@ -4,7 +4,7 @@
 
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::{Progress, Table, counted, date};
+use crate::output::{Progress, counted, date, table};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::rng;
@@ -23,7 +23,11 @@ const LOOK: Duration = Duration::from_millis(500);
 pub(crate) enum TaskCommand {
     /// List tasks; old finished tasks are dropped
     #[command(after_help = "Examples:\n  ogee task ls\n  ogee task ls --open")]
-    Ls(LsArgs),
+    Ls {
+        /// Only unfinished tasks
+        #[arg(long)]
+        open: bool,
+    },
     /// Show a task's arguments, progress and result
     #[command(after_help = "Example:\n  ogee task show 7")]
     Show(TaskArg),
@@ -33,14 +37,6 @@ pub(crate) enum TaskCommand {
     /// Cancel a task and undo its partial work
     #[command(after_help = "Example:\n  ogee task cancel 7")]
     Cancel(TaskArg),
-}
-
-/// Arguments of `task ls`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct LsArgs {
-    /// Only unfinished tasks
-    #[arg(long)]
-    open: bool,
 }
 
 /// A task.
@@ -58,13 +54,12 @@ fn about(task: &TaskView) -> String {
         "backup" if task.arguments["snapshot"].is_string() => {
             format!("{}@{}", word("volume"), word("snapshot"))
         }
-        "backup" => word("volume"),
+        "backup" | "hydrate" => word("volume"),
         "group" => {
             let volumes = task.arguments["volumes"].as_array().map_or(&[][..], Vec::as_slice);
             volumes.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ")
         }
         "restore" => format!("{} as {}", word("backup"), word("volume")),
-        "hydrate" => word("volume"),
         _ => word("backup"),
     }
 }
@@ -87,28 +82,23 @@ fn text(task: &TaskView) -> String {
         Value::String(text) => text.clone(),
         other => other.to_string(),
     };
+    let TaskView { task: id, kind, repository, arguments, state, .. } = task;
+    let owner = if task.owner.is_empty() { "-" } else { &task.owner };
+    let taken = counted(task.takes, "time");
+    let [done, total] = [task.done_bytes, task.total_bytes].map(ByteLen);
+    let [created, started, ended] =
+        [task.created_unix_ms, task.started_unix_ms, task.ended_unix_ms].map(date);
     format!(
-        "task        {}\nkind        {}\nrepository  {}\narguments   {}\nstate       {}\nowner       {}, taken {}\n\
-         progress    {} of {}\ncreated     {}\nstarted     {}\nended       {}\nresult      {result}",
-        task.task,
-        task.kind,
-        task.repository,
-        task.arguments,
-        task.state,
-        if task.owner.is_empty() { "-" } else { &task.owner },
-        counted(usize::try_from(task.takes).unwrap_or(usize::MAX), "time"),
-        ByteLen(task.done_bytes),
-        ByteLen(task.total_bytes),
-        date(task.created_unix_ms),
-        date(task.started_unix_ms),
-        date(task.ended_unix_ms),
+        "task        {id}\nkind        {kind}\nrepository  {repository}\narguments   {arguments}\n\
+         state       {state}\nowner       {owner}, taken {taken}\nprogress    {done} of {total}\n\
+         created     {created}\nstarted     {started}\nended       {ended}\nresult      {result}"
     )
 }
 
 pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), CliError> {
     let mds = context.mds()?;
     match command {
-        TaskCommand::Ls(args) => ls(context, &mds, args.open).await,
+        TaskCommand::Ls { open } => ls(context, &mds, open).await,
         TaskCommand::Show(TaskArg { task }) => context.out.result(&stat(&mds, task).await?, text),
         TaskCommand::Watch(TaskArg { task }) => watch(context, &mds, task).await,
         TaskCommand::Cancel(TaskArg { task }) => {
@@ -166,10 +156,8 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
     let mut tasks: Vec<TaskView> = vec![];
     loop {
         let start_after = tasks.last().map_or(0, |t| t.task);
-        let page = mds
-            .list_service_tasks(m::ListServiceTasksRequest { start_after, limit: 0, open })
-            .await;
-        let page = page.doing("list tasks")?;
+        let request = m::ListServiceTasksRequest { start_after, limit: 0, open };
+        let page = mds.list_service_tasks(request).await.doing("list tasks")?;
         let more = page.more && !page.tasks.is_empty();
         tasks.extend(page.tasks.into_iter().map(TaskView::from));
         if !more {
@@ -177,50 +165,32 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
         }
     }
     context.out.result(&tasks, |tasks| {
-        let mut table = Table::new(&[
-            "TASK",
-            "KIND",
-            "REPOSITORY",
-            "ABOUT",
-            "STATE",
-            "PROGRESS",
-            "CREATED",
-            "ERROR",
-        ]);
-        for t in tasks {
-            table.row([
-                t.task.to_string(),
-                t.kind.clone(),
-                t.repository.clone(),
-                about(t),
-                t.state.clone(),
-                percent_done(t),
-                date(t.created_unix_ms),
-                why(t).to_owned(),
-            ]);
-        }
-        format!("{table}{}", counted(tasks.len(), "task"))
+        table(tasks)
+            .column("TASK", |t| t.task)
+            .column("KIND", |t| &t.kind)
+            .column("REPOSITORY", |t| &t.repository)
+            .column("ABOUT", about)
+            .column("STATE", |t| &t.state)
+            .column("PROGRESS", percent_done)
+            .column("CREATED", |t| date(t.created_unix_ms))
+            .column("ERROR", why)
+            .counted("task")
     })
 }
 
 async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<(), CliError> {
     let mut view = stat(mds, id).await?;
-    let mut bar: Option<(Progress, u64)> = None;
+    let mut bar = None;
     while matches!(view.state.as_str(), "queued" | "running" | "cancelling") {
         if view.total_bytes > 0 {
-            let total = view.total_bytes;
-            let (progress, shown) =
-                bar.get_or_insert_with(|| (Progress::new("task", total, context.global.json), 0));
+            let new = || Progress::new("task", view.total_bytes, context.out.json);
             // A new owner restarts from zero but catches up quickly; hold the bar until then.
-            progress.advance(view.done_bytes.saturating_sub(*shown));
-            *shown = view.done_bytes.max(*shown);
+            bar.get_or_insert_with(new).reach(view.done_bytes);
         }
         tokio::time::sleep(LOOK).await;
         view = stat(mds, id).await?;
     }
-    if let Some((progress, _)) = bar {
-        progress.finish();
-    }
+    drop(bar);
     match view.state.as_str() {
         "done" => context.out.result(&view, |v| format!("task {} is done: {}", v.task, v.result)),
         "cancelled" => Err(fail::conflict(format!("task {id} was cancelled"))),

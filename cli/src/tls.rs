@@ -18,33 +18,41 @@ pub(crate) enum TlsCommand {
     #[command(
         after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: who has ca-key.pem can make certificates."
     )]
-    Authority(AuthorityArgs),
+    Authority {
+        /// The folder to create
+        #[arg(value_name = "DIR")]
+        folder: PathBuf,
+    },
     /// Create a certificate for a host's daemons; list all of the host's addresses and names
     #[command(
         after_help = "Example:\n  ogee tls daemon 10.0.0.11 node-11.example --authority /root/ogee-ca --out node-11\n\n\
         Copy the folder to the host and name it in the daemons' configuration:\n  [tls]\n  dir = \"/etc/ogee/tls\""
     )]
-    Daemon(DaemonCertificateArgs),
+    Daemon {
+        /// Addresses and names by which others connect to the host
+        #[arg(required = true, value_name = "ADDRESS")]
+        addresses: Vec<String>,
+        #[command(flatten)]
+        issued: IssueArgs,
+    },
     /// Create a certificate for a client: vhost-blk, commands, an NBD client
     #[command(
         after_help = "Example:\n  ogee tls client hypervisor-7 --authority /root/ogee-ca --out hypervisor-7\n\n\
         Use it with --tls-dir DIR or OGEE_TLS_DIR=DIR. NBD clients that are not ours find their names in it as well:\n  \
         nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=/etc/ogee/tls'"
     )]
-    Client(ClientCertificateArgs),
-}
-
-/// Arguments of `tls authority`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct AuthorityArgs {
-    /// The folder to create
-    #[arg(value_name = "DIR")]
-    folder: PathBuf,
+    Client {
+        /// A descriptive name for the client
+        #[arg(value_name = "NAME")]
+        name: String,
+        #[command(flatten)]
+        issued: IssueArgs,
+    },
 }
 
 /// Options common to all certificates.
 #[derive(Debug, Clone, Args)]
-struct IssueArgs {
+pub(crate) struct IssueArgs {
     /// Folder of the authority
     #[arg(long, value_name = "DIR")]
     authority: PathBuf,
@@ -56,26 +64,6 @@ struct IssueArgs {
     days: u32,
 }
 
-/// Arguments of `tls daemon`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct DaemonCertificateArgs {
-    /// Addresses and names by which others connect to the host
-    #[arg(required = true, value_name = "ADDRESS")]
-    addresses: Vec<String>,
-    #[command(flatten)]
-    issued: IssueArgs,
-}
-
-/// Arguments of `tls client`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ClientCertificateArgs {
-    /// A descriptive name for the client
-    #[arg(value_name = "NAME")]
-    name: String,
-    #[command(flatten)]
-    issued: IssueArgs,
-}
-
 #[derive(Debug, Serialize)]
 struct MadeView {
     dir: String,
@@ -84,15 +72,15 @@ struct MadeView {
 
 pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<(), CliError> {
     let (dir, files) = match command {
-        TlsCommand::Authority(args) => {
-            authority(&args.folder)?;
-            (args.folder, vec![CA_FILE, CA_KEY_FILE])
+        TlsCommand::Authority { folder } => {
+            authority(&folder)?;
+            (folder, vec![CA_FILE, CA_KEY_FILE])
         }
-        TlsCommand::Daemon(DaemonCertificateArgs { addresses, issued }) => {
+        TlsCommand::Daemon { addresses, issued } => {
             issue(&issued.authority, &issued.out, Holder::Daemon(&addresses), issued.days)?;
             (issued.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE])
         }
-        TlsCommand::Client(ClientCertificateArgs { name, issued }) => {
+        TlsCommand::Client { name, issued } => {
             issue(&issued.authority, &issued.out, Holder::Client(&name), issued.days)?;
             (issued.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE])
         }

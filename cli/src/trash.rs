@@ -2,7 +2,7 @@
 
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Table, counted, date};
+use crate::output::{counted, date, or_dash, table};
 use crate::sdk_error::call_failed;
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
@@ -37,7 +37,13 @@ pub(crate) enum TrashCommand {
     #[command(
         after_help = "Examples:\n  ogee trash restore vm1\n  ogee trash restore vm1@monday --as monday2"
     )]
-    Restore(RestoreArgs),
+    Restore {
+        #[command(flatten)]
+        which: WhichArgs,
+        /// Restore under another name: a path for a volume, the part after the @ for a snapshot
+        #[arg(long = "as", value_name = "NAME", value_parser = VolumePath::parse)]
+        new_name: Option<VolumePath>,
+    },
     /// Permanently delete one item
     #[command(after_help = "Example:\n  ogee trash rm vm1 --id 12")]
     Rm(WhichArgs),
@@ -48,21 +54,17 @@ pub(crate) enum TrashCommand {
     #[command(
         after_help = "Examples:\n  ogee trash keep vm1 --hours 168\n  ogee trash keep vm1 --default"
     )]
-    Keep(KeepArgs),
-}
-
-/// Arguments of `trash keep`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct KeepArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// Retention time in hours, at least 1
-    #[arg(long, required_unless_present = "default")]
-    hours: Option<u32>,
-    /// Use the cluster's retention time
-    #[arg(long, conflicts_with = "hours")]
-    default: bool,
+    Keep {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// Retention time in hours, at least 1
+        #[arg(long, required_unless_present = "default")]
+        hours: Option<u32>,
+        /// Use the cluster's retention time
+        #[arg(long, conflicts_with = "hours")]
+        default: bool,
+    },
 }
 
 /// Selects an item in the trash.
@@ -74,16 +76,6 @@ pub(crate) struct WhichArgs {
     /// Select by id; see: ogee trash ls
     #[arg(long, value_name = "ID")]
     id: Option<u64>,
-}
-
-/// Arguments of `trash restore`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RestoreArgs {
-    #[command(flatten)]
-    which: WhichArgs,
-    /// Restore under another name: a path for a volume, the part after the @ for a snapshot
-    #[arg(long = "as", value_name = "NAME", value_parser = VolumePath::parse)]
-    new_name: Option<VolumePath>,
 }
 
 /// JSON output for an item in the trash.
@@ -160,8 +152,8 @@ async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError>
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), CliError> {
     let (mds, out) = (context.connected_mds().await?, context.out);
     match command {
-        TrashCommand::Ls => out.result(&list(&mds).await?, |all| table(all)),
-        TrashCommand::Restore(RestoreArgs { which, new_name }) => {
+        TrashCommand::Ls => out.result(&list(&mds).await?, |all| listing(all)),
+        TrashCommand::Restore { which, new_name } => {
             let item = find(&mds, &which).await?;
             let (volume, snapshot) = item.numbers();
             let name = new_name.map(|name| name.to_string()).unwrap_or_default();
@@ -190,7 +182,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
                 format!("{} is deleted for good", item.name())
             })
         }
-        TrashCommand::Keep(KeepArgs { volume, hours, .. }) => {
+        TrashCommand::Keep { volume, hours, .. } => {
             keep(&mds, &volume, hours).await?;
             let kept = serde_json::json!({"volume": volume.to_string(), "trash_hours": hours});
             out.result(&kept, |_| format!("trash time of {volume}: {}", describe_time(hours)))
@@ -217,10 +209,7 @@ pub(crate) async fn keep(
 }
 
 pub(crate) fn describe_time(hours: Option<u32>) -> String {
-    match hours {
-        None => "that of the cluster".to_owned(),
-        Some(hours) => counted(hours as usize, "hour"),
-    }
+    hours.map_or_else(|| "that of the cluster".to_owned(), |hours| counted(hours, "hour"))
 }
 
 /// The message after a deletion, with the restore command if the item is in the trash.
@@ -234,19 +223,20 @@ pub(crate) fn how_to_restore(what: &str, until_unix_ms: u64) -> String {
     }
 }
 
-fn table(all: &[TrashView]) -> String {
-    let mut table = Table::new(&["NAME", "KIND", "ID", "SIZE", "HOLDS", "DELETED", "GOES"]);
-    for item in all {
-        let kind = item
-            .rolled_back_to
-            .as_ref()
-            .map_or_else(|| item.kind.to_owned(), |to| format!("before rollback to {to}"));
-        let (deleted, until) = (date(item.deleted_unix_ms), date(item.until_unix_ms));
-        let size = ByteLen(item.size_bytes).to_string();
-        let held = item.held_bytes.map_or("-".to_owned(), |bytes| ByteLen(bytes).to_string());
-        table.row([item.name(), kind, item.id.to_string(), size, held, deleted, until]);
-    }
-    format!("{table}{}", counted(all.len(), "item"))
+fn listing(all: &[TrashView]) -> String {
+    let kind = |it: &TrashView| match &it.rolled_back_to {
+        Some(to) => format!("before rollback to {to}"),
+        None => it.kind.to_owned(),
+    };
+    table(all)
+        .column("NAME", |it| it.name())
+        .column("KIND", kind)
+        .column("ID", |it| it.id)
+        .column("SIZE", |it| ByteLen(it.size_bytes))
+        .column("HOLDS", |it| or_dash(it.held_bytes.map(ByteLen)))
+        .column("DELETED", |it| date(it.deleted_unix_ms))
+        .column("GOES", |it| date(it.until_unix_ms))
+        .counted("item")
 }
 
 #[cfg(test)]
@@ -270,6 +260,6 @@ mod tests {
         assert_eq!(all.each_ref().map(|i| i.kind), ["volume", "snapshot", "before-rollback"]);
         assert_eq!(all.each_ref().map(TrashView::numbers), [(7, 0), (0, 9), (0, 9)]);
         assert_eq!(all.each_ref().map(TrashView::name), ["vm1", "vm1@s", "vm1@before-s"]);
-        assert!(table(&all).contains("before rollback to s"));
+        assert!(listing(&all).contains("before rollback to s"));
     }
 }

@@ -6,8 +6,8 @@
 
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::Progress;
-use crate::scrub::{ScrubView, judge, text};
+use crate::output::joined;
+use crate::scrub::{ScrubView, judge, show_progress, text};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
@@ -60,15 +60,11 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(),
             "nothing was ever written to it: there is nothing to verify".to_owned()
         });
     }
-    context.out.result(&views, text)?;
-    let absent: Vec<String> =
-        views.iter().filter(|v| v.state != "done").map(|v| v.chunkserver.to_string()).collect();
+    context.out.result(&views, |views| text(views))?;
+    let absent = joined(views.iter().filter(|v| v.state != "done").map(|v| v.chunkserver), ", ");
     if !absent.is_empty() {
-        let what = format!(
-            "verify: replicas on chunkserver {} were not verified; see: ogee cluster chunkservers",
-            absent.join(", ")
-        );
-        return Err(fail::failure(what));
+        let what = format!("verify: replicas on chunkserver {absent} were not verified");
+        return Err(fail::failure(what).with_advice("see: ogee cluster chunkservers"));
     }
     judge("verify", &views)
 }
@@ -89,8 +85,7 @@ async fn watch(
     mut ordered: m::OrderScrubReply,
 ) -> Result<Vec<ScrubView>, CliError> {
     let mut begun = clock::now();
-    let mut shown = 0;
-    let mut progress: Option<Progress> = None;
+    let mut progress = None;
     loop {
         let all = mds.list_scrubs().await.doing("list verifications")?.scrubs;
         let own: Vec<m::Scrub> =
@@ -115,28 +110,15 @@ async fn watch(
         let waits = own.iter().any(|s| obeyed(s) < ordered.order);
         let view = |s: m::Scrub| {
             let ordered = if obeyed(&s) < ordered.order { ordered.order } else { 0 };
-            ScrubView::from(m::Scrub {
-                chunkserver: s.chunkserver,
-                report: s.verify,
-                ordered,
-                ..Default::default()
-            })
+            ScrubView::from(m::Scrub { report: s.verify, ordered, ..s })
         };
         let views: Vec<ScrubView> = own.into_iter().map(view).collect();
         if !views.iter().any(|v| v.state == "running") && (!waits || is_late) {
-            if let Some(bar) = &progress {
-                bar.finish();
-            }
             return Ok(views);
         }
         if !waits {
             begun = clock::now();
-            let (done, total) =
-                views.iter().map(ScrubView::rows).fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
-            let bar = progress
-                .get_or_insert_with(|| Progress::items("verify", total, context.out.is_json()));
-            bar.advance(done.saturating_sub(shown));
-            shown = shown.max(done);
+            show_progress(context, &mut progress, "verify", &views);
         }
         tokio::time::sleep(LOOK).await;
     }

@@ -2,7 +2,7 @@
 
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Output, Progress, Table, counted, date};
+use crate::output::{Output, Progress, Table, counted, date, fields, or_dash};
 use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
 use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
@@ -33,7 +33,14 @@ pub(crate) enum VolumeCommand {
     Create(CreateArgs),
     /// List the volumes of a folder
     #[command(after_help = "Examples:\n  ogee volume ls\n  ogee volume ls tenant-a -r --json")]
-    Ls(LsArgs),
+    Ls {
+        /// The folder; by default the root
+        #[arg(value_parser = names::folder, default_value = "", hide_default_value = true)]
+        folder: String,
+        /// Include subfolders
+        #[arg(short, long)]
+        recursive: bool,
+    },
     /// Show a volume and its space usage
     #[command(
         after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
@@ -48,7 +55,14 @@ pub(crate) enum VolumeCommand {
     Rm(RmArgs),
     /// Grow a volume; a running guest sees the new size
     #[command(after_help = "Example:\n  ogee volume resize tenant-a/web/disk0 --size 128G")]
-    Resize(ResizeArgs),
+    Resize {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// The new size; not smaller than the old one
+        #[arg(long, value_parser = volume_size)]
+        size: u64,
+    },
     /// Set a volume's IO limits; the attached client applies them immediately
     #[command(
         after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
@@ -59,7 +73,14 @@ pub(crate) enum VolumeCommand {
     Set(SetArgs),
     /// Rename a volume; an attached client is not affected
     #[command(after_help = "Example:\n  ogee volume rename tenant-a/web/disk0 tenant-a/old/disk0")]
-    Rename(RenameArgs),
+    Rename {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// Its new path; missing folders are created
+        #[arg(value_parser = VolumePath::parse)]
+        new_name: VolumePath,
+    },
     /// Make a clone independent by copying its parents' data into it, in the background
     #[command(
         after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
@@ -72,7 +93,14 @@ pub(crate) enum VolumeCommand {
         after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
         ogee restore --lazy leaves such a task itself. One more does no harm."
     )]
-    Hydrate(HydrateArgs),
+    Hydrate {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// Maximum bytes per second read from the repository, e.g. 50MiB
+        #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+        throttle: Option<u64>,
+    },
 }
 
 /// Arguments of `volume create`.
@@ -97,17 +125,6 @@ pub(crate) struct CreateArgs {
     limits: LimitArgs,
 }
 
-/// Arguments of `volume ls`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct LsArgs {
-    /// The folder; by default the root
-    #[arg(value_parser = names::folder, default_value = "", hide_default_value = true)]
-    folder: String,
-    /// Include subfolders
-    #[arg(short, long)]
-    recursive: bool,
-}
-
 /// Arguments of `volume rm`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RmArgs {
@@ -125,28 +142,6 @@ pub(crate) struct RmArgs {
     now: bool,
 }
 
-/// Arguments of `volume resize`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ResizeArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// The new size; not smaller than the old one
-    #[arg(long, value_parser = volume_size)]
-    size: u64,
-}
-
-/// Arguments of `volume rename`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RenameArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// Its new path; missing folders are created
-    #[arg(value_parser = VolumePath::parse)]
-    new_name: VolumePath,
-}
-
 /// Arguments of `volume flatten`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FlattenArgs {
@@ -159,17 +154,6 @@ pub(crate) struct FlattenArgs {
     /// Stop flattening; data already copied is kept and not copied again
     #[arg(long)]
     cancel: bool,
-}
-
-/// Arguments of `volume hydrate`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct HydrateArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// Maximum bytes per second read from the repository, e.g. 50MiB
-    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
-    throttle: Option<u64>,
 }
 
 /// Parses a volume size, rounds it up to whole pages and checks its range.
@@ -214,13 +198,6 @@ pub(crate) struct VolumeDetails {
     backup_repository: String,
 }
 
-impl VolumeDetails {
-    /// Whether the volume has parent layers, from a clone or a rollback.
-    pub(crate) const fn is_on_others(&self) -> bool {
-        self.view.depth > 0
-    }
-}
-
 impl From<m::Volume> for VolumeDetails {
     fn from(mut volume: m::Volume) -> Self {
         let backup = volume.backup.take();
@@ -246,12 +223,16 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
     let (mds, out) = (context.mds()?, context.out);
     match command {
         VolumeCommand::Create(args) => create(&mds, out, args).await,
-        VolumeCommand::Ls(args) => ls(&mds, out, &args).await,
+        VolumeCommand::Ls { folder, recursive } => {
+            let volumes = list(&mds, &folder, recursive).await?;
+            let volumes: Vec<_> = volumes.into_iter().map(VolumeDetails::from).collect();
+            out.result(&volumes, |volumes| listing(volumes))
+        }
         VolumeCommand::Info(args) => info(context, &mds, &args).await,
         VolumeCommand::Rm(args) => remove(context, args).await,
-        VolumeCommand::Resize(args) => {
-            let path = args.volume.to_string();
-            let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: args.size };
+        VolumeCommand::Resize { volume, size } => {
+            let path = volume.to_string();
+            let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: size };
             let volume = mds.extend_volume(request).await.doing(format!("resize volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} has {}", ByteLen(v.view.size_bytes))
@@ -264,9 +245,20 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
             })
         }
         VolumeCommand::Flatten(args) => flatten(&mds, out, &args).await,
-        VolumeCommand::Hydrate(args) => hydrate(&mds, out, &args).await,
-        VolumeCommand::Rename(args) => {
-            let (path, new_path) = (args.volume.to_string(), args.new_name.to_string());
+        VolumeCommand::Hydrate { volume, throttle } => {
+            let path = volume.to_string();
+            let (task, text) = match stat(&mds, &volume).await?.backup {
+                None => (0, format!("{path} stands on no backup")),
+                Some(parent) => {
+                    let task =
+                        task::leave_hydrate(&mds, &path, &parent, throttle.unwrap_or(0)).await?;
+                    (task, format!("task {task} fills {path}: ogee task watch {task}"))
+                }
+            };
+            out.result(&serde_json::json!({"volume": path, "task": task}), |_| text)
+        }
+        VolumeCommand::Rename { volume, new_name } => {
+            let (path, new_path) = (volume.to_string(), new_name.to_string());
             let request = m::RenameVolumeRequest {
                 path: path.clone(),
                 new_path,
@@ -303,18 +295,14 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let (owner, take) = (args.owner.unwrap_or_default(), args.force);
     // Use a single request, so that a refused delete does not detach the client.
+    let request = m::DeleteVolumeRequest { path: path.clone(), owner: owner.clone() };
+    let for_good = |()| m::Discarded::default();
     let done = match (args.now, take) {
         (false, _) => {
             mds.discard_volume(m::DiscardVolumeRequest { path: path.clone(), owner, take }).await
         }
-        (true, false) => mds
-            .delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner })
-            .await
-            .map(|()| m::Discarded::default()),
-        (true, true) => mds
-            .take_and_delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner })
-            .await
-            .map(|()| m::Discarded::default()),
+        (true, false) => mds.delete_volume(request).await.map(for_good),
+        (true, true) => mds.take_and_delete_volume(request).await.map(for_good),
     };
     let until = done.map_err(|e| {
         let error = call_failed(&format!("delete volume {path}"), &e);
@@ -330,11 +318,9 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
     let request = m::FlattenVolumeRequest { path: path.clone(), cancel: args.cancel };
     let mut volume = mds.flatten_volume(request).await.doing(format!("flatten volume {path}"))?;
     if args.wait && volume.flatten_total > 0 {
-        let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.is_json());
-        let mut shown = 0;
+        let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.json);
         while volume.flatten_total > 0 {
-            bar.advance(u64::from(volume.flatten_done.saturating_sub(shown)));
-            shown = shown.max(volume.flatten_done);
+            bar.reach(volume.flatten_done.into());
             tokio::time::sleep(FLATTEN_LOOK).await;
             volume = stat(mds, &args.volume).await?;
         }
@@ -355,26 +341,6 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
             (..) => format!("{path} is not being flattened any more"),
         }
     })
-}
-
-/// Submits a snapclone task to hydrate the volume.
-async fn hydrate(mds: &MdsClient, out: Output, args: &HydrateArgs) -> Result<(), CliError> {
-    let path = args.volume.to_string();
-    let Some(parent) = stat(mds, &args.volume).await?.backup else {
-        return out.result(&serde_json::json!({"volume": path, "task": 0}), |_| {
-            format!("{path} stands on no backup")
-        });
-    };
-    let task = task::leave_hydrate(mds, &path, &parent, args.throttle.unwrap_or(0)).await?;
-    out.result(&serde_json::json!({"volume": path, "task": task}), |_| {
-        format!("task {task} fills {path}: ogee task watch {task}")
-    })
-}
-
-async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {
-    let volumes = list(mds, &args.folder, args.recursive).await?;
-    let volumes: Vec<_> = volumes.into_iter().map(VolumeDetails::from).collect();
-    out.result(&volumes, |volumes| listing(volumes))
 }
 
 fn listing(volumes: &[VolumeDetails]) -> String {
@@ -401,9 +367,9 @@ fn listing(volumes: &[VolumeDetails]) -> String {
 
 /// The lines of `volume info`.
 pub(crate) fn describe(v: &VolumeDetails) -> String {
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
+    let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
     let attached = if v.view.attached {
-        format!("yes, by {}", or_dash(&v.attached_by))
+        format!("yes, by {}", dashed(&v.attached_by))
     } else {
         "no".to_owned()
     };
@@ -415,24 +381,23 @@ pub(crate) fn describe(v: &VolumeDetails) -> String {
         "" => "-".to_owned(),
         id => format!("stands on {id} of {}, until its hydrate task is done", v.backup_repository),
     };
-    let lines = [
+    fields(&[
         ("name", v.view.path.clone()),
         ("id", v.view.id.to_string()),
         ("size", format!("{} ({} bytes)", ByteLen(v.view.size_bytes), v.view.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
         ("limits", qos::describe(&v.limits)),
-        ("owner", or_dash(&v.view.owner)),
+        ("owner", dashed(&v.view.owner)),
         ("created", date(v.view.created_unix_ms)),
         ("snapshots", v.view.snapshots.to_string()),
-        ("parent", or_dash(&v.view.parent)),
+        ("parent", dashed(&v.view.parent)),
         ("layers below", v.view.depth.to_string()),
         ("flatten", flatten),
         ("backup", backup),
         ("segments", format!("{} placed (1 GiB each)", v.allocated_segments)),
         ("attached", attached),
         ("attach epoch", v.attach_epoch.to_string()),
-    ];
-    lines.map(|(name, value)| format!("{name:<13} {value}")).join("\n")
+    ])
 }
 
 #[cfg(test)]

@@ -3,22 +3,23 @@
 //! Invariant: if counting fails or times out, the command prints the reason and still succeeds,
 //! because the rest of its output is valid.
 
-use crate::connect::Context;
+use crate::connect::{Context, open_for_reading};
 use crate::error::CliError;
-use crate::open::{close_volume, open_volume};
-use crate::output::Progress;
+use crate::open::close_volume;
+use crate::output::{Progress, fields};
 use crate::sdk_error::io_failed;
 use crate::space::SpaceView;
 use crate::trash::describe_time;
 use crate::volume::{VolumeDetails, describe};
 use clap::Args;
-use ogee_client::{BlockDevice, MdsClient, OpenMode, VolumeSpace};
+use ogee_client::{BlockDevice, MdsClient, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
-use ogee_host::lookup::stat;
+use ogee_host::lookup::{stat, whole};
 use serde::Serialize;
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Arguments of `volume info`.
 #[derive(Debug, Clone, Args)]
@@ -61,17 +62,12 @@ pub(crate) async fn info(
     let found = stat(mds, &args.volume).await?;
     let space = match args.space_timeout {
         0 => Err("not asked for".to_owned()),
-        seconds => {
-            let counted =
-                tokio::time::timeout(Duration::from_secs(seconds.into()), count(context, args))
-                    .await;
-            match counted {
-                Ok(counted) => counted.map_err(|error| error.chain()),
-                Err(_) => {
-                    Err(format!("not done within {seconds} s; --space-timeout has it wait longer"))
-                }
+        seconds => match timeout(Duration::from_secs(seconds.into()), count(context, args)).await {
+            Ok(counted) => counted.map_err(|error| error.chain()),
+            Err(_) => {
+                Err(format!("not done within {seconds} s; --space-timeout has it wait longer"))
             }
-        }
+        },
     };
     let view = InfoView {
         trash_hours: found.trash_hours,
@@ -83,20 +79,16 @@ pub(crate) async fn info(
     };
     context.out.result(&view, |view| {
         let trash = describe_time(view.trash_hours);
-        let more = [("trash time", trash), ("data", told(view)), ("space", on_disks(view))];
-        describe(&view.volume) + &more.map(|(name, text)| format!("\n{name:<13} {text}")).concat()
+        let space = SpaceView::describe(view.space.as_ref());
+        let more = fields(&[("trash time", trash), ("data", told(view)), ("space", space)]);
+        format!("{}\n{more}", describe(&view.volume))
     })
 }
 
 async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace, CliError> {
-    let name = VolumeRef { path: args.volume.clone(), snapshot: None };
-    let cluster = context.copying_cluster()?;
-    let volume = open_volume(&cluster, &name, OpenMode::ReadOnly).await?;
-    let progress = Progress::items(
-        "count",
-        volume.info().size_bytes.div_ceil(SEGMENT_BYTES),
-        context.out.is_json(),
-    );
+    let (_cluster, volume) = open_for_reading(context, &whole(&args.volume)).await?;
+    let segments = volume.info().size_bytes.div_ceil(SEGMENT_BYTES);
+    let progress = Progress::items("count", segments, context.out.json);
     let counted = volume.space(|_, _| progress.advance(1)).await;
     progress.finish();
     // A timeout skips this close, which is harmless: a read-only attach blocks no other client.
@@ -105,13 +97,9 @@ async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace, CliErr
     closed.map(|()| space)
 }
 
-fn on_disks(view: &InfoView) -> String {
-    view.space.as_ref().map_or_else(|| "not counted yet".to_owned(), SpaceView::text)
-}
-
 fn told(view: &InfoView) -> String {
     match (view.data_bytes, view.own_bytes) {
-        (Some(data), Some(own)) if view.volume.is_on_others() => {
+        (Some(data), Some(own)) if view.volume.view.depth > 0 => {
             format!("{} in one replica, {} of it its own", ByteLen(data), ByteLen(own))
         }
         (Some(data), _) => format!("{} in one replica", ByteLen(data)),

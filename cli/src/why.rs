@@ -2,7 +2,7 @@
 
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Table, counted};
+use crate::output::{counted, table};
 use crate::qos;
 use clap::Args;
 use ogee_common::clock::Micros;
@@ -193,25 +193,17 @@ impl WhyView {
             return format!("IO waits {percent} % of its time for {what}.");
         }
         self.culprit = Some(first.cause);
-        format!(
-            "IO waits {} % of its time for {}. {}",
-            first.percent,
-            first.text,
-            advice(first.cause, sample, volume)
-        )
+        let advice = advice(first.cause, sample, volume);
+        format!("IO waits {} % of its time for {}. {advice}", first.percent, first.text)
     }
 
     fn text(&self) -> String {
         let mut text = format!("{}\n", self.answer.replacen(". ", ".\n", 1));
         if !self.causes.is_empty() {
-            let mut table = Table::new(&["SHARE", "PER IO", "WAITING FOR"]);
-            for c in &self.causes {
-                table.row([
-                    format!("{} %", c.percent),
-                    Micros(c.micros).to_string(),
-                    c.text.clone(),
-                ]);
-            }
+            let table = table(&self.causes)
+                .column("SHARE", |c| format!("{} %", c.percent))
+                .column("PER IO", |c| Micros(c.micros))
+                .column("WAITING FOR", |c| &c.text);
             let (rate, mean) = (ByteLen(self.bytes_per_second), Micros(self.mean_micros));
             text +=
                 &format!("\n{}: {} IOPS, {rate}/s, {mean} per IO\n{table}", self.volume, self.iops);

@@ -1,4 +1,4 @@
-//! The configuration files of a dev cluster's daemons.
+//! The configuration files of a dev cluster's daemons. Plain numbers repeat the defaults.
 
 use ogee_chunkserver::{ChunkserverConfig, LARGE_WRITE_KIB};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
@@ -24,15 +24,6 @@ pub(crate) struct DevDaemon<'a> {
     pub tls: Option<&'a TlsConfig>,
 }
 
-/// A chunkserver is marked out after this much silence. Same as the configuration default.
-const REBUILD_AFTER_SECONDS: u32 = 600;
-
-/// By default, deleted items can be restored for a day.
-const TRASH_HOURS: u32 = 24;
-
-/// A dev cluster also allows experiments that would be unwise in production.
-const COPYSETS_MAX: u32 = COPYSETS_PER_CHUNKSERVER_LIMIT;
-
 /// The line that lets an empty data directory become a member, as `mds_config` writes it.
 const BOOTSTRAP: &str = "bootstrap = true";
 
@@ -47,9 +38,10 @@ pub(crate) fn mds_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Er
         listen,
         bootstrap: true,
         metrics,
-        rebuild_after_seconds: REBUILD_AFTER_SECONDS,
-        trash_hours: TRASH_HOURS,
-        copysets_per_chunkserver_max: COPYSETS_MAX,
+        rebuild_after_seconds: 600,
+        trash_hours: 24,
+        // A dev cluster also allows experiments that would be unwise in production.
+        copysets_per_chunkserver_max: COPYSETS_PER_CHUNKSERVER_LIMIT,
         tls: tls.cloned(),
         peers,
     };
@@ -71,21 +63,6 @@ pub(crate) fn settled_config(text: &str) -> Option<String> {
 /// run on one machine.
 const METADATA_CACHE_MIB: u32 = 64;
 
-/// Same as the configuration default.
-const REBUILD_MIB_PER_SECOND: u32 = 128;
-
-/// Same as the configuration default: a week.
-const SCRUB_INTERVAL_HOURS: u32 = 168;
-
-/// Same as the configuration default: a day.
-const COMPARE_INTERVAL_HOURS: u32 = 24;
-
-/// Same as the configuration default.
-const SCRUB_MIB_PER_SECOND: u32 = 32;
-
-/// Same as the configuration default.
-const FLATTEN_MIB_PER_SECOND: u32 = 32;
-
 /// Renders the configuration of a dev chunkserver. Each one gets its own zone.
 pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Error> {
     let DevDaemon { number, data, listen, metrics, mds, tls } = *daemon;
@@ -100,11 +77,11 @@ pub(crate) fn chunkserver_config(daemon: &DevDaemon<'_>) -> Result<String, toml:
         reserve_bytes: None,
         metadata_cache_mib: METADATA_CACHE_MIB,
         large_write_kib: LARGE_WRITE_KIB,
-        rebuild_mib_per_second: REBUILD_MIB_PER_SECOND,
-        scrub_interval_hours: SCRUB_INTERVAL_HOURS,
-        compare_interval_hours: COMPARE_INTERVAL_HOURS,
-        scrub_mib_per_second: SCRUB_MIB_PER_SECOND,
-        flatten_mib_per_second: FLATTEN_MIB_PER_SECOND,
+        rebuild_mib_per_second: 128,
+        scrub_interval_hours: 7 * 24,
+        compare_interval_hours: 24,
+        scrub_mib_per_second: 32,
+        flatten_mib_per_second: 32,
         metrics,
         tls: tls.cloned(),
     };

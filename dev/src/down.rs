@@ -70,16 +70,14 @@ pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<(), Cli
 
 /// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
 async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedDaemon>, CliError> {
-    let found: Vec<(DaemonPlace, Option<ProcessHandle>)> = layout::daemons(root, record)
-        .into_iter()
-        .map(|place| (place.clone(), process::find(&place)))
-        .collect();
-    for running in found.iter().filter_map(|(_, running)| running.as_ref()) {
+    let find = |place| (process::find(&place), place);
+    let found: Vec<_> = layout::daemons(root, record).into_iter().map(find).collect();
+    for running in found.iter().filter_map(|(running, _)| running.as_ref()) {
         running.terminate()?;
     }
     let deadline = ogee_common::clock::now() + TERM_LIMIT;
     let mut views = Vec::new();
-    for (place, running) in found {
+    for (running, place) in found {
         let outcome = match &running {
             None => StopOutcome::NotRunning,
             Some(running) => stop_one(&place, running, deadline).await?,

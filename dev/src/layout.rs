@@ -114,28 +114,17 @@ impl DaemonPlace {
 
 /// The daemons of a cluster, the MDS first.
 pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace> {
-    let place = |role: Role,
-                 short: &str,
-                 list: &[SocketAddr],
-                 metrics: &[SocketAddr]|
-     -> Vec<DaemonPlace> {
-        let numbered = (1u32..).zip(list);
+    let mut all = vec![];
+    for (role, short, addrs, metrics) in [
+        (Role::Mds, "mds", &record.mds, &record.mds_metrics),
+        (Role::Chunkserver, "cs", &record.chunkservers, &record.chunkserver_metrics),
+    ] {
         let mut metrics = metrics.iter().copied();
-        let place = |(number, addr): (u32, &SocketAddr)| {
-            let name = format!("{short}-{number}");
-            DaemonPlace {
-                dir: root.join(&name),
-                name,
-                role,
-                number,
-                addr: *addr,
-                metrics: metrics.next(),
-            }
-        };
-        numbered.map(place).collect()
-    };
-    let mut all = place(Role::Mds, "mds", &record.mds, &record.mds_metrics);
-    all.extend(place(Role::Chunkserver, "cs", &record.chunkservers, &record.chunkserver_metrics));
+        for (number, &addr) in (1u32..).zip(addrs) {
+            let (name, metrics) = (format!("{short}-{number}"), metrics.next());
+            all.push(DaemonPlace { dir: root.join(&name), name, role, number, addr, metrics });
+        }
+    }
     all
 }
 

@@ -3,7 +3,7 @@
 //! The ports lie below the ephemeral range. Any outgoing connection could take an ephemeral port
 //! while the daemon is down, even a connection to that very daemon (a TCP self-connect).
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_common::clock::now;
 use ogee_common::rng;
 use ogee_host::fail::{self, OrError};
@@ -24,15 +24,12 @@ const POLL: Duration = Duration::from_millis(20);
 pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
     let end = first_outgoing().max(LOWEST + 1000);
     // Keep the ports bound until the end, so that none is chosen twice.
-    let mut bound: Vec<TcpListener> = Vec::with_capacity(count);
-    let mut addrs = Vec::with_capacity(count);
+    let (mut bound, mut addrs) = (vec![], vec![]);
+    let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, random_port(end))).ok();
+    let none = || fail::failure(format!("no free port from {LOWEST} to {end} on 127.0.0.1"));
     for _ in 0..count {
-        let listener = (0..TRIES)
-            .find_map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, random_port(end))).ok());
-        let none = || fail::failure(format!("no free port from {LOWEST} to {end} on 127.0.0.1"));
-        let listener = listener.ok_or_else(none)?;
-        let addr = listener.local_addr();
-        addrs.push(addr.or_failure("read the address of a free port")?);
+        let listener = (0..TRIES).find_map(bind).ok_or_else(none)?;
+        addrs.push(listener.local_addr().or_failure("read the address of a free port")?);
         bound.push(listener);
     }
     Ok(addrs)
@@ -46,25 +43,18 @@ pub(crate) async fn wait_free(
     limit: Duration,
 ) -> Result<(), CliError> {
     let deadline = now() + limit;
-    loop {
-        match TcpListener::bind(addr) {
-            Ok(_) => return Ok(()),
-            Err(e) if e.kind() != std::io::ErrorKind::AddrInUse => {
-                return Err(CliError::caused(
-                    ErrorKind::Failure,
-                    format!("{daemon} cannot listen on {addr}"),
-                    e,
-                ));
-            }
-            Err(_) if now() < deadline => tokio::time::sleep(POLL).await,
-            Err(_) => {
-                let text = format!(
-                    "{daemon} cannot listen on {addr}: another process uses the port; stop that process"
-                );
-                return Err(fail::conflict(text));
-            }
+    let doing = format!("{daemon} cannot listen on {addr}");
+    while let Err(e) = TcpListener::bind(addr) {
+        if e.kind() != std::io::ErrorKind::AddrInUse {
+            return Err(e).or_failure(doing);
         }
+        if now() >= deadline {
+            let why = "another process uses the port; stop that process";
+            return Err(fail::conflict(format!("{doing}: {why}")));
+        }
+        tokio::time::sleep(POLL).await;
     }
+    Ok(())
 }
 
 fn random_port(end: u16) -> u16 {
@@ -81,6 +71,7 @@ fn first_outgoing() -> u16 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
     use std::collections::BTreeSet;
 
     #[tokio::test]

@@ -9,7 +9,6 @@ use crate::error::CliError;
 use ogee_host::fail::{OnFile, OrError};
 use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
 use ogee_host::replace_file;
-use std::ffi::OsStr;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -24,7 +23,11 @@ const LOG_TAIL_BYTES: u64 = 4096;
 /// The process that runs this daemon, if any.
 #[must_use]
 pub fn find(daemon: &DaemonPlace) -> Option<ProcessHandle> {
-    recorded_pid(daemon).and_then(|pid| open_checked(daemon, pid)).or_else(|| search(daemon))
+    let config = daemon.config();
+    let own = [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()];
+    let is_daemon = |arguments: &[&[u8]]| arguments == own;
+    let recorded = recorded_pid(daemon).and_then(|pid| ProcessHandle::open(pid, is_daemon));
+    recorded.or_else(|| ProcessHandle::search(is_daemon))
 }
 
 /// The process id of the daemon's last start. It may be stale.
@@ -41,11 +44,8 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, Cl
     let err = out.try_clone().on_file("open", &log)?;
     let spawned = Command::new(program())
         .arg0("ogee")
-        .args([
-            OsStr::new(daemon.role.command()),
-            OsStr::new("--config"),
-            daemon.config().as_os_str(),
-        ])
+        .args([daemon.role.command(), "--config"])
+        .arg(daemon.config())
         .env(DETACH_VARIABLE, "1")
         .envs(on_new_disk.then_some((NEW_DISK_VARIABLE, "1")))
         .current_dir(&daemon.dir)
@@ -70,34 +70,15 @@ pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
     };
     let bytes = tail().unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
-    text.lines()
-        .rev()
-        .map(str::trim)
-        .find(|line| !line.is_empty())
-        .unwrap_or("(its log is empty)")
-        .to_owned()
-}
-
-/// Opens the process if it is the daemon and alive.
-fn open_checked(daemon: &DaemonPlace, pid: u32) -> Option<ProcessHandle> {
-    ProcessHandle::open(pid, |arguments| is_daemon(daemon, arguments))
-}
-
-/// Looks for the daemon among all processes.
-fn search(daemon: &DaemonPlace) -> Option<ProcessHandle> {
-    ProcessHandle::search(|arguments| is_daemon(daemon, arguments))
-}
-
-/// Whether the command line is `ogee mds --config FILE` (or `chunkserver`) with this daemon's file.
-fn is_daemon(daemon: &DaemonPlace, arguments: &[&[u8]]) -> bool {
-    let config = daemon.config();
-    arguments == [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()]
+    let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
+    last.unwrap_or("(its log is empty)").to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::layout::Role;
+    use std::ffi::OsStr;
 
     fn place(dir: &std::path::Path) -> DaemonPlace {
         let addr = std::net::SocketAddr::from(([127, 0, 0, 1], 1));

@@ -7,12 +7,13 @@
 use super::layout::{DaemonPlace, Role};
 use super::ports;
 use super::process::{self, last_log_line};
+use crate::UpRequest;
 use crate::error::CliError;
 use crate::sdk_error::call_failed;
-use ogee_client::MdsClient;
+use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::{Instant, now};
 use ogee_common::limits::REPLICAS_DEFAULT;
-use ogee_host::fail;
+use ogee_host::fail::{self, Doing};
 use ogee_host::process::ProcessHandle;
 use ogee_proto::{MdsErrorKind, mds as m};
 use std::process::Child;
@@ -22,15 +23,8 @@ use std::time::Duration;
 const POOL: &str = "default";
 /// A port that is still in use after this time belongs to another process.
 const PORT_LIMIT: Duration = Duration::from_secs(5);
+const LEADER: &str = "a leader of the MDS";
 const POLL: Duration = Duration::from_millis(50);
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ReadyOptions {
-    /// Copysets of the pool if it must be created; 0 lets the MDS choose.
-    pub copysets: u32,
-    /// Timeout of the wait.
-    pub limit: Duration,
-}
 
 /// A daemon of the cluster.
 #[derive(Debug)]
@@ -92,8 +86,10 @@ pub(crate) async fn wait(
     mds: &MdsClient,
     members: &mut [Member],
     warn: &dyn Fn(&str),
-    ReadyOptions { copysets, limit }: ReadyOptions,
+    request: &UpRequest,
 ) -> Result<(), CliError> {
+    // With 0 copysets the MDS chooses.
+    let (copysets, limit) = (request.copysets.unwrap_or(0), request.timeout);
     let deadline = now() + limit;
     let mut missing = "an answer of the MDS".to_owned();
     loop {
@@ -104,10 +100,8 @@ pub(crate) async fn wait(
             Ok(Ok(Some(still))) => missing = still,
             Ok(Err(e)) => return Err(e),
             Err(_) => {
-                let logs = members
-                    .first()
-                    .and_then(|m| m.place.dir.parent())
-                    .map(|d| d.display().to_string());
+                let root = members.first().and_then(|m| m.place.dir.parent());
+                let logs = root.map(|root| root.display().to_string());
                 let text = format!(
                     "the cluster does not serve after {} s: still waiting for {missing}; see the logs {}/*/log",
                     limit.as_secs(),
@@ -183,11 +177,8 @@ struct ExpectedChunkserver {
 impl ExpectedChunkserver {
     fn of(member: &Member) -> Option<Self> {
         let (place, started) = (&member.place, member.started());
-        (place.role == Role::Chunkserver).then(|| Self {
-            name: place.name.clone(),
-            addr: place.addr.to_string(),
-            started,
-        })
+        let (name, addr) = (place.name.clone(), place.addr.to_string());
+        (place.role == Role::Chunkserver).then_some(Self { name, addr, started })
     }
 
     /// Whether the MDS has heard from this process, not only from its predecessor.
@@ -207,19 +198,13 @@ async fn look(
     warn: &dyn Fn(&str),
     copysets: u32,
 ) -> Result<Option<String>, CliError> {
-    match mds.cluster_status().await {
-        Ok(status) if status.outdated_by != 0 => {
-            let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
-            return Err(fail::unavailable(text));
-        }
-        _ => {}
+    if mds.cluster_status().await.is_ok_and(|status| status.outdated_by != 0) {
+        let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
+        return Err(fail::unavailable(text));
     }
-    let known = match mds.list_chunkservers().await {
-        Ok(list) => list.chunkservers,
-        Err(e) if e.kind == MdsErrorKind::Unavailable => {
-            return Ok(Some("a leader of the MDS".to_owned()));
-        }
-        Err(e) => return Err(call_failed("list chunkservers", &e)),
+    let known = answer(mds.list_chunkservers().await, "list chunkservers")?;
+    let Some(known) = known.map(|list| list.chunkservers) else {
+        return Ok(Some(LEADER.to_owned()));
     };
     if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known)) {
         return Ok(Some(format!("a report of {}", silent.name)));
@@ -227,12 +212,8 @@ async fn look(
     if let Some(missing) = ensure_pool(mds, chunkservers.len(), warn, copysets).await? {
         return Ok(Some(missing));
     }
-    let status = match mds.cluster_status().await {
-        Ok(status) => status,
-        Err(e) if e.kind == MdsErrorKind::Unavailable => {
-            return Ok(Some("a leader of the MDS".to_owned()));
-        }
-        Err(e) => return Err(call_failed("cluster status", &e)),
+    let Some(status) = answer(mds.cluster_status().await, "cluster status")? else {
+        return Ok(Some(LEADER.to_owned()));
     };
     let (led, all) = (status.copysets_with_leader, status.copysets);
     Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))
@@ -245,14 +226,10 @@ async fn ensure_pool(
     warn: &dyn Fn(&str),
     copysets: u32,
 ) -> Result<Option<String>, CliError> {
-    let pools = match mds.list_pools().await {
-        Ok(list) => list.pools,
-        Err(e) if e.kind == MdsErrorKind::Unavailable => {
-            return Ok(Some("a leader of the MDS".to_owned()));
-        }
-        Err(e) => return Err(call_failed("list pools", &e)),
+    let Some(list) = answer(mds.list_pools().await, "list pools")? else {
+        return Ok(Some(LEADER.to_owned()));
     };
-    if let Some(pool) = pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
+    if let Some(pool) = list.pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
         if copysets != 0 && copysets != pool.copysets {
             let text = format!(
                 "it has {} copysets, which cannot be changed; leave --copysets out",
@@ -274,5 +251,13 @@ async fn ensure_pool(
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(None),
         Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(Some("the pool".to_owned())),
         Err(e) => Err(call_failed(&format!("create pool {POOL}"), &e)),
+    }
+}
+
+/// The reply to a call, or `None` while the MDS has no leader.
+fn answer<T>(reply: Result<T, MdsCallError>, doing: &str) -> Result<Option<T>, CliError> {
+    match reply {
+        Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(None),
+        reply => reply.map(Some).doing(doing),
     }
 }

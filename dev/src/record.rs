@@ -10,9 +10,10 @@
 //!
 //! The file is replaced atomically by rename. The rest of the folder layout derives from it.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_host::fail::{self, OrError};
 use ogee_host::replace_file;
+use ogee_host::text::read_if_there;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -44,15 +45,8 @@ impl DevClusterRecord {
     /// Reads the record in `dir`. Returns `None` if there is none, and an error if it is damaged.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>, CliError> {
         let path = file_of(dir);
-        let text = match std::fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            Err(e) => return Err(CliError::file("read", &path, e)),
-        };
-        let bad = |e: toml::de::Error| {
-            CliError::caused(ErrorKind::Failure, format!("read {}", path.display()), e)
-        };
-        let record: Self = toml::from_str(&text).map_err(bad)?;
+        let Some(text) = read_if_there(&path)? else { return Ok(None) };
+        let record: Self = toml::from_str(&text).or_failure(format!("read {}", path.display()))?;
         if record.mds.is_empty() {
             return Err(fail::failure(format!("{} names no mds", path.display())));
         }
@@ -95,6 +89,7 @@ pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn a_record_is_read_as_it_was_written() {

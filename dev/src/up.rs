@@ -1,6 +1,6 @@
 //! Creates or extends a dev cluster, and starts its daemons.
 
-use super::ready::{self, Member, ReadyOptions};
+use super::ready::{self, Member};
 use super::record::DevClusterRecord;
 use super::{certificates, layout, ports};
 use crate::DevCluster;
@@ -47,8 +47,7 @@ pub async fn up(
     }
     let dev = DevCluster { root, record };
     let cluster = dev.connect("ogee dev up")?;
-    let wanted = ReadyOptions { copysets: args.copysets.unwrap_or(0), limit: args.timeout };
-    ready::wait(cluster.mds(), &mut members, warn, wanted).await?;
+    ready::wait(cluster.mds(), &mut members, warn, args).await?;
     for member in &members {
         member.place.settle()?;
     }

@@ -6,12 +6,14 @@
 
 use crate::error::{CliError, ErrorKind};
 use crate::fail::{self, Doing, OrError};
-use crate::open::{give_back, open_volume};
+use crate::lookup::open_to_write;
+use crate::open::{close_volume, give_back};
 use crate::sdk_error::call_failed;
-use ogee_client::{Cluster, MdsCallError, OpenMode};
+use ogee_client::{Cluster, MdsCallError, Volume};
 use ogee_common::clock;
 use ogee_common::id::VolumeId;
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MIN};
+use ogee_common::name::VolumePath;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 use std::fmt;
@@ -65,13 +67,8 @@ pub async fn create_on(
     backup: m::BackupParent,
 ) -> Result<(VolumePath, m::Volume), CliError> {
     let (path, request) = wish.request()?;
-    let made = cluster
-        .mds()
-        .create_lazy_volume(m::CreateLazyVolumeRequest {
-            volume: Some(request),
-            backup: Some(backup),
-        })
-        .await;
+    let request = m::CreateLazyVolumeRequest { volume: Some(request), backup: Some(backup) };
+    let made = cluster.mds().create_lazy_volume(request).await;
     Ok((path.clone(), made.map_err(|e| not_created(&path, &e))?))
 }
 
@@ -107,16 +104,8 @@ impl VolumeSpec<'_> {
 /// Renames a volume. Fails if the new name is taken.
 pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Result<(), CliError> {
     let (path, new_path) = (from.to_string(), to.to_string());
-    let done = cluster
-        .mds()
-        .rename_volume(m::RenameVolumeRequest {
-            path,
-            new_path,
-            create_parents: false,
-            with_schedules: false,
-        })
-        .await;
-    done.map(drop).doing(format!("rename {from} to {to}"))
+    let request = m::RenameVolumeRequest { path, new_path, ..Default::default() };
+    cluster.mds().rename_volume(request).await.map(drop).doing(format!("rename {from} to {to}"))
 }
 
 /// Describes a volume that another one replaced.
@@ -153,9 +142,8 @@ pub async fn take_place(
 ) -> Result<ReplacedVolume, CliError> {
     let aside = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
     let aside = VolumePath::parse(&aside).or_usage(aside.clone())?;
-    let (replaced, old) = (aside.to_string(), VolumeRef { path: to.clone(), snapshot: None });
     let new = crate::lookup::stat(cluster.mds(), from).await?;
-    let held = open_volume(cluster, &old, OpenMode::ReadWrite { steal: false }).await?;
+    let held = open_to_write(cluster, to).await?;
     let moved = match rename(cluster, to, &aside).await {
         Ok(()) => rename(cluster, from, to).await,
         refused => refused,
@@ -174,17 +162,37 @@ pub async fn take_place(
     done?;
     let [serial, serial_before] =
         [VolumeId(new.id), held.attach_info().volume].map(ogee_client::serial);
-    Ok(ReplacedVolume { replaced, serial, serial_before })
+    Ok(ReplacedVolume { replaced: aside.to_string(), serial, serial_before })
 }
 
-/// Deletes the incomplete volume and returns `why`, with cleanup advice if the delete fails.
-pub async fn take_back(cluster: &Cluster, path: &VolumePath, why: CliError) -> CliError {
+/// Deletes the incomplete volume if `step` has failed. Adds cleanup advice if that fails too.
+pub async fn or_take_back<T>(
+    cluster: &Cluster,
+    path: &VolumePath,
+    step: Result<T, CliError>,
+) -> Result<T, CliError> {
     // An interrupted copy may still have the volume attached.
     let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
-    match cluster.mds().take_and_delete_volume(request).await {
-        Ok(()) => why,
-        Err(_) => why.with_advice(&format!(
-            "the half-made volume is left; delete it: ogee volume rm {path} --force"
-        )),
+    if step.is_ok() || cluster.mds().take_and_delete_volume(request).await.is_ok() {
+        return step;
     }
+    let advice = format!("the half-made volume is left; delete it: ogee volume rm {path} --force");
+    step.map_err(|why| why.with_advice(&advice))
+}
+
+/// Attaches the volume, runs `copy` and detaches. An error of `copy` takes precedence.
+pub async fn fill_with<T>(
+    cluster: &Cluster,
+    path: &VolumePath,
+    copy: impl AsyncFnOnce(&Volume) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let volume = open_to_write(cluster, path).await?;
+    let copied = Box::pin(copy(&volume)).await;
+    let closed = close_volume(&volume).await;
+    copied.and_then(|copied| closed.map(|()| copied))
+}
+
+/// The size of the smallest volume that holds so many bytes.
+pub fn volume_bytes_for(bytes: u64) -> u64 {
+    bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN)
 }

@@ -16,9 +16,11 @@ pub mod process;
 pub mod progress;
 pub mod sdk_error;
 pub mod signals;
+pub mod text;
 pub mod vhost;
 pub mod vhost_control;
 pub mod volume_metrics;
+pub mod work;
 
 use error::CliError;
 use std::fs::File;

@@ -2,9 +2,10 @@
 
 use crate::error::CliError;
 use crate::fail::Doing;
-use ogee_client::{Cluster, MdsClient, Moment};
+use crate::open::open_volume;
+use ogee_client::{Cluster, MdsClient, Moment, OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_common::name::VolumePath;
+use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::mds as m;
 
 /// Looks up a volume.
@@ -47,14 +48,27 @@ pub async fn find_snapshot(
     volume: &VolumePath,
     name: &str,
 ) -> Result<Option<m::Snapshot>, CliError> {
-    let reply =
-        cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-    let reply = reply.doing(format!("list snapshots of {volume}"))?;
-    Ok(reply.snapshots.into_iter().find(|snapshot| snapshot.name == name))
+    Ok(snapshots(cluster.mds(), volume).await?.into_iter().find(|found| found.name == name))
 }
 
 /// The moment that a snapshot shows.
 #[must_use]
 pub fn moment_of(snapshot: &m::Snapshot) -> Moment {
     Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }
+}
+
+/// The volume itself, not one of its snapshots.
+pub fn whole(path: &VolumePath) -> VolumeRef {
+    VolumeRef { path: path.clone(), snapshot: None }
+}
+
+/// Attaches a volume for writing, unless another client has it.
+pub async fn open_to_write(cluster: &Cluster, path: &VolumePath) -> Result<Volume, CliError> {
+    open_volume(cluster, &whole(path), OpenMode::ReadWrite { steal: false }).await
+}
+
+/// The snapshots of a volume.
+pub async fn snapshots(mds: &MdsClient, volume: &VolumePath) -> Result<Vec<m::Snapshot>, CliError> {
+    let reply = mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
+    Ok(reply.doing(format!("list snapshots of {volume}"))?.snapshots)
 }

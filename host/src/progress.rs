@@ -17,12 +17,8 @@ impl Progress {
     /// A bar that counts bytes, with a label such as `import`.
     #[must_use]
     pub fn new(name: &'static str, total_bytes: u64, quiet: bool) -> Self {
-        Self::with_template(
-            name,
-            total_bytes,
-            quiet,
-            "{msg} [{bar:32}] {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta}",
-        )
+        let template = "{msg} [{bar:32}] {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta}";
+        Self::with_template(name, total_bytes, quiet, template)
     }
 
     /// A byte counter with an unknown total.
@@ -55,6 +51,11 @@ impl Progress {
     /// Counts more bytes or items as done.
     pub fn advance(&self, bytes: u64) {
         self.0.inc(bytes);
+    }
+
+    /// Moves the bar to `done`, but never back.
+    pub fn reach(&self, done: u64) {
+        self.advance(done.saturating_sub(self.0.position()));
     }
 
     /// Removes the bar, before a result or an error is printed.

@@ -9,25 +9,27 @@
 //! run finds unexpected changes, and `--rollback` undoes them.
 
 use crate::error::{CliError, ErrorKind};
-use crate::open::{close_volume, give_back, grow_volume, open_volume};
+use crate::open::{close_volume, give_back, grow_volume};
 use crate::rbd_diff::{DiffError, DiffHeader, DiffRange, DiffReader};
 use crate::sdk_error::io_failed;
 use crate::signals::StopSignals;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, Moment, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, Moment, Volume};
 use ogee_common::limits::REQUEST_BYTES_MAX;
-use ogee_common::name::{VolumePath, VolumeRef, check_name};
+use ogee_common::name::{VolumePath, check_name};
 use ogee_common::size::ByteLen;
 use ogee_host::fail::{self, Doing, OnFile, OrError};
-use ogee_host::lookup::{find_snapshot, moment_of};
+use ogee_host::lookup::{find_snapshot, moment_of, open_to_write};
 use ogee_host::progress::Progress;
+use ogee_host::work::{blocking, unless_stopped};
 use ogee_proto::mds as m;
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc;
 
+const READING: &str = "read the difference";
 const WRITES_IN_FLIGHT: usize = 16;
 
 #[derive(Debug)]
@@ -55,12 +57,7 @@ pub struct Difference {
 impl Difference {
     /// Reads the header from a file, or from standard input if `file` is `-`.
     pub async fn open(file: PathBuf, signals: &mut StopSignals) -> Result<Self, CliError> {
-        tokio::select! {
-            difference = tokio::task::spawn_blocking(move || open(&file)) => {
-                difference.or_failure("read the difference")?
-            }
-            () = signals.wait() => Err(fail::interrupted()),
-        }
+        unless_stopped(signals, blocking(READING, move || open(&file))).await
     }
 
     /// Applies the diff and returns the bytes of data written. With `rollback`, first rolls the
@@ -78,12 +75,8 @@ impl Difference {
         if rollback {
             roll_back(cluster, volume, &header).await?;
         }
-        let name = VolumeRef { path: volume.clone(), snapshot: None };
-        let device = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
-        let fits = tokio::select! {
-            fits = check_content(cluster, &device, since, &header) => fits,
-            () = signals.wait() => Err(fail::interrupted()),
-        };
+        let device = open_to_write(cluster, volume).await?;
+        let fits = unless_stopped(signals, check_content(cluster, &device, since, &header)).await;
         if let Err(e) = fits {
             // Nothing was written, so no rollback is needed.
             give_back(&device).await;
@@ -108,10 +101,6 @@ impl Difference {
     }
 }
 
-fn unusable(error: DiffError) -> CliError {
-    CliError::caused(ErrorKind::Failure, "read the difference", error)
-}
-
 /// Reads the header. Blocks.
 fn open(path: &Path) -> Result<Difference, CliError> {
     let file: Box<dyn Read + Send> = if path == Path::new("-") {
@@ -119,10 +108,9 @@ fn open(path: &Path) -> Result<Difference, CliError> {
     } else {
         Box::new(BufReader::new(File::open(path).on_file("open", path)?))
     };
-    let (header, reader) = DiffReader::open(file).map_err(unusable)?;
+    let (header, reader) = DiffReader::open(file).or_failure(READING)?;
     for name in header.from.iter().chain(&header.to) {
-        let bad = |e| CliError::caused(ErrorKind::Usage, format!("its snapshot {name:?}"), e);
-        check_name(name).map_err(bad)?;
+        check_name(name).or_usage(format!("its snapshot {name:?}"))?;
     }
     Ok(Difference { header, reader })
 }
@@ -247,9 +235,7 @@ async fn write_difference(
     let written = write_all(device, receiver, progress).await;
     // After a write error, do not join the reader: it may be blocked on input.
     let data_bytes = written?;
-    let read = reading.await;
-    let read = read.or_failure("read the difference")?;
-    read.map_err(unusable)?;
+    reading.await.or_failure(READING)?.or_failure(READING)?;
     device.flush().await.map_err(io_failed)?;
     Ok(data_bytes)
 }

@@ -5,20 +5,19 @@
 //! keystrokes to the guest is deliberately not supported.
 
 use crate::error::{CliError, ErrorKind};
+use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use clap::Args;
 use ogee_client::{BlockDevice, Volume};
-use ogee_common::{clock, rng};
-use ogee_host::fail::{self, OnFile};
-use ogee_nbd::{Export, ListenOn, NbdConfig, NbdServer};
+use ogee_common::clock;
+use ogee_host::fail::{self, OnFile, OrError};
+use ogee_nbd::ListenOn;
 use std::ffi::OsString;
 use std::fs::File;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
-use tokio::sync::oneshot;
 
 /// How much console output is kept for the error message.
 const TAIL_BYTES: usize = 4096;
@@ -34,7 +33,7 @@ pub struct BootArgs {
     pub boot: bool,
     /// The text to wait for
     #[arg(long, value_name = "TEXT", default_value = "login:", requires = "boot", value_parser = clap::builder::NonEmptyStringValueParser::new())]
-    expect: String,
+    pub expect: String,
     /// How long to wait for the text, in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 300, requires = "boot")]
     boot_timeout: u64,
@@ -50,24 +49,6 @@ pub struct BootArgs {
     /// QEMU accelerator: kvm or tcg; defaults to kvm if available
     #[arg(long, value_name = "NAME", requires = "boot")]
     accel: Option<String>,
-}
-
-/// A temporary folder for the socket and QEMU's stderr. Removed on drop.
-struct ScratchFolder(PathBuf);
-
-impl ScratchFolder {
-    fn make() -> Result<Self, CliError> {
-        let path = std::env::temp_dir().join(format!("ogee-drill-{:016x}", rng::nonzero_u64()));
-        std::fs::DirBuilder::new().mode(0o700).create(&path).on_file("create", &path)?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for ScratchFolder {
-    fn drop(&mut self) {
-        // On failure, the system's cleanup of temporary files removes it.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }
 
 impl BootArgs {
@@ -89,64 +70,33 @@ impl BootArgs {
         }
     }
 
-    /// The text to wait for.
-    pub fn expected(&self) -> &str {
-        &self.expect
-    }
-
     /// Boots the volume and returns the time until the expected text appeared.
     pub async fn run(&self, volume: &Volume) -> Result<Duration, CliError> {
-        let scratch = ScratchFolder::make()?;
-        let socket = scratch.0.join("disk");
-        let failed = |e| CliError::caused(ErrorKind::Failure, "serve the disk to QEMU", e);
-        let export = Export {
-            name: EXPORT.to_owned(),
-            description: String::new(),
-            device: volume.clone(),
-            changed_since: vec![],
-        };
-        let config = NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: None }]);
-        let server = NbdServer::bind(vec![export], config).map_err(failed)?;
-        let (stop, stopped) = oneshot::channel::<()>();
-        let serving = server.run(async {
-            // Dropping the sender stops the server.
-            let _ = stopped.await;
-        });
-        let mut serving = Box::pin(serving);
-        let booted = tokio::select! {
-            booted = self.watch(&scratch.0, (socket.as_path(), volume.info().sector_bytes)) => booted,
-            ended = &mut serving => return Err(ended.err().map_or_else(|| fail::failure("the disk is not served any more"), failed)),
-        };
-        drop(stop);
-        let drained = serving.await.map_err(failed);
-        let took = booted?;
-        drained.map(|()| took)
+        let scratch = ScratchFolder::make("drill")?;
+        let (socket, doing) = (scratch.0.join("disk"), "serve the disk to QEMU");
+        let server =
+            bind(volume, EXPORT, ListenOn::Unix { path: socket.clone(), mode: None }, doing)?;
+        serve_during(server, doing, self.watch(&scratch.0, &socket, volume.info().sector_bytes))
+            .await
     }
 
     async fn watch(
         &self,
         scratch: &Path,
-        (socket, sector_bytes): (&Path, u32),
+        socket: &Path,
+        sector_bytes: u32,
     ) -> Result<Duration, CliError> {
         let said = scratch.join("said");
         let log = File::create(&said).on_file("create", &said)?;
-        let failed =
-            |e| CliError::caused(ErrorKind::Failure, "start QEMU through setpriv (util-linux)", e);
         let start = clock::now();
         // The kernel kills QEMU when the spawning thread exits, even after kill -9.
         let mut command = Command::new("setpriv");
-        command
-            .args(["--pdeathsig", "KILL", "--"])
-            .arg(&self.qemu)
-            .args(self.arguments(socket, sector_bytes));
+        command.args(["--pdeathsig", "KILL", "--"]).arg(&self.qemu);
+        command.args(self.arguments(socket, sector_bytes));
         // A separate process group keeps Ctrl-C away from QEMU; this process stops it.
-        command
-            .process_group(0)
-            .kill_on_drop(true)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(log);
-        let mut child = command.spawn().map_err(failed)?;
+        command.process_group(0).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        let mut child = command.spawn().or_failure("start QEMU through setpriv (util-linux)")?;
         let screen = child.stdout.take().ok_or_else(|| fail::failure("QEMU has no console"))?;
         let mut heard = ConsoleMatcher::new(&self.expect);
         let limit = Duration::from_secs(self.boot_timeout);
@@ -181,18 +131,8 @@ impl BootArgs {
         let mut words: Vec<OsString> = vec![];
         let mut add = |list: &[&str]| words.extend(list.iter().map(OsString::from));
         // graphics=off sends firmware and boot loader output to the serial line.
-        add(&[
-            "-nodefaults",
-            "-display",
-            "none",
-            "-no-reboot",
-            "-serial",
-            "stdio",
-            "-M",
-            "q35,graphics=off",
-            "-cpu",
-            "max",
-        ]);
+        add(&["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
+        add(&["-M", "q35,graphics=off", "-cpu", "max"]);
         match &self.accel {
             Some(name) => add(&["-accel", name]),
             None => add(&["-accel", "kvm", "-accel", "tcg"]),
@@ -200,12 +140,8 @@ impl BootArgs {
         add(&["-smp", "2", "-m", &self.memory.to_string()]);
         // QEMU escapes a comma in an option by doubling it.
         let path = socket.to_string_lossy().replace(',', ",,");
-        add(&[
-            "-blockdev",
-            &format!(
-                "driver=nbd,node-name=disk,server.type=unix,server.path={path},export={EXPORT},discard=unmap"
-            ),
-        ]);
+        let server = format!("server.type=unix,server.path={path},export={EXPORT}");
+        add(&["-blockdev", &format!("driver=nbd,node-name=disk,{server},discard=unmap")]);
         let sectors = format!("logical_block_size={sector_bytes},physical_block_size=4096");
         add(&["-device", &format!("virtio-blk-pci,drive=disk,bootindex=0,{sectors}")]);
         words.extend(self.firmware.iter().flat_map(|file| [OsString::from("-bios"), file.into()]));

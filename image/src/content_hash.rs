@@ -4,51 +4,31 @@
 
 use crate::copy_out::{Sink, copy_out};
 use crate::error::CliError;
+use crate::sparse::zero_pieces;
 use crate::tree_hash::TreeHash;
 use ogee_client::{BlockDevice, ReadData, ReadPiece};
 use ogee_host::progress::Progress;
+use ogee_host::text::hex;
 use sha2::{Digest, Sha256};
 
 #[derive(Debug, Default)]
 struct HashSink(Sha256);
-
-/// Hash input for holes.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 impl Sink for HashSink {
     fn put(&mut self, _offset: u64, data: &ReadData) -> Result<(), CliError> {
         for piece in &data.pieces {
             match piece {
                 ReadPiece::Data(bytes) => self.0.update(bytes),
-                ReadPiece::Zeros(n) => self.update_zeros(u64::from(*n)),
+                ReadPiece::Zeros(n) => self.zeros(0, u64::from(*n))?,
             }
         }
         Ok(())
     }
 
     fn zeros(&mut self, _offset: u64, len: u64) -> Result<(), CliError> {
-        self.update_zeros(len);
+        zero_pieces(len).for_each(|zeros| self.0.update(zeros));
         Ok(())
     }
-}
-
-impl HashSink {
-    fn update_zeros(&mut self, len: u64) {
-        let mut left = len;
-        while left > 0 {
-            let now = usize::try_from(left).unwrap_or(ZEROS.len()).min(ZEROS.len());
-            self.0.update(&ZEROS[..now]);
-            left -= now as u64;
-        }
-    }
-
-    fn hex(self) -> String {
-        hex(&self.0.finalize())
-    }
-}
-
-fn hex(digest: &[u8]) -> String {
-    digest.iter().map(|b| format!("{b:02x}")).collect()
 }
 
 /// The SHA-256 of the device's bytes, or their tree hash, in hexadecimal digits.
@@ -58,7 +38,9 @@ pub async fn sha256(
     progress: &Progress,
 ) -> Result<String, CliError> {
     match tree {
-        false => copy_out(device, HashSink::default(), progress).await.map(HashSink::hex),
+        false => {
+            copy_out(device, HashSink::default(), progress).await.map(|sum| hex(&sum.0.finalize()))
+        }
         true => copy_out(device, TreeHash::default(), progress).await.map(|t| hex(&t.root())),
     }
 }
@@ -76,7 +58,7 @@ mod tests {
         let mut plain = b"abc".to_vec();
         plain.resize(100_003, 0);
         assert_eq!(
-            sparse.hex(),
+            hex(&sparse.0.finalize()),
             Sha256::digest(&plain).iter().map(|b| format!("{b:02x}")).collect::<String>()
         );
         // FIPS 180-2, appendix B.1.
@@ -88,6 +70,9 @@ mod tests {
             },
         )
         .expect("put");
-        assert_eq!(abc.hex(), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+        assert_eq!(
+            hex(&abc.0.finalize()),
+            "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
+        );
     }
 }

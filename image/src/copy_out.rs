@@ -5,11 +5,12 @@
 //! sink sees every byte once, in order. A read error or sink error stops the copy; the sink's error
 //! takes precedence.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::sdk_error::io_failed;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use ogee_client::{BlockDevice, Extent, ExtentKind, ExtentWalk, IoError, Moment, ReadData};
 use ogee_common::limits::REQUEST_BYTES_MAX;
+use ogee_host::fail::OrError;
 use ogee_host::progress::Progress;
 use tokio::sync::mpsc;
 
@@ -61,11 +62,7 @@ async fn copy<D: BlockDevice, S: Sink>(
     // Returns early if the sink fails, because that drops the receiver.
     let fed = feed(device, pieces, &sender).await;
     drop(sender);
-    let drained = match writer.await {
-        Ok(drained) => drained,
-        Err(e) => Err(CliError::caused(ErrorKind::Failure, "write the copy", e)),
-    };
-    let sink = drained?;
+    let sink = writer.await.or_failure("write the copy")??;
     fed?;
     Ok(sink)
 }
@@ -92,10 +89,8 @@ fn pieces<D: BlockDevice>(device: &D) -> impl Stream<Item = Result<CopyRange, Io
         let offset = walk.position();
         let skipped = walk.skip_empty(BLOCK_BYTES, offset + ZEROS_BYTES).await?;
         if skipped > 0 {
-            return Ok(Some((
-                CopyRange { offset, len: skipped, content: RangeContent::Zeros },
-                walk,
-            )));
+            let zeros = CopyRange { offset, len: skipped, content: RangeContent::Zeros };
+            return Ok(Some((zeros, walk)));
         }
         let mut content = RangeContent::Zeros;
         while let Some(extent) = walk.next(offset + BLOCK_BYTES).await? {
@@ -129,10 +124,8 @@ fn changes<D: BlockDevice>(
                 } else if is_data {
                     data = offset..offset + len;
                 } else {
-                    return Ok(Some((
-                        CopyRange { offset, len, content: RangeContent::Zeros },
-                        (walk, data),
-                    )));
+                    let zeros = CopyRange { offset, len, content: RangeContent::Zeros };
+                    return Ok(Some((zeros, (walk, data))));
                 }
             }
             let (offset, len) = (data.start, BLOCK_BYTES.min(data.end - data.start));
@@ -183,6 +176,7 @@ fn drain<S: Sink>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
     use ogee_client::MemoryDevice;
 
     struct Collect {

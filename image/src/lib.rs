@@ -8,6 +8,7 @@
 //! | [`content_hash`], `tree_hash.rs` | checksums of a volume |
 //! | `copy_out.rs` | reads a whole volume in order |
 //! | [`boot`] | checks that a disk boots |
+//! | `private_nbd.rs` | serves a volume to QEMU or `qemu-img` |
 
 pub mod apply_diff;
 pub mod boot;
@@ -15,6 +16,7 @@ pub mod content_hash;
 mod copy_out;
 pub mod export;
 pub mod import;
+mod private_nbd;
 pub mod qcow2;
 mod rbd_diff;
 mod sparse;

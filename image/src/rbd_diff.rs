@@ -99,7 +99,7 @@ impl<R: Read> DiffReader<R> {
         }
         let (mut header, mut size) = (DiffHeader::default(), None);
         let next = loop {
-            match byte(&mut file)? {
+            match bytes::<1>(&mut file)?[0] {
                 b'f' => header.from = Some(name(&mut file, 'f')?),
                 b't' => header.to = Some(name(&mut file, 't')?),
                 b's' => size = Some(number(&mut file)?),
@@ -115,7 +115,7 @@ impl<R: Read> DiffReader<R> {
     pub(crate) fn next(&mut self) -> Result<Option<DiffRange>, DiffError> {
         let tag = match self.next.take() {
             Some(tag) => tag,
-            None => byte(&mut self.file)?,
+            None => bytes::<1>(&mut self.file)?[0],
         };
         if tag == b'e' {
             self.next = Some(tag);
@@ -143,25 +143,20 @@ impl<R: Read> DiffReader<R> {
     }
 }
 
-fn byte(file: &mut impl Read) -> Result<u8, DiffError> {
-    let mut byte = [0];
-    file.read_exact(&mut byte)?;
-    Ok(byte[0])
+fn bytes<const N: usize>(file: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    file.read_exact(&mut bytes).map(|()| bytes)
 }
 
-fn number(file: &mut impl Read) -> Result<u64, DiffError> {
-    let mut bytes = [0; 8];
-    file.read_exact(&mut bytes)?;
-    Ok(u64::from_le_bytes(bytes))
+fn number(file: &mut impl Read) -> io::Result<u64> {
+    bytes(file).map(u64::from_le_bytes)
 }
 
 fn name(file: &mut impl Read, tag: char) -> Result<String, DiffError> {
-    let mut len = [0; 4];
-    file.read_exact(&mut len)?;
-    let len = Some(u32::from_le_bytes(len)).filter(|len| *len <= NAME_BYTES_MAX);
-    let mut bytes = vec![0; len.ok_or(DiffError::BadRecord { tag })? as usize];
-    file.read_exact(&mut bytes)?;
-    String::from_utf8(bytes).map_err(|_| DiffError::BadRecord { tag })
+    let len = Some(u32::from_le_bytes(bytes(file)?)).filter(|len| *len <= NAME_BYTES_MAX);
+    let mut name = vec![0; len.ok_or(DiffError::BadRecord { tag })? as usize];
+    file.read_exact(&mut name)?;
+    String::from_utf8(name).map_err(|_| DiffError::BadRecord { tag })
 }
 
 #[cfg(test)]

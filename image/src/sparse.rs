@@ -8,12 +8,18 @@ use rustix::io::Errno;
 use std::fs::File;
 use std::ops::Range;
 
-/// A zero page to `memcmp` against.
-static ZEROS: [u8; 4096] = [0; 4096];
+pub(crate) static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+
+/// `len` zero bytes, in pieces.
+pub(crate) fn zero_pieces(len: u64) -> impl Iterator<Item = &'static [u8]> {
+    let lengths = (0..len).step_by(ZEROS.len()).map(move |at| usize::try_from(len - at));
+    lengths.map(|left| &ZEROS[..left.unwrap_or(usize::MAX).min(ZEROS.len())])
+}
 
 /// Whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
-    bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
+    // One page of zeros stays in the cache.
+    bytes.chunks(4096).all(|c| c == &ZEROS[..c.len()])
 }
 
 /// The maximal nonzero ranges of `bytes`, aligned to `granularity` (at least 1).

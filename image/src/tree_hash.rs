@@ -7,15 +7,13 @@
 
 use crate::copy_out::Sink;
 use crate::error::CliError;
-use crate::sparse::is_zero;
+use crate::sparse::{ZEROS, is_zero};
 use ogee_client::{ReadData, ReadPiece};
 use sha2::{Digest, Sha256};
 
 const PART_BYTES: usize = 1 << 20;
 
 type Hash = [u8; 32];
-
-static ZEROS: [u8; PART_BYTES] = [0; PART_BYTES];
 
 /// Collects the digests in order.
 #[derive(Debug, Default)]
@@ -49,13 +47,9 @@ impl TreeHash {
     }
 
     fn zero_subtree(&mut self, height: u32) -> Hash {
-        let mut digest = self.zeros.last().copied().unwrap_or_else(|| Sha256::digest(ZEROS).into());
-        if self.zeros.is_empty() {
-            self.zeros.push(digest);
-        }
         while self.zeros.len() <= height as usize {
-            digest = joined(&digest, &digest);
-            self.zeros.push(digest);
+            let above = self.zeros.last().map(|below| joined(below, below));
+            self.zeros.push(above.unwrap_or_else(|| Sha256::digest(&ZEROS[..PART_BYTES]).into()));
         }
         self.zeros[height as usize]
     }

@@ -4,8 +4,8 @@
 //! `EnvironmentFile=`. The host's daemon units read the same file.
 
 use crate::error::CliError;
+use ogee_host::text::read_if_there;
 use std::collections::HashMap;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 
 /// Where the file is.
@@ -22,11 +22,7 @@ impl HostConf {
     pub fn load() -> Result<Self, CliError> {
         let path =
             std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from);
-        match std::fs::read_to_string(&path) {
-            Ok(text) => Ok(Self::parse(&text)),
-            Err(e) if e.kind() == ErrorKind::NotFound => Ok(Self::default()),
-            Err(e) => Err(CliError::file("read", &path, e)),
-        }
+        Ok(Self::parse(&read_if_there(&path)?.unwrap_or_default()))
     }
 
     fn parse(text: &str) -> Self {

@@ -184,12 +184,8 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
         std::fs::create_dir_all(dir).on_file("create", dir)?;
     }
     let temporary = path.with_extension("new");
-    let opened = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o644)
-        .open(&temporary);
+    let mut options = std::fs::OpenOptions::new();
+    let opened = options.write(true).create(true).truncate(true).mode(0o644).open(&temporary);
     let written = opened.and_then(|mut file| {
         file.write_all(text.as_bytes())?;
         file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;

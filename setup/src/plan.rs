@@ -7,6 +7,7 @@ use crate::error::CliError;
 use ogee_chunkserver::ChunkserverConfig;
 use ogee_common::name::check_name;
 use ogee_host::fail;
+use ogee_host::text::read_if_there;
 use ogee_mds::{MdsConfig, PeerConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -101,14 +102,6 @@ impl HostFiles {
         let (mds, client) =
             (read_if_there(&dir.join(MDS_FILE))?, read_if_there(&dir.join(CLIENT_FILE))?);
         Ok(Self { mds, client, chunkservers })
-    }
-}
-
-fn read_if_there(path: &Path) -> Result<Option<String>, CliError> {
-    match std::fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(CliError::file("read", path, e)),
     }
 }
 
@@ -246,14 +239,9 @@ fn with_line(text: &str, key: &str, value: &str) -> Option<String> {
         let space = if old.starts_with(' ') { " " } else { "" };
         Some(format!("{name}={space}{value}"))
     };
-    let lines: Vec<Option<String>> = text.lines().map(changed).collect();
-    lines.iter().any(Option::is_some).then(|| {
-        let new = lines
-            .into_iter()
-            .zip(text.lines())
-            .map(|(new, old)| new.unwrap_or_else(|| old.to_owned()) + "\n");
-        new.collect()
-    })
+    let has_key = text.lines().any(|line| changed(line).is_some());
+    let line = |old: &str| changed(old).unwrap_or_else(|| old.to_owned()) + "\n";
+    has_key.then(|| text.lines().map(line).collect())
 }
 
 fn by_hand(file: &str, key: &str, value: &str) -> CliError {
@@ -316,11 +304,7 @@ fn new_disks(
 ) -> Result<Vec<Disk>, CliError> {
     if request.disks.is_empty() {
         let folders = if request.one_host { REPLICAS } else { 1 };
-        return Ok(if known.is_empty() {
-            (1..=folders).map(Disk::folder).collect()
-        } else {
-            vec![]
-        });
+        return Ok((1..=folders).filter(|_| known.is_empty()).map(Disk::folder).collect());
     }
     let mut new: Vec<Disk> = vec![];
     for disk in &request.disks {

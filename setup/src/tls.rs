@@ -6,7 +6,7 @@
 
 use crate::error::{CliError, ErrorKind};
 use ogee_common::clock;
-use ogee_host::fail::OnFile;
+use ogee_host::fail::{OnFile, OrError};
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -79,14 +79,8 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
         })
     };
     let (ca, ca_key) = (read(CA_FILE)?, read(CA_KEY_FILE)?);
-    let bad_key = |e| {
-        CliError::caused(
-            ErrorKind::Usage,
-            format!("read {}", authority.join(CA_KEY_FILE).display()),
-            e,
-        )
-    };
-    let issuer = Issuer::new(authority_params(), KeyPair::from_pem(&ca_key).map_err(bad_key)?);
+    let doing = format!("read {}", authority.join(CA_KEY_FILE).display());
+    let issuer = Issuer::new(authority_params(), KeyPair::from_pem(&ca_key).or_usage(doing)?);
     let (names, common, usages) = match holder {
         Holder::Daemon(addresses) => {
             let usages =
@@ -95,9 +89,8 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
         }
         Holder::Client(name) => (vec![], name, vec![ExtendedKeyUsagePurpose::ClientAuth]),
     };
-    let bad_name =
-        |e| CliError::caused(ErrorKind::Usage, format!("addresses {}", names.join(", ")), e);
-    let mut params = CertificateParams::new(names.clone()).map_err(bad_name)?;
+    let doing = format!("addresses {}", names.join(", "));
+    let mut params = CertificateParams::new(names).or_usage(doing)?;
     name(&mut params, common);
     validity(&mut params, days);
     // QEMU requires KeyEncipherment for every key, although only RSA keys support it.

@@ -5,10 +5,10 @@
 //! (named `backup-*`) remain until the user deletes them.
 
 use super::place::{RepoArgs, transfer_failed};
-use crate::connect::Context;
+use crate::connect::{Context, end_reading};
 use crate::error::CliError;
-use crate::open::{close_volume, open_volume};
-use crate::output::{Progress, elapsed_ms};
+use crate::open::open_volume;
+use crate::output::{Progress, elapsed_seconds, joined};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::task;
@@ -18,6 +18,8 @@ use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_common::{clock, rng};
 use ogee_host::fail::{self, Doing};
+use ogee_host::lookup::find_snapshot;
+use ogee_host::text::hex;
 use ogee_proto::mds as m;
 use ogee_snapclone::service::{BackupTask, GroupTask, Work};
 use ogee_snapclone::{ExportReport, Repository, Source, Throttle, export};
@@ -61,12 +63,8 @@ struct CreatedBackup {
 
 /// Runs `backup create`. A failed copy leaves no backup of that volume.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<(), CliError> {
-    let doing = format!("back up {}", joined(&args.sources));
+    let doing = format!("back up {}", joined(&args.sources, ", "));
     create(context, args).await.doing(doing)
-}
-
-fn joined(names: &[VolumeRef]) -> String {
-    names.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
@@ -93,42 +91,19 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let reports = done?;
     match &reports[..] {
         [report] => context.out.result(report, CreatedBackup::text),
-        several => context.out.result(&several, |list| {
-            list.iter().map(CreatedBackup::text).collect::<Vec<_>>().join("\n")
-        }),
+        several => {
+            context.out.result(&several, |all| joined(all.iter().map(CreatedBackup::text), "\n"))
+        }
     }
 }
 
 impl CreatedBackup {
-    fn new(
-        ExportReport { index, new_blocks, read_bytes, kept_bytes }: ExportReport,
-        seconds: f64,
-    ) -> Self {
-        Self {
-            backup: index.id,
-            volume: index.volume,
-            snapshot: index.snapshot,
-            generation: index.generation,
-            size_bytes: index.size_bytes,
-            data_bytes: index.data_bytes,
-            new_bytes: index.new_bytes,
-            stored_bytes: index.stored_bytes,
-            new_blocks,
-            read_bytes,
-            kept_bytes,
-            root: index.root,
-            seconds,
-        }
-    }
-
     fn text(&self) -> String {
         let [size, data, read] = [self.size_bytes, self.data_bytes, self.read_bytes].map(ByteLen);
         let [new, stored] = [self.new_bytes, self.stored_bytes].map(ByteLen);
-        let what = format!(
-            "{size}, {data} of data, {read} read, {new} new, {stored} stored, {:.1} s",
-            self.seconds
-        );
-        format!("backed up {}@{} as {}: {what}", self.volume, self.snapshot, self.backup)
+        let Self { volume, snapshot, backup, seconds, .. } = self;
+        let what = format!("{size}, {data} of data, {read} read, {new} new, {stored} stored");
+        format!("backed up {volume}@{snapshot} as {backup}: {what}, {seconds:.1} s")
     }
 }
 
@@ -186,15 +161,12 @@ async fn snapshots_of(
         [] => Ok(()),
         [one] => cluster.mds().create_snapshot(request(one)).await.map(drop),
         several => {
-            let members = several.iter().map(request).collect();
-            cluster
-                .mds()
-                .create_snapshot_group(m::CreateSnapshotGroupRequest { members })
-                .await
-                .map(drop)
+            let group =
+                m::CreateSnapshotGroupRequest { members: several.iter().map(request).collect() };
+            cluster.mds().create_snapshot_group(group).await.map(drop)
         }
     };
-    made.doing(format!("create snapshot {}", joined(&taken)))?;
+    made.doing(format!("create snapshot {}", joined(&taken, ", ")))?;
     let all = sources
         .iter()
         .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
@@ -210,11 +182,8 @@ async fn copy_all(
 ) -> Result<Vec<CreatedBackup>, CliError> {
     let mut reports = vec![];
     for name in names {
-        let start = clock::now();
-        let report = copy(context, cluster, repo, name, how)
-            .await
-            .map_err(|e| if names.len() > 1 { e.within(name.to_string()) } else { e })?;
-        reports.push(CreatedBackup::new(report, elapsed_ms(start) / 1000.0));
+        let copied = copy(context, cluster, repo, name, how).await;
+        reports.push(if names.len() > 1 { copied.doing(name.to_string()) } else { copied }?);
     }
     Ok(reports)
 }
@@ -225,16 +194,14 @@ async fn copy(
     repo: &Repository,
     name: &VolumeRef,
     (args, throttle): (&CreateArgs, &Throttle),
-) -> Result<ExportReport, CliError> {
+) -> Result<CreatedBackup, CliError> {
+    let start = clock::now();
     let status = cluster.mds().cluster_status().await.doing("ask for the cluster")?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
-    let list =
-        cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: name.path.to_string() }).await;
-    let list = list.doing(format!("list snapshots of {}", name.path))?;
-    let found = list.snapshots.iter().find(|s| s.name == snapshot);
+    let found = find_snapshot(cluster, &name.path, &snapshot).await?;
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
     let source = Source {
-        cluster: status.cluster.iter().map(|b| format!("{b:02x}")).collect(),
+        cluster: hex(&status.cluster),
         volume_id: volume.attach_info().volume.0,
         volume: name.path.to_string(),
         snapshot,
@@ -242,12 +209,25 @@ async fn copy(
         moments: volume.moments(),
         full: args.full,
     };
-    let progress = Progress::new("backup", volume.info().size_bytes, context.out.is_json());
+    let progress = Progress::new("backup", volume.info().size_bytes, context.out.json);
     let copied =
         Box::pin(export(repo, &volume, source, throttle, |bytes| progress.advance(bytes))).await;
-    progress.finish();
-    if let Err(e) = close_volume(&volume).await {
-        context.out.warn(&e.chain());
-    }
-    copied.map_err(transfer_failed)
+    end_reading(context, &volume, &progress).await;
+    let ExportReport { index, new_blocks, read_bytes, kept_bytes } =
+        copied.map_err(transfer_failed)?;
+    Ok(CreatedBackup {
+        backup: index.id,
+        volume: index.volume,
+        snapshot: index.snapshot,
+        generation: index.generation,
+        size_bytes: index.size_bytes,
+        data_bytes: index.data_bytes,
+        new_bytes: index.new_bytes,
+        stored_bytes: index.stored_bytes,
+        new_blocks,
+        read_bytes,
+        kept_bytes,
+        root: index.root,
+        seconds: elapsed_seconds(start),
+    })
 }

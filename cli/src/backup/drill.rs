@@ -5,23 +5,25 @@
 //! volume. All reads go through the cluster, and every block read is checked against the backup's
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
-use super::place::{RepoArgs, repo_failed, transfer_failed};
+use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::names;
-use crate::open::{close_volume, open_volume};
-use crate::output::{Progress, date, elapsed_ms, milliseconds};
+use crate::open::close_volume;
+use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use clap::Args;
-use ogee_client::{BlockDevice, Cluster, OpenMode, Volume};
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_client::{BlockDevice, Cluster, Volume};
+use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
 use ogee_host::fail::{self, Doing, OrError};
-use ogee_host::half_made::{VolumeSpec, create_on};
+use ogee_host::half_made::{VolumeSpec, create_on, volume_bytes_for};
+use ogee_host::lookup::open_to_write;
+use ogee_host::work::unless_stopped;
 use ogee_image::boot::BootArgs;
 use ogee_proto::mds as m;
 use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
@@ -86,15 +88,6 @@ struct DrillReport {
 }
 
 impl DrillReport {
-    fn begin(repository: &str) -> Self {
-        Self {
-            result: "failed",
-            began_unix_ms: clock::unix_ms(),
-            repository: repository.to_owned(),
-            ..Self::default()
-        }
-    }
-
     fn describe(&mut self, index: &Index) {
         self.backup.clone_from(&index.id);
         self.volume.clone_from(&index.volume);
@@ -108,23 +101,16 @@ impl DrillReport {
     fn text(&self, expected: &str) -> String {
         let [size, data, checked] =
             [self.size_bytes, self.data_bytes, self.checked_bytes].map(ByteLen);
-        let booted = self
-            .boot_seconds
-            .map(|s| format!("booted    {expected:?} on its console after {s:.1} s\n"));
+        let Self { result, seconds, backup, volume, snapshot, repository, .. } = self;
+        let Self { restore_ms, check_seconds, boot_seconds, .. } = self;
+        let (began, taken) = (date(self.began_unix_ms), date(self.snapshot_unix_ms));
+        let booted = |s| format!("booted    {expected:?} on its console after {s:.1} s\n");
         format!(
-            "drill of {}: {} in {:.1} s\nbackup    {} of {}@{}, taken {}, in {}\nrestored  {size} with {data} of data, of use after {:.0} ms\n\
-             checked   {checked} read through the cluster in {:.1} s: as backed up\n{}",
-            date(self.began_unix_ms),
-            self.result,
-            self.seconds,
-            self.backup,
-            self.volume,
-            self.snapshot,
-            date(self.snapshot_unix_ms),
-            self.repository,
-            self.restore_ms,
-            self.check_seconds,
-            booted.unwrap_or_default(),
+            "drill of {began}: {result} in {seconds:.1} s\n\
+             backup    {backup} of {volume}@{snapshot}, taken {taken}, in {repository}\n\
+             restored  {size} with {data} of data, of use after {restore_ms:.0} ms\n\
+             checked   {checked} read through the cluster in {check_seconds:.1} s: as backed up\n{}",
+            boot_seconds.map(booted).unwrap_or_default(),
         )
     }
 }
@@ -135,9 +121,12 @@ pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliErr
 }
 
 async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), CliError> {
-    let (start, mut report) = (clock::now(), DrillReport::begin(args.repo.shown()));
+    let (start, began_unix_ms, repository) =
+        (clock::now(), clock::unix_ms(), args.repo.repo.clone());
+    let mut report =
+        DrillReport { result: "failed", began_unix_ms, repository, ..Default::default() };
     let done = drill(context, args, &mut report).await;
-    report.seconds = elapsed_ms(start) / 1000.0;
+    report.seconds = elapsed_seconds(start);
     match &done {
         Ok(()) => report.result = "passed",
         Err(e) => report.error = Some(e.chain()),
@@ -151,7 +140,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), Cli
         }
     }
     done?;
-    context.out.result(&report, |r| r.text(args.boot.expected()))
+    context.out.result(&report, |r| r.text(&args.boot.expect))
 }
 
 async fn drill(
@@ -169,10 +158,8 @@ async fn drill(
     let cluster = context.copying_cluster_with(repositories)?;
     let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
         .or_failure("name the volume")?;
-    let tried = tokio::select! {
-        tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report))) => tried,
-        () = signals.wait() => Err(fail::interrupted()),
-    };
+    let trying = try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report));
+    let tried = unless_stopped(&mut signals, Box::pin(trying)).await;
     // Always remove: an interrupted create may have succeeded.
     let removed = tokio::select! {
         removed = remove(&cluster, &path) => removed,
@@ -190,26 +177,14 @@ async fn repository(
     context: &Context,
     args: &RepoArgs,
 ) -> Result<(String, Repositories, Repository), CliError> {
-    if args.is_place() {
-        let repo = args.open().await?;
-        return Ok((
-            UNNAMED.to_owned(),
-            Repositories::new([(UNNAMED.to_owned(), args.place())]),
-            repo,
-        ));
+    if args.repo.contains("://") {
+        let all = Repositories::new([(UNNAMED.to_owned(), args.place())]);
+        return Ok((UNNAMED.to_owned(), all, args.open().await?));
     }
     let name = args.name()?;
-    let all = context.repositories()?.ok_or_else(|| {
-        fail::usage(format!("--repo {name} is no place, and no --repo-config says where it is"))
-    })?;
-    let place = all.place(&name).ok_or_else(|| {
-        let names = all.names().collect::<Vec<_>>().join(", ");
-        fail::usage(format!(
-            "there is no repository {name:?} in the configuration, which has: {names}"
-        ))
-    })?;
-    let repo =
-        place.open().await.map_err(|e| repo_failed(e).within(format!("open repository {name}")))?;
+    let no_config = format!("--repo {name} is no place, and no --repo-config says where it is");
+    let unknown = format!("there is no repository {name:?}");
+    let (all, repo) = open_configured(context, &name, &no_config, &unknown).await?;
     Ok((name, all, repo))
 }
 
@@ -225,7 +200,7 @@ async fn try_out(
     let wish = VolumeSpec {
         path,
         suffix: "",
-        size_bytes: index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN),
+        size_bytes: volume_bytes_for(index.size_bytes),
         owner: None,
         pool: &args.pool,
         sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
@@ -235,8 +210,7 @@ async fn try_out(
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.
     repo.refuse_removed(index.backup_id()).await.map_err(repo_failed)?;
-    let name = VolumeRef { path: path.clone(), snapshot: None };
-    let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
+    let volume = open_to_write(cluster, path).await?;
     report.restore_ms = elapsed_ms(start);
     report.sector_bytes = volume.info().sector_bytes;
     check(context, &volume, (repo, index), (args.sample, &mut *report)).await?;
@@ -254,31 +228,22 @@ async fn check(
     (sample, report): (u64, &mut DrillReport),
 ) -> Result<(), CliError> {
     let start = clock::now();
-    let progress = Progress::new("check", index.size_bytes, context.out.is_json());
+    let progress = Progress::new("check", index.size_bytes, context.out.json);
     let compared =
         Box::pin(compare(repo, index, volume, sample, |bytes| progress.advance(bytes))).await;
     progress.finish();
     let compared = compared.map_err(transfer_failed)?;
-    (report.checked_bytes, report.check_seconds) =
-        (compared.data_bytes, elapsed_ms(start) / 1000.0);
-    match compared.differs_at {
-        None => Ok(()),
-        Some(at) => Err(fail::failure(format!(
-            "the volume is not what was backed up: it differs in the block at byte {at}"
-        ))),
-    }
+    (report.checked_bytes, report.check_seconds) = (compared.data_bytes, elapsed_seconds(start));
+    let Some(at) = compared.differs_at else { return Ok(()) };
+    let text =
+        format!("the volume is not what was backed up: it differs in the block at byte {at}");
+    Err(fail::failure(text))
 }
 
 /// Deletes the volume if it exists, even if it is still attached.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
-    let gone = cluster
-        .mds()
-        .take_and_delete_volume(m::DeleteVolumeRequest {
-            path: path.to_string(),
-            owner: String::new(),
-        })
-        .await;
-    match gone {
+    let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
+    match cluster.mds().take_and_delete_volume(request).await {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);
             Err(error.with_advice(&format!("it is left; delete it: ogee volume rm {path} --force")))

@@ -29,16 +29,12 @@ pub(crate) struct InitArgs {
 /// Runs `backup init`. Fails if a repository already exists or the storage is unsuitable.
 pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<(), CliError> {
     if args.detach {
-        return task::leave(
-            context,
-            &Work::Init(InitTask { block_bytes: args.block_size }),
-            args.repo.name()?,
-        )
-        .await;
+        let work = Work::Init(InitTask { block_bytes: args.block_size });
+        return task::leave(context, &work, args.repo.name()?).await;
     }
     let repo = args.repo.place().create(args.block_size).await.map_err(repo_failed)?;
-    let view = serde_json::json!({"repository": args.repo.shown(), "id": repo.id()});
-    context.out.result(&view, |_| format!("made repository {}", args.repo.shown()))
+    let view = serde_json::json!({"repository": args.repo.repo, "id": repo.id()});
+    context.out.result(&view, |_| format!("made repository {}", args.repo.repo))
 }
 
 fn block_size(text: &str) -> Result<u32, &'static str> {

@@ -3,14 +3,13 @@
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Progress, Table, counted, date, elapsed_ms};
-use crate::sdk_error::call_failed;
+use crate::output::{Progress, counted, date, elapsed_seconds, table};
 use crate::task;
 use clap::Args;
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
-use ogee_host::fail;
+use ogee_host::fail::{self, Doing};
 use ogee_snapclone::service::{BackupView, GcTask, OneTask, VerifyTask, Work};
 use ogee_snapclone::{BackupId, collect, standing_on};
 use std::time::Duration;
@@ -18,20 +17,13 @@ use std::time::Duration;
 /// A run sends a heartbeat every 30 s. After an hour without one it counts as dead.
 const ABANDON_AFTER_SECONDS: u64 = 3600;
 
-/// Arguments of `backup ls`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct LsArgs {
-    #[command(flatten)]
-    repo: RepoArgs,
-}
-
 /// Arguments that name one backup.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OneArgs {
     /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
-    backup: String,
+    pub backup: String,
     #[command(flatten)]
-    repo: RepoArgs,
+    pub repo: RepoArgs,
 }
 
 /// Arguments of `backup rm`.
@@ -76,8 +68,8 @@ pub(crate) struct GcArgs {
 }
 
 /// Runs `backup ls`. Warns about damaged indexes and lists the rest.
-pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError> {
-    let repo = args.repo.open().await?;
+pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<(), CliError> {
+    let repo = repo.open().await?;
     let mut backups = Vec::new();
     for found in repo.backups().await.map_err(repo_failed)? {
         match found {
@@ -86,29 +78,20 @@ pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<(), CliError>
         }
     }
     context.out.result(&backups, |list| {
-        let mut table =
-            Table::new(&["BACKUP", "VOLUME", "SNAPSHOT", "MADE", "SIZE", "DATA", "STORED"]);
-        for b in list {
-            let bytes = |n: u64| ByteLen(n).to_string();
-            let (size, data, stored) =
-                (bytes(b.size_bytes), bytes(b.data_bytes), bytes(b.stored_bytes));
-            table.row([
-                b.backup.clone(),
-                b.volume.clone(),
-                b.snapshot.clone(),
-                date(b.made_unix_ms),
-                size,
-                data,
-                stored,
-            ]);
-        }
-        format!("{table}{}", counted(list.len(), "backup"))
+        table(list)
+            .column("BACKUP", |b| &b.backup)
+            .column("VOLUME", |b| &b.volume)
+            .column("SNAPSHOT", |b| &b.snapshot)
+            .column("MADE", |b| date(b.made_unix_ms))
+            .column("SIZE", |b| ByteLen(b.size_bytes))
+            .column("DATA", |b| ByteLen(b.data_bytes))
+            .column("STORED", |b| ByteLen(b.stored_bytes))
+            .counted("backup")
     })
 }
 
 pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<(), CliError> {
-    let repo = args.repo.open().await?;
-    let view = BackupView::from(repo.find(&args.backup).await.map_err(repo_failed)?);
+    let view = BackupView::from(args.repo.find(&args.backup).await?.1);
     context.out.result(&view, |v| {
         format!(
             "backup      {}\nvolume      {} ({} of cluster {})\nsnapshot    {}, {}\nmade        {}, generation {}\n\
@@ -126,28 +109,23 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), C
             Work::Verify(VerifyTask { backup: args.one.backup.clone(), sample: args.sample });
         return task::leave(context, &work, args.one.repo.name()?).await;
     }
-    let repo = args.one.repo.open().await?;
-    let index = repo.find(&args.one.backup).await.map_err(repo_failed)?;
-    let progress = Progress::new("verify", index.size_bytes, context.out.is_json());
+    let (repo, index) = args.one.repo.find(&args.one.backup).await?;
+    let progress = Progress::new("verify", index.size_bytes, context.out.json);
     let start = clock::now();
     let report =
         ogee_snapclone::verify(&repo, &index, args.sample, |bytes| progress.advance(bytes)).await;
     progress.finish();
     let report = report.map_err(repo_failed)?;
     if report.damaged > 0 {
-        let text = format!(
-            "backup {} is damaged: {} missing or damaged",
-            index.id,
-            counted(usize::try_from(report.damaged).unwrap_or(usize::MAX), "object")
-        );
-        let first = report.damage.into_iter().next();
-        return Err(match first {
+        let objects = counted(report.damaged, "object");
+        let text = format!("backup {} is damaged: {objects} missing or damaged", index.id);
+        return Err(match report.damage.into_iter().next() {
             Some(first) => repo_failed(first).within(text),
             None => fail::failure(text),
         });
     }
     let result = serde_json::json!({
-        "backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes, "seconds": elapsed_ms(start) / 1000.0,
+        "backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes, "seconds": elapsed_seconds(start),
     });
     let whole = if args.sample == 1 { "is whole" } else { "shows no damage" };
     context
@@ -173,22 +151,14 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError>
     // Set up the connection first, so that bad settings fail before the removal starts.
     let cluster = if *force || !context.names_cluster() { None } else { Some(context.mds()?) };
     let removal = repo.begin_removal(id).await.map_err(repo_failed)?;
-    let refused = match &cluster {
-        Some(mds) => refusal(mds, id).await,
-        None => None,
-    };
-    if let Some(refused) = refused {
-        return Err(match removal.take_back().await {
-            Ok(()) => refused,
-            Err(e) => {
-                context.out.warn(
-                    &repo_failed(e)
-                        .within("take the removal back; ogee backup gc does it after an hour")
-                        .chain(),
-                );
-                refused
-            }
-        });
+    if let Some(mds) = &cluster
+        && let Err(refused) = refuse_needed(mds, id).await
+    {
+        if let Err(e) = removal.take_back().await {
+            let doing = "take the removal back; ogee backup gc does it after an hour";
+            context.out.warn(&repo_failed(e).within(doing).chain());
+        }
+        return Err(refused);
     }
     removal.carry_out().await.map_err(repo_failed)?;
     if cluster.is_none() && !*force {
@@ -199,22 +169,13 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError>
     context.out.result(&serde_json::json!({"removed": id.to_string()}), |_| format!("removed {id}"))
 }
 
-/// Returns an error if a volume depends on the backup, or if the MDS cannot be asked.
-async fn refusal(mds: &MdsClient, id: BackupId) -> Option<CliError> {
-    match standing_on(mds, id).await {
-        Ok(None) => None,
-        Ok(Some(what)) => {
-            let text = format!("{what} stands on backup {id}");
-            Some(
-                fail::conflict(text)
-                    .with_advice("wait until its hydrate task is done: ogee task ls --open"),
-            )
-        }
-        Err(e) => {
-            let error = call_failed("ask whether a volume stands on the backup", &e);
-            Some(error.with_advice("nothing was removed; without asking: ogee backup rm --force"))
-        }
-    }
+/// Fails if a volume depends on the backup, or if the MDS cannot be asked.
+async fn refuse_needed(mds: &MdsClient, id: BackupId) -> Result<(), CliError> {
+    let found = standing_on(mds, id).await.doing("ask whether a volume stands on the backup");
+    let advice = "nothing was removed; without asking: ogee backup rm --force";
+    let Some(what) = found.map_err(|e| e.with_advice(advice))? else { return Ok(()) };
+    let refused = fail::conflict(format!("{what} stands on backup {id}"));
+    Err(refused.with_advice("wait until its hydrate task is done: ogee task ls --open"))
 }
 
 pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<(), CliError> {
@@ -229,10 +190,7 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<(), CliError>
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
         "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,
     });
-    context.out.result(&result, |_| {
-        format!(
-            "{} blocks deleted, {} kept; {} interrupted backups given up",
-            report.blocks, report.kept_blocks, report.runs_given_up
-        )
-    })
+    let (blocks, kept, runs) = (report.blocks, report.kept_blocks, report.runs_given_up);
+    let text = format!("{blocks} blocks deleted, {kept} kept; {runs} interrupted backups given up");
+    context.out.result(&result, |_| text)
 }

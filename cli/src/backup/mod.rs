@@ -46,7 +46,7 @@ pub(crate) enum BackupCommand {
     Create(create::CreateArgs),
     /// List the backups
     #[command(after_help = "Example:\n  ogee backup ls --repo file:///srv/backup")]
-    Ls(list::LsArgs),
+    Ls(place::RepoArgs),
     /// Show one backup
     #[command(after_help = "Example:\n  ogee backup show vm1@nightly --repo file:///srv/backup")]
     Show(list::OneArgs),

@@ -1,11 +1,15 @@
 //! Options that select a repository, and conversion of repository errors.
 
+use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
+use crate::output::joined;
 use crate::sdk_error::io_failed;
 use clap::Args;
 use ogee_common::name::check_name;
-use ogee_host::fail;
-use ogee_snapclone::{Place, RepoError, RepoErrorKind, Repository, TransferError};
+use ogee_host::fail::{self, Doing};
+use ogee_snapclone::{
+    Index, Place, RepoError, RepoErrorKind, Repositories, Repository, TransferError,
+};
 use std::path::PathBuf;
 
 /// Options that name a repository.
@@ -13,7 +17,7 @@ use std::path::PathBuf;
 pub(crate) struct RepoArgs {
     /// file:///folder or s3://bucket/prefix
     #[arg(long, env = "OGEE_REPO", value_name = "URL", help_heading = "Repository")]
-    repo: String,
+    pub repo: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits, as from openssl rand -hex 32
     #[arg(long, env = "OGEE_REPO_KEY_FILE", value_name = "FILE", help_heading = "Repository")]
     key_file: Option<PathBuf>,
@@ -51,6 +55,13 @@ impl RepoArgs {
         })
     }
 
+    /// Opens the repository and finds a backup by its id or its volume.
+    pub(crate) async fn find(&self, backup: &str) -> Result<(Repository, Index), CliError> {
+        let repo = self.open().await?;
+        let index = repo.find(backup).await.map_err(repo_failed)?;
+        Ok((repo, index))
+    }
+
     /// The options, formatted for pasting into a shell.
     fn words(&self) -> String {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
@@ -68,16 +79,6 @@ impl RepoArgs {
             .filter_map(|(name, value)| Some(format!(" --{name} {}", quoted(&value?))));
         let hosts = if self.virtual_hosts { " --virtual-hosts" } else { "" };
         format!("{}{hosts}", given.collect::<String>())
-    }
-
-    /// Whether `--repo` is a URL rather than a name from a configuration file.
-    pub(crate) fn is_place(&self) -> bool {
-        self.repo.contains("://")
-    }
-
-    /// The `--repo` value as given.
-    pub(crate) fn shown(&self) -> &str {
-        &self.repo
     }
 
     pub(crate) fn place(&self) -> Place {
@@ -103,6 +104,21 @@ impl RepoArgs {
         }
         Ok(self.repo.clone())
     }
+}
+
+/// Opens the repository `name` of `--repo-config`. `no_config` and `unknown` begin the messages for
+/// a missing file and for a name that is not in it.
+pub(crate) async fn open_configured(
+    context: &Context,
+    name: &str,
+    no_config: &str,
+    unknown: &str,
+) -> Result<(Repositories, Repository), CliError> {
+    let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
+    let names = joined(all.names(), ", ");
+    let unknown = || fail::usage(format!("{unknown} in the configuration, which has: {names}"));
+    let repo = all.place(name).ok_or_else(unknown)?.open().await.map_err(repo_failed);
+    Ok((all, repo.doing(format!("open repository {name}"))?))
 }
 
 /// Quotes a word for the shell if needed.

@@ -1,6 +1,7 @@
 //! `ogee backup profile`. A boot profile lists a backup's pages in the order in which a boot reads
 //! them. It is stored with the backup and guides hydration.
 
+use super::list::OneArgs;
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
 use crate::error::CliError;
@@ -21,7 +22,7 @@ pub(crate) enum ProfileCommand {
     Record(RecordArgs),
     /// Show how much data a backup's profile covers
     #[command(after_help = "Example:\n  ogee backup profile show golden --repo file:///srv/backup")]
-    Show(ShowArgs),
+    Show(OneArgs),
 }
 
 /// Arguments of `backup profile record`.
@@ -36,29 +37,18 @@ pub(crate) struct RecordArgs {
     repo: RepoArgs,
 }
 
-/// Arguments of `backup profile show`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ShowArgs {
-    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
-    backup: String,
-    #[command(flatten)]
-    repo: RepoArgs,
-}
-
 pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<(), CliError> {
     match command {
         ProfileCommand::Record(args) => {
             let name = args.from.display().to_string();
             let read = std::fs::read(&args.from).or_usage(format!("read {name}"))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
-            let repo = args.repo.open().await?;
-            let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+            let (repo, index) = args.repo.find(&args.backup).await?;
             repo.set_profile(index.backup_id(), &profile).await.map_err(repo_failed)?;
             tell(context, &index.id, Some(&profile))
         }
         ProfileCommand::Show(args) => {
-            let repo = args.repo.open().await?;
-            let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+            let (repo, index) = args.repo.find(&args.backup).await?;
             let profile = repo.profile(index.backup_id()).await.map_err(repo_failed)?;
             tell(context, &index.id, profile.as_ref())
         }

@@ -4,27 +4,30 @@
 //! is renamed once it references the backup and no removal of that backup is in progress.
 //! `--replace` keeps the old volume under another name, so the rollback can be undone.
 
-use super::place::{RepoArgs, repo_failed, transfer_failed};
-use crate::connect::{COMMAND_IO_TIMEOUT, Context};
+use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
+use crate::connect::Context;
 use crate::error::CliError;
-use crate::open::{close_volume, look_up, open_volume};
-use crate::output::{Progress, elapsed_ms};
+use crate::open::look_up;
+use crate::output::{Progress, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{names, task};
 use clap::Args;
-use ogee_client::{Cluster, OpenMode};
+use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_host::fail::{self, Doing};
 use ogee_host::half_made::{
-    ReplacedVolume, VolumeSpec, create, create_on, refuse_taken, rename, take_back, take_place,
+    ReplacedVolume, VolumeSpec, create, create_on, fill_with, or_take_back, refuse_taken, rename,
+    take_place, volume_bytes_for,
 };
+use ogee_host::lookup::whole;
+use ogee_host::work::unless_stopped;
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_snapclone::service::{RestoreTask, Work};
-use ogee_snapclone::{Index, Repository, RestoreReport, Throttle, parent_of, restore};
+use ogee_snapclone::{Index, Throttle, parent_of, restore};
 use serde::Serialize;
 
 /// Suffix of the volume's name until the restore is complete.
@@ -90,6 +93,20 @@ struct VolumeSettings {
     limits: Option<m::VolumeLimits>,
 }
 
+impl VolumeSettings {
+    fn spec<'a>(&'a self, path: &'a VolumePath, index: &Index) -> VolumeSpec<'a> {
+        VolumeSpec {
+            path,
+            suffix: SUFFIX,
+            size_bytes: volume_bytes_for(index.size_bytes),
+            owner: self.owner.as_deref(),
+            pool: &self.pool,
+            sector_bytes: self.sector_bytes,
+            limits: self.limits,
+        }
+    }
+}
+
 /// Checks the target name before copying gigabytes. The final rename is the authoritative check.
 async fn look_first(
     cluster: &Cluster,
@@ -105,7 +122,7 @@ async fn look_first(
             limits: None,
         });
     }
-    let old = look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
+    let old = look_up(cluster, &whole(&args.volume)).await?;
     if old.attached {
         let text =
             format!("{} is in use by {}; stop that client first", args.volume, old.attached_by);
@@ -134,8 +151,7 @@ async fn name_it(
     args: &RestoreArgs,
 ) -> Result<Option<ReplacedVolume>, CliError> {
     if args.replace {
-        let old =
-            look_up(cluster, &VolumeRef { path: args.volume.clone(), snapshot: None }).await?;
+        let old = look_up(cluster, &whole(&args.volume)).await?;
         if old.trash_hours.is_some() {
             crate::trash::keep(cluster.mds(), temporary, old.trash_hours).await?;
         }
@@ -162,55 +178,35 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         return lazily(context, args).await;
     }
     let mut signals = StopSignals::listen()?;
-    let repo = args.repo.open().await?;
-    let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+    let (repo, index) = args.repo.find(&args.backup).await?;
     let cluster = context.copying_cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
     let start = clock::now();
-    let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
-    let wish = VolumeSpec {
-        path: &args.volume,
-        suffix: SUFFIX,
-        size_bytes,
-        owner: traits.owner.as_deref(),
-        pool: &traits.pool,
-        sector_bytes: traits.sector_bytes,
-        limits: traits.limits,
-    };
+    let wish = traits.spec(&args.volume, &index);
     let temporary = create(&cluster, &wish).await?;
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
-    let progress = Progress::new("restore", index.size_bytes, context.out.is_json());
-    let filled = tokio::select! {
-        filled = fill(&cluster, &temporary, (&repo, &index), &throttle, &progress) => filled,
-        () = signals.wait() => Err(fail::interrupted()),
+    let progress = Progress::new("restore", index.size_bytes, context.out.json);
+    let copy = async |volume: &Volume| {
+        let advance = |bytes| progress.advance(bytes);
+        restore(&repo, &index, volume, &throttle, advance).await.map_err(transfer_failed)
     };
+    let filled = unless_stopped(&mut signals, fill_with(&cluster, &temporary, copy)).await;
     progress.finish();
-    let named = match filled {
-        Ok(report) => name_it(&cluster, &temporary, &args).await.map(|replaced| (report, replaced)),
-        Err(e) => Err(e),
-    };
-    let (report, replaced) = match named {
-        Ok(named) => named,
-        Err(e) => return Err(take_back(&cluster, &temporary, e).await),
-    };
+    let report = or_take_back(&cluster, &temporary, filled).await?;
+    let named = name_it(&cluster, &temporary, &args).await;
+    let replaced = or_take_back(&cluster, &temporary, named).await?;
     let report = RestoreView {
         volume: args.volume.to_string(),
         backup: index.id,
-        size_bytes,
+        size_bytes: wish.size_bytes,
         read_bytes: report.read_bytes,
-        seconds: elapsed_ms(start) / 1000.0,
+        seconds: elapsed_seconds(start),
         replaced,
     };
-    context.out.result(&report, |r| {
+    context.out.result(&report, |r @ RestoreView { backup, volume, seconds, .. }| {
+        let (size, read) = (ByteLen(r.size_bytes), ByteLen(r.read_bytes));
         let rest = and_replaced(r.replaced.as_ref());
-        format!(
-            "restored {} as {}: {}, {} read, {:.1} s{rest}",
-            r.backup,
-            r.volume,
-            ByteLen(r.size_bytes),
-            ByteLen(r.read_bytes),
-            r.seconds
-        )
+        format!("restored {backup} as {volume}: {size}, {read} read, {seconds:.1} s{rest}")
     })
 }
 
@@ -229,78 +225,46 @@ struct LazyRestoreView {
 /// Creates a volume on top of the backup and submits a task to hydrate it.
 async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let name = args.repo.name()?;
-    let usage = |text: String| fail::usage(text);
-    let all = context.repositories()?.ok_or_else(|| {
-        usage(
-            "with --lazy name the configuration of the repositories: --repo-config FILE".to_owned(),
-        )
-    })?;
-    let place = all.place(&name).ok_or_else(|| {
-        let names = all.names().collect::<Vec<_>>().join(", ");
-        usage(format!("with --lazy --repo is the name of a repository in the configuration, which has: {names}"))
-    })?;
-    let repo =
-        place.open().await.map_err(|e| repo_failed(e).within(format!("open repository {name}")))?;
+    let no_config = "with --lazy name the configuration of the repositories: --repo-config FILE";
+    let unknown = "with --lazy --repo is the name of a repository";
+    let (_, repo) = open_configured(context, &name, no_config, unknown).await?;
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
-    let cluster = context.cluster(Some(COMMAND_IO_TIMEOUT))?;
+    let cluster = context.cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
-    let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
-    let wish = VolumeSpec {
-        path: &args.volume,
-        suffix: SUFFIX,
-        size_bytes,
-        owner: traits.owner.as_deref(),
-        pool: &traits.pool,
-        sector_bytes: traits.sector_bytes,
-        limits: traits.limits,
-    };
+    let wish = traits.spec(&args.volume, &index);
     let parent = parent_of(&index, &name).map_err(repo_failed)?;
     let (temporary, volume) = create_on(&cluster, &wish, parent).await?;
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.
     let kept = repo.refuse_removed(index.backup_id()).await.map_err(repo_failed);
-    let named = match kept {
-        Ok(()) => name_it(&cluster, &temporary, &args).await,
-        Err(refused) => Err(refused),
-    };
-    let replaced = match named {
-        Ok(replaced) => replaced,
-        Err(e) => return Err(take_back(&cluster, &temporary, e).await),
-    };
-    let path = args.volume.to_string();
+    or_take_back(&cluster, &temporary, kept).await?;
+    let named = name_it(&cluster, &temporary, &args).await;
+    let replaced = or_take_back(&cluster, &temporary, named).await?;
+    let (path, throttle) = (args.volume.to_string(), args.throttle.unwrap_or(0));
     let task = match volume.backup.as_ref().filter(|_| !args.no_hydrate) {
-        Some(parent) => {
-            task::leave_hydrate(cluster.mds(), &path, parent, args.throttle.unwrap_or(0))
-                .await
-                .map_err(|e| {
-                    e.with_advice(&format!(
-                        "the volume is there; have it filled: ogee volume hydrate {path}"
-                    ))
-                })?
-        }
-        None => 0,
+        Some(parent) => task::leave_hydrate(cluster.mds(), &path, parent, throttle).await,
+        None => Ok(0),
     };
-    let report = LazyRestoreView { volume: path, backup: index.id, size_bytes, task, replaced };
+    let advice = format!("the volume is there; have it filled: ogee volume hydrate {path}");
+    let task = task.map_err(|e| e.with_advice(&advice))?;
+    let report = LazyRestoreView {
+        volume: path,
+        backup: index.id,
+        size_bytes: wish.size_bytes,
+        task,
+        replaced,
+    };
     context.out.result(&report, |r| {
-        let rest = if r.task == 0 {
-            "nobody fills it".to_owned()
-        } else {
-            format!("task {} fills it", r.task)
-        };
-        let before = and_replaced(r.replaced.as_ref());
-        format!(
-            "{} stands on backup {}: {}; {rest}{before}",
-            r.volume,
-            r.backup,
-            ByteLen(r.size_bytes)
-        )
+        let who = if task == 0 { "nobody".to_owned() } else { format!("task {task}") };
+        let (size, before) = (ByteLen(r.size_bytes), and_replaced(r.replaced.as_ref()));
+        format!("{} stands on backup {}: {size}; {who} fills it{before}", r.volume, r.backup)
     })
 }
 
 /// Submits the restore as a snapclone task.
 async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let repository = args.repo.name()?;
-    refuse_taken(&context.cluster(Some(COMMAND_IO_TIMEOUT))?, &args.volume).await?;
+    refuse_taken(&context.cluster()?, &args.volume).await?;
     let work = Work::Restore(RestoreTask {
         backup: args.backup,
         volume: args.volume.to_string(),
@@ -310,24 +274,6 @@ async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
         throttle: args.throttle.unwrap_or(0),
     });
     task::leave(context, &work, repository).await
-}
-
-/// Attaches, copies, flushes and detaches.
-async fn fill(
-    cluster: &Cluster,
-    path: &VolumePath,
-    (repo, index): (&Repository, &Index),
-    throttle: &Throttle,
-    progress: &Progress,
-) -> Result<RestoreReport, CliError> {
-    let name = VolumeRef { path: path.clone(), snapshot: None };
-    let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
-    let copied =
-        Box::pin(restore(repo, index, &volume, throttle, |bytes| progress.advance(bytes))).await;
-    let closed = close_volume(&volume).await;
-    let report = copied.map_err(transfer_failed)?;
-    closed?;
-    Ok(report)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::names;
-use crate::output::{Table, counted, date};
+use crate::output::{counted, date, table};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
@@ -30,7 +30,11 @@ pub(crate) enum ScheduleCommand {
     Ls,
     /// Remove a schedule; its backups and tasks are kept
     #[command(after_help = "Example:\n  ogee backup schedule rm vm1")]
-    Rm(RmArgs),
+    Rm {
+        /// The volume, or the group
+        #[arg(value_name = "VOLUME|GROUP", value_parser = VolumePath::parse)]
+        name: VolumePath,
+    },
 }
 
 /// Arguments of `backup schedule set`.
@@ -64,14 +68,6 @@ pub(crate) struct SetArgs {
     /// The repository's name in snapclone's configuration
     #[arg(long, value_parser = names::plain, value_name = "NAME")]
     repo: String,
-}
-
-/// Arguments of `backup schedule rm`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RmArgs {
-    /// The volume, or the group
-    #[arg(value_name = "VOLUME|GROUP", value_parser = VolumePath::parse)]
-    name: VolumePath,
 }
 
 /// Explains a failing schedule.
@@ -122,7 +118,7 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
     match command {
         ScheduleCommand::Set(args) => set(context, &mds, args).await,
         ScheduleCommand::Ls => ls(context, &mds).await,
-        ScheduleCommand::Rm(RmArgs { name }) => {
+        ScheduleCommand::Rm { name } => {
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
             gone.doing(format!("end the schedule of {name}"))?;
@@ -152,25 +148,17 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         return Err(fail::usage(format!("{doing}: at least one backup must stay: --keep-last 1")));
     }
     let (throttle, full, keep) = (args.throttle.unwrap_or(0), false, Some(keep));
-    let (name, work) = match (args.group, &volumes[..]) {
-        (Some(group), _) => (
-            group.clone(),
-            Work::Group(GroupTask { volumes: volumes.clone(), group, throttle, full, keep }),
-        ),
-        (None, [volume]) => (
-            volume.clone(),
-            Work::Backup(BackupTask {
-                volume: volume.clone(),
-                snapshot: None,
-                throttle,
-                full,
-                keep,
-            }),
-        ),
+    let (name, work) = match (args.group, volumes.as_slice()) {
+        (Some(group), _) => {
+            (group.clone(), Work::Group(GroupTask { volumes, group, throttle, full, keep }))
+        }
+        (None, [one]) => {
+            let task = BackupTask { volume: one.clone(), snapshot: None, throttle, full, keep };
+            (one.clone(), Work::Backup(task))
+        }
         (None, _) => {
-            return Err(fail::usage(format!(
-                "{doing}: several volumes are a group, which needs a name: --group NAME"
-            )));
+            let why = "several volumes are a group, which needs a name: --group NAME";
+            return Err(fail::usage(format!("{doing}: {why}")));
         }
     };
     let request = m::SetScheduleRequest {
@@ -192,10 +180,8 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
     let mut list: Vec<ScheduleView> = vec![];
     loop {
         let start_after = list.last().map_or_else(String::new, |s| s.volume.clone());
-        let page = mds
-            .list_schedules(m::ListSchedulesRequest { start_after })
-            .await
-            .doing("list schedules")?;
+        let page = mds.list_schedules(m::ListSchedulesRequest { start_after }).await;
+        let page = page.doing("list schedules")?;
         let more = page.more && !page.schedules.is_empty();
         list.extend(page.schedules.into_iter().map(ScheduleView::from));
         if !more {
@@ -203,36 +189,18 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
         }
     }
     context.out.result(&list, |list| {
-        let mut table = Table::new(&[
-            "NAME",
-            "VOLUMES",
-            "REPOSITORY",
-            "EVERY",
-            "LAST",
-            "HOURLY",
-            "DAILY",
-            "WEEKLY",
-            "NEXT",
-            "TASK",
-        ]);
-        for s in list {
-            table.row([
-                s.volume.clone(),
-                s.volumes.join(", "),
-                s.repository.clone(),
-                interval(s.every_seconds),
-                s.keep_last.to_string(),
-                s.keep_hourly.to_string(),
-                s.keep_daily.to_string(),
-                s.keep_weekly.to_string(),
-                date(s.next_due_unix_ms),
-                if s.last_task == 0 {
-                    String::new()
-                } else {
-                    format!("{} {}", s.last_task, s.last_state)
-                },
-            ]);
-        }
+        let last = |s: &ScheduleView| format!("{} {}", s.last_task, s.last_state);
+        let table = table(list)
+            .column("NAME", |s| &s.volume)
+            .column("VOLUMES", |s| s.volumes.join(", "))
+            .column("REPOSITORY", |s| &s.repository)
+            .column("EVERY", |s| interval(s.every_seconds))
+            .column("LAST", |s| s.keep_last)
+            .column("HOURLY", |s| s.keep_hourly)
+            .column("DAILY", |s| s.keep_daily)
+            .column("WEEKLY", |s| s.keep_weekly)
+            .column("NEXT", |s| date(s.next_due_unix_ms))
+            .column("TASK", |s| if s.last_task == 0 { String::new() } else { last(s) });
         let troubles: String = list.iter().filter_map(trouble).collect();
         format!("{table}{troubles}{}", counted(list.len(), "schedule"))
     })

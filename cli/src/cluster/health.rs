@@ -1,6 +1,6 @@
 //! The first line of `ogee status`: are guests served, and what could stop them? Pure.
 
-use crate::output::counted;
+use crate::output::{counted, joined};
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -38,68 +38,37 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
         );
         return (Health::AtRisk, vec![reason]);
     }
-    let copysets = |n: u32| format!("{n} of {} copysets", s.copysets);
     let mut reasons: Vec<(Health, String)> = vec![];
-    let mut add = |health, applies: bool, reason: String| {
-        if applies {
-            reasons.push((health, reason));
+    let mut add = |health, count: u32, subject: String, problem: &str| {
+        if count > 0 {
+            reasons.push((health, format!("{subject} {problem}")));
         }
     };
-    add(
-        Health::StandingStill,
-        s.copysets_stopped > 0,
-        format!(
-            "{} have no leader or no majority of replicas, and IO on them waits (ogee cluster outage)",
-            copysets(s.copysets_stopped)
-        ),
-    );
-    add(
-        Health::StandingStill,
-        s.chunkservers_full > 0,
-        format!(
-            "{} FULL: no new data on their copysets (ogee cluster chunkservers)",
-            verb(s.chunkservers_full, "chunkserver")
-        ),
-    );
-    add(
-        Health::AtRisk,
-        s.copysets_at_risk > 0,
-        format!(
-            "{} stop if they lose one more replica (ogee cluster moves)",
-            copysets(s.copysets_at_risk)
-        ),
-    );
-    add(
-        Health::AtRisk,
-        s.replicas_stuck > 0,
-        format!("{} behind and not catching up", verb(s.replicas_stuck, "replica")),
-    );
-    let down = s.mds.iter().filter(|n| !n.up && !n.role.is_empty() && n.role != "removed").count();
-    add(
-        Health::AtRisk,
-        down > 0 && s.mds_may_fail == 0,
-        format!(
-            "{} down, and without one more nothing can be made or attached (ogee mds ls)",
-            verb(u32::try_from(down).unwrap_or(u32::MAX), "MDS node")
-        ),
-    );
-    add(
-        Health::AtRisk,
-        s.schedules_failing > 0,
-        format!("{} no backups any more (ogee backup schedule ls)", makes(s.schedules_failing)),
-    );
-    add(
-        Health::Served,
-        s.orphans > 0,
-        format!(
-            "{} unknown to the metadata and kept (ogee cluster orphans)",
-            verb(s.orphans, "replica")
-        ),
-    );
+    let copysets = |n: u32| format!("{n} of {} copysets", s.copysets);
+    let problem =
+        "have no leader or no majority of replicas, and IO on them waits (ogee cluster outage)";
+    add(Health::StandingStill, s.copysets_stopped, copysets(s.copysets_stopped), problem);
+    let problem = "FULL: no new data on their copysets (ogee cluster chunkservers)";
+    let full = s.chunkservers_full;
+    add(Health::StandingStill, full, verb(full, "chunkserver"), problem);
+    let problem = "stop if they lose one more replica (ogee cluster moves)";
+    add(Health::AtRisk, s.copysets_at_risk, copysets(s.copysets_at_risk), problem);
+    let problem = "behind and not catching up";
+    add(Health::AtRisk, s.replicas_stuck, verb(s.replicas_stuck, "replica"), problem);
+    if s.mds_may_fail == 0 {
+        let down = s.mds.iter().filter(|n| !n.up && !n.role.is_empty() && n.role != "removed");
+        let down = u32::try_from(down.count()).unwrap_or(u32::MAX);
+        let problem = "down, and without one more nothing can be made or attached (ogee mds ls)";
+        add(Health::AtRisk, down, verb(down, "MDS node"), problem);
+    }
+    let problem = "no backups any more (ogee backup schedule ls)";
+    add(Health::AtRisk, s.schedules_failing, makes(s.schedules_failing), problem);
+    let problem = "unknown to the metadata and kept (ogee cluster orphans)";
+    add(Health::Served, s.orphans, verb(s.orphans, "replica"), problem);
     for (ids, what) in [(&s.slow, "slower than peers"), (&s.nearly_full, "nearly full")] {
-        let ids: Vec<String> = ids.iter().map(u32::to_string).collect();
-        let reason = format!("{what}: chunkserver {} (ogee cluster chunkservers)", ids.join(", "));
-        add(Health::Served, !ids.is_empty(), reason);
+        let reason =
+            format!("{what}: chunkserver {} (ogee cluster chunkservers)", joined(ids, ", "));
+        reasons.extend((!ids.is_empty()).then_some((Health::Served, reason)));
     }
     let versions = match s.daemons_older {
         0 => {
@@ -107,19 +76,19 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
         }
         n => format!("versions are mixed: {} older (ogee cluster upgrade)", verb(n, "daemon")),
     };
-    add(Health::Served, s.upgrading, versions);
+    reasons.extend(s.upgrading.then_some((Health::Served, versions)));
     reasons.sort_by_key(|(health, _)| std::cmp::Reverse(*health));
     let worst = reasons.first().map_or(Health::Served, |(health, _)| *health);
     (worst, reasons.into_iter().map(|(_, reason)| reason).collect())
 }
 
 fn makes(n: u32) -> String {
-    format!("{} {}", counted(n as usize, "schedule"), if n == 1 { "makes" } else { "make" })
+    format!("{} {}", counted(n, "schedule"), if n == 1 { "makes" } else { "make" })
 }
 
 fn verb(n: u32, noun: &str) -> String {
     let is = if n == 1 { "is" } else { "are" };
-    format!("{} {is}", counted(n as usize, noun))
+    format!("{} {is}", counted(n, noun))
 }
 
 pub(super) fn headline(health: Health, reasons: &[String]) -> String {

@@ -2,7 +2,7 @@
 
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::{Progress, Table, counted};
+use crate::output::{Progress, counted, table};
 use indicatif::HumanDuration;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
@@ -49,28 +49,16 @@ impl From<m::Move> for MoveView {
     }
 }
 
-impl From<m::MoveList> for MovesView {
-    fn from(list: m::MoveList) -> Self {
-        let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } = list;
-        let moves = moves.into_iter().map(MoveView::from).collect();
-        Self { moves, waiting, stranded, bytes_left, bytes_per_second }
-    }
-}
-
-pub(super) fn table(moves: &[MoveView]) -> Table {
-    let mut table = Table::new(&["COPYSET", "FROM", "TO", "STATE", "SECONDS", "COPIED", "SIZE"]);
-    for v in moves {
-        table.row([
-            v.copyset.to_string(),
-            v.from.to_string(),
-            v.to.to_string(),
-            v.state.clone(),
-            v.seconds.to_string(),
-            ByteLen(v.copied_bytes).to_string(),
-            ByteLen(v.bytes).to_string(),
-        ]);
-    }
-    table
+pub(super) fn listing(moves: &[MoveView]) -> String {
+    table(moves)
+        .column("COPYSET", |v| v.copyset)
+        .column("FROM", |v| v.from)
+        .column("TO", |v| v.to)
+        .column("STATE", |v| &v.state)
+        .column("SECONDS", |v| v.seconds)
+        .column("COPIED", |v| ByteLen(v.copied_bytes))
+        .column("SIZE", |v| ByteLen(v.bytes))
+        .to_string()
 }
 
 /// What is left to copy, and how long that takes at the current rate.
@@ -83,19 +71,18 @@ pub(super) fn outlook(bytes: u64, bytes_per_second: u64) -> String {
 }
 
 impl MovesView {
-    fn is_done(&self) -> bool {
-        self.moves.is_empty() && self.waiting == 0
-    }
-
     fn text(&self) -> String {
-        let (table, moves) = (table(&self.moves), counted(self.moves.len(), "move"));
+        let (table, moves) = (listing(&self.moves), counted(self.moves.len(), "move"));
         let outlook = outlook(self.bytes_left, self.bytes_per_second);
         format!("{table}{moves}, {} waiting; {outlook}", self.waiting)
     }
 }
 
 async fn list(mds: &Mds) -> Result<MovesView, CliError> {
-    Ok(mds.list_moves().await.doing("list moves")?.into())
+    let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } =
+        mds.list_moves().await.doing("list moves")?;
+    let moves = moves.into_iter().map(MoveView::from).collect();
+    Ok(MovesView { moves, waiting, stranded, bytes_left, bytes_per_second })
 }
 
 /// Says so if replicas wait in vain.
@@ -104,7 +91,7 @@ pub(super) fn warn_of_stranded(context: &Context, replicas: u32) {
         context.out.warn(&format!(
             "no disk can take {}: each needs room in a zone that its copyset does not use; add a \
              disk, or take one back with ogee cluster in",
-            counted(replicas as usize, "replica")
+            counted(replicas, "replica")
         ));
     }
 }
@@ -115,7 +102,7 @@ pub(super) async fn run(context: &Context, watch: bool) -> Result<(), CliError> 
     warn_of_stranded(context, view.stranded);
     if watch {
         let progress = Progress::new("rebuild", view.bytes_left, context.global.json);
-        while !view.is_done() {
+        while !view.moves.is_empty() || view.waiting > 0 {
             tokio::time::sleep(LOOK).await;
             view = list(&mds).await?;
             progress.set_left(view.bytes_left);

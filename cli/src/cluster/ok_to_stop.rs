@@ -3,7 +3,7 @@
 use super::OkToStopArgs;
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::counted;
+use crate::output::{counted, joined};
 use crate::sdk_error::call_failed;
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
@@ -48,16 +48,15 @@ impl OkToStopView {
     }
 
     fn subject(&self) -> String {
-        let list = |ids: &[u32]| ids.iter().map(u32::to_string).collect::<Vec<_>>().join(", ");
         let named = [("chunkserver", &self.chunkservers), ("MDS node", &self.mds)];
         let parts = named.iter().filter(|(_, ids)| !ids.is_empty());
-        parts.map(|(what, ids)| format!("{what} {}", list(ids))).collect::<Vec<_>>().join(" and ")
+        joined(parts.map(|(what, ids)| format!("{what} {}", joined(*ids, ", "))), " and ")
     }
 }
 
 /// Returns the reason, if any, not to stop the chunkservers.
 fn objection(reply: &m::CheckStopReply) -> Option<String> {
-    let copysets = |n: u32| format!("{n} of {}", counted(reply.copysets as usize, "copyset"));
+    let copysets = |n: u32| format!("{n} of {}", counted(reply.copysets, "copyset"));
     match (reply.stopped_then, reply.stopped_now) {
         (0, _) => None,
         (then, 0) => Some(format!(

@@ -1,9 +1,8 @@
 //! `ogee cluster orphans`: replicas on disks that the metadata does not know.
 
-use super::OrphansArgs;
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Table, counted};
+use crate::output::table;
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
@@ -21,36 +20,27 @@ pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
     parts.ok_or_else(|| "name a chunkserver and a replica, as in 5:17".to_owned())
 }
 
-pub(super) async fn run(context: &Context, args: &OrphansArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<(), CliError> {
     let mds = context.mds()?;
     let list = mds.list_orphans().await.doing("list orphans")?.orphans;
-    let Some((chunkserver, replica)) = args.delete else {
-        let view = |o: &m::Orphan| OrphanView {
-            chunkserver: o.chunkserver,
-            replica: o.replica,
-            copyset: o.copyset,
-        };
-        let list: Vec<OrphanView> = list.iter().map(view).collect();
+    let view =
+        |m::Orphan { chunkserver, replica, copyset }| OrphanView { chunkserver, replica, copyset };
+    let Some((chunkserver, replica)) = delete else {
+        let list: Vec<OrphanView> = list.into_iter().map(view).collect();
         return context.out.result(&list, |list| {
-            let mut table = Table::new(&["CHUNKSERVER", "REPLICA", "COPYSET"]);
-            for o in list {
-                table.row([
-                    o.chunkserver.to_string(),
-                    o.replica.to_string(),
-                    o.copyset.to_string(),
-                ]);
-            }
-            format!("{table}{}", counted(list.len(), "orphan"))
+            table(list)
+                .column("CHUNKSERVER", |o| o.chunkserver)
+                .column("REPLICA", |o| o.replica)
+                .column("COPYSET", |o| o.copyset)
+                .counted("orphan")
         });
     };
     let doing = format!("delete orphan {chunkserver}:{replica}");
-    let Some(orphan) =
-        list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica))
-    else {
-        return Err(fail::not_found(format!("{doing}: there is none; see: ogee cluster orphans")));
-    };
+    let orphan = list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica));
+    let none = || fail::not_found(format!("{doing}: there is none; see: ogee cluster orphans"));
+    let orphan = orphan.ok_or_else(none)?;
     mds.delete_orphan(orphan).await.doing(&doing)?;
-    context.out.result(&OrphanView { chunkserver, replica, copyset: orphan.copyset }, |o| {
+    context.out.result(&view(orphan), |o| {
         format!("replica {} is deleted from chunkserver {}", o.replica, o.chunkserver)
     })
 }

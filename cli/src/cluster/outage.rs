@@ -2,7 +2,7 @@
 
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Table, counted};
+use crate::output::table;
 use crate::sdk_error::call_failed;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{MdsCallError, MdsClient};
@@ -73,18 +73,14 @@ pub(super) async fn run(context: &Context) -> Result<(), CliError> {
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
     found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty()));
     context.out.result(&found, |found| {
-        let mut table = Table::new(&["VOLUME", "EFFECT", "PART", "ATTACHED BY"]);
-        for v in found {
-            table.row([
-                v.volume.clone(),
-                v.effect.to_owned(),
-                format!("{} %", v.percent),
-                v.attached_by.clone(),
-            ]);
+        if found.is_empty() {
+            return "no volume is affected".to_owned();
         }
-        match found.len() {
-            0 => "no volume is affected".to_owned(),
-            n => format!("{table}{}; the cause: ogee cluster chunkservers", counted(n, "volume")),
-        }
+        let table = table(found)
+            .column("VOLUME", |v| &v.volume)
+            .column("EFFECT", |v| v.effect)
+            .column("PART", |v| format!("{} %", v.percent))
+            .column("ATTACHED BY", |v| &v.attached_by);
+        table.counted("volume") + "; the cause: ogee cluster chunkservers"
     })
 }

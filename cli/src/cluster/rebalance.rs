@@ -4,7 +4,7 @@ use super::RebalanceArgs;
 use super::moves::{self, MoveView};
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::{Progress, Table, counted};
+use crate::output::{Progress, counted, table};
 use crate::sdk_error::call_failed;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::Doing;
@@ -51,13 +51,10 @@ impl RebalanceView {
         let failed = |e| call_failed("show the balance of replicas", &e);
         let running = mds.list_moves().await.map_err(failed)?;
         let r = mds.show_rebalance().await.map_err(failed)?;
-        let disk = |d: m::DiskShare| DiskShareView {
-            chunkserver: d.chunkserver,
-            replicas: d.replicas,
-            replicas_then: d.replicas_then,
-            capacity_bytes: d.capacity_bytes,
-            free_bytes: d.free_bytes,
-        };
+        let disk =
+            |m::DiskShare { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }| {
+                DiskShareView { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }
+            };
         let disks = r.disks.into_iter().map(disk).collect();
         Ok(Self {
             paused: r.paused,
@@ -75,16 +72,12 @@ impl RebalanceView {
     }
 
     fn text(&self) -> String {
-        let mut table = Table::new(&["CHUNKSERVER", "REPLICAS", "BALANCED", "CAPACITY", "FREE"]);
-        for d in &self.disks {
-            table.row([
-                d.chunkserver.to_string(),
-                d.replicas.to_string(),
-                d.replicas_then.to_string(),
-                ByteLen(d.capacity_bytes).to_string(),
-                ByteLen(d.free_bytes).to_string(),
-            ]);
-        }
+        let table = table(&self.disks)
+            .column("CHUNKSERVER", |d| d.chunkserver)
+            .column("REPLICAS", |d| d.replicas)
+            .column("BALANCED", |d| d.replicas_then)
+            .column("CAPACITY", |d| ByteLen(d.capacity_bytes))
+            .column("FREE", |d| ByteLen(d.free_bytes));
         format!("{table}{}", self.summary())
     }
 
@@ -93,16 +86,14 @@ impl RebalanceView {
         if self.moves + self.running > 0 {
             parts.push(format!(
                 "{} planned, {} running",
-                counted(self.moves as usize, "move"),
+                counted(self.moves, "move"),
                 self.running
             ));
             parts.push(moves::outlook(self.bytes_left, self.bytes_per_second));
         }
         if self.waiting > 0 {
-            parts.push(format!(
-                "{} to rebuild first: ogee cluster moves",
-                counted(self.waiting as usize, "replica")
-            ));
+            let replicas = counted(self.waiting, "replica");
+            parts.push(format!("{replicas} to rebuild first: ogee cluster moves"));
         }
         if self.waits {
             parts.push("waiting until every disk has been up for a while: ogee status".to_owned());
@@ -141,7 +132,7 @@ pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), Cl
     }
     progress.finish();
     context.out.result(&view, |view| match args.plan {
-        true => format!("{}\n{}", moves::table(&view.plan), view.text()),
+        true => format!("{}\n{}", moves::listing(&view.plan), view.text()),
         false => view.text(),
     })
 }

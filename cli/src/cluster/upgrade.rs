@@ -48,25 +48,15 @@ impl From<m::ClusterVersions> for UpgradeView {
     fn from(v: m::ClusterVersions) -> Self {
         let view = |d: m::DaemonVersion| {
             let kind = if d.mds { "mds" } else { "chunkserver" };
-            DaemonView {
-                kind,
-                id: d.id,
-                addr: d.addr,
-                version: d.version,
-                level: d.level,
-                up: d.up,
-                protocol: protocol(d.protocol_min, d.protocol_max),
-            }
+            let protocol = protocol(d.protocol_min, d.protocol_max);
+            let m::DaemonVersion { id, addr, version, level, up, .. } = d;
+            DaemonView { kind, id, addr, version, level, up, protocol }
         };
         let daemons = v.daemons.into_iter().map(view).collect();
         let client = |c: m::ClientVersion| {
             let m::Build { version, protocol_min, protocol_max } = c.build.unwrap_or_default();
-            ClientView {
-                client: c.client,
-                version,
-                protocol: protocol(protocol_min, protocol_max),
-                volumes: c.volumes,
-            }
+            let protocol = protocol(protocol_min, protocol_max);
+            ClientView { client: c.client, version, protocol, volumes: c.volumes }
         };
         let clients = v.clients.into_iter().map(client).collect();
         Self { finalised: v.level >= v.newest, level: v.level, newest: v.newest, daemons, clients }
@@ -83,14 +73,8 @@ impl UpgradeView {
                 (version, _) => version,
             };
             let state = if d.up { "up" } else { "silent" };
-            table.row([
-                d.kind.to_owned(),
-                d.id.to_string(),
-                d.addr.clone(),
-                state.to_owned(),
-                version.to_owned(),
-                d.protocol.clone(),
-            ]);
+            let row = [d.kind, &d.id.to_string(), &d.addr, state, version, &d.protocol];
+            table.row(row.map(str::to_owned));
         }
         for c in &self.clients {
             let version = if c.version.is_empty() { "older" } else { &c.version };

@@ -1,9 +1,7 @@
 //! `ogee chunkserver`.
 
-use super::{DaemonArgs, allow_many_files};
+use super::{DaemonArgs, allow_many_files, on_one_thread};
 use crate::error::CliError;
-use crate::logging;
-use crate::signals::StopSignals;
 use clap::Args;
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
 use ogee_dev::NEW_DISK_VARIABLE;
@@ -39,7 +37,7 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     detach_if_asked();
     allow_many_files();
     let file = &args.daemon.config;
-    let doing = || format!("chunkserver {}", file.display());
+    let doing = format!("chunkserver {}", file.display());
     let options = StartOptions {
         new_disk: args.new_disk || std::env::var_os(NEW_DISK_VARIABLE).is_some(),
         accept_older_copy: args.accept_older_copy,
@@ -48,20 +46,13 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
             std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok()),
         ),
     };
-    let config = ChunkserverConfig::load(file).or_usage(doing())?;
+    let config = ChunkserverConfig::load(file).or_usage(&doing)?;
     let flags = [(args.new_disk, " --new-disk"), (args.accept_older_copy, " --accept-older-copy")];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
-    refuse_root_on(
-        &config.data_dir,
-        &format!("ogee chunkserver --config {}{flags}", file.display()),
-    )?;
-    logging::start_for_daemon();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.or_failure("start the runtime")?;
-    runtime.block_on(async {
-        let mut signals = StopSignals::listen()?;
-        let shutdown = async move { signals.wait().await };
-        ogee_chunkserver::run_with(config, options, shutdown).await.or_failure(doing())
+    let command = format!("ogee chunkserver --config {}{flags}", file.display());
+    refuse_root_on(&config.data_dir, &command)?;
+    on_one_thread(doing, async |mut signals| {
+        ogee_chunkserver::run_with(config, options, async move { signals.wait().await }).await
     })
 }
 

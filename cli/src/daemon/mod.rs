@@ -5,7 +5,12 @@ pub(crate) mod chunkserver;
 pub(crate) mod mds;
 pub(crate) mod snapclone;
 
+use crate::error::CliError;
+use crate::logging;
+use crate::signals::StopSignals;
 use clap::Args;
+use ogee_host::fail::OrError;
+use std::error::Error;
 use std::path::PathBuf;
 
 /// Arguments common to all daemons.
@@ -23,4 +28,15 @@ pub(crate) fn allow_many_files() {
     let limit = getrlimit(Resource::Nofile);
     // On failure the daemon continues, and reports an error if it runs out of descriptors.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+}
+
+/// Runs a daemon on a single-threaded runtime. `run` must end when its signals come.
+fn on_one_thread<E: Error + Send + 'static>(
+    doing: String,
+    run: impl AsyncFnOnce(StopSignals) -> Result<(), E>,
+) -> Result<(), CliError> {
+    logging::start_for_daemon();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.or_failure("start the runtime")?;
+    runtime.block_on(async { run(StopSignals::listen()?).await.or_failure(doing) })
 }

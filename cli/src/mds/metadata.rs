@@ -2,7 +2,7 @@
 
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
-use crate::output::{Progress, counted, date};
+use crate::output::{Progress, counted, date, joined};
 use crate::sdk_error::call_failed;
 use bytes::Bytes;
 use clap::Args;
@@ -54,14 +54,11 @@ pub(crate) struct RecoverArgs {
 impl RecoverArgs {
     /// The same command line, with `--without` set to these chunkservers.
     fn command_without(&self, silent: &[u32]) -> String {
-        let ids: Vec<String> = silent.iter().map(u32::to_string).collect();
         let dry_run = if self.dry_run { " --dry-run" } else { "" };
-        let from = self
-            .from
-            .as_ref()
-            .map_or_else(String::new, |file| format!(" --from '{}'", file.display()));
+        let from = self.from.as_ref().map(|file| format!(" --from '{}'", file.display()));
+        let from = from.unwrap_or_default();
         let without_copy = if self.without_copy { " --without-copy" } else { "" };
-        format!("ogee mds recover{dry_run}{from}{without_copy} --without {}", ids.join(","))
+        format!("ogee mds recover{dry_run}{from}{without_copy} --without {}", joined(silent, ","))
     }
 }
 
@@ -84,22 +81,15 @@ pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), C
         pages.push(mds.copy_metadata(request).await.map_err(failed)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
-    let copy = MetadataCopy {
-        cluster,
-        mark: first.mark.unwrap_or_default(),
-        taken_unix_ms: first.taken_unix_ms,
-        pages,
-    };
+    let (mark, taken_unix_ms) = (first.mark.unwrap_or_default(), first.taken_unix_ms);
+    let copy = MetadataCopy { cluster, mark, taken_unix_ms, pages };
     may_replace(file, &copy)?;
     let bytes = copy.encode();
     let partial = PartialFile::create(file, Replace::Yes)?;
     partial.handle()?.write_all(&bytes).on_file("write", file)?;
     partial.commit()?;
-    let view = BackupView {
-        file: file.display().to_string(),
-        bytes: bytes.len() as u64,
-        taken_unix_ms: copy.taken_unix_ms,
-    };
+    let view =
+        BackupView { file: file.display().to_string(), bytes: bytes.len() as u64, taken_unix_ms };
     context.out.result(&view, |v| {
         format!("{}: the metadata of {}, {}", v.file, date(v.taken_unix_ms), ByteLen(v.bytes))
     })
@@ -138,7 +128,6 @@ struct RecoveryView {
 
 impl RecoveryView {
     fn text(&self) -> String {
-        let count = |n: u32, noun| counted(n as usize, noun);
         let copy = match self.copy_unix_ms {
             0 => "no copy of the metadata was found; names of volumes are lost".to_owned(),
             taken => format!("from the copy of {}", date(taken)),
@@ -146,10 +135,10 @@ impl RecoveryView {
         let verb = if self.dry_run { "would recover" } else { "recovered" };
         let mut text = format!(
             "{verb} {} with {}, {} and {}, {copy}",
-            count(self.volumes, "volume"),
-            count(self.snapshots, "snapshot"),
-            count(self.copysets, "copyset"),
-            count(self.chunkservers, "chunkserver"),
+            counted(self.volumes, "volume"),
+            counted(self.snapshots, "snapshot"),
+            counted(self.copysets, "copyset"),
+            counted(self.chunkservers, "chunkserver"),
         );
         for (title, lines) in
             [("changed since that copy:", &self.changes), ("not put back:", &self.unknown)]
@@ -162,11 +151,6 @@ impl RecoveryView {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct CurrentView {
-    outdated: bool,
-}
-
 /// Rebuilds the metadata from its newest copy and the chunkservers' reports.
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
@@ -174,10 +158,8 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     let state =
         mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.map_err(failed)?;
     if !state.outdated {
-        let text = |_: &CurrentView| {
-            "the metadata is as new as the cluster: there is nothing to recover".to_owned()
-        };
-        return context.out.result(&CurrentView { outdated: false }, text);
+        let text = "the metadata is as new as the cluster: there is nothing to recover";
+        return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
     }
     if let Some(file) = &args.from {
         offer(&mds, state.recovery, file).await?;
@@ -214,14 +196,8 @@ async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
     MetadataCopy::decode(&bytes).or_usage(doing())?;
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
-        let piece = bytes.slice(offset..end);
-        let piece = m::CopyPiece {
-            recovery,
-            chunkserver: 0,
-            offset: offset as u64,
-            bytes: piece,
-            last: end == bytes.len(),
-        };
+        let (bytes, last) = (bytes.slice(offset..end), end == bytes.len());
+        let piece = m::CopyPiece { recovery, chunkserver: 0, offset: offset as u64, bytes, last };
         if !mds.offer_copy(piece).await.doing(doing())?.wanted {
             break;
         }
@@ -237,21 +213,17 @@ async fn gather(
     args: &RecoverArgs,
 ) -> Result<m::RecoveryState, CliError> {
     let began = clock::now();
-    let mut progress: Option<(Progress, u64)> = None;
+    let mut progress = None;
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery }).await;
         let state = state.doing("recover the metadata")?;
-        let silent: Vec<&m::RecoveryMember> = state
-            .members
-            .iter()
-            .filter(|c| !c.reported && !args.without.contains(&c.chunkserver))
-            .collect();
-        let reported = (state.members.len() - silent.len()) as u64;
-        let (bar, shown) = progress.get_or_insert_with(|| {
-            (Progress::items("chunkservers", state.members.len() as u64, context.global.json), 0)
-        });
-        bar.advance(reported.saturating_sub(*shown));
-        *shown = reported.max(*shown);
+        let is_silent =
+            |c: &&m::RecoveryMember| !c.reported && !args.without.contains(&c.chunkserver);
+        let silent: Vec<_> = state.members.iter().filter(is_silent).collect();
+        let all = state.members.len() as u64;
+        let bar =
+            progress.get_or_insert_with(|| Progress::items("chunkservers", all, context.out.json));
+        bar.reach(all - silent.len() as u64);
         if silent.is_empty() && !state.members.is_empty() {
             bar.finish();
             return Ok(state);

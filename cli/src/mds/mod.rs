@@ -6,7 +6,7 @@ use self::metadata::{BackupArgs, RecoverArgs};
 use crate::connect::Context;
 use crate::daemon::{self, DaemonArgs};
 use crate::error::CliError;
-use crate::output::{Table, counted};
+use crate::output::{counted, or_dash, table};
 use clap::{Args, Subcommand};
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
@@ -44,7 +44,11 @@ pub(crate) enum MdsCommand {
     /// Remove a node permanently; its id is never reused
     #[command(after_help = "Example:\n  ogee mds rm 3\n\n\
         It is refused while the others would have no majority. The process of the node ends by itself.")]
-    Rm(NodeArg),
+    Rm {
+        /// Node id; see: ogee mds ls
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+        node: u32,
+    },
     /// Write a copy of the metadata to a file while the cluster runs
     #[command(after_help = "Example:\n  ogee mds backup /srv/backup/ogee-metadata\n\n\
         Every chunkserver keeps a copy as well, at most seconds old; `ogee mds recover` finds them by itself.")]
@@ -58,19 +62,10 @@ pub(crate) enum MdsCommand {
     Recover(RecoverArgs),
 }
 
-/// A node of the MDS.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct NodeArg {
-    /// Node id; see: ogee mds ls
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    node: u32,
-}
-
 /// Runs a node in the foreground.
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
-    let missing =
-        || fail::usage("mds: give --config FILE to run a node, or a command; see: ogee mds --help");
-    daemon::mds::run(args.daemon.as_ref().ok_or_else(missing)?)
+    let missing = "mds: give --config FILE to run a node, or a command; see: ogee mds --help";
+    daemon::mds::run(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
 
 /// JSON output for an MDS node.
@@ -91,15 +86,8 @@ impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
         // An older MDS does not report liveness.
         let up = p.up || p.role.is_empty();
-        Self {
-            id: p.id,
-            addr: p.addr,
-            leader: p.leader,
-            role: p.role,
-            up,
-            silent_ms: p.silent_ms,
-            behind: p.behind,
-        }
+        let m::MdsPeer { id, addr, leader, role, silent_ms, behind, .. } = p;
+        Self { id, addr, leader, role, up, silent_ms, behind }
     }
 }
 
@@ -147,21 +135,16 @@ pub(crate) fn margin(may_fail: u32) -> String {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct RemovedView {
-    removed: u32,
-}
-
 pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), CliError> {
     match command {
         MdsCommand::Ls => list(context).await,
         MdsCommand::Backup(args) => metadata::backup(context, &args).await,
         MdsCommand::Recover(args) => metadata::recover(context, args).await,
-        MdsCommand::Rm(NodeArg { node }) => {
+        MdsCommand::Rm { node } => {
             let removed =
                 context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
             removed.doing(format!("remove MDS node {node}"))?;
-            context.out.result(&RemovedView { removed: node }, |_| {
+            context.out.result(&serde_json::json!({"removed": node}), |_| {
                 format!("MDS node {node} is removed; its process ends by itself")
             })
         }
@@ -173,11 +156,12 @@ async fn list(context: &Context) -> Result<(), CliError> {
     let margin = margin(reply.may_fail);
     let nodes: Vec<MdsNodeView> = reply.nodes.into_iter().map(MdsNodeView::from).collect();
     context.out.result(&nodes, |nodes| {
-        let mut table = Table::new(&["NODE", "ADDRESS", "ROLE", "STATE", "BEHIND"]);
-        for n in nodes {
-            let behind = if n.role == "removed" { "-".to_owned() } else { n.behind.to_string() };
-            table.row([n.id.to_string(), n.addr.clone(), n.role.clone(), n.state(), behind]);
-        }
+        let table = table(nodes)
+            .column("NODE", |n| n.id)
+            .column("ADDRESS", |n| &n.addr)
+            .column("ROLE", |n| &n.role)
+            .column("STATE", |n| n.state())
+            .column("BEHIND", |n| or_dash((n.role != "removed").then_some(n.behind)));
         let present = nodes.iter().filter(|n| n.role != "removed").count();
         format!("{table}{}; {margin}", counted(present, "node"))
     })

@@ -1,20 +1,20 @@
 //! `ogee nbd map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
 //! The keeper and the records of mappings are in [`ogee_host::nbd::map`].
 
+use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
-use super::table::{self, NbdtabEntry, TABLE_DEFAULT};
 use crate::connect::{Context, GlobalArgs};
 use crate::error::CliError;
-use crate::output::Table;
+use crate::output::{joined, or_dash, table};
 use clap::Args;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::{self, Doing, OrError};
 use ogee_host::nbd::map::{
-    self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, MappingRow,
-    records,
+    self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, records,
 };
 use ogee_host::process::DETACH_VARIABLE;
+use ogee_host::work::blocking;
 use ogee_proto::mds::StatVolumeRequest;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -138,37 +138,36 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
         return Err(fail::usage("with --all the options are in the table"));
     }
     let (mut mapped, mut failed) = (vec![], None);
-    for entry in table::read(&args.table)? {
+    for entry in nbdtab::read(&args.table)? {
         let within = format!("map {}", entry.volume);
-        match map_one(context, plan(context, &args.dir, entry)).await {
-            Ok(one) => mapped.push(one),
-            Err(error) => {
-                let error = error.within(within);
-                if failed.is_some() {
-                    // Only the first error is returned, so print the others.
-                    context.out.warn(&error.chain());
-                } else {
-                    failed = Some(error);
-                }
-            }
-        }
+        let done = map_one(context, plan(context, &args.dir, entry)).await;
+        mapped.extend(keep_first_error(context, &mut failed, done.doing(within)));
     }
-    match failed {
-        Some(error) => Err(error),
-        None => context.out.result(&mapped, |all| {
-            let line = |one: &Mapped| {
-                format!("{} {} ({})", one.device.display(), one.volume, ByteLen(one.size_bytes))
-            };
-            all.iter().map(line).collect::<Vec<_>>().join("\n")
-        }),
+    failed.map_or(Ok(()), Err)?;
+    let line = |one: &Mapped| {
+        format!("{} {} ({})", one.device.display(), one.volume, ByteLen(one.size_bytes))
+    };
+    context.out.result(&mapped, |all| joined(all.iter().map(line), "\n"))
+}
+
+/// Stores the first error in `first`, and prints later ones, because only one can be returned.
+fn keep_first_error<T>(
+    context: &Context,
+    first: &mut Option<CliError>,
+    step: Result<T, CliError>,
+) -> Option<T> {
+    match step {
+        Ok(done) => return Some(done),
+        Err(error) if first.is_some() => context.out.warn(&error.chain()),
+        Err(error) => *first = Some(error),
     }
+    None
 }
 
 /// Maps in the background, unless it is mapped.
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped, CliError> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
-    let work = tokio::task::spawn_blocking(move || mapping::start_keeper(&plan));
-    let mapped = work.await.or_failure("start the keeper")??;
+    let mapped = blocking("start the keeper", move || mapping::start_keeper(&plan)).await?;
     if mapped.was_mapped
         && let Some(volume_id) = place.record().and_then(|record| record.volume_id)
         && let Ok(found) = context.mds()?.stat_volume(StatVolumeRequest { path }).await
@@ -221,53 +220,28 @@ async fn unmap_all(
 ) -> Result<(), CliError> {
     let (mut unmapped, mut failed) = (vec![], None);
     for record in mapped.into_iter().rev() {
-        match mapping::unmap(&args.dir.socket_dir, record, args.force).await {
-            Ok(one) => unmapped.push(one),
-            Err(error) if failed.is_some() => context.out.warn(&error.chain()),
-            Err(error) => failed = Some(error),
-        }
+        let done = mapping::unmap(&args.dir.socket_dir, record, args.force).await;
+        unmapped.extend(keep_first_error(context, &mut failed, done));
     }
-    match failed {
-        Some(error) => Err(error),
-        None => context.out.result(&unmapped, |all| {
-            all.iter()
-                .map(|one| format!("{} is unmapped", one.unmapped.display()))
-                .collect::<Vec<_>>()
-                .join("\n")
-        }),
-    }
+    failed.map_or(Ok(()), Err)?;
+    let lines = unmapped.iter().map(|one| format!("{} is unmapped", one.unmapped.display()));
+    context.out.result(&unmapped, |_| joined(lines, "\n"))
 }
 
 /// Runs `ogee nbd ls`.
 pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<(), CliError> {
-    context.out.result(&mapping::list(&args.socket_dir)?, |lines| ls_table(lines))
-}
-
-fn ls_table(lines: &[MappingRow]) -> String {
-    let mut table = Table::new(&[
-        "DEVICE",
-        "VOLUME",
-        "SIZE",
-        "MODE",
-        "STATE",
-        "CONNECTIONS",
-        "SERVER",
-        "KEEPER",
-    ]);
-    let pid = |pid: Option<u32>| pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
-    for line in lines {
-        table.row([
-            line.device.display().to_string(),
-            line.volume.clone(),
-            ByteLen(line.size_bytes).to_string(),
-            if line.read_only { "ro" } else { "rw" }.to_owned(),
-            line.state.word().to_owned(),
-            format!("{}/{}", line.live_connections, line.connections),
-            pid(line.server_pid),
-            pid(line.keeper_pid),
-        ]);
-    }
-    table.to_string()
+    context.out.result(&mapping::list(&args.socket_dir)?, |lines| {
+        table(lines)
+            .column("DEVICE", |it| it.device.display())
+            .column("VOLUME", |it| &it.volume)
+            .column("SIZE", |it| ByteLen(it.size_bytes))
+            .column("MODE", |it| if it.read_only { "ro" } else { "rw" })
+            .column("STATE", |it| it.state.word())
+            .column("CONNECTIONS", |it| format!("{}/{}", it.live_connections, it.connections))
+            .column("SERVER", |it| or_dash(it.server_pid))
+            .column("KEEPER", |it| or_dash(it.keeper_pid))
+            .to_string()
+    })
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! `ogee nbd`. This file has `serve`, which starts the daemon ([`serve`]) and prints that it is
-//! ready. `map.rs` has the other commands, `options.rs` and `table.rs` the options of a mapping.
+//! ready. `map.rs` has the other commands, `options.rs` and `nbdtab.rs` the options of a mapping.
 
 mod map;
+mod nbdtab;
 mod options;
-mod table;
 
 use crate::connect::Context;
 use crate::error::CliError;

@@ -5,40 +5,34 @@
 //! not an error, because the command has done its work. Progress goes to standard error, and only
 //! if that is a terminal.
 
+mod columns;
 mod time;
 
+pub(crate) use columns::table;
 pub(crate) use ogee_common::table::Table;
 pub(crate) use ogee_host::progress::Progress;
-pub(crate) use time::{bytes_per_second, date, elapsed_ms, milliseconds};
+pub(crate) use time::{bytes_per_second, date, elapsed_ms, elapsed_seconds, milliseconds};
 
 use crate::error::{CliError, ErrorKind};
 use ogee_host::fail::OrError;
 use serde::Serialize;
+use std::fmt::Display;
 use std::io::Write;
 
 /// Where results go.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
-    json: bool,
+    pub json: bool,
 }
 
 impl Output {
-    pub(crate) const fn new(json: bool) -> Self {
-        Self { json }
-    }
-
-    pub(crate) const fn is_json(self) -> bool {
-        self.json
-    }
-
     /// Prints a result as JSON, or formatted by `text`. Ignores a broken pipe.
     pub(crate) fn result<T: Serialize>(
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), CliError> {
-        let line = if self.json { to_json(value)? } else { text(value) };
-        print_line(&line)
+        print_line(&if self.json { to_json(value)? } else { text(value) })
     }
 
     /// Like [`Output::result`], but prints to standard error because standard output carries data.
@@ -51,11 +45,6 @@ impl Output {
         // A closed standard error affects neither the data nor the exit code.
         let _ = writeln!(std::io::stderr(), "{line}");
         Ok(())
-    }
-
-    /// Prints a line, except with `--json`.
-    pub(crate) fn say(self, line: &str) -> Result<(), CliError> {
-        if self.json { Ok(()) } else { print_line(line) }
     }
 
     /// Prints a warning on standard error, except with `--json`.
@@ -72,7 +61,7 @@ fn to_json<T: Serialize>(value: &T) -> Result<String, CliError> {
 }
 
 /// One write and one flush, so that a program that reads a pipe gets the whole line at once.
-fn print_line(line: &str) -> Result<(), CliError> {
+pub(crate) fn print_line(line: &str) -> Result<(), CliError> {
     let mut out = std::io::stdout().lock();
     let text = format!("{}\n", line.trim_end_matches('\n'));
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -84,6 +73,19 @@ fn print_line(line: &str) -> Result<(), CliError> {
 }
 
 /// `1 volume`, `2 volumes`.
-pub(crate) fn counted(n: usize, noun: &str) -> String {
-    if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
+pub(crate) fn counted(n: impl Display, noun: &str) -> String {
+    format!("{n} {noun}{}", if n.to_string() == "1" { "" } else { "s" })
+}
+
+pub(crate) fn joined(items: impl IntoIterator<Item: Display>, between: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(between)
+}
+
+pub(crate) fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// One line for each name and its value, with the values aligned.
+pub(crate) fn fields(lines: &[(&str, String)]) -> String {
+    joined(lines.iter().map(|(name, value)| format!("{name:<13} {value}")), "\n")
 }

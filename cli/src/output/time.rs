@@ -1,7 +1,6 @@
 //! Human-readable timestamps, such as `2026-03-01 12:00:05Z`. JSON uses Unix milliseconds.
 
 use ogee_common::clock::{Instant, now};
-use std::fmt::Write as _;
 use std::time::Duration;
 
 /// A Unix time in milliseconds as a date in UTC; `-` for 0.
@@ -12,16 +11,8 @@ pub(crate) fn date(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
     let (year, month, day) = civil(days);
-    let mut text = String::new();
-    // Writing to a String cannot fail.
-    let _ = write!(
-        text,
-        "{year:04}-{month:02}-{day:02} {:02}:{:02}:{:02}Z",
-        rest / 3600,
-        rest / 60 % 60,
-        rest % 60
-    );
-    text
+    let (hour, minute, second) = (rest / 3600, rest / 60 % 60, rest % 60);
+    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
 }
 
 /// Year, month and day of a day since 1970-01-01 (Howard Hinnant, "chrono-Compatible Low-Level Date
@@ -54,6 +45,10 @@ pub(crate) fn milliseconds(time: Duration) -> f64 {
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a rate, shown rounded
 pub(crate) fn bytes_per_second(bytes: u64, seconds: f64) -> u64 {
     if seconds > 0.0 { (bytes as f64 / seconds) as u64 } else { 0 }
+}
+
+pub(crate) fn elapsed_seconds(start: Instant) -> f64 {
+    elapsed_ms(start) / 1000.0
 }
 
 #[cfg(test)]

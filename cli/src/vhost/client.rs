@@ -5,7 +5,7 @@
 use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::connect::Context;
 use crate::error::CliError;
-use crate::output::{Table, date};
+use crate::output::{date, or_dash, table};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::{self, Doing, OnFile};
@@ -116,58 +116,32 @@ fn not_asked_for() -> CliError {
     fail::failure("the daemon answered something else than it was asked")
 }
 
-fn yes_no(is: bool) -> String {
-    if is { "yes".to_owned() } else { "no".to_owned() }
-}
-
 fn list_table(volumes: &[Listed]) -> String {
-    let mut table = Table::new(&[
-        "VOLUME",
-        "SIZE",
-        "MODE",
-        "STATE",
-        "CONNECTED",
-        "QUEUES",
-        "SINCE",
-        "SOCKET",
-        "REASON",
-    ]);
-    for it in volumes {
-        let size =
-            if it.size_bytes == 0 { "-".to_owned() } else { ByteLen(it.size_bytes).to_string() };
-        table.row([
-            it.volume.clone(),
-            size,
-            if it.read_only { "ro" } else { "rw" }.to_owned(),
-            it.state.word().to_owned(),
-            yes_no(it.connected),
-            it.queues.to_string(),
-            date(it.since_unix_ms),
-            it.socket.display().to_string(),
-            it.reason.clone().unwrap_or_default(),
-        ]);
-    }
-    table.to_string()
+    table(volumes)
+        .column("VOLUME", |it| &it.volume)
+        .column("SIZE", |it| or_dash((it.size_bytes > 0).then_some(ByteLen(it.size_bytes))))
+        .column("MODE", |it| if it.read_only { "ro" } else { "rw" })
+        .column("STATE", |it| it.state.word())
+        .column("CONNECTED", |it| if it.connected { "yes" } else { "no" })
+        .column("QUEUES", |it| it.queues)
+        .column("SINCE", |it| date(it.since_unix_ms))
+        .column("SOCKET", |it| it.socket.display())
+        .column("REASON", |it| it.reason.as_deref().unwrap_or_default())
+        .to_string()
 }
 
 fn stats_table(volumes: &[Figures]) -> String {
-    let mut table =
-        Table::new(&["VOLUME", "KIND", "IOS", "ERRORS", "BYTES", "P50", "P99", "SOCKET"]);
-    for it in volumes {
-        for of in it.kinds.iter().filter(|of| of.ios > 0) {
-            table.row([
-                it.volume.clone(),
-                of.kind.clone(),
-                of.ios.to_string(),
-                of.errors.to_string(),
-                of.bytes.to_string(),
-                percentile(of, 50),
-                percentile(of, 99),
-                it.socket.display().to_string(),
-            ]);
-        }
-    }
-    table.to_string()
+    let kinds = volumes.iter().flat_map(|it| it.kinds.iter().map(move |of| (it, of)));
+    table(&kinds.filter(|(_, of)| of.ios > 0).collect::<Vec<_>>())
+        .column("VOLUME", |(it, _)| &it.volume)
+        .column("KIND", |(_, of)| &of.kind)
+        .column("IOS", |(_, of)| of.ios)
+        .column("ERRORS", |(_, of)| of.errors)
+        .column("BYTES", |(_, of)| of.bytes)
+        .column("P50", |(_, of)| percentile(of, 50))
+        .column("P99", |(_, of)| percentile(of, 99))
+        .column("SOCKET", |(it, _)| it.socket.display())
+        .to_string()
 }
 
 /// Estimates a latency percentile from the histogram buckets.
@@ -180,10 +154,8 @@ fn percentile(of: &KindFigures, percent: u64) -> String {
         let is_last = bucket + 1 == of.latency_us_log2.len();
         if total > 0 && below * 100 >= wanted {
             // A daemon of another version may send more than 64 buckets.
-            let end = u32::try_from(bucket + 1)
-                .ok()
-                .and_then(|bits| 1_u64.checked_shl(bits))
-                .unwrap_or(u64::MAX);
+            let bits = u32::try_from(bucket + 1).unwrap_or(u32::MAX);
+            let end = 1_u64.checked_shl(bits).unwrap_or(u64::MAX);
             return if is_last { format!(">={} us", end / 2) } else { format!("<{end} us") };
         }
     }

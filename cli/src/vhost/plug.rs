@@ -57,10 +57,8 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
     let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
     let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; give --target"))?;
-    let spec = Spec {
-        read_only: args.volume.snapshot.is_some(),
-        ..Spec::new(args.volume.to_string(), socket.clone())
-    };
+    let read_only = args.volume.snapshot.is_some();
+    let spec = Spec { read_only, ..Spec::new(args.volume.to_string(), socket.clone()) };
     let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
     let disk = disk.or_usage("describe the disk")?;
     if machine.runs {
@@ -70,17 +68,12 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
         // Check that the volume exists: a wrong name would keep the VM from starting.
         close_volume(&open_for_reading(context, &args.volume).await?.1).await?;
     }
-    let added = virsh(
-        &["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"],
-        &disk.xml(),
-    );
+    let words = ["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"];
+    let added = virsh(&words, &disk.xml());
     if added.is_err() && machine.runs {
         // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
-        let _ = ask(
-            control,
-            Request::Detach(Detach { of: Which::Socket(socket), force: false, guest: None }),
-        )
-        .await;
+        let detach = Detach { of: Which::Socket(socket), force: false, guest: None };
+        let _ = ask(control, Request::Detach(detach)).await;
     }
     added.map(|_| target)
 }
@@ -109,13 +102,10 @@ impl DomainInfo {
         }
         let name =
             domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
-        Ok(Self {
-            name: name.unwrap_or_default().to_owned(),
-            runs: domain.has_attribute("id"),
-            free_target: ('a'..='z')
-                .map(|c| format!("vd{c}"))
-                .find(|dev| !has("target", "dev", dev)),
-        })
+        let name = name.unwrap_or_default().to_owned();
+        let free_target =
+            ('a'..='z').map(|c| format!("vd{c}")).find(|dev| !has("target", "dev", dev));
+        Ok(Self { name, runs: domain.has_attribute("id"), free_target })
     }
 }
 

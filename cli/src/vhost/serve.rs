@@ -30,25 +30,14 @@ struct ServeReadyView<'a> {
 
 impl ServeReadyView<'_> {
     fn text(&self) -> String {
-        let mut text = format!(
-            "ready: {} on {}",
-            counted(self.volumes.len(), "volume"),
-            self.control.display()
-        );
-        for listed in &self.volumes {
-            let reason =
-                listed.reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
-            text += &format!(
-                "\n  {} on {} ({}{reason})",
-                listed.volume,
-                listed.socket.display(),
-                listed.state.word()
-            );
+        let volumes = counted(self.volumes.len(), "volume");
+        let mut lines = vec![format!("ready: {volumes} on {}", self.control.display())];
+        for Listed { volume, socket, state, reason, .. } in &self.volumes {
+            let reason = reason.as_ref().map_or(String::new(), |reason| format!(": {reason}"));
+            lines.push(format!("  {volume} on {} ({}{reason})", socket.display(), state.word()));
         }
-        if let Some(addr) = self.metrics {
-            text += &format!("\nmetrics: http://{addr}/metrics");
-        }
-        text
+        lines.extend(self.metrics.map(|addr| format!("metrics: http://{addr}/metrics")));
+        lines.join("\n")
     }
 }
 

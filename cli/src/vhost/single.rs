@@ -124,11 +124,9 @@ impl SingleReadyView<'_> {
 }
 
 pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), CliError> {
+    let volume = args.volume.as_ref().map(ToString::to_string);
     let spec = Spec {
-        volume: args
-            .volume
-            .as_ref()
-            .map_or_else(|| "a null device".to_owned(), ToString::to_string),
+        volume: volume.unwrap_or_else(|| "a null device".to_owned()),
         socket: args.socket.clone(),
         read_only: args.read_only,
         incoming: args.incoming,
@@ -143,13 +141,8 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
         return single::run_null(&launch, &spec, size_bytes).await.doing(doing);
     }
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
-    let config = SingleConfig {
-        spec,
-        steal,
-        upgrade,
-        metrics,
-        records_reads: args.record_profile.is_some(),
-    };
+    let records_reads = args.record_profile.is_some();
+    let config = SingleConfig { spec, steal, upgrade, metrics, records_reads };
     let served = single::run(&launch, &config).await.doing(doing)?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
     std::fs::write(path, BootProfile::new(&volume.recorded()).json()).on_file("write", path)

@@ -5,15 +5,13 @@
 //! never probed; qemu-img exits before the conversion returns.
 
 use crate::error::{CliError, ErrorKind};
+use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use ogee_client::Volume;
-use ogee_common::rng;
-use ogee_host::fail::{self, OnFile, OrError};
-use ogee_nbd::{Export, ListenOn, NbdConfig, NbdServer};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use ogee_host::fail::{self, OrError};
+use ogee_nbd::ListenOn;
+use std::path::Path;
 use std::process::Stdio;
 use tokio::process::Command;
-use tokio::sync::oneshot;
 
 const EXPORT: &str = "disk";
 
@@ -24,24 +22,6 @@ pub(super) struct Conversion {
     pub format: &'static str,
     /// The format's options.
     pub options: &'static [&'static str],
-}
-
-/// A temporary folder for the socket. Removed on drop.
-struct SocketFolder(PathBuf);
-
-impl SocketFolder {
-    fn make() -> Result<Self, CliError> {
-        let path = std::env::temp_dir().join(format!("ogee-export-{:016x}", rng::nonzero_u64()));
-        std::fs::DirBuilder::new().mode(0o700).create(&path).on_file("create", &path)?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for SocketFolder {
-    fn drop(&mut self) {
-        // On failure, the system's cleanup of temporary files removes it.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
 }
 
 /// Checks up front that qemu-img is installed. The error names the package to install.
@@ -67,33 +47,12 @@ pub(super) async fn convert(
     path: &Path,
     conversion: Conversion,
 ) -> Result<u64, CliError> {
-    let folder = SocketFolder::make()?;
-    let socket = folder.0.join("nbd");
-    let failed = |e| CliError::caused(ErrorKind::Failure, "serve the disk to qemu-img", e);
-    let export = Export {
-        name: EXPORT.to_owned(),
-        description: String::new(),
-        device: volume.clone(),
-        changed_since: vec![],
-    };
-    let config = NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
-    let server = NbdServer::bind(vec![export], config).map_err(failed)?;
-    let (stop, stopped) = oneshot::channel::<()>();
-    let mut serving = Box::pin(server.run(async {
-        // Dropping the sender stops the server.
-        let _ = stopped.await;
-    }));
-    let converted = tokio::select! {
-        converted = run(&socket, path, conversion) => converted,
-        ended = &mut serving => {
-            let stopped = || fail::failure("the disk is not served any more");
-            return Err(ended.err().map_or_else(stopped, failed));
-        }
-    };
-    drop(stop);
-    let drained = serving.await.map_err(failed);
-    converted?;
-    drained.map(|()| volume.stats().read.bytes)
+    let folder = ScratchFolder::make("export")?;
+    let (socket, doing) = (folder.0.join("nbd"), "serve the disk to qemu-img");
+    let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
+    serve_during(bind(volume, EXPORT, listen, doing)?, doing, run(&socket, path, conversion))
+        .await?;
+    Ok(volume.stats().read.bytes)
 }
 
 async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<(), CliError> {

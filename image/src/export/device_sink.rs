@@ -8,6 +8,7 @@
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::import::{claim_for_writing, open_exclusively};
+use crate::sparse::zero_pieces;
 use ogee_client::{ReadData, ReadPiece};
 use ogee_common::size::ByteLen;
 use ogee_host::fail::OnFile;
@@ -17,8 +18,6 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Fallback for devices that cannot zero a range themselves.
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 /// Shorter zero ranges are written as data, which is cheaper than a zeroing command.
 const ZEROS_MIN: u64 = 64 << 10;
 
@@ -94,11 +93,10 @@ impl DeviceSink {
         if len >= ZEROS_MIN && ways.into_iter().any(|way| make(way).is_ok()) {
             return Ok(());
         }
-        let (mut at, end) = (offset, offset + len);
-        while at < end {
-            let now = usize::try_from(end - at).unwrap_or(ZEROS.len()).min(ZEROS.len());
-            self.file.write_all_at(&ZEROS[..now], at).map_err(|e| self.failed(e))?;
-            at += now as u64;
+        let mut at = offset;
+        for zeros in zero_pieces(len) {
+            self.file.write_all_at(zeros, at).map_err(|e| self.failed(e))?;
+            at += zeros.len() as u64;
         }
         Ok(())
     }

@@ -45,13 +45,10 @@ impl ImageSink {
 
     /// Completes the image and returns the number of data bytes in it.
     pub(crate) fn finish(self) -> Result<u64, CliError> {
-        match self.layout {
-            ImageWriter::Raw(_) => Ok(self.data_bytes),
-            ImageWriter::Qcow2(writer) => {
-                writer.finish().map_err(|e| write_failed(&self.path, e))?;
-                Ok(self.data_bytes)
-            }
+        if let ImageWriter::Qcow2(writer) = self.layout {
+            writer.finish().map_err(|e| write_failed(&self.path, e))?;
         }
+        Ok(self.data_bytes)
     }
 }
 

@@ -75,9 +75,7 @@ impl PartialFile {
     /// Returns a path for an external program to write to. It has the final file name, because some
     /// formats embed that name. Call [`PartialFile::take_over`] afterwards.
     pub(crate) fn workshop(&mut self) -> Result<PathBuf, CliError> {
-        let mut name = self.partial.as_os_str().to_owned();
-        name.push(".d");
-        let folder = PathBuf::from(name);
+        let folder = self.partial.with_added_extension("d");
         // Remove leftovers of a killed process. We hold the lock, so they are not in use.
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir(&folder).on_file("create", &folder)?;
@@ -108,10 +106,8 @@ impl PartialFile {
             _ => CliError::file("rename to", &self.target, e),
         })?;
         self.committed = true;
-        let parent = match self.target.parent() {
-            Some(p) if !p.as_os_str().is_empty() => p,
-            _ => Path::new("."),
-        };
+        let parent = self.target.parent().filter(|p| !p.as_os_str().is_empty());
+        let parent = parent.unwrap_or(Path::new("."));
         File::open(parent).and_then(|d| d.sync_all()).on_file("sync", parent)
     }
 }

@@ -5,15 +5,12 @@
 
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
-use crate::sparse::is_zero;
+use crate::sparse::{is_zero, zero_pieces};
 use ogee_client::{ReadData, ReadPiece};
 use ogee_host::fail;
 use rustix::fs::{OFlags, fcntl_getfl};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
-
-/// Zeros to write where no holes can be made.
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 
 #[derive(Debug)]
 pub(crate) struct StreamSink {
@@ -56,13 +53,7 @@ impl StreamSink {
             let step = i64::try_from(len).unwrap_or(i64::MAX);
             return self.file.seek(SeekFrom::Current(step)).map(drop);
         }
-        let mut left = len;
-        while left > 0 {
-            let now = left.min(ZEROS.len() as u64);
-            self.file.write_all(&ZEROS[..usize::try_from(now).unwrap_or(ZEROS.len())])?;
-            left -= now;
-        }
-        Ok(())
+        zero_pieces(len).try_for_each(|zeros| self.file.write_all(zeros))
     }
 }
 

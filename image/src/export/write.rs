@@ -8,15 +8,16 @@ use super::partial_file::{PartialFile, Replace};
 use super::stream_sink::StreamSink;
 use super::target::Target;
 use crate::copy_out::{copy_changes, copy_out};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::rbd_diff::DiffHeader;
 use crate::signals::StopSignals;
 use clap::ValueEnum;
-use ogee_client::{BlockDevice, Cluster, Moment, Volume};
+use ogee_client::{BlockDevice, Cluster, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_host::fail;
 use ogee_host::lookup::{find_snapshot, moment_of};
 use ogee_host::progress::Progress;
+use ogee_host::work::{blocking, unless_stopped};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
@@ -95,6 +96,7 @@ pub fn shown(target: &Path) -> String {
     if is_stdout { "standard output".to_owned() } else { target.display().to_string() }
 }
 
+const WRITING: &str = "write the image";
 /// Advice after a failed export to a block device.
 const IN_PART: &str = "the device was overwritten in part; repeat the export";
 
@@ -107,10 +109,8 @@ pub async fn find_target(
     signals: &mut StopSignals,
 ) -> Result<Target, CliError> {
     let (path, replace) = (args.target.clone(), args.replace);
-    let target = tokio::select! {
-        found = blocking(move || Target::find(&path, replace)) => found?,
-        () = signals.wait() => return Err(fail::interrupted()),
-    };
+    let finding = blocking(WRITING, move || Target::find(&path, replace));
+    let target = unless_stopped(signals, finding).await?;
     let text = match (&target, args.format) {
         (Target::File(_), _)
         | (_, ExportFormat::Raw)
@@ -136,7 +136,7 @@ async fn write(
         Target::Device(path) => {
             let sink = DeviceSink::new(open_device(&path, volume.info().size_bytes)?, &path);
             let copied = copy_out(volume, sink, progress).await;
-            blocking(move || copied?.finish()).await.map_err(|e| e.followed_by(IN_PART))
+            blocking(WRITING, move || copied?.finish()).await.map_err(|e| e.followed_by(IN_PART))
         }
         Target::Stream(file) if args.format == ExportFormat::RbdDiff => {
             write_difference((cluster, volume), file, args, progress).await
@@ -144,7 +144,7 @@ async fn write(
         Target::Stream(file) => {
             let sink = StreamSink::new(file, shown(&args.target))?;
             let sink = copy_out(volume, sink, progress).await?;
-            blocking(move || sink.finish()).await
+            blocking(WRITING, move || sink.finish()).await
         }
     }
 }
@@ -167,14 +167,12 @@ async fn write_file(
     } else {
         let sink = match args.format {
             ExportFormat::Qcow2 => ImageSink::qcow2(partial.handle()?, path, size_bytes),
-            ExportFormat::Raw | ExportFormat::Vmdk | ExportFormat::Vhdx | ExportFormat::RbdDiff => {
-                ImageSink::raw(partial.handle()?, path, size_bytes)?
-            }
+            _ => ImageSink::raw(partial.handle()?, path, size_bytes)?,
         };
         let sink = copy_out(volume, sink, progress).await?;
-        blocking(move || sink.finish()).await?
+        blocking(WRITING, move || sink.finish()).await?
     };
-    blocking(move || partial.commit()).await?;
+    blocking(WRITING, move || partial.commit()).await?;
     Ok(data_bytes)
 }
 
@@ -184,35 +182,16 @@ async fn write_difference(
     args: &ExportRequest,
     progress: &Progress,
 ) -> Result<u64, CliError> {
-    let (since, header) = difference(cluster, volume, args).await?;
-    let sink = DiffSink::new(file, shown(&args.target), &header)?;
-    let sink = copy_changes(volume, since, sink, progress).await?;
-    blocking(move || sink.finish()).await
-}
-
-/// Returns the diff's starting moment and its header.
-async fn difference(
-    cluster: &Cluster,
-    volume: &Volume,
-    args: &ExportRequest,
-) -> Result<(Option<Moment>, DiffHeader), CliError> {
     let (path, to) = (&volume.attach_info().name.path, args.source.snapshot.clone());
     let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
-    let Some(name) = &args.since else { return Ok((None, header)) };
-    let snapshot = find_snapshot(cluster, path, name).await?;
-    let missing = || fail::not_found(format!("there is no {path}@{name}"));
-    let snapshot = snapshot.ok_or_else(missing)?;
-    Ok((Some(moment_of(&snapshot)), header))
-}
-
-/// Runs blocking file work off the runtime.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
-) -> Result<T, CliError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => done,
-        Err(e) => Err(CliError::caused(ErrorKind::Failure, "write the image", e)),
+    let mut since = None;
+    if let Some(name) = &args.since {
+        let missing = || fail::not_found(format!("there is no {path}@{name}"));
+        since = Some(moment_of(&find_snapshot(cluster, path, name).await?.ok_or_else(missing)?));
     }
+    let sink = DiffSink::new(file, shown(&args.target), &header)?;
+    let sink = copy_changes(volume, since, sink, progress).await?;
+    blocking(WRITING, move || sink.finish()).await
 }
 
 /// Copies the volume unless a signal comes first, and returns the bytes of data in the copy.

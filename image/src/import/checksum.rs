@@ -5,6 +5,7 @@
 
 use crate::error::CliError;
 use ogee_host::fail;
+use ogee_host::text::hex;
 use sha2::{Digest, Sha256, Sha512};
 use std::fmt;
 
@@ -88,18 +89,12 @@ impl WantedChecksum {
         let named = Algorithm::ALL
             .into_iter()
             .find_map(|a| Some((a, text.strip_prefix(a.name())?.strip_prefix(':')?)));
-        let checksum = match named {
-            Some((algorithm, digits)) => {
-                Some(Checksum::of_digits(digits).filter(|c| c.algorithm == algorithm).ok_or_else(
-                    || format!("{}: needs {} hex digits", algorithm.name(), algorithm.digits()),
-                )?)
-            }
-            None => Checksum::of_digits(text),
+        let Some((algorithm, digits)) = named else {
+            return Ok(Checksum::of_digits(text).map_or(Self::Listed(text.to_owned()), Self::Known));
         };
-        Ok(match checksum {
-            Some(checksum) => Self::Known(checksum),
-            None => Self::Listed(text.to_owned()),
-        })
+        let checksum = Checksum::of_digits(digits).filter(|c| c.algorithm == algorithm);
+        let wrong = || format!("{}: needs {} hex digits", algorithm.name(), algorithm.digits());
+        checksum.map(Self::Known).ok_or_else(wrong)
     }
 }
 
@@ -157,14 +152,6 @@ impl Hasher {
         }
     }
 
-    /// A fresh hasher with the same algorithm.
-    pub(super) fn restarted(&self) -> Self {
-        Self::new(match self {
-            Self::Sha256(_) => Algorithm::Sha256,
-            Self::Sha512(_) => Algorithm::Sha512,
-        })
-    }
-
     pub(super) fn update(&mut self, bytes: &[u8]) {
         match self {
             Self::Sha256(hasher) => hasher.update(bytes),
@@ -174,11 +161,10 @@ impl Hasher {
 
     /// The checksum of all bytes so far.
     pub(super) fn checksum(&self) -> Checksum {
-        let (algorithm, bytes) = match self.clone() {
-            Self::Sha256(hasher) => (Algorithm::Sha256, hasher.finalize().to_vec()),
-            Self::Sha512(hasher) => (Algorithm::Sha512, hasher.finalize().to_vec()),
+        let (algorithm, digits) = match self.clone() {
+            Self::Sha256(hasher) => (Algorithm::Sha256, hex(&hasher.finalize())),
+            Self::Sha512(hasher) => (Algorithm::Sha512, hex(&hasher.finalize())),
         };
-        let digits = bytes.iter().map(|b| format!("{b:02x}")).collect();
         Checksum { algorithm, digits }
     }
 }

@@ -3,20 +3,17 @@
 use super::kind::{FileKind, gpt_sector_bytes, recognise};
 use super::open::Image;
 use crate::error::CliError;
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use ogee_common::limits::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::size::ByteLen;
 use ogee_host::fail;
+use ogee_host::half_made::volume_bytes_for;
 
 /// The size of the volume for an image of `image_bytes`.
 pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
-    let least = image_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
+    let least = volume_bytes_for(image_bytes);
     if least > VOLUME_BYTES_MAX {
-        let text = format!(
-            "the image has {}; a volume has at most {}",
-            ByteLen(image_bytes),
-            ByteLen(VOLUME_BYTES_MAX)
-        );
-        return Err(fail::usage(text));
+        let (has, most) = (ByteLen(image_bytes), ByteLen(VOLUME_BYTES_MAX));
+        return Err(fail::usage(format!("the image has {has}; a volume has at most {most}")));
     }
     match wanted {
         Some(size) if size < least => {
@@ -80,6 +77,7 @@ pub fn has_gpt(image: &Image) -> Result<bool, CliError> {
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
+    use ogee_common::limits::VOLUME_BYTES_MIN;
 
     #[test]
     fn the_volume_holds_the_image_whole() {

@@ -153,10 +153,7 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> FileKind {
         && (std::str::from_utf8(start).map_or_else(|e| e.error_len().is_none(), |_| true))
     {
         let first = String::from_utf8_lossy(start).trim_start().to_lowercase();
-        if first.starts_with("<!doctype")
-            || first.starts_with("<html")
-            || first.starts_with("<?xml")
-        {
+        if ["<!doctype", "<html", "<?xml"].iter().any(|tag| first.starts_with(tag)) {
             return FileKind::NoDisk(
                 "is a web page: the server sent an answer in place of the image; download it again",
             );

@@ -12,14 +12,15 @@ use super::qemu::{QemuImage, SafetyOverrides, refers_to};
 use super::source::{ImageSource, raw_size};
 use super::stream::{StreamedDisk, refuse_cut};
 use super::unpack::{self, UnpackedImage};
-use super::upload::{UploadStats, upload};
+use super::upload::{READING, UploadStats, upload};
 use super::web::{self, Client, Download};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::qcow2::{Feature, Qcow2Error, Reader};
 use clap::ValueEnum;
 use ogee_client::BlockDevice;
 use ogee_host::fail::{self, Doing, OnFile, OrError};
 use ogee_host::progress::Progress;
+use ogee_host::work::blocking;
 use std::fs::File;
 use std::io::{IsTerminal, Seek};
 use std::os::fd::{AsFd, AsRawFd};
@@ -94,7 +95,7 @@ impl OpenedImage {
         if path.metadata().is_ok_and(|m| m.file_type().is_fifo()) {
             let path = path.clone();
             // Waits for a writer.
-            let pipe = blocking(move || File::open(&path).on_file("open", &path));
+            let pipe = blocking(READING, move || File::open(&path).on_file("open", &path));
             let input = Input::file(pipe.await?, None, checksum);
             return Ok(Self::Packed(PackedImage { input, wanted }));
         }
@@ -118,7 +119,7 @@ impl OpenedImage {
         let needs_length = checksum.is_none();
         // A checksum protects the file wherever it comes from.
         let stays_secure = needs_length && address.starts_with("https:");
-        let asked = blocking(move || {
+        let asked = blocking(READING, move || {
             let client = Client::of_host(stays_secure);
             Ok(Download::open(client, &address, algorithm, needs_length)?)
         });
@@ -150,17 +151,11 @@ impl OpenedImage {
         }
         if checksum.is_some() {
             let again = file.try_clone().on_file("open", &wanted.path)?;
-            blocking(move || Input::file(again, Some(watched), checksum).finish()).await?;
+            blocking(READING, move || Input::file(again, Some(watched), checksum).finish()).await?;
             file.rewind().on_file("read", &wanted.path)?;
         }
         Image::of_file(file, &wanted, (!force).then_some(unchanged)).await.map(Self::Ready)
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
-) -> Result<T, CliError> {
-    tokio::task::spawn_blocking(work).await.or_failure("read the image")?
 }
 
 /// Resolves `--checksum`, reading the list if it names one.
@@ -178,7 +173,7 @@ async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>, Cl
     }
     let name = web::file_name(&path).to_owned();
     let doing = format!("read the checksums in {place}");
-    let list = blocking(move || {
+    let list = blocking(READING, move || {
         if web::is_address(&place) {
             return Ok(Client::of_host(place.starts_with("https:")).text(&place)?);
         }
@@ -200,15 +195,11 @@ impl PackedImage {
         let Self { input, wanted } = self;
         input.show(progress);
         let (path, format, stream) = (shown(&wanted.path), wanted.format, input.clone());
-        let unpacked = blocking(move || {
+        let unpacked = blocking(READING, move || {
             let unpacked = match format {
                 ImageFormat::Auto => unpack::look_into(Box::new(stream.clone()))?,
                 ImageFormat::Raw => unpack::plain(Box::new(stream.clone()))?,
-                ImageFormat::Qcow2
-                | ImageFormat::Vmdk
-                | ImageFormat::Vhd
-                | ImageFormat::Vhdx
-                | ImageFormat::Vdi => UnpackedImage::File(unpack::spool(&mut stream.clone())?),
+                _ => UnpackedImage::File(unpack::spool(&mut stream.clone())?),
             };
             if let UnpackedImage::File(_) = &unpacked {
                 stream.finish()?;
@@ -249,44 +240,32 @@ impl Image {
         unchanged: Option<FileStamp>,
     ) -> Result<Self, CliError> {
         let path = shown(&wanted.path);
-        let watched = match unchanged {
-            Some(unchanged) => Some((file.try_clone().on_file("open", &path)?, unchanged)),
-            None => None,
-        };
+        let watched = unchanged.map(|stamp| file.try_clone().map(|file| (file, stamp))).transpose();
+        let watched = watched.on_file("open", &path)?;
         let (head, tail) = ends(&file, &path)?;
-        let disk = match wanted.format {
-            ImageFormat::Auto => match recognise(&head, &tail) {
-                FileKind::Raw => raw(file, &path)?,
-                FileKind::Qcow2 => qcow2(file, &path, wanted.allowed).await?,
-                FileKind::Foreign(driver) => {
-                    foreign(file, &path, (driver, &head, &tail), wanted.allowed).await?
-                }
-                FileKind::NoDisk(_)
-                    if wanted.allowed.references && head.starts_with(b"# Disk Descriptor") =>
-                {
-                    foreign(file, &path, (Driver::Vmdk, &head, &tail), wanted.allowed).await?
-                }
-                FileKind::NoDisk(what) => {
-                    return Err(fail::usage(format!("{} {what}", path.display())));
-                }
-                FileKind::Packed(_) | FileKind::Tar | FileKind::Unknown => {
-                    return Err(unknown(&path));
-                }
-            },
-            ImageFormat::Raw => raw(file, &path)?,
-            ImageFormat::Qcow2 => qcow2(file, &path, wanted.allowed).await?,
-            ImageFormat::Vmdk => {
-                foreign(file, &path, (Driver::Vmdk, &head, &tail), wanted.allowed).await?
+        let kind = match wanted.format {
+            ImageFormat::Auto => recognise(&head, &tail),
+            ImageFormat::Raw => FileKind::Raw,
+            ImageFormat::Qcow2 => FileKind::Qcow2,
+            ImageFormat::Vmdk => FileKind::Foreign(Driver::Vmdk),
+            ImageFormat::Vhd => FileKind::Foreign(Driver::Vhd),
+            ImageFormat::Vhdx => FileKind::Foreign(Driver::Vhdx),
+            ImageFormat::Vdi => FileKind::Foreign(Driver::Vdi),
+        };
+        let allowed = wanted.allowed;
+        let disk = match kind {
+            FileKind::Raw => Disk::Own(Arc::new(ImageSource::raw(file, &path)?)),
+            FileKind::Qcow2 => qcow2(file, &path, allowed).await?,
+            FileKind::Foreign(driver) => {
+                foreign(file, &path, (driver, &head, &tail), allowed).await?
             }
-            ImageFormat::Vhd => {
-                foreign(file, &path, (Driver::Vhd, &head, &tail), wanted.allowed).await?
+            FileKind::NoDisk(_) if allowed.references && head.starts_with(b"# Disk Descriptor") => {
+                foreign(file, &path, (Driver::Vmdk, &head, &tail), allowed).await?
             }
-            ImageFormat::Vhdx => {
-                foreign(file, &path, (Driver::Vhdx, &head, &tail), wanted.allowed).await?
+            FileKind::NoDisk(what) => {
+                return Err(fail::usage(format!("{} {what}", path.display())));
             }
-            ImageFormat::Vdi => {
-                foreign(file, &path, (Driver::Vdi, &head, &tail), wanted.allowed).await?
-            }
+            FileKind::Packed(_) | FileKind::Tar | FileKind::Unknown => return Err(unknown(&path)),
         };
         let image = Self { path, watched, disk };
         if wanted.format == ImageFormat::Auto {
@@ -358,30 +337,19 @@ impl Image {
     }
 }
 
-fn raw(file: File, path: &Path) -> Result<Disk, CliError> {
-    Ok(Disk::Own(Arc::new(ImageSource::raw(file, path)?)))
-}
-
 async fn qcow2(file: File, path: &Path, allowed: SafetyOverrides) -> Result<Disk, CliError> {
     let again = file.try_clone().on_file("open", path)?;
     match Reader::open(file) {
-        Ok(reader) => Ok(Disk::Own(Arc::new(ImageSource::qcow2(reader, path)))),
-        Err(Qcow2Error::Unsupported(Feature::ExtendedL2 | Feature::Zstd)) => {
-            Ok(Disk::Qemu(Box::new(QemuImage::open(again, path, Driver::Qcow2, allowed).await?)))
-        }
-        Err(Qcow2Error::BackingFile { .. } | Qcow2Error::DataFile) if allowed.references => {
-            Ok(Disk::Qemu(Box::new(QemuImage::open(again, path, Driver::Qcow2, allowed).await?)))
-        }
+        Ok(reader) => return Ok(Disk::Own(Arc::new(ImageSource::qcow2(reader, path)))),
+        Err(Qcow2Error::Unsupported(Feature::ExtendedL2 | Feature::Zstd)) => {}
+        Err(Qcow2Error::BackingFile { .. } | Qcow2Error::DataFile) if allowed.references => {}
         Err(Qcow2Error::BackingFile { name }) => {
-            Err(refers_to(path, &format!("its backing file {name:?}")))
+            return Err(refers_to(path, &format!("its backing file {name:?}")));
         }
-        Err(Qcow2Error::DataFile) => Err(refers_to(path, "its external data file")),
-        Err(e) => Err(CliError::caused(
-            ErrorKind::Usage,
-            format!("read qcow2 image {}", path.display()),
-            e,
-        )),
+        Err(Qcow2Error::DataFile) => return Err(refers_to(path, "its external data file")),
+        Err(e) => return Err(e).or_usage(format!("read qcow2 image {}", path.display())),
     }
+    Ok(Disk::Qemu(Box::new(QemuImage::open(again, path, Driver::Qcow2, allowed).await?)))
 }
 
 async fn foreign(

@@ -8,11 +8,12 @@ use super::data_map::DataFiles;
 use super::kind::{Driver, HEAD_BYTES};
 use super::upload::UploadStats;
 use crate::error::{CliError, ErrorKind};
+use crate::private_nbd::bind;
 use crate::sdk_error::io_failed;
 use ogee_client::BlockDevice;
 use ogee_host::fail::{self, OnFile, OrError};
 use ogee_host::progress::Progress;
-use ogee_nbd::{CommandKind, Export, ListenOn, NbdConfig, NbdServer, NbdStats};
+use ogee_nbd::{CommandKind, ListenOn};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 use std::fs::{File, Permissions};
@@ -42,8 +43,7 @@ pub(super) struct QemuImage {
     seen_as: String,
     /// The `json:` block node to open, with all drivers explicit.
     node: String,
-    force_share: bool,
-    references: bool,
+    allowed: SafetyOverrides,
     data_files: DataFiles,
     /// Virtual size of the disk.
     pub size_bytes: u64,
@@ -91,21 +91,17 @@ impl QemuImage {
             // Otherwise QEMU rounds the size to cylinders for some creators, truncating the disk.
             node["force_size_calc"] = "current_size".into();
         }
-        let (path, node) = (path.to_owned(), format!("json:{node}"));
-        let SafetyOverrides { references, force_share } = allowed;
-        let (size_bytes, snapshots, head) = (0, vec![], vec![]);
         let mut image = Self {
             _file: file,
-            path,
+            path: path.to_owned(),
             driver,
             seen_as,
-            node,
-            force_share,
-            references,
+            node: format!("json:{node}"),
+            allowed,
             data_files: DataFiles::default(),
-            size_bytes,
-            snapshots,
-            head,
+            size_bytes: 0,
+            snapshots: vec![],
+            head: vec![],
         };
         image.describe().await?;
         image.head = image.read_head().await?;
@@ -118,12 +114,12 @@ impl QemuImage {
 
     async fn describe(&mut self) -> Result<(), CliError> {
         let mut args = vec!["info", "--output=json", &self.node];
-        args.extend(self.references.then_some("--backing-chain"));
+        args.extend(self.allowed.references.then_some("--backing-chain"));
         let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
             .or_failure("read what qemu-img info says")?;
         let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
         let info = chain.first().unwrap_or(&answer);
-        if !self.references
+        if !self.allowed.references
             && let Some(other) = other_file(info, &self.seen_as)
         {
             return Err(refers_to(&self.path, &format!("{other:?}")));
@@ -138,7 +134,10 @@ impl QemuImage {
 
     /// Where `qemu-img` runs. It resolves a relative data file there, not in the image's folder.
     fn folder(&self) -> &Path {
-        Path::new(&self.seen_as).parent().filter(|_| self.references).unwrap_or(Path::new("/"))
+        Path::new(&self.seen_as)
+            .parent()
+            .filter(|_| self.allowed.references)
+            .unwrap_or(Path::new("/"))
     }
 
     /// Fails if a file ends before its data. The map can be long, so it is read line by line.
@@ -190,7 +189,7 @@ impl QemuImage {
 
     fn start(&self, args: &[&str]) -> Result<Child, CliError> {
         let mut command = Command::new("qemu-img");
-        command.args(&args[..1]).args(self.force_share.then_some("-U")).args(&args[1..]);
+        command.args(&args[..1]).args(self.allowed.force_share.then_some("-U")).args(&args[1..]);
         // Keep the terminal's SIGINT away from qemu-img: we stop it and then clean up.
         command.process_group(0).kill_on_drop(true).env("LC_ALL", "C");
         command.current_dir(self.folder());
@@ -220,11 +219,8 @@ impl QemuImage {
     fn refused(&self, stderr: &[u8]) -> CliError {
         let text = String::from_utf8_lossy(stderr).replace(&self.node, "the image");
         let text = text.replace(&self.seen_as, &self.path.display().to_string());
-        let line = text
-            .lines()
-            .rfind(|l| !l.trim().is_empty())
-            .unwrap_or("qemu-img failed without a word")
-            .to_owned();
+        let line = text.lines().rfind(|l| !l.trim().is_empty());
+        let line = line.unwrap_or("qemu-img failed without a word");
         let kind =
             if line.contains("No space left") { ErrorKind::NoSpace } else { ErrorKind::Failure };
         CliError::new(kind, line)
@@ -240,12 +236,9 @@ impl QemuImage {
         self.refuse_cut_files().await?;
         let folder = private_folder()?;
         let socket = folder.path().join("nbd");
-        let config =
-            NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
-        let (name, description, changed_since) = (EXPORT.to_owned(), String::new(), vec![]);
-        let export = Export { name, description, device: device.clone(), changed_since };
-        let served = |e| CliError::caused(ErrorKind::Failure, "serve the volume to qemu-img", e);
-        let server = NbdServer::bind(vec![export], config).map_err(served)?;
+        let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
+        let doing = "serve the volume to qemu-img";
+        let server = bind(device, EXPORT, listen, doing)?;
         let stats = server.stats();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let serving = server.run(async {
@@ -260,28 +253,16 @@ impl QemuImage {
         };
         let (served_well, copied) = tokio::join!(serving, copying);
         copied?;
-        served_well.map_err(served)?;
+        served_well.or_failure(doing)?;
         device.flush().await.map_err(io_failed)?;
-        let written_bytes = written(&stats);
+        let written_bytes = stats.now().of(CommandKind::Write).bytes;
         Ok(UploadStats { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })
     }
 
     async fn convert(&self, to: &str, progress: &Progress) -> Result<(), CliError> {
         // The volume is new, so zeros need not be written.
-        let args = [
-            "convert",
-            "-p",
-            "-n",
-            "--target-is-zero",
-            "-W",
-            "-m",
-            "16",
-            "-O",
-            "raw",
-            &self.node,
-            to,
-        ];
-        let mut child = self.start(&args)?;
+        let options = ["convert", "-p", "-n", "--target-is-zero", "-W", "-m", "16", "-O", "raw"];
+        let mut child = self.start(&[&options[..], &[&self.node, to]].concat())?;
         let (stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
         let mut said = vec![];
         let listen = async {
@@ -318,34 +299,25 @@ fn other_file(info: &Value, own: &str) -> Option<String> {
 /// Tracks the progress of `qemu-img -p`, which repeatedly prints text like `(12.34/100%)`.
 async fn follow(stdout: Option<impl AsyncRead + Unpin>, size_bytes: u64, progress: &Progress) {
     let Some(mut stdout) = stdout else { return };
-    let (mut piece, mut shown) = ([0; 4096], 0);
+    let mut piece = [0; 4096];
     while let Ok(len @ 1..) = stdout.read(&mut piece).await {
-        let text = String::from_utf8_lossy(&piece[..len]).into_owned();
-        let last = text
-            .rsplit('(')
-            .find_map(|part| part.split_once("/100%)").map(|(number, _)| number.to_owned()));
-        let Some((whole, parts)) = last.as_deref().and_then(|number| number.split_once('.')) else {
+        let text = String::from_utf8_lossy(&piece[..len]);
+        let last = text.rsplit('(').find_map(|part| part.split_once("/100%)"));
+        let Some((whole, parts)) = last.and_then(|(last, _)| last.split_once('.')) else {
             continue;
         };
         let (Ok(whole), Ok(parts)) = (whole.parse::<u64>(), parts.parse::<u64>()) else { continue };
         let done =
             (size_bytes / 10_000).saturating_mul(whole.saturating_mul(100).saturating_add(parts));
-        progress.advance(done.saturating_sub(shown));
-        shown = done.max(shown);
+        progress.reach(done);
     }
-}
-
-fn written(stats: &NbdStats) -> u64 {
-    stats.now().of(CommandKind::Write).bytes
 }
 
 /// Creates a temporary folder in `/tmp`, because socket paths must be short.
 fn private_folder() -> Result<tempfile::TempDir, CliError> {
-    let made = tempfile::Builder::new()
-        .prefix("ogee-import-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir_in("/tmp");
-    made.on_file("make a folder in", Path::new("/tmp"))
+    let mut builder = tempfile::Builder::new();
+    builder.prefix("ogee-import-").permissions(Permissions::from_mode(0o700));
+    builder.tempdir_in("/tmp").on_file("make a folder in", Path::new("/tmp"))
 }
 
 #[cfg(test)]

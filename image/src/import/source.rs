@@ -34,11 +34,8 @@ impl ImageSource {
     }
 
     pub(super) fn qcow2(reader: Reader, path: &Path) -> Self {
-        Self {
-            path: path.to_owned(),
-            size_bytes: reader.virtual_bytes(),
-            content: ImageReader::Qcow2(Box::new(reader)),
-        }
+        let size_bytes = reader.virtual_bytes();
+        Self { path: path.to_owned(), size_bytes, content: ImageReader::Qcow2(Box::new(reader)) }
     }
 
     /// Virtual size of the disk.
@@ -87,7 +84,7 @@ impl ImageSource {
         let part = &mut buffer[..inside];
         match &self.content {
             ImageReader::Raw(file) => {
-                file.read_exact_at(part, offset).on_file("read", &self.path)?;
+                file.read_exact_at(part, offset).on_file("read", &self.path)?
             }
             ImageReader::Qcow2(reader) => {
                 reader.read_at(offset, part).map_err(|e| self.damaged(e))?
@@ -97,11 +94,8 @@ impl ImageSource {
     }
 
     fn damaged(&self, source: crate::qcow2::Qcow2Error) -> CliError {
-        CliError::caused(
-            ErrorKind::Failure,
-            format!("read qcow2 image {}", self.path.display()),
-            source,
-        )
+        let doing = format!("read qcow2 image {}", self.path.display());
+        CliError::caused(ErrorKind::Failure, doing, source)
     }
 }
 

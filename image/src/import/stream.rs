@@ -96,11 +96,8 @@ impl StreamedDisk {
         let image_bytes = read.or_failure("read the image")??;
         make_room(image_bytes).await?;
         device.flush().await.map_err(io_failed)?;
-        Ok(UploadStats {
-            image_bytes,
-            read_bytes: image_bytes,
-            written_bytes: written.into_inner(),
-        })
+        let written_bytes = written.into_inner();
+        Ok(UploadStats { image_bytes, read_bytes: image_bytes, written_bytes })
     }
 
     /// Sends the nonzero ranges and returns the disk's size. Blocks.

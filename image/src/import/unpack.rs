@@ -64,18 +64,10 @@ pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage
                 input = Box::new(Decoder::new(packing, whole)?);
             }
             FileKind::Raw => {
-                return Ok(UnpackedImage::Disk {
-                    head,
-                    disk: whole,
-                    was_packed: layers < LAYERS_MAX,
-                });
+                let was_packed = layers < LAYERS_MAX;
+                return Ok(UnpackedImage::Disk { head, disk: whole, was_packed });
             }
-            FileKind::Packed(_)
-            | FileKind::Tar
-            | FileKind::NoDisk(_)
-            | FileKind::Qcow2
-            | FileKind::Foreign(_)
-            | FileKind::Unknown => return layer(&mut whole, layers).map(UnpackedImage::File),
+            _ => return layer(&mut whole, layers).map(UnpackedImage::File),
         }
     }
     Err(too_deep())
@@ -201,24 +193,23 @@ pub(super) fn spool(input: &mut dyn Read) -> Result<File, CliError> {
             .with_advice("TMPDIR names another folder for unpacked images")
     };
     let file = tempfile::tempfile_in(&folder).map_err(|e| failed("make a file in", e))?;
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut piece = Vec::with_capacity(PIECE_BYTES);
     let mut at = 0;
     loop {
-        let len = fill(input, &mut piece)?;
-        for run in nonzero_runs(&piece[..len], CELL_BYTES) {
+        piece.clear();
+        let len = input.take(PIECE_BYTES as u64).read_to_end(&mut piece).map_err(not_read)?;
+        for run in nonzero_runs(&piece, CELL_BYTES) {
             check_room(&file).map_err(|e| failed("unpack into", e))?;
             let start = at + run.start as u64;
             file.write_all_at(&piece[run], start).map_err(|e| failed("unpack into", e))?;
         }
         at += len as u64;
         if at > VOLUME_BYTES_MAX {
-            let text = format!(
-                "what is in it is larger than a volume can be ({})",
-                ByteLen(VOLUME_BYTES_MAX)
-            );
+            let most = ByteLen(VOLUME_BYTES_MAX);
+            let text = format!("what is in it is larger than a volume can be ({most})");
             return Err(fail::usage(text));
         }
-        if len < piece.len() {
+        if len < PIECE_BYTES {
             break;
         }
     }
@@ -234,18 +225,4 @@ fn check_room(file: &File) -> io::Result<()> {
         return Err(io::ErrorKind::StorageFull.into());
     }
     Ok(())
-}
-
-/// Reads until the buffer is full or the input ends.
-fn fill(input: &mut dyn Read, buffer: &mut [u8]) -> Result<usize, CliError> {
-    let mut len = 0;
-    while len < buffer.len() {
-        match input.read(&mut buffer[len..]) {
-            Ok(0) => break,
-            Ok(n) => len += n,
-            Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-            Err(e) => return Err(not_read(e)),
-        }
-    }
-    Ok(len)
 }

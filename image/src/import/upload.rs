@@ -5,7 +5,7 @@
 //! planned at most once, so no two writes in flight touch the same page.
 
 use super::source::ImageSource;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::sdk_error::io_failed;
 use crate::sparse::nonzero_runs;
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use futures_util::{Stream, TryStreamExt, stream};
 use ogee_client::BlockDevice;
 use ogee_common::limits::{PAGE_BYTES, REQUEST_BYTES_MAX};
 use ogee_host::progress::Progress;
+use ogee_host::work::blocking;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,6 +28,8 @@ pub(super) const BLOCKS_IN_FLIGHT: usize = 16;
 pub(super) const CELL_BYTES: usize = 64 << 10;
 /// Maximum range per `next_data` query.
 const PLAN_BYTES: u64 = 256 << 20;
+
+pub(super) const READING: &str = "read the image";
 
 /// Statistics of a finished copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +76,7 @@ async fn copy_block<D: BlockDevice>(
 ) -> Result<u64, CliError> {
     let from = Arc::clone(source);
     let len = usize::try_from(block.end - block.start).unwrap_or(usize::MAX);
-    let data = Bytes::from(blocking(move || from.read(block.start, len)).await?);
+    let data = Bytes::from(blocking(READING, move || from.read(block.start, len)).await?);
     let runs: Vec<Range<usize>> = nonzero_runs(&data, CELL_BYTES).collect();
     let mut written = 0;
     for run in runs {
@@ -101,7 +104,7 @@ fn blocks(
     stream::try_unfold(plan, |mut plan| async move {
         if plan.ready.is_empty() {
             let (source, from) = (Arc::clone(&plan.source), plan.position);
-            let found = blocking(move || source.next_data(from, PLAN_BYTES)).await?;
+            let found = blocking(READING, move || source.next_data(from, PLAN_BYTES)).await?;
             let Some(found) = found else {
                 plan.progress.advance(plan.source.size_bytes().saturating_sub(plan.position));
                 return Ok(None);
@@ -129,16 +132,6 @@ fn cut(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {
         at = ((start / BLOCK_BYTES + 1) * BLOCK_BYTES).min(range.end);
         (start < range.end).then_some(start..at)
     })
-}
-
-/// Runs blocking file work off the runtime.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
-) -> Result<T, CliError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(e) => Err(CliError::caused(ErrorKind::Failure, "read the image", e)),
-    }
 }
 
 #[cfg(test)]

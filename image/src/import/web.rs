@@ -142,12 +142,17 @@ impl Client {
         Ok(request.call()?)
     }
 
+    fn get_whole(&self, address: &str) -> Result<Response<Body>, WebError> {
+        let answer = self.get(address, None)?;
+        match answer.status() {
+            StatusCode::OK => Ok(answer),
+            status => Err(WebError::Status(status)),
+        }
+    }
+
     /// Downloads a small text file. Blocks.
     pub(super) fn text(&self, address: &str) -> Result<String, WebError> {
-        let answer = self.get(address, None)?;
-        if answer.status() != StatusCode::OK {
-            return Err(WebError::Status(answer.status()));
-        }
+        let answer = self.get_whole(address)?;
         let body = answer.into_body().into_with_config().limit(TEXT_BYTES_MAX);
         let mut bytes = vec![];
         body.reader().read_to_end(&mut bytes).map_err(ureq::Error::from)?;
@@ -179,10 +184,7 @@ impl Download {
         algorithm: Algorithm,
         needs_length: bool,
     ) -> Result<Self, WebError> {
-        let answer = client.get(address, None)?;
-        if answer.status() != StatusCode::OK {
-            return Err(WebError::Status(answer.status()));
-        }
+        let answer = client.get_whole(address)?;
         let total_bytes = answer.body().content_length();
         // Chunked encoding has its own end marker.
         let has_end =
@@ -281,7 +283,7 @@ impl Download {
         }
         let found_at = answer.get_uri().to_string();
         let mut body = answer.into_body().into_reader();
-        let mut again = self.hasher.restarted();
+        let mut again = Hasher::new(self.checksum().algorithm());
         let (mut piece, mut left) = (vec![0; 1 << 20], self.done_bytes);
         while left > 0 {
             let most = usize::try_from(left).unwrap_or(usize::MAX).min(piece.len());

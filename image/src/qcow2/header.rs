@@ -74,12 +74,8 @@ impl Header {
             return Err(Qcow2Error::Encrypted(crypt));
         }
         let cluster_bits = word(bytes, 20)?;
-        in_range(
-            "cluster_bits",
-            u64::from(cluster_bits),
-            CLUSTER_BITS_MIN.into(),
-            CLUSTER_BITS_MAX.into(),
-        )?;
+        let (least, most) = (CLUSTER_BITS_MIN.into(), CLUSTER_BITS_MAX.into());
+        in_range("cluster_bits", cluster_bits.into(), least, most)?;
         let virtual_bytes = long(bytes, 24)?;
         in_range("size", virtual_bytes, 0, VOLUME_BYTES_MAX)?;
         let mut header = Self {
@@ -94,13 +90,9 @@ impl Header {
         header.l1_entries = virtual_bytes.div_ceil(header.l2_covers_bytes());
         let present = u64::from(word(bytes, 36)?);
         in_range("l1_size", present, header.l1_entries, L1_BYTES_MAX / 8)?;
-        if header.l1_entries > 0
-            && (header.l1_offset == 0 || !header.l1_offset.is_multiple_of(header.cluster_bytes()))
-        {
-            return Err(Qcow2Error::OutOfRange {
-                field: "l1_table_offset",
-                value: header.l1_offset,
-            });
+        let value = header.l1_offset;
+        if header.l1_entries > 0 && (value == 0 || !value.is_multiple_of(header.cluster_bytes())) {
+            return Err(Qcow2Error::OutOfRange { field: "l1_table_offset", value });
         }
         Ok(header)
     }
@@ -147,10 +139,8 @@ fn check_features(bytes: &[u8]) -> Result<(), Qcow2Error> {
     in_range("header_length", header_bytes, V3_BYTES as u64, 1 << CLUSTER_BITS_MAX)?;
     let bits = long(bytes, V2_BYTES)?;
     if bits & INCOMPATIBLE_CORRUPT != 0 {
-        return Err(Qcow2Error::OutOfRange {
-            field: "the corrupt bit of the header (try qemu-img check -r all)",
-            value: 1,
-        });
+        let field = "the corrupt bit of the header (try qemu-img check -r all)";
+        return Err(Qcow2Error::OutOfRange { field, value: 1 });
     }
     if bits & INCOMPATIBLE_EXTENDED_L2 != 0 {
         return Err(Qcow2Error::Unsupported(Feature::ExtendedL2));

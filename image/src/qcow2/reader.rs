@@ -115,12 +115,9 @@ impl Reader {
 
     /// Reads `buffer.len()` bytes of the disk at `offset`. Fails if the range exceeds the disk.
     pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Qcow2Error> {
-        let end = offset.checked_add(buffer.len() as u64);
-        if end.is_none_or(|end| end > self.virtual_bytes()) {
-            return Err(Qcow2Error::OutOfRange {
-                field: "the end of the read",
-                value: end.unwrap_or(u64::MAX),
-            });
+        let end = offset.saturating_add(buffer.len() as u64);
+        if end > self.virtual_bytes() {
+            return Err(Qcow2Error::OutOfRange { field: "the end of the read", value: end });
         }
         let cluster_bytes = self.header.cluster_bytes();
         let (mut at, mut rest) = (offset, buffer);
@@ -189,13 +186,8 @@ impl Reader {
         if let Some(table) = self.l2.lock().unwrap_or_else(PoisonError::into_inner).get(offset) {
             return Ok(table);
         }
-        let bytes = read_exact(
-            &self.file,
-            self.file_bytes,
-            "an L2 table",
-            offset,
-            self.header.cluster_bytes(),
-        )?;
+        let len = self.header.cluster_bytes();
+        let bytes = read_exact(&self.file, self.file_bytes, "an L2 table", offset, len)?;
         let table: Arc<[u64]> = entries(&bytes).collect();
         self.l2.lock().unwrap_or_else(PoisonError::into_inner).put(offset, Arc::clone(&table));
         Ok(table)
@@ -240,12 +232,8 @@ fn read_exact(
     }
     let Ok(len) = usize::try_from(len) else { return Err(short) };
     let mut bytes = vec![0; len];
-    file.read_exact_at(&mut bytes, offset).map_err(|source| Qcow2Error::Io {
-        verb: "read",
-        what,
-        offset,
-        source,
-    })?;
+    let io = |source| Qcow2Error::Io { verb: "read", what, offset, source };
+    file.read_exact_at(&mut bytes, offset).map_err(io)?;
     Ok(bytes)
 }
 

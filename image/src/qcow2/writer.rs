@@ -42,15 +42,8 @@ impl Writer {
     pub fn new(file: File, virtual_bytes: u64) -> Self {
         let l1_entries = virtual_bytes.div_ceil(CLUSTER * ENTRIES);
         let l1 = vec![0; usize::try_from(l1_entries).unwrap_or(usize::MAX)];
-        Self {
-            file,
-            virtual_bytes,
-            l1,
-            l2: vec![0; CLUSTER_LEN],
-            l2_index: 0,
-            next_cluster: 1,
-            position: 0,
-        }
+        let l2 = vec![0; CLUSTER_LEN];
+        Self { file, virtual_bytes, l1, l2, l2_index: 0, next_cluster: 1, position: 0 }
     }
 
     /// Adds data at byte `offset` of the disk.
@@ -177,11 +170,8 @@ const fn until_next_l2(offset: u64) -> u64 {
 fn refcount_sizes(clusters: u64) -> (u64, u64) {
     let (mut blocks, mut table) = (0, 0);
     loop {
-        let total = clusters + blocks + table;
-        let next = (
-            total.div_ceil(REFCOUNTS_PER_BLOCK),
-            total.div_ceil(REFCOUNTS_PER_BLOCK).div_ceil(ENTRIES),
-        );
+        let needed = (clusters + blocks + table).div_ceil(REFCOUNTS_PER_BLOCK);
+        let next = (needed, needed.div_ceil(ENTRIES));
         if next == (blocks, table) {
             return next;
         }

@@ -73,10 +73,8 @@ fn entry(words: &[&str]) -> Result<NbdtabEntry, String> {
     };
     let volume = VolumeRef::parse(volume).map_err(|e| format!("{volume}: {e}"))?;
     let device = (device != "-").then(|| format!("--device={device}"));
-    let options = options
-        .split(',')
-        .filter(|word| !word.is_empty() && *word != "-")
-        .map(|word| format!("--{word}"));
+    let options = options.split(',').filter(|word| !word.is_empty() && *word != "-");
+    let options = options.map(|word| format!("--{word}"));
     let options = MapOptions::parse(device.into_iter().chain(options)).map_err(|e| {
         let said = e.render().to_string();
         let first = said.lines().next().unwrap_or_default();
