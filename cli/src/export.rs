@@ -61,7 +61,7 @@ struct ExportView {
     bytes_per_second: u64,
 }
 
-/// Runs `ogee export`. A failed export never leaves a partial file under the target's name.
+/// A failed export never leaves a partial file under the target's name.
 pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<(), CliError> {
     let doing = format!("export {} to {}", args.source, shown(&args.target));
     export(context, args).await.doing(doing)

@@ -64,7 +64,7 @@ mod volume;
 mod volume_space;
 mod why;
 
-use args::{Cli, Command, Parsed};
+use args::{Command, Parsed};
 use connect::Context;
 use error::CliError;
 use mds::MdsArgs;
@@ -97,13 +97,10 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse_and_act(arguments: Vec<OsString>) -> Result<(), CliError> {
-    match args::parse(arguments)? {
-        Parsed::Show(text) => output::print_line(&text),
-        Parsed::Run(cli) => act(*cli),
-    }
-}
-
-fn act(cli: Cli) -> Result<(), CliError> {
+    let cli = match args::parse(arguments)? {
+        Parsed::Show(text) => return output::print_line(&text),
+        Parsed::Run(cli) => *cli,
+    };
     let context = Context { out: Output { json: cli.global.json }, global: cli.global };
     match cli.command {
         Command::LibvirtXml(args) => libvirt::run(&context, &args),
@@ -154,10 +151,13 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
 
 /// Runs a client command on a two-thread runtime: one thread for its IO, one for everything else.
 fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime = runtime.or_failure("start the runtime")?;
+    let runtime = two_threads()?;
     let done = runtime.block_on(work);
     runtime.shutdown_timeout(BLOCKING_END_LIMIT);
     done
+}
+
+fn two_threads() -> Result<tokio::runtime::Runtime, CliError> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(2).enable_all().build().or_failure("start the runtime")
 }

@@ -81,17 +81,9 @@ fn write_notes(text: &str, page: &mut Vec<u8>) -> io::Result<()> {
 
 /// Escapes a line for roff(7).
 fn escaped(line: &str) -> String {
-    let mut text = String::with_capacity(line.len());
-    for character in line.chars() {
-        match character {
-            '\\' => text.push_str("\\e"),
-            '-' => text.push_str("\\-"),
-            '\'' => text.push_str("\\(aq"),
-            '`' => text.push_str("\\(ga"),
-            '~' => text.push_str("\\(ti"),
-            '^' => text.push_str("\\(ha"),
-            other => text.push(other),
-        }
+    let mut text = line.replace('\\', "\\e").replace('-', "\\-");
+    for (character, name) in [('\'', "aq"), ('`', "ga"), ('~', "ti"), ('^', "ha")] {
+        text = text.replace(character, &format!("\\({name}"));
     }
     if text.starts_with('.') { format!("\\&{text}") } else { text }
 }

@@ -71,10 +71,9 @@ pub(crate) struct SetArgs {
 pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume, CliError> {
     let (path, changes) = (args.volume.to_string(), args.limits.changes());
     if changes.is_empty() {
-        let text = format!(
+        return Err(fail::usage(format!(
             "set volume {path}: name at least one limit, for example --iops 500 or --iops none"
-        );
-        return Err(fail::usage(text));
+        )));
     }
     let request = m::SetVolumeLimitsRequest { path: path.clone(), limits: Some(changes.into()) };
     mds.set_volume_limits(request).await.doing(format!("set volume {path}"))

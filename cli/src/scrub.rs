@@ -143,10 +143,9 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
     if left + skipped + different == 0 {
         return Ok(());
     }
-    let what = format!(
+    Err(fail::failure(format!(
         "{verb}: {left} bad pages could not be mended, {different} records differ from another replica's, {skipped} replicas were not in order"
-    );
-    Err(fail::failure(what))
+    )))
 }
 
 /// Fails unless every chunkserver has finished a scrub since `before`. If a scrub is cancelled

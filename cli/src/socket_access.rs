@@ -24,14 +24,12 @@ pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
         return id.ok_or_else(|| format!("{text} is no group id"));
     }
     for file in GROUP_FILES {
-        match std::fs::read(file) {
-            Ok(groups) => {
-                if let Some(id) = id_in(&String::from_utf8_lossy(&groups), text) {
-                    return Ok(id);
-                }
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("read {file}: {error}")),
+        let groups = match std::fs::read(file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            read => read.map_err(|error| format!("read {file}: {error}"))?,
+        };
+        if let Some(id) = id_in(&String::from_utf8_lossy(&groups), text) {
+            return Ok(id);
         }
     }
     Err(format!("there is no group {text:?} in {}", GROUP_FILES[0]))

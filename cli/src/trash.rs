@@ -142,11 +142,8 @@ async fn list(mds: &MdsClient) -> Result<Vec<TrashView>, CliError> {
 async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError> {
     let name = which.what.to_string();
     let fits = |item: &TrashView| item.name() == name && which.id.is_none_or(|id| id == item.id);
-    list(mds)
-        .await?
-        .into_iter()
-        .rfind(fits)
-        .ok_or_else(|| fail::not_found(format!("{name} is not in the trash; see: ogee trash ls")))
+    let found = list(mds).await?.into_iter().rfind(fits);
+    found.ok_or_else(|| fail::not_found(format!("{name} is not in the trash; see: ogee trash ls")))
 }
 
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), CliError> {

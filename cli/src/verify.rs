@@ -8,7 +8,7 @@ use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::output::joined;
 use crate::scrub::{ScrubView, judge, show_progress, text};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_host::fail::{self, Doing};
@@ -31,30 +31,26 @@ pub(crate) enum VerifyCommand {
         when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later order takes the place of an earlier one.\n\
         Exit code: 1 if anything bad was found that could not be mended, replicas differ, or a replica could not be looked at."
     )]
-    Volume(VerifyVolumeArgs),
-}
-
-/// Arguments of `verify volume`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct VerifyVolumeArgs {
-    /// What to verify
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
-    source: VolumeRef,
-    /// Stop a running verification
-    #[arg(long)]
-    cancel: bool,
+    Volume {
+        /// What to verify
+        #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+        source: VolumeRef,
+        /// Stop a running verification
+        #[arg(long)]
+        cancel: bool,
+    },
 }
 
 pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(), CliError> {
-    let VerifyCommand::Volume(args) = command;
+    let VerifyCommand::Volume { source, cancel } = command;
     let mds = context.mds()?;
-    let ordered = order(&mds, &args).await?;
-    if args.cancel {
+    let ordered = order(&mds, &source, cancel).await?;
+    if cancel {
         return context.out.result(&ordered.chunkservers, |ids| {
             format!("{} chunkservers stop verifying", ids.len())
         });
     }
-    let views = watch(context, &mds, &args, ordered).await?;
+    let views = watch(context, &mds, &source, ordered).await?;
     if views.is_empty() {
         return context.out.result(&views, |_| {
             "nothing was ever written to it: there is nothing to verify".to_owned()
@@ -69,11 +65,9 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(),
     judge("verify", &views)
 }
 
-async fn order(mds: &Mds, args: &VerifyVolumeArgs) -> Result<m::OrderScrubReply, CliError> {
-    let (volume, snapshot) =
-        (args.source.path.to_string(), args.source.snapshot.clone().unwrap_or_default());
-    let request =
-        m::OrderScrubRequest { volume, snapshot, cancel: args.cancel, ..Default::default() };
+async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubReply, CliError> {
+    let (volume, snapshot) = (of.path.to_string(), of.snapshot.clone().unwrap_or_default());
+    let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
     mds.order_scrub(request).await.doing("order a verification")
 }
 
@@ -81,7 +75,7 @@ async fn order(mds: &Mds, args: &VerifyVolumeArgs) -> Result<m::OrderScrubReply,
 async fn watch(
     context: &Context,
     mds: &Mds,
-    args: &VerifyVolumeArgs,
+    source: &VolumeRef,
     mut ordered: m::OrderScrubReply,
 ) -> Result<Vec<ScrubView>, CliError> {
     let mut begun = clock::now();
@@ -92,18 +86,17 @@ async fn watch(
             all.into_iter().filter(|s| ordered.chunkservers.contains(&s.chunkserver)).collect();
         let obeyed = |s: &m::Scrub| s.verify.map_or(0, |r| r.order);
         if let Some(other) = own.iter().find(|s| obeyed(s) > ordered.order) {
-            let what = format!(
+            return Err(fail::conflict(format!(
                 "verify: chunkserver {} was ordered to verify another volume, or to stop; try again later",
                 other.chunkserver
-            );
-            return Err(fail::conflict(what));
+            )));
         }
         let is_late = begun.elapsed() >= BEGIN_LIMIT;
         let is_lost = |s: &m::Scrub| {
             s.verify.is_some() && s.verify_ordered != ordered.order && obeyed(s) < ordered.order
         };
         if own.iter().any(is_lost) && !is_late {
-            ordered = order(mds, args).await?;
+            ordered = order(mds, source, false).await?;
             tokio::time::sleep(LOOK).await;
             continue;
         }

@@ -368,11 +368,8 @@ fn listing(volumes: &[VolumeDetails]) -> String {
 /// The lines of `volume info`.
 pub(crate) fn describe(v: &VolumeDetails) -> String {
     let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
-    let attached = if v.view.attached {
-        format!("yes, by {}", dashed(&v.attached_by))
-    } else {
-        "no".to_owned()
-    };
+    let by = dashed(&v.attached_by);
+    let attached = if v.view.attached { format!("yes, by {by}") } else { "no".to_owned() };
     let flatten = match v.view.flatten_total {
         0 => "-".to_owned(),
         total => format!("under way, {} of {total} copysets done", v.view.flatten_done),

@@ -102,12 +102,11 @@ pub(crate) async fn wait(
             Err(_) => {
                 let root = members.first().and_then(|m| m.place.dir.parent());
                 let logs = root.map(|root| root.display().to_string());
-                let text = format!(
+                return Err(fail::unavailable(format!(
                     "the cluster does not serve after {} s: still waiting for {missing}; see the logs {}/*/log",
                     limit.as_secs(),
                     logs.unwrap_or_default()
-                );
-                return Err(fail::unavailable(text));
+                )));
             }
         }
         tokio::time::sleep(POLL).await;
@@ -231,11 +230,10 @@ async fn ensure_pool(
     };
     if let Some(pool) = list.pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
         if copysets != 0 && copysets != pool.copysets {
-            let text = format!(
+            return Err(fail::conflict(format!(
                 "it has {} copysets, which cannot be changed; leave --copysets out",
                 pool.copysets
-            );
-            return Err(fail::conflict(text));
+            )));
         }
         return Ok(None);
     }

@@ -77,11 +77,10 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliErro
     if let Some(mds) = mds_wanted
         && mds != record.mds.len()
     {
-        let text = format!(
+        return Err(fail::conflict(format!(
             "it has {} MDS nodes, which cannot be changed; leave --mds out",
             record.mds.len()
-        );
-        return Err(fail::conflict(text));
+        )));
     }
     if args.tls && !record.tls {
         let text = "it was made without TLS, which cannot be changed here; leave --tls out";
@@ -89,12 +88,9 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliErro
     }
     let have = record.chunkservers.len();
     match wanted {
-        Some(wanted) if wanted < have => {
-            let text = format!(
-                "it has {have} chunkservers, and none can be taken away; leave --chunkservers out"
-            );
-            Err(fail::conflict(text))
-        }
+        Some(wanted) if wanted < have => Err(fail::conflict(format!(
+            "it has {have} chunkservers, and none can be taken away; leave --chunkservers out"
+        ))),
         Some(wanted) if wanted > have => {
             let mut addrs = ports::choose(2 * (wanted - have))?;
             // Metrics addresses match by position, so do not append to an incomplete list.
@@ -112,14 +108,10 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliErro
 
 /// Refuses to create a cluster in a folder that has daemon data but no record.
 fn refuse_foreign(root: &Path) -> Result<(), CliError> {
-    match ["mds-1", "cs-1"].iter().find(|name| root.join(name).exists()) {
-        None => Ok(()),
-        Some(name) => {
-            let text =
-                format!("{} holds {name} but no dev.toml; choose another folder", root.display());
-            Err(fail::conflict(text))
-        }
-    }
+    let found = ["mds-1", "cs-1"].into_iter().find(|name| root.join(name).exists());
+    let Some(name) = found else { return Ok(()) };
+    let root = root.display();
+    Err(fail::conflict(format!("{root} holds {name} but no dev.toml; choose another folder")))
 }
 
 #[cfg(test)]

@@ -130,20 +130,18 @@ async fn check(
         _ => e,
     });
     if let (Some(_), Some(to)) = (known?, &header.to) {
-        let text = format!(
+        return Err(fail::conflict(format!(
             "{volume}@{to} exists. If `ogee checksum {volume}@{to}` prints what it prints for this \
             snapshot at the source, the difference was applied before and all is done. Otherwise: \
             ogee snapshot rm {volume}@{to}, and repeat this with --rollback"
-        );
-        return Err(fail::conflict(text));
+        )));
     }
     let Some(from) = &header.from else { return Ok(None) };
     let snapshot = find_snapshot(cluster, volume, from).await?.ok_or_else(|| {
-        let text = format!(
+        fail::not_found(format!(
             "the difference starts from the snapshot {from}, which {volume} does not have; \
             first apply the one that ends there"
-        );
-        fail::not_found(text)
+        ))
     })?;
     Ok(Some(moment_of(&snapshot)))
 }

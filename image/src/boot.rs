@@ -60,12 +60,9 @@ impl BootArgs {
             Ok(output) => {
                 Err(fail::usage(format!("{name} --version ended with {}", output.status)))
             }
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                let text = format!(
-                    "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
-                );
-                Err(fail::not_found(text))
-            }
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(fail::not_found(format!(
+                "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
+            ))),
             Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("run {name}"), e)),
         }
     }
@@ -115,12 +112,11 @@ impl BootArgs {
                 return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e));
             }
             Err(_) if self.accel.is_none() && heard.text().is_empty() => {
-                let why = format!(
+                return Err(fail::failure(format!(
                     "not even the guest's firmware spoke within {} s; if KVM does not work on \
                      this machine, add --accel tcg",
                     limit.as_secs()
-                );
-                return Err(fail::failure(why));
+                )));
             }
             Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
         };

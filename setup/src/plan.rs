@@ -133,10 +133,9 @@ pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPla
         }
     }
     if request.one_host && known.len() < REPLICAS {
-        let text = format!(
+        return Err(fail::usage(format!(
             "--one-host keeps {REPLICAS} replicas: name {REPLICAS} disks, or none to use folders"
-        );
-        return Err(fail::usage(text));
+        )));
     }
     let chunkservers = known.keys().map(|name| format!("ogee-chunkserver@{name}"));
     let units = std::iter::once("ogee-mds".to_owned()).chain(chunkservers).collect();
@@ -172,11 +171,10 @@ fn mds_file(
     };
     let config = read_mds(present)?;
     if config.listen.ip() != request.address && !config.listen.ip().is_unspecified() {
-        let text = format!(
+        return Err(fail::conflict(format!(
             "{MDS_FILE} has listen = \"{}\", not {}: change it there first",
             config.listen, request.address
-        );
-        return Err(fail::conflict(text));
+        )));
     }
     let own = SocketAddr::new(request.address, config.listen.port());
     let named: Vec<SocketAddr> = config.peers.iter().map(|peer| peer.addr).collect();
@@ -270,11 +268,10 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
     let named = set.trim().trim_matches('"').split(',').map(|addr| addr.trim().parse());
     let Ok(named) = named.collect::<Result<Vec<SocketAddr>, _>>() else { return Ok(None) };
     if !named.iter().any(|addr| nodes.contains(addr)) {
-        let text = format!(
+        return Err(fail::conflict(format!(
             "{CLIENT_FILE} names another cluster, {}: take the line {KEY}= out first",
             list(&named)
-        );
-        return Err(fail::conflict(text));
+        )));
     }
     let all = adding(&named, nodes.iter().copied());
     Ok((all != named).then(|| with_line(present, KEY, &list(&all))).flatten())

@@ -4,7 +4,7 @@
 //! Invariants: no file is overwritten; only the owner can read private keys; the CA key never
 //! leaves its folder. All CAs created here have the same subject, so issuing needs only the key.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use ogee_common::clock;
 use ogee_host::fail::{OnFile, OrError};
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
@@ -40,9 +40,9 @@ pub enum Holder<'a> {
 
 /// Creates a CA in `dir`, which must not exist yet.
 pub fn authority(dir: &Path) -> Result<(), CliError> {
-    let failed = |e: rcgen::Error| CliError::caused(ErrorKind::Failure, "make an authority", e);
-    let key = KeyPair::generate().map_err(failed)?;
-    let certificate = authority_params().self_signed(&key).map_err(failed)?;
+    let doing = "make an authority";
+    let key = KeyPair::generate().or_failure(doing)?;
+    let certificate = authority_params().self_signed(&key).or_failure(doing)?;
     make_folder(dir)?;
     write_new(&dir.join(CA_KEY_FILE), &key.serialize_pem(), 0o600)?;
     write_new(&dir.join(CA_FILE), &certificate.pem(), 0o644)
@@ -70,7 +70,6 @@ fn validity(params: &mut CertificateParams, days: u32) {
 
 /// Issues a certificate into `out`, which must not exist yet.
 pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Result<(), CliError> {
-    let failed = |e: rcgen::Error| CliError::caused(ErrorKind::Failure, "make a certificate", e);
     let read = |file: &str| {
         let path = authority.join(file);
         std::fs::read_to_string(&path).map_err(|e| {
@@ -89,16 +88,17 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
         }
         Holder::Client(name) => (vec![], name, vec![ExtendedKeyUsagePurpose::ClientAuth]),
     };
-    let doing = format!("addresses {}", names.join(", "));
-    let mut params = CertificateParams::new(names).or_usage(doing)?;
+    let addresses = format!("addresses {}", names.join(", "));
+    let mut params = CertificateParams::new(names).or_usage(addresses)?;
     name(&mut params, common);
     validity(&mut params, days);
     // QEMU requires KeyEncipherment for every key, although only RSA keys support it.
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate().map_err(failed)?;
-    let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
+    let doing = "make a certificate";
+    let key = KeyPair::generate().or_failure(doing)?;
+    let certificate = params.signed_by(&key, &issuer).or_failure(doing)?;
     make_folder(out)?;
     write_new(&out.join(CA_FILE), &ca, 0o644)?;
     write_new(&out.join(CERTIFICATE_FILE), &certificate.pem(), 0o644)?;
@@ -126,6 +126,7 @@ fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
     use ogee_proto::net::{ClientProof, Network, ServerTls, TlsConfig, TlsError};
     use std::os::unix::fs::PermissionsExt;
 

@@ -76,8 +76,16 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let repo = args.repo.open().await?;
     let (names, taken) = snapshots_of(&cluster, &args.sources).await?;
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
+    let copy_all = async {
+        let mut reports = vec![];
+        for name in &names {
+            let copied = copy(context, &cluster, &repo, name, (&args, &throttle)).await;
+            reports.push(if names.len() > 1 { copied.doing(name.to_string()) } else { copied }?);
+        }
+        Ok(reports)
+    };
     let done = tokio::select! {
-        done = copy_all(context, &cluster, &repo, &names, (&args, &throttle)) => done,
+        done = copy_all => done,
         () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume goes on from here")),
     };
     for name in taken {
@@ -171,21 +179,6 @@ async fn snapshots_of(
         .iter()
         .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
     Ok((all.collect(), taken))
-}
-
-async fn copy_all(
-    context: &Context,
-    cluster: &Cluster,
-    repo: &Repository,
-    names: &[VolumeRef],
-    how: (&CreateArgs, &Throttle),
-) -> Result<Vec<CreatedBackup>, CliError> {
-    let mut reports = vec![];
-    for name in names {
-        let copied = copy(context, cluster, repo, name, how).await;
-        reports.push(if names.len() > 1 { copied.doing(name.to_string()) } else { copied }?);
-    }
-    Ok(reports)
 }
 
 async fn copy(

@@ -15,7 +15,7 @@ use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use clap::Args;
-use ogee_client::{BlockDevice, Cluster, Volume};
+use ogee_client::{BlockDevice, Cluster};
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
@@ -116,8 +116,7 @@ impl DrillReport {
 }
 
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
-    let doing = format!("drill of {}", args.backup);
-    drill_and_report(context, &args).await.doing(doing)
+    drill_and_report(context, &args).await.doing(format!("drill of {}", args.backup))
 }
 
 async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), CliError> {
@@ -213,31 +212,21 @@ async fn try_out(
     let volume = open_to_write(cluster, path).await?;
     report.restore_ms = elapsed_ms(start);
     report.sector_bytes = volume.info().sector_bytes;
-    check(context, &volume, (repo, index), (args.sample, &mut *report)).await?;
+    let start = clock::now();
+    let progress = Progress::new("check", index.size_bytes, context.out.json);
+    let advance = |bytes| progress.advance(bytes);
+    let compared = Box::pin(compare(repo, index, &volume, args.sample, advance)).await;
+    progress.finish();
+    let compared = compared.map_err(transfer_failed)?;
+    (report.checked_bytes, report.check_seconds) = (compared.data_bytes, elapsed_seconds(start));
+    if let Some(at) = compared.differs_at {
+        let place = format!("it differs in the block at byte {at}");
+        return Err(fail::failure(format!("the volume is not what was backed up: {place}")));
+    }
     if args.boot.boot {
         report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);
     }
     close_volume(&volume).await
-}
-
-/// Reads the volume and compares it with the backup.
-async fn check(
-    context: &Context,
-    volume: &Volume,
-    (repo, index): (&Repository, &Index),
-    (sample, report): (u64, &mut DrillReport),
-) -> Result<(), CliError> {
-    let start = clock::now();
-    let progress = Progress::new("check", index.size_bytes, context.out.json);
-    let compared =
-        Box::pin(compare(repo, index, volume, sample, |bytes| progress.advance(bytes))).await;
-    progress.finish();
-    let compared = compared.map_err(transfer_failed)?;
-    (report.checked_bytes, report.check_seconds) = (compared.data_bytes, elapsed_seconds(start));
-    let Some(at) = compared.differs_at else { return Ok(()) };
-    let text =
-        format!("the volume is not what was backed up: it differs in the block at byte {at}");
-    Err(fail::failure(text))
 }
 
 /// Deletes the volume if it exists, even if it is still attached.

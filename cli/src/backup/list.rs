@@ -128,9 +128,8 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), C
         "backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes, "seconds": elapsed_seconds(start),
     });
     let whole = if args.sample == 1 { "is whole" } else { "shows no damage" };
-    context
-        .out
-        .result(&result, |_| format!("backup {} {whole}: {} read", index.id, ByteLen(report.bytes)))
+    let read = ByteLen(report.bytes);
+    context.out.result(&result, |_| format!("backup {} {whole}: {read} read", index.id))
 }
 
 /// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a

@@ -5,7 +5,7 @@ use super::list::OneArgs;
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
 use crate::error::CliError;
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::OrError;
 use ogee_snapclone::BootProfile;
@@ -19,31 +19,27 @@ pub(crate) enum ProfileCommand {
         after_help = "Example:\n  ogee vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
         ogee backup profile record golden --from vm1.profile --repo file:///srv/backup"
     )]
-    Record(RecordArgs),
+    Record {
+        /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
+        backup: String,
+        /// A file written by `ogee vhost-blk --record-profile`
+        #[arg(long, value_name = "FILE")]
+        from: PathBuf,
+        #[command(flatten)]
+        repo: RepoArgs,
+    },
     /// Show how much data a backup's profile covers
     #[command(after_help = "Example:\n  ogee backup profile show golden --repo file:///srv/backup")]
     Show(OneArgs),
 }
 
-/// Arguments of `backup profile record`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RecordArgs {
-    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
-    backup: String,
-    /// A file written by `ogee vhost-blk --record-profile`
-    #[arg(long, value_name = "FILE")]
-    from: PathBuf,
-    #[command(flatten)]
-    repo: RepoArgs,
-}
-
 pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<(), CliError> {
     match command {
-        ProfileCommand::Record(args) => {
-            let name = args.from.display().to_string();
-            let read = std::fs::read(&args.from).or_usage(format!("read {name}"))?;
+        ProfileCommand::Record { backup, from, repo } => {
+            let name = from.display().to_string();
+            let read = std::fs::read(&from).or_usage(format!("read {name}"))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
-            let (repo, index) = args.repo.find(&args.backup).await?;
+            let (repo, index) = repo.find(&backup).await?;
             repo.set_profile(index.backup_id(), &profile).await.map_err(repo_failed)?;
             tell(context, &index.id, Some(&profile))
         }

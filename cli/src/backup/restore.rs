@@ -247,13 +247,8 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     };
     let advice = format!("the volume is there; have it filled: ogee volume hydrate {path}");
     let task = task.map_err(|e| e.with_advice(&advice))?;
-    let report = LazyRestoreView {
-        volume: path,
-        backup: index.id,
-        size_bytes: wish.size_bytes,
-        task,
-        replaced,
-    };
+    let (backup, size_bytes) = (index.id, wish.size_bytes);
+    let report = LazyRestoreView { volume: path, backup, size_bytes, task, replaced };
     context.out.result(&report, |r| {
         let who = if task == 0 { "nobody".to_owned() } else { format!("task {task}") };
         let (size, before) = (ByteLen(r.size_bytes), and_replaced(r.replaced.as_ref()));

@@ -4,7 +4,6 @@ use super::OkToStopArgs;
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::output::{counted, joined};
-use crate::sdk_error::call_failed;
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
@@ -102,10 +101,10 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), Cli
     let mds = context.mds()?;
     let mut view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };
     if !args.host.is_empty() {
-        let failed = |e| call_failed("list the daemons", &e);
-        let disks = mds.list_chunkservers().await.map_err(failed)?.chunkservers;
+        let doing = "list the daemons";
+        let disks = mds.list_chunkservers().await.doing(doing)?.chunkservers;
         let m::ClusterStatusReply { mds: nodes, mds_may_fail, .. } =
-            mds.cluster_status().await.map_err(failed)?;
+            mds.cluster_status().await.doing(doing)?;
         args.host.iter().try_for_each(|host| view.add_host(host, &disks, &nodes))?;
         // A node on another network than the disks may be on any host, so assume the worst.
         let is_elsewhere =

@@ -3,10 +3,10 @@
 use crate::connect::Context;
 use crate::error::CliError;
 use crate::output::table;
-use crate::sdk_error::call_failed;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
+use ogee_host::fail::Doing;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 use std::collections::HashMap;
@@ -59,17 +59,17 @@ async fn affected(
 
 pub(super) async fn run(context: &Context) -> Result<(), CliError> {
     let mds = context.mds()?;
-    let failed = |e| call_failed("find the affected volumes", &e);
+    let doing = "find the affected volumes";
     // An older MDS reports no states, which would look like health. It refuses this call.
-    mds.check_stop(m::CheckStopRequest::default()).await.map_err(failed)?;
+    mds.check_stop(m::CheckStopRequest::default()).await.doing(doing)?;
     let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
-    let copysets = mds.list_copysets().await.map_err(failed)?.copysets;
+    let copysets = mds.list_copysets().await.doing(doing)?.copysets;
     let troubled: HashMap<_, _> =
         copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
     let volumes =
         if troubled.is_empty() { vec![] } else { ogee_host::lookup::list(&mds, "", true).await? };
     let calls = stream::iter(volumes).map(|volume| affected(&mds, volume, &troubled));
-    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.map_err(failed)?;
+    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.doing(doing)?;
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
     found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty()));
     context.out.result(&found, |found| {

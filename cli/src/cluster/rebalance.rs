@@ -5,7 +5,6 @@ use super::moves::{self, MoveView};
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::output::{Progress, counted, table};
-use crate::sdk_error::call_failed;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
@@ -48,9 +47,9 @@ struct RebalanceView {
 
 impl RebalanceView {
     async fn ask(mds: &Mds) -> Result<Self, CliError> {
-        let failed = |e| call_failed("show the balance of replicas", &e);
-        let running = mds.list_moves().await.map_err(failed)?;
-        let r = mds.show_rebalance().await.map_err(failed)?;
+        let doing = "show the balance of replicas";
+        let running = mds.list_moves().await.doing(doing)?;
+        let r = mds.show_rebalance().await.doing(doing)?;
         let disk =
             |m::DiskShare { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }| {
                 DiskShareView { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }

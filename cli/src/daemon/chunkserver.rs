@@ -38,13 +38,11 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
     allow_many_files();
     let file = &args.daemon.config;
     let doing = format!("chunkserver {}", file.display());
+    let unit_user = std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok());
     let options = StartOptions {
         new_disk: args.new_disk || std::env::var_os(NEW_DISK_VARIABLE).is_some(),
         accept_older_copy: args.accept_older_copy,
-        command: own_command(
-            &file.display().to_string(),
-            std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok()),
-        ),
+        command: own_command(&file.display().to_string(), unit_user),
     };
     let config = ChunkserverConfig::load(file).or_usage(&doing)?;
     let flags = [(args.new_disk, " --new-disk"), (args.accept_older_copy, " --accept-older-copy")];

@@ -7,20 +7,14 @@ use crate::signals::StopSignals;
 use ogee_host::fail::OrError;
 use ogee_snapclone::service::{self, SnapcloneConfig};
 
-/// Tasks run on the calling thread; lease renewals run on these workers.
-const WORKER_THREADS: usize = 2;
-
 /// Runs an instance until SIGINT or SIGTERM, then releases its unfinished tasks.
 pub(crate) fn run(args: &DaemonArgs) -> Result<(), CliError> {
     allow_many_files();
     let doing = || format!("snapclone {}", args.config.display());
     let config = SnapcloneConfig::load(&args.config).or_usage(doing())?;
     logging::start_for_daemon();
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(WORKER_THREADS)
-        .enable_all()
-        .build();
-    let runtime = runtime.or_failure("start the runtime")?;
+    // Tasks run on the calling thread; lease renewals run on the workers.
+    let runtime = crate::two_threads()?;
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };

@@ -3,7 +3,6 @@
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::output::{Progress, counted, date, joined};
-use crate::sdk_error::call_failed;
 use bytes::Bytes;
 use clap::Args;
 use ogee_common::clock;
@@ -26,13 +25,6 @@ const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the met
 const LOOK: Duration = Duration::from_millis(300);
 /// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
-
-/// Arguments of `mds backup`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct BackupArgs {
-    /// The file; an older copy of the same cluster is replaced
-    file: PathBuf,
-}
 
 /// Arguments of `mds recover`.
 #[derive(Debug, Clone, Args)]
@@ -69,16 +61,15 @@ struct BackupView {
     taken_unix_ms: u64,
 }
 
-pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliError> {
-    let file = &args.file;
-    let failed = |e| call_failed("copy the metadata", &e);
+pub(super) async fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
+    let doing = "copy the metadata";
     let mds = context.mds()?;
     let first =
-        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.map_err(failed)?;
+        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.doing(doing)?;
     let mut pages = vec![first.page];
     for page in 1..first.pages {
         let request = m::CopyMetadataRequest { copy: first.copy, page };
-        pages.push(mds.copy_metadata(request).await.map_err(failed)?.page);
+        pages.push(mds.copy_metadata(request).await.doing(doing)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
     let (mark, taken_unix_ms) = (first.mark.unwrap_or_default(), first.taken_unix_ms);
@@ -154,9 +145,8 @@ impl RecoveryView {
 /// Rebuilds the metadata from its newest copy and the chunkservers' reports.
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
-    let failed = |e| call_failed("recover the metadata", &e);
-    let state =
-        mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.map_err(failed)?;
+    let doing = "recover the metadata";
+    let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.doing(doing)?;
     if !state.outdated {
         let text = "the metadata is as new as the cluster: there is nothing to recover";
         return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
@@ -170,13 +160,13 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     };
     if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
         // Do a dry run first: after a real recovery, a copy found later cannot be used.
-        let planned = finish(true).await.map_err(failed)?;
+        let planned = finish(true).await.doing(doing)?;
         // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
         if planned.volumes == 0 {
             return Err(fail::conflict(NO_COPY));
         }
     }
-    let done = finish(args.dry_run).await.map_err(failed)?;
+    let done = finish(args.dry_run).await.doing(doing)?;
     let view = RecoveryView {
         dry_run: args.dry_run,
         copy_unix_ms: state.copy_unix_ms,
@@ -245,17 +235,14 @@ fn no_report(
         let text = "no chunkserver reports; are they running, and do their configurations name these metadata servers?";
         return fail::unavailable(text);
     }
-    let names: Vec<String> =
-        silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)).collect();
+    let names = joined(silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)), ", ");
     // Drop ids from the user's `--without` that are not actually silent.
     let ids: Vec<u32> =
         state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
-    let text = format!(
-        "nothing was changed: chunkservers {} do not report; start them and type the same command again. If they are lost for good: {}",
-        names.join(", "),
+    fail::unavailable(format!(
+        "nothing was changed: chunkservers {names} do not report; start them and type the same command again. If they are lost for good: {}",
         args.command_without(&ids)
-    );
-    fail::unavailable(text)
+    ))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 mod metadata;
 
-use self::metadata::{BackupArgs, RecoverArgs};
+use self::metadata::RecoverArgs;
 use crate::connect::Context;
 use crate::daemon::{self, DaemonArgs};
 use crate::error::CliError;
@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
+use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -52,7 +53,10 @@ pub(crate) enum MdsCommand {
     /// Write a copy of the metadata to a file while the cluster runs
     #[command(after_help = "Example:\n  ogee mds backup /srv/backup/ogee-metadata\n\n\
         Every chunkserver keeps a copy as well, at most seconds old; `ogee mds recover` finds them by itself.")]
-    Backup(BackupArgs),
+    Backup {
+        /// The file; an older copy of the same cluster is replaced
+        file: PathBuf,
+    },
     /// Rebuild the metadata from its newest copy and the chunkservers' state
     #[command(
         after_help = "Examples:\n  ogee mds recover --dry-run    # what would be put back, and what not\n  ogee mds recover\n\n\
@@ -138,7 +142,7 @@ pub(crate) fn margin(may_fail: u32) -> String {
 pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), CliError> {
     match command {
         MdsCommand::Ls => list(context).await,
-        MdsCommand::Backup(args) => metadata::backup(context, &args).await,
+        MdsCommand::Backup { file } => metadata::backup(context, &file).await,
         MdsCommand::Recover(args) => metadata::recover(context, args).await,
         MdsCommand::Rm { node } => {
             let removed =

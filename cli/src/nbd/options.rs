@@ -57,13 +57,10 @@ impl From<MapOptions> for MappingOptions {
 /// Parses `N` from `/dev/nbdN` or `nbdN`.
 pub(crate) fn device_index(text: &str) -> Result<u32, String> {
     let number = text.strip_prefix("/dev/").unwrap_or(text).strip_prefix("nbd");
-    let index = number
-        .filter(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()))
-        .and_then(|n| n.parse().ok());
+    let digits = number.filter(|n| n.bytes().all(|b| b.is_ascii_digit()));
     // The kernel has 2^20 minor numbers, and a device uses at least 16.
-    index
-        .filter(|index| *index < 1 << 16)
-        .ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())
+    let index = digits.and_then(|n| n.parse().ok()).filter(|index| *index < 1 << 16);
+    index.ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())
 }
 
 fn block_size(text: &str) -> Result<u64, String> {

@@ -60,10 +60,9 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
     let doing = format!("attach {}", spec.volume);
     let request =
         Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
-    expect_done(ask(&args.control.control, request).await).doing(doing)?;
-    context
-        .out
-        .result(&attached, |it| format!("attached: {} on {}", it.volume, it.socket.display()))
+    order(&args.control, request).await.doing(doing)?;
+    let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
+    context.out.result(&attached, |_| text)
 }
 
 pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), CliError> {
@@ -76,7 +75,7 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
     let doing = format!("detach {what}");
-    expect_done(ask(&args.control.control, request).await).doing(doing)?;
+    order(&args.control, request).await.doing(doing)?;
     let volume = args.volume.as_ref().map(ToString::to_string);
     let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
     context.out.result(&detached, |_| format!("detached: {what}"))
@@ -105,8 +104,9 @@ pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
     std::path::absolute(path).on_file("find", path)
 }
 
-fn expect_done(reply: Result<Reply, CliError>) -> Result<(), CliError> {
-    match reply? {
+/// Sends a request that is answered with `Done`.
+async fn order(daemon: &ControlArgs, request: Request) -> Result<(), CliError> {
+    match ask(&daemon.control, request).await? {
         Reply::Done => Ok(()),
         _ => Err(not_asked_for()),
     }

@@ -6,7 +6,7 @@
 use super::ControlArgs;
 use super::client::default_socket;
 use crate::connect::{Context, open_for_reading};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::open::close_volume;
 use clap::Args;
 use ogee_common::name::VolumeRef;
@@ -111,13 +111,13 @@ impl DomainInfo {
 
 /// Runs virsh with this standard input, and returns what it printed.
 fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
-    let failed = |e| CliError::caused(ErrorKind::Failure, "run virsh", e);
+    let doing = "run virsh";
     let mut command = Command::new("virsh");
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().or_failure(doing)?;
     // Ignore write errors: if virsh does not read, it has failed and reports why.
     drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
-    let done = child.wait_with_output().map_err(failed)?;
+    let done = child.wait_with_output().or_failure(doing)?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
         return Err(fail::failure(format!("virsh: {}", said.trim().replace('\n', ": "))));
@@ -128,6 +128,7 @@ fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn a_disk_gets_the_first_free_name_and_is_never_added_twice() {

@@ -42,11 +42,10 @@ impl Target {
             return Ok(Self::File(path.canonicalize().unwrap_or_else(|_| path.to_owned())));
         }
         if kind.is_block_device() && replace == Replace::No {
-            let text = format!(
+            return Err(fail::conflict(format!(
                 "{shown} is a block device, and all it holds would be lost; \
                 if that is meant: --force"
-            );
-            return Err(fail::conflict(text));
+            )));
         }
         if kind.is_block_device() {
             return Ok(Self::Device(path.to_owned()));

@@ -66,11 +66,10 @@ impl Checksum {
         if self == found {
             return Ok(());
         }
-        let text = format!(
+        Err(fail::failure(format!(
             "the checksum is wrong: the file has {found}, and {self} was expected; nothing was \
              imported; get the image and its checksum again"
-        );
-        Err(fail::failure(text))
+        )))
     }
 }
 
@@ -115,11 +114,10 @@ pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum, CliError>
         };
     }
     found.ok_or_else(|| {
-        let text = format!(
+        fail::usage(format!(
             "the list has no SHA-256 or SHA-512 checksum of {name}; look into it, and give the \
              checksum itself: --checksum sha256:HEX"
-        );
-        fail::usage(text)
+        ))
     })
 }
 

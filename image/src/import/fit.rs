@@ -28,13 +28,10 @@ pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliErro
 /// Chooses the sector size. A guest cannot find a GPT that was written for another size.
 pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
     match (wanted, gpt_sector_bytes(&image.head()?)) {
-        (Some(wanted), Some(made_for)) if wanted != made_for => {
-            let text = format!(
-                "the image was partitioned for sectors of {made_for} bytes, and a guest would find \
+        (Some(wanted), Some(made_for)) if wanted != made_for => Err(fail::usage(format!(
+            "the image was partitioned for sectors of {made_for} bytes, and a guest would find \
                  no partitions on a volume with {wanted}; leave out --sector-size"
-            );
-            Err(fail::usage(text))
-        }
+        ))),
         (Some(wanted), _) => Ok(wanted),
         (None, made_for) => Ok(made_for.unwrap_or(SECTOR_BYTES)),
     }

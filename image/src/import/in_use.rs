@@ -35,12 +35,11 @@ impl FileStamp {
     /// has it open for writing.
     pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self, CliError> {
         if !force && is_taken(file, &READER_LOCKS, &AGAINST_READER) {
-            let text = format!(
+            return Err(fail::conflict(format!(
                 "a running VM writes to {}; stop it first (--force-share reads the image all the \
                  same, and the copy may be damaged)",
                 path.display()
-            );
-            return Err(fail::conflict(text));
+            )));
         }
         Self::of(file, path)
     }
@@ -55,11 +54,10 @@ impl FileStamp {
         if Self::of(file, path)? == *self {
             return Ok(());
         }
-        let text = format!(
+        Err(fail::conflict(format!(
             "{} was changed while it was read; wait until nobody writes to it",
             path.display()
-        );
-        Err(fail::conflict(text))
+        )))
     }
 }
 
@@ -84,11 +82,10 @@ pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File, CliErro
         }
         let path = path.display();
         let anyway = if write { "" } else { " (--force-share reads it; the copy may be damaged)" };
-        let text = format!(
+        fail::conflict(format!(
             "{path} is in use: it or a partition of it is mounted, or a program has it{anyway}; \
              see: lsblk {path}"
-        );
-        fail::conflict(text)
+        ))
     })
 }
 

@@ -65,7 +65,7 @@ impl Input {
             InputSource::File { file, watched, .. } => {
                 watched.as_ref().and_then(|_| file.metadata().ok()).map(|m| m.len())
             }
-            InputSource::Web(download) => download.total_bytes(),
+            InputSource::Web(download) => download.total_bytes,
         }
     }
 

@@ -283,7 +283,7 @@ impl Image {
     /// The disk's size; a lower bound for a stream.
     pub fn size_bytes(&self) -> u64 {
         match &self.disk {
-            Disk::Own(source) => source.size_bytes(),
+            Disk::Own(source) => source.size_bytes,
             Disk::Stream(disk) => disk.size_bytes,
             Disk::Qemu(image) => image.size_bytes,
         }
@@ -386,12 +386,11 @@ fn is_vhd_difference(footer: &[u8]) -> bool {
 }
 
 fn unknown(path: &Path) -> CliError {
-    let text = format!(
+    fail::usage(format!(
         "{} is not known as a disk image: it has no partition table and no file system; if it is \
          the plain bytes of a disk, unpack it first if it is compressed, and say so: --format raw",
         path.display()
-    );
-    fail::usage(text)
+    ))
 }
 
 /// The first and the last bytes of a file.

@@ -134,34 +134,31 @@ impl QemuImage {
 
     /// Where `qemu-img` runs. It resolves a relative data file there, not in the image's folder.
     fn folder(&self) -> &Path {
-        Path::new(&self.seen_as)
-            .parent()
-            .filter(|_| self.allowed.references)
-            .unwrap_or(Path::new("/"))
+        let own = Path::new(&self.seen_as).parent();
+        own.filter(|_| self.allowed.references).unwrap_or(Path::new("/"))
     }
 
     /// Fails if a file ends before its data. The map can be long, so it is read line by line.
     async fn refuse_cut_files(&self) -> Result<(), CliError> {
-        let failed = |e| CliError::caused(ErrorKind::Failure, "run qemu-img", e);
+        let doing = "run qemu-img";
         let mut child = self.start(&["map", "--output=json", &self.node])?;
         let stdout = child.stdout.take();
         let check = async {
             let Some(stdout) = stdout else { return Ok(()) };
             let mut lines = BufReader::new(stdout).lines();
-            while let Some(line) = lines.next_line().await.map_err(failed)? {
+            while let Some(line) = lines.next_line().await.or_failure(doing)? {
                 if let Some(file) = self.data_files.cut_file(&line)? {
                     let file =
                         if file == Path::new(&self.seen_as) { self.path.as_path() } else { file };
-                    let text = format!(
+                    return Err(fail::usage(format!(
                         "{} is cut short: some of its data lie beyond its end; get it again",
                         file.display()
-                    );
-                    return Err(fail::usage(text));
+                    )));
                 }
             }
             Ok(())
         };
-        let ended = async { child.wait_with_output().await.map_err(failed) };
+        let ended = async { child.wait_with_output().await.or_failure(doing) };
         let ((), output) = tokio::try_join!(check, ended)?;
         if output.status.success() { Ok(()) } else { Err(self.refused(&output.stderr)) }
     }
@@ -197,12 +194,11 @@ impl QemuImage {
             command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
         let child = child.map_err(|e| {
             if e.kind() == std::io::ErrorKind::NotFound {
-                let text = format!(
+                return fail::failure(format!(
                     "{} images are read by qemu-img, which is not installed: apt install \
                      qemu-utils, or dnf install qemu-img",
                     self.format_name()
-                );
-                return fail::failure(text);
+                ));
             }
             CliError::caused(ErrorKind::Failure, "start qemu-img", e)
         })?;
@@ -279,12 +275,11 @@ impl QemuImage {
 
 /// The error for an image that refers to other files.
 pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
-    let text = format!(
+    fail::usage(format!(
         "{} wants the content of another file of this host: {what}; if somebody else made the \
          image, do not import it; if both are your own, give --allow-references",
         path.display()
-    );
-    fail::usage(text)
+    ))
 }
 
 /// The first external file that the image refers to.

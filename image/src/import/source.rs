@@ -17,7 +17,8 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub(crate) struct ImageSource {
     path: PathBuf,
-    size_bytes: u64,
+    /// Virtual size of the disk.
+    pub size_bytes: u64,
     content: ImageReader,
 }
 
@@ -36,11 +37,6 @@ impl ImageSource {
     pub(super) fn qcow2(reader: Reader, path: &Path) -> Self {
         let size_bytes = reader.virtual_bytes();
         Self { path: path.to_owned(), size_bytes, content: ImageReader::Qcow2(Box::new(reader)) }
-    }
-
-    /// Virtual size of the disk.
-    pub(crate) const fn size_bytes(&self) -> u64 {
-        self.size_bytes
     }
 
     pub(crate) const fn format_name(&self) -> &'static str {
@@ -108,9 +104,8 @@ pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
     if meta.file_type().is_block_device() {
         return seek(file, SeekFrom::End(0)).map_err(|e| CliError::file("measure", path, e.into()));
     }
-    let text = format!(
+    Err(fail::usage(format!(
         "{} is neither a regular file nor a block device nor a pipe; name an image",
         path.display()
-    );
-    Err(fail::usage(text))
+    )))
 }

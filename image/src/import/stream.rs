@@ -155,14 +155,11 @@ pub(super) fn refuse_cut(
     format: &str,
 ) -> Result<(), CliError> {
     match whole_bytes {
-        Some(whole) if whole > size_bytes => {
-            let text = format!(
-                "{} is cut short: its disk has {size_bytes} bytes, and the partition table needs \
+        Some(whole) if whole > size_bytes => Err(fail::usage(format!(
+            "{} is cut short: its disk has {size_bytes} bytes, and the partition table needs \
                  {whole}; get all of it, or take it as it is (unpack it first): --format {format}",
-                path.display()
-            );
-            Err(fail::usage(text))
-        }
+            path.display()
+        ))),
         Some(_) | None => Ok(()),
     }
 }

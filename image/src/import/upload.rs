@@ -65,7 +65,7 @@ pub(crate) async fn upload<D: BlockDevice>(
         .await?;
     device.flush().await.map_err(io_failed)?;
     let (read_bytes, written_bytes) = (read.into_inner(), written.into_inner());
-    Ok(UploadStats { image_bytes: source.size_bytes(), read_bytes, written_bytes })
+    Ok(UploadStats { image_bytes: source.size_bytes, read_bytes, written_bytes })
 }
 
 /// Copies one block and returns the bytes written.
@@ -106,7 +106,7 @@ fn blocks(
             let (source, from) = (Arc::clone(&plan.source), plan.position);
             let found = blocking(READING, move || source.next_data(from, PLAN_BYTES)).await?;
             let Some(found) = found else {
-                plan.progress.advance(plan.source.size_bytes().saturating_sub(plan.position));
+                plan.progress.advance(plan.source.size_bytes.saturating_sub(plan.position));
                 return Ok(None);
             };
             let pages = page_aligned(&found, plan.position);

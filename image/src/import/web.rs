@@ -168,7 +168,8 @@ pub(super) struct Download {
     found_at: String,
     /// The strong ETag.
     version: Option<String>,
-    total_bytes: Option<u64>,
+    /// The file's length, if the server sent it.
+    pub total_bytes: Option<u64>,
     done_bytes: u64,
     hasher: Hasher,
     body: Option<BodyReader<'static>>,
@@ -203,11 +204,6 @@ impl Download {
             body: Some(answer.into_body().into_reader()),
             attempts: 0,
         })
-    }
-
-    /// The file's length, if the server sent it.
-    pub(super) const fn total_bytes(&self) -> Option<u64> {
-        self.total_bytes
     }
 
     /// The checksum of what was read.
