@@ -68,7 +68,6 @@ pub(crate) struct Cli {
     pub command: Command,
 }
 
-/// Every command.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// A whole cluster on this machine: up, status, down, destroy
@@ -181,7 +180,7 @@ pub(crate) enum Parsed {
     Show(String),
 }
 
-/// Parses the arguments, starting with the program name. An error is an [`ErrorKind::Usage`] with
+/// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
 pub(crate) fn parse<I, T>(arguments: I) -> Result<Parsed, CliError>
 where

@@ -10,7 +10,6 @@ use ogee_common::name::VolumeRef;
 use ogee_host::fail::Doing;
 use serde::Serialize;
 
-/// Arguments of `ogee checksum`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ChecksumArgs {
     /// What to read. A snapshot always gives the same sum; a volume that is being written does not

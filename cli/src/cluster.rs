@@ -33,7 +33,6 @@ const POOL_POLL: Duration = Duration::from_millis(100);
 /// Poll interval while a new MDS leader waits for chunkserver heartbeats.
 const UNHEARD_PAUSE: Duration = Duration::from_millis(200);
 
-/// The commands of `ogee cluster`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// The cluster at a glance (the same as: ogee status)
@@ -100,7 +99,6 @@ pub(crate) enum ClusterCommand {
     Upgrade(UpgradeArgs),
 }
 
-/// Arguments of `status`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct StatusArgs {
     /// Exit with code 8 if guests are at risk, and 9 if IO is stalled
@@ -108,7 +106,6 @@ pub(crate) struct StatusArgs {
     exit_code: bool,
 }
 
-/// A chunkserver.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct ChunkserverArg {
     /// Chunkserver id; see: ogee cluster chunkservers
@@ -116,7 +113,6 @@ pub(crate) struct ChunkserverArg {
     id: u32,
 }
 
-/// Arguments of `cluster ok-to-stop`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct OkToStopArgs {
     /// Chunkservers to stop together; see: ogee cluster chunkservers
@@ -131,7 +127,6 @@ pub(crate) struct OkToStopArgs {
     host: Vec<String>,
 }
 
-/// Arguments of `cluster rebalance`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RebalanceArgs {
     /// Start no new balancing moves; running ones finish, and lost replicas are still rebuilt
@@ -151,7 +146,6 @@ pub(crate) struct RebalanceArgs {
     watch: bool,
 }
 
-/// Arguments of `cluster upgrade`.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct UpgradeArgs {
     /// Enable the new version's features. Refused while any daemon is older
@@ -162,7 +156,6 @@ pub(crate) struct UpgradeArgs {
     without_silent: bool,
 }
 
-/// The commands of `ogee pool`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PoolCommand {
     /// Create a pool from the chunkservers that name it in their configuration
@@ -182,7 +175,6 @@ pub(crate) enum PoolCommand {
     Ls,
 }
 
-/// JSON output of `ogee status`.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct StatusView {
     cluster: String,

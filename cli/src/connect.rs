@@ -60,9 +60,7 @@ pub(crate) struct GlobalArgs {
 /// Settings shared by all commands.
 #[derive(Debug, Clone)]
 pub(crate) struct Context {
-    /// The global options as given.
     pub global: GlobalArgs,
-    /// Where results go.
     pub out: Output,
 }
 
@@ -215,7 +213,6 @@ impl Context {
     }
 }
 
-/// Opens a volume or snapshot read-only.
 pub(crate) async fn open_for_reading(
     context: &Context,
     name: &VolumeRef,

@@ -15,7 +15,6 @@ use std::time::Duration;
 /// Timeout of the cluster status query. The daemons are listed even if it expires.
 const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 
-/// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DevCommand {
     /// Start the cluster in --dir, or its stopped daemons, and wait until it serves
@@ -49,7 +48,6 @@ pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), Cl
     }
 }
 
-/// Arguments of `dev up`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UpArgs {
     /// Number of chunkservers; a new cluster has 3 by default
@@ -79,7 +77,6 @@ fn mds_count(text: &str) -> Result<String, &'static str> {
         .ok_or("an MDS group has 1, 3 or 5 nodes")
 }
 
-/// One daemon in the JSON output.
 #[derive(Debug, Serialize)]
 struct StartedDaemon {
     name: String,
@@ -89,7 +86,6 @@ struct StartedDaemon {
     started: bool,
 }
 
-/// What `dev up` reports.
 #[derive(Debug, Serialize)]
 struct UpView {
     mds: Vec<String>,
@@ -111,7 +107,6 @@ impl UpView {
     }
 }
 
-/// Runs `dev up`.
 async fn run_up(context: &Context, args: UpArgs) -> Result<(), CliError> {
     let dir = context.dev_dir();
     let doing = format!("start the cluster in {}", dir.display());
@@ -152,7 +147,6 @@ struct DownView {
     daemons: Vec<StoppedDaemon>,
 }
 
-/// Runs `dev down`.
 async fn down(context: &Context) -> Result<(), CliError> {
     let dev = DevCluster::open(&context.dev_dir())?;
     let daemons = ogee_dev::down(&dev).await?;
@@ -194,7 +188,7 @@ struct DevStatusView {
     cluster: Option<StatusView>,
 }
 
-/// Runs `dev status`. Dead daemons are reported, but are not an error.
+/// Dead daemons are reported, but are not an error.
 async fn status(context: &Context) -> Result<(), CliError> {
     let dev = DevCluster::open(&context.dev_dir())?;
     let daemons: Vec<DaemonView> = dev.daemons().iter().map(view).collect();

@@ -27,7 +27,6 @@ With - the disk goes to standard output, and what there is to say to standard er
 that an export in a pipe failed only with `set -o pipefail`. A block device must not be in use; what
 it holds is lost.";
 
-/// Arguments of `ogee export`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ExportArgs {
     /// What to export. A snapshot is consistent; a volume that is being written is not

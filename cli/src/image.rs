@@ -39,7 +39,6 @@ Examples:
 It reads raw, qcow2, VMDK, VHD, VHDX and VDI images, also compressed (gzip, xz, zstd, bzip2) or in a
 tar or OVA. A packed or piped image that is not raw is unpacked into TMPDIR (/var/tmp) first.";
 
-/// The commands of `ogee image`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ImageCommand {
     /// Create a volume from a disk image; holes and zeros take no space
@@ -47,7 +46,6 @@ pub(crate) enum ImageCommand {
     Import(ImportArgs),
 }
 
-/// Arguments of `image import`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ImportArgs {
     /// The image: a file, a block device, a pipe, a URL (https://...), or - for standard input
@@ -97,7 +95,7 @@ struct ImportView {
     bytes_per_second: u64,
 }
 
-/// Runs `ogee image`. A failure leaves at most an `.importing` volume, which the error mentions.
+/// A failure leaves at most an `.importing` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
     let ImageCommand::Import(args) = command;
     let doing = format!("import {} as {}", args.file.display(), args.volume);

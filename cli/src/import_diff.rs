@@ -24,7 +24,6 @@ The volume must be as it was at the snapshot that the difference starts from, an
 Afterwards it has the snapshot that the difference ends at. If the command was killed half way,
 repeat it with --rollback.";
 
-/// Arguments of `ogee import-diff`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ImportDiffArgs {
     /// The volume to update

@@ -32,7 +32,6 @@ Examples:
 
 Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";
 
-/// Arguments of `ogee libvirt-xml`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LibvirtXmlArgs {
     /// The volume, or a snapshot that is served with --read-only

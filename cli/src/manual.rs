@@ -12,7 +12,6 @@ use ogee_host::fail::OrError;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Arguments of `manual`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ManualArgs {
     /// The output folder

@@ -5,9 +5,7 @@ use ogee_common::name::{NameError, VolumePath, VolumeRef};
 /// A snapshot, written `volume@snapshot`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SnapshotRef {
-    /// The volume.
     pub volume: VolumePath,
-    /// The snapshot's own name.
     pub name: String,
 }
 

@@ -57,7 +57,6 @@ impl LimitArgs {
     }
 }
 
-/// Arguments of `volume set`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetArgs {
     /// The volume

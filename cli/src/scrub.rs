@@ -13,7 +13,6 @@ use std::time::Duration;
 /// Poll interval of `--watch`.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The commands of `ogee scrub`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScrubCommand {
     /// Verify all data now, and repair any damage from other replicas
@@ -24,7 +23,6 @@ pub(crate) enum ScrubCommand {
         or a scrub did not finish."
     )]
     Start {
-        /// Which chunkservers.
         #[command(flatten)]
         which: WhichArgs,
         /// Wait until all scrubs have finished
@@ -43,7 +41,6 @@ pub(crate) enum ScrubCommand {
     Cancel(WhichArgs),
 }
 
-/// Which chunkservers.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct WhichArgs {
     /// Chunkserver ids, by default all; see: ogee cluster chunkservers

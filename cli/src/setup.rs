@@ -18,7 +18,6 @@ It writes mds.toml, client.conf and a file for each disk in /etc/ogee. They are 
 second run keeps them.
 Then make the pool, once: ogee pool create default";
 
-/// Arguments of `setup`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SetupArgs {
     /// The address at which other hosts reach this one

@@ -16,7 +16,6 @@ use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
-/// The commands of `ogee snapshot`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum SnapshotCommand {
     /// Take a consistent snapshot, even during writes; several volumes are captured at one instant
@@ -50,7 +49,6 @@ pub(crate) enum SnapshotCommand {
     },
 }
 
-/// Arguments of `ogee clone`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CloneArgs {
     /// What to clone: a snapshot, or a volume's current state (which is snapshotted first)
@@ -64,7 +62,6 @@ pub(crate) struct CloneArgs {
     owner: Option<String>,
 }
 
-/// Arguments of `ogee rollback`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RollbackArgs {
     /// The snapshot to go back to
@@ -75,7 +72,6 @@ pub(crate) struct RollbackArgs {
     detach: bool,
 }
 
-/// JSON output for a snapshot.
 #[derive(Debug, Clone, Serialize)]
 struct SnapshotView {
     id: u64,
@@ -137,7 +133,6 @@ struct Timed<T> {
     elapsed_ms: f64,
 }
 
-/// A volume that was rolled back.
 #[derive(Debug, Serialize)]
 struct RollbackView {
     #[serde(flatten)]

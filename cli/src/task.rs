@@ -18,7 +18,6 @@ use std::time::Duration;
 /// Poll interval. Task owners report progress once per second.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The commands of `ogee task`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TaskCommand {
     /// List tasks; old finished tasks are dropped
@@ -39,7 +38,6 @@ pub(crate) enum TaskCommand {
     Cancel(TaskArg),
 }
 
-/// A task.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct TaskArg {
     /// Task id

@@ -11,7 +11,6 @@ use std::path::PathBuf;
 /// Default validity period of a certificate.
 const DAYS: u32 = 730;
 
-/// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TlsCommand {
     /// Create a certificate authority: its certificate and key, in a new folder

@@ -25,7 +25,6 @@ Examples:
 What is deleted stays for a day (trash_hours of the MDS), or until a disk is full. A rollback leaves what the volume held
 before as a snapshot here: restore it, and roll back to it.";
 
-/// The commands of `ogee trash`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TrashCommand {
     /// List deleted items that can be restored
@@ -78,7 +77,6 @@ pub(crate) struct WhichArgs {
     id: Option<u64>,
 }
 
-/// JSON output for an item in the trash.
 #[derive(Debug, Clone, Serialize)]
 struct TrashView {
     id: u64,

@@ -20,7 +20,6 @@ const LOOK: Duration = Duration::from_millis(500);
 /// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
-/// The commands of `ogee verify`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VerifyCommand {
     /// Verify every replica of a volume or snapshot, including the parents it was cloned from

@@ -23,7 +23,6 @@ use std::time::Duration;
 /// Poll interval of `flatten --wait`.
 const FLATTEN_LOOK: Duration = Duration::from_millis(500);
 
-/// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
     /// Create an empty volume
@@ -103,7 +102,6 @@ pub(crate) enum VolumeCommand {
     },
 }
 
-/// Arguments of `volume create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
     /// The new volume; missing folders are created
@@ -125,7 +123,6 @@ pub(crate) struct CreateArgs {
     limits: LimitArgs,
 }
 
-/// Arguments of `volume rm`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RmArgs {
     /// The volume
@@ -142,7 +139,6 @@ pub(crate) struct RmArgs {
     now: bool,
 }
 
-/// Arguments of `volume flatten`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FlattenArgs {
     /// The volume

@@ -21,7 +21,6 @@ use serde::Serialize;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Arguments of `volume info`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InfoArgs {
     /// The volume
@@ -32,7 +31,6 @@ pub(crate) struct InfoArgs {
     space_timeout: u32,
 }
 
-/// A volume and its space.
 #[derive(Debug, Serialize)]
 struct InfoView {
     #[serde(flatten)]

@@ -9,7 +9,6 @@ use ogee_proto::net::{KEY_FILE, Network, TlsConfig};
 use ogee_setup::tls::{self, Holder};
 use std::path::{Path, PathBuf};
 
-/// Validity period of the certificates.
 const DAYS: u32 = 3650;
 
 /// The folder of all certificates and keys.

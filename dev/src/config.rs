@@ -12,11 +12,8 @@ use std::path::Path;
 pub(crate) struct DevDaemon<'a> {
     /// Index among daemons of the same kind, from 1.
     pub number: u32,
-    /// Its data directory.
     pub data: &'a Path,
-    /// Listen address.
     pub listen: SocketAddr,
-    /// Address of the metrics endpoint.
     pub metrics: Option<SocketAddr>,
     /// Addresses of all MDS nodes.
     pub mds: &'a [SocketAddr],

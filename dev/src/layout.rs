@@ -132,7 +132,7 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace
 #[derive(Debug)]
 pub(crate) struct DirLock(#[allow(dead_code)] File); // held, never read
 
-/// Locks the folder. Fails with [`ErrorKind::Conflict`] if another command holds the lock.
+/// Locks the folder. Fails with `ErrorKind::Conflict` if another command holds the lock.
 pub(crate) fn lock(root: &Path) -> Result<DirLock, CliError> {
     let path = root.join(".lock");
     let file = File::create(&path).on_file("create", &path)?;

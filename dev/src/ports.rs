@@ -36,7 +36,7 @@ pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
 }
 
 /// Waits until a daemon's port is free. A killed daemon holds its port briefly after its process
-/// disappears. Fails with [`ErrorKind::Conflict`] if the port is still in use after `limit`.
+/// disappears. Fails with `ErrorKind::Conflict` if the port is still in use after `limit`.
 pub(crate) async fn wait_free(
     daemon: &str,
     addr: SocketAddr,

@@ -19,7 +19,6 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use std::process::Child;
 use std::time::Duration;
 
-/// Name of the pool to create.
 const POOL: &str = "default";
 /// A port that is still in use after this time belongs to another process.
 const PORT_LIMIT: Duration = Duration::from_secs(5);
@@ -33,7 +32,6 @@ pub struct Member {
     pub place: DaemonPlace,
     /// Whether a chunkserver with an empty folder starts as a new one.
     pub on_new_disk: bool,
-    /// Its process.
     pub(crate) process: Process,
 }
 

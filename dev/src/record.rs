@@ -71,12 +71,12 @@ pub fn is_dev_dir(dir: &Path) -> bool {
     file_of(dir).is_file()
 }
 
-/// The MDS addresses of the dev cluster in `dir`, or [`ErrorKind::NotFound`].
+/// The MDS addresses of the dev cluster in `dir`, or `ErrorKind::NotFound`.
 pub fn mds_addrs(dir: &Path) -> Result<Vec<String>, CliError> {
     Ok(load_existing(dir)?.mds.iter().map(ToString::to_string).collect())
 }
 
-/// Reads the record in `dir`. Fails with [`ErrorKind::NotFound`] if there is none.
+/// Reads the record in `dir`. Fails with `ErrorKind::NotFound` if there is none.
 pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord, CliError> {
     let none = || {
         let text =

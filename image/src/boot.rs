@@ -21,7 +21,6 @@ use tokio::process::Command;
 
 /// How much console output is kept for the error message.
 const TAIL_BYTES: usize = 4096;
-/// Name of the export.
 const EXPORT: &str = "drill";
 
 /// Options for the boot check.

@@ -16,7 +16,6 @@ pub(crate) fn zero_pieces(len: u64) -> impl Iterator<Item = &'static [u8]> {
     lengths.map(|left| &ZEROS[..left.unwrap_or(usize::MAX).min(ZEROS.len())])
 }
 
-/// Whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     // One page of zeros stays in the cache.
     bytes.chunks(4096).all(|c| c == &ZEROS[..c.len()])

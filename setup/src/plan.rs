@@ -21,7 +21,6 @@ const REPLICAS: usize = 3;
 const MDS_FILE: &str = "mds.toml";
 /// The client configuration: see [`crate::host_conf`].
 const CLIENT_FILE: &str = "client.conf";
-/// The folder of the chunkservers' files.
 const CHUNKSERVER_DIR: &str = "chunkserver";
 
 /// A chunkserver to be set up.
@@ -50,9 +49,7 @@ impl Disk {
 
 #[derive(Debug, Clone)]
 pub(super) struct SetupRequest {
-    /// The address of this host.
     pub(super) address: IpAddr,
-    /// The host name.
     pub(super) host: String,
     /// The zone of new chunkservers, if it was named.
     pub(super) zone: Option<String>,

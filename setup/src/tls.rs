@@ -21,7 +21,6 @@ use std::time::{Duration, UNIX_EPOCH};
 pub const CA_KEY_FILE: &str = "ca-key.pem";
 /// The subject of every authority made here.
 const CA_NAME: &str = "Ogee cluster authority";
-/// Validity period of a CA.
 const CA_DAYS: u32 = 3650;
 /// File names that other NBD clients (libnbd, QEMU) expect, created as symlinks to ours.
 const NBD_NAMES: [(&str, &str); 3] =

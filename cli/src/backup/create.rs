@@ -25,7 +25,6 @@ use ogee_snapclone::service::{BackupTask, GroupTask, Work};
 use ogee_snapclone::{ExportReport, Repository, Source, Throttle, export};
 use serde::Serialize;
 
-/// Arguments of `backup create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
     /// A snapshot, or a volume's current state; several volumes are captured at the same instant
@@ -61,7 +60,7 @@ struct CreatedBackup {
     seconds: f64,
 }
 
-/// Runs `backup create`. A failed copy leaves no backup of that volume.
+/// A failed copy leaves no backup of that volume.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<(), CliError> {
     let doing = format!("back up {}", joined(&args.sources, ", "));
     create(context, args).await.doing(doing)

@@ -34,7 +34,6 @@ use std::path::PathBuf;
 /// other client reads the volume.
 const UNNAMED: &str = "drill";
 
-/// Arguments of `backup drill`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DrillArgs {
     /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup

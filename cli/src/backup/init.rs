@@ -12,7 +12,6 @@ use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN};
 use ogee_common::size::parse_bytes;
 use ogee_snapclone::service::{InitTask, Work};
 
-/// Arguments of `backup init`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InitArgs {
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
@@ -26,7 +25,7 @@ pub(crate) struct InitArgs {
     repo: RepoArgs,
 }
 
-/// Runs `backup init`. Fails if a repository already exists or the storage is unsuitable.
+/// Fails if a repository already exists or the storage is unsuitable.
 pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<(), CliError> {
     if args.detach {
         let work = Work::Init(InitTask { block_bytes: args.block_size });

@@ -26,7 +26,6 @@ pub(crate) struct OneArgs {
     pub repo: RepoArgs,
 }
 
-/// Arguments of `backup rm`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RmArgs {
     #[command(flatten)]
@@ -40,7 +39,6 @@ pub(crate) struct RmArgs {
     force: bool,
 }
 
-/// Arguments of `backup verify`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VerifyArgs {
     #[command(flatten)]
@@ -53,7 +51,6 @@ pub(crate) struct VerifyArgs {
     sample: u64,
 }
 
-/// Arguments of `backup gc`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct GcArgs {
     /// Abandon unfinished backups without a heartbeat for this long; one that is still running then
@@ -67,7 +64,7 @@ pub(crate) struct GcArgs {
     repo: RepoArgs,
 }
 
-/// Runs `backup ls`. Warns about damaged indexes and lists the rest.
+/// Warns about damaged indexes and lists the rest.
 pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<(), CliError> {
     let repo = repo.open().await?;
     let mut backups = Vec::new();

@@ -26,7 +26,6 @@ use crate::connect::Context;
 use crate::error::CliError;
 use clap::Subcommand;
 
-/// The commands of `ogee backup`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum BackupCommand {
     /// Create a repository; needed once before the first backup

@@ -11,7 +11,6 @@ use ogee_host::fail::OrError;
 use ogee_snapclone::BootProfile;
 use std::path::PathBuf;
 
-/// The commands of `ogee backup profile`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ProfileCommand {
     /// Store a recorded profile with a backup, replacing any existing one

@@ -34,7 +34,6 @@ use serde::Serialize;
 const SUFFIX: &str = ".restoring";
 const DEFAULT_POOL: &str = "default";
 
-/// Arguments of `ogee restore`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RestoreArgs {
     /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
@@ -164,7 +163,7 @@ fn and_replaced(replaced: Option<&ReplacedVolume>) -> String {
     replaced.map(ToString::to_string).unwrap_or_default()
 }
 
-/// Runs `ogee restore`. A failure leaves at most a `.restoring` volume, which the error mentions.
+/// A failure leaves at most a `.restoring` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
     let doing = format!("restore {} as {}", args.backup, args.volume);
     act(context, args).await.doing(doing)

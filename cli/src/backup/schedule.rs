@@ -12,7 +12,6 @@ use ogee_proto::mds as m;
 use ogee_snapclone::service::{BackupTask, GroupTask, Keep, ScheduleView, Work};
 use std::time::Duration;
 
-/// The commands of `ogee backup schedule`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// Create or change the schedule of a volume, or of a group captured at the same instant
@@ -37,7 +36,6 @@ pub(crate) enum ScheduleCommand {
     },
 }
 
-/// Arguments of `backup schedule set`.
 #[derive(Debug, Clone, Args)]
 #[command(group = ArgGroup::new("keep").args(["keep_last", "keep_hourly", "keep_daily", "keep_weekly"]).multiple(true).required(true))]
 pub(crate) struct SetArgs {

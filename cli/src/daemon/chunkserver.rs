@@ -9,7 +9,6 @@ use ogee_host::fail::OrError;
 use ogee_host::process::detach_if_asked;
 use ogee_setup::refuse_root_on;
 
-/// Arguments of `ogee chunkserver`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ChunkserverArgs {
     #[command(flatten)]

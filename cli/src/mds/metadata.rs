@@ -26,7 +26,6 @@ const LOOK: Duration = Duration::from_millis(300);
 /// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Arguments of `mds recover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
     /// Only show what would be recovered

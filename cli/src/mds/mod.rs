@@ -72,7 +72,6 @@ pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
     daemon::mds::run(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
 
-/// JSON output for an MDS node.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct MdsNodeView {
     id: u32,

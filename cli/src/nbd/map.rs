@@ -37,7 +37,6 @@ Examples:
   ogee nbd unmap team/db
   ogee nbd unmap --all";
 
-/// Arguments of `ogee nbd map`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MapArgs {
     /// The volume or snapshot to map
@@ -58,7 +57,6 @@ pub(crate) struct MapArgs {
     dir: DirArgs,
 }
 
-/// Arguments of `ogee nbd unmap`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct UnmapArgs {
     /// The device or volume to unmap
@@ -83,7 +81,7 @@ pub(crate) struct DirArgs {
     socket_dir: PathBuf,
 }
 
-/// Runs `ogee nbd map`. With `--all`, tries every entry and then returns the first error.
+/// With `--all`, tries every entry and then returns the first error.
 pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError> {
     if args.all {
         return map_all(context, &args).await;
@@ -194,7 +192,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
 /// Runs `ogee nbd unmap`.
 ///
 /// # Errors
-/// The target is not mapped ([`ErrorKind::NotFound`]), is in use ([`ErrorKind::Conflict`]), or
+/// The target is not mapped (`ErrorKind::NotFound`), is in use (`ErrorKind::Conflict`), or
 /// cannot be flushed.
 pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
     let mut mapped = records(&args.dir.socket_dir)?;
@@ -228,7 +226,6 @@ async fn unmap_all(
     context.out.result(&unmapped, |_| joined(lines, "\n"))
 }
 
-/// Runs `ogee nbd ls`.
 pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<(), CliError> {
     context.out.result(&mapping::list(&args.socket_dir)?, |lines| {
         table(lines)

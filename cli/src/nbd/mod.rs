@@ -34,7 +34,6 @@ Without --tls whoever can connect can read and write: then serve on a UNIX socke
 
 It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
 
-/// `ogee nbd`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NbdCommand {
     /// Serve volumes and snapshots, in the foreground
@@ -51,7 +50,6 @@ pub(crate) enum NbdCommand {
     Ls(map::DirArgs),
 }
 
-/// Arguments of `ogee nbd serve`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ServeArgs {
     /// What to export

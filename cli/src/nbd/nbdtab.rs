@@ -21,14 +21,13 @@ const ENTRIES_MAX: usize = 1024;
 /// One line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NbdtabEntry {
-    /// The volume or snapshot to map.
     pub volume: VolumeRef,
     /// The options, including the device.
     pub options: MapOptions,
 }
 
-/// Reads the table. Fails with [`ErrorKind::NotFound`] if it is missing, and with
-/// [`ErrorKind::Usage`] if it is invalid.
+/// Reads the table. Fails with `ErrorKind::NotFound` if it is missing, and with
+/// `ErrorKind::Usage` if it is invalid.
 pub(crate) fn read(path: &Path) -> Result<Vec<NbdtabEntry>, CliError> {
     let text = std::fs::read_to_string(path).on_file("read", path)?;
     parse(&text)

@@ -121,7 +121,6 @@ struct HookArgs {
     extra: Option<String>,
 }
 
-/// Which daemon.
 #[derive(Debug, Clone, Args)]
 struct ControlArgs {
     /// The daemon's control socket
@@ -129,7 +128,6 @@ struct ControlArgs {
     control: PathBuf,
 }
 
-/// Arguments of `serve`.
 #[derive(Debug, Clone, Args)]
 struct ServeArgs {
     /// The control socket, a UNIX socket; at most 107 bytes
@@ -155,7 +153,6 @@ struct ServeArgs {
     metrics: Option<SocketAddr>,
 }
 
-/// Arguments of `attach`.
 #[derive(Debug, Clone, Args)]
 struct AttachArgs {
     /// The volume, or with --read-only also a snapshot
@@ -194,7 +191,6 @@ struct AttachArgs {
     guest: Option<String>,
 }
 
-/// Arguments of `detach`.
 #[derive(Debug, Clone, Args)]
 struct DetachArgs {
     /// The volume or snapshot

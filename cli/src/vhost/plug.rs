@@ -28,7 +28,6 @@ The machine keeps the disk when it starts again. To remove it:
 
 It runs virsh, which finds libvirt by LIBVIRT_DEFAULT_URI.";
 
-/// Arguments of `plug`.
 #[derive(Debug, Clone, Args)]
 pub(super) struct PlugArgs {
     /// The volume, or a snapshot, which is read-only

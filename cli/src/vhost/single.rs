@@ -27,7 +27,6 @@ use std::time::Duration;
 /// Guest memory in the printed QEMU arguments. The user must keep it equal to `-m`.
 const EXAMPLE_MEMORY_MIB: u32 = 1024;
 
-/// Arguments of `ogee vhost-blk`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VhostBlkArgs {
     /// The volume, or with --read-only also a snapshot

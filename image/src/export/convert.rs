@@ -20,7 +20,6 @@ const EXPORT: &str = "disk";
 pub(super) struct Conversion {
     /// qemu-img's name for the format.
     pub format: &'static str,
-    /// The format's options.
     pub options: &'static [&'static str],
 }
 

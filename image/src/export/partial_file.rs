@@ -32,7 +32,7 @@ impl PartialFile {
     /// Starts writing `target`. If `replace` allows it, the commit replaces an existing file.
     ///
     /// # Errors
-    /// [`ErrorKind::Conflict`] if the target exists or another process uses it.
+    /// `ErrorKind::Conflict` if the target exists or another process uses it.
     pub fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
         let exists = target.symlink_metadata().is_ok();
         if exists && replace == Replace::No {

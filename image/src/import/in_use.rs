@@ -31,7 +31,7 @@ pub(super) struct FileStamp {
 }
 
 impl FileStamp {
-    /// Records the file's state. Unless `force` is set, fails with [`ErrorKind::Conflict`] if QEMU
+    /// Records the file's state. Unless `force` is set, fails with `ErrorKind::Conflict` if QEMU
     /// has it open for writing.
     pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self, CliError> {
         if !force && is_taken(file, &READER_LOCKS, &AGAINST_READER) {
@@ -49,7 +49,7 @@ impl FileStamp {
         Ok(Self { len: meta.len(), modified: meta.modified().ok() })
     }
 
-    /// Fails with [`ErrorKind::Conflict`] if the file has changed, as the copy may be inconsistent.
+    /// Fails with `ErrorKind::Conflict` if the file has changed, as the copy may be inconsistent.
     pub(super) fn check(&self, file: &File, path: &Path) -> Result<(), CliError> {
         if Self::of(file, path)? == *self {
             return Ok(());
@@ -61,7 +61,7 @@ impl FileStamp {
     }
 }
 
-/// Keeps VMs from starting on `file` until it is closed. Fails with [`ErrorKind::Conflict`] if QEMU
+/// Keeps VMs from starting on `file` until it is closed. Fails with `ErrorKind::Conflict` if QEMU
 /// has it open, even as a backing file. `file` must be open for reading.
 pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError> {
     if !is_taken(file, &WRITER_LOCKS, &AGAINST_WRITER) {
@@ -72,7 +72,7 @@ pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError
     Err(fail::conflict(text))
 }
 
-/// Opens a block device so that nobody can mount it. Fails with [`ErrorKind::Conflict`] if it is
+/// Opens a block device so that nobody can mount it. Fails with `ErrorKind::Conflict` if it is
 /// mounted or another program holds it in the same way. QEMU does not.
 pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File, CliError> {
     let opened = File::options().read(true).write(write).custom_flags(libc::O_EXCL).open(path);

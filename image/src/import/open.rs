@@ -75,7 +75,7 @@ pub struct PackedImage {
 }
 
 impl OpenedImage {
-    /// Fails if the input is unreadable, is being written, or is no image ([`ErrorKind::Usage`]).
+    /// Fails if the input is unreadable, is being written, or is no image (`ErrorKind::Usage`).
     pub async fn open(wanted: ImageRequest) -> Result<Self, CliError> {
         let checksum = expected_checksum(&wanted).await?;
         let path = &wanted.path;

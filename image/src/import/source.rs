@@ -13,7 +13,6 @@ use std::ops::Range;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-/// An open image.
 #[derive(Debug)]
 pub(crate) struct ImageSource {
     path: PathBuf,
