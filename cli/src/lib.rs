@@ -3,29 +3,28 @@
 //! | file or folder | what |
 //! | --- | --- |
 //! | `args.rs` | the command line as a whole; arguments of a group are in the group's file |
-//! | `connect.rs`, `host_conf.rs` | cluster selection |
-//! | `setup/` | `setup`: the configuration of a host |
+//! | `connect.rs` | cluster selection |
+//! | `setup.rs` | `setup`: the configuration of a host |
 //! | `manual.rs` | the man pages and shell completion, for packages |
 //! | `cluster.rs` | `status`, `cluster`, `pool` |
 //! | `mds` | `mds ls`, `rm`, `backup`, `recover` |
 //! | `volume.rs`, `snapshot.rs` | `volume`; `snapshot`, `clone`, `rollback` |
 //! | `trash.rs` | `trash` |
-//! | `image/`, `qcow2/`, `sparse.rs` | `image import`; the qcow2 format; holes and zeros |
-//! | `export/`, `checksum.rs`, `tree_hash.rs`, `copy_out.rs` | `export`, `checksum`; reading a whole volume in order |
-//! | `import_diff.rs`, `rbd_diff.rs` | `import-diff`: what changed between two snapshots, applied to a copy; its format |
-//! | `backup/`, `half_made.rs` | `backup`, `restore`; volumes that are being filled |
+//! | `image.rs`, `export.rs`, `import_diff.rs`, `checksum.rs` | `image import`, `export`, `import-diff`, `checksum` |
+//! | `backup/` | `backup`, `restore` |
 //! | `vhost/` | `vhost-blk` and its commands |
 //! | `libvirt.rs` | `libvirt-xml` |
 //! | `nbd/`, `socket_access.rs` | `nbd serve`, `map`, `unmap`, `ls`; mode and group of sockets |
 //! | `tls.rs` | `tls`: certificates |
-//! | `why/` | `why` |
+//! | `why.rs` | `why` |
 //! | `bench.rs`, `console.rs` | start the crates of the same names |
-//! | `dev/` | `dev`: a cluster on this machine |
+//! | `dev.rs` | `dev`: a cluster on this machine |
 //! | `daemon/` | `mds`, `chunkserver`, `snapclone` |
 //! | `task.rs` | `task`; submitting tasks to snapclone |
-//! | `output/`, `names.rs` | tables, JSON, progress; names |
+//! | `output/`, `names.rs` | tables, JSON; names |
 //!
-//! The hosts' daemons, errors, logging, signals and opening volumes are in [`ogee_host`].
+//! The hosts' daemons, errors, logging, signals and opening volumes are in [`ogee_host`]. The
+//! work behind other commands is in [`ogee_image`], [`ogee_setup`] and [`ogee_dev`].
 //!
 //! Invariants: an error is exactly one line on standard error, with the exit code that `ogee
 //! --help` documents; a failing command prints nothing on standard output; names and sizes are
@@ -39,12 +38,9 @@ mod checksum;
 mod cluster;
 mod connect;
 mod console;
-mod copy_out;
 mod daemon;
 mod dev;
 mod export;
-mod half_made;
-mod host_conf;
 mod image;
 mod import_diff;
 mod libvirt;
@@ -53,29 +49,26 @@ mod mds;
 mod names;
 mod nbd;
 mod output;
-pub mod qcow2;
 mod qos;
-mod rbd_diff;
 mod scrub;
 mod setup;
 mod snapshot;
 mod socket_access;
 mod space;
-mod sparse;
 mod task;
 mod tls;
 mod trash;
-mod tree_hash;
 mod verify;
 mod vhost;
 mod volume;
 mod volume_space;
 mod why;
 
-use args::{Cli, Command, Parsed};
+use args::{Command, Parsed};
 use connect::Context;
-use error::{CliError, ErrorKind};
+use error::CliError;
 use mds::MdsArgs;
+use ogee_host::fail::{self, OrError};
 use ogee_host::{error, logging, open, sdk_error, signals};
 use output::Output;
 use std::ffi::OsString;
@@ -104,18 +97,15 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse_and_act(arguments: Vec<OsString>) -> Result<(), CliError> {
-    match args::parse(arguments)? {
-        Parsed::Show(text) => Output::new(false).say(&text),
-        Parsed::Run(cli) => act(*cli),
-    }
-}
-
-fn act(cli: Cli) -> Result<(), CliError> {
-    let context = Context { out: Output::new(cli.global.json), global: cli.global };
+    let cli = match args::parse(arguments)? {
+        Parsed::Show(text) => return output::print_line(&text),
+        Parsed::Run(cli) => *cli,
+    };
+    let context = Context { out: Output { json: cli.global.json }, global: cli.global };
     match cli.command {
         Command::LibvirtXml(args) => libvirt::run(&context, &args),
         Command::Tls(command) => tls::run(&context, command),
-        Command::Setup(args) => setup::run(&context, &args),
+        Command::Setup(args) => setup::run(&context, args),
         Command::Manual(args) => manual::run(&context, &args),
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&args),
@@ -155,25 +145,19 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
         Command::Why(args) => why::run(c, args).await,
         Command::Console(args) => console::run(c, args).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,
-        Command::Mds(_)
-        | Command::Chunkserver(_)
-        | Command::Snapclone(_)
-        | Command::Tls(_)
-        | Command::LibvirtXml(_)
-        | Command::Setup(_)
-        | Command::Manual(_) => {
-            Err(CliError::new(ErrorKind::Failure, "this command talks to no cluster"))
-        }
+        _ => Err(fail::failure("this command talks to no cluster")),
     }
 }
 
 /// Runs a client command on a two-thread runtime: one thread for its IO, one for everything else.
 fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let runtime =
-        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    let runtime =
-        runtime.map_err(|e| CliError::caused(ErrorKind::Failure, "start the runtime", e))?;
+    let runtime = two_threads()?;
     let done = runtime.block_on(work);
     runtime.shutdown_timeout(BLOCKING_END_LIMIT);
     done
+}
+
+fn two_threads() -> Result<tokio::runtime::Runtime, CliError> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(2).enable_all().build().or_failure("start the runtime")
 }

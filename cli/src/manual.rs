@@ -4,15 +4,14 @@
 
 use crate::args::Cli;
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 use clap_mangen::Man;
-use serde::Serialize;
+use ogee_host::fail::OrError;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// Arguments of `manual`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ManualArgs {
     /// The output folder
@@ -20,17 +19,10 @@ pub(crate) struct ManualArgs {
     folder: PathBuf,
 }
 
-#[derive(Debug, Serialize)]
-struct ManualView {
-    pages: usize,
-}
-
 pub(crate) fn run(context: &Context, args: &ManualArgs) -> Result<(), CliError> {
     let dir = &args.folder;
-    let pages = write_all(dir).map_err(|e| {
-        CliError::caused(ErrorKind::Failure, format!("write to {}", dir.display()), e)
-    })?;
-    context.out.result(&ManualView { pages }, |view| format!("wrote {} man pages", view.pages))
+    let pages = write_all(dir).or_failure(format!("write to {}", dir.display()))?;
+    context.out.result(&serde_json::json!({"pages": pages}), |_| format!("wrote {pages} man pages"))
 }
 
 fn write_all(dir: &Path) -> io::Result<usize> {
@@ -88,17 +80,9 @@ fn write_notes(text: &str, page: &mut Vec<u8>) -> io::Result<()> {
 
 /// Escapes a line for roff(7).
 fn escaped(line: &str) -> String {
-    let mut text = String::with_capacity(line.len());
-    for character in line.chars() {
-        match character {
-            '\\' => text.push_str("\\e"),
-            '-' => text.push_str("\\-"),
-            '\'' => text.push_str("\\(aq"),
-            '`' => text.push_str("\\(ga"),
-            '~' => text.push_str("\\(ti"),
-            '^' => text.push_str("\\(ha"),
-            other => text.push(other),
-        }
+    let mut text = line.replace('\\', "\\e").replace('-', "\\-");
+    for (character, name) in [('\'', "aq"), ('`', "ga"), ('~', "ti"), ('^', "ha")] {
+        text = text.replace(character, &format!("\\({name}"));
     }
     if text.starts_with('.') { format!("\\&{text}") } else { text }
 }

@@ -20,21 +20,16 @@ pub(crate) fn socket_mode(text: &str) -> Result<u32, String> {
 pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
     if text.bytes().all(|b| b.is_ascii_digit()) {
         // To chown(2), `u32::MAX` means "leave unchanged".
-        return text
-            .parse()
-            .ok()
-            .filter(|id| *id != u32::MAX)
-            .ok_or_else(|| format!("{text} is no group id"));
+        let id = text.parse().ok().filter(|id| *id != u32::MAX);
+        return id.ok_or_else(|| format!("{text} is no group id"));
     }
     for file in GROUP_FILES {
-        match std::fs::read(file) {
-            Ok(groups) => {
-                if let Some(id) = id_in(&String::from_utf8_lossy(&groups), text) {
-                    return Ok(id);
-                }
-            }
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("read {file}: {error}")),
+        let groups = match std::fs::read(file) {
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            read => read.map_err(|error| format!("read {file}: {error}"))?,
+        };
+        if let Some(id) = id_in(&String::from_utf8_lossy(&groups), text) {
+            return Ok(id);
         }
     }
     Err(format!("there is no group {text:?} in {}", GROUP_FILES[0]))

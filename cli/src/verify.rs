@@ -5,13 +5,13 @@
 //! a leader change loses the order, the waiting command resubmits it.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
-use crate::output::Progress;
-use crate::scrub::{ScrubView, judge, text};
-use crate::sdk_error::call_failed;
-use clap::{Args, Subcommand};
+use crate::error::CliError;
+use crate::output::joined;
+use crate::scrub::{ScrubView, judge, show_progress, text};
+use clap::Subcommand;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use std::time::Duration;
 
@@ -20,7 +20,6 @@ const LOOK: Duration = Duration::from_millis(500);
 /// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
-/// The commands of `ogee verify`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VerifyCommand {
     /// Verify every replica of a volume or snapshot, including the parents it was cloned from
@@ -31,113 +30,87 @@ pub(crate) enum VerifyCommand {
         when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later order takes the place of an earlier one.\n\
         Exit code: 1 if anything bad was found that could not be mended, replicas differ, or a replica could not be looked at."
     )]
-    Volume(VerifyVolumeArgs),
-}
-
-/// Arguments of `verify volume`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct VerifyVolumeArgs {
-    /// What to verify
-    #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
-    source: VolumeRef,
-    /// Stop a running verification
-    #[arg(long)]
-    cancel: bool,
+    Volume {
+        /// What to verify
+        #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse)]
+        source: VolumeRef,
+        /// Stop a running verification
+        #[arg(long)]
+        cancel: bool,
+    },
 }
 
 pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(), CliError> {
-    let VerifyCommand::Volume(args) = command;
+    let VerifyCommand::Volume { source, cancel } = command;
     let mds = context.mds()?;
-    let ordered = order(&mds, &args).await?;
-    if args.cancel {
+    let ordered = order(&mds, &source, cancel).await?;
+    if cancel {
         return context.out.result(&ordered.chunkservers, |ids| {
             format!("{} chunkservers stop verifying", ids.len())
         });
     }
-    let views = watch(context, &mds, &args, ordered).await?;
+    let views = watch(context, &mds, &source, ordered).await?;
     if views.is_empty() {
         return context.out.result(&views, |_| {
             "nothing was ever written to it: there is nothing to verify".to_owned()
         });
     }
-    context.out.result(&views, text)?;
-    let absent: Vec<String> =
-        views.iter().filter(|v| v.state != "done").map(|v| v.chunkserver.to_string()).collect();
+    context.out.result(&views, |views| text(views))?;
+    let absent = joined(views.iter().filter(|v| v.state != "done").map(|v| v.chunkserver), ", ");
     if !absent.is_empty() {
-        let what = format!(
-            "verify: replicas on chunkserver {} were not verified; see: ogee cluster chunkservers",
-            absent.join(", ")
-        );
-        return Err(CliError::new(ErrorKind::Failure, what));
+        let what = format!("verify: replicas on chunkserver {absent} were not verified");
+        return Err(fail::failure(what).with_advice("see: ogee cluster chunkservers"));
     }
     judge("verify", &views)
 }
 
-async fn order(mds: &Mds, args: &VerifyVolumeArgs) -> Result<m::OrderScrubReply, CliError> {
-    let (volume, snapshot) =
-        (args.source.path.to_string(), args.source.snapshot.clone().unwrap_or_default());
-    let request =
-        m::OrderScrubRequest { volume, snapshot, cancel: args.cancel, ..Default::default() };
-    mds.order_scrub(request).await.map_err(|e| call_failed("order a verification", &e))
+async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubReply, CliError> {
+    let (volume, snapshot) = (of.path.to_string(), of.snapshot.clone().unwrap_or_default());
+    let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
+    mds.order_scrub(request).await.doing("order a verification")
 }
 
 /// Shows progress until no chunkserver is verifying.
 async fn watch(
     context: &Context,
     mds: &Mds,
-    args: &VerifyVolumeArgs,
+    source: &VolumeRef,
     mut ordered: m::OrderScrubReply,
 ) -> Result<Vec<ScrubView>, CliError> {
     let mut begun = clock::now();
-    let mut shown = 0;
-    let mut progress: Option<Progress> = None;
+    let mut progress = None;
     loop {
-        let all =
-            mds.list_scrubs().await.map_err(|e| call_failed("list verifications", &e))?.scrubs;
+        let all = mds.list_scrubs().await.doing("list verifications")?.scrubs;
         let own: Vec<m::Scrub> =
             all.into_iter().filter(|s| ordered.chunkservers.contains(&s.chunkserver)).collect();
         let obeyed = |s: &m::Scrub| s.verify.map_or(0, |r| r.order);
         if let Some(other) = own.iter().find(|s| obeyed(s) > ordered.order) {
-            let what = format!(
+            return Err(fail::conflict(format!(
                 "verify: chunkserver {} was ordered to verify another volume, or to stop; try again later",
                 other.chunkserver
-            );
-            return Err(CliError::new(ErrorKind::Conflict, what));
+            )));
         }
         let is_late = begun.elapsed() >= BEGIN_LIMIT;
         let is_lost = |s: &m::Scrub| {
             s.verify.is_some() && s.verify_ordered != ordered.order && obeyed(s) < ordered.order
         };
         if own.iter().any(is_lost) && !is_late {
-            ordered = order(mds, args).await?;
+            ordered = order(mds, source, false).await?;
             tokio::time::sleep(LOOK).await;
             continue;
         }
         let waits = own.iter().any(|s| obeyed(s) < ordered.order);
         let view = |s: m::Scrub| {
             let ordered = if obeyed(&s) < ordered.order { ordered.order } else { 0 };
-            ScrubView::from(m::Scrub {
-                chunkserver: s.chunkserver,
-                report: s.verify,
-                ordered,
-                ..Default::default()
-            })
+            ScrubView::from(m::Scrub { report: s.verify, ordered, ..s })
         };
         let views: Vec<ScrubView> = own.into_iter().map(view).collect();
         if !views.iter().any(|v| v.state == "running") && (!waits || is_late) {
-            if let Some(bar) = &progress {
-                bar.finish();
-            }
             return Ok(views);
         }
         if !waits {
             begun = clock::now();
-            let (done, total) =
-                views.iter().map(ScrubView::rows).fold((0, 0), |(a, b), (c, d)| (a + c, b + d));
-            let bar = progress
-                .get_or_insert_with(|| Progress::items("verify", total, context.out.is_json()));
-            bar.advance(done.saturating_sub(shown));
-            shown = shown.max(done);
+            show_progress(context, &mut progress, "verify", &views);
         }
         tokio::time::sleep(LOOK).await;
     }

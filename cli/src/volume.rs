@@ -1,32 +1,28 @@
 //! `ogee volume`: the namespace of volumes.
 
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
-use crate::names;
-use crate::output::{Output, Progress, Table, counted, date};
+use crate::error::CliError;
+use crate::output::{Output, Progress, Table, counted, date, fields, or_dash};
 use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
 use crate::sdk_error::call_failed;
-use crate::task;
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
+use crate::{names, task};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_proto::mds as m;
-use ogee_proto::{MdsErrorKind, volume_limits};
+use ogee_host::fail::{self, Doing};
+use ogee_host::lookup::{list, stat};
+use ogee_proto::{MdsErrorKind, mds as m, volume_limits};
 use ogee_snapclone::service::VolumeView;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Page size of a listing.
-const PAGE_VOLUMES: u32 = 1000;
-
 /// Poll interval of `flatten --wait`.
 const FLATTEN_LOOK: Duration = Duration::from_millis(500);
 
-/// The commands.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
     /// Create an empty volume
@@ -36,7 +32,14 @@ pub(crate) enum VolumeCommand {
     Create(CreateArgs),
     /// List the volumes of a folder
     #[command(after_help = "Examples:\n  ogee volume ls\n  ogee volume ls tenant-a -r --json")]
-    Ls(LsArgs),
+    Ls {
+        /// The folder; by default the root
+        #[arg(value_parser = names::folder, default_value = "", hide_default_value = true)]
+        folder: String,
+        /// Include subfolders
+        #[arg(short, long)]
+        recursive: bool,
+    },
     /// Show a volume and its space usage
     #[command(
         after_help = "Examples:\n  ogee volume info tenant-a/web/disk0\n  ogee volume info tenant-a/web/disk0 --json --space-timeout 300\n\n\
@@ -51,7 +54,14 @@ pub(crate) enum VolumeCommand {
     Rm(RmArgs),
     /// Grow a volume; a running guest sees the new size
     #[command(after_help = "Example:\n  ogee volume resize tenant-a/web/disk0 --size 128G")]
-    Resize(ResizeArgs),
+    Resize {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// The new size; not smaller than the old one
+        #[arg(long, value_parser = volume_size)]
+        size: u64,
+    },
     /// Set a volume's IO limits; the attached client applies them immediately
     #[command(
         after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
@@ -62,7 +72,14 @@ pub(crate) enum VolumeCommand {
     Set(SetArgs),
     /// Rename a volume; an attached client is not affected
     #[command(after_help = "Example:\n  ogee volume rename tenant-a/web/disk0 tenant-a/old/disk0")]
-    Rename(RenameArgs),
+    Rename {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// Its new path; missing folders are created
+        #[arg(value_parser = VolumePath::parse)]
+        new_name: VolumePath,
+    },
     /// Make a clone independent by copying its parents' data into it, in the background
     #[command(
         after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
@@ -75,10 +92,16 @@ pub(crate) enum VolumeCommand {
         after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --throttle 50MiB\n\n\
         ogee restore --lazy leaves such a task itself. One more does no harm."
     )]
-    Hydrate(HydrateArgs),
+    Hydrate {
+        /// The volume
+        #[arg(value_parser = VolumePath::parse)]
+        volume: VolumePath,
+        /// Maximum bytes per second read from the repository, e.g. 50MiB
+        #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+        throttle: Option<u64>,
+    },
 }
 
-/// Arguments of `volume create`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CreateArgs {
     /// The new volume; missing folders are created
@@ -100,18 +123,6 @@ pub(crate) struct CreateArgs {
     limits: LimitArgs,
 }
 
-/// Arguments of `volume ls`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct LsArgs {
-    /// The folder; by default the root
-    #[arg(value_parser = names::folder, default_value = "", hide_default_value = true)]
-    folder: String,
-    /// Include subfolders
-    #[arg(short, long)]
-    recursive: bool,
-}
-
-/// Arguments of `volume rm`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RmArgs {
     /// The volume
@@ -128,29 +139,6 @@ pub(crate) struct RmArgs {
     now: bool,
 }
 
-/// Arguments of `volume resize`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ResizeArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// The new size; not smaller than the old one
-    #[arg(long, value_parser = volume_size)]
-    size: u64,
-}
-
-/// Arguments of `volume rename`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RenameArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// Its new path; missing folders are created
-    #[arg(value_parser = VolumePath::parse)]
-    new_name: VolumePath,
-}
-
-/// Arguments of `volume flatten`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct FlattenArgs {
     /// The volume
@@ -162,17 +150,6 @@ pub(crate) struct FlattenArgs {
     /// Stop flattening; data already copied is kept and not copied again
     #[arg(long)]
     cancel: bool,
-}
-
-/// Arguments of `volume hydrate`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct HydrateArgs {
-    /// The volume
-    #[arg(value_parser = VolumePath::parse)]
-    volume: VolumePath,
-    /// Maximum bytes per second read from the repository, e.g. 50MiB
-    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
-    throttle: Option<u64>,
 }
 
 /// Parses a volume size, rounds it up to whole pages and checks its range.
@@ -217,13 +194,6 @@ pub(crate) struct VolumeDetails {
     backup_repository: String,
 }
 
-impl VolumeDetails {
-    /// Whether the volume has parent layers, from a clone or a rollback.
-    pub(crate) const fn is_on_others(&self) -> bool {
-        self.view.depth > 0
-    }
-}
-
 impl From<m::Volume> for VolumeDetails {
     fn from(mut volume: m::Volume) -> Self {
         let backup = volume.backup.take();
@@ -249,14 +219,17 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
     let (mds, out) = (context.mds()?, context.out);
     match command {
         VolumeCommand::Create(args) => create(&mds, out, args).await,
-        VolumeCommand::Ls(args) => ls(&mds, out, &args).await,
+        VolumeCommand::Ls { folder, recursive } => {
+            let volumes = list(&mds, &folder, recursive).await?;
+            let volumes: Vec<_> = volumes.into_iter().map(VolumeDetails::from).collect();
+            out.result(&volumes, |volumes| listing(volumes))
+        }
         VolumeCommand::Info(args) => info(context, &mds, &args).await,
         VolumeCommand::Rm(args) => remove(context, args).await,
-        VolumeCommand::Resize(args) => {
-            let path = args.volume.to_string();
-            let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: args.size };
-            let done = mds.extend_volume(request).await;
-            let volume = done.map_err(|e| call_failed(&format!("resize volume {path}"), &e))?;
+        VolumeCommand::Resize { volume, size } => {
+            let path = volume.to_string();
+            let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: size };
+            let volume = mds.extend_volume(request).await.doing(format!("resize volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} has {}", ByteLen(v.view.size_bytes))
             })
@@ -268,27 +241,32 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
             })
         }
         VolumeCommand::Flatten(args) => flatten(&mds, out, &args).await,
-        VolumeCommand::Hydrate(args) => hydrate(&mds, out, &args).await,
-        VolumeCommand::Rename(args) => {
-            let (path, new_path) = (args.volume.to_string(), args.new_name.to_string());
+        VolumeCommand::Hydrate { volume, throttle } => {
+            let path = volume.to_string();
+            let (task, text) = match stat(&mds, &volume).await?.backup {
+                None => (0, format!("{path} stands on no backup")),
+                Some(parent) => {
+                    let task =
+                        task::leave_hydrate(&mds, &path, &parent, throttle.unwrap_or(0)).await?;
+                    (task, format!("task {task} fills {path}: ogee task watch {task}"))
+                }
+            };
+            out.result(&serde_json::json!({"volume": path, "task": task}), |_| text)
+        }
+        VolumeCommand::Rename { volume, new_name } => {
+            let (path, new_path) = (volume.to_string(), new_name.to_string());
             let request = m::RenameVolumeRequest {
                 path: path.clone(),
                 new_path,
                 create_parents: true,
                 with_schedules: true,
             };
-            let done = mds.rename_volume(request).await;
-            let volume = done.map_err(|e| call_failed(&format!("rename volume {path}"), &e))?;
+            let volume = mds.rename_volume(request).await.doing(format!("rename volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} is now {}, also in its backup schedule if it has one", v.view.path)
             })
         }
     }
-}
-
-pub(crate) async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
-    let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
-    reply.map_err(|e| call_failed(&format!("volume {path}"), &e))
 }
 
 async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), CliError> {
@@ -302,8 +280,7 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), Cl
         sector_bytes: args.sector_size,
         limits: Some(args.limits.changes().into()),
     };
-    let reply = mds.create_volume(request).await;
-    let volume = reply.map_err(|e| call_failed(&format!("create volume {path}"), &e))?;
+    let volume = mds.create_volume(request).await.doing(format!("create volume {path}"))?;
     out.result(&VolumeDetails::from(volume), |v| {
         format!("created {} with {}", v.view.path, ByteLen(v.view.size_bytes))
     })
@@ -314,18 +291,14 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
     let (owner, take) = (args.owner.unwrap_or_default(), args.force);
     // Use a single request, so that a refused delete does not detach the client.
+    let request = m::DeleteVolumeRequest { path: path.clone(), owner: owner.clone() };
+    let for_good = |()| m::Discarded::default();
     let done = match (args.now, take) {
         (false, _) => {
             mds.discard_volume(m::DiscardVolumeRequest { path: path.clone(), owner, take }).await
         }
-        (true, false) => mds
-            .delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner })
-            .await
-            .map(|()| m::Discarded::default()),
-        (true, true) => mds
-            .take_and_delete_volume(m::DeleteVolumeRequest { path: path.clone(), owner })
-            .await
-            .map(|()| m::Discarded::default()),
+        (true, false) => mds.delete_volume(request).await.map(for_good),
+        (true, true) => mds.take_and_delete_volume(request).await.map(for_good),
     };
     let until = done.map_err(|e| {
         let error = call_failed(&format!("delete volume {path}"), &e);
@@ -339,23 +312,19 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
 async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(), CliError> {
     let path = args.volume.to_string();
     let request = m::FlattenVolumeRequest { path: path.clone(), cancel: args.cancel };
-    let reply = mds.flatten_volume(request).await;
-    let mut volume = reply.map_err(|e| call_failed(&format!("flatten volume {path}"), &e))?;
+    let mut volume = mds.flatten_volume(request).await.doing(format!("flatten volume {path}"))?;
     if args.wait && volume.flatten_total > 0 {
-        let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.is_json());
-        let mut shown = 0;
+        let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.json);
         while volume.flatten_total > 0 {
-            bar.advance(u64::from(volume.flatten_done.saturating_sub(shown)));
-            shown = shown.max(volume.flatten_done);
+            bar.reach(volume.flatten_done.into());
             tokio::time::sleep(FLATTEN_LOOK).await;
             volume = stat(mds, &args.volume).await?;
         }
         bar.finish();
         if volume.depth > 0 {
-            return Err(CliError::new(
-                ErrorKind::Failure,
-                format!("flatten of {path} was stopped: by --cancel or a rollback"),
-            ));
+            return Err(fail::failure(format!(
+                "flatten of {path} was stopped: by --cancel or a rollback"
+            )));
         }
     }
     out.result(&VolumeDetails::from(volume), |v| {
@@ -368,51 +337,6 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(),
             (..) => format!("{path} is not being flattened any more"),
         }
     })
-}
-
-/// Submits a snapclone task to hydrate the volume.
-async fn hydrate(mds: &MdsClient, out: Output, args: &HydrateArgs) -> Result<(), CliError> {
-    let path = args.volume.to_string();
-    let Some(parent) = stat(mds, &args.volume).await?.backup else {
-        return out.result(&serde_json::json!({"volume": path, "task": 0}), |_| {
-            format!("{path} stands on no backup")
-        });
-    };
-    let task = task::leave_hydrate(mds, &path, &parent, args.throttle.unwrap_or(0)).await?;
-    out.result(&serde_json::json!({"volume": path, "task": task}), |_| {
-        format!("task {task} fills {path}: ogee task watch {task}")
-    })
-}
-
-/// All pages of a folder's listing.
-pub(crate) async fn list(
-    mds: &MdsClient,
-    folder: &str,
-    recursive: bool,
-) -> Result<Vec<m::Volume>, CliError> {
-    let mut volumes: Vec<m::Volume> = Vec::new();
-    loop {
-        let request = m::ListVolumesRequest {
-            directory: folder.to_owned(),
-            recursive,
-            start_after: volumes.last().map(|v| v.path.clone()).unwrap_or_default(),
-            limit: PAGE_VOLUMES,
-        };
-        let reply = mds.list_volumes(request).await;
-        let name = if folder.is_empty() { "/" } else { folder };
-        let reply = reply.map_err(|e| call_failed(&format!("list folder {name}"), &e))?;
-        let more = reply.more && !reply.volumes.is_empty();
-        volumes.extend(reply.volumes);
-        if !more {
-            return Ok(volumes);
-        }
-    }
-}
-
-async fn ls(mds: &MdsClient, out: Output, args: &LsArgs) -> Result<(), CliError> {
-    let volumes = list(mds, &args.folder, args.recursive).await?;
-    let volumes: Vec<_> = volumes.into_iter().map(VolumeDetails::from).collect();
-    out.result(&volumes, |volumes| listing(volumes))
 }
 
 fn listing(volumes: &[VolumeDetails]) -> String {
@@ -439,12 +363,9 @@ fn listing(volumes: &[VolumeDetails]) -> String {
 
 /// The lines of `volume info`.
 pub(crate) fn describe(v: &VolumeDetails) -> String {
-    let or_dash = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
-    let attached = if v.view.attached {
-        format!("yes, by {}", or_dash(&v.attached_by))
-    } else {
-        "no".to_owned()
-    };
+    let dashed = |text: &str| or_dash((!text.is_empty()).then_some(text));
+    let by = dashed(&v.attached_by);
+    let attached = if v.view.attached { format!("yes, by {by}") } else { "no".to_owned() };
     let flatten = match v.view.flatten_total {
         0 => "-".to_owned(),
         total => format!("under way, {} of {total} copysets done", v.view.flatten_done),
@@ -453,24 +374,23 @@ pub(crate) fn describe(v: &VolumeDetails) -> String {
         "" => "-".to_owned(),
         id => format!("stands on {id} of {}, until its hydrate task is done", v.backup_repository),
     };
-    let lines = [
+    fields(&[
         ("name", v.view.path.clone()),
         ("id", v.view.id.to_string()),
         ("size", format!("{} ({} bytes)", ByteLen(v.view.size_bytes), v.view.size_bytes)),
         ("sector size", format!("{} bytes", v.sector_bytes)),
         ("limits", qos::describe(&v.limits)),
-        ("owner", or_dash(&v.view.owner)),
+        ("owner", dashed(&v.view.owner)),
         ("created", date(v.view.created_unix_ms)),
         ("snapshots", v.view.snapshots.to_string()),
-        ("parent", or_dash(&v.view.parent)),
+        ("parent", dashed(&v.view.parent)),
         ("layers below", v.view.depth.to_string()),
         ("flatten", flatten),
         ("backup", backup),
         ("segments", format!("{} placed (1 GiB each)", v.allocated_segments)),
         ("attached", attached),
         ("attach epoch", v.attach_epoch.to_string()),
-    ];
-    lines.map(|(name, value)| format!("{name:<13} {value}")).join("\n")
+    ])
 }
 
 #[cfg(test)]

@@ -3,16 +3,24 @@
 //!
 //! This crate parses no arguments and prints no results: `cli` does both.
 
+pub mod blame;
 pub mod claim;
 pub mod error;
+pub mod fail;
+pub mod half_made;
 pub mod logging;
+pub mod lookup;
 pub mod nbd;
 pub mod open;
 pub mod process;
+pub mod progress;
 pub mod sdk_error;
 pub mod signals;
+pub mod text;
 pub mod vhost;
+pub mod vhost_control;
 pub mod volume_metrics;
+pub mod work;
 
 use error::CliError;
 use std::fs::File;

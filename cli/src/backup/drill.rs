@@ -5,23 +5,26 @@
 //! volume. All reads go through the cluster, and every block read is checked against the backup's
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
-use super::boot::BootArgs;
-use super::place::{RepoArgs, repo_failed, transfer_failed};
+use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
-use crate::half_made::{VolumeSpec, create_on};
+use crate::error::CliError;
 use crate::names;
-use crate::open::{close_volume, open_volume};
-use crate::output::{Progress, date, elapsed_ms};
+use crate::open::close_volume;
+use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use clap::Args;
-use ogee_client::{BlockDevice, Cluster, OpenMode, Volume};
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_client::{BlockDevice, Cluster};
+use ogee_common::limits::SECTOR_BYTES;
+use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
+use ogee_host::fail::{self, Doing, OrError};
+use ogee_host::half_made::{VolumeSpec, create_on, volume_bytes_for};
+use ogee_host::lookup::open_to_write;
+use ogee_host::work::unless_stopped;
+use ogee_image::boot::BootArgs;
 use ogee_proto::mds as m;
 use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
 use serde::Serialize;
@@ -31,7 +34,6 @@ use std::path::PathBuf;
 /// other client reads the volume.
 const UNNAMED: &str = "drill";
 
-/// Arguments of `backup drill`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct DrillArgs {
     /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
@@ -85,15 +87,6 @@ struct DrillReport {
 }
 
 impl DrillReport {
-    fn begin(repository: &str) -> Self {
-        Self {
-            result: "failed",
-            began_unix_ms: clock::unix_ms(),
-            repository: repository.to_owned(),
-            ..Self::default()
-        }
-    }
-
     fn describe(&mut self, index: &Index) {
         self.backup.clone_from(&index.id);
         self.volume.clone_from(&index.volume);
@@ -107,43 +100,37 @@ impl DrillReport {
     fn text(&self, expected: &str) -> String {
         let [size, data, checked] =
             [self.size_bytes, self.data_bytes, self.checked_bytes].map(ByteLen);
-        let booted = self
-            .boot_seconds
-            .map(|s| format!("booted    {expected:?} on its console after {s:.1} s\n"));
+        let Self { result, seconds, backup, volume, snapshot, repository, .. } = self;
+        let Self { restore_ms, check_seconds, boot_seconds, .. } = self;
+        let (began, taken) = (date(self.began_unix_ms), date(self.snapshot_unix_ms));
+        let booted = |s| format!("booted    {expected:?} on its console after {s:.1} s\n");
         format!(
-            "drill of {}: {} in {:.1} s\nbackup    {} of {}@{}, taken {}, in {}\nrestored  {size} with {data} of data, of use after {:.0} ms\n\
-             checked   {checked} read through the cluster in {:.1} s: as backed up\n{}",
-            date(self.began_unix_ms),
-            self.result,
-            self.seconds,
-            self.backup,
-            self.volume,
-            self.snapshot,
-            date(self.snapshot_unix_ms),
-            self.repository,
-            self.restore_ms,
-            self.check_seconds,
-            booted.unwrap_or_default(),
+            "drill of {began}: {result} in {seconds:.1} s\n\
+             backup    {backup} of {volume}@{snapshot}, taken {taken}, in {repository}\n\
+             restored  {size} with {data} of data, of use after {restore_ms:.0} ms\n\
+             checked   {checked} read through the cluster in {check_seconds:.1} s: as backed up\n{}",
+            boot_seconds.map(booted).unwrap_or_default(),
         )
     }
 }
 
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
-    let doing = format!("drill of {}", args.backup);
-    drill_and_report(context, &args).await.map_err(|e| e.within(doing))
+    drill_and_report(context, &args).await.doing(format!("drill of {}", args.backup))
 }
 
 async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), CliError> {
-    let (start, mut report) = (clock::now(), DrillReport::begin(args.repo.shown()));
+    let (start, began_unix_ms, repository) =
+        (clock::now(), clock::unix_ms(), args.repo.repo.clone());
+    let mut report =
+        DrillReport { result: "failed", began_unix_ms, repository, ..Default::default() };
     let done = drill(context, args, &mut report).await;
-    report.seconds = elapsed_ms(start) / 1000.0;
+    report.seconds = elapsed_seconds(start);
     match &done {
         Ok(()) => report.result = "passed",
         Err(e) => report.error = Some(e.chain()),
     }
     if let Some(file) = &args.report {
-        let json = serde_json::to_string_pretty(&report)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "write the report as JSON", e))?;
+        let json = serde_json::to_string_pretty(&report).or_failure("write the report as JSON")?;
         let written = ogee_host::replace_file(file, &format!("{json}\n"));
         // The drill's own error takes precedence.
         if done.is_ok() {
@@ -151,7 +138,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), Cli
         }
     }
     done?;
-    context.out.result(&report, |r| r.text(args.boot.expected()))
+    context.out.result(&report, |r| r.text(&args.boot.expect))
 }
 
 async fn drill(
@@ -168,15 +155,13 @@ async fn drill(
     report.describe(&index);
     let cluster = context.copying_cluster_with(repositories)?;
     let path = VolumePath::parse(&format!("drill-{:016x}", rng::nonzero_u64()))
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "name the volume", e))?;
-    let tried = tokio::select! {
-        tried = Box::pin(try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report))) => tried,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "interrupted")),
-    };
+        .or_failure("name the volume")?;
+    let trying = try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report));
+    let tried = unless_stopped(&mut signals, Box::pin(trying)).await;
     // Always remove: an interrupted create may have succeeded.
     let removed = tokio::select! {
         removed = remove(&cluster, &path) => removed,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
+        () = signals.wait() => Err(fail::failure(format!("second signal: the volume may be left; delete it: ogee volume rm {path} --force"))),
     };
     match (tried, removed) {
         (Err(e), Err(left)) => Err(e.with_advice(&left.chain())),
@@ -190,31 +175,14 @@ async fn repository(
     context: &Context,
     args: &RepoArgs,
 ) -> Result<(String, Repositories, Repository), CliError> {
-    if args.is_place() {
-        let repo = args.open().await?;
-        return Ok((
-            UNNAMED.to_owned(),
-            Repositories::new([(UNNAMED.to_owned(), args.place())]),
-            repo,
-        ));
+    if args.repo.contains("://") {
+        let all = Repositories::new([(UNNAMED.to_owned(), args.place())]);
+        return Ok((UNNAMED.to_owned(), all, args.open().await?));
     }
     let name = args.name()?;
-    let all = context.repositories()?;
-    let all = all.ok_or_else(|| {
-        CliError::new(
-            ErrorKind::Usage,
-            format!("--repo {name} is no place, and no --repo-config says where it is"),
-        )
-    })?;
-    let place = all.place(&name).ok_or_else(|| {
-        let names = all.names().collect::<Vec<_>>().join(", ");
-        CliError::new(
-            ErrorKind::Usage,
-            format!("there is no repository {name:?} in the configuration, which has: {names}"),
-        )
-    })?;
-    let repo =
-        place.open().await.map_err(|e| repo_failed(e).within(format!("open repository {name}")))?;
+    let no_config = format!("--repo {name} is no place, and no --repo-config says where it is");
+    let unknown = format!("there is no repository {name:?}");
+    let (all, repo) = open_configured(context, &name, &no_config, &unknown).await?;
     Ok((name, all, repo))
 }
 
@@ -230,7 +198,7 @@ async fn try_out(
     let wish = VolumeSpec {
         path,
         suffix: "",
-        size_bytes: index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN),
+        size_bytes: volume_bytes_for(index.size_bytes),
         owner: None,
         pool: &args.pool,
         sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
@@ -240,51 +208,30 @@ async fn try_out(
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.
     repo.refuse_removed(index.backup_id()).await.map_err(repo_failed)?;
-    let name = VolumeRef { path: path.clone(), snapshot: None };
-    let volume = open_volume(cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
+    let volume = open_to_write(cluster, path).await?;
     report.restore_ms = elapsed_ms(start);
     report.sector_bytes = volume.info().sector_bytes;
-    check(context, &volume, (repo, index), (args.sample, &mut *report)).await?;
+    let start = clock::now();
+    let progress = Progress::new("check", index.size_bytes, context.out.json);
+    let advance = |bytes| progress.advance(bytes);
+    let compared = Box::pin(compare(repo, index, &volume, args.sample, advance)).await;
+    progress.finish();
+    let compared = compared.map_err(transfer_failed)?;
+    (report.checked_bytes, report.check_seconds) = (compared.data_bytes, elapsed_seconds(start));
+    if let Some(at) = compared.differs_at {
+        let place = format!("it differs in the block at byte {at}");
+        return Err(fail::failure(format!("the volume is not what was backed up: {place}")));
+    }
     if args.boot.boot {
-        report.boot_seconds = Some(args.boot.run(&volume).await? / 1000.0);
+        report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);
     }
     close_volume(&volume).await
 }
 
-/// Reads the volume and compares it with the backup.
-async fn check(
-    context: &Context,
-    volume: &Volume,
-    (repo, index): (&Repository, &Index),
-    (sample, report): (u64, &mut DrillReport),
-) -> Result<(), CliError> {
-    let start = clock::now();
-    let progress = Progress::new("check", index.size_bytes, context.out.is_json());
-    let compared =
-        Box::pin(compare(repo, index, volume, sample, |bytes| progress.advance(bytes))).await;
-    progress.finish();
-    let compared = compared.map_err(transfer_failed)?;
-    (report.checked_bytes, report.check_seconds) =
-        (compared.data_bytes, elapsed_ms(start) / 1000.0);
-    match compared.differs_at {
-        None => Ok(()),
-        Some(at) => Err(CliError::new(
-            ErrorKind::Failure,
-            format!("the volume is not what was backed up: it differs in the block at byte {at}"),
-        )),
-    }
-}
-
 /// Deletes the volume if it exists, even if it is still attached.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
-    let gone = cluster
-        .mds()
-        .take_and_delete_volume(m::DeleteVolumeRequest {
-            path: path.to_string(),
-            owner: String::new(),
-        })
-        .await;
-    match gone {
+    let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
+    match cluster.mds().take_and_delete_volume(request).await {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);
             Err(error.with_advice(&format!("it is left; delete it: ogee volume rm {path} --force")))

@@ -7,11 +7,10 @@
 //! | `create.rs` | `backup create` |
 //! | `list.rs` | `backup ls`, `show`, `verify`, `rm`, `gc` |
 //! | `restore.rs` | `restore` |
-//! | `drill.rs`, `boot.rs` | `backup drill` |
+//! | `drill.rs` | `backup drill` |
 //! | `profile.rs` | `backup profile` |
 //! | `schedule.rs` | `backup schedule` |
 
-mod boot;
 mod create;
 mod drill;
 mod init;
@@ -27,7 +26,6 @@ use crate::connect::Context;
 use crate::error::CliError;
 use clap::Subcommand;
 
-/// The commands of `ogee backup`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum BackupCommand {
     /// Create a repository; needed once before the first backup
@@ -47,7 +45,7 @@ pub(crate) enum BackupCommand {
     Create(create::CreateArgs),
     /// List the backups
     #[command(after_help = "Example:\n  ogee backup ls --repo file:///srv/backup")]
-    Ls(list::LsArgs),
+    Ls(place::RepoArgs),
     /// Show one backup
     #[command(after_help = "Example:\n  ogee backup show vm1@nightly --repo file:///srv/backup")]
     Show(list::OneArgs),

@@ -1,15 +1,16 @@
 //! `ogee backup profile`. A boot profile lists a backup's pages in the order in which a boot reads
 //! them. It is stored with the backup and guides hydration.
 
+use super::list::OneArgs;
 use super::place::{RepoArgs, repo_failed};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
-use clap::{Args, Subcommand};
+use crate::error::CliError;
+use clap::Subcommand;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::OrError;
 use ogee_snapclone::BootProfile;
 use std::path::PathBuf;
 
-/// The commands of `ogee backup profile`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ProfileCommand {
     /// Store a recorded profile with a backup, replacing any existing one
@@ -17,48 +18,32 @@ pub(crate) enum ProfileCommand {
         after_help = "Example:\n  ogee vhost-blk vm1 --socket /run/vm1.sock --record-profile vm1.profile\n  \
         ogee backup profile record golden --from vm1.profile --repo file:///srv/backup"
     )]
-    Record(RecordArgs),
+    Record {
+        /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
+        backup: String,
+        /// A file written by `ogee vhost-blk --record-profile`
+        #[arg(long, value_name = "FILE")]
+        from: PathBuf,
+        #[command(flatten)]
+        repo: RepoArgs,
+    },
     /// Show how much data a backup's profile covers
     #[command(after_help = "Example:\n  ogee backup profile show golden --repo file:///srv/backup")]
-    Show(ShowArgs),
-}
-
-/// Arguments of `backup profile record`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RecordArgs {
-    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
-    backup: String,
-    /// A file written by `ogee vhost-blk --record-profile`
-    #[arg(long, value_name = "FILE")]
-    from: PathBuf,
-    #[command(flatten)]
-    repo: RepoArgs,
-}
-
-/// Arguments of `backup profile show`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ShowArgs {
-    /// A prefix of the backup id, or VOLUME or VOLUME@SNAPSHOT for its newest backup
-    backup: String,
-    #[command(flatten)]
-    repo: RepoArgs,
+    Show(OneArgs),
 }
 
 pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<(), CliError> {
     match command {
-        ProfileCommand::Record(args) => {
-            let name = args.from.display().to_string();
-            let read = std::fs::read(&args.from)
-                .map_err(|e| CliError::caused(ErrorKind::Usage, format!("read {name}"), e))?;
+        ProfileCommand::Record { backup, from, repo } => {
+            let name = from.display().to_string();
+            let read = std::fs::read(&from).or_usage(format!("read {name}"))?;
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
-            let repo = args.repo.open().await?;
-            let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+            let (repo, index) = repo.find(&backup).await?;
             repo.set_profile(index.backup_id(), &profile).await.map_err(repo_failed)?;
             tell(context, &index.id, Some(&profile))
         }
         ProfileCommand::Show(args) => {
-            let repo = args.repo.open().await?;
-            let index = repo.find(&args.backup).await.map_err(repo_failed)?;
+            let (repo, index) = args.repo.find(&args.backup).await?;
             let profile = repo.profile(index.backup_id()).await.map_err(repo_failed)?;
             tell(context, &index.id, profile.as_ref())
         }

@@ -1,18 +1,17 @@
 //! `ogee backup schedule`: periodic backups.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::names;
-use crate::output::{Table, counted, date};
-use crate::sdk_error::call_failed;
+use crate::output::{counted, date, table};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use ogee_snapclone::service::{BackupTask, GroupTask, Keep, ScheduleView, Work};
 use std::time::Duration;
 
-/// The commands of `ogee backup schedule`.
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// Create or change the schedule of a volume, or of a group captured at the same instant
@@ -30,10 +29,13 @@ pub(crate) enum ScheduleCommand {
     Ls,
     /// Remove a schedule; its backups and tasks are kept
     #[command(after_help = "Example:\n  ogee backup schedule rm vm1")]
-    Rm(RmArgs),
+    Rm {
+        /// The volume, or the group
+        #[arg(value_name = "VOLUME|GROUP", value_parser = VolumePath::parse)]
+        name: VolumePath,
+    },
 }
 
-/// Arguments of `backup schedule set`.
 #[derive(Debug, Clone, Args)]
 #[command(group = ArgGroup::new("keep").args(["keep_last", "keep_hourly", "keep_daily", "keep_weekly"]).multiple(true).required(true))]
 pub(crate) struct SetArgs {
@@ -64,14 +66,6 @@ pub(crate) struct SetArgs {
     /// The repository's name in snapclone's configuration
     #[arg(long, value_parser = names::plain, value_name = "NAME")]
     repo: String,
-}
-
-/// Arguments of `backup schedule rm`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct RmArgs {
-    /// The volume, or the group
-    #[arg(value_name = "VOLUME|GROUP", value_parser = VolumePath::parse)]
-    name: VolumePath,
 }
 
 /// Explains a failing schedule.
@@ -122,10 +116,10 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
     match command {
         ScheduleCommand::Set(args) => set(context, &mds, args).await,
         ScheduleCommand::Ls => ls(context, &mds).await,
-        ScheduleCommand::Rm(RmArgs { name }) => {
+        ScheduleCommand::Rm { name } => {
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
-            gone.map_err(|e| call_failed(&format!("end the schedule of {name}"), &e))?;
+            gone.doing(format!("end the schedule of {name}"))?;
             context.out.result(&serde_json::json!({"removed": name.to_string()}), |_| {
                 format!("{name} is not backed up by a schedule any more")
             })
@@ -138,10 +132,9 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
     let doing = format!("schedule backups of {}", volumes.join(", "));
     for (i, path) in volumes.iter().enumerate() {
         if volumes[..i].contains(path) {
-            return Err(CliError::new(ErrorKind::Usage, format!("{doing}: {path} is named twice")));
+            return Err(fail::usage(format!("{doing}: {path} is named twice")));
         }
-        let found = mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await;
-        found.map_err(|e| call_failed(&doing, &e))?;
+        mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await.doing(&doing)?;
     }
     let keep = Keep {
         last: args.keep_last,
@@ -150,32 +143,20 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         weekly: args.keep_weekly,
     };
     if !keep.keeps_any() {
-        return Err(CliError::new(
-            ErrorKind::Usage,
-            format!("{doing}: at least one backup must stay: --keep-last 1"),
-        ));
+        return Err(fail::usage(format!("{doing}: at least one backup must stay: --keep-last 1")));
     }
     let (throttle, full, keep) = (args.throttle.unwrap_or(0), false, Some(keep));
-    let (name, work) = match (args.group, &volumes[..]) {
-        (Some(group), _) => (
-            group.clone(),
-            Work::Group(GroupTask { volumes: volumes.clone(), group, throttle, full, keep }),
-        ),
-        (None, [volume]) => (
-            volume.clone(),
-            Work::Backup(BackupTask {
-                volume: volume.clone(),
-                snapshot: None,
-                throttle,
-                full,
-                keep,
-            }),
-        ),
+    let (name, work) = match (args.group, volumes.as_slice()) {
+        (Some(group), _) => {
+            (group.clone(), Work::Group(GroupTask { volumes, group, throttle, full, keep }))
+        }
+        (None, [one]) => {
+            let task = BackupTask { volume: one.clone(), snapshot: None, throttle, full, keep };
+            (one.clone(), Work::Backup(task))
+        }
         (None, _) => {
-            return Err(CliError::new(
-                ErrorKind::Usage,
-                format!("{doing}: several volumes are a group, which needs a name: --group NAME"),
-            ));
+            let why = "several volumes are a group, which needs a name: --group NAME";
+            return Err(fail::usage(format!("{doing}: {why}")));
         }
     };
     let request = m::SetScheduleRequest {
@@ -185,8 +166,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
         arguments: work.arguments(),
         every_ms: u64::try_from(args.every.as_millis()).unwrap_or(u64::MAX),
     };
-    let view =
-        ScheduleView::from(mds.set_schedule(request).await.map_err(|e| call_failed(&doing, &e))?);
+    let view = ScheduleView::from(mds.set_schedule(request).await.doing(&doing)?);
     context.out.result(&view, |v| {
         let (what, every, next) =
             (v.volumes.join(", "), interval(v.every_seconds), date(v.next_due_unix_ms));
@@ -198,10 +178,8 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
     let mut list: Vec<ScheduleView> = vec![];
     loop {
         let start_after = list.last().map_or_else(String::new, |s| s.volume.clone());
-        let page = mds
-            .list_schedules(m::ListSchedulesRequest { start_after })
-            .await
-            .map_err(|e| call_failed("list schedules", &e))?;
+        let page = mds.list_schedules(m::ListSchedulesRequest { start_after }).await;
+        let page = page.doing("list schedules")?;
         let more = page.more && !page.schedules.is_empty();
         list.extend(page.schedules.into_iter().map(ScheduleView::from));
         if !more {
@@ -209,36 +187,18 @@ async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
         }
     }
     context.out.result(&list, |list| {
-        let mut table = Table::new(&[
-            "NAME",
-            "VOLUMES",
-            "REPOSITORY",
-            "EVERY",
-            "LAST",
-            "HOURLY",
-            "DAILY",
-            "WEEKLY",
-            "NEXT",
-            "TASK",
-        ]);
-        for s in list {
-            table.row([
-                s.volume.clone(),
-                s.volumes.join(", "),
-                s.repository.clone(),
-                interval(s.every_seconds),
-                s.keep_last.to_string(),
-                s.keep_hourly.to_string(),
-                s.keep_daily.to_string(),
-                s.keep_weekly.to_string(),
-                date(s.next_due_unix_ms),
-                if s.last_task == 0 {
-                    String::new()
-                } else {
-                    format!("{} {}", s.last_task, s.last_state)
-                },
-            ]);
-        }
+        let last = |s: &ScheduleView| format!("{} {}", s.last_task, s.last_state);
+        let table = table(list)
+            .column("NAME", |s| &s.volume)
+            .column("VOLUMES", |s| s.volumes.join(", "))
+            .column("REPOSITORY", |s| &s.repository)
+            .column("EVERY", |s| interval(s.every_seconds))
+            .column("LAST", |s| s.keep_last)
+            .column("HOURLY", |s| s.keep_hourly)
+            .column("DAILY", |s| s.keep_daily)
+            .column("WEEKLY", |s| s.keep_weekly)
+            .column("NEXT", |s| date(s.next_due_unix_ms))
+            .column("TASK", |s| if s.last_task == 0 { String::new() } else { last(s) });
         let troubles: String = list.iter().filter_map(trouble).collect();
         format!("{table}{troubles}{}", counted(list.len(), "schedule"))
     })

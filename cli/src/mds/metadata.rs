@@ -1,14 +1,14 @@
 //! `ogee mds backup` and `ogee mds recover`.
 
 use crate::connect::{Context, Mds};
-use crate::error::{CliError, ErrorKind};
-use crate::export::{PartialFile, Replace};
-use crate::output::{Progress, counted, date};
-use crate::sdk_error::call_failed;
+use crate::error::CliError;
+use crate::output::{Progress, counted, date, joined};
 use bytes::Bytes;
 use clap::Args;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing, OnFile, OrError};
+use ogee_image::export::{PartialFile, Replace};
 use ogee_proto::mds as m;
 use ogee_proto::metadata_copy::MetadataCopy;
 use serde::Serialize;
@@ -26,14 +26,6 @@ const LOOK: Duration = Duration::from_millis(300);
 /// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Arguments of `mds backup`.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct BackupArgs {
-    /// The file; an older copy of the same cluster is replaced
-    file: PathBuf,
-}
-
-/// Arguments of `mds recover`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RecoverArgs {
     /// Only show what would be recovered
@@ -53,14 +45,11 @@ pub(crate) struct RecoverArgs {
 impl RecoverArgs {
     /// The same command line, with `--without` set to these chunkservers.
     fn command_without(&self, silent: &[u32]) -> String {
-        let ids: Vec<String> = silent.iter().map(u32::to_string).collect();
         let dry_run = if self.dry_run { " --dry-run" } else { "" };
-        let from = self
-            .from
-            .as_ref()
-            .map_or_else(String::new, |file| format!(" --from '{}'", file.display()));
+        let from = self.from.as_ref().map(|file| format!(" --from '{}'", file.display()));
+        let from = from.unwrap_or_default();
         let without_copy = if self.without_copy { " --without-copy" } else { "" };
-        format!("ogee mds recover{dry_run}{from}{without_copy} --without {}", ids.join(","))
+        format!("ogee mds recover{dry_run}{from}{without_copy} --without {}", joined(silent, ","))
     }
 }
 
@@ -71,34 +60,26 @@ struct BackupView {
     taken_unix_ms: u64,
 }
 
-pub(super) async fn backup(context: &Context, args: &BackupArgs) -> Result<(), CliError> {
-    let file = &args.file;
-    let failed = |e| call_failed("copy the metadata", &e);
+pub(super) async fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
+    let doing = "copy the metadata";
     let mds = context.mds()?;
     let first =
-        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.map_err(failed)?;
+        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.doing(doing)?;
     let mut pages = vec![first.page];
     for page in 1..first.pages {
         let request = m::CopyMetadataRequest { copy: first.copy, page };
-        pages.push(mds.copy_metadata(request).await.map_err(failed)?.page);
+        pages.push(mds.copy_metadata(request).await.doing(doing)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
-    let copy = MetadataCopy {
-        cluster,
-        mark: first.mark.unwrap_or_default(),
-        taken_unix_ms: first.taken_unix_ms,
-        pages,
-    };
+    let (mark, taken_unix_ms) = (first.mark.unwrap_or_default(), first.taken_unix_ms);
+    let copy = MetadataCopy { cluster, mark, taken_unix_ms, pages };
     may_replace(file, &copy)?;
     let bytes = copy.encode();
     let partial = PartialFile::create(file, Replace::Yes)?;
-    partial.handle()?.write_all(&bytes).map_err(|e| CliError::file("write", file, e))?;
+    partial.handle()?.write_all(&bytes).on_file("write", file)?;
     partial.commit()?;
-    let view = BackupView {
-        file: file.display().to_string(),
-        bytes: bytes.len() as u64,
-        taken_unix_ms: copy.taken_unix_ms,
-    };
+    let view =
+        BackupView { file: file.display().to_string(), bytes: bytes.len() as u64, taken_unix_ms };
     context.out.result(&view, |v| {
         format!("{}: the metadata of {}, {}", v.file, date(v.taken_unix_ms), ByteLen(v.bytes))
     })
@@ -111,12 +92,7 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<(), CliError> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(CliError::file("read", file, e)),
     };
-    let refuse = |why| {
-        Err(CliError::new(
-            ErrorKind::Conflict,
-            format!("{} {why}; give another name", file.display()),
-        ))
-    };
+    let refuse = |why| Err(fail::conflict(format!("{} {why}; give another name", file.display())));
     match MetadataCopy::decode_head(&old) {
         Err(_) => refuse("exists and is no copy of metadata"),
         Ok(old) if old.cluster != copy.cluster => refuse("is a copy of another cluster's metadata"),
@@ -142,7 +118,6 @@ struct RecoveryView {
 
 impl RecoveryView {
     fn text(&self) -> String {
-        let count = |n: u32, noun| counted(n as usize, noun);
         let copy = match self.copy_unix_ms {
             0 => "no copy of the metadata was found; names of volumes are lost".to_owned(),
             taken => format!("from the copy of {}", date(taken)),
@@ -150,10 +125,10 @@ impl RecoveryView {
         let verb = if self.dry_run { "would recover" } else { "recovered" };
         let mut text = format!(
             "{verb} {} with {}, {} and {}, {copy}",
-            count(self.volumes, "volume"),
-            count(self.snapshots, "snapshot"),
-            count(self.copysets, "copyset"),
-            count(self.chunkservers, "chunkserver"),
+            counted(self.volumes, "volume"),
+            counted(self.snapshots, "snapshot"),
+            counted(self.copysets, "copyset"),
+            counted(self.chunkservers, "chunkserver"),
         );
         for (title, lines) in
             [("changed since that copy:", &self.changes), ("not put back:", &self.unknown)]
@@ -166,22 +141,14 @@ impl RecoveryView {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct CurrentView {
-    outdated: bool,
-}
-
 /// Rebuilds the metadata from its newest copy and the chunkservers' reports.
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), CliError> {
     let mds = context.mds()?;
-    let failed = |e| call_failed("recover the metadata", &e);
-    let state =
-        mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.map_err(failed)?;
+    let doing = "recover the metadata";
+    let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.doing(doing)?;
     if !state.outdated {
-        let text = |_: &CurrentView| {
-            "the metadata is as new as the cluster: there is nothing to recover".to_owned()
-        };
-        return context.out.result(&CurrentView { outdated: false }, text);
+        let text = "the metadata is as new as the cluster: there is nothing to recover";
+        return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
     }
     if let Some(file) = &args.from {
         offer(&mds, state.recovery, file).await?;
@@ -192,13 +159,13 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     };
     if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
         // Do a dry run first: after a real recovery, a copy found later cannot be used.
-        let planned = finish(true).await.map_err(failed)?;
+        let planned = finish(true).await.doing(doing)?;
         // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
         if planned.volumes == 0 {
-            return Err(CliError::new(ErrorKind::Conflict, NO_COPY));
+            return Err(fail::conflict(NO_COPY));
         }
     }
-    let done = finish(args.dry_run).await.map_err(failed)?;
+    let done = finish(args.dry_run).await.doing(doing)?;
     let view = RecoveryView {
         dry_run: args.dry_run,
         copy_unix_ms: state.copy_unix_ms,
@@ -213,20 +180,14 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
 }
 
 async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
-    let bytes = Bytes::from(std::fs::read(file).map_err(|e| CliError::file("read", file, e))?);
+    let bytes = Bytes::from(std::fs::read(file).on_file("read", file)?);
     let doing = || format!("use {}", file.display());
-    MetadataCopy::decode(&bytes).map_err(|e| CliError::caused(ErrorKind::Usage, doing(), e))?;
+    MetadataCopy::decode(&bytes).or_usage(doing())?;
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
-        let piece = bytes.slice(offset..end);
-        let piece = m::CopyPiece {
-            recovery,
-            chunkserver: 0,
-            offset: offset as u64,
-            bytes: piece,
-            last: end == bytes.len(),
-        };
-        if !mds.offer_copy(piece).await.map_err(|e| call_failed(&doing(), &e))?.wanted {
+        let (bytes, last) = (bytes.slice(offset..end), end == bytes.len());
+        let piece = m::CopyPiece { recovery, chunkserver: 0, offset: offset as u64, bytes, last };
+        if !mds.offer_copy(piece).await.doing(doing())?.wanted {
             break;
         }
     }
@@ -241,21 +202,17 @@ async fn gather(
     args: &RecoverArgs,
 ) -> Result<m::RecoveryState, CliError> {
     let began = clock::now();
-    let mut progress: Option<(Progress, u64)> = None;
+    let mut progress = None;
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery }).await;
-        let state = state.map_err(|e| call_failed("recover the metadata", &e))?;
-        let silent: Vec<&m::RecoveryMember> = state
-            .members
-            .iter()
-            .filter(|c| !c.reported && !args.without.contains(&c.chunkserver))
-            .collect();
-        let reported = (state.members.len() - silent.len()) as u64;
-        let (bar, shown) = progress.get_or_insert_with(|| {
-            (Progress::items("chunkservers", state.members.len() as u64, context.global.json), 0)
-        });
-        bar.advance(reported.saturating_sub(*shown));
-        *shown = reported.max(*shown);
+        let state = state.doing("recover the metadata")?;
+        let is_silent =
+            |c: &&m::RecoveryMember| !c.reported && !args.without.contains(&c.chunkserver);
+        let silent: Vec<_> = state.members.iter().filter(is_silent).collect();
+        let all = state.members.len() as u64;
+        let bar =
+            progress.get_or_insert_with(|| Progress::items("chunkservers", all, context.out.json));
+        bar.reach(all - silent.len() as u64);
         if silent.is_empty() && !state.members.is_empty() {
             bar.finish();
             return Ok(state);
@@ -275,19 +232,16 @@ fn no_report(
 ) -> CliError {
     if silent.is_empty() {
         let text = "no chunkserver reports; are they running, and do their configurations name these metadata servers?";
-        return CliError::new(ErrorKind::Unavailable, text);
+        return fail::unavailable(text);
     }
-    let names: Vec<String> =
-        silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)).collect();
+    let names = joined(silent.iter().map(|c| format!("{} ({})", c.chunkserver, c.addr)), ", ");
     // Drop ids from the user's `--without` that are not actually silent.
     let ids: Vec<u32> =
         state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
-    let text = format!(
-        "nothing was changed: chunkservers {} do not report; start them and type the same command again. If they are lost for good: {}",
-        names.join(", "),
+    fail::unavailable(format!(
+        "nothing was changed: chunkservers {names} do not report; start them and type the same command again. If they are lost for good: {}",
         args.command_without(&ids)
-    );
-    CliError::new(ErrorKind::Unavailable, text)
+    ))
 }
 
 #[cfg(test)]

@@ -2,15 +2,16 @@
 
 mod metadata;
 
-use self::metadata::{BackupArgs, RecoverArgs};
+use self::metadata::RecoverArgs;
 use crate::connect::Context;
 use crate::daemon::{self, DaemonArgs};
-use crate::error::{CliError, ErrorKind};
-use crate::output::{Table, counted};
-use crate::sdk_error::call_failed;
+use crate::error::CliError;
+use crate::output::{counted, or_dash, table};
 use clap::{Args, Subcommand};
+use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
+use std::path::PathBuf;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -44,11 +45,18 @@ pub(crate) enum MdsCommand {
     /// Remove a node permanently; its id is never reused
     #[command(after_help = "Example:\n  ogee mds rm 3\n\n\
         It is refused while the others would have no majority. The process of the node ends by itself.")]
-    Rm(NodeArg),
+    Rm {
+        /// Node id; see: ogee mds ls
+        #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+        node: u32,
+    },
     /// Write a copy of the metadata to a file while the cluster runs
     #[command(after_help = "Example:\n  ogee mds backup /srv/backup/ogee-metadata\n\n\
         Every chunkserver keeps a copy as well, at most seconds old; `ogee mds recover` finds them by itself.")]
-    Backup(BackupArgs),
+    Backup {
+        /// The file; an older copy of the same cluster is replaced
+        file: PathBuf,
+    },
     /// Rebuild the metadata from its newest copy and the chunkservers' state
     #[command(
         after_help = "Examples:\n  ogee mds recover --dry-run    # what would be put back, and what not\n  ogee mds recover\n\n\
@@ -58,26 +66,12 @@ pub(crate) enum MdsCommand {
     Recover(RecoverArgs),
 }
 
-/// A node of the MDS.
-#[derive(Debug, Clone, Copy, Args)]
-pub(crate) struct NodeArg {
-    /// Node id; see: ogee mds ls
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    node: u32,
-}
-
 /// Runs a node in the foreground.
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
-    let missing = || {
-        CliError::new(
-            ErrorKind::Usage,
-            "mds: give --config FILE to run a node, or a command; see: ogee mds --help",
-        )
-    };
-    daemon::mds::run(args.daemon.as_ref().ok_or_else(missing)?)
+    let missing = "mds: give --config FILE to run a node, or a command; see: ogee mds --help";
+    daemon::mds::run(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
 
-/// JSON output for an MDS node.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct MdsNodeView {
     id: u32,
@@ -95,15 +89,8 @@ impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
         // An older MDS does not report liveness.
         let up = p.up || p.role.is_empty();
-        Self {
-            id: p.id,
-            addr: p.addr,
-            leader: p.leader,
-            role: p.role,
-            up,
-            silent_ms: p.silent_ms,
-            behind: p.behind,
-        }
+        let m::MdsPeer { id, addr, leader, role, silent_ms, behind, .. } = p;
+        Self { id, addr, leader, role, up, silent_ms, behind }
     }
 }
 
@@ -151,21 +138,16 @@ pub(crate) fn margin(may_fail: u32) -> String {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct RemovedView {
-    removed: u32,
-}
-
 pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), CliError> {
     match command {
         MdsCommand::Ls => list(context).await,
-        MdsCommand::Backup(args) => metadata::backup(context, &args).await,
+        MdsCommand::Backup { file } => metadata::backup(context, &file).await,
         MdsCommand::Recover(args) => metadata::recover(context, args).await,
-        MdsCommand::Rm(NodeArg { node }) => {
+        MdsCommand::Rm { node } => {
             let removed =
                 context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
-            removed.map_err(|e| call_failed(&format!("remove MDS node {node}"), &e))?;
-            context.out.result(&RemovedView { removed: node }, |_| {
+            removed.doing(format!("remove MDS node {node}"))?;
+            context.out.result(&serde_json::json!({"removed": node}), |_| {
                 format!("MDS node {node} is removed; its process ends by itself")
             })
         }
@@ -173,16 +155,16 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), Cl
 }
 
 async fn list(context: &Context) -> Result<(), CliError> {
-    let reply =
-        context.mds()?.list_mds_nodes().await.map_err(|e| call_failed("list MDS nodes", &e))?;
+    let reply = context.mds()?.list_mds_nodes().await.doing("list MDS nodes")?;
     let margin = margin(reply.may_fail);
     let nodes: Vec<MdsNodeView> = reply.nodes.into_iter().map(MdsNodeView::from).collect();
     context.out.result(&nodes, |nodes| {
-        let mut table = Table::new(&["NODE", "ADDRESS", "ROLE", "STATE", "BEHIND"]);
-        for n in nodes {
-            let behind = if n.role == "removed" { "-".to_owned() } else { n.behind.to_string() };
-            table.row([n.id.to_string(), n.addr.clone(), n.role.clone(), n.state(), behind]);
-        }
+        let table = table(nodes)
+            .column("NODE", |n| n.id)
+            .column("ADDRESS", |n| &n.addr)
+            .column("ROLE", |n| &n.role)
+            .column("STATE", |n| n.state())
+            .column("BEHIND", |n| or_dash((n.role != "removed").then_some(n.behind)));
         let present = nodes.iter().filter(|n| n.role != "removed").count();
         format!("{table}{}; {margin}", counted(present, "node"))
     })

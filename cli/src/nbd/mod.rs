@@ -1,9 +1,9 @@
 //! `ogee nbd`. This file has `serve`, which starts the daemon ([`serve`]) and prints that it is
-//! ready. `map.rs` has the other commands, `options.rs` and `table.rs` the options of a mapping.
+//! ready. `map.rs` has the other commands, `options.rs` and `nbdtab.rs` the options of a mapping.
 
 mod map;
+mod nbdtab;
 mod options;
-mod table;
 
 use crate::connect::Context;
 use crate::error::CliError;
@@ -34,7 +34,6 @@ Without --tls whoever can connect can read and write: then serve on a UNIX socke
 
 It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
 
-/// `ogee nbd`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum NbdCommand {
     /// Serve volumes and snapshots, in the foreground
@@ -51,7 +50,6 @@ pub(crate) enum NbdCommand {
     Ls(map::DirArgs),
 }
 
-/// Arguments of `ogee nbd serve`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ServeArgs {
     /// What to export

@@ -5,42 +5,34 @@
 //! not an error, because the command has done its work. Progress goes to standard error, and only
 //! if that is a terminal.
 
-mod progress;
+mod columns;
 mod time;
 
+pub(crate) use columns::table;
 pub(crate) use ogee_common::table::Table;
-pub(crate) use progress::Progress;
-pub(crate) use time::{bytes_per_second, date, elapsed_ms};
+pub(crate) use ogee_host::progress::Progress;
+pub(crate) use time::{bytes_per_second, date, elapsed_ms, elapsed_seconds, milliseconds};
 
 use crate::error::{CliError, ErrorKind};
+use ogee_host::fail::OrError;
 use serde::Serialize;
+use std::fmt::Display;
 use std::io::Write;
 
 /// Where results go.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Output {
-    json: bool,
+    pub json: bool,
 }
 
 impl Output {
-    #[must_use]
-    pub(crate) const fn new(json: bool) -> Self {
-        Self { json }
-    }
-
-    #[must_use]
-    pub(crate) const fn is_json(self) -> bool {
-        self.json
-    }
-
     /// Prints a result as JSON, or formatted by `text`. Ignores a broken pipe.
     pub(crate) fn result<T: Serialize>(
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
     ) -> Result<(), CliError> {
-        let line = if self.json { to_json(value)? } else { text(value) };
-        print_line(&line)
+        print_line(&if self.json { to_json(value)? } else { text(value) })
     }
 
     /// Like [`Output::result`], but prints to standard error because standard output carries data.
@@ -55,11 +47,6 @@ impl Output {
         Ok(())
     }
 
-    /// Prints a line, except with `--json`.
-    pub(crate) fn say(self, line: &str) -> Result<(), CliError> {
-        if self.json { Ok(()) } else { print_line(line) }
-    }
-
     /// Prints a warning on standard error, except with `--json`.
     pub(crate) fn warn(self, line: &str) {
         if !self.json {
@@ -70,12 +57,11 @@ impl Output {
 }
 
 fn to_json<T: Serialize>(value: &T) -> Result<String, CliError> {
-    serde_json::to_string(value)
-        .map_err(|e| CliError::caused(ErrorKind::Failure, "write the result as JSON", e))
+    serde_json::to_string(value).or_failure("write the result as JSON")
 }
 
 /// One write and one flush, so that a program that reads a pipe gets the whole line at once.
-fn print_line(line: &str) -> Result<(), CliError> {
+pub(crate) fn print_line(line: &str) -> Result<(), CliError> {
     let mut out = std::io::stdout().lock();
     let text = format!("{}\n", line.trim_end_matches('\n'));
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
@@ -87,7 +73,19 @@ fn print_line(line: &str) -> Result<(), CliError> {
 }
 
 /// `1 volume`, `2 volumes`.
-#[must_use]
-pub(crate) fn counted(n: usize, noun: &str) -> String {
-    if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
+pub(crate) fn counted(n: impl Display, noun: &str) -> String {
+    format!("{n} {noun}{}", if n.to_string() == "1" { "" } else { "s" })
+}
+
+pub(crate) fn joined(items: impl IntoIterator<Item: Display>, between: &str) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(between)
+}
+
+pub(crate) fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+/// One line for each name and its value, with the values aligned.
+pub(crate) fn fields(lines: &[(&str, String)]) -> String {
+    joined(lines.iter().map(|(name, value)| format!("{name:<13} {value}")), "\n")
 }

@@ -1,25 +1,21 @@
 //! `ogee vhost-blk attach`, `detach`, `ls`, `stats`: each sends one request to the control socket.
 //!
-//! Invariants: paths are sent as absolute paths, because the daemon has its own working directory;
-//! a reply is limited to [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and must arrive within
-//! [`VHOST_CONTROL_REPLY_LIMIT`]. A timeout does not cancel the request in the daemon.
+//! Paths are sent as absolute paths, because the daemon has its own working directory.
 
 use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::connect::Context;
-use crate::error::{CliError, ErrorKind};
-use crate::output::{Table, date};
-use ogee_common::limits::{VHOST_CONTROL_REPLY_BYTES_MAX, VHOST_CONTROL_REPLY_LIMIT};
+use crate::error::CliError;
+use crate::output::{date, or_dash, table};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
+use ogee_host::fail::{self, Doing, OnFile};
 use ogee_host::vhost::protocol::{
-    Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which, parse_reply, request_line,
+    Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which,
 };
 use ogee_host::vhost::spec::Spec;
+use ogee_host::vhost_control::ask;
 use serde::Serialize;
-use std::io::{self, ErrorKind as IoKind};
 use std::path::{Path, PathBuf};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::UnixStream;
 
 #[derive(Debug, Serialize)]
 struct AttachView<'a> {
@@ -64,10 +60,9 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
     let doing = format!("attach {}", spec.volume);
     let request =
         Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
-    expect_done(ask(&args.control.control, request).await).map_err(|e| e.within(doing))?;
-    context
-        .out
-        .result(&attached, |it| format!("attached: {} on {}", it.volume, it.socket.display()))
+    order(&args.control, request).await.doing(doing)?;
+    let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
+    context.out.result(&attached, |_| text)
 }
 
 pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), CliError> {
@@ -75,26 +70,26 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
         (None, None) => {
-            return Err(CliError::new(ErrorKind::Usage, "name a volume, or give --socket"));
+            return Err(fail::usage("name a volume, or give --socket"));
         }
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
     let doing = format!("detach {what}");
-    expect_done(ask(&args.control.control, request).await).map_err(|e| e.within(doing))?;
+    order(&args.control, request).await.doing(doing)?;
     let volume = args.volume.as_ref().map(ToString::to_string);
     let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
 pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
-    match ask(&args.control, Request::List).await.map_err(|e| e.within("list volumes"))? {
+    match ask(&args.control, Request::List).await.doing("list volumes")? {
         Reply::List(volumes) => context.out.result(&volumes, |volumes| list_table(volumes)),
         _ => Err(not_asked_for()),
     }
 }
 
 pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
-    match ask(&args.control, Request::Stats).await.map_err(|e| e.within("ask for figures"))? {
+    match ask(&args.control, Request::Stats).await.doing("ask for figures")? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),
     }
@@ -106,114 +101,47 @@ pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathB
 }
 
 pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
-    std::path::absolute(path).map_err(|e| CliError::file("find", path, e))
+    std::path::absolute(path).on_file("find", path)
 }
 
-fn expect_done(reply: Result<Reply, CliError>) -> Result<(), CliError> {
-    match reply? {
+/// Sends a request that is answered with `Done`.
+async fn order(daemon: &ControlArgs, request: Request) -> Result<(), CliError> {
+    match ask(&daemon.control, request).await? {
         Reply::Done => Ok(()),
         _ => Err(not_asked_for()),
     }
 }
 
 fn not_asked_for() -> CliError {
-    CliError::new(ErrorKind::Failure, "the daemon answered something else than it was asked")
-}
-
-/// Sends one request to the daemon and returns its reply.
-pub(super) async fn ask(control: &Path, request: Request) -> Result<Reply, CliError> {
-    let line = request_line(request)?;
-    let failed = |e: io::Error| {
-        let (kind, hint) = match e.kind() {
-            IoKind::NotFound => {
-                (ErrorKind::NotFound, " (is it running? see: ogee vhost-blk serve --help)")
-            }
-            IoKind::ConnectionRefused => {
-                (ErrorKind::Unavailable, " (nobody listens there any more)")
-            }
-            _ => (ErrorKind::Failure, ""),
-        };
-        CliError::caused(kind, format!("ask the daemon at {}{hint}", control.display()), e)
-    };
-    let answer = async {
-        let mut stream = UnixStream::connect(control).await?;
-        // Read even if the write fails: a daemon that rejects us may reply and close early.
-        let sent = stream.write_all(line.as_bytes()).await;
-        let mut answer = vec![];
-        let limit = u64::try_from(VHOST_CONTROL_REPLY_BYTES_MAX).unwrap_or(u64::MAX);
-        let read = BufReader::new(stream).take(limit).read_until(b'\n', &mut answer).await;
-        if answer.last() == Some(&b'\n') {
-            return Ok(answer);
-        }
-        sent?;
-        read?;
-        Err(io::Error::new(IoKind::UnexpectedEof, "it closed the connection without an answer"))
-    };
-    match tokio::time::timeout(VHOST_CONTROL_REPLY_LIMIT, answer).await {
-        Ok(answer) => parse_reply(&answer.map_err(failed)?),
-        Err(_) => {
-            let limit = VHOST_CONTROL_REPLY_LIMIT.as_secs();
-            let text = format!(
-                "the daemon at {} has not answered within {limit} s; it goes on with it",
-                control.display()
-            );
-            Err(CliError::new(ErrorKind::Unavailable, text))
-        }
-    }
-}
-
-fn yes_no(is: bool) -> String {
-    if is { "yes".to_owned() } else { "no".to_owned() }
+    fail::failure("the daemon answered something else than it was asked")
 }
 
 fn list_table(volumes: &[Listed]) -> String {
-    let mut table = Table::new(&[
-        "VOLUME",
-        "SIZE",
-        "MODE",
-        "STATE",
-        "CONNECTED",
-        "QUEUES",
-        "SINCE",
-        "SOCKET",
-        "REASON",
-    ]);
-    for it in volumes {
-        let size =
-            if it.size_bytes == 0 { "-".to_owned() } else { ByteLen(it.size_bytes).to_string() };
-        table.row([
-            it.volume.clone(),
-            size,
-            if it.read_only { "ro" } else { "rw" }.to_owned(),
-            it.state.word().to_owned(),
-            yes_no(it.connected),
-            it.queues.to_string(),
-            date(it.since_unix_ms),
-            it.socket.display().to_string(),
-            it.reason.clone().unwrap_or_default(),
-        ]);
-    }
-    table.to_string()
+    table(volumes)
+        .column("VOLUME", |it| &it.volume)
+        .column("SIZE", |it| or_dash((it.size_bytes > 0).then_some(ByteLen(it.size_bytes))))
+        .column("MODE", |it| if it.read_only { "ro" } else { "rw" })
+        .column("STATE", |it| it.state.word())
+        .column("CONNECTED", |it| if it.connected { "yes" } else { "no" })
+        .column("QUEUES", |it| it.queues)
+        .column("SINCE", |it| date(it.since_unix_ms))
+        .column("SOCKET", |it| it.socket.display())
+        .column("REASON", |it| it.reason.as_deref().unwrap_or_default())
+        .to_string()
 }
 
 fn stats_table(volumes: &[Figures]) -> String {
-    let mut table =
-        Table::new(&["VOLUME", "KIND", "IOS", "ERRORS", "BYTES", "P50", "P99", "SOCKET"]);
-    for it in volumes {
-        for of in it.kinds.iter().filter(|of| of.ios > 0) {
-            table.row([
-                it.volume.clone(),
-                of.kind.clone(),
-                of.ios.to_string(),
-                of.errors.to_string(),
-                of.bytes.to_string(),
-                percentile(of, 50),
-                percentile(of, 99),
-                it.socket.display().to_string(),
-            ]);
-        }
-    }
-    table.to_string()
+    let kinds = volumes.iter().flat_map(|it| it.kinds.iter().map(move |of| (it, of)));
+    table(&kinds.filter(|(_, of)| of.ios > 0).collect::<Vec<_>>())
+        .column("VOLUME", |(it, _)| &it.volume)
+        .column("KIND", |(_, of)| &of.kind)
+        .column("IOS", |(_, of)| of.ios)
+        .column("ERRORS", |(_, of)| of.errors)
+        .column("BYTES", |(_, of)| of.bytes)
+        .column("P50", |(_, of)| percentile(of, 50))
+        .column("P99", |(_, of)| percentile(of, 99))
+        .column("SOCKET", |(it, _)| it.socket.display())
+        .to_string()
 }
 
 /// Estimates a latency percentile from the histogram buckets.
@@ -226,10 +154,8 @@ fn percentile(of: &KindFigures, percent: u64) -> String {
         let is_last = bucket + 1 == of.latency_us_log2.len();
         if total > 0 && below * 100 >= wanted {
             // A daemon of another version may send more than 64 buckets.
-            let end = u32::try_from(bucket + 1)
-                .ok()
-                .and_then(|bits| 1_u64.checked_shl(bits))
-                .unwrap_or(u64::MAX);
+            let bits = u32::try_from(bucket + 1).unwrap_or(u32::MAX);
+            let end = 1_u64.checked_shl(bits).unwrap_or(u64::MAX);
             return if is_last { format!(">={} us", end / 2) } else { format!("<{end} us") };
         }
     }

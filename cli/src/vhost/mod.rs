@@ -17,6 +17,7 @@ use crate::error::CliError;
 use crate::socket_access::{socket_group, socket_mode};
 use clap::{Args, Subcommand};
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing};
 use ogee_host::vhost::spec::serial;
 use single::VhostBlkArgs;
 use std::net::SocketAddr;
@@ -120,7 +121,6 @@ struct HookArgs {
     extra: Option<String>,
 }
 
-/// Which daemon.
 #[derive(Debug, Clone, Args)]
 struct ControlArgs {
     /// The daemon's control socket
@@ -128,7 +128,6 @@ struct ControlArgs {
     control: PathBuf,
 }
 
-/// Arguments of `serve`.
 #[derive(Debug, Clone, Args)]
 struct ServeArgs {
     /// The control socket, a UNIX socket; at most 107 bytes
@@ -154,7 +153,6 @@ struct ServeArgs {
     metrics: Option<SocketAddr>,
 }
 
-/// Arguments of `attach`.
 #[derive(Debug, Clone, Args)]
 struct AttachArgs {
     /// The volume, or with --read-only also a snapshot
@@ -193,7 +191,6 @@ struct AttachArgs {
     guest: Option<String>,
 }
 
-/// Arguments of `detach`.
 #[derive(Debug, Clone, Args)]
 struct DetachArgs {
     /// The volume or snapshot
@@ -213,7 +210,7 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
     match (args.many, args.one) {
         (Some(ManyCommand::Serve(args)), _) => {
             let doing = format!("serve volumes by {}", args.control.display());
-            serve::run(context, &args).await.map_err(|e| e.within(doing))
+            serve::run(context, &args).await.doing(doing)
         }
         (Some(ManyCommand::Attach(args)), _) => client::attach(context, args).await,
         (Some(ManyCommand::Plug(args)), _) => plug::run(context, &args).await,
@@ -223,9 +220,6 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliErr
         (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
         (None, Some(args)) => single::run(context, &args).await,
         // Not reached: without a subcommand, clap requires the single-volume arguments.
-        (None, None) => Err(CliError::new(
-            crate::error::ErrorKind::Usage,
-            "name a volume and --socket; see --help",
-        )),
+        (None, None) => Err(fail::usage("name a volume and --socket; see --help")),
     }
 }

@@ -4,14 +4,16 @@
 //! libvirt rejects the disk, the volume is detached again.
 
 use super::ControlArgs;
-use super::client::{ask, default_socket};
+use super::client::default_socket;
 use crate::connect::{Context, open_for_reading};
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::open::close_volume;
 use clap::Args;
 use ogee_common::name::VolumeRef;
+use ogee_host::fail::{self, Doing, OrError};
 use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
 use ogee_host::vhost::spec::Spec;
+use ogee_host::vhost_control::ask;
 use ogee_vhost_blk::LibvirtDisk;
 use std::io::Write as _;
 use std::path::Path;
@@ -26,7 +28,6 @@ The machine keeps the disk when it starts again. To remove it:
 
 It runs virsh, which finds libvirt by LIBVIRT_DEFAULT_URI.";
 
-/// Arguments of `plug`.
 #[derive(Debug, Clone, Args)]
 pub(super) struct PlugArgs {
     /// The volume, or a snapshot, which is read-only
@@ -44,8 +45,7 @@ pub(super) struct PlugArgs {
 
 pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<(), CliError> {
     let (volume, guest) = (args.volume.to_string(), &args.guest);
-    let target =
-        plug(context, args).await.map_err(|e| e.within(format!("add {volume} to {guest}")))?;
+    let target = plug(context, args).await.doing(format!("add {volume} to {guest}"))?;
     let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
     context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
 }
@@ -55,14 +55,11 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
     let socket = default_socket(control, &args.volume)?;
     let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
-    let target = target
-        .ok_or_else(|| CliError::new(ErrorKind::Usage, "vda to vdz are taken; give --target"))?;
-    let spec = Spec {
-        read_only: args.volume.snapshot.is_some(),
-        ..Spec::new(args.volume.to_string(), socket.clone())
-    };
+    let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; give --target"))?;
+    let read_only = args.volume.snapshot.is_some();
+    let spec = Spec { read_only, ..Spec::new(args.volume.to_string(), socket.clone()) };
     let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
-    let disk = disk.map_err(|e| CliError::caused(ErrorKind::Usage, "describe the disk", e))?;
+    let disk = disk.or_usage("describe the disk")?;
     if machine.runs {
         ask(control, Request::Attach(Attach { spec, steal: false, guest: Some(machine.name) }))
             .await?;
@@ -70,17 +67,12 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
         // Check that the volume exists: a wrong name would keep the VM from starting.
         close_volume(&open_for_reading(context, &args.volume).await?.1).await?;
     }
-    let added = virsh(
-        &["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"],
-        &disk.xml(),
-    );
+    let words = ["attach-device", "--domain", &args.guest, "--file", "/dev/stdin", "--persistent"];
+    let added = virsh(&words, &disk.xml());
     if added.is_err() && machine.runs {
         // Do not force: QEMU may have the disk. The daemon later detaches unused volumes anyway.
-        let _ = ask(
-            control,
-            Request::Detach(Detach { of: Which::Socket(socket), force: false, guest: None }),
-        )
-        .await;
+        let detach = Detach { of: Which::Socket(socket), force: false, guest: None };
+        let _ = ask(control, Request::Detach(detach)).await;
     }
     added.map(|_| target)
 }
@@ -97,8 +89,7 @@ struct DomainInfo {
 impl DomainInfo {
     /// Fails if the VM already uses `socket`: QEMU would hang on a second connection.
     fn read(xml: &str, socket: &Path) -> Result<Self, CliError> {
-        let document = roxmltree::Document::parse(xml)
-            .map_err(|e| CliError::caused(ErrorKind::Failure, "the machine's XML", e))?;
+        let document = roxmltree::Document::parse(xml).or_failure("the machine's XML")?;
         let domain = document.root_element();
         let has = |tag, attribute, value: &str| {
             domain
@@ -106,35 +97,29 @@ impl DomainInfo {
                 .any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value))
         };
         if has("source", "path", &socket.to_string_lossy()) {
-            return Err(CliError::new(ErrorKind::Conflict, "the machine has this disk already"));
+            return Err(fail::conflict("the machine has this disk already"));
         }
         let name =
             domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());
-        Ok(Self {
-            name: name.unwrap_or_default().to_owned(),
-            runs: domain.has_attribute("id"),
-            free_target: ('a'..='z')
-                .map(|c| format!("vd{c}"))
-                .find(|dev| !has("target", "dev", dev)),
-        })
+        let name = name.unwrap_or_default().to_owned();
+        let free_target =
+            ('a'..='z').map(|c| format!("vd{c}")).find(|dev| !has("target", "dev", dev));
+        Ok(Self { name, runs: domain.has_attribute("id"), free_target })
     }
 }
 
 /// Runs virsh with this standard input, and returns what it printed.
 fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
-    let failed = |e| CliError::caused(ErrorKind::Failure, "run virsh", e);
+    let doing = "run virsh";
     let mut command = Command::new("virsh");
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(failed)?;
+    let mut child = command.spawn().or_failure(doing)?;
     // Ignore write errors: if virsh does not read, it has failed and reports why.
     drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
-    let done = child.wait_with_output().map_err(failed)?;
+    let done = child.wait_with_output().or_failure(doing)?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
-        return Err(CliError::new(
-            ErrorKind::Failure,
-            format!("virsh: {}", said.trim().replace('\n', ": ")),
-        ));
+        return Err(fail::failure(format!("virsh: {}", said.trim().replace('\n', ": "))));
     }
     Ok(String::from_utf8_lossy(&done.stdout).into_owned())
 }
@@ -142,6 +127,7 @@ fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn a_disk_gets_the_first_free_name_and_is_never_added_twice() {

@@ -8,6 +8,7 @@ use ogee_client::Cluster;
 use ogee_common::limits::PAGE_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
+use ogee_host::fail::{Doing, OnFile};
 use ogee_host::shell_words;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
@@ -26,7 +27,6 @@ use std::time::Duration;
 /// Guest memory in the printed QEMU arguments. The user must keep it equal to `-m`.
 const EXAMPLE_MEMORY_MIB: u32 = 1024;
 
-/// Arguments of `ogee vhost-blk`.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VhostBlkArgs {
     /// The volume, or with --read-only also a snapshot
@@ -123,11 +123,9 @@ impl SingleReadyView<'_> {
 }
 
 pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), CliError> {
+    let volume = args.volume.as_ref().map(ToString::to_string);
     let spec = Spec {
-        volume: args
-            .volume
-            .as_ref()
-            .map_or_else(|| "a null device".to_owned(), ToString::to_string),
+        volume: volume.unwrap_or_else(|| "a null device".to_owned()),
         socket: args.socket.clone(),
         read_only: args.read_only,
         incoming: args.incoming,
@@ -139,20 +137,14 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), Cl
     let doing = format!("serve {} on {}", spec.volume, args.socket.display());
     let launch = SingleLauncher { context, args };
     if let Some(size_bytes) = args.null {
-        return single::run_null(&launch, &spec, size_bytes).await.map_err(|e| e.within(doing));
+        return single::run_null(&launch, &spec, size_bytes).await.doing(doing);
     }
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
-    let config = SingleConfig {
-        spec,
-        steal,
-        upgrade,
-        metrics,
-        records_reads: args.record_profile.is_some(),
-    };
-    let served = single::run(&launch, &config).await.map_err(|e| e.within(doing))?;
+    let records_reads = args.record_profile.is_some();
+    let config = SingleConfig { spec, steal, upgrade, metrics, records_reads };
+    let served = single::run(&launch, &config).await.doing(doing)?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
-    std::fs::write(path, BootProfile::new(&volume.recorded()).json())
-        .map_err(|e| CliError::file("write", path, e))
+    std::fs::write(path, BootProfile::new(&volume.recorded()).json()).on_file("write", path)
 }
 
 struct SingleLauncher<'a> {

@@ -1,0 +1,132 @@
+//! Starts, finds and stops the detached processes of a dev cluster.
+//!
+//! Invariant: we only signal a process whose command line matches the daemon's exactly, through a
+//! pidfd opened before that check. So a reused process id is never hit. A daemon is found by its
+//! pid file or, if a crash lost the file, by scanning `/proc`.
+
+use super::layout::DaemonPlace;
+use crate::error::CliError;
+use ogee_host::fail::{OnFile, OrError};
+use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
+use ogee_host::replace_file;
+use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command, Stdio};
+
+/// The equivalent of a chunkserver's `--new-disk`. It is an environment variable because daemons
+/// are identified by their exact arguments.
+pub const NEW_DISK_VARIABLE: &str = "OGEE_NEW_DISK";
+/// How much of a log's tail is searched for its last line.
+const LOG_TAIL_BYTES: u64 = 4096;
+
+/// The process that runs this daemon, if any.
+#[must_use]
+pub fn find(daemon: &DaemonPlace) -> Option<ProcessHandle> {
+    let config = daemon.config();
+    let own = [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()];
+    let is_daemon = |arguments: &[&[u8]]| arguments == own;
+    let recorded = recorded_pid(daemon).and_then(|pid| ProcessHandle::open(pid, is_daemon));
+    recorded.or_else(|| ProcessHandle::search(is_daemon))
+}
+
+/// The process id of the daemon's last start. It may be stale.
+#[must_use]
+pub fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
+    std::fs::read_to_string(daemon.pid_file()).ok()?.trim().parse().ok()
+}
+
+/// Starts the daemon from this executable in the background, with output to its log. With
+/// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
+pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
+    let log = daemon.log();
+    let out = ogee_host::open_to_append(&log)?;
+    let err = out.try_clone().on_file("open", &log)?;
+    let spawned = Command::new(program())
+        .arg0("ogee")
+        .args([daemon.role.command(), "--config"])
+        .arg(daemon.config())
+        .env(DETACH_VARIABLE, "1")
+        .envs(on_new_disk.then_some((NEW_DISK_VARIABLE, "1")))
+        .current_dir(&daemon.dir)
+        .stdin(Stdio::null())
+        .stdout(out)
+        .stderr(err)
+        .spawn();
+    let child = spawned.or_failure(format!("start {}", daemon.name))?;
+    replace_file(&daemon.pid_file(), &format!("{}\n", child.id()))?;
+    Ok(child)
+}
+
+/// The last line of the daemon's log, for an error message.
+pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
+    let tail = || -> std::io::Result<Vec<u8>> {
+        let mut file = std::fs::File::open(daemon.log())?;
+        let len = file.metadata()?.len();
+        file.seek(SeekFrom::Start(len.saturating_sub(LOG_TAIL_BYTES)))?;
+        let mut bytes = Vec::new();
+        file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    };
+    let bytes = tail().unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
+    last.unwrap_or("(its log is empty)").to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::layout::Role;
+    use std::ffi::OsStr;
+
+    fn place(dir: &std::path::Path) -> DaemonPlace {
+        let addr = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
+        DaemonPlace {
+            name: "cs-1".to_owned(),
+            role: Role::Chunkserver,
+            number: 1,
+            addr,
+            metrics: None,
+            dir: dir.to_owned(),
+        }
+    }
+
+    /// Starts a shell that ignores `arguments` and waits for input.
+    fn process(arguments: &[&OsStr]) -> Child {
+        let shell = Command::new("sh")
+            .arg0("ogee")
+            .args(["-c", "read line"])
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .spawn();
+        shell.expect("a shell")
+    }
+
+    #[tokio::test]
+    async fn a_stranger_with_the_recorded_process_id_is_never_found() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let daemon = place(dir.path());
+        let mut stranger = process(&[]);
+        std::fs::write(daemon.pid_file(), stranger.id().to_string()).expect("written");
+        assert!(find(&daemon).is_none());
+        assert_eq!(recorded_pid(&daemon), Some(stranger.id()));
+        drop(stranger.stdin.take());
+        assert!(stranger.wait().is_ok());
+        // An unused process id, and invalid ones.
+        for text in ["4194304999", "0", "-1", "x", ""] {
+            std::fs::write(daemon.pid_file(), text).expect("written");
+            assert!(find(&daemon).is_none(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_last_line_of_a_log_is_found() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let daemon = place(dir.path());
+        assert_eq!(last_log_line(&daemon), "(its log is empty)");
+        std::fs::write(daemon.log(), format!("{}\nthe end\n\n", "x".repeat(10_000)))
+            .expect("written");
+        assert_eq!(last_log_line(&daemon), "the end");
+    }
+}

@@ -1,0 +1,198 @@
+//! Volumes that are being filled. Such a volume has a temporary name until all its data is flushed,
+//! so it never looks complete too early, even after `kill -9`.
+//!
+//! Used by `image import` and `restore`. Invariant: a failure leaves at most the volume under its
+//! temporary name, and the error then says so.
+
+use crate::error::{CliError, ErrorKind};
+use crate::fail::{self, Doing, OrError};
+use crate::lookup::open_to_write;
+use crate::open::{close_volume, give_back};
+use crate::sdk_error::call_failed;
+use ogee_client::{Cluster, MdsCallError, Volume};
+use ogee_common::clock;
+use ogee_common::id::VolumeId;
+use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MIN};
+use ogee_common::name::VolumePath;
+use ogee_proto::{MdsErrorKind, mds as m};
+use serde::Serialize;
+use std::fmt;
+
+/// Describes the volume to create.
+#[derive(Debug)]
+pub struct VolumeSpec<'a> {
+    /// The final name.
+    pub path: &'a VolumePath,
+    /// Appended to the name until the volume is complete.
+    pub suffix: &'a str,
+    /// Size of the volume.
+    pub size_bytes: u64,
+    /// The owner, who may delete the volume.
+    pub owner: Option<&'a str>,
+    /// The pool of chunkservers that holds it.
+    pub pool: &'a str,
+    /// Logical sector size.
+    pub sector_bytes: u32,
+    /// IO rate limits.
+    pub limits: Option<m::VolumeLimits>,
+}
+
+/// Fails early if the name is taken, before gigabytes are copied. The final rename is the
+/// authoritative check.
+pub async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
+    match cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
+        Ok(_) => {
+            let text = format!(
+                "{path} exists; choose another name or delete it first: ogee volume rm {path}"
+            );
+            Err(fail::conflict(text).with_reason(MdsErrorKind::AlreadyExists.as_str()))
+        }
+        Err(e) if e.kind == MdsErrorKind::NotFound => Ok(()),
+        Err(e) => Err(call_failed("look for the volume", &e)),
+    }
+}
+
+/// Creates the volume under its temporary name.
+pub async fn create(cluster: &Cluster, wish: &VolumeSpec<'_>) -> Result<VolumePath, CliError> {
+    let (path, request) = wish.request()?;
+    let made = cluster.mds().create_volume(request).await;
+    made.map_err(|e| not_created(&path, &e))?;
+    Ok(path)
+}
+
+/// Creates the volume under its temporary name, with a backup as its parent.
+pub async fn create_on(
+    cluster: &Cluster,
+    wish: &VolumeSpec<'_>,
+    backup: m::BackupParent,
+) -> Result<(VolumePath, m::Volume), CliError> {
+    let (path, request) = wish.request()?;
+    let request = m::CreateLazyVolumeRequest { volume: Some(request), backup: Some(backup) };
+    let made = cluster.mds().create_lazy_volume(request).await;
+    Ok((path.clone(), made.map_err(|e| not_created(&path, &e))?))
+}
+
+fn not_created(path: &VolumePath, error: &MdsCallError) -> CliError {
+    let failed = call_failed(&format!("create volume {path}"), error);
+    if error.kind == MdsErrorKind::AlreadyExists {
+        failed.with_advice(&format!(
+            "the same command runs already, or one was killed; then: ogee volume rm {path} --force"
+        ))
+    } else {
+        failed
+    }
+}
+
+impl VolumeSpec<'_> {
+    /// Returns the temporary name and the request to create it.
+    fn request(&self) -> Result<(VolumePath, m::CreateVolumeRequest), CliError> {
+        let name = format!("{}{}", self.path, self.suffix);
+        let path = VolumePath::parse(&name).or_usage(name.clone())?;
+        let request = m::CreateVolumeRequest {
+            path: name,
+            size_bytes: self.size_bytes,
+            owner: self.owner.unwrap_or_default().to_owned(),
+            create_parents: true,
+            pool: self.pool.to_owned(),
+            sector_bytes: self.sector_bytes,
+            limits: self.limits,
+        };
+        Ok((path, request))
+    }
+}
+
+/// Renames a volume. Fails if the new name is taken.
+pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Result<(), CliError> {
+    let (path, new_path) = (from.to_string(), to.to_string());
+    let request = m::RenameVolumeRequest { path, new_path, ..Default::default() };
+    cluster.mds().rename_volume(request).await.map(drop).doing(format!("rename {from} to {to}"))
+}
+
+/// Describes a volume that another one replaced.
+#[derive(Debug, Serialize)]
+pub struct ReplacedVolume {
+    /// The old volume's new name.
+    replaced: String,
+    /// The serial number that guests see now.
+    serial: String,
+    /// The one that they saw before.
+    serial_before: String,
+}
+
+impl fmt::Display for ReplacedVolume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { replaced, serial, serial_before } = self;
+        write!(
+            f,
+            "\nwhat it was before is {replaced}\nguests see another serial number, {serial}; those that find the disk by the old one need --serial {serial_before}"
+        )
+    }
+}
+
+/// Renames `from` to `to`, and keeps the old `to` as `NAME.replaced-TIME`. Attaches the old volume
+/// meanwhile, so that no client can open it under its old name.
+///
+/// # Errors
+/// The old volume is in use, or the MDS does not answer. Both volumes then keep their names, unless
+/// the error says otherwise.
+pub async fn take_place(
+    cluster: &Cluster,
+    from: &VolumePath,
+    to: &VolumePath,
+) -> Result<ReplacedVolume, CliError> {
+    let aside = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
+    let aside = VolumePath::parse(&aside).or_usage(aside.clone())?;
+    let new = crate::lookup::stat(cluster.mds(), from).await?;
+    let held = open_to_write(cluster, to).await?;
+    let moved = match rename(cluster, to, &aside).await {
+        Ok(()) => rename(cluster, from, to).await,
+        refused => refused,
+    };
+    // A rename whose reply was lost may have succeeded, so try to undo after either failure.
+    let done = match moved {
+        Ok(()) => Ok(()),
+        Err(e) => match rename(cluster, &aside, to).await {
+            Err(back) if back.kind() != ErrorKind::NotFound => {
+                Err(e.with_advice(&format!("what {to} was is called {aside} now")))
+            }
+            _ => Err(e),
+        },
+    };
+    give_back(&held).await;
+    done?;
+    let [serial, serial_before] =
+        [VolumeId(new.id), held.attach_info().volume].map(ogee_client::serial);
+    Ok(ReplacedVolume { replaced: aside.to_string(), serial, serial_before })
+}
+
+/// Deletes the incomplete volume if `step` has failed. Adds cleanup advice if that fails too.
+pub async fn or_take_back<T>(
+    cluster: &Cluster,
+    path: &VolumePath,
+    step: Result<T, CliError>,
+) -> Result<T, CliError> {
+    // An interrupted copy may still have the volume attached.
+    let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
+    if step.is_ok() || cluster.mds().take_and_delete_volume(request).await.is_ok() {
+        return step;
+    }
+    let advice = format!("the half-made volume is left; delete it: ogee volume rm {path} --force");
+    step.map_err(|why| why.with_advice(&advice))
+}
+
+/// Attaches the volume, runs `copy` and detaches. An error of `copy` takes precedence.
+pub async fn fill_with<T>(
+    cluster: &Cluster,
+    path: &VolumePath,
+    copy: impl AsyncFnOnce(&Volume) -> Result<T, CliError>,
+) -> Result<T, CliError> {
+    let volume = open_to_write(cluster, path).await?;
+    let copied = Box::pin(copy(&volume)).await;
+    let closed = close_volume(&volume).await;
+    copied.and_then(|copied| closed.map(|()| copied))
+}
+
+/// The size of the smallest volume that holds so many bytes.
+pub fn volume_bytes_for(bytes: u64) -> u64 {
+    bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN)
+}

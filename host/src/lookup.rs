@@ -1,0 +1,74 @@
+//! Questions to the MDS that several commands ask.
+
+use crate::error::CliError;
+use crate::fail::Doing;
+use crate::open::open_volume;
+use ogee_client::{Cluster, MdsClient, Moment, OpenMode, Volume};
+use ogee_common::id::{LayerId, VolumeSeq};
+use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_proto::mds as m;
+
+/// Looks up a volume.
+pub async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
+    let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
+    reply.doing(format!("volume {path}"))
+}
+
+/// All pages of a folder's listing.
+pub async fn list(
+    mds: &MdsClient,
+    folder: &str,
+    recursive: bool,
+) -> Result<Vec<m::Volume>, CliError> {
+    let mut volumes: Vec<m::Volume> = Vec::new();
+    loop {
+        let request = m::ListVolumesRequest {
+            directory: folder.to_owned(),
+            recursive,
+            start_after: volumes.last().map(|v| v.path.clone()).unwrap_or_default(),
+            limit: PAGE_VOLUMES,
+        };
+        let reply = mds.list_volumes(request).await;
+        let name = if folder.is_empty() { "/" } else { folder };
+        let reply = reply.doing(format!("list folder {name}"))?;
+        let more = reply.more && !reply.volumes.is_empty();
+        volumes.extend(reply.volumes);
+        if !more {
+            return Ok(volumes);
+        }
+    }
+}
+
+/// Page size of a listing.
+const PAGE_VOLUMES: u32 = 1000;
+
+/// Looks up a snapshot by name. A missing snapshot is `None`; a missing volume is an error.
+pub async fn find_snapshot(
+    cluster: &Cluster,
+    volume: &VolumePath,
+    name: &str,
+) -> Result<Option<m::Snapshot>, CliError> {
+    Ok(snapshots(cluster.mds(), volume).await?.into_iter().find(|found| found.name == name))
+}
+
+/// The moment that a snapshot shows.
+#[must_use]
+pub fn moment_of(snapshot: &m::Snapshot) -> Moment {
+    Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }
+}
+
+/// The volume itself, not one of its snapshots.
+pub fn whole(path: &VolumePath) -> VolumeRef {
+    VolumeRef { path: path.clone(), snapshot: None }
+}
+
+/// Attaches a volume for writing, unless another client has it.
+pub async fn open_to_write(cluster: &Cluster, path: &VolumePath) -> Result<Volume, CliError> {
+    open_volume(cluster, &whole(path), OpenMode::ReadWrite { steal: false }).await
+}
+
+/// The snapshots of a volume.
+pub async fn snapshots(mds: &MdsClient, volume: &VolumePath) -> Result<Vec<m::Snapshot>, CliError> {
+    let reply = mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
+    Ok(reply.doing(format!("list snapshots of {volume}"))?.snapshots)
+}

@@ -1,0 +1,212 @@
+//! Checks that a restored disk boots: starts QEMU and waits for a text on the serial console.
+//!
+//! This process serves the disk over NBD, which needs no shared memory. Invariants: QEMU exits
+//! before the check returns, or when this process is killed; the guest has no network. Sending
+//! keystrokes to the guest is deliberately not supported.
+
+use crate::error::{CliError, ErrorKind};
+use crate::private_nbd::{ScratchFolder, bind, serve_during};
+use clap::Args;
+use ogee_client::{BlockDevice, Volume};
+use ogee_common::clock;
+use ogee_host::fail::{self, OnFile, OrError};
+use ogee_nbd::ListenOn;
+use std::ffi::OsString;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::process::Command;
+
+/// How much console output is kept for the error message.
+const TAIL_BYTES: usize = 4096;
+const EXPORT: &str = "drill";
+
+/// Options for the boot check.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Boot")]
+pub struct BootArgs {
+    /// Boot the volume in QEMU, without a network, and wait for a text on its serial console
+    #[arg(long)]
+    pub boot: bool,
+    /// The text to wait for
+    #[arg(long, value_name = "TEXT", default_value = "login:", requires = "boot", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub expect: String,
+    /// How long to wait for the text, in seconds
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, requires = "boot")]
+    boot_timeout: u64,
+    /// Guest memory in MiB
+    #[arg(long, value_name = "MIB", default_value_t = 1024, requires = "boot")]
+    memory: u32,
+    /// The QEMU to use: a path, or a name on PATH
+    #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64", requires = "boot")]
+    qemu: PathBuf,
+    /// Firmware for disks that do not boot with BIOS, e.g. /usr/share/ovmf/OVMF.fd
+    #[arg(long, value_name = "FILE", requires = "boot")]
+    firmware: Option<PathBuf>,
+    /// QEMU accelerator: kvm or tcg; defaults to kvm if available
+    #[arg(long, value_name = "NAME", requires = "boot")]
+    accel: Option<String>,
+}
+
+impl BootArgs {
+    /// Checks that QEMU is installed and runs. Called before the drill changes anything.
+    pub async fn check(&self) -> Result<(), CliError> {
+        let name = self.qemu.display();
+        match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
+            Ok(output) if output.status.success() => Ok(()),
+            Ok(output) => {
+                Err(fail::usage(format!("{name} --version ended with {}", output.status)))
+            }
+            Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(fail::not_found(format!(
+                "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
+            ))),
+            Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("run {name}"), e)),
+        }
+    }
+
+    /// Boots the volume and returns the time until the expected text appeared.
+    pub async fn run(&self, volume: &Volume) -> Result<Duration, CliError> {
+        let scratch = ScratchFolder::make("drill")?;
+        let (socket, doing) = (scratch.0.join("disk"), "serve the disk to QEMU");
+        let server =
+            bind(volume, EXPORT, ListenOn::Unix { path: socket.clone(), mode: None }, doing)?;
+        serve_during(server, doing, self.watch(&scratch.0, &socket, volume.info().sector_bytes))
+            .await
+    }
+
+    async fn watch(
+        &self,
+        scratch: &Path,
+        socket: &Path,
+        sector_bytes: u32,
+    ) -> Result<Duration, CliError> {
+        let said = scratch.join("said");
+        let log = File::create(&said).on_file("create", &said)?;
+        let start = clock::now();
+        // The kernel kills QEMU when the spawning thread exits, even after kill -9.
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig", "KILL", "--"]).arg(&self.qemu);
+        command.args(self.arguments(socket, sector_bytes));
+        // A separate process group keeps Ctrl-C away from QEMU; this process stops it.
+        command.process_group(0).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
+        let mut child = command.spawn().or_failure("start QEMU through setpriv (util-linux)")?;
+        let screen = child.stdout.take().ok_or_else(|| fail::failure("QEMU has no console"))?;
+        let mut heard = ConsoleMatcher::new(&self.expect);
+        let limit = Duration::from_secs(self.boot_timeout);
+        let ended = tokio::time::timeout(limit, listen(screen, &mut heard)).await;
+        let took = clock::now().duration_since(start);
+        // This fails only if QEMU has already exited.
+        let _ = child.kill().await;
+        let expected = &self.expect;
+        let why = match ended {
+            Ok(Ok(true)) => return Ok(took),
+            Ok(Ok(false)) => {
+                let complaint = std::fs::read_to_string(&said).unwrap_or_default();
+                format!("QEMU ended before the guest said {expected:?}: {}", last_line(&complaint))
+            }
+            Ok(Err(e)) => {
+                return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e));
+            }
+            Err(_) if self.accel.is_none() && heard.text().is_empty() => {
+                return Err(fail::failure(format!(
+                    "not even the guest's firmware spoke within {} s; if KVM does not work on \
+                     this machine, add --accel tcg",
+                    limit.as_secs()
+                )));
+            }
+            Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
+        };
+        Err(fail::failure(format!("{why}; its console ends: {}", last_line(&heard.text()))))
+    }
+
+    fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {
+        let mut words: Vec<OsString> = vec![];
+        let mut add = |list: &[&str]| words.extend(list.iter().map(OsString::from));
+        // graphics=off sends firmware and boot loader output to the serial line.
+        add(&["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
+        add(&["-M", "q35,graphics=off", "-cpu", "max"]);
+        match &self.accel {
+            Some(name) => add(&["-accel", name]),
+            None => add(&["-accel", "kvm", "-accel", "tcg"]),
+        }
+        add(&["-smp", "2", "-m", &self.memory.to_string()]);
+        // QEMU escapes a comma in an option by doubling it.
+        let path = socket.to_string_lossy().replace(',', ",,");
+        let server = format!("server.type=unix,server.path={path},export={EXPORT}");
+        add(&["-blockdev", &format!("driver=nbd,node-name=disk,{server},discard=unmap")]);
+        let sectors = format!("logical_block_size={sector_bytes},physical_block_size=4096");
+        add(&["-device", &format!("virtio-blk-pci,drive=disk,bootindex=0,{sectors}")]);
+        words.extend(self.firmware.iter().flat_map(|file| [OsString::from("-bios"), file.into()]));
+        words
+    }
+}
+
+/// Reads until the expected text appears. Returns `false` if the console closes first.
+async fn listen(
+    mut screen: impl AsyncRead + Unpin,
+    heard: &mut ConsoleMatcher,
+) -> std::io::Result<bool> {
+    let mut buffer = [0; TAIL_BYTES];
+    loop {
+        match screen.read(&mut buffer).await? {
+            0 => return Ok(false),
+            len if heard.hears(&buffer[..len]) => return Ok(true),
+            _ => {}
+        }
+    }
+}
+
+/// Searches console output for a text, keeping only a bounded tail.
+struct ConsoleMatcher {
+    wanted: Vec<u8>,
+    tail: Vec<u8>,
+}
+
+impl ConsoleMatcher {
+    fn new(wanted: &str) -> Self {
+        Self { wanted: wanted.into(), tail: vec![] }
+    }
+
+    /// Appends output and returns whether the text appeared, possibly split across reads.
+    fn hears(&mut self, more: &[u8]) -> bool {
+        self.tail.extend_from_slice(more);
+        let found = self.tail.windows(self.wanted.len()).any(|window| window == self.wanted);
+        let keep = TAIL_BYTES.max(self.wanted.len());
+        self.tail.drain(..self.tail.len().saturating_sub(keep));
+        found
+    }
+
+    fn text(&self) -> String {
+        String::from_utf8_lossy(&self.tail).into_owned()
+    }
+}
+
+/// The last non-empty line, without control characters.
+fn last_line(text: &str) -> String {
+    let plain =
+        |line: &str| line.chars().filter(|c| !c.is_control()).collect::<String>().trim().to_owned();
+    text.lines().map(plain).rfind(|line| !line.is_empty()).unwrap_or_else(|| "(nothing)".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_text_is_heard_also_when_it_comes_in_pieces() {
+        let mut heard = ConsoleMatcher::new("login:");
+        assert!(!heard.hears(&[b'x'; 10_000]) && !heard.hears(b"\nvm lo"));
+        assert!(heard.tail.len() <= TAIL_BYTES);
+        assert!(heard.hears(b"gin: "));
+        assert_eq!(last_line(&heard.text()), "vm login:");
+        let mut heard = ConsoleMatcher::new("login:");
+        assert!(
+            !listen(&b"Booting from Hard Disk...\r\n\x07\r\n"[..], &mut heard).await.expect("read")
+        );
+        assert_eq!(last_line(&heard.text()), "Booting from Hard Disk...");
+        assert_eq!(last_line(""), "(nothing)");
+    }
+}

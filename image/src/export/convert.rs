@@ -1,0 +1,77 @@
+//! Uses `qemu-img` to write VMDK, VHDX and compressed qcow2 images.
+//!
+//! qemu-img reads the disk from an NBD server in this process, over a socket private to this user.
+//! This avoids a temporary copy and preserves holes. Invariants: both formats are always explicit,
+//! never probed; qemu-img exits before the conversion returns.
+
+use crate::error::{CliError, ErrorKind};
+use crate::private_nbd::{ScratchFolder, bind, serve_during};
+use ogee_client::Volume;
+use ogee_host::fail::{self, OrError};
+use ogee_nbd::ListenOn;
+use std::path::Path;
+use std::process::Stdio;
+use tokio::process::Command;
+
+const EXPORT: &str = "disk";
+
+/// Output settings for qemu-img.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Conversion {
+    /// qemu-img's name for the format.
+    pub format: &'static str,
+    pub options: &'static [&'static str],
+}
+
+/// Checks up front that qemu-img is installed. The error names the package to install.
+pub(super) async fn check() -> Result<(), CliError> {
+    match Command::new("qemu-img").arg("--version").stdin(Stdio::null()).output().await {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => {
+            Err(fail::failure(format!("qemu-img --version ended with {}", output.status)))
+        }
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
+            let text = "this format needs qemu-img; install it \
+                (Debian, Ubuntu: apt install qemu-utils; Fedora, RHEL: dnf install qemu-img)";
+            Err(fail::not_found(text))
+        }
+        Err(e) => Err(CliError::caused(ErrorKind::Failure, "run qemu-img", e)),
+    }
+}
+
+/// Writes the image to the new file `path` and returns the number of data bytes read. A failure may
+/// leave a partial image.
+pub(super) async fn convert(
+    volume: &Volume,
+    path: &Path,
+    conversion: Conversion,
+) -> Result<u64, CliError> {
+    let folder = ScratchFolder::make("export")?;
+    let (socket, doing) = (folder.0.join("nbd"), "serve the disk to qemu-img");
+    let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
+    serve_during(bind(volume, EXPORT, listen, doing)?, doing, run(&socket, path, conversion))
+        .await?;
+    Ok(volume.stats().read.bytes)
+}
+
+async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<(), CliError> {
+    // JSON keeps qemu-img from interpreting special characters in the path.
+    let server = serde_json::json!({"type": "unix", "path": socket.display().to_string()});
+    let disk = serde_json::json!({"driver": "nbd", "server": server, "export": EXPORT});
+    let source = serde_json::json!({"driver": "raw", "file": disk});
+    let mut command = Command::new("qemu-img");
+    command.args(["convert", "-O", conversion.format]).args(conversion.options);
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    command.arg(format!("json:{source}")).arg(path);
+    // A separate process group keeps Ctrl-C away from qemu-img; this process stops it.
+    command.process_group(0).kill_on_drop(true).stdin(Stdio::null());
+    let done = command.output().await.or_failure("run qemu-img")?;
+    if done.status.success() {
+        return Ok(());
+    }
+    let said = String::from_utf8_lossy(&done.stderr);
+    let last = said.lines().rev().find(|line| !line.trim().is_empty());
+    let last = last.unwrap_or("qemu-img failed without a word");
+    let kind = if said.contains("No space left") { ErrorKind::NoSpace } else { ErrorKind::Failure };
+    Err(CliError::new(kind, last.trim().to_owned()))
+}

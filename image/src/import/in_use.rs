@@ -1,0 +1,110 @@
+//! Detects other users of an image that is imported, or of the target of an export.
+//!
+//! QEMU locks single bytes of the files that it uses (`block/file-posix.c`): byte 100 + n for
+//! permission n, byte 200 + n if it does not share that permission. We take a reader's locks, so
+//! that no VM starts on the image during the copy. Other programs take no locks, so we also compare
+//! the modification time after the copy.
+
+use crate::error::CliError;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use ogee_host::fail::{self, OnFile};
+use std::fs::File;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::time::SystemTime;
+
+/// A reader's locks: it reads, and does not share writing and resizing.
+const READER_LOCKS: [libc::off_t; 3] = [100, 201, 203];
+/// The locks of a process that writes, resizes, or does not share reading.
+const AGAINST_READER: [libc::off_t; 3] = [101, 103, 200];
+/// A writer's locks: it writes, and shares nothing.
+const WRITER_LOCKS: [libc::off_t; 4] = [101, 200, 201, 203];
+/// The locks of a process that reads, writes, or does not share writing.
+const AGAINST_WRITER: [libc::off_t; 3] = [100, 101, 201];
+
+/// A file's size and modification time at the start of the copy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct FileStamp {
+    len: u64,
+    modified: Option<SystemTime>,
+}
+
+impl FileStamp {
+    /// Records the file's state. Unless `force` is set, fails with `ErrorKind::Conflict` if QEMU
+    /// has it open for writing.
+    pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self, CliError> {
+        if !force && is_taken(file, &READER_LOCKS, &AGAINST_READER) {
+            return Err(fail::conflict(format!(
+                "a running VM writes to {}; stop it first (--force-share reads the image all the \
+                 same, and the copy may be damaged)",
+                path.display()
+            )));
+        }
+        Self::of(file, path)
+    }
+
+    fn of(file: &File, path: &Path) -> Result<Self, CliError> {
+        let meta = file.metadata().on_file("stat", path)?;
+        Ok(Self { len: meta.len(), modified: meta.modified().ok() })
+    }
+
+    /// Fails with `ErrorKind::Conflict` if the file has changed, as the copy may be inconsistent.
+    pub(super) fn check(&self, file: &File, path: &Path) -> Result<(), CliError> {
+        if Self::of(file, path)? == *self {
+            return Ok(());
+        }
+        Err(fail::conflict(format!(
+            "{} was changed while it was read; wait until nobody writes to it",
+            path.display()
+        )))
+    }
+}
+
+/// Keeps VMs from starting on `file` until it is closed. Fails with `ErrorKind::Conflict` if QEMU
+/// has it open, even as a backing file. `file` must be open for reading.
+pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError> {
+    if !is_taken(file, &WRITER_LOCKS, &AGAINST_WRITER) {
+        return Ok(());
+    }
+    let path = path.display();
+    let text = format!("a running VM or another program uses {path}; see which: fuser -v {path}");
+    Err(fail::conflict(text))
+}
+
+/// Opens a block device so that nobody can mount it. Fails with `ErrorKind::Conflict` if it is
+/// mounted or another program holds it in the same way. QEMU does not.
+pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File, CliError> {
+    let opened = File::options().read(true).write(write).custom_flags(libc::O_EXCL).open(path);
+    opened.map_err(|e| {
+        if e.kind() != std::io::ErrorKind::ResourceBusy {
+            return CliError::file("open", path, e);
+        }
+        let path = path.display();
+        let anyway = if write { "" } else { " (--force-share reads it; the copy may be damaged)" };
+        fail::conflict(format!(
+            "{path} is in use: it or a partition of it is mounted, or a program has it{anyway}; \
+             see: lsblk {path}"
+        ))
+    })
+}
+
+/// Takes the locks `own` until the file is closed, and returns whether another process holds one of
+/// `foreign`. Returns `false` on a file system without locks.
+fn is_taken(file: &File, own: &[libc::off_t], foreign: &[libc::off_t]) -> bool {
+    for &byte in own {
+        // Fails only if a program other than QEMU holds a lock, or locks are unsupported.
+        let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(libc::F_RDLCK, byte)));
+    }
+    foreign.iter().any(|&byte| {
+        let mut lock = one_byte(libc::F_WRLCK, byte);
+        let asked = fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock));
+        asked.is_ok() && i32::from(lock.l_type) != libc::F_UNLCK
+    })
+}
+
+fn one_byte(kind: i32, byte: libc::off_t) -> libc::flock {
+    let l_type = i16::try_from(kind).unwrap_or(i16::MAX);
+    let l_whence = i16::try_from(libc::SEEK_SET).unwrap_or(i16::MAX);
+    libc::flock { l_type, l_whence, l_start: byte, l_len: 1, l_pid: 0 }
+}
