@@ -1,35 +1,17 @@
 //! The top-level command line. Each command group defines its arguments in its own file.
 
-use crate::backup::{BackupCommand, RestoreArgs};
-use crate::checksum::ChecksumArgs;
-use crate::cluster::{ClusterCommand, PoolCommand, StatusArgs};
 use crate::connect::GlobalArgs;
-use crate::console::{self, ConsoleArgs};
-use crate::daemon::DaemonArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
-use crate::dev::DevCommand;
 use crate::error::CliError;
-use crate::export::{self, ExportArgs};
-use crate::image::ImageCommand;
-use crate::import_diff::{self, ImportDiffArgs};
-use crate::libvirt::{self, LibvirtXmlArgs};
-use crate::manual::ManualArgs;
-use crate::mds::{self, MdsArgs};
-use crate::nbd::NbdCommand;
-use crate::scrub::ScrubCommand;
-use crate::setup::{self, SetupArgs};
-use crate::snapshot::{CloneArgs, RollbackArgs, SnapshotCommand};
-use crate::task::TaskCommand;
-use crate::tls::TlsCommand;
-use crate::trash::{self, TrashCommand};
-use crate::verify::VerifyCommand;
-use crate::vhost::{self, VhostArgs};
-use crate::volume::VolumeCommand;
-use crate::why::WhyArgs;
+use crate::{
+    backup, checksum, cluster, console, daemon, dev, export, image, import_diff, libvirt, manual,
+    mds, nbd, scrub, setup, snapshot, task, tls, trash, verify, vhost, volume, why,
+};
 use clap::error::ErrorKind as ClapKind;
 use clap::{Parser, Subcommand};
 use ogee_bench::BenchArgs;
 use ogee_host::fail;
+use std::ffi::OsString;
 
 const AFTER_HELP: &str = "\
 Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
@@ -72,105 +54,105 @@ pub(crate) struct Cli {
 pub(crate) enum Command {
     /// A whole cluster on this machine: up, status, down, destroy
     #[command(subcommand)]
-    Dev(DevCommand),
+    Dev(dev::DevCommand),
     /// Configure this host for a cluster and start its daemons
     #[command(after_help = setup::EXAMPLES)]
-    Setup(SetupArgs),
+    Setup(setup::SetupArgs),
     /// The cluster at a glance
     #[command(
         after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org"
     )]
-    Status(StatusArgs),
+    Status(cluster::StatusArgs),
     /// Why is this disk slow? Watch a volume's IO for a moment, and say where the time goes
     #[command(after_help = "Example:\n  ogee why vm1")]
-    Why(WhyArgs),
+    Why(why::WhyArgs),
     /// Serve the web console, in the foreground
     #[command(after_help = console::EXAMPLES)]
-    Console(ConsoleArgs),
+    Console(console::ConsoleArgs),
     /// Chunkservers, copysets and pools of the cluster
     #[command(subcommand)]
-    Cluster(ClusterCommand),
+    Cluster(cluster::ClusterCommand),
     /// Verify all data on chunkservers and repair any damage
     #[command(subcommand)]
-    Scrub(ScrubCommand),
+    Scrub(scrub::ScrubCommand),
     /// Verify every replica of a volume and repair any damage
     #[command(subcommand)]
-    Verify(VerifyCommand),
+    Verify(verify::VerifyCommand),
     /// Create and list pools of chunkservers
     #[command(subcommand)]
-    Pool(PoolCommand),
+    Pool(cluster::PoolCommand),
     /// Create volumes from image files
     #[command(subcommand)]
-    Image(ImageCommand),
+    Image(image::ImageCommand),
     /// Write a volume or a snapshot to an image file, a block device or a pipe
     #[command(after_help = export::EXAMPLES)]
-    Export(ExportArgs),
+    Export(export::ExportArgs),
     /// Update a copy of a volume with a diff from `ogee export --since` or `rbd export-diff`
     #[command(after_help = import_diff::EXAMPLES)]
-    ImportDiff(ImportDiffArgs),
+    ImportDiff(import_diff::ImportDiffArgs),
     /// SHA-256 of the content of a volume or a snapshot
     #[command(
         after_help = "Examples:\n  ogee checksum golden@v1\n  ogee checksum archive@2026 --tree"
     )]
-    Checksum(ChecksumArgs),
+    Checksum(checksum::ChecksumArgs),
     /// Create, list, show, delete, grow and rename volumes
     #[command(subcommand)]
-    Volume(VolumeCommand),
+    Volume(volume::VolumeCommand),
     /// Create, list and delete snapshots
     #[command(subcommand)]
-    Snapshot(SnapshotCommand),
+    Snapshot(snapshot::SnapshotCommand),
     /// Create a volume that shares all data with a snapshot; instant at any size
     #[command(
         after_help = "Examples:\n  ogee clone golden@v1 vm1\n  ogee clone golden vm2 --owner tenant-a"
     )]
-    Clone(CloneArgs),
+    Clone(snapshot::CloneArgs),
     /// Roll a volume back to one of its snapshots; instant at any size
     #[command(after_help = "Example:\n  ogee rollback vm1@before-upgrade")]
-    Rollback(RollbackArgs),
+    Rollback(snapshot::RollbackArgs),
     /// Restore deleted volumes and snapshots, or a volume's content from before a rollback
     #[command(subcommand, after_help = trash::EXAMPLES)]
-    Trash(TrashCommand),
+    Trash(trash::TrashCommand),
     /// Back volumes up to a folder or to S3: create, list, show, verify, remove, collect garbage
     #[command(subcommand)]
-    Backup(BackupCommand),
+    Backup(backup::BackupCommand),
     /// Create a volume from a backup
     #[command(
         after_help = "Examples:\n  ogee restore vm1@nightly vm1-old --repo file:///srv/backup\n  \
         ogee restore vm1@nightly vm1 --replace --repo file:///srv/backup       roll vm1 back to a backup"
     )]
-    Restore(RestoreArgs),
+    Restore(backup::RestoreArgs),
     /// Manage snapclone's background backups and restores: list, show, watch, cancel
     #[command(subcommand)]
-    Task(TaskCommand),
+    Task(task::TaskCommand),
     /// Serve volumes to virtual machines (QEMU, libvirt) over vhost-user sockets: one in the
     /// foreground, or many with serve, attach and detach
     #[command(after_help = vhost::EXAMPLES)]
-    VhostBlk(Box<VhostArgs>),
+    VhostBlk(Box<vhost::VhostArgs>),
     /// Print the libvirt XML for a volume: a disk element or a whole domain
     #[command(after_help = libvirt::EXAMPLES)]
-    LibvirtXml(LibvirtXmlArgs),
+    LibvirtXml(libvirt::LibvirtXmlArgs),
     /// Serve volumes and snapshots to NBD clients such as bare-metal hosts and backup tools
     #[command(subcommand)]
-    Nbd(NbdCommand),
+    Nbd(nbd::NbdCommand),
     /// Benchmark volumes and report throughput, latency and resource usage
     #[command(after_help = ogee_bench::EXAMPLES)]
     Bench(Box<BenchArgs>),
     /// Create certificates for encrypted connections
     #[command(subcommand)]
-    Tls(TlsCommand),
+    Tls(tls::TlsCommand),
     /// Run a metadata server in the foreground; list and remove MDS nodes; back up and recover the
     /// metadata
     #[command(after_help = mds::EXAMPLES)]
-    Mds(MdsArgs),
+    Mds(mds::MdsArgs),
     /// Run a chunkserver in the foreground
     #[command(after_help = "Example:\n  ogee chunkserver --config /etc/ogee/chunkserver.toml")]
     Chunkserver(ChunkserverArgs),
     /// Run a worker for tasks submitted with --detach, in the foreground; you can run any number
     #[command(after_help = "Example:\n  ogee snapclone --config /etc/ogee/snapclone.toml")]
-    Snapclone(DaemonArgs),
+    Snapclone(daemon::DaemonArgs),
     /// Write the man pages and the shell completion into a folder, for packages
     #[command(hide = true, after_help = "Example:\n  ogee manual /tmp/manual")]
-    Manual(ManualArgs),
+    Manual(manual::ManualArgs),
 }
 
 #[derive(Debug)]
@@ -182,11 +164,9 @@ pub(crate) enum Parsed {
 
 /// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
-pub(crate) fn parse<I, T>(arguments: I) -> Result<Parsed, CliError>
-where
-    I: IntoIterator<Item = T>,
-    T: Into<std::ffi::OsString> + Clone,
-{
+pub(crate) fn parse(
+    arguments: impl IntoIterator<Item: Into<OsString> + Clone>,
+) -> Result<Parsed, CliError> {
     let error = match Cli::try_parse_from(arguments) {
         Ok(cli) => return Ok(Parsed::Run(Box::new(cli))),
         Err(error) => error,

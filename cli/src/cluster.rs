@@ -272,7 +272,6 @@ impl StatusView {
         Ok(Self { space: SpaceView::ask(mds, "").await, ..Self::from(status) })
     }
 
-    /// Describes how many chunkservers are up and how many are full.
     fn up(&self) -> String {
         let up = format!("{} of {} up", self.chunkservers_up, self.chunkservers);
         match self.chunkservers_full {
@@ -283,7 +282,6 @@ impl StatusView {
         }
     }
 
-    /// Describes the MDS nodes and how many more may fail.
     fn mds(&self) -> String {
         let nodes = joined(self.mds.iter().map(MdsNodeView::brief), ", ");
         let tells = self.mds.len() > 1 && self.mds.iter().all(|n| !n.role.is_empty());
@@ -298,7 +296,6 @@ impl StatusView {
         format!("{used} of {all} used, {free} free; {promised} promised to volumes")
     }
 
-    /// Describes the degraded copysets and their rebuild.
     fn degraded(&self) -> String {
         if self.copysets_degraded == 0 && self.moves + self.moves_waiting == 0 {
             return "none".to_owned();

@@ -41,7 +41,10 @@ pub(crate) enum DevCommand {
 
 pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), CliError> {
     match command {
-        DevCommand::Up(args) => run_up(context, args).await,
+        DevCommand::Up(args) => {
+            let dir = context.dev_dir();
+            up(context, &dir, args).await.doing(format!("start the cluster in {}", dir.display()))
+        }
         DevCommand::Status => status(context).await,
         DevCommand::Down => down(context).await,
         DevCommand::Destroy { .. } => destroy(context).await,
@@ -105,12 +108,6 @@ impl UpView {
         let (seconds, mds) = (self.elapsed_ms / 1000.0, self.mds.join(","));
         format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
     }
-}
-
-async fn run_up(context: &Context, args: UpArgs) -> Result<(), CliError> {
-    let dir = context.dev_dir();
-    let doing = format!("start the cluster in {}", dir.display());
-    up(context, &dir, args).await.doing(doing)
 }
 
 async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError> {

@@ -157,7 +157,6 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     })
 }
 
-/// Opens the image and creates its progress bar.
 async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress), CliError> {
     let allowed =
         SafetyOverrides { references: args.allow_references, force_share: args.force_share };

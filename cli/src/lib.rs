@@ -72,7 +72,6 @@ use ogee_host::fail::{self, OrError};
 use ogee_host::{error, logging, open, sdk_error, signals};
 use output::Output;
 use std::ffi::OsString;
-use std::future::Future;
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -109,10 +108,13 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<(), CliError> {
         Command::Manual(args) => manual::run(&context, &args),
         Command::Mds(args) if args.command.is_none() => mds::run_daemon(&args),
         Command::Chunkserver(args) => daemon::chunkserver::run(&args),
-        Command::Snapclone(args) => daemon::snapclone::run(&args),
+        Command::Snapclone(args) => daemon::run_snapclone(&args),
         command => {
             logging::start_for_command();
-            on_runtime(act_as_client(context, command))
+            let runtime = two_threads()?;
+            let done = runtime.block_on(act_as_client(context, command));
+            runtime.shutdown_timeout(BLOCKING_END_LIMIT);
+            done
         }
     }
 }
@@ -149,14 +151,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
     }
 }
 
-/// Runs a client command on a two-thread runtime: one thread for its IO, one for everything else.
-fn on_runtime(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
-    let runtime = two_threads()?;
-    let done = runtime.block_on(work);
-    runtime.shutdown_timeout(BLOCKING_END_LIMIT);
-    done
-}
-
+/// For a client command, one thread does its IO and one everything else.
 fn two_threads() -> Result<tokio::runtime::Runtime, CliError> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().or_failure("start the runtime")

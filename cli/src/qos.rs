@@ -78,7 +78,6 @@ pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume, Cl
     mds.set_volume_limits(request).await.doing(format!("set volume {path}"))
 }
 
-/// Parses one limit, for clap.
 fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
     if text == "none" {
         return Ok(RateLimit::NONE);

@@ -70,19 +70,17 @@ struct MadeView {
 }
 
 pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<(), CliError> {
+    let certify = |args: IssueArgs, holder: Holder<'_>| {
+        issue(&args.authority, &args.out, holder, args.days)
+            .map(|()| (args.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE]))
+    };
     let (dir, files) = match command {
         TlsCommand::Authority { folder } => {
             authority(&folder)?;
             (folder, vec![CA_FILE, CA_KEY_FILE])
         }
-        TlsCommand::Daemon { addresses, issued } => {
-            issue(&issued.authority, &issued.out, Holder::Daemon(&addresses), issued.days)?;
-            (issued.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE])
-        }
-        TlsCommand::Client { name, issued } => {
-            issue(&issued.authority, &issued.out, Holder::Client(&name), issued.days)?;
-            (issued.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE])
-        }
+        TlsCommand::Daemon { addresses, issued } => certify(issued, Holder::Daemon(&addresses))?,
+        TlsCommand::Client { name, issued } => certify(issued, Holder::Client(&name))?,
     };
     let view = MadeView { dir: dir.display().to_string(), files };
     context.out.result(&view, |v| format!("made {} in {}", v.files.join(", "), v.dir))

@@ -118,9 +118,8 @@ impl From<m::TrashItem> for TrashView {
 
 impl TrashView {
     fn name(&self) -> String {
-        self.snapshot
-            .as_ref()
-            .map_or_else(|| self.volume.clone(), |name| format!("{}@{name}", self.volume))
+        let Self { volume, snapshot, .. } = self;
+        snapshot.as_ref().map_or_else(|| volume.clone(), |name| format!("{volume}@{name}"))
     }
 
     /// The `(volume, snapshot)` ids for MDS requests; the unused one is 0.
@@ -161,11 +160,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
                     error
                 }
             })?;
-            let name = if back.name.is_empty() {
-                back.path
-            } else {
-                format!("{}@{}", back.path, back.name)
-            };
+            let (path, name) = (back.path, back.name);
+            let name = if name.is_empty() { path } else { format!("{path}@{name}") };
             out.result(&serde_json::json!({"restored": name}), |_| format!("{name} is back"))
         }
         TrashCommand::Rm(which) => {

@@ -10,7 +10,9 @@ use ogee_host::fail::{self, Doing};
 use ogee_snapclone::{
     Index, Place, RepoError, RepoErrorKind, Repositories, Repository, TransferError,
 };
+use std::error::Error;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 /// Options that name a repository.
 #[derive(Debug, Clone, Args)]
@@ -149,24 +151,9 @@ pub(crate) fn repo_failed(error: RepoError) -> CliError {
     let what = error.to_string();
     match error.source {
         // The S3 client puts details in nested sources; the top level prints the whole chain.
-        Some(source) => CliError::caused(kind, what, BoxedCause(source)),
+        // An `Arc` of an error implements `Error`; a `Box` does not.
+        Some(source) => CliError::caused(kind, what, Arc::<dyn Error + Send + Sync>::from(source)),
         None => CliError::new(kind, what),
-    }
-}
-
-/// Wraps a boxed error so that it implements `Error`.
-#[derive(Debug)]
-struct BoxedCause(Box<dyn std::error::Error + Send + Sync>);
-
-impl std::fmt::Display for BoxedCause {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl std::error::Error for BoxedCause {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        self.0.source()
     }
 }
 

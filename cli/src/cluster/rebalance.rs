@@ -83,11 +83,8 @@ impl RebalanceView {
     fn summary(&self) -> String {
         let mut parts = vec![];
         if self.moves + self.running > 0 {
-            parts.push(format!(
-                "{} planned, {} running",
-                counted(self.moves, "move"),
-                self.running
-            ));
+            let planned = counted(self.moves, "move");
+            parts.push(format!("{planned} planned, {} running", self.running));
             parts.push(moves::outlook(self.bytes_left, self.bytes_per_second));
         }
         if self.waiting > 0 {

@@ -2,14 +2,16 @@
 //! or SIGTERM.
 
 pub(crate) mod chunkserver;
-pub(crate) mod mds;
-pub(crate) mod snapclone;
 
 use crate::error::CliError;
 use crate::logging;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_host::fail::OrError;
+use ogee_host::process::detach_if_asked;
+use ogee_mds::MdsConfig;
+use ogee_setup::refuse_root_on;
+use ogee_snapclone::service::{self, SnapcloneConfig};
 use std::error::Error;
 use std::path::PathBuf;
 
@@ -19,6 +21,35 @@ pub(crate) struct DaemonArgs {
     /// The configuration, a TOML file
     #[arg(long, value_name = "FILE")]
     pub config: PathBuf,
+}
+
+/// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
+pub(crate) fn run_mds(args: &DaemonArgs) -> Result<(), CliError> {
+    detach_if_asked();
+    let doing = format!("mds {}", args.config.display());
+    let config = MdsConfig::load(&args.config).or_usage(&doing)?;
+    refuse_root_on(&config.data_dir, &format!("ogee mds --config {}", args.config.display()))?;
+    on_one_thread(doing, async |mut signals| {
+        ogee_mds::run(config, async move { signals.wait().await }).await
+    })
+}
+
+/// Runs snapclone until SIGINT or SIGTERM, then releases its unfinished tasks.
+pub(crate) fn run_snapclone(args: &DaemonArgs) -> Result<(), CliError> {
+    allow_many_files();
+    let doing = || format!("snapclone {}", args.config.display());
+    let config = SnapcloneConfig::load(&args.config).or_usage(doing())?;
+    logging::start_for_daemon();
+    // Tasks run on the calling thread; lease renewals run on the workers.
+    let runtime = crate::two_threads()?;
+    let done = runtime.block_on(async {
+        let mut signals = StopSignals::listen()?;
+        let shutdown = async move { signals.wait().await };
+        Box::pin(service::run(config, shutdown)).await.or_failure(doing())
+    });
+    // Do not wait for the block writes of released tasks; nothing depends on them.
+    runtime.shutdown_background();
+    done
 }
 
 /// Raises the open file limit to the hard limit. A chunkserver keeps thousands of chunk files open,

@@ -66,10 +66,9 @@ pub(crate) enum MdsCommand {
     Recover(RecoverArgs),
 }
 
-/// Runs a node in the foreground.
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
     let missing = "mds: give --config FILE to run a node, or a command; see: ogee mds --help";
-    daemon::mds::run(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
+    daemon::run_mds(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -130,7 +129,6 @@ fn span(ms: u64) -> String {
     }
 }
 
-/// Describes how many more voters may fail.
 pub(crate) fn margin(may_fail: u32) -> String {
     match may_fail {
         0 => "no more may fail".to_owned(),

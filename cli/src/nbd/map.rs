@@ -119,11 +119,8 @@ fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
     if !global.mds.is_empty() {
         words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
     }
-    for (name, dir) in [
-        ("--dir", &global.dir),
-        ("--tls-dir", &global.tls_dir),
-        ("--repo-config", &global.repo_config),
-    ] {
+    let GlobalArgs { dir, tls_dir, repo_config, .. } = global;
+    for (name, dir) in [("--dir", dir), ("--tls-dir", tls_dir), ("--repo-config", repo_config)] {
         words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
     }
     words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
@@ -189,11 +186,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
     Err(fail::conflict(text).with_advice(&advice))
 }
 
-/// Runs `ogee nbd unmap`.
-///
-/// # Errors
-/// The target is not mapped (`ErrorKind::NotFound`), is in use (`ErrorKind::Conflict`), or
-/// cannot be flushed.
+/// Fails if the target is not mapped (`NotFound`), is in use (`Conflict`), or cannot be flushed.
 pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
     let mut mapped = records(&args.dir.socket_dir)?;
     let Some(target) = &args.target else {

@@ -18,7 +18,6 @@ use std::path::Path;
 pub(crate) const TABLE_DEFAULT: &str = "/etc/ogee/nbdtab";
 const ENTRIES_MAX: usize = 1024;
 
-/// One line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct NbdtabEntry {
     pub volume: VolumeRef,
@@ -43,15 +42,12 @@ fn parse(text: &str) -> Result<Vec<NbdtabEntry>, Vec<String>> {
         if words.is_empty() {
             continue;
         }
+        let is_taken = |device: u32| entries.iter().any(|e| e.options.device == Some(device));
         match entry(&words) {
             Ok(entry) if entries.iter().any(|other| other.volume == entry.volume) => {
                 mistakes.push(format!("line {number}: {} is there twice", entry.volume));
             }
-            Ok(entry)
-                if entries.iter().any(|other| {
-                    other.options.device.is_some() && other.options.device == entry.options.device
-                }) =>
-            {
+            Ok(entry) if entry.options.device.is_some_and(is_taken) => {
                 mistakes.push(format!("line {number}: {} is there twice", words[1]));
             }
             Ok(entry) => entries.push(entry),

@@ -1,10 +1,10 @@
 //! How a volume is mapped: options of `ogee nbd map`, on the command line and in the table.
 
-use clap::{Args, Parser};
+use clap::Parser;
 use ogee_host::nbd::map::MappingOptions;
 
 /// Options of one mapping.
-#[derive(Debug, Clone, PartialEq, Eq, Args)]
+#[derive(Debug, Clone, PartialEq, Eq, Parser)]
 pub(crate) struct MapOptions {
     /// The device; by default the first free one
     #[arg(long, value_name = "/dev/nbdN", value_parser = device_index)]
@@ -32,17 +32,10 @@ pub(crate) struct MapOptions {
     pub dead_timeout: Option<u64>,
 }
 
-#[derive(Debug, Parser)]
-struct MapOptionsParser {
-    #[command(flatten)]
-    options: MapOptions,
-}
-
 impl MapOptions {
     /// Parses only these options, in command line syntax.
     pub(crate) fn parse(words: impl Iterator<Item = String>) -> Result<Self, clap::Error> {
-        MapOptionsParser::try_parse_from(std::iter::once("options".to_owned()).chain(words))
-            .map(|alone| alone.options)
+        Self::try_parse_from(std::iter::once("options".to_owned()).chain(words))
     }
 }
 

@@ -57,10 +57,9 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
         read_only: spec.read_only,
         queues: spec.queues,
     };
-    let doing = format!("attach {}", spec.volume);
     let request =
         Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
-    order(&args.control, request).await.doing(doing)?;
+    order(&args.control, request).await.doing(format!("attach {}", spec.volume))?;
     let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
     context.out.result(&attached, |_| text)
 }
@@ -69,13 +68,10 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
     let (what, of) = match (&args.volume, &args.socket) {
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
-        (None, None) => {
-            return Err(fail::usage("name a volume, or give --socket"));
-        }
+        (None, None) => return Err(fail::usage("name a volume, or give --socket")),
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
-    let doing = format!("detach {what}");
-    order(&args.control, request).await.doing(doing)?;
+    order(&args.control, request).await.doing(format!("detach {what}"))?;
     let volume = args.volume.as_ref().map(ToString::to_string);
     let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
     context.out.result(&detached, |_| format!("detached: {what}"))
