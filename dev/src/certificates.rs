@@ -4,8 +4,8 @@
 
 use super::record::DevClusterRecord;
 use crate::error::CliError;
-use ogee_host::fail::{OnFile, OrError};
-use ogee_proto::net::{KEY_FILE, Network, TlsConfig};
+use ogee_host::fail::OnFile;
+use ogee_proto::net::{KEY_FILE, TlsConfig};
 use ogee_setup::tls::{self, Holder};
 use std::path::{Path, PathBuf};
 
@@ -29,12 +29,6 @@ pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsCo
 pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>, CliError> {
     let uses_tls = DevClusterRecord::load(dir)?.is_some_and(|record| record.tls);
     Ok(uses_tls.then(|| TlsConfig { dir: place(dir, "client"), loopback: true }))
-}
-
-/// The network settings for connecting to the dev cluster in `dir`.
-pub(crate) fn dev_network(dir: &Path) -> Result<Network, CliError> {
-    let config = client_tls(dir)?;
-    Network::new(config.as_ref()).or_failure("set TLS up")
 }
 
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.

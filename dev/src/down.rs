@@ -1,10 +1,10 @@
 //! Stops a dev cluster, and deletes it.
 
-use super::layout::{self, DaemonPlace};
 use super::record::DevClusterRecord;
-use super::{certificates, process};
+use super::{certificates, layout, process};
 use crate::DevCluster;
 use crate::error::CliError;
+use ogee_common::clock::{Instant, now};
 use ogee_host::fail::{self, OnFile};
 use ogee_host::process::ProcessHandle;
 use serde::Serialize;
@@ -75,12 +75,12 @@ async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedD
     for running in found.iter().filter_map(|(running, _)| running.as_ref()) {
         running.terminate()?;
     }
-    let deadline = ogee_common::clock::now() + TERM_LIMIT;
+    let deadline = now() + TERM_LIMIT;
     let mut views = Vec::new();
     for (running, place) in found {
         let outcome = match &running {
             None => StopOutcome::NotRunning,
-            Some(running) => stop_one(&place, running, deadline).await?,
+            Some(running) => stop_one(&place.name, running, deadline).await?,
         };
         views.push(StoppedDaemon { name: place.name, pid: running.map(|r| r.pid), outcome });
     }
@@ -88,11 +88,11 @@ async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedD
 }
 
 async fn stop_one(
-    place: &DaemonPlace,
+    name: &str,
     running: &ProcessHandle,
-    deadline: ogee_common::clock::Instant,
+    deadline: Instant,
 ) -> Result<StopOutcome, CliError> {
-    let left = deadline.saturating_duration_since(ogee_common::clock::now());
+    let left = deadline.saturating_duration_since(now());
     if running.wait_end(left).await? {
         return Ok(StopOutcome::Stopped);
     }
@@ -100,7 +100,6 @@ async fn stop_one(
     if running.wait_end(KILL_LIMIT).await? {
         return Ok(StopOutcome::Killed);
     }
-    let text =
-        format!("{} (process {}) does not end, not even by SIGKILL", place.name, running.pid);
+    let text = format!("{name} (process {}) does not end, not even by SIGKILL", running.pid);
     Err(fail::failure(text))
 }

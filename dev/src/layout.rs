@@ -128,16 +128,12 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace
     all
 }
 
-/// Excludes other commands from the same folder until dropped.
-#[derive(Debug)]
-pub(crate) struct DirLock(#[allow(dead_code)] File); // held, never read
-
-/// Locks the folder. Fails with `ErrorKind::Conflict` if another command holds the lock.
-pub(crate) fn lock(root: &Path) -> Result<DirLock, CliError> {
+/// Locks the folder until the file is dropped. Fails with `Conflict` if another command holds it.
+pub(crate) fn lock(root: &Path) -> Result<File, CliError> {
     let path = root.join(".lock");
     let file = File::create(&path).on_file("create", &path)?;
     match file_lock::take(&file, file_lock::BRIEF) {
-        Ok(()) => Ok(DirLock(file)),
+        Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
             let text = format!("another ogee dev command works on {}; wait for it", root.display());
             Err(fail::conflict(text))

@@ -34,8 +34,9 @@ pub use up::{UpRequest, up};
 
 use error::CliError;
 use ogee_client::{Cluster, ClusterConfig};
-use ogee_host::fail::OnFile;
-use ogee_host::{error, sdk_error};
+use ogee_host::error;
+use ogee_host::fail::{Doing, OnFile, OrError};
+use ogee_proto::net::Network;
 use record::DevClusterRecord;
 use std::path::{Path, PathBuf};
 
@@ -68,8 +69,8 @@ impl DevCluster {
     /// A client that connects at its first call.
     pub fn connect(&self, description: &str) -> Result<Cluster, CliError> {
         let (mds, description) = (self.mds_addrs(), description.to_owned());
-        let network = certificates::dev_network(&self.root)?;
+        let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set TLS up")?;
         let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };
-        Cluster::connect_lazy(config).map_err(|e| sdk_error::call_failed("connect", &e))
+        Cluster::connect_lazy(config).doing("connect")
     }
 }

@@ -10,7 +10,6 @@ use ogee_host::fail::{self, OrError};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
-/// The lowest port that is tried.
 const LOWEST: u16 = 10_000;
 /// Linux's default start of the ephemeral range, used if the setting cannot be read.
 const OUTGOING_DEFAULT: u16 = 32_768;

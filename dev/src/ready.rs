@@ -9,7 +9,6 @@ use super::ports;
 use super::process::{self, last_log_line};
 use crate::UpRequest;
 use crate::error::CliError;
-use crate::sdk_error::call_failed;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::{Instant, now};
 use ogee_common::limits::REPLICAS_DEFAULT;
@@ -75,11 +74,8 @@ impl Member {
     }
 }
 
-/// Waits until the cluster serves.
-///
-/// # Errors
-/// A daemon exited, or the deadline passed ([`ErrorKind::Unavailable`]). The message names the
-/// unmet condition.
+/// Waits until the cluster serves. Fails if a daemon exits, or with `Unavailable` at the deadline;
+/// that message names the unmet condition.
 pub(crate) async fn wait(
     mds: &MdsClient,
     members: &mut [Member],
@@ -91,24 +87,17 @@ pub(crate) async fn wait(
     let deadline = now() + limit;
     let mut missing = "an answer of the MDS".to_owned();
     loop {
-        let look =
-            tokio::time::timeout_at(deadline, look_while_alive(mds, members, warn, copysets)).await;
-        match look {
-            Ok(Ok(None)) => return Ok(()),
-            Ok(Ok(Some(still))) => missing = still,
-            Ok(Err(e)) => return Err(e),
-            Err(_) => {
-                let root = members.first().and_then(|m| m.place.dir.parent());
-                let logs = root.map(|root| root.display().to_string());
-                return Err(fail::unavailable(format!(
-                    "the cluster does not serve after {} s: still waiting for {missing}; see the logs {}/*/log",
-                    limit.as_secs(),
-                    logs.unwrap_or_default()
-                )));
-            }
-        }
+        let look = look_while_alive(mds, members, warn, copysets);
+        let Ok(found) = tokio::time::timeout_at(deadline, look).await else { break };
+        let Some(still) = found? else { return Ok(()) };
+        missing = still;
         tokio::time::sleep(POLL).await;
     }
+    let root = members.first().and_then(|m| m.place.dir.parent());
+    let logs = root.map(|root| root.display().to_string()).unwrap_or_default();
+    let late = format!("the cluster does not serve after {} s", limit.as_secs());
+    let text = format!("{late}: still waiting for {missing}; see the logs {logs}/*/log");
+    Err(fail::unavailable(text))
 }
 
 /// Checks once, but aborts if a daemon exits: a call to a dead MDS would take long to fail.
@@ -246,7 +235,7 @@ async fn ensure_pool(
         Ok(_) => Ok(None),
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(None),
         Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(Some("the pool".to_owned())),
-        Err(e) => Err(call_failed(&format!("create pool {POOL}"), &e)),
+        Err(e) => Err(e).doing(format!("create pool {POOL}")),
     }
 }
 

@@ -16,7 +16,7 @@ use ogee_host::replace_file;
 use ogee_host::text::read_if_there;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 const FILE: &str = "dev.toml";
 const HEADER: &str =
@@ -44,7 +44,7 @@ pub(crate) struct DevClusterRecord {
 impl DevClusterRecord {
     /// Reads the record in `dir`. Returns `None` if there is none, and an error if it is damaged.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>, CliError> {
-        let path = file_of(dir);
+        let path = dir.join(FILE);
         let Some(text) = read_if_there(&path)? else { return Ok(None) };
         let record: Self = toml::from_str(&text).or_failure(format!("read {}", path.display()))?;
         if record.mds.is_empty() {
@@ -55,20 +55,16 @@ impl DevClusterRecord {
 
     /// Writes the record in `dir` atomically.
     pub(crate) fn save(&self, dir: &Path) -> Result<(), CliError> {
-        let path = file_of(dir);
+        let path = dir.join(FILE);
         let body = toml::to_string(self).or_failure(format!("write {}", path.display()))?;
         replace_file(&path, &format!("{HEADER}{body}"))
     }
 }
 
-fn file_of(dir: &Path) -> PathBuf {
-    dir.join(FILE)
-}
-
 /// Whether the folder holds a dev cluster.
 #[must_use]
 pub fn is_dev_dir(dir: &Path) -> bool {
-    file_of(dir).is_file()
+    dir.join(FILE).is_file()
 }
 
 /// The MDS addresses of the dev cluster in `dir`, or `ErrorKind::NotFound`.
@@ -78,12 +74,8 @@ pub fn mds_addrs(dir: &Path) -> Result<Vec<String>, CliError> {
 
 /// Reads the record in `dir`. Fails with `ErrorKind::NotFound` if there is none.
 pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord, CliError> {
-    let none = || {
-        let text =
-            format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
-        fail::not_found(text)
-    };
-    DevClusterRecord::load(dir)?.ok_or_else(none)
+    let text = format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
+    DevClusterRecord::load(dir)?.ok_or_else(|| fail::not_found(text))
 }
 
 #[cfg(test)]
@@ -119,7 +111,7 @@ mod tests {
     fn a_record_from_before_there_were_metrics_is_read() {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(
-            file_of(dir.path()),
+            dir.path().join(FILE),
             "mds = [\"127.0.0.1:1\"]\nchunkservers = [\"127.0.0.1:2\"]",
         )
         .expect("written");
@@ -136,7 +128,7 @@ mod tests {
             "mds = [\"x\"]\nchunkservers = []",
             "color = 1",
         ] {
-            std::fs::write(file_of(dir.path()), text).expect("written");
+            std::fs::write(dir.path().join(FILE), text).expect("written");
             assert!(DevClusterRecord::load(dir.path()).is_err(), "{text}");
         }
     }

@@ -230,9 +230,8 @@ async fn write_difference(
 ) -> Result<u64, CliError> {
     let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
     let reading = tokio::task::spawn_blocking(move || read_all(difference.reader, &sender));
-    let written = write_all(device, receiver, progress).await;
     // After a write error, do not join the reader: it may be blocked on input.
-    let data_bytes = written?;
+    let data_bytes = write_all(device, receiver, progress).await?;
     reading.await.or_failure(READING)?.or_failure(READING)?;
     device.flush().await.map_err(io_failed)?;
     Ok(data_bytes)
@@ -329,9 +328,7 @@ async fn undo(
     header: &DiffHeader,
     why: CliError,
 ) -> CliError {
-    if header.from.is_none() {
-        return left_there(volume, header, why);
-    }
+    // Without a start snapshot, `roll_back` fails and does nothing.
     match roll_back(cluster, volume, header).await {
         Ok(()) => why.followed_by(&format!("{volume} is as it was before")),
         Err(_) => left_there(volume, header, why),

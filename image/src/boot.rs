@@ -4,7 +4,7 @@
 //! before the check returns, or when this process is killed; the guest has no network. Sending
 //! keystrokes to the guest is deliberately not supported.
 
-use crate::error::{CliError, ErrorKind};
+use crate::error::CliError;
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use clap::Args;
 use ogee_client::{BlockDevice, Volume};
@@ -62,7 +62,7 @@ impl BootArgs {
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(fail::not_found(format!(
                 "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
             ))),
-            Err(e) => Err(CliError::caused(ErrorKind::Failure, format!("run {name}"), e)),
+            Err(e) => Err(e).or_failure(format!("run {name}")),
         }
     }
 
@@ -107,9 +107,7 @@ impl BootArgs {
                 let complaint = std::fs::read_to_string(&said).unwrap_or_default();
                 format!("QEMU ended before the guest said {expected:?}: {}", last_line(&complaint))
             }
-            Ok(Err(e)) => {
-                return Err(CliError::caused(ErrorKind::Failure, "read the guest's console", e));
-            }
+            Ok(Err(e)) => return Err(e).or_failure("read the guest's console"),
             Err(_) if self.accel.is_none() && heard.text().is_empty() => {
                 return Err(fail::failure(format!(
                     "not even the guest's firmware spoke within {} s; if KVM does not work on \

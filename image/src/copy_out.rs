@@ -67,7 +67,6 @@ async fn copy<D: BlockDevice, S: Sink>(
     Ok(sink)
 }
 
-/// A part of the device.
 #[derive(Debug)]
 struct CopyRange {
     offset: u64,

@@ -35,7 +35,7 @@ pub(super) async fn check() -> Result<(), CliError> {
                 (Debian, Ubuntu: apt install qemu-utils; Fedora, RHEL: dnf install qemu-img)";
             Err(fail::not_found(text))
         }
-        Err(e) => Err(CliError::caused(ErrorKind::Failure, "run qemu-img", e)),
+        Err(e) => Err(e).or_failure("run qemu-img"),
     }
 }
 

@@ -16,7 +16,6 @@ pub(crate) struct DiffSink {
 }
 
 impl DiffSink {
-    /// Writes the header.
     pub(crate) fn new(file: File, name: String, header: &DiffHeader) -> Result<Self, CliError> {
         let mut sink = Self { out: BufWriter::new(file), name, data_bytes: 0 };
         write_header(&mut sink.out, header).map_err(|e| sink.failed(e))?;

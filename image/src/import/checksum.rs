@@ -11,9 +11,7 @@ use std::fmt;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Algorithm {
-    /// 64 hexadecimal digits.
     Sha256,
-    /// 128 hexadecimal digits.
     Sha512,
 }
 

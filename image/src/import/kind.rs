@@ -73,12 +73,12 @@ pub(super) enum Packing {
     Xz,
     /// RFC 8878.
     Zstd,
-    /// bzip2.
     Bzip2,
 }
 
 const UNZIP: &str = "is a zip archive; name the file in it that you want: unzip -p ARCHIVE NAME | \
     ogee image import - VOLUME";
+const ANDROID: &str = "is an Android sparse image; unpack it with simg2img";
 const DESCRIPTOR: &str = "is only the description of a VMDK, whose data are in other files; if \
     all of them are your own, give --allow-references";
 
@@ -103,11 +103,7 @@ const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (0, b"!<arch>", FileKind::NoDisk("is a package or a library, not a disk image")),
     (0, b"%PDF", FileKind::NoDisk("is a PDF document, not a disk image")),
     (0, b"\x7fELF", FileKind::NoDisk("is a program, not a disk image")),
-    (
-        0,
-        b"\x3a\xff\x26\xed",
-        FileKind::NoDisk("is an Android sparse image; unpack it with simg2img"),
-    ),
+    (0, b"\x3a\xff\x26\xed", FileKind::NoDisk(ANDROID)),
     (0, b"QED\0", FileKind::NoDisk("is a QED image, which is not supported")),
     (0, b"WithoutFreeSpace", FileKind::NoDisk("is a Parallels image, which is not supported")),
     (0, b"WithouFreSpacExt", FileKind::NoDisk("is a Parallels image, which is not supported")),

@@ -192,16 +192,14 @@ impl QemuImage {
         command.current_dir(self.folder());
         let child =
             command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-        let child = child.map_err(|e| {
-            if e.kind() == std::io::ErrorKind::NotFound {
-                return fail::failure(format!(
-                    "{} images are read by qemu-img, which is not installed: apt install \
-                     qemu-utils, or dnf install qemu-img",
-                    self.format_name()
-                ));
-            }
-            CliError::caused(ErrorKind::Failure, "start qemu-img", e)
-        })?;
+        if child.as_ref().is_err_and(|e| e.kind() == std::io::ErrorKind::NotFound) {
+            return Err(fail::failure(format!(
+                "{} images are read by qemu-img, which is not installed: apt install \
+                 qemu-utils, or dnf install qemu-img",
+                self.format_name()
+            )));
+        }
+        let child = child.or_failure("start qemu-img")?;
         let limit = Rlimit { current: Some(MEMORY_BYTES), maximum: Some(MEMORY_BYTES) };
         if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw)
         {

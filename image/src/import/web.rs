@@ -36,14 +36,12 @@ pub(super) enum WebError {
          its checksum: --checksum sha256:HEX"
     )]
     NoLength,
-    /// Too many attempts.
     #[error("the connection broke after {done_bytes} bytes and does not come back ({last})")]
     Broken {
         done_bytes: u64,
         /// Why the last attempt failed.
         last: String,
     },
-    /// This host has no CA certificates.
     #[error("this host has no certificates to check the server with; install ca-certificates")]
     NoRoots,
     /// A redirect from HTTPS to HTTP, which would allow tampering.

@@ -71,25 +71,18 @@ pub enum Qcow2Error {
 }
 
 /// A feature that this reader does not support.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Feature {
     /// Incompatible bit 4.
+    #[error("extended L2 entries (subclusters)")]
     ExtendedL2,
     /// Compression type 1.
+    #[error("zstd compression")]
     Zstd,
     /// Another compression type.
+    #[error("compression type {0}")]
     Compression(u8),
     /// Unknown incompatible feature bits.
+    #[error("unknown incompatible features ({0:#x})")]
     Bits(u64),
-}
-
-impl std::fmt::Display for Feature {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::ExtendedL2 => write!(f, "extended L2 entries (subclusters)"),
-            Self::Zstd => write!(f, "zstd compression"),
-            Self::Compression(n) => write!(f, "compression type {n}"),
-            Self::Bits(bits) => write!(f, "unknown incompatible features ({bits:#x})"),
-        }
-    }
 }

@@ -57,12 +57,6 @@ impl Reader {
         Ok(Self { file, file_bytes, header, l1, l2: Mutex::default() })
     }
 
-    /// The header.
-    #[must_use]
-    pub fn header(&self) -> &Header {
-        &self.header
-    }
-
     /// Virtual disk size.
     #[must_use]
     pub fn virtual_bytes(&self) -> u64 {

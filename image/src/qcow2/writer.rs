@@ -14,7 +14,6 @@ use std::os::unix::fs::FileExt;
 
 const CLUSTER_BITS: u32 = 16;
 const CLUSTER: u64 = 1 << CLUSTER_BITS;
-/// The cluster size as `usize`.
 const CLUSTER_LEN: usize = 1 << CLUSTER_BITS;
 /// Entries of an L2 table, and of a cluster of the refcount table.
 const ENTRIES: u64 = CLUSTER / 8;
