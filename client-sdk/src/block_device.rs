@@ -33,7 +33,6 @@ pub enum ReadPiece {
 
 impl ReadPiece {
     /// Length in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         match self {
             Self::Data(b) => b.len(),
@@ -42,7 +41,6 @@ impl ReadPiece {
     }
 
     /// Whether the piece has no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -57,19 +55,16 @@ pub struct ReadData {
 
 impl ReadData {
     /// Total length in bytes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.pieces.iter().map(ReadPiece::len).sum()
     }
 
     /// Whether there are no bytes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     /// Copies everything into one buffer; for tests and tools, not for the IO path.
-    #[must_use]
     pub fn to_vec(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.len());
         for piece in &self.pieces {

@@ -162,7 +162,6 @@ impl Cluster {
     }
 
     /// The MDS client.
-    #[must_use]
     pub fn mds(&self) -> &MdsClient {
         &self.0.mds
     }

@@ -18,14 +18,12 @@ pub struct ExtentWalk<D> {
 
 impl<D: BlockDevice> ExtentWalk<D> {
     /// Starts at byte 0. With `since`, extents also report changes after that moment.
-    #[must_use]
     pub fn new(device: &D, since: Option<Moment>) -> Self {
         let size_bytes = device.info().size_bytes;
         Self { device: device.clone(), since, size_bytes, position: 0, known: VecDeque::new() }
     }
 
     /// The first byte not yet reported.
-    #[must_use]
     pub const fn position(&self) -> u64 {
         self.position
     }

@@ -146,19 +146,16 @@ impl IncomingVolume {
     }
 
     /// The volume's id.
-    #[must_use]
     pub fn id(&self) -> VolumeId {
         self.shared.id
     }
 
     /// The layer that its guest writes.
-    #[must_use]
     pub fn layer(&self) -> LayerId {
         self.shared.layer
     }
 
     /// The volume, if it is attached now.
-    #[must_use]
     pub fn attached(&self) -> Option<Volume> {
         match &*self.shared.state.borrow() {
             IncomingState::Attached(volume) => Some(volume.clone()),

@@ -107,7 +107,6 @@ impl MdsClient {
     }
 
     /// The addresses known now, the presumed leader first.
-    #[must_use]
     pub fn addrs(&self) -> Vec<String> {
         let nodes = self.0.nodes.lock();
         let (tail, head) = nodes.list.split_at(nodes.current.min(nodes.list.len()));

@@ -42,19 +42,16 @@ pub struct MemoryDevice(Arc<MemoryDeviceInner>);
 
 impl MemoryDevice {
     /// A writable device of `size_bytes` zeros.
-    #[must_use]
     pub fn new(size_bytes: usize) -> Self {
         Self::with_data(vec![0; size_bytes], false)
     }
 
     /// A device with the given content.
-    #[must_use]
     pub fn with_data(data: Vec<u8>, read_only: bool) -> Self {
         Self::made(data, read_only, SECTOR_BYTES)
     }
 
     /// A writable device of `size_bytes` zeros in logical sectors of `sector_bytes`.
-    #[must_use]
     pub fn with_sectors(size_bytes: usize, sector_bytes: u32) -> Self {
         Self::made(vec![0; size_bytes], false, sector_bytes)
     }
@@ -66,7 +63,6 @@ impl MemoryDevice {
     }
 
     /// The request counters.
-    #[must_use]
     pub fn counters(&self) -> &MemoryCounters {
         &self.0.counters
     }

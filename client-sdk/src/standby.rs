@@ -62,13 +62,11 @@ impl StandbyVolume {
     }
 
     /// The id of the opened volume. Later renames do not affect it.
-    #[must_use]
     pub fn id(&self) -> VolumeId {
         self.reader.attach_info().volume
     }
 
     /// The layer that it writes.
-    #[must_use]
     pub fn layer(&self) -> LayerId {
         self.reader.attach_info().layer
     }

@@ -258,27 +258,23 @@ impl Volume {
     }
 
     /// The identity of this attach.
-    #[must_use]
     pub fn attach_info(&self) -> &AttachInfo {
         &self.at.info
     }
 
     /// The visible layers with the seq that each is read at: the attached layer (for a snapshot, at
     /// the snapshot's seq), then its ancestors, nearest first.
-    #[must_use]
     pub fn moments(&self) -> Vec<Moment> {
         self.at.moments().collect()
     }
 
     /// Whether the pages changed since `moment` can be computed. It must be one of
     /// [`Volume::moments`] or earlier in the same layer. Otherwise every page counts as changed.
-    #[must_use]
     pub fn can_compare(&self, moment: Moment) -> bool {
         self.at.can_compare(moment)
     }
 
     /// The limits currently enforced.
-    #[must_use]
     pub fn limits(&self) -> VolumeLimits {
         self.at.throttle.limits()
     }
@@ -290,7 +286,6 @@ impl Volume {
     }
 
     /// Counters for all handles since the volume was opened.
-    #[must_use]
     pub fn stats(&self) -> VolumeStats {
         self.at.stats.snapshot()
     }
@@ -318,7 +313,6 @@ impl Volume {
     }
 
     /// The pages that [`Volume::record`] has recorded so far, in order.
-    #[must_use]
     pub fn recorded(&self) -> Vec<PageRun> {
         self.at.recorder.get().map(ProfileRecorder::runs).unwrap_or_default()
     }
@@ -363,7 +357,6 @@ impl Volume {
     }
 
     /// Whether another attach has taken the volume. If so, this one never serves IO again.
-    #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.at.gate.check() == Err(IoErrorKind::Fenced)
     }
@@ -444,7 +437,6 @@ impl Volume {
 }
 
 /// The default serial number that guests see for a volume.
-#[must_use]
 pub fn serial(volume: VolumeId) -> String {
     format!("ogee{:016x}", volume.0)
 }

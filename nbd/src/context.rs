@@ -21,7 +21,6 @@ impl Contexts {
     pub const ALLOCATION: Self = Self(1);
 
     /// Whether the set is empty.
-    #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }

@@ -156,7 +156,6 @@ pub struct Handshake {
 
 impl Handshake {
     /// Starts a handshake.
-    #[must_use]
     pub fn new(tls: TlsOffer) -> Self {
         Self {
             state: HandshakePhase::Flags,
@@ -170,7 +169,6 @@ impl Handshake {
     }
 
     /// Whether an option was refused for lack of TLS, and the client has not started TLS since.
-    #[must_use]
     pub const fn lacks_tls(&self) -> bool {
         self.refused_in_clear && matches!(self.protection, Protection::Clear(TlsOffer::Demanded))
     }

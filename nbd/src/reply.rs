@@ -66,13 +66,11 @@ pub struct Replies {
 
 impl Replies {
     /// An empty queue.
-    #[must_use]
     pub fn new(framing: Framing) -> Self {
         Self { framing, heads: BytesMut::new(), queue: VecDeque::new(), bytes: 0 }
     }
 
     /// Bytes not yet sent.
-    #[must_use]
     pub fn bytes(&self) -> usize {
         self.bytes + self.heads.len()
     }

@@ -51,7 +51,6 @@ pub enum RequestError {
 
 impl RequestHead {
     /// The header size in bytes.
-    #[must_use]
     pub const fn bytes(framing: Framing) -> usize {
         match framing {
             Framing::Extended => EXTENDED_REQUEST_BYTES,

@@ -91,7 +91,6 @@ pub struct NbdConfig {
 
 impl NbdConfig {
     /// The default configuration for these listen addresses.
-    #[must_use]
     pub fn new(listen: Vec<ListenOn>) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
@@ -205,7 +204,6 @@ impl NbdListening {
     }
 
     /// The counters that the server will update.
-    #[must_use]
     pub fn stats(&self) -> NbdStats {
         self.stats.clone()
     }
@@ -238,13 +236,11 @@ impl<D: BlockDevice> NbdServer<D> {
     }
 
     /// The server's counters, readable while it runs and afterwards.
-    #[must_use]
     pub fn stats(&self) -> NbdStats {
         self.stats.clone()
     }
 
     /// The TCP addresses it listens on, with their ports.
-    #[must_use]
     pub fn tcp_addrs(&self) -> Vec<SocketAddr> {
         self.listeners.iter().filter_map(Listener::tcp_addr).collect()
     }

@@ -44,7 +44,6 @@ impl CommandKind {
     ];
 
     /// The metric label.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -88,7 +87,6 @@ impl Stage {
     pub const ALL: [Self; 3] = [Self::Handshake, Self::Tls, Self::Transmission];
 
     /// The metric label.
-    #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Handshake => "handshake",
@@ -209,13 +207,11 @@ pub struct NbdFigures {
 
 impl NbdFigures {
     /// Connections that ended in an error.
-    #[must_use]
     pub const fn failed(&self, stage: Stage) -> u64 {
         self.failed[stage as usize]
     }
 
     /// Requests of this kind.
-    #[must_use]
     pub const fn of(&self, kind: CommandKind) -> CommandFigures {
         self.commands[kind as usize]
     }
@@ -236,7 +232,6 @@ impl NbdStats {
     }
 
     /// Sums the counters of all threads.
-    #[must_use]
     pub fn now(&self) -> NbdFigures {
         let mut sum =
             NbdFigures { connections_refused: get(&self.refused), ..NbdFigures::default() };

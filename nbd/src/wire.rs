@@ -206,7 +206,6 @@ pub enum Errno {
 
 impl Errno {
     /// The number on the wire.
-    #[must_use]
     pub const fn number(self) -> u32 {
         self as u32
     }
@@ -251,7 +250,6 @@ impl<'a> Fields<'a> {
     }
 
     /// Whether nothing is left.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

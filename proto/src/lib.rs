@@ -45,13 +45,11 @@ macro_rules! error_kinds {
 
         impl MdsErrorKind {
             /// The word used in metadata and in `--json` errors.
-            #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $text),+ }
             }
 
             /// The kind named by `text`, if there is one.
-            #[must_use]
             pub fn parse(text: &str) -> Option<Self> {
                 match text { $($text => Some(Self::$name),)+ _ => None }
             }
@@ -90,7 +88,6 @@ error_kinds! {
 
 impl MdsErrorKind {
     /// Whether the error is transient, so that running clients should wait and retry.
-    #[must_use]
     pub const fn passes(self) -> bool {
         matches!(self, Self::Unavailable | Self::NotLeader | Self::Outdated)
     }

@@ -197,25 +197,21 @@ impl Link {
     }
 
     /// The peer's address.
-    #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.0.addr
     }
 
     /// The process that answered the hello.
-    #[must_use]
     pub fn process(&self) -> u32 {
         self.0.process
     }
 
     /// The version of the protocol that both agreed on.
-    #[must_use]
     pub fn version(&self) -> u16 {
         self.0.version
     }
 
     /// Whether the connection has ended.
-    #[must_use]
     pub fn is_closed(&self) -> bool {
         *self.0.queue.closed.borrow()
     }

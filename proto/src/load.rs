@@ -32,13 +32,11 @@ impl LoopLag {
     }
 
     /// The share of time in which the loop did not react, from 0 to 100.
-    #[must_use]
     pub fn late_percent(&self) -> u64 {
         (self.late.saturating_mul(100) / self.probes.max(1)).min(100)
     }
 
     /// How long an event waited for the loop on average, in microseconds.
-    #[must_use]
     pub fn mean_micros(&self) -> u64 {
         self.late_micros / self.probes.max(1)
     }
@@ -46,7 +44,6 @@ impl LoopLag {
 
 impl DiskLoad {
     /// What happened after `earlier`. `None` if the chunkserver restarted in between.
-    #[must_use]
     pub fn since(&self, earlier: &Self) -> Option<Self> {
         let grown = |of: fn(&Self) -> u64| of(self).checked_sub(of(earlier));
         Some(Self {
@@ -69,13 +66,11 @@ impl DiskLoad {
     }
 
     /// The lag of its event loop; zeros if none was reported.
-    #[must_use]
     pub fn loop_lag(&self) -> LoopLag {
         self.lag.unwrap_or_default()
     }
 
     /// One of its counters as a rate.
-    #[must_use]
     pub fn per_second(&self, count: u64) -> u64 {
         let millis = (self.micros / 1000).max(1);
         count.saturating_mul(1000).saturating_add(millis / 2) / millis

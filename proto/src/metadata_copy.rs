@@ -48,7 +48,6 @@ pub enum MetadataCopyError {
 
 impl MetadataCopy {
     /// The bytes of the file.
-    #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(
             HEAD_BYTES + self.pages.iter().map(|p| p.len() + 4).sum::<usize>() + 4,

@@ -45,7 +45,6 @@ impl From<LimitChanges> for mds::VolumeLimits {
 }
 
 /// The changes that a message requests.
-#[must_use]
 pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
     let Some(message) = message else { return LimitChanges::default() };
     let mut changes = LimitChanges::default();
@@ -58,7 +57,6 @@ pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
 }
 
 /// The limits in an MDS reply. An older MDS sends none, which means unlimited.
-#[must_use]
 pub fn volume_limits(message: Option<&mds::VolumeLimits>) -> VolumeLimits {
     limit_changes(message).apply(VolumeLimits::NONE)
 }

@@ -41,7 +41,6 @@ pub struct BackupLayer {
 
 impl BackupLayer {
     /// Creates a view of `parent`'s layer in the cluster with this identity. Does no IO.
-    #[must_use]
     pub fn new(cluster: &Cluster, identity: [u8; 16], parent: BackupParent) -> Self {
         let first = Self::attachment(cluster, &parent, FIRST_SEQ);
         let base = Self::attachment(cluster, &parent, BASE_SEQ);
@@ -64,13 +63,11 @@ impl BackupLayer {
     }
 
     /// The backup below the layer.
-    #[must_use]
     pub fn parent(&self) -> &BackupParent {
         &self.parent
     }
 
     /// The blocks in the same chunk as `block`. One query covers them all.
-    #[must_use]
     pub fn neighbours(&self, block: u64) -> Range<u64> {
         let together = u64::from(CHUNK_BYTES / self.parent.block_bytes);
         let first = block / together * together;

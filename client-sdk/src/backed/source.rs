@@ -54,26 +54,22 @@ impl BackupParent {
     }
 
     /// The block that holds a byte of the volume.
-    #[must_use]
     pub fn block_of(&self, offset: u64) -> u64 {
         offset / u64::from(self.block_bytes)
     }
 
     /// First byte of a block.
-    #[must_use]
     pub fn block_start(&self, block: u64) -> u64 {
         block * u64::from(self.block_bytes)
     }
 
     /// Length of a block in bytes. The last block may be short; past the end the length is 0.
-    #[must_use]
     pub fn block_len(&self, block: u64) -> usize {
         let left = self.size_bytes.saturating_sub(self.block_start(block));
         usize::try_from(left).unwrap_or(usize::MAX).min(self.block_bytes as usize)
     }
 
     /// Number of blocks.
-    #[must_use]
     pub fn blocks(&self) -> u64 {
         self.size_bytes.div_ceil(u64::from(self.block_bytes))
     }

@@ -81,7 +81,6 @@ pub enum Command {
 impl Command {
     /// Encodes the command for the Raft log. A received Write or Paste needs no encoding, because
     /// its frame body already has this format.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::new();
         match self {
@@ -164,7 +163,6 @@ pub struct FlattenHead {
 
 impl FlattenHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(16 + PAGE_SET_BYTES + self.chain.len() * 16);
         b.put_u8(Opcode::Flatten as u8);
@@ -207,7 +205,6 @@ pub struct MergeHead {
 
 impl MergeHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(38);
         b.put_u8(Opcode::Merge as u8);
@@ -259,7 +256,6 @@ pub enum ReclaimPages {
 
 impl ReclaimHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let rows: &[_] = if let ReclaimPages::Rows(rows) = &self.pages { rows } else { &[] };
         let mut b = BytesMut::with_capacity(22 + rows.len() * (1 + PAGE_SET_BYTES));

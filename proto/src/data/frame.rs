@@ -122,7 +122,6 @@ pub struct ServiceTime(u16);
 
 impl ServiceTime {
     /// Rounds down by at most 0.05 %. Never zero, which means "not measured".
-    #[must_use]
     pub fn from_micros(micros: u64) -> Self {
         let micros = micros.max(1);
         let shift = u64::from(micros.ilog2().saturating_sub(11));
@@ -130,7 +129,6 @@ impl ServiceTime {
     }
 
     /// `None` if the server did not measure it.
-    #[must_use]
     pub fn micros(self) -> Option<u64> {
         (self.0 != 0).then(|| u64::from(self.0 & 0xfff) << (self.0 >> 12))
     }
@@ -138,7 +136,6 @@ impl ServiceTime {
 
 impl Header {
     /// Encodes the header with its own CRC.
-    #[must_use]
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0u8; HEADER_BYTES];
         let mut b = &mut out[..];
@@ -204,13 +201,11 @@ pub struct Frame {
 
 impl Frame {
     /// The fields of the operation.
-    #[must_use]
     pub fn head(&self) -> &[u8] {
         &self.body[..self.header.head_len as usize]
     }
 
     /// The raw data.
-    #[must_use]
     pub fn payload(&self) -> Bytes {
         self.body.slice(self.header.head_len as usize..)
     }
@@ -227,13 +222,11 @@ pub struct OutFrame {
 
 impl OutFrame {
     /// A request.
-    #[must_use]
     pub fn request(opcode: Opcode, request: u64, head: &[u8], payload: Bytes) -> Self {
         Self::build(opcode, None, request, head, smallvec![payload])
     }
 
     /// A reply.
-    #[must_use]
     pub fn reply(
         opcode: Opcode,
         status: Status,
@@ -277,13 +270,11 @@ impl OutFrame {
     }
 
     /// Bytes on the wire.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.prefix.len() + self.payload.iter().map(Bytes::len).sum::<usize>()
     }
 
     /// Never true; present because clippy wants it beside `len`.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.prefix.is_empty()
     }

@@ -48,7 +48,6 @@ pub struct HelloHead {
 
 impl HelloHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(48);
         b.put_u16_le(self.version_min);
@@ -96,7 +95,6 @@ pub struct HelloReply {
 
 impl HelloReply {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(6);
         b.put_u16_le(self.version);
@@ -198,7 +196,6 @@ pub struct WriteHead {
 
 impl WriteHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(LayerHead::BYTES + self.crcs.len() * 4);
         self.at.put(Opcode::Write, self.crcs.len(), &mut b);
@@ -221,7 +218,6 @@ impl WriteHead {
     }
 
     /// Bytes of the encoded head.
-    #[must_use]
     pub fn encoded_len(&self) -> usize {
         LayerHead::BYTES + self.crcs.len() * 4
     }
@@ -239,7 +235,6 @@ pub struct ZeroHead {
 
 impl ZeroHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(LayerHead::BYTES);
         self.at.put(Opcode::Zero, 0, &mut b);
@@ -294,7 +289,6 @@ pub struct ReadHead {
 
 impl ReadHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(LayerHead::BYTES + self.chain.len() * 16);
         self.at.put(Opcode::Read, self.chain.len(), &mut b);
@@ -333,7 +327,6 @@ pub struct OpenLayerHead {
 
 impl OpenLayerHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(40 + self.chain.len() * 16);
         b.put_u8(Opcode::OpenLayer as u8);
@@ -377,7 +370,6 @@ pub struct StatusHead {
 
 impl StatusHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         Bytes::copy_from_slice(&self.copyset.0.to_le_bytes())
     }
@@ -405,7 +397,6 @@ pub struct RaftHead {
 
 impl RaftHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(16 + self.message.len());
         b.put_u64_le(self.group);

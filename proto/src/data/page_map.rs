@@ -19,19 +19,16 @@ impl ChunkPages {
     pub const BYTES: usize = PAGES_PER_CHUNK as usize / 8;
 
     /// No page.
-    #[must_use]
     pub fn none() -> Self {
         Self(Box::new([0; Self::BYTES]))
     }
 
     /// Every page.
-    #[must_use]
     pub fn all() -> Self {
         Self(Box::new([0xFF; Self::BYTES]))
     }
 
     /// Whether the set contains `page` (0 to 4095).
-    #[must_use]
     pub fn contains(&self, page: u32) -> bool {
         self.0[page as usize / 8] >> (page % 8) & 1 == 1
     }
@@ -49,7 +46,6 @@ impl ChunkPages {
     }
 
     /// The number of pages.
-    #[must_use]
     pub fn count(&self) -> u32 {
         self.0.iter().map(|byte| byte.count_ones()).sum()
     }
@@ -83,7 +79,6 @@ pub struct PageMapHead {
 
 impl PageMapHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(LayerHead::BYTES + 16 + self.chain.len() * 16);
         self.at.put(Opcode::PageMap, self.chain.len(), &mut b);
@@ -127,13 +122,11 @@ pub struct PageMapReply {
 
 impl PageMapReply {
     /// The safe assumption for an unknown chunk: every page has data and has changed.
-    #[must_use]
     pub fn unknown() -> Self {
         Self { data: ChunkPages::all(), zero: ChunkPages::none(), changed: Some(ChunkPages::all()) }
     }
 
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(1 + 3 * ChunkPages::BYTES);
         b.put_u8(u8::from(self.changed.is_some()));

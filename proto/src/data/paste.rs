@@ -28,7 +28,6 @@ pub struct PastePages {
 impl PastePages {
     /// Builds the bitmaps and the payload (the non-zero pages) for the pages that `wanted` selects.
     /// `content` must be whole pages that start at `first_page` and stay within the row.
-    #[must_use]
     pub fn of(
         row: u8,
         first_page: u32,
@@ -55,19 +54,16 @@ impl PastePages {
     }
 
     /// Whether there is nothing to paste.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.data.iter().chain(&self.zero).all(|b| *b == 0)
     }
 
     /// Length of the payload in bytes.
-    #[must_use]
     pub fn data_bytes(&self) -> usize {
         self.crcs.len() * PAGE
     }
 
     /// Whether `data` has the right length and checksums.
-    #[must_use]
     pub fn matches(&self, data: &[u8]) -> bool {
         data.len() == self.data_bytes()
             && data.chunks_exact(PAGE).zip(&self.crcs).all(|(page, crc)| crc32c(page) == *crc)
@@ -90,7 +86,6 @@ pub struct PasteHead {
 
 impl PasteHead {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let pages = &self.pages;
         let mut b = BytesMut::with_capacity(20 + 2 * PAGE_SET_BYTES + pages.crcs.len() * 4);

@@ -17,11 +17,9 @@ macro_rules! statuses {
 
         impl Status {
             /// The number on the wire.
-            #[must_use]
             pub const fn code(self) -> u16 { self as u16 }
 
             /// The status with this number; an unknown one is [`Status::Unknown`].
-            #[must_use]
             pub const fn parse(code: u16) -> Self {
                 match code { $($value => Self::$name,)+ _ => Self::Unknown }
             }
@@ -85,7 +83,6 @@ pub struct Redirect {
 
 impl Redirect {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(12);
         b.put_u32_le(self.leader);
@@ -110,7 +107,6 @@ pub struct StatusReply {
 
 impl StatusReply {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(20);
         b.put_slice(&self.at.encode());
@@ -135,7 +131,6 @@ pub struct ReadReply {
 
 impl ReadReply {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(2 + self.crcs.len() * 4);
         put_count(&mut b, self.crcs.len());
@@ -168,7 +163,6 @@ pub struct ThinReply {
 
 impl ThinReply {
     /// Encodes the head.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let read = self.read.encode();
         let mut b = BytesMut::with_capacity(read.len() + self.missing.len() / 8 + 3);

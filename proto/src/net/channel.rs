@@ -11,7 +11,6 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// A channel to `host:port` that connects on first use, within `connect_timeout`, and reconnects
 /// automatically. `None` if the address is not a valid URI.
-#[must_use]
 pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Option<Channel> {
     // The scheme is a formality: the connector decides about TLS.
     let endpoint = Endpoint::from_shared(format!("http://{host}")).ok()?;

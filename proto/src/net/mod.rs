@@ -160,7 +160,6 @@ enum AcceptedStream {
 
 impl Accepted {
     /// The peer's address.
-    #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }

@@ -48,7 +48,6 @@ impl Stream {
     }
 
     /// How the peer has authenticated.
-    #[must_use]
     pub fn peer(&self) -> Peer {
         self.peer
     }
@@ -73,7 +72,6 @@ impl Stream {
     }
 
     /// Splits the stream so that separate tasks can read and write.
-    #[must_use]
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         match self.kind {
             StreamKind::Plain(stream) => {
