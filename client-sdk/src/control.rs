@@ -9,10 +9,8 @@ use std::thread::{self, JoinHandle};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Owner of the control thread.
 #[derive(Debug)]
 pub(crate) struct ControlThread {
-    /// Where to spawn control work.
     pub(crate) handle: Handle,
     /// Dropping it tells the thread to end.
     stop: Option<oneshot::Sender<()>>,

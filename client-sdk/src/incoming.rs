@@ -68,7 +68,6 @@ pub enum IncomingEnd {
     Unknown,
 }
 
-/// The background attach task and its bookkeeping.
 #[derive(Debug, Default)]
 struct IncomingTasks {
     attach: Option<JoinHandle<()>>,
@@ -312,7 +311,6 @@ impl IncomingShared {
     }
 }
 
-/// Publishes the size if it has changed.
 fn tell(size: &watch::Sender<u64>, found: u64) {
     size.send_if_modified(|size| std::mem::replace(size, found) != found);
 }

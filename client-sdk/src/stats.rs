@@ -17,7 +17,6 @@ use std::time::Duration;
 /// the last bucket has no upper bound.
 pub const LATENCY_BUCKETS: usize = 26;
 
-/// The kind of an IO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Read,
@@ -113,7 +112,6 @@ impl OpCounters {
     }
 }
 
-/// The live counters.
 #[derive(Debug, Default)]
 pub(crate) struct Stats {
     verbs: [OpCounters; 5],

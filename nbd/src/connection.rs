@@ -28,7 +28,6 @@ const HANDSHAKE_READ_BYTES: usize = 1024;
 /// Why a connection ended abnormally.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectionError {
-    /// The handshake broke the protocol.
     #[error("handshake")]
     Handshake(#[from] HandshakeError),
     /// The client left after learning that TLS is required.
@@ -38,10 +37,8 @@ pub(crate) enum ConnectionError {
     Tls(#[source] io::Error),
     #[error("handshake not over within {} s", limit.as_secs())]
     HandshakeTimeout { limit: Duration },
-    /// A request broke the protocol.
     #[error("transmission")]
     Request(#[from] RequestError),
-    /// The client closed the connection within a message.
     #[error("the client closed the connection in the middle of a message")]
     Truncated,
     /// The client hung up with requests pending, and may have retried them elsewhere.

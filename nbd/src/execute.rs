@@ -223,7 +223,6 @@ fn failed(errno: Errno, reason: &'static str) -> RequestOutcome {
     RequestOutcome::Failed(RequestRefusal { errno, reason })
 }
 
-/// Maps an IO error to its NBD reply.
 fn refusal(kind: IoErrorKind) -> RequestRefusal {
     let (errno, reason) = match kind {
         IoErrorKind::InvalidInput => (Errno::Inval, "the request does not fit the volume"),

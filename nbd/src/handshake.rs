@@ -418,7 +418,6 @@ fn find(exports: &[ExportInfo], name: &str) -> Option<usize> {
     exports.iter().position(|export| export.name == name)
 }
 
-/// Writes replies to one option.
 struct OptionReplies<'a> {
     option: u32,
     out: &'a mut BytesMut,

@@ -10,7 +10,6 @@ use ogee_common::limits::{NBD_PAYLOAD_BYTES_MAX, PAGE_BYTES};
 /// The data of INFO and GO.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct InfoRequest<'a> {
-    /// Name of the export.
     pub(crate) name: &'a str,
     wants: Vec<u16>,
 }

@@ -23,14 +23,12 @@ pub enum TlsOffer {
     Demanded,
 }
 
-/// A connection's TLS state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protection {
     Clear(TlsOffer),
     Begun,
 }
 
-/// What to do with an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OptionVerdict {
     /// Handle the option normally.

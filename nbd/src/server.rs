@@ -351,7 +351,6 @@ async fn accept_all<D: BlockDevice>(
     }
 }
 
-/// One thread and what it needs to serve connections.
 #[derive(Debug)]
 struct ServerWorker<D> {
     runtime: tokio::runtime::Handle,

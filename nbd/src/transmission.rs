@@ -56,7 +56,6 @@ struct RequestReceipt {
 /// A request that has its place in the write order but has not started.
 type PendingRequest = (RequestReceipt, RequestWork);
 
-/// The result of parsing the next request.
 enum NextRequest {
     /// A valid request to execute.
     Work(ReplyTo, RequestStart, RequestWork),

@@ -76,7 +76,6 @@ pub(crate) struct LazyBackup {
     /// Runs the source's work, to keep it off the threads that serve virtqueues.
     control: Handle,
     cache: Arc<BlockCache>,
-    /// The repository's name, for the cache.
     repository: Arc<str>,
     pub(crate) ahead: PrefetchHints,
     offers: mpsc::Sender<u64>,

@@ -38,7 +38,6 @@ impl ProfileRecorder {
         Self { limit_pages, is_full: AtomicBool::new(limit_pages == 0), seen: Mutex::default() }
     }
 
-    /// Records a read.
     pub(crate) fn touch(&self, offset: u64, len: u32) {
         if self.is_full.load(Ordering::Relaxed) {
             return;
@@ -59,7 +58,6 @@ impl ProfileRecorder {
         }
     }
 
-    /// The pages read so far, in order.
     pub(crate) fn runs(&self) -> Vec<PageRun> {
         self.seen.lock().runs.clone()
     }

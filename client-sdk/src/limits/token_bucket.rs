@@ -28,7 +28,6 @@ const SLACK: Duration = Duration::from_millis(100);
 /// Parts per token, chosen so that one token per second is one part per nanosecond.
 const PARTS: i128 = 1_000_000_000;
 
-/// Selects the queue that an IO waits in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
     Read = 0,
@@ -98,7 +97,6 @@ fn parts(tokens: u64) -> i128 {
     i128::from(tokens) * PARTS
 }
 
-/// The buckets of one limit.
 #[derive(Debug, Clone, Copy)]
 struct Meter {
     limit: RateLimit,

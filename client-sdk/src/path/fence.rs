@@ -17,7 +17,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::MutexGuard;
 
-/// One copyset's fence.
 #[derive(Debug, Default)]
 pub(crate) struct Fence {
     /// Number of the OpenLayer that succeeded last; 0 when the layer must be opened (again).
@@ -58,7 +57,6 @@ impl Fence {
     }
 }
 
-/// The fences of one attach, one per copyset.
 #[derive(Debug, Default)]
 pub(crate) struct FenceTable(Mutex<HashMap<CopysetId, Arc<Fence>>>);
 

@@ -355,7 +355,6 @@ impl Drop for WriteTicket<'_> {
     }
 }
 
-/// A read in flight.
 #[derive(Debug)]
 pub(crate) struct ReadTicket<'a> {
     gate: &'a Gate,

@@ -38,7 +38,6 @@ enum CachedSegment {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum LayoutLookup {
-    /// The chunk lies in this copyset.
     At(CopysetId),
     /// The segment has no placement: it reads as zeros.
     Unplaced,
@@ -66,7 +65,6 @@ pub(crate) struct LayoutCache {
 }
 
 impl LayoutCache {
-    /// An empty cache of `layer`'s layout.
     pub(crate) fn new(layer: LayerId, live: Option<LiveVolume>) -> Self {
         let (asking, placing) = Default::default();
         Self { layer, live, segments: RwLock::default(), asking, placing }

@@ -70,7 +70,6 @@ pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>, interval: Durat
     }
 }
 
-/// Asks the MDS for the replicas of copysets.
 async fn refresh(cluster: &ClusterInner, ids: Vec<u32>) {
     let request = GetCopysetsRequest { ids };
     match tokio::time::timeout(REFRESH_TIMEOUT, cluster.mds.get_copysets(request)).await {

@@ -15,7 +15,6 @@ use smallvec::SmallVec;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-/// A replica of a copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReplicaAddr {
     pub(crate) chunkserver: ChunkserverId,
@@ -36,7 +35,6 @@ impl LeaderTarget {
     }
 }
 
-/// The replicas of one copyset.
 pub(crate) type Replicas = SmallVec<[ReplicaAddr; 3]>;
 
 #[derive(Debug, Default)]
@@ -47,10 +45,8 @@ struct Route {
     suspect: Option<(ChunkserverId, Term)>,
 }
 
-/// The source of a leader hint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HintSource {
-    /// The leader itself.
     Leader,
     /// A follower, or the MDS.
     Other,

@@ -60,7 +60,6 @@ struct ConnectionSlot {
     attempts: tokio::sync::Mutex<ConnectHistory>,
 }
 
-/// The attempts to connect to one chunkserver.
 #[derive(Debug, Default)]
 struct ConnectHistory {
     /// The generation of the newest attempt.
@@ -92,7 +91,6 @@ pub(crate) struct LastRound {
     pub(crate) refreshed: Option<Instant>,
 }
 
-/// The rounds of one copyset.
 pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
 
 /// While there are requests, keeps a timer pending that expires before any of their timeouts. tokio

@@ -26,7 +26,6 @@ const GENERIC_HEADER_BYTES: usize = 4;
 const ATTRIBUTE_HEADER_BYTES: usize = 4;
 const ALIGN: usize = 4;
 
-/// A request builder.
 #[derive(Debug, Clone)]
 pub(super) struct Request(Vec<u8>);
 
@@ -56,7 +55,6 @@ impl Request {
         });
     }
 
-    /// Appends a nested attribute.
     pub(super) fn nest(&mut self, kind: u16, fill: impl FnOnce(&mut Self)) {
         self.nest_as(kind | NESTED, fill);
     }

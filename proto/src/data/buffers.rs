@@ -29,7 +29,6 @@ pub(super) struct Buffer {
 }
 
 impl Buffer {
-    /// A buffer of `len` bytes.
     pub(super) fn take(len: usize) -> Self {
         let fits = len..=len.next_multiple_of(UNIT_BYTES) * EXCESS_MAX;
         let mut kept = KEPT.lock();

@@ -30,7 +30,6 @@ struct Large {
     filled: usize,
 }
 
-/// The result of parsing the buffer.
 enum ParseStep {
     Frame(Frame),
     /// The start of a large frame, now moved out of the buffer.

@@ -68,7 +68,6 @@ impl TlsError {
 /// The contents of the three files.
 #[derive(Debug)]
 pub(super) struct Identity {
-    /// The trusted authorities.
     pub(super) roots: Arc<RootCertStore>,
     /// The certificate, followed by any intermediates.
     pub(super) chain: Vec<CertificateDer<'static>>,
