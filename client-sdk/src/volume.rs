@@ -6,7 +6,7 @@
 //! of a volume share its lifecycle, seq and statistics, but each has its own connections.
 
 use crate::attachment::{AttachInfo, Attachment};
-use crate::backed::attach::{self as backup_attach, AttachedBackupError};
+use crate::backed::attach as backup_attach;
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
 use crate::backed::profile::{PageRun, ProfileRecorder};
@@ -103,6 +103,8 @@ pub enum OpenError {
     },
 }
 
+pub(crate) type OpenResult<T> = Result<T, OpenError>;
+
 /// `name` with the volume's current path from the grant.
 fn called_now(name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
@@ -131,11 +133,7 @@ impl Volume {
     /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
     /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
     /// sees the same client.
-    pub async fn open(
-        cluster: &Cluster,
-        volume: &VolumeRef,
-        mode: OpenMode,
-    ) -> Result<Self, OpenError> {
+    pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
         Self::open_as(cluster, None, volume, mode).await
     }
 
@@ -146,7 +144,7 @@ impl Volume {
         volume: VolumeId,
         last_name: &VolumeRef,
         mode: OpenMode,
-    ) -> Result<Self, OpenError> {
+    ) -> OpenResult<Self> {
         Self::open_as(cluster, Some(volume), last_name, mode).await
     }
 
@@ -155,7 +153,7 @@ impl Volume {
         number: Option<VolumeId>,
         volume: &VolumeRef,
         mode: OpenMode,
-    ) -> Result<Self, OpenError> {
+    ) -> OpenResult<Self> {
         let name = volume.to_string();
         if volume.snapshot.is_some() && mode != OpenMode::ReadOnly {
             return Err(OpenError::SnapshotIsReadOnly { volume: name });
@@ -185,14 +183,11 @@ impl Volume {
         }
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
-        let below = match backup_attach::of(cluster, &grant) {
-            Ok(below) => below,
-            Err(AttachedBackupError::Field(field)) => return Err(bad(field)),
-            Err(AttachedBackupError::NoAccess(source)) => {
-                backup_attach::give_back(cluster, &grant).await;
-                return Err(OpenError::NoRepository { volume: name, source });
-            }
-        };
+        let below = backup_attach::of(cluster, &grant, &name);
+        if matches!(below, Err(OpenError::NoRepository { .. })) {
+            backup_attach::give_back(cluster, &grant).await;
+        }
+        let below = below?;
         let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;
         if let Some(below) = below {
             volume.backup = Some(below.lazy.clone());

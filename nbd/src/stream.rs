@@ -38,7 +38,7 @@ impl Accepted {
                     .with_interval(NBD_KEEPALIVE_INTERVAL);
                 SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
                 stream.set_nonblocking(true)?;
-                Ok(Stream(StreamKind::Clear(Socket::Left(TcpStream::from_std(stream)?))))
+                Ok(Stream::Clear(Socket::Left(TcpStream::from_std(stream)?)))
             }
             Self::Unix(stream) => {
                 // Exceed the system limit if permitted, else go up to it. If both fail, sends are
@@ -47,7 +47,7 @@ impl Accepted {
                     let _ = SockRef::from(&stream).set_send_buffer_size(NBD_UNIX_SEND_BYTES);
                 }
                 stream.set_nonblocking(true)?;
-                Ok(Stream(StreamKind::Clear(Socket::Right(UnixStream::from_std(stream)?))))
+                Ok(Stream::Clear(Socket::Right(UnixStream::from_std(stream)?)))
             }
         }
     }
@@ -55,8 +55,9 @@ impl Accepted {
 
 type Socket = Either<TcpStream, UnixStream>;
 
+/// A connection registered with a runtime.
 #[derive(Debug)]
-enum StreamKind {
+pub(crate) enum Stream {
     Clear(Socket),
     /// TLS reads 4 KiB at a time, so the buffer saves system calls.
     Tls(Box<ServerTlsStream<BufReader<Socket>>>),
@@ -64,18 +65,14 @@ enum StreamKind {
     Gone,
 }
 
-/// A connection registered with a runtime.
-#[derive(Debug)]
-pub(crate) struct Stream(StreamKind);
-
 impl Stream {
     /// Whether this is a plaintext TCP connection.
     pub(crate) const fn is_clear_tcp(&self) -> bool {
-        matches!(self.0, StreamKind::Clear(Socket::Left(_)))
+        matches!(self, Self::Clear(Socket::Left(_)))
     }
 
     pub(crate) const fn is_tls(&self) -> bool {
-        matches!(self.0, StreamKind::Tls(_))
+        matches!(self, Self::Tls(_))
     }
 
     /// Runs the TLS handshake, without a timeout. Dropping the future closes the socket.
@@ -83,17 +80,17 @@ impl Stream {
     /// # Errors
     /// The client was rejected. The caller may only shut the connection down.
     pub(crate) async fn start_tls(&mut self, tls: &ServerTls) -> io::Result<()> {
-        let StreamKind::Clear(socket) = std::mem::replace(&mut self.0, StreamKind::Gone) else {
+        let Self::Clear(socket) = std::mem::replace(self, Self::Gone) else {
             return Err(io::ErrorKind::InvalidInput.into());
         };
         let buffered = BufReader::with_capacity(NBD_READ_BYTES, socket);
         match Box::pin(tls.accept(buffered)).await {
             Ok(stream) => {
-                self.0 = StreamKind::Tls(Box::new(stream));
+                *self = Self::Tls(Box::new(stream));
                 Ok(())
             }
             Err(refused) => {
-                self.0 = StreamKind::Clear(refused.io.into_inner());
+                *self = Self::Clear(refused.io.into_inner());
                 Err(refused.error)
             }
         }
@@ -102,10 +99,10 @@ impl Stream {
     /// Whether the client has closed both directions. A UNIX socket shows this at once, TCP once
     /// the packets arrive. A half-close does not count, because the client still expects replies.
     pub(crate) fn is_cut(&self) -> bool {
-        let socket = match &self.0 {
-            StreamKind::Clear(socket) => socket,
-            StreamKind::Tls(stream) => stream.get_ref().0.get_ref(),
-            StreamKind::Gone => return true,
+        let socket = match self {
+            Self::Clear(socket) => socket,
+            Self::Tls(stream) => stream.get_ref().0.get_ref(),
+            Self::Gone => return true,
         };
         let fd = match socket {
             Socket::Left(tcp) => tcp.as_fd(),
@@ -124,15 +121,15 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().0 {
-            StreamKind::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
+        match self.get_mut() {
+            Self::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
             // Treat a missing close_notify as EOF. NBD has its own disconnect, and detects
             // truncated messages just as it does without TLS.
-            StreamKind::Tls(stream) => Pin::new(stream).poll_read(cx, buf).map(|read| match read {
+            Self::Tls(stream) => Pin::new(stream).poll_read(cx, buf).map(|read| match read {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
                 other => other,
             }),
-            StreamKind::Gone => Poll::Ready(Ok(())),
+            Self::Gone => Poll::Ready(Ok(())),
         }
     }
 }
@@ -140,10 +137,10 @@ impl AsyncRead for Stream {
 /// Forwards a poll call to the inner stream.
 macro_rules! inside {
     ($self:expr, $call:ident($($argument:expr),*), gone $gone:expr) => {
-        match &mut $self.get_mut().0 {
-            StreamKind::Clear(socket) => Pin::new(socket).$call($($argument),*),
-            StreamKind::Tls(stream) => Pin::new(stream).$call($($argument),*),
-            StreamKind::Gone => Poll::Ready($gone),
+        match $self.get_mut() {
+            Self::Clear(socket) => Pin::new(socket).$call($($argument),*),
+            Self::Tls(stream) => Pin::new(stream).$call($($argument),*),
+            Self::Gone => Poll::Ready($gone),
         }
     };
 }

@@ -7,10 +7,10 @@
 use crate::attachment::Attachment;
 use crate::backed::fetch::LazyBackup;
 use crate::backed::prefetch;
-use crate::backed::source::{BackupParent, UnknownRepository, can_read};
+use crate::backed::source::{BackupParent, can_read};
 use crate::cluster::Cluster;
 use crate::path::session::ClientSession;
-use crate::volume::OpenError;
+use crate::volume::{OpenError, OpenResult};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, StatVolumeRequest};
@@ -23,21 +23,13 @@ pub(crate) struct AttachedBackup {
     offers: mpsc::Receiver<u64>,
 }
 
-#[derive(Debug)]
-pub(crate) enum AttachedBackupError {
-    /// The named field of the grant is invalid.
-    Field(&'static str),
-    /// This process has no access to the repository.
-    NoAccess(UnknownRepository),
-}
-
 /// Checks that this process can read the volume's backup before a write attach fences the current
 /// writer. The grant is checked again later, because the name may pass to another volume.
 pub(crate) async fn look_first(
     cluster: &Cluster,
     number: Option<VolumeId>,
     name: &VolumeRef,
-) -> Result<(), OpenError> {
+) -> OpenResult<()> {
     let opener = cluster.0.config.backups.as_ref();
     if opener.is_none() {
         // The MDS never grants such a volume to a client without repositories.
@@ -56,16 +48,19 @@ pub(crate) async fn look_first(
 pub(crate) fn of(
     cluster: &Cluster,
     grant: &AttachGrant,
-) -> Result<Option<AttachedBackup>, AttachedBackupError> {
+    name: &str,
+) -> OpenResult<Option<AttachedBackup>> {
+    let bad = |field| OpenError::BadGrant { volume: name.to_owned(), field };
     let Some(message) = &grant.backup else { return Ok(None) };
-    let parent = BackupParent::of(message).map_err(AttachedBackupError::Field)?;
+    let parent = BackupParent::of(message).map_err(bad)?;
     let bottom = grant.ancestry.last().map_or(grant.layer, |ancestor| ancestor.layer);
     if parent.layer.0 != bottom {
-        return Err(AttachedBackupError::Field("backup layer"));
+        return Err(bad("backup layer"));
     }
     // A client without repositories says so when it attaches, so the MDS must not grant this.
-    let opener = cluster.0.config.backups.as_ref().ok_or(AttachedBackupError::Field("backup"))?;
-    let source = opener.open(&parent).map_err(AttachedBackupError::NoAccess)?;
+    let opener = cluster.0.config.backups.as_ref().ok_or_else(|| bad("backup"))?;
+    let no_access = |source| OpenError::NoRepository { volume: name.to_owned(), source };
+    let source = opener.open(&parent).map_err(no_access)?;
     let (lazy, offers) = LazyBackup::new(parent, source, &cluster.0);
     Ok(Some(AttachedBackup { lazy, offers }))
 }

@@ -256,13 +256,12 @@ impl DataPath<'_> {
         let mut pause = at.cluster.config.timing.backoff_min;
         loop {
             at.gate.check()?;
-            let range = first.0..behind.0;
-            match at.layout.confirm(&at.cluster.mds, at.info.volume, at.info.epoch, range).await {
+            match at.layout.confirm(at, first.0..behind.0).await {
                 Ok(copysets) => {
                     at.learn_replicas(&copysets).await;
                     return Ok(behind);
                 }
-                Err(error) => self.pause_before_repeating(error, &mut pause).await?,
+                Err(error) => self.back_off(error, &mut pause).await?,
             }
         }
     }
@@ -294,24 +293,18 @@ impl DataPath<'_> {
             let asked = match at.layout.lookup(chunk) {
                 LayoutLookup::At(copyset) => return Ok(Some(copyset)),
                 LayoutLookup::Unplaced if unplaced == Unplaced::Fine => return Ok(None),
-                LayoutLookup::Unplaced => {
-                    at.layout.place(&at.cluster.mds, at.info.volume, at.info.epoch, chunk).await
-                }
+                LayoutLookup::Unplaced => at.layout.place(at, chunk).await,
                 LayoutLookup::Unknown => at.layout.fetch(&at.cluster.mds, chunk).await,
             };
             match asked {
                 Ok(copysets) => at.learn_replicas(&copysets).await,
-                Err(error) => self.pause_before_repeating(error, &mut pause).await?,
+                Err(error) => self.back_off(error, &mut pause).await?,
             }
         }
     }
 
     /// Backs off exponentially after a failed MDS call, or fails if the call cannot be retried.
-    async fn pause_before_repeating(
-        &self,
-        error: MdsCallError,
-        pause: &mut Duration,
-    ) -> Result<()> {
+    async fn back_off(&self, error: MdsCallError, pause: &mut Duration) -> Result<()> {
         self.at.judge_mds(error)?;
         tokio::time::sleep(rng::jitter(*pause)).await;
         *pause = (*pause * 2).min(self.at.cluster.config.timing.backoff_max);

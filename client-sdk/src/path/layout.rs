@@ -12,10 +12,11 @@
 //! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
 //! takes 256 bytes per GiB of volume.
 
+use crate::attachment::Attachment;
 use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::{segment_of, slot_in_segment};
-use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId};
+use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId};
 use ogee_common::limits::{
     CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS, LAYOUT_SPARSE_SEGMENTS,
 };
@@ -29,6 +30,7 @@ use std::time::Duration;
 
 /// The copysets of a segment's chunks.
 pub(crate) type Placement = Arc<[CopysetId; CHUNKS_PER_SEGMENT as usize]>;
+type Copysets = Vec<CopysetId>;
 
 #[derive(Debug, Clone)]
 enum CachedSegment {
@@ -101,11 +103,7 @@ impl LayoutCache {
 
     /// Fetches the segment of `chunk` and its neighbours, and returns their copysets. A malformed
     /// reply gives `invalid-argument`.
-    pub(crate) async fn fetch(
-        &self,
-        mds: &MdsClient,
-        chunk: ChunkIndex,
-    ) -> MdsResult<Vec<CopysetId>> {
+    pub(crate) async fn fetch(&self, mds: &MdsClient, chunk: ChunkIndex) -> MdsResult<Copysets> {
         let _one_at_a_time = self.asking.lock().await;
         if self.lookup(chunk) != LayoutLookup::Unknown {
             return Ok(Vec::new());
@@ -124,25 +122,15 @@ impl LayoutCache {
     /// Fetches `range` as the layer's writer, bypassing the cache, and returns its copysets.
     ///
     /// # Errors
-    /// `fenced` if `epoch` is not the current attach; `invalid-argument` for a malformed reply.
-    pub(crate) async fn confirm(
-        &self,
-        mds: &MdsClient,
-        volume: VolumeId,
-        epoch: AttachEpoch,
-        range: Range<u32>,
-    ) -> MdsResult<Vec<CopysetId>> {
+    /// `fenced` if `at` is not the current attach; `invalid-argument` for a malformed reply.
+    pub(crate) async fn confirm(&self, at: &Attachment, range: Range<u32>) -> MdsResult<Copysets> {
         let (first, count) = (range.start, range.end - range.start);
-        let (layer, volume, epoch) = (self.layer.0, volume.0, epoch.0);
+        let (layer, volume, epoch) = (self.layer.0, at.info.volume.0, at.info.epoch.0);
         let request = mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false };
-        self.ask(mds, request).await
+        self.ask(&at.cluster.mds, request).await
     }
 
-    async fn ask(
-        &self,
-        mds: &MdsClient,
-        request: mds::GetLayoutRequest,
-    ) -> MdsResult<Vec<CopysetId>> {
+    async fn ask(&self, mds: &MdsClient, request: mds::GetLayoutRequest) -> MdsResult<Copysets> {
         let range = request.first..request.first + request.count;
         let since = clock::now();
         let layout = mds.get_layout(request).await?;
@@ -189,21 +177,15 @@ impl LayoutCache {
 
     /// Places the segment of `chunk` and returns its copysets. A malformed reply gives
     /// `invalid-argument`.
-    pub(crate) async fn place(
-        &self,
-        mds: &MdsClient,
-        volume: VolumeId,
-        epoch: AttachEpoch,
-        chunk: ChunkIndex,
-    ) -> MdsResult<Vec<CopysetId>> {
+    pub(crate) async fn place(&self, at: &Attachment, chunk: ChunkIndex) -> MdsResult<Copysets> {
         let _one_at_a_time = self.placing.lock().await;
         if matches!(self.lookup(chunk), LayoutLookup::At(_)) {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
-        let (layer, volume, epoch) = (self.layer.0, volume.0, epoch.0);
+        let (layer, volume, epoch) = (self.layer.0, at.info.volume.0, at.info.epoch.0);
         let request = mds::AllocateSegmentRequest { volume, epoch, layer, index };
-        let layout = mds.allocate_segment(request).await?;
+        let layout = at.cluster.mds.allocate_segment(request).await?;
         let placed = self.check(&layout, &(index..index + 1))?;
         let (_, placement) =
             placed.into_iter().next().ok_or_else(|| malformed("the segment is missing"))?;

@@ -244,9 +244,7 @@ impl ZeroHead {
 
     /// Decodes the head.
     pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
-        let (at, modifier, _) = LayerHead::take(Opcode::Zero, CHUNK_BYTES, &mut r)?;
-        r.finish()?;
+        let (at, modifier, _) = whole(head, |r| LayerHead::take(Opcode::Zero, CHUNK_BYTES, r))?;
         Ok(Self { at, masks: flag(modifier)? })
     }
 }
