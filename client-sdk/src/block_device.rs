@@ -147,6 +147,8 @@ pub struct IoError {
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
+pub(crate) type IoResult<T> = Result<T, IoError>;
+
 /// How a guest came to use a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
@@ -171,31 +173,26 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     fn for_thread(&self) -> Self;
 
     /// Reads `len` bytes at `offset`.
-    fn read(&self, offset: u64, len: u32)
-    -> impl Future<Output = Result<ReadData, IoError>> + Send;
+    fn read(&self, offset: u64, len: u32) -> impl Future<Output = IoResult<ReadData>> + Send;
 
     /// Writes `data` at `offset`; durable when it returns.
     ///
     /// # Errors
     /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput` and
     /// `ReadOnly`. Even after `NoSpace`, parts of the data may have been written.
-    fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = Result<(), IoError>> + Send;
+    fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Waits until every write completed before the call is durable.
     ///
     /// # Errors
     /// [`IoErrorKind::Closed`], [`IoErrorKind::Fenced`].
-    fn flush(&self) -> impl Future<Output = Result<(), IoError>> + Send;
+    fn flush(&self) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Makes the range read as zeros and frees its space. Fails like [`BlockDevice::write`].
-    fn discard(&self, offset: u64, len: u64) -> impl Future<Output = Result<(), IoError>> + Send;
+    fn discard(&self, offset: u64, len: u64) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Makes the range read as zeros. Fails like [`BlockDevice::write`].
-    fn write_zeroes(
-        &self,
-        offset: u64,
-        len: u64,
-    ) -> impl Future<Output = Result<(), IoError>> + Send;
+    fn write_zeroes(&self, offset: u64, len: u64) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Reports which parts of a range hold data, and which may have changed since a moment.
     ///
@@ -207,7 +204,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
         _offset: u64,
         len: u64,
         _since: Option<Moment>,
-    ) -> impl Future<Output = Result<Vec<Extent>, IoError>> + Send {
+    ) -> impl Future<Output = IoResult<Vec<Extent>>> + Send {
         async move { Ok(vec![Extent { len, kind: ExtentKind::Data, changed: true }]) }
     }
 

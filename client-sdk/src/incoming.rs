@@ -29,7 +29,7 @@
 
 use crate::backed::source::can_read;
 use crate::block_device::{
-    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
+    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, Moment, ReadData,
 };
 use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
@@ -192,7 +192,7 @@ impl IncomingVolume {
     }
 
     /// Waits for a pending attach and returns the volume.
-    async fn volume(&self, verb: &'static str, offset: u64, len: u64) -> Result<&Volume, IoError> {
+    async fn volume(&self, verb: &'static str, offset: u64, len: u64) -> IoResult<&Volume> {
         if let Some(volume) = self.handle.get() {
             return Ok(volume);
         }
@@ -329,32 +329,27 @@ impl BlockDevice for IncomingVolume {
         Self { shared: Arc::clone(&self.shared), handle: Arc::default() }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
+    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
         self.volume("read", offset, u64::from(len)).await?.read(offset, len).await
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
+    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
         self.volume("write", offset, data.len() as u64).await?.write(offset, data).await
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
+    async fn flush(&self) -> IoResult<()> {
         self.volume("flush", 0, 0).await?.flush().await
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
         self.volume("discard", offset, len).await?.discard(offset, len).await
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
         self.volume("write zeroes", offset, len).await?.write_zeroes(offset, len).await
     }
 
-    async fn extents(
-        &self,
-        offset: u64,
-        len: u64,
-        since: Option<Moment>,
-    ) -> Result<Vec<Extent>, IoError> {
+    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
         self.volume("extents", offset, len).await?.extents(offset, len, since).await
     }
 

@@ -17,7 +17,7 @@
 //! (docs/adr/0015-upgrade-without-reconnection.md).
 
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
+    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, Moment, ReadData,
 };
 use crate::cluster::Cluster;
 use crate::volume::{OpenError, OpenMode, Volume};
@@ -101,7 +101,7 @@ impl StandbyVolume {
     }
 
     /// This handle of the attached volume.
-    fn volume(&self, verb: &'static str, offset: u64, len: u64) -> Result<&Volume, IoError> {
+    fn volume(&self, verb: &'static str, offset: u64, len: u64) -> IoResult<&Volume> {
         if let Some(volume) = self.handle.get() {
             return Ok(volume);
         }
@@ -128,32 +128,27 @@ impl BlockDevice for StandbyVolume {
         }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
+    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
         self.volume("read", offset, u64::from(len))?.read(offset, len).await
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
+    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
         self.volume("write", offset, data.len() as u64)?.write(offset, data).await
     }
 
-    async fn flush(&self) -> Result<(), IoError> {
+    async fn flush(&self) -> IoResult<()> {
         self.volume("flush", 0, 0)?.flush().await
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
         self.volume("discard", offset, len)?.discard(offset, len).await
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
         self.volume("write zeroes", offset, len)?.write_zeroes(offset, len).await
     }
 
-    async fn extents(
-        &self,
-        offset: u64,
-        len: u64,
-        since: Option<Moment>,
-    ) -> Result<Vec<Extent>, IoError> {
+    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
         self.volume("extents", offset, len)?.extents(offset, len, since).await
     }
 

@@ -12,7 +12,7 @@ use crate::backed::fetch::LazyBackup;
 use crate::backed::profile::{PageRun, ProfileRecorder};
 use crate::backed::source::UnknownRepository;
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, Moment, ReadData,
+    BlockDevice, DeviceInfo, Extent, IoErrorKind, IoResult, Moment, ReadData,
 };
 use crate::cluster::Cluster;
 use crate::limits::token_bucket::Lane;
@@ -291,7 +291,7 @@ impl Volume {
     ///
     /// # Errors
     /// A query fails permanently, or the volume was closed.
-    pub async fn space(&self, told: impl FnMut(u32, u32)) -> Result<VolumeSpace, IoError> {
+    pub async fn space(&self, told: impl FnMut(u32, u32)) -> IoResult<VolumeSpace> {
         let size = self.info().size_bytes;
         let counted = async {
             let _ticket = self.at.gate.enter_read()?;
@@ -384,7 +384,7 @@ impl Volume {
         if self.at.is_read_only() { Err(IoErrorKind::ReadOnly.into()) } else { Ok(()) }
     }
 
-    async fn zero(&self, verb: Verb, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn zero(&self, verb: Verb, offset: u64, len: u64) -> IoResult<()> {
         let io = async {
             self.check_write(offset, len, u64::MAX)?;
             let ticket = self.at.gate.enter_write().await?;
@@ -421,7 +421,7 @@ impl Volume {
         offset: u64,
         len: u64,
         io: impl Future<Output = Result<T, IoFailure>>,
-    ) -> Result<T, IoError> {
+    ) -> IoResult<T> {
         let timer = self.at.stats.start(verb);
         self.throttle(&timer, verb, offset, len).await;
         let done = self.at.in_time(io).await;
@@ -451,7 +451,7 @@ impl BlockDevice for Volume {
         Self { session: self.session.another(), ..self.clone() }
     }
 
-    async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
+    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
         let io = async {
             self.check(offset, u64::from(len), LEN_MAX)?;
             if let Some(recorder) = self.at.recorder.get() {
@@ -466,7 +466,7 @@ impl BlockDevice for Volume {
         self.timed(Verb::Read, offset, u64::from(len), io).await
     }
 
-    async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
+    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
         let len = data.len() as u64;
         let io = async {
             self.check_write(offset, len, LEN_MAX)?;
@@ -484,16 +484,16 @@ impl BlockDevice for Volume {
 
     /// A write is durable when it completes, so there is nothing to send. Waits for the writes of
     /// all handles that started before, as `docs/internals/invariants.md` promises.
-    async fn flush(&self) -> Result<(), IoError> {
+    async fn flush(&self) -> IoResult<()> {
         let io = async { self.at.gate.settle().await.map_err(IoFailure::from) };
         self.timed(Verb::Flush, 0, 0, io).await
     }
 
-    async fn discard(&self, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
         self.zero(Verb::Discard, offset, len).await
     }
 
-    async fn write_zeroes(&self, offset: u64, len: u64) -> Result<(), IoError> {
+    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
         self.zero(Verb::WriteZeroes, offset, len).await
     }
 
@@ -501,12 +501,7 @@ impl BlockDevice for Volume {
     /// 1 GiB of placed chunks. `since` must be one of [`Volume::moments`] or earlier in the same
     /// layer. Otherwise (say, if a rollback discarded it) everything counts as changed, as it does
     /// on older chunkservers. Sends one query per placed chunk (16 MiB). Not counted as an IO.
-    async fn extents(
-        &self,
-        offset: u64,
-        len: u64,
-        since: Option<Moment>,
-    ) -> Result<Vec<Extent>, IoError> {
+    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
         let io = async {
             self.check(offset, len, u64::MAX)?;
             let _ticket = self.at.gate.enter_read()?;

@@ -58,6 +58,8 @@ pub enum LinkError {
     Closed,
 }
 
+type Result<T, E = LinkError> = std::result::Result<T, E>;
+
 /// The outgoing side of a connection.
 #[derive(Debug, Default)]
 struct SendQueue {
@@ -142,11 +144,7 @@ pub struct Link(Arc<LinkInner>);
 
 impl Link {
     /// Connects, says hello and waits for the answer, at most a second.
-    pub async fn connect(
-        network: &Network,
-        addr: SocketAddr,
-        hello: &HelloHead,
-    ) -> Result<Self, LinkError> {
+    pub async fn connect(network: &Network, addr: SocketAddr, hello: &HelloHead) -> Result<Self> {
         let connect = |source| LinkError::Connect { addr, source };
         let attempt = async {
             let stream = network.connect(addr, Plane::Data).await.map_err(connect)?;
@@ -158,11 +156,7 @@ impl Link {
         }
     }
 
-    async fn handshake(
-        addr: SocketAddr,
-        stream: Stream,
-        hello: &HelloHead,
-    ) -> Result<Self, LinkError> {
+    async fn handshake(addr: SocketAddr, stream: Stream, hello: &HelloHead) -> Result<Self> {
         let connect = |source| LinkError::Connect { addr, source };
         let (read, mut write) = stream.into_split();
         let frame = OutFrame::request(Opcode::Hello, 0, &hello.encode(), Bytes::new());
@@ -232,7 +226,7 @@ impl Link {
         opcode: Opcode,
         head: &[u8],
         payload: SmallVec<[Bytes; 2]>,
-    ) -> impl Future<Output = Result<Frame, LinkError>> + Send + 'static + use<> {
+    ) -> impl Future<Output = Result<Frame>> + Send + 'static + use<> {
         let request = self.0.next_request.fetch_add(1, Ordering::Relaxed);
         let (tx, rx) = oneshot::channel();
         let registered = match self.0.pending.lock().as_mut() {

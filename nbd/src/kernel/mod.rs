@@ -113,6 +113,8 @@ pub enum KernelError {
     },
 }
 
+type Result<T, E = KernelError> = std::result::Result<T, E>;
+
 impl KernelError {
     fn is_errno(&self, errno: i32) -> bool {
         matches!(self, Self::Refused { source, .. } if source.raw_os_error() == Some(errno))
@@ -153,7 +155,7 @@ impl KernelNbd {
     ///
     /// # Errors
     /// [`KernelError::NoModule`] if the kernel has no NBD client loaded.
-    pub fn open() -> Result<Self, KernelError> {
+    pub fn open() -> Result<Self> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
         let (domain, protocol) = (Domain::from(FAMILY_NETLINK), Protocol::from(PROTOCOL_GENERIC));
         let socket = Socket::new(domain, Type::RAW, Some(protocol)).map_err(failed("open"))?;
@@ -175,11 +177,7 @@ impl KernelNbd {
     ///
     /// # Errors
     /// [`KernelError::InUse`], [`KernelError::NotPermitted`], or the kernel rejects the arguments.
-    pub fn connect(
-        &mut self,
-        attach: &Attach<'_>,
-        sockets: &[BorrowedFd<'_>],
-    ) -> Result<u32, KernelError> {
+    pub fn connect(&mut self, attach: &Attach<'_>, sockets: &[BorrowedFd<'_>]) -> Result<u32> {
         let verb = "attach NBD device";
         let request = connect_request(self.family, attach, sockets);
         let answers = self.call(verb, request).map_err(|error| match attach.index {
@@ -201,7 +199,7 @@ impl KernelNbd {
         index: u32,
         attach: &Attach<'_>,
         socket: BorrowedFd<'_>,
-    ) -> Result<(), KernelError> {
+    ) -> Result<()> {
         let request = reconnect_request(self.family, index, attach, socket);
         self.call("give NBD device a new connection", request).map(drop)
     }
@@ -210,7 +208,7 @@ impl KernelNbd {
     ///
     /// # Errors
     /// [`KernelError::NotPermitted`], or there is no such device.
-    pub fn disconnect(&mut self, index: u32) -> Result<(), KernelError> {
+    pub fn disconnect(&mut self, index: u32) -> Result<()> {
         let mut request = Request::new(self.family, COMMAND_DISCONNECT, NBD_VERSION);
         request.u32(INDEX, index);
         self.call("detach NBD device", request).map(drop)
@@ -220,7 +218,7 @@ impl KernelNbd {
     ///
     /// # Errors
     /// [`KernelError::NotPermitted`], or the kernel does not answer.
-    pub fn check_permission(&mut self) -> Result<(), KernelError> {
+    pub fn check_permission(&mut self) -> Result<()> {
         match self.disconnect(NO_DEVICE) {
             Err(KernelError::Refused { .. }) => Ok(()),
             other => other,
@@ -228,7 +226,7 @@ impl KernelNbd {
     }
 
     /// Lists each device's number and whether it is attached.
-    pub fn status(&mut self) -> Result<Vec<(u32, bool)>, KernelError> {
+    pub fn status(&mut self) -> Result<Vec<(u32, bool)>> {
         let verb = "list NBD devices";
         let answers = self.call(verb, Request::new(self.family, COMMAND_STATUS, NBD_VERSION))?;
         let listed: Option<Vec<_>> = answers.iter().map(|answer| device_list(answer)).collect();
@@ -236,7 +234,7 @@ impl KernelNbd {
     }
 
     /// Sends one request and collects its replies.
-    fn call(&mut self, verb: &'static str, request: Request) -> Result<Vec<Vec<u8>>, KernelError> {
+    fn call(&mut self, verb: &'static str, request: Request) -> Result<Vec<Vec<u8>>> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
         self.sequence = self.sequence.wrapping_add(1);
         let sequence = self.sequence;
