@@ -2,10 +2,9 @@
 
 use crate::connect::GlobalArgs;
 use crate::daemon::chunkserver::ChunkserverArgs;
-use crate::error::CliError;
 use crate::{
-    backup, checksum, cluster, console, daemon, dev, export, image, import_diff, libvirt, manual,
-    mds, nbd, scrub, setup, snapshot, task, tls, trash, verify, vhost, volume, why,
+    Result, backup, checksum, cluster, console, daemon, dev, export, image, import_diff, libvirt,
+    manual, mds, nbd, scrub, setup, snapshot, task, tls, trash, verify, vhost, volume, why,
 };
 use clap::error::ErrorKind as ClapKind;
 use clap::{Parser, Subcommand};
@@ -164,9 +163,7 @@ pub(crate) enum Parsed {
 
 /// Parses the arguments, starting with the program name. An error is an `ErrorKind::Usage` with
 /// one sentence that names the bad argument.
-pub(crate) fn parse(
-    arguments: impl IntoIterator<Item: Into<OsString> + Clone>,
-) -> Result<Parsed, CliError> {
+pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) -> Result<Parsed> {
     let error = match Cli::try_parse_from(arguments) {
         Ok(cli) => return Ok(Parsed::Run(Box::new(cli))),
         Err(error) => error,

@@ -1,18 +1,17 @@
 //! `ogee bench`: connects [`ogee_bench`] to the command line's cluster and output.
 
-use crate::connect::Context;
-use crate::error::CliError;
+use crate::{Context, Result};
 use ogee_bench::{BenchContext, Process, Report};
 use ogee_client::Cluster;
 use ogee_dev::{DaemonPlace, DevCluster};
 use std::time::Duration;
 
 impl BenchContext for Context {
-    fn cluster(&self, io_timeout: Duration) -> Result<Cluster, CliError> {
+    fn cluster(&self, io_timeout: Duration) -> Result<Cluster> {
         self.cluster_as(None, Some(io_timeout))
     }
 
-    fn daemons(&self) -> Result<Vec<Process>, CliError> {
+    fn daemons(&self) -> Result<Vec<Process>> {
         let Some(dir) = self.dev_cluster() else { return Ok(vec![]) };
         let running = |d: DaemonPlace| {
             ogee_dev::find(&d).map(|found| Process {
@@ -28,7 +27,7 @@ impl BenchContext for Context {
         self.out.json
     }
 
-    fn print(&self, report: &Report) -> Result<(), CliError> {
+    fn print(&self, report: &Report) -> Result<()> {
         self.out.result(report, Report::text)
     }
 }

@@ -1,7 +1,7 @@
 //! `ogee checksum`: SHA-256 of a volume or snapshot, equal to `sha256sum` of its raw export.
 
+use crate::Result;
 use crate::connect::{Context, end_reading, open_for_reading};
-use crate::error::CliError;
 use crate::output::{Progress, elapsed_seconds};
 use clap::Args;
 use ogee_client::BlockDevice;
@@ -30,7 +30,7 @@ struct Checksum {
     seconds: f64,
 }
 
-pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<()> {
     let name = args.source;
     let (_cluster, volume) = open_for_reading(context, &name).await?;
     let bytes = volume.info().size_bytes;

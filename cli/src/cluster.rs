@@ -9,12 +9,10 @@ mod rebalance;
 mod upgrade;
 
 use self::health::Health;
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::mds::{MdsNodeView, margin};
-use crate::names;
 use crate::output::{Output, fields, joined, or_dash, table};
 use crate::space::SpaceView;
+use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
@@ -433,7 +431,7 @@ impl From<m::Pool> for PoolView {
     }
 }
 
-pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()> {
     match command {
         ClusterCommand::Status(args) => status(context, args).await,
         ClusterCommand::Chunkservers => chunkservers(context).await,
@@ -451,7 +449,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
     }
 }
 
-pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<(), CliError> {
+pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
     let view = StatusView::ask(&*context.mds()?).await.doing("cluster status")?;
     context.out.result(&view, StatusView::text)?;
     if args.exit_code {
@@ -477,7 +475,7 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
     }
 }
 
-pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<(), CliError> {
+pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
         PoolCommand::Create { name, replicas, copysets } => {
@@ -503,7 +501,7 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
     }
 }
 
-async fn chunkservers(context: &Context) -> Result<(), CliError> {
+async fn chunkservers(context: &Context) -> Result<()> {
     let reply = context.mds()?.list_chunkservers().await.doing("list chunkservers")?;
     let list: Vec<ChunkserverView> =
         reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
@@ -524,7 +522,7 @@ async fn chunkservers(context: &Context) -> Result<(), CliError> {
     })
 }
 
-async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> {
+async fn set_out(context: &Context, id: u32, out: bool) -> Result<()> {
     let mds = context.mds()?;
     let request = m::SetOutRequest { chunkserver: id, out };
     mds.set_out(request).await.doing(format!("chunkserver {id}"))?;
@@ -539,14 +537,14 @@ async fn set_out(context: &Context, id: u32, out: bool) -> Result<(), CliError> 
     context.out.result(&view, |_| format!("chunkserver {id} is {now}"))
 }
 
-async fn remove(context: &Context, id: u32) -> Result<(), CliError> {
+async fn remove(context: &Context, id: u32) -> Result<()> {
     let removed =
         context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
     removed.doing(format!("remove chunkserver {id}"))?;
     context.out.result(&json!({"removed": id}), |_| format!("chunkserver {id} is forgotten"))
 }
 
-async fn copysets(context: &Context) -> Result<(), CliError> {
+async fn copysets(context: &Context) -> Result<()> {
     let reply = context.mds()?.list_copysets().await.doing("list copysets")?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {

@@ -5,7 +5,7 @@
 //! The host's configuration is used entirely or not at all, so that one cluster's certificates are
 //! never presented to another. The MDS is not contacted before the command's first call.
 
-use crate::error::CliError;
+use crate::Result;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Output, Progress};
 use clap::Args;
@@ -75,21 +75,21 @@ impl Context {
     }
 
     /// Connects to the cluster. Fails with a usage error if no address is known.
-    pub(crate) fn cluster(&self) -> Result<Cluster, CliError> {
+    pub(crate) fn cluster(&self) -> Result<Cluster> {
         self.cluster_as(None, Some(COMMAND_IO_TIMEOUT))
     }
 
     /// Connects for a command that copies volumes. The connection ignores their IO limits.
-    pub(crate) fn copying_cluster(&self) -> Result<Cluster, CliError> {
+    pub(crate) fn copying_cluster(&self) -> Result<Cluster> {
         connect(self.copying_config()?)
     }
 
     /// Like [`Context::copying_cluster`], but reads backups only from the given repositories.
-    pub(crate) fn copying_cluster_with(&self, backups: Repositories) -> Result<Cluster, CliError> {
+    pub(crate) fn copying_cluster_with(&self, backups: Repositories) -> Result<Cluster> {
         connect(ClusterConfig { backups: Some(Arc::new(backups)), ..self.copying_config()? })
     }
 
-    fn copying_config(&self) -> Result<ClusterConfig, CliError> {
+    fn copying_config(&self) -> Result<ClusterConfig> {
         let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
         Ok(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
     }
@@ -99,7 +99,7 @@ impl Context {
         &self,
         client: Option<NonZeroU64>,
         io_timeout: Option<Duration>,
-    ) -> Result<Cluster, CliError> {
+    ) -> Result<Cluster> {
         connect(self.config(client, io_timeout)?)
     }
 
@@ -107,7 +107,7 @@ impl Context {
         &self,
         client: Option<NonZeroU64>,
         io_timeout: Option<Duration>,
-    ) -> Result<ClusterConfig, CliError> {
+    ) -> Result<ClusterConfig> {
         let description = format!("{} ogee {}", host_name(), std::process::id());
         let (mds, network) = (self.mds_addrs()?, self.network()?);
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
@@ -116,7 +116,7 @@ impl Context {
     }
 
     /// Loads the repositories available to this process; `None` if no file is configured.
-    pub(crate) fn repositories(&self) -> Result<Option<Repositories>, CliError> {
+    pub(crate) fn repositories(&self) -> Result<Option<Repositories>> {
         let named =
             std::env::var_os("OGEE_REPO_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
         let path = match self.global.repo_config.clone().or(named) {
@@ -132,12 +132,12 @@ impl Context {
     }
 
     /// An MDS client for commands that open no volume.
-    pub(crate) fn mds(&self) -> Result<Mds, CliError> {
+    pub(crate) fn mds(&self) -> Result<Mds> {
         self.cluster().map(Mds)
     }
 
     /// Like [`Context::mds`], but connects now, so that later timings exclude connection setup.
-    pub(crate) async fn connected_mds(&self) -> Result<Mds, CliError> {
+    pub(crate) async fn connected_mds(&self) -> Result<Mds> {
         let mds = self.mds()?;
         mds.cluster_status().await.doing("connect")?;
         Ok(mds)
@@ -159,7 +159,7 @@ impl Context {
     }
 
     /// The host's configuration, or an empty one if another source selects the cluster.
-    fn host_conf(&self) -> Result<HostConf, CliError> {
+    fn host_conf(&self) -> Result<HostConf> {
         if self.names_other_cluster() { Ok(HostConf::default()) } else { HostConf::load() }
     }
 
@@ -173,7 +173,7 @@ impl Context {
     }
 
     /// Takes the TLS settings from the options, the dev cluster or the host's configuration.
-    fn network(&self) -> Result<Network, CliError> {
+    fn network(&self) -> Result<Network> {
         let dir = self.global.tls_dir.clone().or_else(|| path_variable("OGEE_TLS_DIR"));
         let config = match (dir, self.dev_cluster()) {
             (Some(dir), _) => {
@@ -191,7 +191,7 @@ impl Context {
         Network::new(config.as_ref()).or_usage("set TLS up")
     }
 
-    fn mds_addrs(&self) -> Result<Vec<String>, CliError> {
+    fn mds_addrs(&self) -> Result<Vec<String>> {
         if !self.global.mds.is_empty() {
             return checked(&self.global.mds, "--mds");
         }
@@ -216,7 +216,7 @@ impl Context {
 pub(crate) async fn open_for_reading(
     context: &Context,
     name: &VolumeRef,
-) -> Result<(Cluster, Volume), CliError> {
+) -> Result<(Cluster, Volume)> {
     let cluster = context.copying_cluster()?;
     let volume = open_volume(&cluster, name, OpenMode::ReadOnly).await?;
     Ok((cluster, volume))
@@ -238,7 +238,7 @@ fn mds_variable() -> Option<String> {
     std::env::var("OGEE_MDS").ok().filter(|list| !list.trim().is_empty())
 }
 
-fn connect(config: ClusterConfig) -> Result<Cluster, CliError> {
+fn connect(config: ClusterConfig) -> Result<Cluster> {
     Cluster::connect_lazy(config).doing("connect")
 }
 
@@ -256,7 +256,7 @@ impl std::ops::Deref for Mds {
 
 /// Checks that every address has the form `host:port`. A typo would otherwise look like a dead
 /// cluster.
-fn checked(list: &[String], origin: &str) -> Result<Vec<String>, CliError> {
+fn checked(list: &[String], origin: &str) -> Result<Vec<String>> {
     let list: Vec<String> = list.iter().map(|a| a.trim().to_owned()).collect();
     let is_addr = |a: &str| {
         a.rsplit_once(':').is_some_and(|(h, p)| !h.is_empty() && p.parse::<u16>().is_ok())

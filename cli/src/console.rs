@@ -1,7 +1,7 @@
 //! `ogee console`: serves [`ogee_console`] until it is told to stop.
 
+use crate::Result;
 use crate::connect::{Context, GlobalArgs};
-use crate::error::CliError;
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_common::rng;
@@ -41,7 +41,7 @@ fn cluster_options(global: &GlobalArgs) -> Vec<OsString> {
     options
 }
 
-pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     // A cluster must be named, but it need not answer: that is when people want to look.
     drop(context.mds()?);
     let listen = ListenAddr::Tcp(args.listen);

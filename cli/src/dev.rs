@@ -1,9 +1,8 @@
 //! `ogee dev`: runs a whole cluster on this machine with one command, for experiments and tests.
 
 use crate::cluster::StatusView;
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{counted, elapsed_ms, joined, or_dash, table};
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_dev::{DaemonPlace, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
@@ -39,7 +38,7 @@ pub(crate) enum DevCommand {
     },
 }
 
-pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<()> {
     match command {
         DevCommand::Up(args) => {
             let dir = context.dev_dir();
@@ -110,7 +109,7 @@ impl UpView {
     }
 }
 
-async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<(), CliError> {
+async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
     let start = clock::now();
     let request = UpRequest {
         chunkservers: args.chunkservers.map(usize::from),
@@ -144,7 +143,7 @@ struct DownView {
     daemons: Vec<StoppedDaemon>,
 }
 
-async fn down(context: &Context) -> Result<(), CliError> {
+async fn down(context: &Context) -> Result<()> {
     let dev = DevCluster::open(&context.dev_dir())?;
     let daemons = ogee_dev::down(&dev).await?;
     let view = DownView { dir: dev.root.display().to_string(), daemons };
@@ -157,7 +156,7 @@ async fn down(context: &Context) -> Result<(), CliError> {
     })
 }
 
-async fn destroy(context: &Context) -> Result<(), CliError> {
+async fn destroy(context: &Context) -> Result<()> {
     let dev = DevCluster::open(&context.dev_dir())?;
     ogee_dev::destroy(&dev).await?;
     let dir = dev.root.display().to_string();
@@ -186,7 +185,7 @@ struct DevStatusView {
 }
 
 /// Dead daemons are reported, but are not an error.
-async fn status(context: &Context) -> Result<(), CliError> {
+async fn status(context: &Context) -> Result<()> {
     let dev = DevCluster::open(&context.dev_dir())?;
     let daemons: Vec<DaemonView> = dev.daemons().iter().map(view).collect();
     let mds = dev.mds_addrs();

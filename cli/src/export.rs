@@ -1,10 +1,9 @@
 //! The command `ogee export`.
 
 use crate::connect::{Context, end_reading, open_for_reading};
-use crate::error::CliError;
-use crate::names;
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::signals::StopSignals;
+use crate::{Result, names};
 use clap::Args;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
@@ -61,12 +60,12 @@ struct ExportView {
 }
 
 /// A failed export never leaves a partial file under the target's name.
-pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<()> {
     let doing = format!("export {} to {}", args.source, shown(&args.target));
     export(context, args).await.doing(doing)
 }
 
-async fn export(context: &Context, args: ExportArgs) -> Result<(), CliError> {
+async fn export(context: &Context, args: ExportArgs) -> Result<()> {
     let usual = if args.since.is_some() { ExportFormat::RbdDiff } else { ExportFormat::Raw };
     let args = ExportRequest {
         source: args.source,

@@ -3,13 +3,11 @@
 //! The volume is named `VOLUME.importing` until all data is flushed, so it never looks complete too
 //! early, even after `kill -9`. After an error or SIGINT the command deletes it.
 
-use crate::connect::Context;
-use crate::error::CliError;
-use crate::names;
 use crate::open::grow_volume;
 use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::volume::{sector_size, volume_size};
+use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_client::Volume;
 use ogee_common::clock;
@@ -96,13 +94,13 @@ struct ImportView {
 }
 
 /// A failure leaves at most an `.importing` volume, which the error mentions.
-pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<()> {
     let ImageCommand::Import(args) = command;
     let doing = format!("import {} as {}", args.file.display(), args.volume);
     import(context, args).await.doing(doing)
 }
 
-async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
+async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     let (image, progress) = open_image(context, &args).await?;
     let size_bytes = target_size(image.size_bytes(), args.size)?;
     let sector_bytes = sector_bytes(&image, args.sector_size)?;
@@ -157,7 +155,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     })
 }
 
-async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress), CliError> {
+async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress)> {
     let allowed =
         SafetyOverrides { references: args.allow_references, force_share: args.force_share };
     let (path, checksum) = (args.file.clone(), args.checksum.clone());

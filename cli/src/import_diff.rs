@@ -1,9 +1,8 @@
 //! `ogee import-diff`: advances a copy of a volume from one snapshot to the next.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::elapsed_seconds;
 use crate::signals::StopSignals;
+use crate::{Context, Result};
 use clap::Args;
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
@@ -46,7 +45,7 @@ struct ImportDiffView {
     seconds: f64,
 }
 
-pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<()> {
     let from = match args.file == Path::new("-") {
         true => "standard input".to_owned(),
         false => args.file.display().to_string(),
@@ -55,7 +54,7 @@ pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<(), C
     import(context, args).await.doing(doing)
 }
 
-async fn import(context: &Context, args: ImportDiffArgs) -> Result<(), CliError> {
+async fn import(context: &Context, args: ImportDiffArgs) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let difference = Difference::open(args.file, &mut signals).await?;
     let (header, volume, start) = (difference.header.clone(), &args.volume, clock::now());

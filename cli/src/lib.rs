@@ -76,6 +76,8 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
+type Result<T, E = CliError> = std::result::Result<T, E>;
+
 /// How long to wait at exit for unfinished blocking tasks, which only do file IO.
 const BLOCKING_END_LIMIT: Duration = Duration::from_secs(5);
 
@@ -95,7 +97,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     }
 }
 
-fn parse_and_act(arguments: Vec<OsString>) -> Result<(), CliError> {
+fn parse_and_act(arguments: Vec<OsString>) -> Result<()> {
     let cli = match args::parse(arguments)? {
         Parsed::Show(text) => return output::print_line(&text),
         Parsed::Run(cli) => *cli,
@@ -120,7 +122,7 @@ fn parse_and_act(arguments: Vec<OsString>) -> Result<(), CliError> {
 }
 
 /// Commands that talk to a cluster.
-async fn act_as_client(context: Context, command: Command) -> Result<(), CliError> {
+async fn act_as_client(context: Context, command: Command) -> Result<()> {
     let c = &context;
     match command {
         Command::Dev(command) => dev::run(c, command).await,
@@ -152,7 +154,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<(), CliErro
 }
 
 /// For a client command, one thread does its IO and one everything else.
-fn two_threads() -> Result<tokio::runtime::Runtime, CliError> {
+fn two_threads() -> Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().or_failure("start the runtime")
 }

@@ -4,8 +4,7 @@
 //! exists. `ogee-vhost-blk` generates the XML; this file has the arguments, defaults and three
 //! output modes.
 
-use crate::connect::Context;
-use crate::error::CliError;
+use crate::{Context, Result};
 use clap::{Args, ValueEnum};
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
@@ -113,7 +112,7 @@ impl LibvirtXmlView {
     }
 }
 
-pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<(), CliError> {
+pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
     let socket = match &args.socket {
         // libvirt has a different working directory.
         Some(path) => std::path::absolute(path).on_file("find", path)?,

@@ -3,8 +3,7 @@
 //! This hidden command is for packaging. Each command gets a page like `man1/ogee-volume-create.1`.
 
 use crate::args::Cli;
-use crate::connect::Context;
-use crate::error::CliError;
+use crate::{Context, Result};
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 use clap_mangen::Man;
@@ -19,7 +18,7 @@ pub(crate) struct ManualArgs {
     folder: PathBuf,
 }
 
-pub(crate) fn run(context: &Context, args: &ManualArgs) -> Result<(), CliError> {
+pub(crate) fn run(context: &Context, args: &ManualArgs) -> Result<()> {
     let dir = &args.folder;
     let pages = write_all(dir).or_failure(format!("write to {}", dir.display()))?;
     context.out.result(&serde_json::json!({"pages": pages}), |_| format!("wrote {pages} man pages"))

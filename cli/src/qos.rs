@@ -4,7 +4,7 @@
 //! Used by `ogee volume create`, `set`, `info` and `ls`. Invariant: only valid limits parse, so a
 //! mistake is a usage error and never reaches the MDS.
 
-use crate::error::CliError;
+use crate::Result;
 use clap::Args;
 use ogee_client::MdsClient;
 use ogee_common::name::VolumePath;
@@ -67,7 +67,7 @@ pub(crate) struct SetArgs {
 }
 
 /// Sets the given limits; at least one is required.
-pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume, CliError> {
+pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume> {
     let (path, changes) = (args.volume.to_string(), args.limits.changes());
     if changes.is_empty() {
         return Err(fail::usage(format!(

@@ -1,7 +1,7 @@
 //! `ogee scrub`: tells chunkservers to verify all their data, and shows their progress.
 
+use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::error::CliError;
 use crate::output::{Progress, counted, joined, table};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
@@ -127,13 +127,13 @@ pub(crate) fn text(list: &[ScrubView]) -> String {
         .counted("chunkserver")
 }
 
-async fn list(mds: &Mds) -> Result<Vec<ScrubView>, CliError> {
+async fn list(mds: &Mds) -> Result<Vec<ScrubView>> {
     let reply = mds.list_scrubs().await.doing("list scrubs")?;
     Ok(reply.scrubs.into_iter().map(ScrubView::from).collect())
 }
 
 /// Fails if there are unrepaired pages, mismatched records or skipped replicas.
-pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
+pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<()> {
     let left: u64 = views.iter().map(|s| s.bad_pages.saturating_sub(s.mended_pages)).sum();
     let skipped: u64 = views.iter().map(|s| s.skipped_copysets).sum();
     let different: u64 = views.iter().map(|s| s.different_records).sum();
@@ -147,7 +147,7 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<(), CliError> {
 
 /// Fails unless every chunkserver has finished a scrub since `before`. If a scrub is cancelled
 /// before it begins, the chunkserver still reports the previous one as done.
-fn check_finished(before: &[ScrubView], views: &[ScrubView]) -> Result<(), CliError> {
+fn check_finished(before: &[ScrubView], views: &[ScrubView]) -> Result<()> {
     let end = |s: &ScrubView| (s.chunkserver, s.finished_unix_ms);
     let is_old = |s: &ScrubView| before.iter().any(|old| end(old) == end(s));
     let unfinished = views.iter().filter(|s| s.state != "done" || is_old(s));
@@ -171,7 +171,7 @@ pub(crate) fn show_progress(
 }
 
 /// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended.
-async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>, CliError> {
+async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>> {
     let mut progress = None;
     loop {
         let all = list(mds).await?;
@@ -193,14 +193,14 @@ struct OrderView {
     chunkservers: Vec<u32>,
 }
 
-async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView, CliError> {
+async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView> {
     let WhichArgs { ids: chunkservers, pool } = which;
     let request = m::OrderScrubRequest { chunkservers, pool, cancel, ..Default::default() };
     let reply = mds.order_scrub(request).await.doing("order a scrub")?;
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
 
-pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: ScrubCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
         ScrubCommand::Start { which, watch: false } => {

@@ -1,7 +1,7 @@
 //! `ogee setup`: writes a cluster host's configuration to `/etc/ogee`.
 
+use crate::Result;
 use crate::connect::{Context, host_name};
-use crate::error::CliError;
 use clap::Args;
 use ogee_setup::{HostOptions, SetupReport, set_up, start_command};
 use std::net::IpAddr;
@@ -59,7 +59,7 @@ fn text(report: &SetupReport) -> String {
     lines.join("\n")
 }
 
-pub(crate) fn run(context: &Context, args: SetupArgs) -> Result<(), CliError> {
+pub(crate) fn run(context: &Context, args: SetupArgs) -> Result<()> {
     let SetupArgs { address, ref disks, ref join, one_host, zone, start, ref root } = args;
     let host = HostOptions { address, host: host_name(), disks, join, one_host, zone, start, root };
     context.out.result(&set_up(host)?, text)

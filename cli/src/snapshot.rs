@@ -1,13 +1,12 @@
 //! `ogee snapshot`, `ogee clone` and `ogee rollback`: one metadata transaction each, whatever the
 //! size.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::names::{self, SnapshotRef};
 use crate::output::{counted, date, elapsed_ms, joined, or_dash, table};
 use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
 use crate::volume::VolumeDetails;
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -142,7 +141,7 @@ struct RollbackView {
     size_bytes_before: Option<u64>,
 }
 
-pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<()> {
     let (mds, out) = (context.connected_mds().await?, context.out);
     match command {
         SnapshotCommand::Create { snapshots } => match &snapshots[..] {
@@ -211,7 +210,7 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     format!("{lines}{all} as one cut, group {group}, in {:.1} ms", timed.elapsed_ms)
 }
 
-pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(), CliError> {
+pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {
     let mds = context.connected_mds().await?;
     let (source, target) = (args.source, args.target);
     let request = m::CloneVolumeRequest {
@@ -227,7 +226,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
     context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
 }
 
-pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<(), CliError> {
+pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()> {
     let mds = context.connected_mds().await?;
     let snapshot = args.snapshot;
     let before = ogee_host::lookup::stat(&mds, &snapshot.volume).await?.size_bytes;

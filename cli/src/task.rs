@@ -2,8 +2,8 @@
 //!
 //! Invariant: each request has an idempotency key, so a lost reply never creates a duplicate task.
 
+use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::error::CliError;
 use crate::output::{Progress, counted, date, table};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
@@ -93,7 +93,7 @@ fn text(task: &TaskView) -> String {
     )
 }
 
-pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
         TaskCommand::Ls { open } => ls(context, &mds, open).await,
@@ -111,11 +111,7 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<(), C
 }
 
 /// Submits a snapclone task and prints its id.
-pub(crate) async fn leave(
-    context: &Context,
-    work: &Work,
-    repository: String,
-) -> Result<(), CliError> {
+pub(crate) async fn leave(context: &Context, work: &Work, repository: String) -> Result<()> {
     let mds = context.mds()?;
     let view = make(&mds, work, repository).await?;
     context.out.result(&view, |v| format!("task {} is queued: ogee task watch {}", v.task, v.task))
@@ -127,13 +123,13 @@ pub(crate) async fn leave_hydrate(
     path: &str,
     parent: &m::BackupParent,
     throttle: u64,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let work =
         Work::Hydrate(HydrateTask { volume: path.to_owned(), layer: parent.layer, throttle });
     Ok(make(mds, &work, parent.repository.clone()).await?.task)
 }
 
-async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskView, CliError> {
+async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskView> {
     let key = [rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat();
     let request = m::CreateServiceTaskRequest {
         kind: work.kind().to_owned(),
@@ -145,12 +141,12 @@ async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskVi
     made.map(TaskView::from).doing(format!("make a task of kind {}", work.kind()))
 }
 
-async fn stat(mds: &Mds, id: u64) -> Result<TaskView, CliError> {
+async fn stat(mds: &Mds, id: u64) -> Result<TaskView> {
     let found = mds.stat_service_task(m::ServiceTaskRequest { id }).await;
     found.map(TaskView::from).doing(format!("task {id}"))
 }
 
-async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
+async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
     let mut tasks: Vec<TaskView> = vec![];
     loop {
         let start_after = tasks.last().map_or(0, |t| t.task);
@@ -176,7 +172,7 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<(), CliError> {
     })
 }
 
-async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<(), CliError> {
+async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
     let mut view = stat(mds, id).await?;
     let mut bar = None;
     while matches!(view.state.as_str(), "queued" | "running" | "cancelling") {

@@ -1,7 +1,6 @@
 //! `ogee tls`: creates a certificate authority, and certificates for daemons and clients.
 
-use crate::connect::Context;
-use crate::error::CliError;
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use ogee_setup::tls::{CA_KEY_FILE, Holder, authority, issue};
@@ -69,7 +68,7 @@ struct MadeView {
     files: Vec<&'static str>,
 }
 
-pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<(), CliError> {
+pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<()> {
     let certify = |args: IssueArgs, holder: Holder<'_>| {
         issue(&args.authority, &args.out, holder, args.days)
             .map(|()| (args.out, vec![CA_FILE, CERTIFICATE_FILE, KEY_FILE]))

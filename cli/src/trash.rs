@@ -1,9 +1,8 @@
 //! `ogee trash`: deleted volumes and snapshots, and volume contents from before a rollback.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{counted, date, or_dash, table};
 use crate::sdk_error::call_failed;
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -128,7 +127,7 @@ impl TrashView {
     }
 }
 
-async fn list(mds: &MdsClient) -> Result<Vec<TrashView>, CliError> {
+async fn list(mds: &MdsClient) -> Result<Vec<TrashView>> {
     let reply = mds.list_trash().await.doing("list the trash")?;
     let mut all: Vec<TrashView> = reply.items.into_iter().map(TrashView::from).collect();
     all.sort_by_key(|item| item.deleted_unix_ms);
@@ -136,14 +135,14 @@ async fn list(mds: &MdsClient) -> Result<Vec<TrashView>, CliError> {
 }
 
 /// Finds the most recently deleted item that matches the name and the optional id.
-async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView, CliError> {
+async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView> {
     let name = which.what.to_string();
     let fits = |item: &TrashView| item.name() == name && which.id.is_none_or(|id| id == item.id);
     let found = list(mds).await?.into_iter().rfind(fits);
     found.ok_or_else(|| fail::not_found(format!("{name} is not in the trash; see: ogee trash ls")))
 }
 
-pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> {
     let (mds, out) = (context.connected_mds().await?, context.out);
     match command {
         TrashCommand::Ls => out.result(&list(&mds).await?, |all| listing(all)),
@@ -190,11 +189,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<(), 
 }
 
 /// Sets a volume's trash retention time; `None` selects the cluster default.
-pub(crate) async fn keep(
-    mds: &MdsClient,
-    volume: &VolumePath,
-    hours: Option<u32>,
-) -> Result<(), CliError> {
+pub(crate) async fn keep(mds: &MdsClient, volume: &VolumePath, hours: Option<u32>) -> Result<()> {
     let done = mds.set_trash_time(m::SetTrashTimeRequest { path: volume.to_string(), hours }).await;
     done.map(drop).doing(format!("set the trash time of {volume}"))
 }

@@ -4,8 +4,8 @@
 //! The MDS leader keeps the order only in memory until the chunkservers with replicas accept it. If
 //! a leader change loses the order, the waiting command resubmits it.
 
+use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::error::CliError;
 use crate::output::joined;
 use crate::scrub::{ScrubView, judge, show_progress, text};
 use clap::Subcommand;
@@ -40,7 +40,7 @@ pub(crate) enum VerifyCommand {
     },
 }
 
-pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()> {
     let VerifyCommand::Volume { source, cancel } = command;
     let mds = context.mds()?;
     let ordered = order(&mds, &source, cancel).await?;
@@ -64,7 +64,7 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<(),
     judge("verify", &views)
 }
 
-async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubReply, CliError> {
+async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubReply> {
     let (volume, snapshot) = (of.path.to_string(), of.snapshot.clone().unwrap_or_default());
     let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
     mds.order_scrub(request).await.doing("order a verification")
@@ -76,7 +76,7 @@ async fn watch(
     mds: &Mds,
     source: &VolumeRef,
     mut ordered: m::OrderScrubReply,
-) -> Result<Vec<ScrubView>, CliError> {
+) -> Result<Vec<ScrubView>> {
     let mut begun = clock::now();
     let mut progress = None;
     loop {

@@ -1,13 +1,11 @@
 //! `ogee volume`: the namespace of volumes.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{Output, Progress, Table, counted, date, fields, or_dash};
 use crate::qos::{self, LimitArgs, LimitsView, SetArgs};
 use crate::sdk_error::call_failed;
 use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
-use crate::{names, task};
+use crate::{Context, Result, names, task};
 use clap::{Args, Subcommand};
 use ogee_client::MdsClient;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
@@ -215,7 +213,7 @@ impl From<m::Volume> for VolumeDetails {
     }
 }
 
-pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
     let (mds, out) = (context.mds()?, context.out);
     match command {
         VolumeCommand::Create(args) => create(&mds, out, args).await,
@@ -269,7 +267,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<(),
     }
 }
 
-async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), CliError> {
+async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<()> {
     let path = args.volume.to_string();
     let request = m::CreateVolumeRequest {
         path: path.clone(),
@@ -286,7 +284,7 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<(), Cl
     })
 }
 
-async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
+async fn remove(context: &Context, args: RmArgs) -> Result<()> {
     let path = args.volume.to_string();
     let mds = context.mds()?;
     let (owner, take) = (args.owner.unwrap_or_default(), args.force);
@@ -309,7 +307,7 @@ async fn remove(context: &Context, args: RmArgs) -> Result<(), CliError> {
 }
 
 /// Starts, stops or waits for a flatten.
-async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<(), CliError> {
+async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()> {
     let path = args.volume.to_string();
     let request = m::FlattenVolumeRequest { path: path.clone(), cancel: args.cancel };
     let mut volume = mds.flatten_volume(request).await.doing(format!("flatten volume {path}"))?;

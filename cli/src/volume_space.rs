@@ -3,8 +3,8 @@
 //! Invariant: if counting fails or times out, the command prints the reason and still succeeds,
 //! because the rest of its output is valid.
 
+use crate::Result;
 use crate::connect::{Context, open_for_reading};
-use crate::error::CliError;
 use crate::open::close_volume;
 use crate::output::{Progress, fields};
 use crate::sdk_error::io_failed;
@@ -52,11 +52,7 @@ struct InfoView {
     space_error: Option<String>,
 }
 
-pub(crate) async fn info(
-    context: &Context,
-    mds: &MdsClient,
-    args: &InfoArgs,
-) -> Result<(), CliError> {
+pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) -> Result<()> {
     let found = stat(mds, &args.volume).await?;
     let space = match args.space_timeout {
         0 => Err("not asked for".to_owned()),
@@ -83,7 +79,7 @@ pub(crate) async fn info(
     })
 }
 
-async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace, CliError> {
+async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace> {
     let (_cluster, volume) = open_for_reading(context, &whole(&args.volume)).await?;
     let segments = volume.info().size_bytes.div_ceil(SEGMENT_BYTES);
     let progress = Progress::items("count", segments, context.out.json);

@@ -1,9 +1,7 @@
 //! `ogee why`: says in plain words where the time of a volume's IO goes.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{counted, table};
-use crate::qos;
+use crate::{Context, Result, qos};
 use clap::Args;
 use ogee_common::clock::Micros;
 use ogee_common::name::VolumePath;
@@ -212,7 +210,7 @@ impl WhyView {
     }
 }
 
-pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<()> {
     let request = m::SampleIoRequest { path: args.volume.to_string(), millis: 1000 * args.seconds };
     let sample = context.mds()?.sample_io(request).await;
     let sample = sample.doing(format!("watch volume {}", args.volume))?;

@@ -3,7 +3,7 @@
 //! All daemons share one certificate for the loopback addresses. TLS is enabled even on loopback.
 
 use super::record::DevClusterRecord;
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::fail::OnFile;
 use ogee_proto::net::{KEY_FILE, TlsConfig};
 use ogee_setup::tls::{self, Holder};
@@ -26,13 +26,13 @@ pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsCo
 }
 
 /// The clients' TLS configuration; `None` for a cluster without TLS.
-pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>, CliError> {
+pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>> {
     let uses_tls = DevClusterRecord::load(dir)?.is_some_and(|record| record.tls);
     Ok(uses_tls.then(|| TlsConfig { dir: place(dir, "client"), loopback: true }))
 }
 
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.
-pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<(), CliError> {
+pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
     if !record.tls || place(root, "client").join(KEY_FILE).exists() {
         return Ok(());
     }

@@ -2,8 +2,8 @@
 
 use super::record::DevClusterRecord;
 use super::{certificates, layout, process};
-use crate::DevCluster;
 use crate::error::CliError;
+use crate::{DevCluster, Result};
 use ogee_common::clock::{Instant, now};
 use ogee_host::fail::{self, OnFile};
 use ogee_host::process::ProcessHandle;
@@ -40,13 +40,13 @@ pub struct StoppedDaemon {
 }
 
 /// Stops all daemons and keeps their data.
-pub async fn down(dev: &DevCluster) -> Result<Vec<StoppedDaemon>, CliError> {
+pub async fn down(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
     let _lock = layout::lock(&dev.root)?;
     stop_all(&dev.root, &dev.record).await
 }
 
 /// Stops the cluster and deletes it, but only files that `dev up` created.
-pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<(), CliError> {
+pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<()> {
     let _lock = layout::lock(root)?;
     stop_all(root, record).await?;
     let daemons = layout::daemons(root, record).into_iter().map(|place| place.dir);
@@ -69,7 +69,7 @@ pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<(), Cli
 }
 
 /// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
-async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedDaemon>, CliError> {
+async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedDaemon>> {
     let find = |place| (process::find(&place), place);
     let found: Vec<_> = layout::daemons(root, record).into_iter().map(find).collect();
     for running in found.iter().filter_map(|(running, _)| running.as_ref()) {
@@ -87,11 +87,7 @@ async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedD
     Ok(views)
 }
 
-async fn stop_one(
-    name: &str,
-    running: &ProcessHandle,
-    deadline: Instant,
-) -> Result<StopOutcome, CliError> {
+async fn stop_one(name: &str, running: &ProcessHandle, deadline: Instant) -> Result<StopOutcome> {
     let left = deadline.saturating_duration_since(now());
     if running.wait_end(left).await? {
         return Ok(StopOutcome::Stopped);

@@ -8,6 +8,7 @@
 //! ```
 
 use super::record::DevClusterRecord;
+use crate::Result;
 use crate::config::{self, DevDaemon};
 use crate::error::CliError;
 use ogee_common::file_lock;
@@ -79,11 +80,7 @@ impl DaemonPlace {
 
     /// Creates the folder and the configuration file if they are missing. Never overwrites the
     /// file.
-    pub(crate) fn prepare(
-        &self,
-        mds: &[SocketAddr],
-        tls: Option<&TlsConfig>,
-    ) -> Result<(), CliError> {
+    pub(crate) fn prepare(&self, mds: &[SocketAddr], tls: Option<&TlsConfig>) -> Result<()> {
         let data = self.data();
         std::fs::create_dir_all(&data).on_file("create", &data)?;
         let config = self.config();
@@ -102,7 +99,7 @@ impl DaemonPlace {
 
     /// Called once the cluster has served. From then on, an MDS node that lost its data must not
     /// start as a new one. A node that has not joined yet (two of three can serve) still may.
-    pub(crate) fn settle(&self) -> Result<(), CliError> {
+    pub(crate) fn settle(&self) -> Result<()> {
         if self.role != Role::Mds || !self.data().join(MDS_IDENTITY).exists() {
             return Ok(());
         }
@@ -129,7 +126,7 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace
 }
 
 /// Locks the folder until the file is dropped. Fails with `Conflict` if another command holds it.
-pub(crate) fn lock(root: &Path) -> Result<File, CliError> {
+pub(crate) fn lock(root: &Path) -> Result<File> {
     let path = root.join(".lock");
     let file = File::create(&path).on_file("create", &path)?;
     match file_lock::take(&file, file_lock::BRIEF) {

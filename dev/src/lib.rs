@@ -40,6 +40,8 @@ use ogee_proto::net::Network;
 use record::DevClusterRecord;
 use std::path::{Path, PathBuf};
 
+type Result<T, E = CliError> = std::result::Result<T, E>;
+
 /// A dev cluster that exists, whether it runs or not.
 #[derive(Debug)]
 pub struct DevCluster {
@@ -50,7 +52,7 @@ pub struct DevCluster {
 
 impl DevCluster {
     /// Reads the cluster in `dir`. Fails with `NotFound` if there is none.
-    pub fn open(dir: &Path) -> Result<Self, CliError> {
+    pub fn open(dir: &Path) -> Result<Self> {
         let record = record::load_existing(dir)?;
         let root = dir.canonicalize().on_file("open", dir)?;
         Ok(Self { root, record })
@@ -67,7 +69,7 @@ impl DevCluster {
     }
 
     /// A client that connects at its first call.
-    pub fn connect(&self, description: &str) -> Result<Cluster, CliError> {
+    pub fn connect(&self, description: &str) -> Result<Cluster> {
         let (mds, description) = (self.mds_addrs(), description.to_owned());
         let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set TLS up")?;
         let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };

@@ -3,7 +3,7 @@
 //! The ports lie below the ephemeral range. Any outgoing connection could take an ephemeral port
 //! while the daemon is down, even a connection to that very daemon (a TCP self-connect).
 
-use crate::error::CliError;
+use crate::Result;
 use ogee_common::clock::now;
 use ogee_common::rng;
 use ogee_host::fail::{self, OrError};
@@ -20,7 +20,7 @@ const TRIES: usize = 100;
 const POLL: Duration = Duration::from_millis(20);
 
 /// Chooses `count` different free ports.
-pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
+pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>> {
     let end = first_outgoing().max(LOWEST + 1000);
     // Keep the ports bound until the end, so that none is chosen twice.
     let (mut bound, mut addrs) = (vec![], vec![]);
@@ -36,11 +36,7 @@ pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>, CliError> {
 
 /// Waits until a daemon's port is free. A killed daemon holds its port briefly after its process
 /// disappears. Fails with `ErrorKind::Conflict` if the port is still in use after `limit`.
-pub(crate) async fn wait_free(
-    daemon: &str,
-    addr: SocketAddr,
-    limit: Duration,
-) -> Result<(), CliError> {
+pub(crate) async fn wait_free(daemon: &str, addr: SocketAddr, limit: Duration) -> Result<()> {
     let deadline = now() + limit;
     let doing = format!("{daemon} cannot listen on {addr}");
     while let Err(e) = TcpListener::bind(addr) {

@@ -5,7 +5,7 @@
 //! pid file or, if a crash lost the file, by scanning `/proc`.
 
 use super::layout::DaemonPlace;
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::fail::{OnFile, OrError};
 use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
 use ogee_host::replace_file;
@@ -38,7 +38,7 @@ pub fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
 
 /// Starts the daemon from this executable in the background, with output to its log. With
 /// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
-pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child, CliError> {
+pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child> {
     let log = daemon.log();
     let out = ogee_host::open_to_append(&log)?;
     let err = out.try_clone().on_file("open", &log)?;

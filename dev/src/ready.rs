@@ -7,8 +7,7 @@
 use super::layout::{DaemonPlace, Role};
 use super::ports;
 use super::process::{self, last_log_line};
-use crate::UpRequest;
-use crate::error::CliError;
+use crate::{Result, UpRequest};
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::{Instant, now};
 use ogee_common::limits::REPLICAS_DEFAULT;
@@ -45,7 +44,7 @@ pub(crate) enum Process {
 
 impl Member {
     /// Finds the daemon, or starts it.
-    pub(crate) async fn ensure(place: DaemonPlace, on_new_disk: bool) -> Result<Self, CliError> {
+    pub(crate) async fn ensure(place: DaemonPlace, on_new_disk: bool) -> Result<Self> {
         if let Some(running) = process::find(&place) {
             return Ok(Self { place, on_new_disk, process: Process::Found(running) });
         }
@@ -81,7 +80,7 @@ pub(crate) async fn wait(
     members: &mut [Member],
     warn: &dyn Fn(&str),
     request: &UpRequest,
-) -> Result<(), CliError> {
+) -> Result<()> {
     // With 0 copysets the MDS chooses.
     let (copysets, limit) = (request.copysets.unwrap_or(0), request.timeout);
     let deadline = now() + limit;
@@ -106,7 +105,7 @@ async fn look_while_alive(
     members: &mut [Member],
     warn: &dyn Fn(&str),
     copysets: u32,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<String>> {
     // Check the daemons at least once, because `look` may always finish before the first poll.
     if let Some(again) = revive(members).await? {
         return Ok(Some(again));
@@ -130,7 +129,7 @@ async fn look_while_alive(
 
 /// Restarts a daemon that was found running and has since exited, and returns what to wait for.
 /// Fails if a daemon that this command started has exited.
-async fn revive(members: &mut [Member]) -> Result<Option<String>, CliError> {
+async fn revive(members: &mut [Member]) -> Result<Option<String>> {
     for member in members {
         match &mut member.process {
             Process::Found(running) if running.has_ended() => {
@@ -183,7 +182,7 @@ async fn look(
     chunkservers: &[ExpectedChunkserver],
     warn: &dyn Fn(&str),
     copysets: u32,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<String>> {
     if mds.cluster_status().await.is_ok_and(|status| status.outdated_by != 0) {
         let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
         return Err(fail::unavailable(text));
@@ -211,7 +210,7 @@ async fn ensure_pool(
     chunkservers: usize,
     warn: &dyn Fn(&str),
     copysets: u32,
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<String>> {
     let Some(list) = answer(mds.list_pools().await, "list pools")? else {
         return Ok(Some(LEADER.to_owned()));
     };
@@ -240,7 +239,7 @@ async fn ensure_pool(
 }
 
 /// The reply to a call, or `None` while the MDS has no leader.
-fn answer<T>(reply: Result<T, MdsCallError>, doing: &str) -> Result<Option<T>, CliError> {
+fn answer<T>(reply: Result<T, MdsCallError>, doing: &str) -> Result<Option<T>> {
     match reply {
         Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(None),
         reply => reply.map(Some).doing(doing),

@@ -10,7 +10,7 @@
 //!
 //! The file is replaced atomically by rename. The rest of the folder layout derives from it.
 
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::fail::{self, OrError};
 use ogee_host::replace_file;
 use ogee_host::text::read_if_there;
@@ -43,7 +43,7 @@ pub(crate) struct DevClusterRecord {
 
 impl DevClusterRecord {
     /// Reads the record in `dir`. Returns `None` if there is none, and an error if it is damaged.
-    pub(crate) fn load(dir: &Path) -> Result<Option<Self>, CliError> {
+    pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(FILE);
         let Some(text) = read_if_there(&path)? else { return Ok(None) };
         let record: Self = toml::from_str(&text).or_failure(format!("read {}", path.display()))?;
@@ -54,7 +54,7 @@ impl DevClusterRecord {
     }
 
     /// Writes the record in `dir` atomically.
-    pub(crate) fn save(&self, dir: &Path) -> Result<(), CliError> {
+    pub(crate) fn save(&self, dir: &Path) -> Result<()> {
         let path = dir.join(FILE);
         let body = toml::to_string(self).or_failure(format!("write {}", path.display()))?;
         replace_file(&path, &format!("{HEADER}{body}"))
@@ -68,12 +68,12 @@ pub fn is_dev_dir(dir: &Path) -> bool {
 }
 
 /// The MDS addresses of the dev cluster in `dir`, or `ErrorKind::NotFound`.
-pub fn mds_addrs(dir: &Path) -> Result<Vec<String>, CliError> {
+pub fn mds_addrs(dir: &Path) -> Result<Vec<String>> {
     Ok(load_existing(dir)?.mds.iter().map(ToString::to_string).collect())
 }
 
 /// Reads the record in `dir`. Fails with `ErrorKind::NotFound` if there is none.
-pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord, CliError> {
+pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord> {
     let text = format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
     DevClusterRecord::load(dir)?.ok_or_else(|| fail::not_found(text))
 }

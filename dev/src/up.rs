@@ -3,8 +3,7 @@
 use super::ready::{self, Member};
 use super::record::DevClusterRecord;
 use super::{certificates, layout, ports};
-use crate::DevCluster;
-use crate::error::CliError;
+use crate::{DevCluster, Result};
 use ogee_host::fail::{self, OnFile};
 use std::path::Path;
 use std::time::Duration;
@@ -33,7 +32,7 @@ pub async fn up(
     dir: &Path,
     args: &UpRequest,
     warn: &dyn Fn(&str),
-) -> Result<(DevCluster, Vec<Member>), CliError> {
+) -> Result<(DevCluster, Vec<Member>)> {
     std::fs::create_dir_all(dir).on_file("create", dir)?;
     let root = dir.canonicalize().on_file("open", dir)?;
     let _lock = layout::lock(&root)?;
@@ -55,7 +54,7 @@ pub async fn up(
 }
 
 /// Loads the record, creates or extends it as requested, and saves it.
-fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliError> {
+fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
     let (wanted, mds_wanted) = (args.chunkservers, args.mds);
     let Some(mut record) = DevClusterRecord::load(root)? else {
         let (mds, chunkservers) = (mds_wanted.unwrap_or(1), wanted.unwrap_or(CHUNKSERVERS_DEFAULT));
@@ -107,7 +106,7 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord, CliErro
 }
 
 /// Refuses to create a cluster in a folder that has daemon data but no record.
-fn refuse_foreign(root: &Path) -> Result<(), CliError> {
+fn refuse_foreign(root: &Path) -> Result<()> {
     let found = ["mds-1", "cs-1"].into_iter().find(|name| root.join(name).exists());
     let Some(name) = found else { return Ok(()) };
     let root = root.display();

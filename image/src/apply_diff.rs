@@ -8,6 +8,7 @@
 //! might still create it, and it would then capture the old content. If the process dies, the next
 //! run finds unexpected changes, and `--rollback` undoes them.
 
+use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use crate::open::{close_volume, give_back, grow_volume};
 use crate::rbd_diff::{DiffError, DiffHeader, DiffRange, DiffReader};
@@ -56,7 +57,7 @@ pub struct Difference {
 
 impl Difference {
     /// Reads the header from a file, or from standard input if `file` is `-`.
-    pub async fn open(file: PathBuf, signals: &mut StopSignals) -> Result<Self, CliError> {
+    pub async fn open(file: PathBuf, signals: &mut StopSignals) -> Result<Self> {
         unless_stopped(signals, blocking(READING, move || open(&file))).await
     }
 
@@ -69,7 +70,7 @@ impl Difference {
         rollback: bool,
         signals: &mut StopSignals,
         quiet: bool,
-    ) -> Result<u64, CliError> {
+    ) -> Result<u64> {
         let header = self.header.clone();
         let since = check(cluster, volume, &header).await?;
         if rollback {
@@ -102,7 +103,7 @@ impl Difference {
 }
 
 /// Reads the header. Blocks.
-fn open(path: &Path) -> Result<Difference, CliError> {
+fn open(path: &Path) -> Result<Difference> {
     let file: Box<dyn Read + Send> = if path == Path::new("-") {
         Box::new(BufReader::new(std::io::stdin()))
     } else {
@@ -120,7 +121,7 @@ async fn check(
     cluster: &Cluster,
     volume: &VolumePath,
     header: &DiffHeader,
-) -> Result<Option<Moment>, CliError> {
+) -> Result<Option<Moment>> {
     let known = find_snapshot(cluster, volume, header.to.as_deref().unwrap_or_default()).await;
     let known = known.map_err(|e| match (e.kind(), &header.from) {
         (ErrorKind::NotFound, None) => {
@@ -146,11 +147,7 @@ async fn check(
     Ok(Some(moment_of(&snapshot)))
 }
 
-async fn roll_back(
-    cluster: &Cluster,
-    volume: &VolumePath,
-    header: &DiffHeader,
-) -> Result<(), CliError> {
+async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) -> Result<()> {
     let Some(snapshot) = header.from.clone() else {
         let text = "the difference starts from an empty disk, so there is nothing to roll back to; \
             apply it to a new volume";
@@ -168,7 +165,7 @@ async fn check_content(
     device: &Volume,
     since: Option<Moment>,
     header: &DiffHeader,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let (volume, size) = (&device.attach_info().name.path, device.info().size_bytes);
     let conflict = |text| Err(fail::conflict(text));
     let mut walk = ExtentWalk::new(device, since);
@@ -209,9 +206,9 @@ enum ApplyFailure {
 
 /// Runs `write`, then `seal`. `stop` cancels `write`, but never `seal`.
 async fn write_then_seal<T>(
-    write: impl Future<Output = Result<T, CliError>>,
+    write: impl Future<Output = Result<T>>,
     stop: impl Future<Output = ()>,
-    seal: impl Future<Output = Result<(), CliError>>,
+    seal: impl Future<Output = Result<()>>,
 ) -> Result<T, ApplyFailure> {
     let written = tokio::select! {
         written = write => written,
@@ -227,7 +224,7 @@ async fn write_difference(
     device: &Volume,
     difference: Difference,
     progress: &Progress,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let (sender, receiver) = mpsc::channel(WRITES_IN_FLIGHT);
     let reading = tokio::task::spawn_blocking(move || read_all(difference.reader, &sender));
     // After a write error, do not join the reader: it may be blocked on input.
@@ -238,11 +235,7 @@ async fn write_difference(
 }
 
 /// Creates the diff's end snapshot, if it has one.
-async fn take_snapshot(
-    cluster: &Cluster,
-    volume: &VolumePath,
-    name: Option<&str>,
-) -> Result<(), CliError> {
+async fn take_snapshot(cluster: &Cluster, volume: &VolumePath, name: Option<&str>) -> Result<()> {
     let Some(name) = name else { return Ok(()) };
     let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };
     let made = cluster.mds().create_snapshot(request).await;
@@ -283,7 +276,7 @@ async fn write_all<D: BlockDevice>(
     device: &D,
     mut changes: mpsc::Receiver<DiffChange>,
     progress: &Progress,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let (mut writing, mut data_bytes, mut reached) = (FuturesUnordered::new(), 0, 0);
     loop {
         let change = tokio::select! {
@@ -310,7 +303,7 @@ async fn write_all<D: BlockDevice>(
     Ok(data_bytes)
 }
 
-async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64, CliError> {
+async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64> {
     let len = match change {
         DiffChange::Data { offset, data } => {
             let len = data.len() as u64;

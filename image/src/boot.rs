@@ -4,7 +4,7 @@
 //! before the check returns, or when this process is killed; the guest has no network. Sending
 //! keystrokes to the guest is deliberately not supported.
 
-use crate::error::CliError;
+use crate::Result;
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use clap::Args;
 use ogee_client::{BlockDevice, Volume};
@@ -52,7 +52,7 @@ pub struct BootArgs {
 
 impl BootArgs {
     /// Checks that QEMU is installed and runs. Called before the drill changes anything.
-    pub async fn check(&self) -> Result<(), CliError> {
+    pub async fn check(&self) -> Result<()> {
         let name = self.qemu.display();
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
             Ok(output) if output.status.success() => Ok(()),
@@ -67,7 +67,7 @@ impl BootArgs {
     }
 
     /// Boots the volume and returns the time until the expected text appeared.
-    pub async fn run(&self, volume: &Volume) -> Result<Duration, CliError> {
+    pub async fn run(&self, volume: &Volume) -> Result<Duration> {
         let scratch = ScratchFolder::make("drill")?;
         let (socket, doing) = (scratch.0.join("disk"), "serve the disk to QEMU");
         let server =
@@ -76,12 +76,7 @@ impl BootArgs {
             .await
     }
 
-    async fn watch(
-        &self,
-        scratch: &Path,
-        socket: &Path,
-        sector_bytes: u32,
-    ) -> Result<Duration, CliError> {
+    async fn watch(&self, scratch: &Path, socket: &Path, sector_bytes: u32) -> Result<Duration> {
         let said = scratch.join("said");
         let log = File::create(&said).on_file("create", &said)?;
         let start = clock::now();

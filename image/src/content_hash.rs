@@ -2,8 +2,8 @@
 //!
 //! SHA-256 cannot skip zeros: 16 TiB of them take hours. The tree hash can (`tree_hash.rs`).
 
+use crate::Result;
 use crate::copy_out::{Sink, copy_out};
-use crate::error::CliError;
 use crate::sparse::zero_pieces;
 use crate::tree_hash::TreeHash;
 use ogee_client::{BlockDevice, ReadData, ReadPiece};
@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 struct HashSink(Sha256);
 
 impl Sink for HashSink {
-    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<()> {
         for piece in &data.pieces {
             match piece {
                 ReadPiece::Data(bytes) => self.0.update(bytes),
@@ -25,18 +25,14 @@ impl Sink for HashSink {
         Ok(())
     }
 
-    fn zeros(&mut self, _offset: u64, len: u64) -> Result<(), CliError> {
+    fn zeros(&mut self, _offset: u64, len: u64) -> Result<()> {
         zero_pieces(len).for_each(|zeros| self.0.update(zeros));
         Ok(())
     }
 }
 
 /// The SHA-256 of the device's bytes, or their tree hash, in hexadecimal digits.
-pub async fn sha256(
-    device: &impl BlockDevice,
-    tree: bool,
-    progress: &Progress,
-) -> Result<String, CliError> {
+pub async fn sha256(device: &impl BlockDevice, tree: bool, progress: &Progress) -> Result<String> {
     match tree {
         false => {
             copy_out(device, HashSink::default(), progress).await.map(|sum| hex(&sum.0.finalize()))

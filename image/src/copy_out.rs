@@ -5,7 +5,7 @@
 //! sink sees every byte once, in order. A read error or sink error stops the copy; the sink's error
 //! takes precedence.
 
-use crate::error::CliError;
+use crate::Result;
 use crate::sdk_error::io_failed;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use ogee_client::{BlockDevice, Extent, ExtentKind, ExtentWalk, IoError, Moment, ReadData};
@@ -24,10 +24,10 @@ const ZEROS_BYTES: u64 = 1 << 30;
 /// Consumes a device's bytes in order. Methods may block. An error stops the copy.
 pub(crate) trait Sink: Send + 'static {
     /// Consumes `data` at byte `offset`. [`copy_out`] passes whole 1 MiB blocks, except at the end.
-    fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError>;
+    fn put(&mut self, offset: u64, data: &ReadData) -> Result<()>;
 
     /// Consumes `len` zero bytes at byte `offset`, aligned as for [`Sink::put`].
-    fn zeros(&mut self, offset: u64, len: u64) -> Result<(), CliError>;
+    fn zeros(&mut self, offset: u64, len: u64) -> Result<()>;
 }
 
 /// Copies the whole device into the sink and returns the sink.
@@ -35,7 +35,7 @@ pub(crate) async fn copy_out<D: BlockDevice, S: Sink>(
     device: &D,
     sink: S,
     progress: &Progress,
-) -> Result<S, CliError> {
+) -> Result<S> {
     copy(device, pieces(device), sink, progress).await
 }
 
@@ -46,7 +46,7 @@ pub(crate) async fn copy_changes<D: BlockDevice, S: Sink>(
     since: Option<Moment>,
     sink: S,
     progress: &Progress,
-) -> Result<S, CliError> {
+) -> Result<S> {
     copy(device, changes(device, since, progress.clone()), sink, progress).await
 }
 
@@ -55,7 +55,7 @@ async fn copy<D: BlockDevice, S: Sink>(
     pieces: impl Stream<Item = Result<CopyRange, IoError>>,
     sink: S,
     progress: &Progress,
-) -> Result<S, CliError> {
+) -> Result<S> {
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
     let told = progress.clone();
     let writer = tokio::task::spawn_blocking(move || drain(sink, receiver, &told));
@@ -146,7 +146,7 @@ async fn feed<D: BlockDevice>(
     device: &D,
     pieces: impl Stream<Item = Result<CopyRange, IoError>>,
     sender: &mpsc::Sender<CopyRange>,
-) -> Result<(), CliError> {
+) -> Result<()> {
     let reads = pieces.map_ok(|piece| read(device, piece)).try_buffered(PIECES_IN_FLIGHT);
     let mut reads = std::pin::pin!(reads);
     while let Some(piece) = reads.next().await {
@@ -161,7 +161,7 @@ fn drain<S: Sink>(
     mut sink: S,
     mut receiver: mpsc::Receiver<CopyRange>,
     progress: &Progress,
-) -> Result<S, CliError> {
+) -> Result<S> {
     while let Some(CopyRange { offset, len, content }) = receiver.blocking_recv() {
         match content {
             RangeContent::Data(data) => sink.put(offset, &data)?,
@@ -175,6 +175,7 @@ fn drain<S: Sink>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::CliError;
     use crate::error::ErrorKind;
     use ogee_client::MemoryDevice;
 
@@ -184,7 +185,7 @@ mod tests {
     }
 
     impl Sink for Collect {
-        fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError> {
+        fn put(&mut self, offset: u64, data: &ReadData) -> Result<()> {
             assert_eq!(offset, self.bytes.len() as u64, "in order and without gaps");
             if self.fail_at.is_some_and(|at| offset >= at) {
                 return Err(CliError::new(ErrorKind::NoSpace, "the disk is full"));
@@ -193,7 +194,7 @@ mod tests {
             Ok(())
         }
 
-        fn zeros(&mut self, offset: u64, len: u64) -> Result<(), CliError> {
+        fn zeros(&mut self, offset: u64, len: u64) -> Result<()> {
             assert_eq!(offset, self.bytes.len() as u64, "in order and without gaps");
             self.bytes.resize(self.bytes.len() + usize::try_from(len).expect("fits"), 0);
             Ok(())

@@ -24,4 +24,7 @@ mod tree_hash;
 
 pub use rbd_diff::DiffHeader;
 
+use error::CliError;
 use ogee_host::{error, open, sdk_error, signals};
+
+type Result<T, E = CliError> = std::result::Result<T, E>;

@@ -1,6 +1,6 @@
 //! Serves a device over NBD to one child process, on a socket in a folder private to this user.
 
-use crate::error::CliError;
+use crate::Result;
 use ogee_client::BlockDevice;
 use ogee_common::rng;
 use ogee_host::fail::{self, OnFile, OrError};
@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 pub(crate) struct ScratchFolder(pub PathBuf);
 
 impl ScratchFolder {
-    pub(crate) fn make(purpose: &str) -> Result<Self, CliError> {
+    pub(crate) fn make(purpose: &str) -> Result<Self> {
         let path = std::env::temp_dir().join(format!("ogee-{purpose}-{:016x}", rng::nonzero_u64()));
         std::fs::DirBuilder::new().mode(0o700).create(&path).on_file("create", &path)?;
         Ok(Self(path))
@@ -33,7 +33,7 @@ pub(crate) fn bind<D: BlockDevice>(
     name: &str,
     listen: ListenOn,
     doing: &str,
-) -> Result<NbdServer<D>, CliError> {
+) -> Result<NbdServer<D>> {
     let (name, description) = (name.to_owned(), String::new());
     let export = Export { name, description, device: device.clone(), changed_since: vec![] };
     NbdServer::bind(vec![export], NbdConfig::new(vec![listen])).or_failure(doing)
@@ -43,8 +43,8 @@ pub(crate) fn bind<D: BlockDevice>(
 pub(crate) async fn serve_during<D: BlockDevice, T>(
     server: NbdServer<D>,
     doing: &str,
-    work: impl Future<Output = Result<T, CliError>>,
-) -> Result<T, CliError> {
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let (stop, stopped) = oneshot::channel::<()>();
     // Dropping the sender stops the server.
     let mut serving = Box::pin(server.run(async { drop(stopped.await) }));

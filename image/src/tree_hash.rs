@@ -5,8 +5,8 @@
 //! unchanged. All zero subtrees of one height have the same digest, so a run of zeros takes
 //! logarithmic time.
 
+use crate::Result;
 use crate::copy_out::Sink;
-use crate::error::CliError;
 use crate::sparse::{ZEROS, is_zero};
 use ogee_client::{ReadData, ReadPiece};
 use sha2::{Digest, Sha256};
@@ -75,7 +75,7 @@ fn joined(left: &Hash, right: &Hash) -> Hash {
 }
 
 impl Sink for TreeHash {
-    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<()> {
         match &data.pieces[..] {
             [ReadPiece::Data(bytes)] => bytes.chunks(PART_BYTES).for_each(|part| self.part(part)),
             _ => data.to_vec().chunks(PART_BYTES).for_each(|part| self.part(part)),
@@ -83,7 +83,7 @@ impl Sink for TreeHash {
         Ok(())
     }
 
-    fn zeros(&mut self, _offset: u64, len: u64) -> Result<(), CliError> {
+    fn zeros(&mut self, _offset: u64, len: u64) -> Result<()> {
         let part = PART_BYTES as u64;
         self.zero_parts(len / part);
         let rest = usize::try_from(len % part).unwrap_or(0);

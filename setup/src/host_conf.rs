@@ -3,7 +3,7 @@
 //! It sets environment variables as `NAME=VALUE` lines, in the format of systemd's
 //! `EnvironmentFile=`. The host's daemon units read the same file.
 
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::text::read_if_there;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -19,7 +19,7 @@ pub struct HostConf(HashMap<String, String>);
 
 impl HostConf {
     /// Reads the file. A missing file counts as empty.
-    pub fn load() -> Result<Self, CliError> {
+    pub fn load() -> Result<Self> {
         let path =
             std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from);
         Ok(Self::parse(&read_if_there(&path)?.unwrap_or_default()))

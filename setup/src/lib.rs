@@ -21,6 +21,8 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+type Result<T, E = CliError> = std::result::Result<T, E>;
+
 const CONFIG_DIR: &str = "etc/ogee";
 /// The user that the units run as.
 const USER: &str = "ogee";
@@ -65,7 +67,7 @@ pub fn start_command(units: &str) -> String {
 }
 
 /// Writes the configuration of this host, and starts its units if asked to.
-pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport, CliError> {
+pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
     let config_dir = args.root.join(CONFIG_DIR);
     if args.root == Path::new("/") {
         check_address(args.address)?;
@@ -100,7 +102,7 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport, CliError> {
 }
 
 /// Checks that the address is local, so that the daemons can listen on it.
-fn check_address(address: IpAddr) -> Result<(), CliError> {
+fn check_address(address: IpAddr) -> Result<()> {
     let text = format!("{address} is no address of this host; see: ip address");
     let refused = || fail::usage(text.clone());
     if address.is_unspecified() {
@@ -110,7 +112,7 @@ fn check_address(address: IpAddr) -> Result<(), CliError> {
 }
 
 /// Validates a `--disk` argument, which must be a mount point.
-fn disk(root: &Path, dir: &Path) -> Result<Disk, CliError> {
+fn disk(root: &Path, dir: &Path) -> Result<Disk> {
     let refused = |why: &str| fail::usage(format!("--disk {}: {why}", dir.display()));
     if !dir.is_absolute() {
         return Err(refused("give an absolute path"));
@@ -138,7 +140,7 @@ fn within(root: &Path, path: &Path) -> PathBuf {
 }
 
 /// User and group of the daemons.
-fn owner(root: &Path) -> Result<(u32, u32), CliError> {
+fn owner(root: &Path) -> Result<(u32, u32)> {
     let path = root.join("etc/passwd");
     let users = std::fs::read_to_string(&path).on_file("read", &path)?;
     plan::ids_of(&users, USER).ok_or_else(|| {
@@ -148,7 +150,7 @@ fn owner(root: &Path) -> Result<(u32, u32), CliError> {
 
 /// Refuses to run a daemon as root on a folder of the package's user. The unit could not open the
 /// files that it would leave. `command` starts the daemon.
-pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<(), CliError> {
+pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<()> {
     let Ok((user, _)) = owner(Path::new("/")) else { return Ok(()) };
     let is_theirs = data_dir.metadata().is_ok_and(|found| found.uid() == user);
     if user == 0 || !is_theirs || !rustix::process::geteuid().is_root() {
@@ -161,12 +163,7 @@ pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<(), CliError> {
 }
 
 /// Creates a daemon's folder and any missing parents. Leaves existing folders unchanged.
-fn make_folder(
-    root: &Path,
-    folder: &Path,
-    mode: u32,
-    (user, group): (u32, u32),
-) -> Result<(), CliError> {
+fn make_folder(root: &Path, folder: &Path, mode: u32, (user, group): (u32, u32)) -> Result<()> {
     let path = within(root, folder);
     if path.is_dir() {
         return Ok(());
@@ -179,7 +176,7 @@ fn make_folder(
 }
 
 /// Replaces a file atomically. The daemons' user can read it regardless of the umask.
-fn replace(path: &Path, text: &str) -> Result<(), CliError> {
+fn replace(path: &Path, text: &str) -> Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).on_file("create", dir)?;
     }
@@ -195,7 +192,7 @@ fn replace(path: &Path, text: &str) -> Result<(), CliError> {
 }
 
 /// Enables and starts a systemd unit. Returns once the daemon is ready.
-fn start(unit: &str) -> Result<(), CliError> {
+fn start(unit: &str) -> Result<()> {
     let done = Command::new("systemctl").args(["enable", "--now", unit]).output();
     let done = done.or_failure(start_command(unit))?;
     if done.status.success() {

@@ -3,6 +3,7 @@
 //! In an existing file only the list of MDS nodes changes, and it only grows. The daemon's own
 //! parser validates each new text before anything is written.
 
+use crate::Result;
 use crate::error::CliError;
 use ogee_chunkserver::ChunkserverConfig;
 use ogee_common::name::check_name;
@@ -84,7 +85,7 @@ pub(super) struct SetupPlan {
 
 impl HostFiles {
     /// Reads the files in `dir`, skipping missing ones.
-    pub(super) fn read(dir: &Path) -> Result<Self, CliError> {
+    pub(super) fn read(dir: &Path) -> Result<Self> {
         let mut chunkservers = BTreeMap::new();
         if let Ok(entries) = std::fs::read_dir(dir.join(CHUNKSERVER_DIR)) {
             for path in entries.flatten().map(|entry| entry.path()) {
@@ -103,7 +104,7 @@ impl HostFiles {
 }
 
 /// Decides what to write. Fails if an existing file is invalid or conflicts with the request.
-pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPlan, CliError> {
+pub(super) fn plan(request: &SetupRequest, files: &HostFiles) -> Result<SetupPlan> {
     let mut write = vec![];
     let (mds, nodes) = mds_file(request, files.mds.as_deref())?;
     write.extend(mds.map(|text| (MDS_FILE.to_owned(), text)));
@@ -148,7 +149,7 @@ fn chunkserver_path(name: &str) -> String {
 fn mds_file(
     request: &SetupRequest,
     present: Option<&str>,
-) -> Result<(Option<String>, Vec<SocketAddr>), CliError> {
+) -> Result<(Option<String>, Vec<SocketAddr>)> {
     let own = SocketAddr::new(request.address, MDS_PORT);
     let joined = request.join.iter().map(|ip| SocketAddr::new(*ip, MDS_PORT));
     let Some(present) = present else {
@@ -189,14 +190,14 @@ fn mds_file(
         .ok_or_else(|| by_hand(MDS_FILE, "peers", &peers_text(&wanted.peers)))
 }
 
-fn read_mds(text: &str) -> Result<MdsConfig, CliError> {
+fn read_mds(text: &str) -> Result<MdsConfig> {
     let wrong = |why: &dyn std::fmt::Display| fail::usage(format!("{MDS_FILE}: {why}"));
     let config: MdsConfig = toml::from_str(text).map_err(|e| wrong(&e))?;
     config.validate().map_err(|e| wrong(&e))?;
     Ok(config)
 }
 
-fn read_chunkserver(file: &str, text: &str) -> Result<ChunkserverConfig, CliError> {
+fn read_chunkserver(file: &str, text: &str) -> Result<ChunkserverConfig> {
     let wrong = |why: &dyn std::fmt::Display| fail::usage(format!("{file}: {why}"));
     let config: ChunkserverConfig = toml::from_str(text).map_err(|e| wrong(&e))?;
     config.validate().map_err(|e| wrong(&e))?;
@@ -246,7 +247,7 @@ fn by_hand(file: &str, key: &str, value: &str) -> CliError {
 }
 
 /// The clients' file if it is new or changes.
-fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<String>, CliError> {
+fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<String>> {
     const KEY: &str = "OGEE_MDS";
     let list =
         |nodes: &[SocketAddr]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
@@ -280,7 +281,7 @@ fn with_mds(
     present: &str,
     config: &ChunkserverConfig,
     nodes: &[SocketAddr],
-) -> Result<Option<String>, CliError> {
+) -> Result<Option<String>> {
     let all = adding(&config.mds, nodes.iter().copied());
     if all == config.mds {
         return Ok(None);
@@ -295,7 +296,7 @@ fn with_mds(
 fn new_disks(
     request: &SetupRequest,
     known: &BTreeMap<String, ChunkserverConfig>,
-) -> Result<Vec<Disk>, CliError> {
+) -> Result<Vec<Disk>> {
     if request.disks.is_empty() {
         let folders = if request.one_host { REPLICAS } else { 1 };
         return Ok((1..=folders).filter(|_| known.is_empty()).map(Disk::folder).collect());
@@ -321,7 +322,7 @@ fn chunkserver_file(
     disk: &Disk,
     known: &BTreeMap<String, ChunkserverConfig>,
     nodes: &[SocketAddr],
-) -> Result<String, CliError> {
+) -> Result<String> {
     let zone = zone(request, disk, known)?;
     let taken: BTreeSet<u16> = known.values().map(|config| config.listen.port()).collect();
     let port = (CHUNKSERVER_PORT..).find(|port| !taken.contains(port)).unwrap_or(CHUNKSERVER_PORT);
@@ -341,7 +342,7 @@ fn zone(
     request: &SetupRequest,
     disk: &Disk,
     known: &BTreeMap<String, ChunkserverConfig>,
-) -> Result<String, CliError> {
+) -> Result<String> {
     if request.one_host {
         return Ok(format!("{}-{}", request.host, disk.name));
     }

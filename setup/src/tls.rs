@@ -4,6 +4,7 @@
 //! Invariants: no file is overwritten; only the owner can read private keys; the CA key never
 //! leaves its folder. All CAs created here have the same subject, so issuing needs only the key.
 
+use crate::Result;
 use crate::error::CliError;
 use ogee_common::clock;
 use ogee_host::fail::{OnFile, OrError};
@@ -38,7 +39,7 @@ pub enum Holder<'a> {
 }
 
 /// Creates a CA in `dir`, which must not exist yet.
-pub fn authority(dir: &Path) -> Result<(), CliError> {
+pub fn authority(dir: &Path) -> Result<()> {
     let doing = "make an authority";
     let key = KeyPair::generate().or_failure(doing)?;
     let certificate = authority_params().self_signed(&key).or_failure(doing)?;
@@ -68,7 +69,7 @@ fn validity(params: &mut CertificateParams, days: u32) {
 }
 
 /// Issues a certificate into `out`, which must not exist yet.
-pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Result<(), CliError> {
+pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Result<()> {
     let read = |file: &str| {
         let path = authority.join(file);
         std::fs::read_to_string(&path).map_err(|e| {
@@ -111,11 +112,11 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
     write_new(&out.join(KEY_FILE), &key.serialize_pem(), 0o600)
 }
 
-fn make_folder(dir: &Path) -> Result<(), CliError> {
+fn make_folder(dir: &Path) -> Result<()> {
     std::fs::create_dir(dir).on_file("create", dir)
 }
 
-fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), CliError> {
+fn write_new(path: &Path, text: &str, mode: u32) -> Result<()> {
     let opened = std::fs::OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
     let written =
         opened.and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()));

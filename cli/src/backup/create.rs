@@ -6,12 +6,11 @@
 
 use super::place::{RepoArgs, transfer_failed};
 use crate::connect::{Context, end_reading};
-use crate::error::CliError;
 use crate::open::open_volume;
 use crate::output::{Progress, elapsed_seconds, joined};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
-use crate::task;
+use crate::{Result, task};
 use clap::Args;
 use ogee_client::{BlockDevice, Cluster, OpenMode};
 use ogee_common::name::VolumeRef;
@@ -61,12 +60,12 @@ struct CreatedBackup {
 }
 
 /// A failed copy leaves no backup of that volume.
-pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<()> {
     let doing = format!("back up {}", joined(&args.sources, ", "));
     create(context, args).await.doing(doing)
 }
 
-async fn create(context: &Context, args: CreateArgs) -> Result<(), CliError> {
+async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let cluster = context.copying_cluster()?;
     if args.detach {
@@ -115,7 +114,7 @@ impl CreatedBackup {
 }
 
 /// Checks that the sources exist, then submits the backup as a snapclone task.
-async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result<(), CliError> {
+async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result<()> {
     let repository = args.repo.name()?;
     for source in &args.sources {
         let volume = source.path.to_string();
@@ -156,7 +155,7 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
 async fn snapshots_of(
     cluster: &Cluster,
     sources: &[VolumeRef],
-) -> Result<(Vec<VolumeRef>, Vec<VolumeRef>), CliError> {
+) -> Result<(Vec<VolumeRef>, Vec<VolumeRef>)> {
     let name = format!("backup-{:016x}", rng::nonzero_u64());
     let named =
         |source: &VolumeRef| VolumeRef { path: source.path.clone(), snapshot: Some(name.clone()) };
@@ -186,7 +185,7 @@ async fn copy(
     repo: &Repository,
     name: &VolumeRef,
     (args, throttle): (&CreateArgs, &Throttle),
-) -> Result<CreatedBackup, CliError> {
+) -> Result<CreatedBackup> {
     let start = clock::now();
     let status = cluster.mds().cluster_status().await.doing("ask for the cluster")?;
     let snapshot = name.snapshot.clone().unwrap_or_default();

@@ -6,14 +6,12 @@
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
 use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
-use crate::connect::Context;
-use crate::error::CliError;
-use crate::names;
 use crate::open::close_volume;
 use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
+use crate::{Context, Result, names};
 use clap::Args;
 use ogee_client::{BlockDevice, Cluster};
 use ogee_common::limits::SECTOR_BYTES;
@@ -114,11 +112,11 @@ impl DrillReport {
     }
 }
 
-pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<()> {
     drill_and_report(context, &args).await.doing(format!("drill of {}", args.backup))
 }
 
-async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), CliError> {
+async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
     let (start, began_unix_ms, repository) =
         (clock::now(), clock::unix_ms(), args.repo.repo.clone());
     let mut report =
@@ -141,11 +139,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<(), Cli
     context.out.result(&report, |r| r.text(&args.boot.expect))
 }
 
-async fn drill(
-    context: &Context,
-    args: &DrillArgs,
-    report: &mut DrillReport,
-) -> Result<(), CliError> {
+async fn drill(context: &Context, args: &DrillArgs, report: &mut DrillReport) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     if args.boot.boot {
         args.boot.check().await?;
@@ -174,7 +168,7 @@ async fn drill(
 async fn repository(
     context: &Context,
     args: &RepoArgs,
-) -> Result<(String, Repositories, Repository), CliError> {
+) -> Result<(String, Repositories, Repository)> {
     if args.repo.contains("://") {
         let all = Repositories::new([(UNNAMED.to_owned(), args.place())]);
         return Ok((UNNAMED.to_owned(), all, args.open().await?));
@@ -193,7 +187,7 @@ async fn try_out(
     (path, repository): (&VolumePath, &str),
     (repo, index): (&Repository, &Index),
     (args, report): (&DrillArgs, &mut DrillReport),
-) -> Result<(), CliError> {
+) -> Result<()> {
     let start = clock::now();
     let wish = VolumeSpec {
         path,
@@ -229,7 +223,7 @@ async fn try_out(
 }
 
 /// Deletes the volume if it exists, even if it is still attached.
-async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<(), CliError> {
+async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<()> {
     let request = m::DeleteVolumeRequest { path: path.to_string(), owner: String::new() };
     match cluster.mds().take_and_delete_volume(request).await {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {

@@ -4,9 +4,7 @@
 //! would create a repository under the mount point and report success.
 
 use super::place::{RepoArgs, repo_failed};
-use crate::connect::Context;
-use crate::error::CliError;
-use crate::task;
+use crate::{Context, Result, task};
 use clap::Args;
 use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN};
 use ogee_common::size::parse_bytes;
@@ -26,7 +24,7 @@ pub(crate) struct InitArgs {
 }
 
 /// Fails if a repository already exists or the storage is unsuitable.
-pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<()> {
     if args.detach {
         let work = Work::Init(InitTask { block_bytes: args.block_size });
         return task::leave(context, &work, args.repo.name()?).await;

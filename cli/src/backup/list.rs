@@ -1,10 +1,8 @@
 //! `ogee backup ls`, `show`, `verify`, `rm` and `gc`.
 
 use super::place::{RepoArgs, repo_failed};
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{Progress, counted, date, elapsed_seconds, table};
-use crate::task;
+use crate::{Context, Result, task};
 use clap::Args;
 use ogee_client::MdsClient;
 use ogee_common::clock;
@@ -65,7 +63,7 @@ pub(crate) struct GcArgs {
 }
 
 /// Warns about damaged indexes and lists the rest.
-pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<(), CliError> {
+pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<()> {
     let repo = repo.open().await?;
     let mut backups = Vec::new();
     for found in repo.backups().await.map_err(repo_failed)? {
@@ -87,7 +85,7 @@ pub(crate) async fn ls(context: &Context, repo: &RepoArgs) -> Result<(), CliErro
     })
 }
 
-pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<(), CliError> {
+pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<()> {
     let view = BackupView::from(args.repo.find(&args.backup).await?.1);
     context.out.result(&view, |v| {
         format!(
@@ -100,7 +98,7 @@ pub(crate) async fn show(context: &Context, args: &OneArgs) -> Result<(), CliErr
     })
 }
 
-pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), CliError> {
+pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     if args.detach {
         let work =
             Work::Verify(VerifyTask { backup: args.one.backup.clone(), sample: args.sample });
@@ -132,7 +130,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<(), C
 /// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a
 /// volume depends on the backup. If no cluster is configured, as on a host that only holds the
 /// repository, removes the backup with a warning.
-pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError> {
+pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
         let work = Work::Remove(OneTask { backup: args.backup.clone() });
@@ -166,7 +164,7 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<(), CliError>
 }
 
 /// Fails if a volume depends on the backup, or if the MDS cannot be asked.
-async fn refuse_needed(mds: &MdsClient, id: BackupId) -> Result<(), CliError> {
+async fn refuse_needed(mds: &MdsClient, id: BackupId) -> Result<()> {
     let found = standing_on(mds, id).await.doing("ask whether a volume stands on the backup");
     let advice = "nothing was removed; without asking: ogee backup rm --force";
     let Some(what) = found.map_err(|e| e.with_advice(advice))? else { return Ok(()) };
@@ -174,7 +172,7 @@ async fn refuse_needed(mds: &MdsClient, id: BackupId) -> Result<(), CliError> {
     Err(refused.with_advice("wait until its hydrate task is done: ogee task ls --open"))
 }
 
-pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<(), CliError> {
+pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
     if args.detach {
         let work = Work::Gc(GcTask { abandon_after_seconds: args.abandon_after });
         return task::leave(context, &work, args.repo.name()?).await;

@@ -22,8 +22,7 @@ mod schedule;
 
 pub(crate) use restore::{RestoreArgs, run as run_restore};
 
-use crate::connect::Context;
-use crate::error::CliError;
+use crate::{Context, Result};
 use clap::Subcommand;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -75,7 +74,7 @@ pub(crate) enum BackupCommand {
     Schedule(schedule::ScheduleCommand),
 }
 
-pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: BackupCommand) -> Result<()> {
     match command {
         BackupCommand::Init(args) => init::run(context, &args).await,
         BackupCommand::Create(args) => create::run(context, args).await,

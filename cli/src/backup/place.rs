@@ -1,9 +1,9 @@
 //! Options that select a repository, and conversion of repository errors.
 
-use crate::connect::Context;
 use crate::error::{CliError, ErrorKind};
 use crate::output::joined;
 use crate::sdk_error::io_failed;
+use crate::{Context, Result};
 use clap::Args;
 use ogee_common::name::check_name;
 use ogee_host::fail::{self, Doing};
@@ -45,7 +45,7 @@ pub(crate) struct RepoArgs {
 }
 
 impl RepoArgs {
-    pub(crate) async fn open(&self) -> Result<Repository, CliError> {
+    pub(crate) async fn open(&self) -> Result<Repository> {
         self.place().open().await.map_err(|e| {
             let is_missing = e.kind == RepoErrorKind::NoRepository;
             let error = repo_failed(e);
@@ -58,7 +58,7 @@ impl RepoArgs {
     }
 
     /// Opens the repository and finds a backup by its id or its volume.
-    pub(crate) async fn find(&self, backup: &str) -> Result<(Repository, Index), CliError> {
+    pub(crate) async fn find(&self, backup: &str) -> Result<(Repository, Index)> {
         let repo = self.open().await?;
         let index = repo.find(backup).await.map_err(repo_failed)?;
         Ok((repo, index))
@@ -98,7 +98,7 @@ impl RepoArgs {
 
     /// The repository's name in snapclone's configuration. Fails if the user gave a URL or
     /// connection options.
-    pub(crate) fn name(&self) -> Result<String, CliError> {
+    pub(crate) fn name(&self) -> Result<String> {
         let plain = Place { url: self.repo.clone(), ..Place::default() };
         if self.place() != plain || check_name(&self.repo).is_err() {
             let text = "with --detach or --lazy --repo is the name of a repository in snapclone's configuration, and says how to reach it by itself";
@@ -115,7 +115,7 @@ pub(crate) async fn open_configured(
     name: &str,
     no_config: &str,
     unknown: &str,
-) -> Result<(Repositories, Repository), CliError> {
+) -> Result<(Repositories, Repository)> {
     let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
     let names = joined(all.names(), ", ");
     let unknown = || fail::usage(format!("{unknown} in the configuration, which has: {names}"));

@@ -3,8 +3,7 @@
 
 use super::list::OneArgs;
 use super::place::{RepoArgs, repo_failed};
-use crate::connect::Context;
-use crate::error::CliError;
+use crate::{Context, Result};
 use clap::Subcommand;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::OrError;
@@ -32,7 +31,7 @@ pub(crate) enum ProfileCommand {
     Show(OneArgs),
 }
 
-pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()> {
     match command {
         ProfileCommand::Record { backup, from, repo } => {
             let name = from.display().to_string();
@@ -50,7 +49,7 @@ pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()
     }
 }
 
-fn tell(context: &Context, backup: &str, profile: Option<&BootProfile>) -> Result<(), CliError> {
+fn tell(context: &Context, backup: &str, profile: Option<&BootProfile>) -> Result<()> {
     let (bytes, runs) = profile.map_or((0, 0), |p| (p.bytes(), p.runs()));
     let view = serde_json::json!({"backup": backup, "profile": profile.is_some(), "bytes": bytes, "runs": runs});
     context.out.result(&view, |_| match profile {

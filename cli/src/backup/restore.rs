@@ -5,13 +5,11 @@
 //! `--replace` keeps the old volume under another name, so the rollback can be undone.
 
 use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::open::look_up;
 use crate::output::{Progress, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
-use crate::{names, task};
+use crate::{Context, Result, names, task};
 use clap::Args;
 use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
@@ -111,7 +109,7 @@ async fn look_first(
     cluster: &Cluster,
     args: &RestoreArgs,
     index: &Index,
-) -> Result<VolumeSettings, CliError> {
+) -> Result<VolumeSettings> {
     if !args.replace {
         refuse_taken(cluster, &args.volume).await?;
         return Ok(VolumeSettings {
@@ -148,7 +146,7 @@ async fn name_it(
     cluster: &Cluster,
     temporary: &VolumePath,
     args: &RestoreArgs,
-) -> Result<Option<ReplacedVolume>, CliError> {
+) -> Result<Option<ReplacedVolume>> {
     if args.replace {
         let old = look_up(cluster, &whole(&args.volume)).await?;
         if old.trash_hours.is_some() {
@@ -164,12 +162,12 @@ fn and_replaced(replaced: Option<&ReplacedVolume>) -> String {
 }
 
 /// A failure leaves at most a `.restoring` volume, which the error mentions.
-pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<()> {
     let doing = format!("restore {} as {}", args.backup, args.volume);
     act(context, args).await.doing(doing)
 }
 
-async fn act(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
+async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
     if args.detach {
         return leave(context, args).await;
     }
@@ -222,7 +220,7 @@ struct LazyRestoreView {
 }
 
 /// Creates a volume on top of the backup and submits a task to hydrate it.
-async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
+async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     let name = args.repo.name()?;
     let no_config = "with --lazy name the configuration of the repositories: --repo-config FILE";
     let unknown = "with --lazy --repo is the name of a repository";
@@ -256,7 +254,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
 }
 
 /// Submits the restore as a snapclone task.
-async fn leave(context: &Context, args: RestoreArgs) -> Result<(), CliError> {
+async fn leave(context: &Context, args: RestoreArgs) -> Result<()> {
     let repository = args.repo.name()?;
     refuse_taken(&context.cluster()?, &args.volume).await?;
     let work = Work::Restore(RestoreTask {

@@ -1,9 +1,8 @@
 //! `ogee backup schedule`: periodic backups.
 
 use crate::connect::{Context, Mds};
-use crate::error::CliError;
-use crate::names;
 use crate::output::{counted, date, table};
+use crate::{Result, names};
 use clap::{ArgGroup, Args, Subcommand};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
@@ -111,7 +110,7 @@ fn interval(seconds: u64) -> String {
     fits.map_or_else(|| format!("{seconds}s"), |(unit, name)| format!("{}{name}", seconds / unit))
 }
 
-pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<()> {
     let mds = context.mds()?;
     match command {
         ScheduleCommand::Set(args) => set(context, &mds, args).await,
@@ -127,7 +126,7 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
     }
 }
 
-async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError> {
+async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     let volumes: Vec<String> = args.volumes.iter().map(ToString::to_string).collect();
     let doing = format!("schedule backups of {}", volumes.join(", "));
     for (i, path) in volumes.iter().enumerate() {
@@ -174,7 +173,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(), CliError
     })
 }
 
-async fn ls(context: &Context, mds: &Mds) -> Result<(), CliError> {
+async fn ls(context: &Context, mds: &Mds) -> Result<()> {
     let mut list: Vec<ScheduleView> = vec![];
     loop {
         let start_after = list.last().map_or_else(String::new, |s| s.volume.clone());

@@ -1,7 +1,7 @@
 //! `ogee cluster moves`: replicas that are being rebuilt.
 
+use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::error::CliError;
 use crate::output::{Progress, counted, table};
 use indicatif::HumanDuration;
 use ogee_common::clock;
@@ -78,7 +78,7 @@ impl MovesView {
     }
 }
 
-async fn list(mds: &Mds) -> Result<MovesView, CliError> {
+async fn list(mds: &Mds) -> Result<MovesView> {
     let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } =
         mds.list_moves().await.doing("list moves")?;
     let moves = moves.into_iter().map(MoveView::from).collect();
@@ -96,7 +96,7 @@ pub(super) fn warn_of_stranded(context: &Context, replicas: u32) {
     }
 }
 
-pub(super) async fn run(context: &Context, watch: bool) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, watch: bool) -> Result<()> {
     let mds = context.mds()?;
     let mut view = list(&mds).await?;
     warn_of_stranded(context, view.stranded);

@@ -1,9 +1,8 @@
 //! `ogee cluster ok-to-stop`: checks whether daemons can be stopped without stalling any guest.
 
 use super::OkToStopArgs;
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{counted, joined};
+use crate::{Context, Result};
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
@@ -29,7 +28,7 @@ impl OkToStopView {
         host: &str,
         disks: &[m::Chunkserver],
         nodes: &[m::MdsPeer],
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         let given = host.parse().ok();
         let at = disks.iter().filter(|c| given.is_some() && ip(&c.addr) == given);
         let names: Vec<&str> = at.map(|c| &c.host[..]).chain([host]).collect();
@@ -71,7 +70,7 @@ fn objection(reply: &m::CheckStopReply) -> Option<String> {
 }
 
 /// Returns the reason, if any, not to stop the MDS nodes. Fails if a node is unknown.
-fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<String>, CliError> {
+fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<String>> {
     if status.mds.iter().any(|node| node.role.is_empty()) {
         let why = "the MDS is of an older version and does not tell which of its nodes are up; \
             look at each of them: systemctl status ogee-mds";
@@ -97,7 +96,7 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
 }
 
 /// Fails with `Conflict` if stopping is unsafe.
-pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<()> {
     let mds = context.mds()?;
     let mut view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };
     if !args.host.is_empty() {

@@ -1,8 +1,7 @@
 //! `ogee cluster orphans`: replicas on disks that the metadata does not know.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::table;
+use crate::{Context, Result};
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
@@ -20,7 +19,7 @@ pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
     parts.ok_or_else(|| "name a chunkserver and a replica, as in 5:17".to_owned())
 }
 
-pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<()> {
     let mds = context.mds()?;
     let list = mds.list_orphans().await.doing("list orphans")?.orphans;
     let view =

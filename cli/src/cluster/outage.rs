@@ -1,8 +1,7 @@
 //! `ogee cluster outage`: the volumes that have chunks on copysets in trouble.
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::table;
+use crate::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
@@ -57,7 +56,7 @@ async fn affected(
     }))
 }
 
-pub(super) async fn run(context: &Context) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context) -> Result<()> {
     let mds = context.mds()?;
     let doing = "find the affected volumes";
     // An older MDS reports no states, which would look like health. It refuses this call.

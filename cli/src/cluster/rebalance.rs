@@ -2,8 +2,8 @@
 
 use super::RebalanceArgs;
 use super::moves::{self, MoveView};
+use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::error::CliError;
 use crate::output::{Progress, counted, table};
 use ogee_common::size::ByteLen;
 use ogee_host::fail::Doing;
@@ -46,7 +46,7 @@ struct RebalanceView {
 }
 
 impl RebalanceView {
-    async fn ask(mds: &Mds) -> Result<Self, CliError> {
+    async fn ask(mds: &Mds) -> Result<Self> {
         let doing = "show the balance of replicas";
         let running = mds.list_moves().await.doing(doing)?;
         let r = mds.show_rebalance().await.doing(doing)?;
@@ -107,7 +107,7 @@ impl RebalanceView {
     }
 }
 
-pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<()> {
     let mds = context.mds()?;
     if let Some(bytes_per_second) = args.limit {
         let limited = mds.limit_rebalance(m::LimitRebalanceRequest { bytes_per_second }).await;

@@ -1,9 +1,8 @@
 //! `ogee cluster upgrade`: shows each daemon's version and finalizes an upgrade.
 
 use super::UpgradeArgs;
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::output::{Table, counted};
+use crate::{Context, Result};
 use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
@@ -99,7 +98,7 @@ impl UpgradeView {
 
 /// Finalizing fails with `Conflict` if a daemon is older or silent. The command also fails if the
 /// MDS leader itself is too old.
-pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<()> {
     let mds = context.mds()?;
     let request =
         m::UpgradeClusterRequest { finalize: args.finalize, without_silent: args.without_silent };

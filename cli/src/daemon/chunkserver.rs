@@ -1,7 +1,7 @@
 //! `ogee chunkserver`.
 
 use super::{DaemonArgs, allow_many_files, on_one_thread};
-use crate::error::CliError;
+use crate::Result;
 use clap::Args;
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
 use ogee_dev::NEW_DISK_VARIABLE;
@@ -32,7 +32,7 @@ fn own_command(file: &str, unit_user: Option<String>) -> String {
 
 /// Runs a chunkserver until SIGINT or SIGTERM. The runtime is single-threaded, so a request never
 /// changes threads.
-pub(crate) fn run(args: &ChunkserverArgs) -> Result<(), CliError> {
+pub(crate) fn run(args: &ChunkserverArgs) -> Result<()> {
     detach_if_asked();
     allow_many_files();
     let file = &args.daemon.config;

@@ -3,9 +3,8 @@
 
 pub(crate) mod chunkserver;
 
-use crate::error::CliError;
-use crate::logging;
 use crate::signals::StopSignals;
+use crate::{Result, logging};
 use clap::Args;
 use ogee_host::fail::OrError;
 use ogee_host::process::detach_if_asked;
@@ -24,7 +23,7 @@ pub(crate) struct DaemonArgs {
 }
 
 /// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
-pub(crate) fn run_mds(args: &DaemonArgs) -> Result<(), CliError> {
+pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
     detach_if_asked();
     let doing = format!("mds {}", args.config.display());
     let config = MdsConfig::load(&args.config).or_usage(&doing)?;
@@ -35,7 +34,7 @@ pub(crate) fn run_mds(args: &DaemonArgs) -> Result<(), CliError> {
 }
 
 /// Runs snapclone until SIGINT or SIGTERM, then releases its unfinished tasks.
-pub(crate) fn run_snapclone(args: &DaemonArgs) -> Result<(), CliError> {
+pub(crate) fn run_snapclone(args: &DaemonArgs) -> Result<()> {
     allow_many_files();
     let doing = || format!("snapclone {}", args.config.display());
     let config = SnapcloneConfig::load(&args.config).or_usage(doing())?;
@@ -65,7 +64,7 @@ pub(crate) fn allow_many_files() {
 fn on_one_thread<E: Error + Send + 'static>(
     doing: String,
     run: impl AsyncFnOnce(StopSignals) -> Result<(), E>,
-) -> Result<(), CliError> {
+) -> Result<()> {
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.or_failure("start the runtime")?;

@@ -1,5 +1,6 @@
 //! `ogee mds backup` and `ogee mds recover`.
 
+use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::error::CliError;
 use crate::output::{Progress, counted, date, joined};
@@ -60,7 +61,7 @@ struct BackupView {
     taken_unix_ms: u64,
 }
 
-pub(super) async fn backup(context: &Context, file: &Path) -> Result<(), CliError> {
+pub(super) async fn backup(context: &Context, file: &Path) -> Result<()> {
     let doing = "copy the metadata";
     let mds = context.mds()?;
     let first =
@@ -86,7 +87,7 @@ pub(super) async fn backup(context: &Context, file: &Path) -> Result<(), CliErro
 }
 
 /// Only an older copy of the same cluster may be overwritten.
-fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<(), CliError> {
+fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<()> {
     let old = match std::fs::read(file) {
         Ok(old) => old,
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -142,7 +143,7 @@ impl RecoveryView {
 }
 
 /// Rebuilds the metadata from its newest copy and the chunkservers' reports.
-pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), CliError> {
+pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> {
     let mds = context.mds()?;
     let doing = "recover the metadata";
     let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.doing(doing)?;
@@ -179,7 +180,7 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<(), 
     context.out.result(&view, RecoveryView::text)
 }
 
-async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<(), CliError> {
+async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<()> {
     let bytes = Bytes::from(std::fs::read(file).on_file("read", file)?);
     let doing = || format!("use {}", file.display());
     MetadataCopy::decode(&bytes).or_usage(doing())?;
@@ -200,7 +201,7 @@ async fn gather(
     mds: &Mds,
     recovery: u64,
     args: &RecoverArgs,
-) -> Result<m::RecoveryState, CliError> {
+) -> Result<m::RecoveryState> {
     let began = clock::now();
     let mut progress = None;
     loop {

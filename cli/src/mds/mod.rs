@@ -3,10 +3,9 @@
 mod metadata;
 
 use self::metadata::RecoverArgs;
-use crate::connect::Context;
 use crate::daemon::{self, DaemonArgs};
-use crate::error::CliError;
 use crate::output::{counted, or_dash, table};
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
@@ -66,7 +65,7 @@ pub(crate) enum MdsCommand {
     Recover(RecoverArgs),
 }
 
-pub(crate) fn run_daemon(args: &MdsArgs) -> Result<(), CliError> {
+pub(crate) fn run_daemon(args: &MdsArgs) -> Result<()> {
     let missing = "mds: give --config FILE to run a node, or a command; see: ogee mds --help";
     daemon::run_mds(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
@@ -136,7 +135,7 @@ pub(crate) fn margin(may_fail: u32) -> String {
     }
 }
 
-pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<()> {
     match command {
         MdsCommand::Ls => list(context).await,
         MdsCommand::Backup { file } => metadata::backup(context, &file).await,
@@ -152,7 +151,7 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<(), Cl
     }
 }
 
-async fn list(context: &Context) -> Result<(), CliError> {
+async fn list(context: &Context) -> Result<()> {
     let reply = context.mds()?.list_mds_nodes().await.doing("list MDS nodes")?;
     let margin = margin(reply.may_fail);
     let nodes: Vec<MdsNodeView> = reply.nodes.into_iter().map(MdsNodeView::from).collect();

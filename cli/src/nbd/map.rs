@@ -3,6 +3,7 @@
 
 use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
+use crate::Result;
 use crate::connect::{Context, GlobalArgs};
 use crate::error::CliError;
 use crate::output::{joined, or_dash, table};
@@ -82,7 +83,7 @@ pub(crate) struct DirArgs {
 }
 
 /// With `--all`, tries every entry and then returns the first error.
-pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<(), CliError> {
+pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
     if args.all {
         return map_all(context, &args).await;
     }
@@ -128,7 +129,7 @@ fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
 }
 
 /// Maps the table's entries in order. Existing mappings stay as they are.
-async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
+async fn map_all(context: &Context, args: &MapArgs) -> Result<()> {
     if args.options != MapOptions::parse(std::iter::empty()).or_failure("options")? {
         return Err(fail::usage("with --all the options are in the table"));
     }
@@ -149,7 +150,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<(), CliError> {
 fn keep_first_error<T>(
     context: &Context,
     first: &mut Option<CliError>,
-    step: Result<T, CliError>,
+    step: Result<T>,
 ) -> Option<T> {
     match step {
         Ok(done) => return Some(done),
@@ -160,7 +161,7 @@ fn keep_first_error<T>(
 }
 
 /// Maps in the background, unless it is mapped.
-async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped, CliError> {
+async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
     let mapped = blocking("start the keeper", move || mapping::start_keeper(&plan)).await?;
     if mapped.was_mapped
@@ -173,7 +174,7 @@ async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped, CliErro
 }
 
 /// Checks that the name still refers to the mapped volume, since the user will write to the device.
-fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
+fn check_same(device: &Path, mapped: u64, named: u64) -> Result<()> {
     if mapped == named {
         return Ok(());
     }
@@ -187,7 +188,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<(), CliError> {
 }
 
 /// Fails if the target is not mapped (`NotFound`), is in use (`Conflict`), or cannot be flushed.
-pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), CliError> {
+pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<()> {
     let mut mapped = records(&args.dir.socket_dir)?;
     let Some(target) = &args.target else {
         return unmap_all(context, args, mapped).await;
@@ -204,11 +205,7 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<(), Cli
 }
 
 /// Unmaps all devices in reverse order. Tries every one and then returns the first error.
-async fn unmap_all(
-    context: &Context,
-    args: &UnmapArgs,
-    mapped: Vec<MappingRecord>,
-) -> Result<(), CliError> {
+async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<MappingRecord>) -> Result<()> {
     let (mut unmapped, mut failed) = (vec![], None);
     for record in mapped.into_iter().rev() {
         let done = mapping::unmap(&args.dir.socket_dir, record, args.force).await;
@@ -219,7 +216,7 @@ async fn unmap_all(
     context.out.result(&unmapped, |_| joined(lines, "\n"))
 }
 
-pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<(), CliError> {
+pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<()> {
     context.out.result(&mapping::list(&args.socket_dir)?, |lines| {
         table(lines)
             .column("DEVICE", |it| it.device.display())

@@ -5,9 +5,8 @@ mod map;
 mod nbdtab;
 mod options;
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::socket_access::socket_mode;
+use crate::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
 use ogee_client::Cluster;
 use ogee_common::limits::NBD_CONNECTIONS_DEFAULT;
@@ -119,7 +118,7 @@ enum TlsModeArg {
     Allowed,
 }
 
-pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, command: NbdCommand) -> Result<()> {
     match command {
         NbdCommand::Serve(args) => {
             let io_timeout = args.io_timeout.map(Duration::from_secs);
@@ -162,11 +161,11 @@ struct NbdServeLauncher<'a> {
 }
 
 impl NbdLauncher for NbdServeLauncher<'_> {
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster> {
         self.context.cluster_as(client, self.io_timeout)
     }
 
-    fn ready(&self, ready: &NbdReadyView) -> Result<(), CliError> {
+    fn ready(&self, ready: &NbdReadyView) -> Result<()> {
         self.context.out.result(ready, ready_text)
     }
 }

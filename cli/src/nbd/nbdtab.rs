@@ -10,7 +10,7 @@
 //! with an error. The table does not select the cluster; `OGEE_MDS` or `--mds` does.
 
 use super::options::MapOptions;
-use crate::error::CliError;
+use crate::Result;
 use ogee_common::name::VolumeRef;
 use ogee_host::fail::{self, OnFile};
 use std::path::Path;
@@ -27,7 +27,7 @@ pub(crate) struct NbdtabEntry {
 
 /// Reads the table. Fails with `ErrorKind::NotFound` if it is missing, and with
 /// `ErrorKind::Usage` if it is invalid.
-pub(crate) fn read(path: &Path) -> Result<Vec<NbdtabEntry>, CliError> {
+pub(crate) fn read(path: &Path) -> Result<Vec<NbdtabEntry>> {
     let text = std::fs::read_to_string(path).on_file("read", path)?;
     parse(&text)
         .map_err(|mistakes| fail::usage(format!("{}: {}", path.display(), mistakes.join("; "))))

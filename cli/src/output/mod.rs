@@ -13,6 +13,7 @@ pub(crate) use ogee_common::table::Table;
 pub(crate) use ogee_host::progress::Progress;
 pub(crate) use time::{bytes_per_second, date, elapsed_ms, elapsed_seconds, milliseconds};
 
+use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use ogee_host::fail::OrError;
 use serde::Serialize;
@@ -31,7 +32,7 @@ impl Output {
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         print_line(&if self.json { to_json(value)? } else { text(value) })
     }
 
@@ -40,7 +41,7 @@ impl Output {
         self,
         value: &T,
         text: impl FnOnce(&T) -> String,
-    ) -> Result<(), CliError> {
+    ) -> Result<()> {
         let line = if self.json { to_json(value)? } else { text(value) };
         // A closed standard error affects neither the data nor the exit code.
         let _ = writeln!(std::io::stderr(), "{line}");
@@ -56,12 +57,12 @@ impl Output {
     }
 }
 
-fn to_json<T: Serialize>(value: &T) -> Result<String, CliError> {
+fn to_json<T: Serialize>(value: &T) -> Result<String> {
     serde_json::to_string(value).or_failure("write the result as JSON")
 }
 
 /// One write and one flush, so that a program that reads a pipe gets the whole line at once.
-pub(crate) fn print_line(line: &str) -> Result<(), CliError> {
+pub(crate) fn print_line(line: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     let text = format!("{}\n", line.trim_end_matches('\n'));
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {

@@ -3,9 +3,9 @@
 //! Paths are sent as absolute paths, because the daemon has its own working directory.
 
 use super::{AttachArgs, ControlArgs, DetachArgs};
-use crate::connect::Context;
 use crate::error::CliError;
 use crate::output::{date, or_dash, table};
+use crate::{Context, Result};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::{self, Doing, OnFile};
@@ -35,7 +35,7 @@ struct DetachView<'a> {
     socket: Option<&'a Path>,
 }
 
-pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), CliError> {
+pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
     let socket = match &args.socket {
         Some(path) => absolute(path)?,
         None => default_socket(&args.control.control, &args.volume)?,
@@ -64,7 +64,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<(), Cl
     context.out.result(&attached, |_| text)
 }
 
-pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), CliError> {
+pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
     let (what, of) = match (&args.volume, &args.socket) {
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
@@ -77,14 +77,14 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<(), Cl
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
-pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
+pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<()> {
     match ask(&args.control, Request::List).await.doing("list volumes")? {
         Reply::List(volumes) => context.out.result(&volumes, |volumes| list_table(volumes)),
         _ => Err(not_asked_for()),
     }
 }
 
-pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), CliError> {
+pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<()> {
     match ask(&args.control, Request::Stats).await.doing("ask for figures")? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),
@@ -92,16 +92,16 @@ pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<(), C
 }
 
 /// `VOLUME.sock` next to the control socket, including the volume's folders.
-pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathBuf, CliError> {
+pub(super) fn default_socket(control: &Path, volume: &VolumeRef) -> Result<PathBuf> {
     Ok(absolute(control)?.with_file_name(format!("{volume}.sock")))
 }
 
-pub(super) fn absolute(path: &Path) -> Result<PathBuf, CliError> {
+pub(super) fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).on_file("find", path)
 }
 
 /// Sends a request that is answered with `Done`.
-async fn order(daemon: &ControlArgs, request: Request) -> Result<(), CliError> {
+async fn order(daemon: &ControlArgs, request: Request) -> Result<()> {
     match ask(&daemon.control, request).await? {
         Reply::Done => Ok(()),
         _ => Err(not_asked_for()),

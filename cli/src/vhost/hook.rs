@@ -6,7 +6,7 @@
 //! not start, and libvirt shows the reason; the disks of running VMs are never touched.
 
 use super::{HookArgs, client};
-use crate::error::CliError;
+use crate::Result;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_host::fail::{Doing, OrError};
 use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 const XML_BYTES_MAX: u64 = 16 << 20;
 
 /// Fails if a volume cannot be attached, which keeps the VM from starting.
-pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
+pub(super) async fn run(args: &HookArgs) -> Result<()> {
     let (starts, incoming) = match (args.operation.as_str(), args.phase.as_str()) {
         // Runs on the migration destination, before `prepare`.
         ("migrate", "begin") => (true, true),
@@ -45,7 +45,7 @@ pub(super) async fn run(args: &HookArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<(), CliError> {
+async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {
     let socket = spec.socket.clone();
     let request = Request::Attach(Attach { spec, steal: false, guest: Some(domain.to_owned()) });
     match ask(control, request).await {
@@ -61,14 +61,14 @@ async fn serves(control: &Path, socket: &Path) -> bool {
     matches!(ask(control, Request::List).await, Ok(Reply::List(all)) if all.iter().any(|listed| listed.socket == socket))
 }
 
-async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<(), CliError> {
+async fn detach(control: &Path, socket: PathBuf, domain: &str) -> Result<()> {
     let request =
         Detach { of: Which::Socket(socket), force: false, guest: Some(domain.to_owned()) };
     ask(control, Request::Detach(request)).await.map(drop)
 }
 
 /// The VM's disks whose sockets are in `folder`, where each socket is named after its volume.
-fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>, CliError> {
+fn disks(xml: &str, folder: &Path) -> Result<Vec<Spec>> {
     let document = roxmltree::Document::parse(xml).or_usage("the machine's XML")?;
     // QEMU uses one queue per vCPU unless the disk sets a count.
     let cpus = document.root_element().children().find(|node| node.has_tag_name("vcpu"));

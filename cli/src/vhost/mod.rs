@@ -12,9 +12,8 @@ mod plug;
 mod serve;
 mod single;
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::socket_access::{socket_group, socket_mode};
+use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_common::name::VolumeRef;
 use ogee_host::fail::{self, Doing};
@@ -206,7 +205,7 @@ struct DetachArgs {
     force: bool,
 }
 
-pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<(), CliError> {
+pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<()> {
     match (args.many, args.one) {
         (Some(ManyCommand::Serve(args)), _) => {
             let doing = format!("serve volumes by {}", args.control.display());

@@ -5,8 +5,8 @@
 
 use super::ControlArgs;
 use super::client::default_socket;
+use crate::Result;
 use crate::connect::{Context, open_for_reading};
-use crate::error::CliError;
 use crate::open::close_volume;
 use clap::Args;
 use ogee_common::name::VolumeRef;
@@ -43,14 +43,14 @@ pub(super) struct PlugArgs {
     control: ControlArgs,
 }
 
-pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
     let (volume, guest) = (args.volume.to_string(), &args.guest);
     let target = plug(context, args).await.doing(format!("add {volume} to {guest}"))?;
     let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
     context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
 }
 
-async fn plug(context: &Context, args: &PlugArgs) -> Result<String, CliError> {
+async fn plug(context: &Context, args: &PlugArgs) -> Result<String> {
     let control = &args.control.control;
     let socket = default_socket(control, &args.volume)?;
     let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
@@ -88,7 +88,7 @@ struct DomainInfo {
 
 impl DomainInfo {
     /// Fails if the VM already uses `socket`: QEMU would hang on a second connection.
-    fn read(xml: &str, socket: &Path) -> Result<Self, CliError> {
+    fn read(xml: &str, socket: &Path) -> Result<Self> {
         let document = roxmltree::Document::parse(xml).or_failure("the machine's XML")?;
         let domain = document.root_element();
         let has = |tag, attribute, value: &str| {
@@ -109,7 +109,7 @@ impl DomainInfo {
 }
 
 /// Runs virsh with this standard input, and returns what it printed.
-fn virsh(words: &[&str], input: &str) -> Result<String, CliError> {
+fn virsh(words: &[&str], input: &str) -> Result<String> {
     let doing = "run virsh";
     let mut command = Command::new("virsh");
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -1,10 +1,9 @@
 //! `ogee vhost-blk serve`: starts the host's daemon ([`serve`]) and prints that it is ready.
 
 use super::ServeArgs;
-use crate::connect::Context;
 use crate::daemon::allow_many_files;
-use crate::error::CliError;
 use crate::output::counted;
+use crate::{Context, Result};
 use ogee_client::Cluster;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
@@ -41,7 +40,7 @@ impl ServeReadyView<'_> {
     }
 }
 
-pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
     // A volume in use needs several file descriptors per queue.
     allow_many_files();
     let ServeArgs { control, control_group, state, socket_mode, socket_group, metrics, .. } =
@@ -56,11 +55,11 @@ struct ServeLauncher<'a> {
 }
 
 impl Launcher for ServeLauncher<'_> {
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster> {
         self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
     }
 
-    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError> {
+    fn ready(&self, volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<()> {
         let ServeArgs { control, state, .. } = self.args;
         let ready =
             ServeReadyView { ready: true, control, state: state.as_ref(), volumes, metrics };

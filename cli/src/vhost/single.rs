@@ -1,8 +1,7 @@
 //! `ogee vhost-blk VOLUME`: its arguments and what it prints. The daemon is [`single`].
 
-use crate::connect::Context;
-use crate::error::CliError;
 use crate::socket_access::{socket_group, socket_mode};
+use crate::{Context, Result};
 use clap::Args;
 use ogee_client::Cluster;
 use ogee_common::limits::PAGE_BYTES;
@@ -122,7 +121,7 @@ impl SingleReadyView<'_> {
     }
 }
 
-pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<(), CliError> {
+pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
     let volume = args.volume.as_ref().map(ToString::to_string);
     let spec = Spec {
         volume: volume.unwrap_or_else(|| "a null device".to_owned()),
@@ -153,11 +152,11 @@ struct SingleLauncher<'a> {
 }
 
 impl Launcher for SingleLauncher<'_> {
-    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster, CliError> {
+    fn connect(&self, client: Option<NonZeroU64>) -> Result<Cluster> {
         self.context.cluster_as(client, self.args.io_timeout.map(Duration::from_secs))
     }
 
-    fn ready(&self, mut volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<(), CliError> {
+    fn ready(&self, mut volumes: Vec<Listed>, metrics: Option<SocketAddr>) -> Result<()> {
         let Some(Listed { volume, socket, size_bytes, read_only, queues, .. }) = volumes.pop()
         else {
             return Ok(());

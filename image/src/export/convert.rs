@@ -4,6 +4,7 @@
 //! This avoids a temporary copy and preserves holes. Invariants: both formats are always explicit,
 //! never probed; qemu-img exits before the conversion returns.
 
+use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use ogee_client::Volume;
@@ -24,7 +25,7 @@ pub(super) struct Conversion {
 }
 
 /// Checks up front that qemu-img is installed. The error names the package to install.
-pub(super) async fn check() -> Result<(), CliError> {
+pub(super) async fn check() -> Result<()> {
     match Command::new("qemu-img").arg("--version").stdin(Stdio::null()).output().await {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
@@ -41,11 +42,7 @@ pub(super) async fn check() -> Result<(), CliError> {
 
 /// Writes the image to the new file `path` and returns the number of data bytes read. A failure may
 /// leave a partial image.
-pub(super) async fn convert(
-    volume: &Volume,
-    path: &Path,
-    conversion: Conversion,
-) -> Result<u64, CliError> {
+pub(super) async fn convert(volume: &Volume, path: &Path, conversion: Conversion) -> Result<u64> {
     let folder = ScratchFolder::make("export")?;
     let (socket, doing) = (folder.0.join("nbd"), "serve the disk to qemu-img");
     let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
@@ -54,7 +51,7 @@ pub(super) async fn convert(
     Ok(volume.stats().read.bytes)
 }
 
-async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<(), CliError> {
+async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<()> {
     // JSON keeps qemu-img from interpreting special characters in the path.
     let server = serde_json::json!({"type": "unix", "path": socket.display().to_string()});
     let disk = serde_json::json!({"driver": "nbd", "server": server, "export": EXPORT});

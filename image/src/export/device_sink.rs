@@ -5,6 +5,7 @@
 //! the disk's size. The first block (partition table or superblock) is written last, so a partial
 //! copy does not look like a valid disk.
 
+use crate::Result;
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::import::{claim_for_writing, open_exclusively};
@@ -25,7 +26,7 @@ const ZEROS_MIN: u64 = 64 << 10;
 ///
 /// # Errors
 /// [`ErrorKind::Conflict`] if it is in use, [`ErrorKind::NoSpace`] if it is too small.
-pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File, CliError> {
+pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File> {
     let mut file = open_exclusively(path, true)?;
     claim_for_writing(&file, path)?;
     let has = file.seek(SeekFrom::End(0)).on_file("measure", path)?;
@@ -54,7 +55,7 @@ impl DeviceSink {
     }
 
     /// Writes the first block, syncs, and returns the number of data bytes written.
-    pub(crate) fn finish(mut self) -> Result<u64, CliError> {
+    pub(crate) fn finish(mut self) -> Result<u64> {
         if let Some(head) = self.head.take() {
             self.sync()?;
             self.write(0, &head)?;
@@ -63,7 +64,7 @@ impl DeviceSink {
         Ok(self.data_bytes)
     }
 
-    fn sync(&self) -> Result<(), CliError> {
+    fn sync(&self) -> Result<()> {
         self.file.sync_all().map_err(|e| self.failed(e))
     }
 
@@ -71,7 +72,7 @@ impl DeviceSink {
         CliError::file("write to", &self.path, error)
     }
 
-    fn write(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn write(&mut self, offset: u64, data: &ReadData) -> Result<()> {
         let mut at = offset;
         for piece in &data.pieces {
             match piece {
@@ -87,7 +88,7 @@ impl DeviceSink {
     }
 
     /// Asks the device to zero the range, preferably by discard. Falls back to writing zeros.
-    fn write_zeros(&self, offset: u64, len: u64) -> Result<(), CliError> {
+    fn write_zeros(&self, offset: u64, len: u64) -> Result<()> {
         let ways = [FallocateFlags::PUNCH_HOLE, FallocateFlags::ZERO_RANGE];
         let make = |way| fallocate(&self.file, way | FallocateFlags::KEEP_SIZE, offset, len);
         if len >= ZEROS_MIN && ways.into_iter().any(|way| make(way).is_ok()) {
@@ -103,7 +104,7 @@ impl DeviceSink {
 }
 
 impl Sink for DeviceSink {
-    fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn put(&mut self, offset: u64, data: &ReadData) -> Result<()> {
         if offset > 0 {
             return self.write(offset, data);
         }
@@ -112,7 +113,7 @@ impl Sink for DeviceSink {
         self.sync()
     }
 
-    fn zeros(&mut self, offset: u64, len: u64) -> Result<(), CliError> {
+    fn zeros(&mut self, offset: u64, len: u64) -> Result<()> {
         self.write_zeros(offset, len)
     }
 }

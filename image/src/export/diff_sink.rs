@@ -1,5 +1,6 @@
 //! Writes the diff between two snapshots in `rbd export-diff` format (`rbd_diff.rs`).
 
+use crate::Result;
 use crate::copy_out::Sink;
 use crate::error::CliError;
 use crate::rbd_diff::{DiffHeader, DiffRange, write_end, write_header, write_range};
@@ -16,14 +17,14 @@ pub(crate) struct DiffSink {
 }
 
 impl DiffSink {
-    pub(crate) fn new(file: File, name: String, header: &DiffHeader) -> Result<Self, CliError> {
+    pub(crate) fn new(file: File, name: String, header: &DiffHeader) -> Result<Self> {
         let mut sink = Self { out: BufWriter::new(file), name, data_bytes: 0 };
         write_header(&mut sink.out, header).map_err(|e| sink.failed(e))?;
         Ok(sink)
     }
 
     /// Writes the end record and returns the number of data bytes in the diff.
-    pub(crate) fn finish(mut self) -> Result<u64, CliError> {
+    pub(crate) fn finish(mut self) -> Result<u64> {
         write_end(&mut self.out).and_then(|()| self.out.flush()).map_err(|e| self.failed(e))?;
         Ok(self.data_bytes)
     }
@@ -53,11 +54,11 @@ impl DiffSink {
 }
 
 impl Sink for DiffSink {
-    fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn put(&mut self, offset: u64, data: &ReadData) -> Result<()> {
         self.write(offset, data).map_err(|e| self.failed(e))
     }
 
-    fn zeros(&mut self, offset: u64, len: u64) -> Result<(), CliError> {
+    fn zeros(&mut self, offset: u64, len: u64) -> Result<()> {
         write_range(&mut self.out, DiffRange::Zeros { offset, len }).map_err(|e| self.failed(e))
     }
 }

@@ -1,5 +1,6 @@
 //! Writes the bytes of a device to an image file; zeros become holes.
 
+use crate::Result;
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::qcow2::{Qcow2Error, Writer};
@@ -27,7 +28,7 @@ enum ImageWriter {
 
 impl ImageSink {
     /// Starts a sparse raw image of `size_bytes` in an empty file. `path` is for error messages.
-    pub(crate) fn raw(file: File, path: &Path, size_bytes: u64) -> Result<Self, CliError> {
+    pub(crate) fn raw(file: File, path: &Path, size_bytes: u64) -> Result<Self> {
         file.set_len(size_bytes).map_err(|e| {
             let failed = CliError::file("set the length of", path, e);
             failed.followed_by(
@@ -44,7 +45,7 @@ impl ImageSink {
     }
 
     /// Completes the image and returns the number of data bytes in it.
-    pub(crate) fn finish(self) -> Result<u64, CliError> {
+    pub(crate) fn finish(self) -> Result<u64> {
         if let ImageWriter::Qcow2(writer) = self.layout {
             writer.finish().map_err(|e| write_failed(&self.path, e))?;
         }
@@ -53,7 +54,7 @@ impl ImageSink {
 }
 
 impl Sink for ImageSink {
-    fn put(&mut self, offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn put(&mut self, offset: u64, data: &ReadData) -> Result<()> {
         let Some(bytes) = contiguous(data) else { return Ok(()) };
         match &mut self.layout {
             ImageWriter::Raw(file) => {
@@ -72,7 +73,7 @@ impl Sink for ImageSink {
     }
 
     /// The file starts empty, so unwritten ranges read as zeros.
-    fn zeros(&mut self, _offset: u64, _len: u64) -> Result<(), CliError> {
+    fn zeros(&mut self, _offset: u64, _len: u64) -> Result<()> {
         Ok(())
     }
 }

@@ -4,6 +4,7 @@
 //! the `.partial` file, which the next attempt replaces; a lock keeps two processes from writing
 //! the same `.partial`.
 
+use crate::Result;
 use crate::error::CliError;
 use crate::import::claim_for_writing;
 use ogee_common::file_lock;
@@ -33,7 +34,7 @@ impl PartialFile {
     ///
     /// # Errors
     /// `ErrorKind::Conflict` if the target exists or another process uses it.
-    pub fn create(target: &Path, replace: Replace) -> Result<Self, CliError> {
+    pub fn create(target: &Path, replace: Replace) -> Result<Self> {
         let exists = target.symlink_metadata().is_ok();
         if exists && replace == Replace::No {
             return Err(taken(target));
@@ -68,13 +69,13 @@ impl PartialFile {
     }
 
     /// Duplicates the file handle for a writer.
-    pub fn handle(&self) -> Result<File, CliError> {
+    pub fn handle(&self) -> Result<File> {
         self.file.try_clone().on_file("open", &self.partial)
     }
 
     /// Returns a path for an external program to write to. It has the final file name, because some
     /// formats embed that name. Call [`PartialFile::take_over`] afterwards.
-    pub(crate) fn workshop(&mut self) -> Result<PathBuf, CliError> {
+    pub(crate) fn workshop(&mut self) -> Result<PathBuf> {
         let folder = self.partial.with_added_extension("d");
         // Remove leftovers of a killed process. We hold the lock, so they are not in use.
         let _ = std::fs::remove_dir_all(&folder);
@@ -85,7 +86,7 @@ impl PartialFile {
     }
 
     /// Adopts the file that an external program wrote.
-    pub(crate) fn take_over(&mut self, made: &Path) -> Result<(), CliError> {
+    pub(crate) fn take_over(&mut self, made: &Path) -> Result<()> {
         let file = File::open(made).on_file("open", made)?;
         // Lock before the rename, so that other processes never find `.partial` unlocked.
         file.lock().on_file("lock", made)?;
@@ -95,7 +96,7 @@ impl PartialFile {
     }
 
     /// Syncs the file, renames it to the target, and syncs the folder. Blocks.
-    pub fn commit(mut self) -> Result<(), CliError> {
+    pub fn commit(mut self) -> Result<()> {
         self.file.sync_all().on_file("sync", &self.partial)?;
         let renamed = match self.replace {
             Replace::Yes => std::fs::rename(&self.partial, &self.target),

@@ -3,6 +3,7 @@
 //! Writes are sequential, and the file is never truncated, renamed or replaced. If writing starts
 //! at the end of a regular file (`ogee export vm1 - > vm1.raw`), zeros become holes.
 
+use crate::Result;
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::sparse::{is_zero, zero_pieces};
@@ -24,7 +25,7 @@ pub(crate) struct StreamSink {
 
 impl StreamSink {
     /// Starts at the file's current position.
-    pub(crate) fn new(mut file: File, name: String) -> Result<Self, CliError> {
+    pub(crate) fn new(mut file: File, name: String) -> Result<Self> {
         let asked = file.metadata().and_then(|meta| {
             let appends = fcntl_getfl(&file)?.contains(OFlags::APPEND);
             let ends_here = meta.is_file() && meta.len() <= file.stream_position()?;
@@ -35,7 +36,7 @@ impl StreamSink {
     }
 
     /// Extends and syncs a regular file. Returns the number of data bytes written.
-    pub(crate) fn finish(mut self) -> Result<u64, CliError> {
+    pub(crate) fn finish(mut self) -> Result<u64> {
         self.end().map_err(|e| failed(&self.name, e))?;
         Ok(self.data_bytes)
     }
@@ -58,7 +59,7 @@ impl StreamSink {
 }
 
 impl Sink for StreamSink {
-    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<(), CliError> {
+    fn put(&mut self, _offset: u64, data: &ReadData) -> Result<()> {
         for piece in &data.pieces {
             let written = match piece {
                 ReadPiece::Data(bytes) if !is_zero(bytes) => {
@@ -72,7 +73,7 @@ impl Sink for StreamSink {
         Ok(())
     }
 
-    fn zeros(&mut self, _offset: u64, len: u64) -> Result<(), CliError> {
+    fn zeros(&mut self, _offset: u64, len: u64) -> Result<()> {
         self.write_zeros(len).map_err(|e| failed(&self.name, e))
     }
 }

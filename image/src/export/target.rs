@@ -6,7 +6,7 @@
 
 use super::device_sink::open_device;
 use super::partial_file::Replace;
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::fail::{self, OnFile};
 use std::fs::File;
 use std::io::IsTerminal;
@@ -31,7 +31,7 @@ pub enum Target {
 impl Target {
     /// Classifies `path`. Blocks until a FIFO has a reader. Fails for a folder, socket or terminal,
     /// and for a block device unless `replace` allows it.
-    pub(crate) fn find(path: &Path, replace: Replace) -> Result<Self, CliError> {
+    pub(crate) fn find(path: &Path, replace: Replace) -> Result<Self> {
         if let Some(open) = open_file(path) {
             return Self::stream(open.on_file("open", path)?);
         }
@@ -61,7 +61,7 @@ impl Target {
         Err(fail::usage(format!("{shown} is {what}")))
     }
 
-    fn stream(file: File) -> Result<Self, CliError> {
+    fn stream(file: File) -> Result<Self> {
         if file.is_terminal() {
             let text =
                 "it is a terminal; name a file, or use a pipe: ogee export VOLUME - | COMMAND";

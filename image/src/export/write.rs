@@ -7,8 +7,8 @@ use super::image_sink::ImageSink;
 use super::partial_file::{PartialFile, Replace};
 use super::stream_sink::StreamSink;
 use super::target::Target;
+use crate::Result;
 use crate::copy_out::{copy_changes, copy_out};
-use crate::error::CliError;
 use crate::rbd_diff::DiffHeader;
 use crate::signals::StopSignals;
 use clap::ValueEnum;
@@ -67,7 +67,7 @@ impl ExportRequest {
     }
 
     /// Rejects invalid combinations, and a format that needs qemu-img if that is missing.
-    pub async fn check(&self) -> Result<(), CliError> {
+    pub async fn check(&self) -> Result<()> {
         let is_diff = self.format == ExportFormat::RbdDiff;
         let has_compression = matches!(self.format, ExportFormat::Qcow2 | ExportFormat::Vmdk);
         let path = &self.source.path;
@@ -104,10 +104,7 @@ const IN_PART: &str = "the device was overwritten in part; repeat the export";
 const NOT_MADE: &str = "the export is not complete; repeat it";
 
 /// Resolves the target and checks that it suits the format. Waits until a FIFO has a reader.
-pub async fn find_target(
-    args: &ExportRequest,
-    signals: &mut StopSignals,
-) -> Result<Target, CliError> {
+pub async fn find_target(args: &ExportRequest, signals: &mut StopSignals) -> Result<Target> {
     let (path, replace) = (args.target.clone(), args.replace);
     let finding = blocking(WRITING, move || Target::find(&path, replace));
     let target = unless_stopped(signals, finding).await?;
@@ -130,7 +127,7 @@ async fn write(
     target: Target,
     args: &ExportRequest,
     progress: &Progress,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     match target {
         Target::File(path) => write_file((cluster, volume), &path, args, progress).await,
         Target::Device(path) => {
@@ -154,7 +151,7 @@ async fn write_file(
     path: &Path,
     args: &ExportRequest,
     progress: &Progress,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let mut partial = PartialFile::create(path, args.replace)?;
     let size_bytes = volume.info().size_bytes;
     let data_bytes = if let Some(conversion) = args.conversion() {
@@ -181,7 +178,7 @@ async fn write_difference(
     file: File,
     args: &ExportRequest,
     progress: &Progress,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let (path, to) = (&volume.attach_info().name.path, args.source.snapshot.clone());
     let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
     let mut since = None;
@@ -201,7 +198,7 @@ pub async fn write_until(
     args: &ExportRequest,
     progress: &Progress,
     signals: &mut StopSignals,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let advice = if matches!(target, Target::Device(_)) { IN_PART } else { NOT_MADE };
     tokio::select! {
         written = write((cluster, volume), target, args, progress) => written,

@@ -3,7 +3,7 @@
 //! The caller does all IO. Only SHA-256 and SHA-512 are supported; other lines in a checksum list
 //! are ignored.
 
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::fail;
 use ogee_host::text::hex;
 use sha2::{Digest, Sha256, Sha512};
@@ -60,7 +60,7 @@ impl Checksum {
     }
 
     /// Fails if the computed checksum `found` differs.
-    pub(super) fn expect(&self, found: &Self) -> Result<(), CliError> {
+    pub(super) fn expect(&self, found: &Self) -> Result<()> {
         if self == found {
             return Ok(());
         }
@@ -97,7 +97,7 @@ impl WantedChecksum {
 
 /// Finds the checksum of the file `name` in a list with lines like `HEX  name` (`sha256sum`) or
 /// `SHA256 (name) = HEX`. Prefers SHA-512. Fails if there is no entry or two entries conflict.
-pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum, CliError> {
+pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum> {
     let mut found: Option<Checksum> = None;
     for (named, checksum) in list.lines().filter_map(line) {
         if named.strip_prefix("./").unwrap_or(named) != name {

@@ -4,7 +4,7 @@
 //! compare `qemu-img map` with the lengths of the files. The map has no file offsets for compressed
 //! clusters and for VHDX, but QEMU notices itself when those are cut short.
 
-use crate::error::CliError;
+use crate::Result;
 use ogee_host::fail::OrError;
 use serde::Deserialize;
 use serde_json::Value;
@@ -67,7 +67,7 @@ impl DataFiles {
     }
 
     /// Returns the file that ends before the data in this line of the map, if there is one.
-    pub(super) fn cut_file(&self, line: &str) -> Result<Option<&Path>, CliError> {
+    pub(super) fn cut_file(&self, line: &str) -> Result<Option<&Path>> {
         let line = line.trim_matches(['[', ']', ',']);
         if line.is_empty() {
             return Ok(None);

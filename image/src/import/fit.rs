@@ -2,14 +2,14 @@
 
 use super::kind::{FileKind, gpt_sector_bytes, recognise};
 use super::open::Image;
-use crate::error::CliError;
+use crate::Result;
 use ogee_common::limits::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::size::ByteLen;
 use ogee_host::fail;
 use ogee_host::half_made::volume_bytes_for;
 
 /// The size of the volume for an image of `image_bytes`.
-pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliError> {
+pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64> {
     let least = volume_bytes_for(image_bytes);
     if least > VOLUME_BYTES_MAX {
         let (has, most) = (ByteLen(image_bytes), ByteLen(VOLUME_BYTES_MAX));
@@ -26,7 +26,7 @@ pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64, CliErro
 }
 
 /// Chooses the sector size. A guest cannot find a GPT that was written for another size.
-pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError> {
+pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32> {
     match (wanted, gpt_sector_bytes(&image.head()?)) {
         (Some(wanted), Some(made_for)) if wanted != made_for => Err(fail::usage(format!(
             "the image was partitioned for sectors of {made_for} bytes, and a guest would find \
@@ -38,7 +38,7 @@ pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32, CliError>
 }
 
 /// What is unusual about the image, one sentence each.
-pub fn warnings(image: &Image) -> Result<Vec<String>, CliError> {
+pub fn warnings(image: &Image) -> Result<Vec<String>> {
     let mut all = vec![];
     if let FileKind::Packed(_) = recognise(&image.head()?, &[]) {
         let what = "the disk begins like a compressed file, and is imported as it is";
@@ -66,7 +66,7 @@ pub fn rounded_up(image_bytes: u64, size_bytes: u64, has_gpt: bool) -> Option<St
 }
 
 /// Whether the disk has a GPT for one sector size.
-pub fn has_gpt(image: &Image) -> Result<bool, CliError> {
+pub fn has_gpt(image: &Image) -> Result<bool> {
     Ok(gpt_sector_bytes(&image.head()?).is_some())
 }
 

@@ -5,6 +5,7 @@
 //! that no VM starts on the image during the copy. Other programs take no locks, so we also compare
 //! the modification time after the copy.
 
+use crate::Result;
 use crate::error::CliError;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
@@ -33,7 +34,7 @@ pub(super) struct FileStamp {
 impl FileStamp {
     /// Records the file's state. Unless `force` is set, fails with `ErrorKind::Conflict` if QEMU
     /// has it open for writing.
-    pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self, CliError> {
+    pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self> {
         if !force && is_taken(file, &READER_LOCKS, &AGAINST_READER) {
             return Err(fail::conflict(format!(
                 "a running VM writes to {}; stop it first (--force-share reads the image all the \
@@ -44,13 +45,13 @@ impl FileStamp {
         Self::of(file, path)
     }
 
-    fn of(file: &File, path: &Path) -> Result<Self, CliError> {
+    fn of(file: &File, path: &Path) -> Result<Self> {
         let meta = file.metadata().on_file("stat", path)?;
         Ok(Self { len: meta.len(), modified: meta.modified().ok() })
     }
 
     /// Fails with `ErrorKind::Conflict` if the file has changed, as the copy may be inconsistent.
-    pub(super) fn check(&self, file: &File, path: &Path) -> Result<(), CliError> {
+    pub(super) fn check(&self, file: &File, path: &Path) -> Result<()> {
         if Self::of(file, path)? == *self {
             return Ok(());
         }
@@ -63,7 +64,7 @@ impl FileStamp {
 
 /// Keeps VMs from starting on `file` until it is closed. Fails with `ErrorKind::Conflict` if QEMU
 /// has it open, even as a backing file. `file` must be open for reading.
-pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError> {
+pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<()> {
     if !is_taken(file, &WRITER_LOCKS, &AGAINST_WRITER) {
         return Ok(());
     }
@@ -74,7 +75,7 @@ pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<(), CliError
 
 /// Opens a block device so that nobody can mount it. Fails with `ErrorKind::Conflict` if it is
 /// mounted or another program holds it in the same way. QEMU does not.
-pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File, CliError> {
+pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File> {
     let opened = File::options().read(true).write(write).custom_flags(libc::O_EXCL).open(path);
     opened.map_err(|e| {
         if e.kind() != std::io::ErrorKind::ResourceBusy {

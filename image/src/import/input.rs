@@ -6,6 +6,7 @@
 use super::checksum::{Checksum, Hasher};
 use super::in_use::FileStamp;
 use super::web::Download;
+use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use ogee_host::progress::Progress;
 use std::fs::File;
@@ -76,7 +77,7 @@ impl Input {
 
     /// Reads any remaining input and verifies it. Blocks. Fails if the input is truncated, the
     /// checksum is wrong, or the file changed during the read.
-    pub(super) fn finish(&self) -> Result<(), CliError> {
+    pub(super) fn finish(&self) -> Result<()> {
         let mut shared = self.shared();
         let is_checked = shared.expected.is_some() || matches!(shared.source, InputSource::Web(_));
         if is_checked {

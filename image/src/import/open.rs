@@ -14,6 +14,7 @@ use super::stream::{StreamedDisk, refuse_cut};
 use super::unpack::{self, UnpackedImage};
 use super::upload::{READING, UploadStats, upload};
 use super::web::{self, Client, Download};
+use crate::Result;
 use crate::error::CliError;
 use crate::qcow2::{Feature, Qcow2Error, Reader};
 use clap::ValueEnum;
@@ -76,7 +77,7 @@ pub struct PackedImage {
 
 impl OpenedImage {
     /// Fails if the input is unreadable, is being written, or is no image (`ErrorKind::Usage`).
-    pub async fn open(wanted: ImageRequest) -> Result<Self, CliError> {
+    pub async fn open(wanted: ImageRequest) -> Result<Self> {
         let checksum = expected_checksum(&wanted).await?;
         let path = &wanted.path;
         if is_stdin(path) {
@@ -109,7 +110,7 @@ impl OpenedImage {
         address: String,
         wanted: ImageRequest,
         checksum: Option<Checksum>,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         if wanted.allowed.references {
             let text = "an image from the web gets no other files of this host; download all its \
                 files first, or leave out --allow-references";
@@ -131,7 +132,7 @@ impl OpenedImage {
         mut file: File,
         wanted: ImageRequest,
         checksum: Option<Checksum>,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         raw_size(&file, &wanted.path)?;
         let force = wanted.allowed.force_share;
         if !force && file.metadata().is_ok_and(|m| m.file_type().is_block_device()) {
@@ -159,7 +160,7 @@ impl OpenedImage {
 }
 
 /// Resolves `--checksum`, reading the list if it names one.
-async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>, CliError> {
+async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>> {
     let place = match &wanted.checksum {
         None => return Ok(None),
         Some(WantedChecksum::Known(checksum)) => return Ok(Some(checksum.clone())),
@@ -191,7 +192,7 @@ impl PackedImage {
 
     /// Examines the stream. A raw disk is streamed later. Anything else is read now into a
     /// temporary file, which disappears if SIGINT kills the process. `progress` counts input bytes.
-    pub async fn unpack(self, progress: &Progress) -> Result<Image, CliError> {
+    pub async fn unpack(self, progress: &Progress) -> Result<Image> {
         let Self { input, wanted } = self;
         input.show(progress);
         let (path, format, stream) = (shown(&wanted.path), wanted.format, input.clone());
@@ -238,7 +239,7 @@ impl Image {
         file: File,
         wanted: &ImageRequest,
         unchanged: Option<FileStamp>,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         let path = shown(&wanted.path);
         let watched = unchanged.map(|stamp| file.try_clone().map(|file| (file, stamp))).transpose();
         let watched = watched.on_file("open", &path)?;
@@ -299,7 +300,7 @@ impl Image {
     }
 
     /// Names of the internal snapshots, which are not imported.
-    pub(super) fn snapshot_names(&self) -> Result<Vec<String>, CliError> {
+    pub(super) fn snapshot_names(&self) -> Result<Vec<String>> {
         match &self.disk {
             Disk::Own(source) => source.snapshot_names(),
             Disk::Stream(_) => Ok(vec![]),
@@ -308,7 +309,7 @@ impl Image {
     }
 
     /// The disk's first bytes.
-    pub(super) fn head(&self) -> Result<Vec<u8>, CliError> {
+    pub(super) fn head(&self) -> Result<Vec<u8>> {
         match &self.disk {
             Disk::Own(source) => source.read(0, HEAD_BYTES),
             Disk::Stream(disk) => Ok(disk.head.clone()),
@@ -323,8 +324,8 @@ impl Image {
         self,
         device: &D,
         progress: &Progress,
-        grow: impl AsyncFn(u64) -> Result<(), CliError>,
-    ) -> Result<UploadStats, CliError> {
+        grow: impl AsyncFn(u64) -> Result<()>,
+    ) -> Result<UploadStats> {
         let copied = match self.disk {
             Disk::Own(source) => upload(&source, device, progress).await?,
             Disk::Stream(disk) => disk.upload(device, grow).await?,
@@ -337,7 +338,7 @@ impl Image {
     }
 }
 
-async fn qcow2(file: File, path: &Path, allowed: SafetyOverrides) -> Result<Disk, CliError> {
+async fn qcow2(file: File, path: &Path, allowed: SafetyOverrides) -> Result<Disk> {
     let again = file.try_clone().on_file("open", path)?;
     match Reader::open(file) {
         Ok(reader) => return Ok(Disk::Own(Arc::new(ImageSource::qcow2(reader, path)))),
@@ -357,7 +358,7 @@ async fn foreign(
     path: &Path,
     (driver, head, tail): (Driver, &[u8], &[u8]),
     allowed: SafetyOverrides,
-) -> Result<Disk, CliError> {
+) -> Result<Disk> {
     // Check this here: qemu-img would open the referenced files before it reports them.
     if driver == Driver::Vmdk && !allowed.references && !is_whole_vmdk(head) {
         return Err(refers_to(path, "it is only the description of a VMDK"));
@@ -394,7 +395,7 @@ fn unknown(path: &Path) -> CliError {
 }
 
 /// The first and the last bytes of a file.
-fn ends(file: &File, path: &Path) -> Result<(Vec<u8>, Vec<u8>), CliError> {
+fn ends(file: &File, path: &Path) -> Result<(Vec<u8>, Vec<u8>)> {
     let size = raw_size(file, path)?;
     let read = |at: u64, len: usize| {
         let mut bytes = vec![0; usize::try_from(size).unwrap_or(usize::MAX).min(len)];
@@ -408,7 +409,7 @@ fn is_stdin(path: &Path) -> bool {
     path == Path::new("-") || path == Path::new("/dev/stdin")
 }
 
-fn stdin() -> Result<File, CliError> {
+fn stdin() -> Result<File> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
         let text = "- is standard input, and that is a terminal; give a file, or pipe an image in";

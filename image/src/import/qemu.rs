@@ -7,6 +7,7 @@
 use super::data_map::DataFiles;
 use super::kind::{Driver, HEAD_BYTES};
 use super::upload::UploadStats;
+use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use crate::private_nbd::bind;
 use crate::sdk_error::io_failed;
@@ -70,7 +71,7 @@ impl QemuImage {
         path: &Path,
         driver: Driver,
         allowed: SafetyOverrides,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         let meta = file.metadata().on_file("stat", path)?;
         // If the image was piped or unpacked, `path` names another file or none.
         let is_at_path =
@@ -112,7 +113,7 @@ impl QemuImage {
         self.driver.name()
     }
 
-    async fn describe(&mut self) -> Result<(), CliError> {
+    async fn describe(&mut self) -> Result<()> {
         let mut args = vec!["info", "--output=json", &self.node];
         args.extend(self.allowed.references.then_some("--backing-chain"));
         let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
@@ -139,7 +140,7 @@ impl QemuImage {
     }
 
     /// Fails if a file ends before its data. The map can be long, so it is read line by line.
-    async fn refuse_cut_files(&self) -> Result<(), CliError> {
+    async fn refuse_cut_files(&self) -> Result<()> {
         let doing = "run qemu-img";
         let mut child = self.start(&["map", "--output=json", &self.node])?;
         let stdout = child.stdout.take();
@@ -163,7 +164,7 @@ impl QemuImage {
         if output.status.success() { Ok(()) } else { Err(self.refused(&output.stderr)) }
     }
 
-    async fn read_head(&self) -> Result<Vec<u8>, CliError> {
+    async fn read_head(&self) -> Result<Vec<u8>> {
         let folder = private_folder()?;
         let copy = folder.path().join("head");
         let (size, from) = (format!("bs={HEAD_BYTES}"), format!("if={}", self.node));
@@ -173,7 +174,7 @@ impl QemuImage {
     }
 
     /// Runs a short `qemu-img` command with a timeout.
-    async fn ask(&self, args: &[&str]) -> Result<Output, CliError> {
+    async fn ask(&self, args: &[&str]) -> Result<Output> {
         let child = self.start(args)?;
         let Ok(ended) = tokio::time::timeout(LOOK_TIMEOUT, child.wait_with_output()).await else {
             let text =
@@ -184,7 +185,7 @@ impl QemuImage {
         if output.status.success() { Ok(output) } else { Err(self.refused(&output.stderr)) }
     }
 
-    fn start(&self, args: &[&str]) -> Result<Child, CliError> {
+    fn start(&self, args: &[&str]) -> Result<Child> {
         let mut command = Command::new("qemu-img");
         command.args(&args[..1]).args(self.allowed.force_share.then_some("-U")).args(&args[1..]);
         // Keep the terminal's SIGINT away from qemu-img: we stop it and then clean up.
@@ -226,7 +227,7 @@ impl QemuImage {
         &self,
         device: &D,
         progress: &Progress,
-    ) -> Result<UploadStats, CliError> {
+    ) -> Result<UploadStats> {
         self.refuse_cut_files().await?;
         let folder = private_folder()?;
         let socket = folder.path().join("nbd");
@@ -253,7 +254,7 @@ impl QemuImage {
         Ok(UploadStats { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })
     }
 
-    async fn convert(&self, to: &str, progress: &Progress) -> Result<(), CliError> {
+    async fn convert(&self, to: &str, progress: &Progress) -> Result<()> {
         // The volume is new, so zeros need not be written.
         let options = ["convert", "-p", "-n", "--target-is-zero", "-W", "-m", "16", "-O", "raw"];
         let mut child = self.start(&[&options[..], &[&self.node, to]].concat())?;
@@ -307,7 +308,7 @@ async fn follow(stdout: Option<impl AsyncRead + Unpin>, size_bytes: u64, progres
 }
 
 /// Creates a temporary folder in `/tmp`, because socket paths must be short.
-fn private_folder() -> Result<tempfile::TempDir, CliError> {
+fn private_folder() -> Result<tempfile::TempDir> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("ogee-import-").permissions(Permissions::from_mode(0o700));
     builder.tempdir_in("/tmp").on_file("make a folder in", Path::new("/tmp"))

@@ -5,7 +5,7 @@
 
 use crate::error::{CliError, ErrorKind};
 use crate::qcow2::Reader;
-use crate::sparse;
+use crate::{Result, sparse};
 use ogee_host::fail::{self, OnFile};
 use rustix::fs::{SeekFrom, seek};
 use std::fs::File;
@@ -28,7 +28,7 @@ enum ImageReader {
 }
 
 impl ImageSource {
-    pub(super) fn raw(file: File, path: &Path) -> Result<Self, CliError> {
+    pub(super) fn raw(file: File, path: &Path) -> Result<Self> {
         let size_bytes = raw_size(&file, path)?;
         Ok(Self { path: path.to_owned(), size_bytes, content: ImageReader::Raw(file) })
     }
@@ -46,7 +46,7 @@ impl ImageSource {
     }
 
     /// Names of the image's internal snapshots.
-    pub(super) fn snapshot_names(&self) -> Result<Vec<String>, CliError> {
+    pub(super) fn snapshot_names(&self) -> Result<Vec<String>> {
         match &self.content {
             ImageReader::Raw(_) => Ok(vec![]),
             ImageReader::Qcow2(reader) => reader.snapshot_names().map_err(|e| self.damaged(e)),
@@ -54,11 +54,7 @@ impl ImageSource {
     }
 
     /// The first range at or after `from` that may hold data, at most `max_bytes` long.
-    pub(crate) fn next_data(
-        &self,
-        from: u64,
-        max_bytes: u64,
-    ) -> Result<Option<Range<u64>>, CliError> {
+    pub(crate) fn next_data(&self, from: u64, max_bytes: u64) -> Result<Option<Range<u64>>> {
         match &self.content {
             ImageReader::Raw(file) => {
                 let range = sparse::next_data(file, from, self.size_bytes);
@@ -72,7 +68,7 @@ impl ImageSource {
     }
 
     /// Reads `len` bytes at `offset`, padding with zeros beyond the end of the image.
-    pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, CliError> {
+    pub(crate) fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>> {
         let mut buffer = vec![0; len];
         let inside =
             usize::try_from(self.size_bytes.saturating_sub(offset)).unwrap_or(usize::MAX).min(len);
@@ -95,7 +91,7 @@ impl ImageSource {
 }
 
 /// The length of a regular file or block device. Any other type is an [`ErrorKind::Usage`].
-pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64, CliError> {
+pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64> {
     let meta = file.metadata().on_file("stat", path)?;
     if meta.is_file() {
         return Ok(meta.len());

@@ -7,6 +7,7 @@
 use super::input::{Input, not_read};
 use super::kind::{TAIL_BYTES, partitioned_bytes};
 use super::upload::{BLOCK_BYTES, BLOCKS_IN_FLIGHT, CELL_BYTES, UploadStats};
+use crate::Result;
 use crate::error::CliError;
 use crate::sdk_error::io_failed;
 use crate::sparse::nonzero_runs;
@@ -50,7 +51,7 @@ impl StreamedDisk {
         (head, disk): (Vec<u8>, Box<dyn Read + Send>),
         (input, input_bytes): (Input, Option<u64>),
         is_plain: bool,
-    ) -> Result<Self, CliError> {
+    ) -> Result<Self> {
         let whole_bytes = partitioned_bytes(&head).filter(|_| !is_plain);
         if let Some(bytes) = input_bytes {
             refuse_cut(whole_bytes, bytes, path, "raw")?;
@@ -67,8 +68,8 @@ impl StreamedDisk {
     pub(super) async fn upload<D: BlockDevice>(
         self,
         device: &D,
-        grow: impl AsyncFn(u64) -> Result<(), CliError>,
-    ) -> Result<UploadStats, CliError> {
+        grow: impl AsyncFn(u64) -> Result<()>,
+    ) -> Result<UploadStats> {
         let (sender, receiver) = mpsc::channel(BLOCKS_IN_FLIGHT);
         let arrived = Arc::new(AtomicU64::new(0));
         let reading = {
@@ -101,11 +102,7 @@ impl StreamedDisk {
     }
 
     /// Sends the nonzero ranges and returns the disk's size. Blocks.
-    fn read_all(
-        mut self,
-        sender: &mpsc::Sender<PendingWrite>,
-        arrived: &AtomicU64,
-    ) -> Result<u64, CliError> {
+    fn read_all(mut self, sender: &mpsc::Sender<PendingWrite>, arrived: &AtomicU64) -> Result<u64> {
         let (mut at, mut block) = (0, self.block()?);
         loop {
             // Read one block ahead to detect the last block.
@@ -134,7 +131,7 @@ impl StreamedDisk {
     }
 
     /// The next bytes: a whole block, unless the disk ends before.
-    fn block(&mut self) -> Result<Vec<u8>, CliError> {
+    fn block(&mut self) -> Result<Vec<u8>> {
         let mut block = Vec::with_capacity(usize::try_from(BLOCK_BYTES).unwrap_or(0));
         self.disk.by_ref().take(BLOCK_BYTES).read_to_end(&mut block).map_err(not_read)?;
         Ok(block)
@@ -153,7 +150,7 @@ pub(super) fn refuse_cut(
     size_bytes: u64,
     path: &Path,
     format: &str,
-) -> Result<(), CliError> {
+) -> Result<()> {
     match whole_bytes {
         Some(whole) if whole > size_bytes => Err(fail::usage(format!(
             "{} is cut short: its disk has {size_bytes} bytes, and the partition table needs \

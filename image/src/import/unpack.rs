@@ -6,6 +6,7 @@
 
 use super::input::not_read;
 use super::kind::{FileKind, HEAD_BYTES, Packing, recognise};
+use crate::Result;
 use crate::error::CliError;
 use crate::sparse::nonzero_runs;
 use liblzma::stream::{CONCATENATED, Stream};
@@ -54,7 +55,7 @@ pub(super) enum UnpackedImage {
 
 /// Detects the content of `input`, and spools it unless it is a raw disk. Fails if it is damaged,
 /// holds no image or several, or does not fit on disk.
-pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage, CliError> {
+pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage> {
     for layers in (0..=LAYERS_MAX).rev() {
         let head = head_of(&mut input)?;
         let kind = recognise(&head, &[]);
@@ -74,7 +75,7 @@ pub(super) fn look_into(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage
 }
 
 /// Treats `input` as a raw disk.
-pub(super) fn plain(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage, CliError> {
+pub(super) fn plain(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage> {
     let head = head_of(&mut input)?;
     let disk = Box::new(Cursor::new(head.clone()).chain(input));
     Ok(UnpackedImage::Disk { head, disk, was_packed: false })
@@ -84,7 +85,7 @@ fn too_deep() -> CliError {
     fail::usage("too many archives lie in each other; unpack them first")
 }
 
-fn layer(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
+fn layer(input: &mut dyn Read, layers: u32) -> Result<File> {
     let head = head_of(input)?;
     let mut whole = Cursor::new(&head).chain(input);
     match recognise(&head, &[]) {
@@ -99,7 +100,7 @@ fn layer(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
     }
 }
 
-fn head_of(input: &mut dyn Read) -> Result<Vec<u8>, CliError> {
+fn head_of(input: &mut dyn Read) -> Result<Vec<u8>> {
     let mut head = vec![];
     input.take(HEAD_BYTES as u64).read_to_end(&mut head).map_err(not_read)?;
     Ok(head)
@@ -114,7 +115,7 @@ enum Decoder<R: Read> {
 }
 
 impl<R: Read> Decoder<R> {
-    fn new(packing: Packing, input: R) -> Result<Self, CliError> {
+    fn new(packing: Packing, input: R) -> Result<Self> {
         let input = BufReader::with_capacity(PIECE_BYTES, input);
         Ok(match packing {
             Packing::Gzip => Self::Gzip(flate2::bufread::MultiGzDecoder::new(input)),
@@ -141,7 +142,7 @@ impl<R: Read> Read for Decoder<R> {
 }
 
 /// Extracts the disk from a tar that contains exactly one.
-fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
+fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
     let mut archive = tar::Archive::new(input);
     let mut found: Option<(String, File)> = None;
     for entry in archive.entries().map_err(not_read)? {
@@ -186,7 +187,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File, CliError> {
 const PIPE: &str = "name the one you want: tar -xOf ARCHIVE NAME | ogee image import - VOLUME";
 
 /// Copies the input to an unnamed temporary file; zeros become holes.
-pub(super) fn spool(input: &mut dyn Read) -> Result<File, CliError> {
+pub(super) fn spool(input: &mut dyn Read) -> Result<File> {
     let folder = folder();
     let failed = |verb, e| {
         CliError::file(verb, &folder, e)

@@ -5,7 +5,7 @@
 //! planned at most once, so no two writes in flight touch the same page.
 
 use super::source::ImageSource;
-use crate::error::CliError;
+use crate::Result;
 use crate::sdk_error::io_failed;
 use crate::sparse::nonzero_runs;
 use bytes::Bytes;
@@ -48,7 +48,7 @@ pub(crate) async fn upload<D: BlockDevice>(
     source: &Arc<ImageSource>,
     device: &D,
     progress: &Progress,
-) -> Result<UploadStats, CliError> {
+) -> Result<UploadStats> {
     let (read, written) = (AtomicU64::new(0), AtomicU64::new(0));
     let copy = |block: Range<u64>| {
         let (read, written) = (&read, &written);
@@ -73,7 +73,7 @@ async fn copy_block<D: BlockDevice>(
     source: &Arc<ImageSource>,
     device: &D,
     block: Range<u64>,
-) -> Result<u64, CliError> {
+) -> Result<u64> {
     let from = Arc::clone(source);
     let len = usize::try_from(block.end - block.start).unwrap_or(usize::MAX);
     let data = Bytes::from(blocking(READING, move || from.read(block.start, len)).await?);
@@ -96,10 +96,7 @@ struct UploadPlan {
 }
 
 /// The blocks of the image that may hold data, in order. Skipped holes count as progress.
-fn blocks(
-    source: Arc<ImageSource>,
-    progress: Progress,
-) -> impl Stream<Item = Result<Range<u64>, CliError>> {
+fn blocks(source: Arc<ImageSource>, progress: Progress) -> impl Stream<Item = Result<Range<u64>>> {
     let plan = UploadPlan { source, progress, position: 0, ready: VecDeque::new() };
     stream::try_unfold(plan, |mut plan| async move {
         if plan.ready.is_empty() {
