@@ -23,7 +23,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The folder of the dev cluster when none is named.
 const DEFAULT_DIR: &str = "./ogee-dev";
 
 /// Options that every command takes.

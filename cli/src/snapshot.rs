@@ -194,7 +194,6 @@ fn request_of(snapshot: &SnapshotRef) -> m::CreateSnapshotRequest {
     m::CreateSnapshotRequest { path: snapshot.volume.to_string(), name: snapshot.name.clone() }
 }
 
-/// The first few names.
 fn first_names(snapshots: &[SnapshotRef]) -> String {
     const SHOWN: usize = 4;
     joined(snapshots.iter().take(SHOWN), ", ") + if snapshots.len() > SHOWN { ", ..." } else { "" }

@@ -58,7 +58,6 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child> {
     Ok(child)
 }
 
-/// The last line of the daemon's log, for an error message.
 pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
     let tail = || -> std::io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(daemon.log())?;

@@ -204,7 +204,6 @@ async fn look(
     Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))
 }
 
-/// Creates the pool if it does not exist.
 async fn ensure_pool(
     mds: &MdsClient,
     chunkservers: usize,

@@ -234,7 +234,6 @@ async fn write_difference(
     Ok(data_bytes)
 }
 
-/// Creates the diff's end snapshot, if it has one.
 async fn take_snapshot(cluster: &Cluster, volume: &VolumePath, name: Option<&str>) -> Result<()> {
     let Some(name) = name else { return Ok(()) };
     let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };

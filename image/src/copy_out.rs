@@ -175,8 +175,7 @@ fn drain<S: Sink>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::CliError;
-    use crate::error::ErrorKind;
+    use crate::error::{CliError, ErrorKind};
     use ogee_client::MemoryDevice;
 
     struct Collect {

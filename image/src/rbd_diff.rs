@@ -49,7 +49,6 @@ impl From<io::Error> for DiffError {
     }
 }
 
-/// Writes the magic and the header.
 pub(crate) fn write_header(out: &mut impl Write, header: &DiffHeader) -> io::Result<()> {
     out.write_all(MAGIC)?;
     for (tag, name) in [(b'f', &header.from), (b't', &header.to)] {

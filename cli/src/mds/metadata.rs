@@ -19,7 +19,6 @@ use std::time::Duration;
 
 /// Chunkservers poll twice per second, so a live one reports well within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Why a recovery without any copy is refused.
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be put back. Name a copy that \
     `ogee mds backup` wrote: ogee mds recover --from FILE";
 /// Poll interval.

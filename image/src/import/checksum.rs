@@ -59,7 +59,6 @@ impl Checksum {
         self.algorithm
     }
 
-    /// Fails if the computed checksum `found` differs.
     pub(super) fn expect(&self, found: &Self) -> Result<()> {
         if self == found {
             return Ok(());

@@ -46,7 +46,6 @@ impl Input {
         Self::new(InputSource::File { file, watched, hasher }, expected)
     }
 
-    /// A file on a web server.
     pub(super) fn web(download: Download, expected: Option<Checksum>) -> Self {
         Self::new(InputSource::Web(Box::new(download)), expected)
     }
@@ -60,7 +59,6 @@ impl Input {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The input's total length, if known.
     pub(super) fn total_bytes(&self) -> Option<u64> {
         match &self.shared().source {
             InputSource::File { file, watched, .. } => {

@@ -44,7 +44,6 @@ pub(super) enum Driver {
 }
 
 impl Driver {
-    /// QEMU's name for the format.
     pub(super) const fn qemu_name(self) -> &'static str {
         match self {
             Self::Qcow2 => "qcow2",

@@ -272,7 +272,6 @@ impl QemuImage {
     }
 }
 
-/// The error for an image that refers to other files.
 pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
     fail::usage(format!(
         "{} wants the content of another file of this host: {what}; if somebody else made the \

@@ -45,7 +45,6 @@ impl ImageSource {
         }
     }
 
-    /// Names of the image's internal snapshots.
     pub(super) fn snapshot_names(&self) -> Result<Vec<String>> {
         match &self.content {
             ImageReader::Raw(_) => Ok(vec![]),
