@@ -23,7 +23,7 @@ pub enum Peer {
 #[derive(Debug)]
 enum StreamKind {
     Plain(TcpStream),
-    Tls { stream: Box<TlsStream<TcpStream>>, plane: Plane },
+    Tls(Box<TlsStream<TcpStream>>, Plane),
     Wire(Box<dyn Pipe>),
 }
 
@@ -44,7 +44,7 @@ impl Stream {
     }
 
     pub(super) fn tls(stream: TlsStream<TcpStream>, plane: Plane, peer: Peer) -> Self {
-        Self { kind: StreamKind::Tls { stream: Box::new(stream), plane }, peer }
+        Self { kind: StreamKind::Tls(Box::new(stream), plane), peer }
     }
 
     /// How the peer has authenticated.
@@ -57,7 +57,7 @@ impl Stream {
     pub async fn plane(&mut self) -> io::Result<Option<Plane>> {
         const FRAME_BYTE: u8 = crate::data::MAGIC.to_le_bytes()[0];
         match &mut self.kind {
-            StreamKind::Tls { plane, .. } => Ok(Some(*plane)),
+            StreamKind::Tls(_, plane) => Ok(Some(*plane)),
             StreamKind::Wire(pipe) => {
                 let first = std::future::poll_fn(|cx| pipe.poll_first(cx)).await?;
                 Ok(first.map(|byte| if byte == FRAME_BYTE { Plane::Data } else { Plane::Control }))
@@ -78,7 +78,7 @@ impl Stream {
                 let (read, write) = stream.into_split();
                 (ReadHalf::Plain(read), WriteHalf::Plain(write))
             }
-            StreamKind::Tls { stream, .. } => {
+            StreamKind::Tls(stream, _) => {
                 let (read, write) = tokio::io::split(stream);
                 (ReadHalf::Tls(read), WriteHalf::Tls(write))
             }
@@ -112,13 +112,13 @@ pub enum WriteHalf {
     Wire(tokio::io::WriteHalf<Box<dyn Pipe>>),
 }
 
-/// Forwards a poll call to the wrapped stream.
+/// Forwards a poll call to the stream inside `$this`, which is an enum of type `$kind`.
 macro_rules! inside {
-    ($this:expr, $plain:pat => $a:expr, $tls:pat => $b:expr, $wire:pat => $c:expr, $trait:ident :: $call:ident ( $($arg:expr),* )) => {
+    ($kind:ident, $this:expr, $trait:ident :: $call:ident ( $($arg:expr),* )) => {
         match $this {
-            $plain => $trait::$call(Pin::new($a), $($arg),*),
-            $tls => $trait::$call(Pin::new($b), $($arg),*),
-            $wire => $trait::$call(Pin::new($c), $($arg),*),
+            $kind::Plain(stream) => $trait::$call(Pin::new(stream), $($arg),*),
+            $kind::Tls(stream, ..) => $trait::$call(Pin::new(stream), $($arg),*),
+            $kind::Wire(stream) => $trait::$call(Pin::new(stream), $($arg),*),
         }
     };
 }
@@ -129,8 +129,7 @@ impl AsyncRead for ReadHalf {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        inside!(self.get_mut(), Self::Plain(s) => s, Self::Tls(s) => s, Self::Wire(s) => s,
-            AsyncRead::poll_read(cx, buf))
+        inside!(ReadHalf, self.get_mut(), AsyncRead::poll_read(cx, buf))
     }
 }
 
@@ -140,27 +139,30 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        inside!(&mut self.get_mut().kind, StreamKind::Plain(s) => s, StreamKind::Tls { stream: s, .. } => s,
-            StreamKind::Wire(s) => s, AsyncRead::poll_read(cx, buf))
+        inside!(StreamKind, &mut self.get_mut().kind, AsyncRead::poll_read(cx, buf))
     }
 }
 
 macro_rules! write_through {
-    ($type:ty, $this:ident => $inner:expr, $plain:pat => $a:expr, $tls:pat => $b:expr, $wire:pat => $c:expr) => {
+    ($type:ty, $kind:ident, $this:ident => $inner:expr) => {
         impl AsyncWrite for $type {
-            fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+            fn poll_write(
+                self: Pin<&mut Self>,
+                cx: &mut Context<'_>,
+                buf: &[u8],
+            ) -> Poll<io::Result<usize>> {
                 let $this = self.get_mut();
-                inside!($inner, $plain => $a, $tls => $b, $wire => $c, AsyncWrite::poll_write(cx, buf))
+                inside!($kind, $inner, AsyncWrite::poll_write(cx, buf))
             }
 
             fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
                 let $this = self.get_mut();
-                inside!($inner, $plain => $a, $tls => $b, $wire => $c, AsyncWrite::poll_flush(cx))
+                inside!($kind, $inner, AsyncWrite::poll_flush(cx))
             }
 
             fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
                 let $this = self.get_mut();
-                inside!($inner, $plain => $a, $tls => $b, $wire => $c, AsyncWrite::poll_shutdown(cx))
+                inside!($kind, $inner, AsyncWrite::poll_shutdown(cx))
             }
 
             fn poll_write_vectored(
@@ -169,7 +171,7 @@ macro_rules! write_through {
                 bufs: &[IoSlice<'_>],
             ) -> Poll<io::Result<usize>> {
                 let $this = self.get_mut();
-                inside!($inner, $plain => $a, $tls => $b, $wire => $c, AsyncWrite::poll_write_vectored(cx, bufs))
+                inside!($kind, $inner, AsyncWrite::poll_write_vectored(cx, bufs))
             }
 
             // Both TCP and TLS support vectored writes.
@@ -180,8 +182,8 @@ macro_rules! write_through {
     };
 }
 
-write_through!(WriteHalf, this => this, WriteHalf::Plain(s) => s, WriteHalf::Tls(s) => s, WriteHalf::Wire(s) => s);
-write_through!(Stream, this => &mut this.kind, StreamKind::Plain(s) => s, StreamKind::Tls { stream: s, .. } => s, StreamKind::Wire(s) => s);
+write_through!(WriteHalf, WriteHalf, this => this);
+write_through!(Stream, StreamKind, this => &mut this.kind);
 
 impl tonic::transport::server::Connected for Stream {
     type ConnectInfo = Peer;
