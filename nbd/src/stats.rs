@@ -5,7 +5,7 @@
 //! even if it failed or was refused. DISC has no reply and is not counted.
 
 use crate::wire::command;
-use ogee_common::clock::Instant;
+use ogee_common::clock::{self, Instant};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -176,8 +176,7 @@ impl Counters {
         } else {
             add(&counters.errors, 1);
         }
-        let micros = now.saturating_duration_since(taken.at).as_micros();
-        add(&counters.microseconds, u64::try_from(micros).unwrap_or(u64::MAX));
+        add(&counters.microseconds, clock::micros(now.saturating_duration_since(taken.at)));
     }
 }
 

@@ -79,29 +79,21 @@ struct ReplyError {
 pub(crate) enum CopysetAction {
     /// Raise the fence.
     Open,
+    /// Read the span.
     Read,
     /// Get the chunk's page map, optionally with the pages that may have changed since a moment.
     PageMap(Option<Moment>),
     /// Read the span and report its missing pages.
     ReadThin,
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
-    Paste {
-        layer: LayerId,
-        pages: Box<PastePages>,
-        data: Bytes,
-    },
+    Paste { layer: LayerId, pages: Box<PastePages>, data: Bytes },
     /// Like `PageMap(None)`, but waits for a chunkserver that supports paste instead of assuming
     /// "all data" for an older one.
     Present,
     /// Zero the span. `masks` is set if a backup may lie below.
-    Zero {
-        masks: bool,
-    },
+    Zero { masks: bool },
     /// Write the span. `crcs` has one checksum per page fragment.
-    Write {
-        data: Bytes,
-        crcs: Vec<u32>,
-    },
+    Write { data: Bytes, crcs: Vec<u32> },
 }
 
 /// Logs the error once per process, because every IO of an affected volume would trigger it.
