@@ -24,8 +24,8 @@ use std::time::Duration;
 /// How long [`LogFile::open`] waits for a former owner. A killed process releases the lock as soon
 /// as its last write completes.
 const LOCK_LIMIT: Duration = Duration::from_secs(10);
-/// Bytes written at a time when a file is created.
-const ZERO_STEP: usize = 1 << 20;
+/// Bytes written at a time when a file is created. A flush of the log waits for at most one step.
+const ZERO_STEP: usize = 256 << 10;
 
 /// An open log file. Its size never changes.
 #[derive(Debug)]
@@ -137,6 +137,7 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     while at < bytes {
         let step = usize::try_from(bytes - at).unwrap_or(ZERO_STEP).min(ZERO_STEP);
         file.write_all_at(&zeros[..step], at)?;
+        crate::io::write_back(file, at, step as u64)?;
         at += step as u64;
     }
     file.sync_all()?;
