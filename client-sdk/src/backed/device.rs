@@ -6,7 +6,7 @@
 //! - **A missing page is never partially changed if the backup has data there.** The copyset would
 //!   treat the rest of the page as zeros. So a partial write or zeroing is sent only once the page
 //!   is known to be present, pasted, or zero in the backup. A present page stays present
-//!   (`ogee_chunkserver::store::paste`), whatever happens in between, including retries.
+//!   (`ogee_chunkserver::store::write`), whatever happens in between, including retries.
 //! - Zeroing sets `masks`. Otherwise a copyset with nothing below the pages would record nothing.
 //! - If the layer becomes complete, we ask the copyset again (`fetch.rs`) and never turn a stale
 //!   "missing" into zeros. A partial write needs no second check: by then the page is present, or

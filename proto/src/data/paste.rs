@@ -3,7 +3,7 @@
 //! Requires protocol version 3. Invariants: the head encodes its own length and the payload's, so
 //! `head ++ payload` is a self-describing [`super::Command`], like a Write. It has no seq, epoch or
 //! term, because its effect does not depend on the sender or the time
-//! (`ogee_chunkserver::store::paste`). A page is data or zeros, never both.
+//! (`ogee_chunkserver::store::write`). A page is data or zeros, never both.
 
 use super::codec::{DecodeError, Reader, put_count};
 use super::frame::Opcode;

@@ -57,7 +57,7 @@ pub enum FetchRequest {
         /// The row.
         row: u8,
     },
-    /// Row digests, to compare replicas (see [`super::compare`]).
+    /// Row digests, to compare replicas (see [`super::repair`]).
     Digests {
         /// Exclusive lower bound; `None` starts at the first row.
         after: Option<RowKey>,

@@ -1,3 +1,45 @@
+//! What a replica answers without changing its data: reads and page maps for clients, and fetches
+//! for other replicas.
+//!
+//! # Reads
+//!
+//! INV: every page is verified against its checksum before it is returned. A mismatch yields
+//! [`ReadError::Corrupt`], and [`super::repair`] then fetches the page from another replica. With
+//! pages and rows cached, a read costs only copies and checksums. Otherwise it adds one hand-off to
+//! the blocking pool for rows and one for pages.
+//!
+//! # Page maps
+//!
+//! Page maps tell clients which pages of a chunk hold data, and which may have changed since an
+//! earlier moment.
+//!
+//! Only metadata rows are read, each one atomically. The caller has taken a read barrier, so the
+//! map is exact for data that is no longer being written.
+//!
+//! ## Why no change is missed
+//!
+//! The moment is a `(layer, seq)` of the viewed layer or an ancestor, at or below the seq that the
+//! view sees. All changes since then are in *newer* versions: those of nearer layers, and those of
+//! that layer above that seq. **INV: a page that no newer version holds reads the same at both
+//! moments**, as data or as zeros. Without merges and flattens this follows from the lookup rule.
+//! Later operations preserve it:
+//!
+//! - *A merge* (`DropVersion`) moves pages up within their layer, from `(after, seq]` to a version
+//!   in `(seq, next]`. The viewed seq is still needed, so `next` does not exceed it, and no page
+//!   leaves the newer versions. A page may enter them if the moment itself is no longer needed.
+//!   That only causes a false positive, so the moment's snapshot may be deleted.
+//! - *A flatten* adds pages to the base version (seq 0). In the moment's own layer that version is
+//!   never newer, and both moments see it alike (`crate::store::rearrange`). In a nearer layer it is
+//!   newer, so all its pages count as changed. For a reader with the pre-flatten ancestry, merges
+//!   may have moved an ancestor's pages out of reach. But then the base version holds those pages,
+//!   or a version above it does, which is also newer.
+//! - *A zero* marks pages but never removes them from a version.
+//!
+//! For a moment in an unrelated layer or later than the view, every page counts as changed. With a
+//! later moment, a merge could have moved pages out of the versions in between.
+//!
+//! # Fetches
+//!
 //! The sending side of a Raft snapshot install.
 //!
 //! It runs while entries are applied. Invariants: a page that fails its checksum is flagged as
@@ -13,23 +55,355 @@
 //! Older builds cannot accept such pages. We refuse them for [`PUT_OFF_MAX`], then report damage.
 
 use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
-use crate::store::CopysetStore;
-use crate::store::error::ChunkStoreError;
-use crate::store::key::{VersionKey, first_page, pages_of_row};
-use crate::store::lookup::{ChunkView, PageSource};
+use crate::store::copyset_store::{LoadedRows, RowLookup};
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
+use crate::store::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row};
+use crate::store::lookup::ChunkView;
+use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
 use crate::store::row::Row;
+use crate::store::state::CopysetState;
+use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use ogee_common::checksum::PAGE;
+use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
 use ogee_common::clock;
-use ogee_common::id::ChunkIndex;
-use ogee_common::limits::{FETCH_BYTES_MAX, PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_common::geometry::page_fragments;
+use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
+use ogee_common::limits::{FETCH_BYTES_MAX, PAGE_BYTES, PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_proto::data::{
+    Ancestor, ChunkPages, LayerHead, PageMapHead, PageMapReply, ReadHead, Status,
+};
 use ogee_raft::api::{FetchHandler, MANIFEST_BYTES_MAX, RaftSnapshot, StateMachineError};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+/// The source of a read's ancestry.
+#[derive(Debug, Clone)]
+pub enum ReadChain {
+    /// The chain stored by OpenLayer; empty if the layer is unknown.
+    Known,
+    /// From the request of a read-only client.
+    Given(Arc<[Ancestor]>),
+}
+
+/// What to read.
+#[derive(Debug, Clone)]
+pub struct ReadRange {
+    /// The chunk.
+    pub at: ChunkKey,
+    /// Newest visible seq.
+    pub seq: VolumeSeq,
+    /// Parents.
+    pub chain: ReadChain,
+    /// First byte in the chunk.
+    pub offset: u32,
+    /// Bytes, at least 1; offset and length lie inside the chunk.
+    pub len: u32,
+}
+
+impl ReadChain {
+    /// Picks the chain for a request. Read-only clients (epoch 0) supply their own.
+    #[must_use]
+    pub fn of(epoch: AttachEpoch, chain: &[Ancestor]) -> Self {
+        if epoch.0 == 0 { Self::Given(chain.into()) } else { Self::Known }
+    }
+}
+
+/// The newest seq visible to a request. An attached client is the only writer and sees its whole
+/// layer. Its own seq may be merged away if a snapshot is taken and deleted during the read.
+pub(crate) const fn seq_seen(at: &LayerHead) -> VolumeSeq {
+    if at.epoch.0 == 0 { at.seq } else { VolumeSeq(u64::MAX) }
+}
+
+impl ReadRange {
+    /// The range of a request.
+    #[must_use]
+    pub fn of(head: &ReadHead) -> Self {
+        let at = &head.at;
+        let chain = ReadChain::of(at.epoch, &head.chain);
+        let key = ChunkKey { layer: at.layer, chunk: at.chunk };
+        Self { at: key, seq: seq_seen(at), chain, offset: at.offset, len: at.len }
+    }
+}
+
+/// What was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ReadOutcome {
+    /// The whole range reads as zeros.
+    AllZero,
+    /// The bytes.
+    Data {
+        /// The range, contiguous.
+        bytes: Bytes,
+        /// One CRC32C for each touched page, of the fragment in it.
+        crcs: Vec<u32>,
+    },
+}
+
+/// The reply to a client's read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadAnswer {
+    /// What was read.
+    pub outcome: ReadOutcome,
+    /// For each page touched, whether no version holds it. Empty unless requested.
+    pub missing: Vec<bool>,
+}
+
+/// Why a read failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// A fence or tombstone forbids the read.
+    #[error("read refused")]
+    Refused(#[source] LayerRefusal),
+    /// A page does not match its checksum, or its file is gone. Another replica may have it.
+    #[error("page {page} of chunk {} does not match its checksum", .at.chunk)]
+    Corrupt {
+        /// The chunk that was read.
+        at: ChunkKey,
+        /// The page of the chunk.
+        page: u32,
+        /// The version that holds the page.
+        version: VersionKey,
+    },
+    /// The replica is starting, installing, or stalled by a full disk. Retry later.
+    #[error("the replica cannot be read now")]
+    NotReady,
+    /// The store failed.
+    #[error("read chunk")]
+    Store(#[source] ChunkStoreError),
+}
+
+impl ReadError {
+    pub(crate) fn of_store(error: ChunkStoreError) -> Self {
+        match error.kind() {
+            ChunkStoreErrorKind::Busy => Self::NotReady,
+            _ => Self::Store(error),
+        }
+    }
+
+    /// The status to answer with.
+    #[must_use]
+    pub const fn status(&self) -> Status {
+        match self {
+            Self::Refused(refusal) => refusal.status(),
+            Self::Corrupt { .. } => Status::Corrupt,
+            Self::NotReady => Status::NotReady,
+            Self::Store(_) => Status::DiskFailed,
+        }
+    }
+
+    /// Status (u16, little-endian) and head of the reply, as for a command.
+    #[must_use]
+    pub fn reply(&self) -> Vec<u8> {
+        match self {
+            Self::Refused(refusal) => refusal.reply(),
+            _ => self.status().code().to_le_bytes().to_vec(),
+        }
+    }
+}
+
+impl CopysetStore {
+    /// Serves a verified client read. The caller has just taken a read barrier on this replica.
+    pub async fn read(self: &Arc<Self>, head: &ReadHead) -> Result<ReadAnswer, ReadError> {
+        self.process().guests.served();
+        self.process().unread.read(head.at.layer);
+        self.caught_up();
+        self.admit_read(&head.at).map_err(ReadError::Refused)?;
+        let range = ReadRange::of(head);
+        let read = self.read_verified(&range).await;
+        // Check again: a concurrent deletion may have left the result incomplete.
+        self.admit_read(&head.at).map_err(ReadError::Refused)?;
+        let read = read?;
+        let missing = match head.tells_missing {
+            true => read.sources.iter().map(|source| *source == PageSource::Absent).collect(),
+            false => vec![],
+        };
+        Ok(ReadAnswer { outcome: outcome(&range, read), missing })
+    }
+
+    /// Builds the view for a read, or returns [`ReadError::NotReady`].
+    pub(crate) fn view(
+        &self,
+        at: ChunkKey,
+        seq: VolumeSeq,
+        chain: &ReadChain,
+    ) -> Result<ChunkView, ReadError> {
+        let state = self.state();
+        if !state.servable() {
+            return Err(ReadError::NotReady);
+        }
+        let chain = match chain {
+            ReadChain::Given(chain) => Arc::clone(chain),
+            ReadChain::Known => {
+                state.layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default()
+            }
+        };
+        Ok(ChunkView::Layer { at, seq, chain })
+    }
+
+    /// Reads and verifies a range of a chunk. Without a read barrier, use it only on immutable
+    /// versions. Never returns [`ReadError::Refused`].
+    pub async fn read_range(self: &Arc<Self>, range: &ReadRange) -> Result<ReadOutcome, ReadError> {
+        Ok(outcome(range, self.read_verified(range).await?))
+    }
+
+    async fn read_verified(self: &Arc<Self>, range: &ReadRange) -> Result<PagesRead, ReadError> {
+        let view = self.view(range.at, range.seq, &range.chain)?;
+        let first = range.offset / PAGE_BYTES;
+        let pages = first..(range.offset + range.len).div_ceil(PAGE_BYTES);
+        let read = self.read_pages(&view, pages).await.map_err(ReadError::of_store)?;
+        if let Some(bad) = read.bad.first() {
+            if !self.servable() {
+                return Err(ReadError::NotReady);
+            }
+            let page = first + u32::try_from(*bad).expect("a chunk has few pages");
+            let source = &read.sources[*bad];
+            self.report_damage(source, range.at.chunk.0, page);
+            let version = source.version().expect("only a page with data can be bad");
+            return Err(ReadError::Corrupt { at: range.at, page, version });
+        }
+        Ok(read)
+    }
+}
+
+fn outcome(range: &ReadRange, read: PagesRead) -> ReadOutcome {
+    let first = range.offset / PAGE_BYTES;
+    if read.sources.iter().all(PageSource::is_zero) {
+        return ReadOutcome::AllZero;
+    }
+    let start = (range.offset - first * PAGE_BYTES) as usize;
+    let len = range.len as usize;
+    let bytes = read.bytes.freeze().slice(start..start + len);
+    let crcs =
+        page_fragments(range.offset, len).map(|f| match read.sources[(f.page - first) as usize] {
+            PageSource::Data { crc, .. } if f.range.len() == PAGE => crc,
+            _ if f.range.len() == PAGE => ZERO_PAGE_CRC,
+            _ => crc32c(&bytes[f.range]),
+        });
+    let crcs = crcs.collect();
+    ReadOutcome::Data { bytes, crcs }
+}
+
+/// Which versions of a view are newer than a moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum NewerVersions {
+    /// The view has nothing in common with the moment.
+    All,
+    /// Those of the nearer layers, and those of the moment's layer above its seq.
+    Than { nearer: Vec<LayerId>, moment: Ancestor },
+}
+
+impl NewerVersions {
+    fn than(view: &ChunkView, moment: Ancestor) -> Self {
+        let mut nearer = vec![];
+        for (layer, seq) in view.levels().1 {
+            if layer == moment.layer {
+                return if moment.seq <= seq { Self::Than { nearer, moment } } else { Self::All };
+            }
+            nearer.push(layer);
+        }
+        Self::All
+    }
+
+    fn has(&self, version: VersionKey) -> bool {
+        match self {
+            Self::All => true,
+            Self::Than { nearer, moment } => {
+                let layer = version.at.layer;
+                nearer.contains(&layer) || (layer == moment.layer && version.seq > moment.seq)
+            }
+        }
+    }
+}
+
+/// The page map of one row.
+#[derive(Debug, Default)]
+struct RowMap {
+    data: PageSet,
+    zero: PageSet,
+    changed: PageSet,
+}
+
+impl CopysetStore {
+    /// Serves a client's page map request. The caller has just taken a read barrier on this
+    /// replica. Never returns [`ReadError::Corrupt`].
+    pub async fn page_map(self: &Arc<Self>, head: &PageMapHead) -> Result<PageMapReply, ReadError> {
+        self.caught_up();
+        self.admit_read(&head.at).map_err(ReadError::Refused)?;
+        let at = ChunkKey { layer: head.at.layer, chunk: head.at.chunk };
+        let view = self.view(at, seq_seen(&head.at), &ReadChain::of(head.at.epoch, &head.chain))?;
+        let map = self.page_map_of(&view, head.since).await;
+        // Check again: a concurrent deletion may have left the map incomplete.
+        self.admit_read(&head.at).map_err(ReadError::Refused)?;
+        map
+    }
+
+    /// Maps the pages of a view, and those that may have changed after `since`. Without a read
+    /// barrier, use it only on immutable versions.
+    pub async fn page_map_of(
+        self: &Arc<Self>,
+        view: &ChunkView,
+        since: Option<Ancestor>,
+    ) -> Result<PageMapReply, ReadError> {
+        let newer = since.map(|moment| NewerVersions::than(view, moment));
+        let (mut data, mut zero, mut changed) =
+            (ChunkPages::none(), ChunkPages::none(), ChunkPages::none());
+        for row in (0..16u8).take(ROWS_PER_CHUNK as usize) {
+            let map = self
+                .with_loaded_rows(|state, loaded| {
+                    self.plan_row_map(state, loaded, view, newer.as_ref(), row)
+                })
+                .await
+                .map_err(ReadError::of_store)?;
+            data.set_row(row, &map.data.encode());
+            zero.set_row(row, &map.zero.encode());
+            changed.set_row(row, &map.changed.encode());
+            tokio::task::yield_now().await;
+        }
+        if !self.servable() {
+            return Err(ReadError::NotReady);
+        }
+        let changed = newer
+            .map(|newer| if newer == NewerVersions::All { ChunkPages::all() } else { changed });
+        Ok(PageMapReply { data, zero, changed })
+    }
+
+    /// Returns the map of a row, or the metadata rows to load first.
+    fn plan_row_map(
+        &self,
+        state: &CopysetState,
+        loaded: &LoadedRows,
+        view: &ChunkView,
+        newer: Option<&NewerVersions>,
+        row: u8,
+    ) -> Result<RowMap, Vec<RowKey>> {
+        let (mut map, mut missing) = (RowMap::default(), vec![]);
+        let mut wanted = PageSet::range(0..PAGES_PER_ROW);
+        // Versions come newest first, so those newer than the moment precede all others.
+        for version in state.sources(view) {
+            let is_newer = newer.is_some_and(|newer| newer.has(version));
+            if wanted.is_empty() && !is_newer {
+                break;
+            }
+            match self.known_row(state, loaded, version.row(row)) {
+                RowLookup::Absent => {}
+                RowLookup::Unknown => missing.push(version.row(row)),
+                RowLookup::Row(known) => {
+                    map.data = map.data.union(known.data().intersection(wanted));
+                    map.zero = map.zero.union(known.zero().intersection(wanted));
+                    wanted = wanted.minus(known.held());
+                    if is_newer {
+                        map.changed = map.changed.union(known.held());
+                    }
+                }
+            }
+        }
+        if missing.is_empty() { Ok(map) } else { Err(missing) }
+    }
+}
 
 /// Bytes that one row may add to an answer.
 const ROW_ANSWER_BYTES_MAX: usize = PAGES_PER_ROW as usize * (PAGE + 4) + 128;
@@ -281,5 +655,43 @@ impl CopysetStore {
         let loaded = self.rows_to_change(version, first..first + 1).await?;
         let known = self.known_row(&self.state(), &loaded, version.row(row)).loaded();
         Ok(known.map(|row| row.last_index))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_common::id::{ChunkIndex, VolumeSeq};
+
+    fn moment(layer: u64, seq: u64) -> Ancestor {
+        Ancestor { layer: LayerId(layer), seq: VolumeSeq(seq) }
+    }
+
+    #[test]
+    fn newer_is_what_is_nearer_or_above_in_the_same_layer() {
+        let at = ChunkKey { layer: LayerId(3), chunk: ChunkIndex(0) };
+        let view = ChunkView::Layer {
+            at,
+            seq: VolumeSeq(8),
+            chain: Arc::new([moment(2, 5), moment(1, 3)]),
+        };
+        let newer = |since: Ancestor| {
+            let newer = NewerVersions::than(&view, since);
+            let all = [(3, 8), (3, 4), (3, 0), (2, 5), (2, 4), (2, 0), (1, 3), (1, 0)];
+            let key = |(layer, seq)| VersionKey::new(LayerId(layer), ChunkIndex(0), VolumeSeq(seq));
+            all.into_iter().filter(|v| newer.has(key(*v))).count()
+        };
+        assert_eq!(newer(moment(3, 8)), 0);
+        assert_eq!(
+            newer(moment(3, 4)),
+            1,
+            "a base version is older than every moment of its layer"
+        );
+        assert_eq!(newer(moment(2, 5)), 3);
+        assert_eq!(newer(moment(2, 4)), 4);
+        assert_eq!(newer(moment(1, 2)), 7);
+        for foreign in [moment(3, 9), moment(2, 6), moment(7, 1)] {
+            assert_eq!(NewerVersions::than(&view, foreign), NewerVersions::All, "{foreign:?}");
+        }
     }
 }

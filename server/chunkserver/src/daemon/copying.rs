@@ -1,5 +1,5 @@
-//! The leader's side of layer tasks that copy pages: flattens (`crate::store::flatten`) and merges
-//! of versions that no snapshot needs (`crate::store::merge`).
+//! The leader's side of layer tasks that copy pages: flattens, and merges of versions that no
+//! snapshot needs (`crate::store::rearrange`).
 //!
 //! Invariants: the process runs one flatten and one merge at a time, under one shared rate limit. A
 //! task continues only while heartbeats repeat the order and this replica leads. It is done only if

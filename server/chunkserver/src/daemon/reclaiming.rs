@@ -1,4 +1,4 @@
-//! Frees hidden pages (`crate::store::reclaim`) in every copyset that is led here.
+//! Frees hidden pages (`crate::store::rearrange`) in every copyset that is led here.
 //!
 //! Invariants: this runs only while the MDS says that all chunkservers support Reclaim entries. It
 //! sweeps one copyset at a time and shares the copying rate limit, so guests come first. It never

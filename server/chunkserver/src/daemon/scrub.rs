@@ -1,5 +1,5 @@
 //! Scrubs this disk's replicas, both leaders and followers. Every scrub compares page records with
-//! the other replicas ([`crate::copyset::scrub`]). A replica that two others outvote fails, and
+//! the other replicas ([`crate::copyset::repair`]). A replica that two others outvote fails, and
 //! the MDS rebuilds it.
 //! - A light scrub runs daily and reads no data.
 //! - A deep scrub also verifies every page and repairs bad ones. It runs weekly or on an MDS order.

@@ -9,11 +9,11 @@
 //! | `process`, `cache` | what all copysets of a process share |
 //! | `copyset_store`, `state` | one copyset: memory, loading |
 //! | `page_io` | verified reads; writes that wait for space |
-//! | `write`, `merge`, `reclaim`, `flatten`, `paste` | the effects of log entries |
+//! | `write` | the effects of writes, zeros and pastes |
+//! | `rearrange` | merges, reclaims and flattens: they change no read |
 //! | `place` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making them durable |
 //! | `space` | what the layers hold, and take on the disk |
-//! | `column` | replacing what a Raft snapshot replaces |
 //!
 //! # What is durable when
 //!
@@ -37,11 +37,11 @@
 //! - A merge (`DropVersion`) reads the older version, immutable as above, and fills only pages that
 //!   the newer one lacks at that point in the log.
 //! - A reclaim marks the listed pages as zero. Their blocks are freed only after a checkpoint
-//!   covers the entry (`reclaim`).
+//!   covers the entry (`rearrange`).
 //! - A flatten reads ancestors, immutable as above, and fills only pages that the layer's base
-//!   version lacks (`flatten`).
+//!   version lacks (`rearrange`).
 //! - A paste carries its data and fills only pages that the base version lacks. Earlier partial
-//!   writes read the same content with or without it (`paste`).
+//!   writes read the same content with or without it (`write`).
 //! - A write whose data was placed before commit (`place`) writes nothing. No earlier entry touches
 //!   the placed data, and later entries are replayed over it.
 //! - `min_seq`, fences and tombstones are written in the same batch as the applied position, so
@@ -75,22 +75,18 @@
 
 pub(crate) mod cache;
 pub(crate) mod checkpoint;
-pub(crate) mod column;
 pub(crate) mod copyset_store;
 pub mod error;
-pub mod flatten;
 pub mod key;
 pub mod layers;
 pub mod lookup;
-mod merge;
 mod merged;
 pub(crate) mod pace;
 pub(crate) mod page_io;
 pub mod pages;
-mod paste;
 pub(crate) mod place;
 pub mod process;
-mod reclaim;
+pub mod rearrange;
 pub mod record;
 pub mod row;
 mod space;
@@ -98,10 +94,9 @@ pub(crate) mod state;
 mod unread;
 pub(crate) mod write;
 
-pub use crate::copyset::reading::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};
+pub use crate::copyset::serving::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};
 pub use copyset_store::{CopysetStore, ReplicaFault};
 pub use error::{ChunkStoreError, ChunkStoreErrorKind};
-pub use flatten::{BASE_SEQ, FlattenOrder};
 pub use key::{ChunkKey, RowKey, VersionKey};
 pub use layers::{LayerInfo, LayerRefusal, LayerTable};
 pub use lookup::{ChunkView, PageSource};
@@ -109,4 +104,5 @@ pub use merged::MergedSeqs;
 pub use pace::Pace;
 pub use place::CopysetPlacer;
 pub use process::{ChunkStore, SpaceState, StoreCounters, StoreTuning};
+pub use rearrange::{BASE_SEQ, FlattenOrder};
 pub use space::{LayerInventory, LayerSpace, SpaceBook};

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | newest | data visible at the newest seq |
 //! | older | data visible only at older seqs: to snapshots and the layers based on them |
-//! | unread | hidden data that is freed soon ([`super::reclaim`]), and blocks that hold no page |
+//! | unread | hidden data that is freed soon ([`super::rearrange`]), and blocks that hold no page |
 //!
 //! Invariant: the three add up to exactly the files' allocated size. A chunk with one version costs
 //! one stat. The rows of other chunks are reread only when a file has grown or shrunk.

@@ -90,7 +90,7 @@ pub(crate) struct CopysetState {
     pub(crate) spare_planes: BTreeMap<VersionKey, Instant>,
     /// The scan for spare planes left by earlier processes has run.
     pub(crate) planes_found: bool,
-    /// Chunks in which a version may hold pages that nobody can read ([`super::reclaim`]).
+    /// Chunks in which a version may hold pages that nobody can read ([`super::rearrange`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
     /// Files that the last checkpoint does not know but the log may refer to.
     pub(crate) orphans: Vec<VersionKey>,

@@ -4,7 +4,7 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::copyset::scrub::Comparison;
+use ogee_chunkserver::copyset::repair::Comparison;
 use ogee_chunkserver::store::key::TABLE_ROW;
 use ogee_chunkserver::store::row::Row;
 use ogee_chunkserver::store::{CopysetStore, VersionKey};

@@ -1,0 +1,630 @@
+//! The entries that move or free pages without changing what any reader sees: merge, reclaim and
+//! flatten. The leader plans them here, and every replica applies them here.
+//!
+//! # Merge
+//!
+//! Applies DropVersion, Merge and DropLayer entries, and splits a DropVersion into Merges.
+//!
+//! The *givers* are the versions in `(after, seq]`; the *taker* is the oldest in `(seq, next]`.
+//! Newest first, each giver copies the pages that the taker lacks and is then removed. A chunk
+//! without a taker stays unchanged, and `next` reads the older version. Invariant: no step changes
+//! what seqs up to `after` and from `next` on read, because pages are copied before their giver is
+//! removed. Merging is idempotent: a repeated order finds no giver.
+//!
+//! A DropVersion does all this in one entry and blocks other entries: on a 3 GiB volume it delayed
+//! a guest write by 21 seconds. So the leader splits the order into one entry per row, throttled in
+//! favour of guest IO. A final entry per chunk removes the givers. By the same invariant the early
+//! copies are invisible, so repeated entries, entries from an old leader and entries of a finished
+//! order are harmless. An entry contains only positions. Its effect depends only on earlier entries
+//! and is the same on every replica.
+//!
+//! # Reclaim
+//!
+//! Finds data that no reader can see, and applies the Reclaim entries that free it.
+//!
+//! A page of a chunk version is *hidden* if every readable seq finds the page in a newer version.
+//! This happens when a snapshot is deleted before the guest writes the chunk again, so that there
+//! is no newer version to merge into yet. Pages of a base version become hidden whenever
+//! the guest overwrites them.
+//!
+//! ```text
+//!   seqs        0      1      2      3          read at 3 only: the snapshots at 1 and 2 are deleted
+//!   versions  [A B]  [A . C] . . . [. B .]      hidden: A and B of 0, A of 1 is what 3 reads, as is C
+//! ```
+//!
+//! The leader scans the chunks in [`CopysetState::unswept`] and proposes one of two entries:
+//!
+//! - **A merge** if few pages are still needed. They move to the next version, and the file is
+//!   deleted.
+//! - **A reclaim** otherwise, and always for the base version, which is never merged. The entry
+//!   lists the version and pages, so its effect depends only on the log. The pages become *zero
+//!   pages*, which the version still holds. So no merge, flatten or paste refills them, no hydrator
+//!   finds the layer incomplete, and replay over a state that is ahead of the log converges.
+//!
+//! **INV: hidden pages stay hidden**, so an entry may arrive late, twice or from an old leader.
+//! Merged seqs are never read again, and a version loses a page only to a newer version that the
+//! same readers see.
+//!
+//! **INV: blocks are freed only after a checkpoint covers the entry.** Until then, replay may run
+//! an earlier flatten or partial write that reads the page. Released pages therefore count as
+//! *turned* in their row, and [`CopysetStore::free_planes`] frees them later.
+//!
+//! # Flatten
+//!
+//! Plans Flatten entries on the leader and applies them.
+//!
+//! Flattening makes a layer independent of its ancestors. It copies each inherited page with its
+//! checksum into the layer's *base version*, which has seq [`BASE_SEQ`] (0). No write has that seq,
+//! so guests never change the base version, and it lies below all other versions of the layer.
+//!
+//! - **No entry changes what any seq of the layer reads.** A base version page is visible exactly
+//!   where the ancestors were: where no version of the layer up to that seq holds the page. It has
+//!   the ancestors' content, zero marks included. So a racing guest write, zero or discard wins,
+//!   and snapshots need no special handling.
+//! - **Invisible pages are skipped**: those already held by a version up to `needed`, the lowest
+//!   seq that is still read. They stay invisible, because only `DropVersion` takes a page from a
+//!   version, and it moves the page to a version that every higher needed seq reads. Only the
+//!   leader checks this; the entry lists the pages.
+//! - **Reading with the old ancestry stays correct forever**, even after the parent's snapshot is
+//!   deleted and its versions are merged. Lookups of pages that an ancestor held, as data or zero,
+//!   no longer reach it. Other pages stay absent, because versions up to the ancestor's seq take no
+//!   more writes and merging only removes pages from them. So clients, read-only readers and
+//!   children can learn the shorter ancestry at their next attach. Likewise, a late entry from an
+//!   old leader is harmless even if the ancestors have changed. It fills only pages that the base
+//!   version lacks, and those are absent in the ancestors or masked at every seq that is read.
+//!
+//! ## Replay and replicas
+//!
+//! An entry reads ancestors at or below the seqs in its chain. Those versions are immutable because
+//! the entry, like OpenLayer, first raises the ancestors' minimum seqs. A later merge also comes
+//! later in every replay, and removed files are unlinked only after a checkpoint covers the
+//! removal. The entry fills only pages that the base version lacks, always with the same bytes. So
+//! replay from a checkpoint converges. After a Raft snapshot install, rows may be ahead of the log.
+//! A column without the ancestor's versions then already has the base version's pages
+//! (`crate::copyset::install`), and the entry does nothing.
+//!
+//! If a source page is corrupt on *this* replica, its copy still gets the checksum that all
+//! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
+//! source would have been. The leader repairs its own source first.
+
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
+use super::error::ChunkStoreError;
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of};
+use super::lookup::{ChunkView, PageSource};
+use super::page_io::PagesRead;
+use super::pages::PageSet;
+use super::process::SpaceState;
+use super::record::VersionRecord;
+use super::row::Row;
+use super::state::{CopysetState, rows_of};
+use super::write::NewPage;
+use ogee_common::checksum::PAGE;
+use ogee_common::clock;
+use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
+use ogee_common::limits::{PAGES_PER_CHUNK, PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_proto::data::{
+    Ancestor, Command, DropVersionHead, FlattenHead, MergeHead, ReclaimHead, ReclaimPages,
+};
+use ogee_raft::api::SnapshotSource;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// Returns a chunk's givers, newest first, and its taker; `None` if either is missing.
+fn merging(
+    state: &CopysetState,
+    at: ChunkKey,
+    order: &DropVersionHead,
+) -> Option<(Vec<VersionKey>, VersionKey)> {
+    let versions = state.versions(at);
+    let key = |seq| VersionKey { at, seq };
+    let givers: Vec<_> = versions
+        .iter()
+        .rev()
+        .map(|v| v.seq)
+        .filter(|s| *s > order.after && *s <= order.seq)
+        .map(key)
+        .collect();
+    let taker = versions.iter().map(|v| v.seq).find(|s| *s > order.seq && *s <= order.next)?;
+    (!givers.is_empty()).then_some((givers, key(taker)))
+}
+
+impl CopysetStore {
+    /// Deletes every version of a layer.
+    pub(crate) async fn drop_layer(&self, layer: LayerId) {
+        let gate = self.gate.lock().await;
+        let mut state = self.state();
+        for at in state.chunks_of(layer) {
+            let seqs: Vec<_> = state.versions(at).iter().map(|v| v.seq).collect();
+            for seq in seqs {
+                self.forget_version(&gate, &mut state, VersionKey { at, seq });
+            }
+        }
+        self.recount(&mut state);
+    }
+
+    /// Applies a DropVersion entry.
+    pub(crate) async fn drop_version(
+        self: &Arc<Self>,
+        index: u64,
+        order: &DropVersionHead,
+    ) -> Result<(), ChunkStoreError> {
+        let chunks = self.state().chunks_of(order.layer);
+        for at in chunks {
+            self.merge_part(index, &MergeHead { order: *order, chunk: at.chunk, row: None })
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Applies a Merge entry.
+    pub(crate) async fn merge_part(
+        self: &Arc<Self>,
+        index: u64,
+        head: &MergeHead,
+    ) -> Result<(), ChunkStoreError> {
+        let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
+        let merging = merging(&self.state(), at, &head.order);
+        let Some((givers, taker)) = merging else { return Ok(()) };
+        for giver in givers {
+            match head.row {
+                Some(row) => self.merge_row(index, giver, taker, row).await?,
+                None => self.merge(index, giver, taker).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Splits an order into a sequence of Merges. The list is complete once this replica has
+    /// applied everything admitted before the order.
+    #[must_use]
+    pub fn merges(&self, order: &DropVersionHead) -> Vec<MergeHead> {
+        let state = self.state();
+        let mut heads = vec![];
+        for at in state.chunks_of(order.layer) {
+            let Some((givers, _)) = merging(&state, at, order) else { continue };
+            let rows = givers
+                .iter()
+                .filter_map(|giver| state.version(*giver))
+                .fold(0, |mask, v| mask | v.record.rows);
+            let head = |row| MergeHead { order: *order, chunk: at.chunk, row };
+            heads.extend(rows_of(rows).map(|row| head(Some(row))).chain([head(None)]));
+        }
+        heads
+    }
+
+    /// How many pages a Merge of one row would copy now; `None` if the chunk has nothing to merge.
+    pub async fn merge_pages(
+        self: &Arc<Self>,
+        head: &MergeHead,
+    ) -> Result<Option<usize>, ChunkStoreError> {
+        let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
+        let merging = merging(&self.state(), at, &head.order);
+        let Some((givers, taker)) = merging else { return Ok(None) };
+        let Some(row) = head.row else { return Ok(Some(0)) };
+        let pages = pages_of_row(row);
+        let mut lacking: Vec<bool> = self
+            .sources_of(&ChunkView::Version(taker), pages.clone())
+            .await?
+            .iter()
+            .map(|s| *s == PageSource::Absent)
+            .collect();
+        let mut copied = 0;
+        for giver in givers {
+            let given = self.sources_of(&ChunkView::Version(giver), pages.clone()).await?;
+            for (lacking, source) in lacking.iter_mut().zip(&given) {
+                copied += usize::from(*lacking && *source != PageSource::Absent);
+                *lacking &= *source == PageSource::Absent;
+            }
+        }
+        Ok(Some(copied))
+    }
+
+    async fn merge(
+        self: &Arc<Self>,
+        index: u64,
+        giver: VersionKey,
+        taker: VersionKey,
+    ) -> Result<(), ChunkStoreError> {
+        let rows = self.state().version(giver).map_or(0, |v| v.record.rows);
+        for row in rows_of(rows) {
+            self.merge_row(index, giver, taker, row).await?;
+            tokio::task::yield_now().await;
+        }
+        let gate = self.gate.lock().await;
+        let mut state = self.state();
+        self.forget_version(&gate, &mut state, giver);
+        self.recount(&mut state);
+        Ok(())
+    }
+
+    async fn merge_row(
+        self: &Arc<Self>,
+        index: u64,
+        giver: VersionKey,
+        taker: VersionKey,
+        row: u8,
+    ) -> Result<(), ChunkStoreError> {
+        let gate = self.gate.lock().await;
+        let first = first_page(row);
+        let loaded = self.rows_to_change(taker, pages_of_row(row)).await?;
+        let from = self.rows_to_change(giver, pages_of_row(row)).await?;
+        let (zero, data) = {
+            let state = self.state();
+            let get = |loaded, key: VersionKey| {
+                self.known_row(&state, loaded, key.row(row)).loaded().unwrap_or_default()
+            };
+            let (from, to) = (get(&from, giver), get(&loaded, taker));
+            let lacking = PageSet::range(0..PAGES_PER_ROW).minus(to.held());
+            (from.zero().intersection(lacking), from.data().intersection(lacking))
+        };
+        let mut pages: Vec<(u32, NewPage)> =
+            zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
+        for run in data.runs() {
+            let run = first + run.start..first + run.end;
+            pages.extend(self.copy_run(&gate, giver, taker, &loaded, run).await?);
+        }
+        if !pages.is_empty() {
+            self.set_pages(&gate, index, taker, &pages, &loaded);
+        }
+        Ok(())
+    }
+
+    /// Copies pages and their checksums from `giver` to `taker`. Returns their new states.
+    async fn copy_run(
+        self: &Arc<Self>,
+        gate: &GateGuard<'_>,
+        giver: VersionKey,
+        taker: VersionKey,
+        loaded: &LoadedRows,
+        run: Range<u32>,
+    ) -> Result<Vec<(u32, NewPage)>, ChunkStoreError> {
+        debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
+        let read = self.read_pages_gated(gate, &ChunkView::Version(giver), run.clone()).await?;
+        self.write_file(gate, taker, loaded, &[(run.start, &read.bytes)]).await?;
+        debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
+        let mut pages = Vec::with_capacity(run.len());
+        for (i, page) in run.enumerate() {
+            let new = match read.sources[i] {
+                // Mark the copy as damaged: a fresh checksum would hide the corruption.
+                PageSource::Data { .. } if read.bad.contains(&i) => {
+                    self.report_damage(&read.sources[i], giver.at.chunk.0, page);
+                    NewPage::Damaged
+                }
+                PageSource::Data { crc, .. } => NewPage::Data(crc),
+                _ => NewPage::Damaged,
+            };
+            pages.push((page, new));
+        }
+        Ok(pages)
+    }
+}
+
+/// Pages of a chunk, row by row.
+type ChunkSet = Vec<PageSet>;
+
+/// A version that every reader sees beneath a newer one.
+struct CoveredVersion {
+    version: VersionKey,
+    /// The newer versions that may hide its pages from all readers, oldest first.
+    above: Vec<VersionKey>,
+}
+
+/// The versions of a chunk that other versions may hide, newest first.
+fn covered(state: &CopysetState, at: ChunkKey) -> Vec<CoveredVersion> {
+    let merged = state.layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
+    let versions: Vec<VolumeSeq> = state.versions(at).iter().map(|v| v.seq).collect();
+    let key = |seq: &VolumeSeq| VersionKey { at, seq: *seq };
+    let look = |seq: &VolumeSeq| {
+        let read_at = merged.readable_from(*seq);
+        let above: Vec<_> =
+            versions.iter().filter(|v| *v > seq && **v <= read_at).map(key).collect();
+        (!above.is_empty()).then(|| CoveredVersion { version: key(seq), above })
+    };
+    versions.iter().rev().filter_map(look).collect()
+}
+
+fn count(set: &[PageSet]) -> usize {
+    set.iter().map(PageSet::len).sum()
+}
+
+fn each(a: &[PageSet], b: &[PageSet], with: impl Fn(PageSet, PageSet) -> PageSet) -> ChunkSet {
+    a.iter().zip(b).map(|(a, b)| with(*a, *b)).collect()
+}
+
+fn reclaim_entry(version: VersionKey, pages: &[PageSet]) -> Option<Command> {
+    let rows: Vec<_> = (0..)
+        .zip(pages)
+        .filter(|(_, pages)| !pages.is_empty())
+        .map(|(row, pages)| (row, pages.encode()))
+        .collect();
+    let VersionKey { at, seq } = version;
+    let head = |rows| ReclaimHead {
+        layer: at.layer,
+        chunk: at.chunk,
+        seq,
+        pages: ReclaimPages::Rows(rows),
+    };
+    (!rows.is_empty()).then(|| Command::Reclaim(head(rows)))
+}
+
+impl CopysetStore {
+    /// Takes the chunks that may hold hidden pages. A chunk is listed again only after it changes.
+    #[must_use]
+    pub fn take_unswept(&self) -> BTreeSet<ChunkKey> {
+        std::mem::take(&mut self.state().unswept)
+    }
+
+    /// Queues a chunk for another sweep.
+    pub fn sweep_again(&self, at: ChunkKey) {
+        self.state().unswept.insert(at);
+    }
+
+    /// The entries that free a chunk's hidden pages, in the order to propose them. No merge may be
+    /// in progress in the copyset.
+    pub async fn hidden(self: &Arc<Self>, at: ChunkKey) -> Result<Vec<Command>, ChunkStoreError> {
+        let covered = covered(&self.state(), at);
+        // The merge target, and the pages that it will hold by then.
+        let mut taker: Option<(VersionKey, ChunkSet)> = None;
+        let mut entries = vec![];
+        for CoveredVersion { version, above } in covered {
+            let own = self.pages_now(&[version], Row::held).await?;
+            let data = self.pages_now(&[version], Row::data).await?;
+            let over = self.pages_now(&above, Row::held).await?;
+            let (next, held) = match taker.take() {
+                // This version lies between two that remain.
+                Some((next, held)) if above.contains(&next) => (next, held),
+                _ => (above[0], self.pages_now(&above[..1], Row::held).await?),
+            };
+            let hidden = each(&data, &over, PageSet::intersection);
+            let copied = each(&each(&data, &hidden, PageSet::minus), &held, PageSet::minus);
+            if version.seq != BASE_SEQ && count(&copied) <= self.process.tuning.fold_pages {
+                let [after, seq] = [version.seq.0 - 1, next.seq.0 - 1].map(VolumeSeq);
+                let order = DropVersionHead { layer: at.layer, after, seq, next: next.seq };
+                // First reclaim pages that only other versions hide, so the merge does not copy
+                // them.
+                entries.extend(reclaim_entry(version, &each(&hidden, &held, PageSet::minus)));
+                entries.push(Command::Merge(MergeHead { order, chunk: at.chunk, row: None }));
+                taker = Some((next, each(&held, &own, PageSet::union)));
+            } else {
+                entries.extend(reclaim_entry(version, &hidden));
+                taker = Some((version, own));
+            }
+        }
+        Ok(entries)
+    }
+
+    /// The union of `of(row)` over the given versions, taken at a single point in time.
+    pub(super) async fn pages_now(
+        self: &Arc<Self>,
+        versions: &[VersionKey],
+        of: impl Fn(&Row) -> PageSet,
+    ) -> Result<ChunkSet, ChunkStoreError> {
+        self.with_loaded_rows(|state, loaded| {
+            let (mut found, mut missing) = (vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize], vec![]);
+            for key in versions {
+                for row in rows_of(state.version(*key).map_or(0, |v| v.record.rows)) {
+                    let all = &mut found[usize::from(row)];
+                    match self.known_row(state, loaded, key.row(row)) {
+                        RowLookup::Row(row) => *all = all.union(of(&row)),
+                        RowLookup::Absent => {}
+                        RowLookup::Unknown => missing.push(key.row(row)),
+                    }
+                }
+            }
+            if missing.is_empty() { Ok(found) } else { Err(missing) }
+        })
+        .await
+    }
+
+    /// The entries that free all versions above the last seq that is still read.
+    #[must_use]
+    pub fn unread_behind(&self, order: &DropVersionHead) -> Vec<ReclaimHead> {
+        let state = self.state();
+        let chunks = state.chunks_of(order.layer);
+        let versions =
+            chunks.iter().flat_map(|at| state.versions(*at).iter().map(|v| (*at, v.seq)));
+        let head = |(at, seq): (ChunkKey, _)| ReclaimHead {
+            layer: at.layer,
+            chunk: at.chunk,
+            seq,
+            pages: ReclaimPages::Version,
+        };
+        versions.filter(|(_, seq)| *seq > order.after).map(head).collect()
+    }
+
+    /// Applies a Reclaim entry.
+    pub(crate) async fn reclaim(
+        self: &Arc<Self>,
+        index: u64,
+        head: &ReclaimHead,
+    ) -> Result<(), ChunkStoreError> {
+        let gate = self.gate.lock().await;
+        let version = VersionKey::new(head.layer, head.chunk, head.seq);
+        if self.state().version(version).is_none() {
+            return Ok(());
+        }
+        match &head.pages {
+            ReclaimPages::Version => {
+                let mut state = self.state();
+                self.forget_version(&gate, &mut state, version);
+                self.recount(&mut state);
+            }
+            ReclaimPages::Rows(rows) => {
+                let loaded = self.rows_to_change(version, 0..PAGES_PER_CHUNK).await?;
+                let pages = rows.iter().flat_map(|(row, set)| {
+                    let first = first_page(*row);
+                    PageSet::decode(set).iter().map(move |page| (first + page, NewPage::Released))
+                });
+                self.set_pages(&gate, index, version, &pages.collect::<Vec<_>>(), &loaded);
+                self.state().spare_planes.insert(version, clock::now());
+            }
+        }
+        // Request a checkpoint soon: the space can be freed only after one.
+        self.state().turned_since.get_or_insert_with(clock::now);
+        Ok(())
+    }
+}
+
+/// The seq of a layer's base version; no write has it.
+pub const BASE_SEQ: VolumeSeq = VolumeSeq(0);
+
+/// An order to flatten a layer in one copyset.
+#[derive(Debug, Clone)]
+pub struct FlattenOrder {
+    /// The layer.
+    pub layer: LayerId,
+    /// The layer's lowest seq that is still read.
+    pub needed: VolumeSeq,
+    /// Its ancestors, nearest first; at least one.
+    pub chain: Arc<[Ancestor]>,
+}
+
+impl FlattenOrder {
+    /// Builds the entry for some pages of a row. An entry without pages only seals the ancestors.
+    #[must_use]
+    pub fn head(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHead {
+        FlattenHead {
+            layer: self.layer,
+            chunk,
+            row,
+            pages: pages.encode(),
+            chain: self.chain.to_vec(),
+        }
+    }
+}
+
+/// A view of only the ancestors; `None` if there are none.
+fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<ChunkView> {
+    let (parent, rest) = chain.split_first()?;
+    Some(ChunkView::Layer {
+        at: ChunkKey { layer: parent.layer, chunk },
+        seq: parent.seq,
+        chain: rest.into(),
+    })
+}
+
+impl CopysetStore {
+    /// The rows that the layer inherits from its ancestors, in order. The list is complete once
+    /// this replica has applied the order's entry without pages.
+    #[must_use]
+    pub fn flatten_rows(&self, order: &FlattenOrder) -> Vec<(ChunkIndex, u8)> {
+        let state = self.state();
+        let mut rows: BTreeMap<ChunkIndex, u16> = BTreeMap::new();
+        for ancestor in order.chain.iter() {
+            for at in state.chunks_of(ancestor.layer) {
+                let shown = state.versions(at).iter().filter(|v| v.seq <= ancestor.seq);
+                *rows.entry(at.chunk).or_default() |= shown.fold(0, |mask, v| mask | v.record.rows);
+            }
+        }
+        rows.into_iter()
+            .flat_map(|(chunk, mask)| super::state::rows_of(mask).map(move |row| (chunk, row)))
+            .collect()
+    }
+
+    /// The pages of a row that still need copying. Tries to repair bad ones from `others` first.
+    /// The caller can retry after [`ChunkStoreError::Busy`].
+    pub async fn flatten_pages(
+        self: &Arc<Self>,
+        order: &FlattenOrder,
+        chunk: ChunkIndex,
+        row: u8,
+        others: &[impl SnapshotSource],
+    ) -> Result<PageSet, ChunkStoreError> {
+        let Some(above) = ancestors_view(&order.chain, chunk) else { return Ok(PageSet::EMPTY) };
+        let at = ChunkKey { layer: order.layer, chunk };
+        let own = ChunkView::Layer { at, seq: order.needed, chain: Arc::new([]) };
+        let own = self.sources_of(&own, pages_of_row(row)).await?;
+        let shown = self.sources_of(&above, pages_of_row(row)).await?;
+        let mut wanted = PageSet::EMPTY;
+        for (page, (own, shown)) in (0..).zip(own.iter().zip(&shown)) {
+            if *own == PageSource::Absent && *shown != PageSource::Absent {
+                wanted.insert(page);
+            }
+        }
+        for run in wanted.runs() {
+            let first = first_page(row) + run.start;
+            let read = self.read_pages(&above, first..first + (run.end - run.start)).await?;
+            for bad in &read.bad {
+                let page = first + u32::try_from(*bad).expect("a row has 256 pages");
+                self.report_damage(&read.sources[*bad], chunk.0, page);
+                if let Some(version) = read.sources[*bad].version() {
+                    self.repair(version, page, others).await?;
+                }
+            }
+        }
+        Ok(wanted)
+    }
+
+    /// Whether there is room for copies now.
+    #[must_use]
+    pub fn may_flatten(&self) -> bool {
+        self.space_state() == SpaceState::Roomy
+    }
+
+    /// Applies an admitted Flatten entry.
+    pub(crate) async fn flatten(
+        self: &Arc<Self>,
+        index: u64,
+        head: &FlattenHead,
+    ) -> Result<(), ChunkStoreError> {
+        let Some(above) = ancestors_view(&head.chain, head.chunk) else { return Ok(()) };
+        let gate = self.gate.lock().await;
+        let target =
+            VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
+        let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
+        let known = self.known_row(&self.state(), &loaded, target.row(head.row)).loaded();
+        let held = known.map_or(PageSet::EMPTY, |row| row.held());
+        let mut pages = vec![];
+        for run in PageSet::decode(&head.pages).minus(held).runs() {
+            let run = first_page(head.row) + run.start..first_page(head.row) + run.end;
+            let read = self.read_pages_gated(&gate, &above, run.clone()).await?;
+            for bad in &read.bad {
+                self.report_damage(
+                    &read.sources[*bad],
+                    head.chunk.0,
+                    run.start + u32::try_from(*bad).unwrap_or(0),
+                );
+            }
+            let pieces = data_pieces(&read, run.start);
+            if !pieces.is_empty() {
+                self.state().ensure_version(target, VersionRecord::default());
+                self.write_file(&gate, target, &loaded, &pieces).await?;
+            }
+            pages.extend(
+                run.zip(&read.sources).filter_map(|(page, source)| Some((page, copy_of(source)?))),
+            );
+        }
+        if !pages.is_empty() {
+            self.state().ensure_version(target, VersionRecord::default());
+            self.set_pages(&gate, index, target, &pages, &loaded);
+            self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}
+
+/// The state of a page's copy; `None` if there is nothing to copy.
+const fn copy_of(source: &PageSource) -> Option<NewPage> {
+    match source {
+        PageSource::Absent => None,
+        PageSource::Zero => Some(NewPage::Zero),
+        PageSource::Data { crc, .. } => Some(NewPage::Data(*crc)),
+        PageSource::Damaged { .. } => Some(NewPage::Damaged),
+    }
+}
+
+/// The bytes to write, grouped into contiguous runs.
+fn data_pieces(read: &PagesRead, first: u32) -> Vec<(u32, &[u8])> {
+    let mut pieces = vec![];
+    let mut at = 0;
+    for run in read.sources.chunk_by(|a, b| a.version().is_some() == b.version().is_some()) {
+        if run[0].version().is_some() {
+            let page = first + u32::try_from(at).expect("a row has 256 pages");
+            pieces.push((page, &read.bytes[at * PAGE..(at + run.len()) * PAGE]));
+        }
+        at += run.len();
+    }
+    pieces
+}
