@@ -7,12 +7,12 @@
 //! unless it is flagged as ahead.
 
 use crate::store::ChunkKey;
-use crate::store::error::ChunkStoreError;
+use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
 use crate::store::pages::PageSet;
-use crate::store::record::{FORMAT, FieldReader, seal};
-use crate::store::row::Row;
+use crate::store::record::{FORMAT, FieldReader, seal, unseal};
+use crate::store::row::{PageState, Row};
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
@@ -137,13 +137,13 @@ pub struct RowsAnswer {
     pub rows: Vec<FetchedRow>,
 }
 
-fn bad(what: &'static str) -> ChunkStoreError {
-    ChunkStoreError::Fetch { what }
-}
-
-/// Verifies a message's checksum. A mismatch is a fetch error, not local damage.
-fn open<'a>(what: &'static str, message: &'a [u8]) -> Result<FieldReader<'a>, ChunkStoreError> {
-    FieldReader::open(what, &[], message).map_err(|_| bad(what))
+/// Verifies a message's checksum and reads it. A failure is a fetch error, not local damage.
+fn open<T>(
+    what: &'static str,
+    message: &[u8],
+    take: impl FnOnce(&mut FieldReader<'_>) -> Result<T>,
+) -> Result<T> {
+    unseal(what, &[], message, take).map_err(|_| ChunkStoreError::Fetch { what })
 }
 
 fn put_version(version: &VersionKey, out: &mut Vec<u8>) {
@@ -152,7 +152,7 @@ fn put_version(version: &VersionKey, out: &mut Vec<u8>) {
     out.extend_from_slice(&version.seq.0.to_le_bytes());
 }
 
-fn take_version(f: &mut FieldReader<'_>) -> Result<VersionKey, ChunkStoreError> {
+fn take_version(f: &mut FieldReader<'_>) -> Result<VersionKey> {
     Ok(VersionKey::new(LayerId(f.u64()?), ChunkIndex(f.u32()?), VolumeSeq(f.u64()?)))
 }
 
@@ -161,10 +161,15 @@ fn put_row_key(key: &RowKey, out: &mut Vec<u8>) {
     out.push(key.row);
 }
 
-fn take_row_key(f: &mut FieldReader<'_>) -> Result<RowKey, ChunkStoreError> {
+fn take_row_key(f: &mut FieldReader<'_>) -> Result<RowKey> {
     let version = take_version(f)?;
     let row = f.u8()?;
     if u32::from(row) < ROWS_PER_CHUNK { Ok(version.row(row)) } else { Err(f.error()) }
+}
+
+fn take_bound(f: &mut FieldReader<'_>) -> Result<Option<RowKey>> {
+    let (is_some, key) = (f.u8()? == 1, take_row_key(f)?);
+    Ok(is_some.then_some(key))
 }
 
 fn put_count(n: usize, out: &mut Vec<u8>) {
@@ -195,14 +200,10 @@ impl FetchRequest {
             }
             Self::Digests { after, to } => {
                 out.push(4);
+                let none = VersionKey::new(LayerId(0), ChunkIndex(0), VolumeSeq(0)).row(0);
                 for bound in [after, to] {
                     out.push(u8::from(bound.is_some()));
-                    put_row_key(
-                        &bound.unwrap_or_else(|| {
-                            VersionKey::new(LayerId(0), ChunkIndex(0), VolumeSeq(0)).row(0)
-                        }),
-                        &mut out,
-                    );
+                    put_row_key(&bound.unwrap_or(none), &mut out);
                 }
             }
         }
@@ -210,38 +211,17 @@ impl FetchRequest {
     }
 
     /// Decodes a request.
-    pub fn decode(message: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut f = open("fetch request", message)?;
-        let mut take = || {
-            let request = match f.u8()? {
-                1 => Self::List { from: ChunkIndex(f.u32()?), to: ChunkIndex(f.u32()?) },
-                kind @ (2 | 5) => {
-                    let from_row = f.u8()?;
-                    Self::Rows {
-                        version: take_version(&mut f)?,
-                        from_index: f.u64()?,
-                        from_row,
-                        takes_ahead: kind == 5,
-                    }
-                }
-                3 => {
-                    let row = f.u8()?;
-                    Self::Row { version: take_version(&mut f)?, row }
-                }
-                4 => {
-                    let bound = |f: &mut FieldReader<'_>| {
-                        Ok::<_, ChunkStoreError>((f.u8()? == 1, take_row_key(f)?))
-                    };
-                    let (after, to) = (bound(&mut f)?, bound(&mut f)?);
-                    Self::Digests { after: after.0.then_some(after.1), to: to.0.then_some(to.1) }
-                }
-                _ => return Err(f.error()),
-            };
-            Ok::<_, ChunkStoreError>(request)
-        };
-        let request = take().map_err(|_| bad("fetch request"))?;
-        f.finish().map_err(|_| bad("fetch request"))?;
-        Ok(request)
+    pub fn decode(message: &[u8]) -> Result<Self> {
+        open("fetch request", message, |f| match f.u8()? {
+            1 => Ok(Self::List { from: ChunkIndex(f.u32()?), to: ChunkIndex(f.u32()?) }),
+            kind @ (2 | 5) => {
+                let (from_row, version, from_index) = (f.u8()?, take_version(f)?, f.u64()?);
+                Ok(Self::Rows { version, from_index, from_row, takes_ahead: kind == 5 })
+            }
+            3 => Ok(Self::Row { row: f.u8()?, version: take_version(f)? }),
+            4 => Ok(Self::Digests { after: take_bound(f)?, to: take_bound(f)? }),
+            _ => Err(f.error()),
+        })
     }
 }
 
@@ -266,15 +246,11 @@ impl ListAnswer {
     }
 
     /// Decodes an answer.
-    pub fn decode(message: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut f = open("list of versions", message)?;
-        Self::take(&mut f).map_err(|_| bad("list of versions")).and_then(|answer| {
-            f.finish().map_err(|_| bad("list of versions"))?;
-            Ok(answer)
-        })
+    pub fn decode(message: &[u8]) -> Result<Self> {
+        open("list of versions", message, Self::take)
     }
 
-    fn take(f: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
+    fn take(f: &mut FieldReader<'_>) -> Result<Self> {
         let has_next = f.u8()? == 1;
         let applied = f.u64()?;
         let next = ChunkIndex(f.u32()?);
@@ -286,8 +262,7 @@ impl ListAnswer {
                 let key = VersionKey::new(LayerId(f.u64()?), chunk, VolumeSeq(f.u64()?));
                 Ok((key, f.u64()?))
             };
-            let versions =
-                (0..count).map(|_| version(f)).collect::<Result<Vec<_>, ChunkStoreError>>()?;
+            let versions = (0..count).map(|_| version(f)).collect::<Result<Vec<_>>>()?;
             if versions.is_empty() || !versions.windows(2).all(|w| w[0].0 < w[1].0) {
                 return Err(f.error());
             }
@@ -321,14 +296,11 @@ impl RowsAnswer {
     }
 
     /// Decodes an answer and verifies every page in it that is not ahead.
-    pub fn decode(message: &Bytes) -> Result<Self, ChunkStoreError> {
-        let mut f = open("rows of a version", message)?;
-        let answer = Self::take(&mut f, message).map_err(|_| bad("rows of a version"))?;
-        f.finish().map_err(|_| bad("rows of a version"))?;
-        Ok(answer)
+    pub fn decode(message: &Bytes) -> Result<Self> {
+        open("rows of a version", message, |f| Self::take(f, message))
     }
 
-    fn take(f: &mut FieldReader<'_>, message: &Bytes) -> Result<Self, ChunkStoreError> {
+    fn take(f: &mut FieldReader<'_>, message: &Bytes) -> Result<Self> {
         let [flags, next_row, count] = f.array::<3>()?;
         let applied = f.u64()?;
         let has_ahead = flags & FLAG_AHEAD != 0;
@@ -341,7 +313,7 @@ impl RowsAnswer {
             let pages = pages_sent(&meta);
             let data = message.slice_ref(f.take(pages.len() * PAGE)?);
             let crc_of = |page| match meta.page(page) {
-                crate::store::row::PageState::Data { crc, .. } => Some(crc),
+                PageState::Data { crc, .. } => Some(crc),
                 _ => None,
             };
             let is_good =
@@ -381,25 +353,21 @@ impl DigestsAnswer {
     }
 
     /// Decodes an answer.
-    pub fn decode(message: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut f = open("digests of rows", message)?;
-        let mut take = || {
+    pub fn decode(message: &[u8]) -> Result<Self> {
+        open("digests of rows", message, |f| {
             let complete = f.u8()? == 1;
             let (before, after) = (f.u64()?, f.u64()?);
             let mut rows: Vec<RowDigest> = vec![];
             for _ in 0..f.count(DIGEST_BYTES)? {
-                let (key, last_index) = (take_row_key(&mut f)?, f.u64()?);
+                let (key, last_index) = (take_row_key(f)?, f.u64()?);
                 let (has, crc) = (f.u8()? == 1, f.u32()?);
                 if rows.last().is_some_and(|last| last.key >= key) {
                     return Err(f.error());
                 }
                 rows.push(RowDigest { key, last_index, crc: has.then_some(crc) });
             }
-            Ok::<_, ChunkStoreError>(Self { before, after, complete, rows })
-        };
-        let answer = take().map_err(|_| bad("digests of rows"))?;
-        f.finish().map_err(|_| bad("digests of rows"))?;
-        Ok(answer)
+            Ok(Self { before, after, complete, rows })
+        })
     }
 }
 
@@ -434,13 +402,12 @@ pub fn encode_manifest(layers: &LayerTable) -> Bytes {
 }
 
 /// Decodes the layers of a Raft snapshot.
-pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable, ChunkStoreError> {
-    let mut f = open("manifest", manifest)?;
-    let mut take = || {
+pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable> {
+    open("manifest", manifest, |f| {
         let mut layers = LayerTable::default();
         let mut before: Option<(LayerId, LayerInfo)> = None;
         for _ in 0..f.count(27)? {
-            let (layer, mut info) = (LayerId(f.u64()?), LayerInfo::take(&mut f)?);
+            let (layer, mut info) = (LayerId(f.u64()?), LayerInfo::take(f)?);
             if let Some((_, spans)) = before.take_if(|(same, _)| *same == layer) {
                 info.merged = spans.merged;
                 info.merged.add_ancestors(&spans.chain);
@@ -448,11 +415,8 @@ pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable, ChunkStoreError> {
             layers.restore(layer, info.clone());
             before = Some((layer, info));
         }
-        Ok::<_, ChunkStoreError>(layers)
-    };
-    let layers = take().map_err(|_| bad("manifest"))?;
-    f.finish().map_err(|_| bad("manifest"))?;
-    Ok(layers)
+        Ok(layers)
+    })
 }
 
 /// Groups a column's versions by layer, so that the receiver can compare them with the sender's.

@@ -48,19 +48,19 @@ use super::fetch::{
 };
 use crate::store::CopysetStore;
 use crate::store::copyset_store::GateGuard;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use crate::store::key::{
-    RowKey, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, first_page, pages_of_row,
+    RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, plane_runs,
 };
 use crate::store::layers::LayerTable;
 use crate::store::pages::PageSet;
 use crate::store::record::{RecoveryRecord, VersionRecord};
 use crate::store::row::Row;
-use crate::store::state::rows_of;
+use crate::store::state::{CopysetState, rows_of};
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
 use ogee_common::id::ChunkIndex;
-use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, ROWS_PER_CHUNK};
 use ogee_disk::{Batch, DataFile};
 use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,7 +175,8 @@ impl<S: SnapshotSource> Install<'_, S> {
     ) -> Result<Option<ColumnDraft>, InstallError> {
         let ours = by_layer(self.store.column_versions(chunk).into_iter());
         let theirs = by_layer(column.versions.iter().map(|v| v.0));
-        let mut draft = ColumnDraft::new(chunk, column.versions.iter().map(|v| v.0).collect());
+        let versions = column.versions.iter().map(|v| v.0).collect();
+        let mut draft = ColumnDraft { chunk, versions, ..ColumnDraft::default() };
         for (version, last_index) in &column.versions {
             let have = ours.get(&version.at).map_or(&[][..], Vec::as_slice);
             let is_prefix = theirs.get(&version.at).is_some_and(|t| t.starts_with(have));
@@ -184,7 +185,7 @@ impl<S: SnapshotSource> Install<'_, S> {
                 continue;
             }
             let from_index = if incremental { self.from_index } else { 0 };
-            draft.begin(*version, !incremental);
+            draft.fetched.insert(*version, !incremental);
             if !self.fetch_version(*version, from_index, &mut draft).await? {
                 return Ok(None);
             }
@@ -221,7 +222,11 @@ impl<S: SnapshotSource> Install<'_, S> {
             let _portion = self.store.process().pace.work(&self.store.process().guests);
             for row in answer.rows {
                 let second = self.store.write_fetched(version, &row).await?;
-                draft.add(version.row(row.row), row, second);
+                let key = version.row(row.row);
+                if !row.meta.damaged().is_empty() || !row.ahead.is_empty() {
+                    draft.doubtful.push(key);
+                }
+                draft.rows.push((key, row.meta.untouched().in_planes(second)));
             }
             from_row = answer.next_row;
         }
@@ -230,7 +235,7 @@ impl<S: SnapshotSource> Install<'_, S> {
 }
 
 /// A fetched column, before it replaces ours.
-#[derive(Debug, Clone)]
+#[derive(Debug, Default)]
 struct ColumnDraft {
     chunk: ChunkIndex,
     /// Every version that the column has afterwards.
@@ -252,47 +257,22 @@ struct ColumnChange {
     created: bool,
 }
 
-impl ColumnDraft {
-    fn new(chunk: ChunkIndex, versions: BTreeSet<VersionKey>) -> Self {
-        Self { chunk, versions, fetched: BTreeMap::new(), rows: vec![], doubtful: vec![] }
-    }
-
-    /// Starts a version. `whole` means that all its rows will be added.
-    fn begin(&mut self, version: VersionKey, whole: bool) {
-        self.fetched.insert(version, whole);
-    }
-
-    /// Adds a row whose pages were written. `second` comes from [`CopysetStore::write_fetched`].
-    fn add(&mut self, key: RowKey, row: FetchedRow, second: PageSet) {
-        if !row.meta.damaged().is_empty() || !row.ahead.is_empty() {
-            self.doubtful.push(key);
-        }
-        self.rows.push((key, row.meta.untouched().in_planes(second)));
-    }
-}
-
 impl CopysetStore {
     /// Chunks of any layer in a range.
     fn chunks_between(&self, first: ChunkIndex, last: ChunkIndex) -> BTreeSet<ChunkIndex> {
         let state = self.state();
-        state
-            .all_versions()
-            .map(|(key, _)| key.at.chunk)
-            .filter(|c| (first..=last).contains(c))
-            .collect()
+        let chunks = state.all_versions().map(|(key, _)| key.at.chunk);
+        chunks.filter(|chunk| (first..=last).contains(chunk)).collect()
     }
 
     /// Our versions of a chunk index, of all layers, in order.
     fn column_versions(&self, chunk: ChunkIndex) -> Vec<VersionKey> {
-        self.state()
-            .all_versions()
-            .map(|(key, _)| key)
-            .filter(|key| key.at.chunk == chunk)
-            .collect()
+        let state = self.state();
+        state.all_versions().map(|(key, _)| key).filter(|key| key.at.chunk == chunk).collect()
     }
 
     /// Marks the copyset as being installed, durably. Nothing may be dirty.
-    async fn begin_install(self: &Arc<Self>) -> Result<(), ChunkStoreError> {
+    async fn begin_install(self: &Arc<Self>) -> Result<()> {
         self.change_recovery(|now| RecoveryRecord { installing: true, ..now }).await?;
         // Files may now get ahead of rows. Evict the cached rows to clear their `touched` bits.
         let mut state = self.state();
@@ -308,7 +288,7 @@ impl CopysetStore {
     }
 
     /// Records durably that the files may hold the sender's data up to `index`.
-    async fn raise_install_high(self: &Arc<Self>, index: u64) -> Result<(), ChunkStoreError> {
+    async fn raise_install_high(self: &Arc<Self>, index: u64) -> Result<()> {
         if index <= self.state().recovery.install_high {
             return Ok(());
         }
@@ -324,7 +304,7 @@ impl CopysetStore {
     }
 
     /// Records durably that fetched pages may be ahead of their rows, by entries up to `index`.
-    async fn raise_horizon(self: &Arc<Self>, index: u64) -> Result<(), ChunkStoreError> {
+    async fn raise_horizon(self: &Arc<Self>, index: u64) -> Result<()> {
         let known = {
             let state = self.state();
             state.recovery.horizon.min(state.lenient_until)
@@ -345,11 +325,11 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         row: &FetchedRow,
-    ) -> Result<PageSet, ChunkStoreError> {
+    ) -> Result<PageSet> {
         let gate = self.gate.lock().await;
         let first = first_page(row.row);
         let loaded = self.rows_to_change(version, pages_of_row(row.row)).await?;
-        let second = self.second_plane(&self.state(), &loaded, version, row.row);
+        let second = self.second_plane(&loaded, version.row(row.row));
         let mut data = row.data.as_ref();
         let mut pieces: Vec<(u32, &[u8])> = vec![];
         for run in pages_sent(&row.meta).runs() {
@@ -365,11 +345,11 @@ impl CopysetStore {
 
     /// Replaces a column with a fetched one: flushes its files, writes its rows in one batch, then
     /// frees obsolete files and blocks.
-    async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<(), ChunkStoreError> {
+    async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<()> {
         let gate = self.gate.lock().await;
         let work = Arc::new((self.column_change(&gate, &draft), draft));
         let (store, flush) = (Arc::clone(self), Arc::clone(&work));
-        blocking(move || store.flush_column(&flush.0)).await?;
+        blocking(move || store.flush_files(flush.0.files.iter(), flush.0.created)).await?;
         let (change, draft) = &*work;
         self.write_batch(self.column_batch(change, draft)).await?;
         self.replace_column(&gate, change, draft);
@@ -408,35 +388,11 @@ impl CopysetStore {
         }
     }
 
-    fn flush_column(&self, change: &ColumnChange) -> Result<(), ChunkStoreError> {
-        for file in &change.files {
-            file.sync_data()?;
-        }
-        // An earlier or concurrent flush may have taken the write-back error of one of these files.
-        if self.checkpoint_failed.load(Ordering::SeqCst) {
-            return Err(ChunkStoreError::CheckpointFailed);
-        }
-        if change.created {
-            self.flush_names()?;
-        }
-        Ok(())
-    }
-
     fn column_batch(&self, change: &ColumnChange, draft: &ColumnDraft) -> Batch {
-        let mut batch = Batch::new();
-        for (key, rows) in &change.removed {
-            batch.delete(TABLE_VERSION, &key.encode(self.id));
-            rows_of(*rows).for_each(|row| batch.delete(TABLE_ROW, &key.row(row).encode(self.id)));
-        }
+        let mut batch = self.removal_batch(&change.removed);
         change.dropped_rows.iter().for_each(|key| batch.delete(TABLE_ROW, &key.encode(self.id)));
-        for (key, row) in &draft.rows {
-            let key = key.encode(self.id);
-            batch.put(TABLE_ROW, &key, &row.encode(&key));
-        }
-        for (key, record) in &change.records {
-            let key = key.encode(self.id);
-            batch.put(TABLE_VERSION, &key, &record.encode(&key));
-        }
+        let rows = draft.rows.iter().map(|(key, row)| (key, row));
+        self.put_records(&mut batch, rows, &change.records);
         batch
     }
 
@@ -451,22 +407,21 @@ impl CopysetStore {
         draft.doubtful.iter().for_each(|key| state.find(*key));
         for (key, record) in &change.records {
             state.set_record(*key, *record);
-            let file = state.dirty_files.remove(key);
-            self.process.with_files(|files| {
-                if let Some(dirty) = file {
-                    files.insert((self.id, *key), dirty.file);
-                }
-            });
+            self.clean_file(&mut state, *key);
         }
         state.cleaned += 1;
         self.process.with_rows(|cache| {
-            change.dropped_rows.iter().chain(draft.rows.iter().map(|(key, _)| key)).for_each(
-                |key| {
-                    cache.remove(&(self.id, *key));
-                },
-            );
+            let replaced = change.dropped_rows.iter().chain(draft.rows.iter().map(|(key, _)| key));
+            replaced.for_each(|key| cache.remove(&(self.id, *key)));
         });
         self.recount(&mut state);
+    }
+
+    /// Moves a file that needs no more flush from the dirty ones to the cache.
+    fn clean_file(&self, state: &mut CopysetState, key: VersionKey) {
+        if let Some(dirty) = state.dirty_files.remove(&key) {
+            self.process.with_files(|files| files.insert((self.id, key), dirty.file));
+        }
     }
 
     /// Frees the blocks of pages without data in the fetched rows. A crash before this step leaks
@@ -475,30 +430,20 @@ impl CopysetStore {
         self: &Arc<Self>,
         gate: &GateGuard<'_>,
         draft: &ColumnDraft,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         for (key, row) in &draft.rows {
             if row.data().is_empty() {
                 continue;
             }
             // Punch only the active plane: the log may refer to data in the other one.
-            let unused = PageSet::range(0..PAGES_PER_ROW).minus(row.data());
-            for (plane, second) in
-                [(unused.minus(row.second()), false), (unused.intersection(row.second()), true)]
-            {
-                for run in plane.runs() {
-                    let first = first_page(key.row);
-                    self.punch(gate, key.version, first + run.start..first + run.end, second)
-                        .await?;
-                }
+            let unused = PageSet::ALL.minus(row.data());
+            for (run, second) in plane_runs(key.row, unused.split(row.second())) {
+                self.punch(gate, key.version, run, second).await?;
             }
         }
         // The holes need not be durable: nothing reads there.
         let mut state = self.state();
-        for key in draft.fetched.keys() {
-            if let Some(dirty) = state.dirty_files.remove(key) {
-                self.process.with_files(|files| files.insert((self.id, *key), dirty.file));
-            }
-        }
+        draft.fetched.keys().for_each(|key| self.clean_file(&mut state, *key));
         self.recount(&mut state);
         Ok(())
     }
@@ -508,25 +453,16 @@ impl CopysetStore {
         self: &Arc<Self>,
         applied: &Applied,
         mut layers: LayerTable,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let index = applied.pos.map_or(0, |p| p.index);
         // Older builds do not send merged seqs.
         layers.learn_merged(&self.state().layers);
-        let recovery = {
-            let state = self.state();
-            let ahead = index.saturating_add(self.process.tuning.horizon_entries);
-            RecoveryRecord {
-                horizon: ahead.max(state.lenient_until),
-                install_high: 0,
-                installing: false,
-            }
-        };
+        let ahead = index.saturating_add(self.process.tuning.horizon_entries);
+        let horizon = ahead.max(self.state().lenient_until);
+        let recovery = RecoveryRecord { horizon, install_high: 0, installing: false };
         let mut batch = Batch::new();
         batch.delete_prefix(TABLE_LAYER, &self.id.0.to_be_bytes());
-        for (layer, info) in layers.iter() {
-            let key = self.layer_key(layer);
-            batch.put(TABLE_LAYER, &key, &self.process.encode_layer(&key, info));
-        }
+        layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, layer, info));
         self.put_position(&mut batch, applied, recovery);
         self.write_batch(batch).await?;
         let mut state = self.state();

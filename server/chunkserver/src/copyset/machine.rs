@@ -10,7 +10,7 @@
 //! A command's reply is the status (u16, little-endian), then the head ([`LayerRefusal::reply`]).
 
 use super::install::InstallError;
-use crate::store::error::{ChunkStoreError, blocking};
+use crate::store::error::{ChunkStoreError, Result, blocking};
 use crate::store::place::{CopysetPlacer, Placement, PlacementClaim};
 use crate::store::record::RecoveryRecord;
 use crate::store::{CopysetStore, LayerRefusal};
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
 use ogee_common::limits::{CHUNK_BYTES, WRITEBACK_LAG_MAX};
-use ogee_proto::data::{Command, MergeHead, Status};
+use ogee_proto::data::{Command, MergeHead, Status, WriteHead, ZeroHead};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
     StateMachineError,
@@ -33,7 +33,7 @@ pub struct CopysetMachine {
     store: Arc<CopysetStore>,
     /// The latest write-back, joined before the next one starts. An entry waits for it only when it
     /// lags far behind.
-    writeback: Option<JoinHandle<Result<(), ChunkStoreError>>>,
+    writeback: Option<JoinHandle<Result<()>>>,
     failed: bool,
 }
 
@@ -44,7 +44,7 @@ impl CopysetMachine {
         Self { store, writeback: None, failed: false }
     }
 
-    async fn apply_entry(&mut self, entry: ApplyEntry) -> Result<Bytes, ChunkStoreError> {
+    async fn apply_entry(&mut self, entry: ApplyEntry) -> Result<Bytes> {
         self.extend_horizon(entry.pos.index).await?;
         let reply = match entry.kind {
             EntryKind::Blank => Bytes::new(),
@@ -59,12 +59,8 @@ impl CopysetMachine {
                     |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
                 let command = Command::decode(&command).map_err(unknown)?;
                 let placement = self.store.placement(entry.pos).await;
-                self.apply_command(
-                    entry.pos,
-                    command,
-                    placement.as_deref().map(|placed| (placed, false)),
-                )
-                .await?
+                let placed = placement.as_deref().map(|placed| (placed, false));
+                self.apply_command(entry.pos, command, placed).await?
             }
             EntryKind::Placed(reference) => {
                 let placement = Placement::decode(&reference)?;
@@ -90,7 +86,7 @@ impl CopysetMachine {
         pos: LogPos,
         command: Command,
         placed: Option<(&Placement, bool)>,
-    ) -> Result<Bytes, ChunkStoreError> {
+    ) -> Result<Bytes> {
         let in_place = match &command {
             Command::Write(head, _) if placed.is_none() => Some(&head.at),
             Command::Zero(head) => Some(&head.at),
@@ -135,11 +131,8 @@ impl CopysetMachine {
             if copyset == self.store.id() { Ok(()) } else { Err(LayerRefusal::BadRequest) }
         };
         match command {
-            Command::Write(head, _) => {
-                own(head.at.copyset).and_then(|()| state.layers.admit_write(&head.at, pos.term))
-            }
-            Command::Zero(head) => {
-                own(head.at.copyset).and_then(|()| state.layers.admit_write(&head.at, pos.term))
+            Command::Write(WriteHead { at, .. }, _) | Command::Zero(ZeroHead { at, .. }) => {
+                own(at.copyset).and_then(|()| state.layers.admit_write(at, pos.term))
             }
             Command::OpenLayer(head) => {
                 own(head.copyset).and_then(|()| state.layers.open(head, pos.term))
@@ -147,16 +140,13 @@ impl CopysetMachine {
             Command::Seal(head) => state.layers.seal(head),
             Command::Flatten(head) => state.layers.flatten(head.layer, &head.chain),
             Command::Paste(head, _) => {
-                own(head.copyset).and_then(|()| state.layers.admit_paste(head.layer))
+                own(head.copyset).and_then(|()| state.layers.check_not_gone(head.layer))
             }
             Command::DropLayer(layer) => {
                 state.layers.drop_layer(*layer);
                 Ok(())
             }
-            Command::Reclaim(head) if state.layers.is_gone(head.layer) => {
-                Err(LayerRefusal::LayerGone)
-            }
-            Command::Reclaim(_) => Ok(()),
+            Command::Reclaim(head) => state.layers.check_not_gone(head.layer),
             Command::DropVersion(order) | Command::Merge(MergeHead { order, .. }) => {
                 if state.layers.merge(order)? {
                     state.sweep_layer(order.layer);
@@ -167,7 +157,7 @@ impl CopysetMachine {
     }
 
     /// Makes sure that the recovery horizon lies at or above an entry before it is applied.
-    async fn extend_horizon(&self, index: u64) -> Result<(), ChunkStoreError> {
+    async fn extend_horizon(&self, index: u64) -> Result<()> {
         if index <= self.store.state().recovery.horizon {
             return Ok(());
         }
@@ -178,7 +168,7 @@ impl CopysetMachine {
             .await
     }
 
-    async fn start_writeback(&mut self) -> Result<(), ChunkStoreError> {
+    async fn start_writeback(&mut self) -> Result<()> {
         let is_busy = self.writeback.as_ref().is_some_and(|task| !task.is_finished());
         let cap = self.store.process().tuning.writeback_bytes.saturating_mul(WRITEBACK_LAG_MAX);
         if is_busy && self.store.state().unsubmitted < cap {
@@ -195,7 +185,7 @@ impl CopysetMachine {
         Ok(())
     }
 
-    async fn join_writeback(&mut self) -> Result<(), ChunkStoreError> {
+    async fn join_writeback(&mut self) -> Result<()> {
         match self.writeback.take() {
             Some(task) => task.await.map_err(|_| ChunkStoreError::Stopped)?,
             None => Ok(()),
@@ -203,11 +193,7 @@ impl CopysetMachine {
     }
 
     /// Converts an error and marks the machine as failed, so that later calls are refused.
-    fn judge<T>(
-        &mut self,
-        verb: &'static str,
-        result: Result<T, ChunkStoreError>,
-    ) -> Result<T, StateMachineError> {
+    fn judge<T>(&mut self, verb: &'static str, result: Result<T>) -> Result<T, StateMachineError> {
         result.map_err(|e| {
             self.failed = true;
             self.store.note(&e);
@@ -247,10 +233,9 @@ impl StateMachine for CopysetMachine {
     async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
         let verb = "checkpoint a copyset";
         self.check(verb)?;
-        let mut result = self.join_writeback().await.map(|()| Applied::default());
-        if result.is_ok() {
-            result = self.store.checkpoint().await;
-        }
+        let joined = self.join_writeback().await;
+        self.judge(verb, joined)?;
+        let result = self.store.checkpoint().await;
         self.judge(verb, result)
     }
 
@@ -282,22 +267,17 @@ impl StateMachine for CopysetMachine {
         // Checkpoint first, because the fetch replaces checkpointed rows. The flag keeps repairs
         // from dirtying anything afterwards.
         self.store.set_installing(true).await;
-        let result = match self.checkpoint().await {
-            Ok(_) => crate::copyset::install::install(&self.store, &snapshot, source).await,
-            Err(e) => return Err(e),
-        };
+        self.checkpoint().await?;
+        let result = super::install::install(&self.store, &snapshot, source).await;
         self.store.set_installing(false).await;
-        match result {
-            // The source failed. The install mark stays set, and the leader retries.
-            Err(e) if !e.is_fatal() => Err(StateMachineError { verb, source: Box::new(e) }),
-            Err(e) => {
-                self.failed = true;
-                if let InstallError::Store(error) = &e {
-                    self.store.note(error);
-                }
-                Err(StateMachineError { verb, source: Box::new(e) })
+        let Err(e) = result else { return Ok(()) };
+        // If the source failed, the install mark stays set, and the leader retries.
+        if e.is_fatal() {
+            self.failed = true;
+            if let InstallError::Store(error) = &e {
+                self.store.note(error);
             }
-            Ok(()) => Ok(()),
         }
+        Err(StateMachineError { verb, source: Box::new(e) })
     }
 }

@@ -51,8 +51,7 @@
 use super::fetch::{DigestsAnswer, FetchRequest, FetchedRow, RowDigest, RowsAnswer, pages_sent};
 use super::serving::{ReadAnswer, ReadError};
 use crate::store::CopysetStore;
-use crate::store::copyset_store::RowLookup;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::row::{PageState, Row};
@@ -93,13 +92,10 @@ impl CopysetStore {
         others: &[impl SnapshotSource],
     ) -> Result<ReadAnswer, ReadError> {
         for _ in 0..READ_REPAIRS_MAX {
-            let error = match self.read(head).await {
-                Err(error @ ReadError::Corrupt { .. }) => error,
-                other => return other,
-            };
-            let ReadError::Corrupt { page, version, .. } = &error else { return Err(error) };
-            if !self.repair(*version, *page, others).await.map_err(ReadError::Store)? {
-                return Err(error);
+            let read = self.read(head).await;
+            let Err(ReadError::Corrupt { page, version, .. }) = read else { return read };
+            if !self.repair(version, page, others).await.map_err(ReadError::Store)? {
+                return read;
             }
         }
         self.read(head).await
@@ -113,13 +109,11 @@ impl CopysetStore {
         version: VersionKey,
         page: u32,
         others: &[impl SnapshotSource],
-    ) -> Result<bool, ChunkStoreError> {
+    ) -> Result<bool> {
         let _one_at_a_time = self.repairing.lock().await;
         let row = row_of(page).0;
-        let is_good = async || {
-            Ok::<_, ChunkStoreError>(
-                self.bad_pages(version, row).await?.is_none_or(|b| !b.contains(&page)),
-            )
+        let is_good = async || -> Result<bool> {
+            Ok(self.bad_pages(version, row).await?.is_none_or(|bad| !bad.contains(&page)))
         };
         for round in 0..READ_REPAIR_ROUNDS {
             for other in others {
@@ -150,7 +144,7 @@ impl CopysetStore {
         version: VersionKey,
         theirs: &FetchedRow,
         applied: u64,
-    ) -> Result<bool, ChunkStoreError> {
+    ) -> Result<bool> {
         for _ in 0..CATCH_UP_LOOKS {
             match self.last_index(version, theirs.row).await? {
                 Some(ours) if ours < theirs.meta.last_index => {
@@ -182,35 +176,20 @@ impl CopysetStore {
                 Some((theirs, answer.applied))
             }
             Err(error) => {
-                tracing::warn!(
-                    copyset = self.id().0,
-                    ?version,
-                    row,
-                    error = &*error as &dyn Error,
-                    "no help to repair"
-                );
+                let error = &*error as &dyn Error;
+                tracing::warn!(copyset = self.id.0, ?version, row, error, "no help to repair");
                 None
             }
         }
     }
 
     /// Pages of a row that do not match their checksums now; `None` when the version is gone.
-    async fn bad_pages(
-        self: &Arc<Self>,
-        version: VersionKey,
-        row: u8,
-    ) -> Result<Option<Vec<u32>>, ChunkStoreError> {
+    async fn bad_pages(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<Option<Vec<u32>>> {
         if self.state().version(version).is_none() {
             return Ok(None);
         }
-        let first = first_page(row);
         let read = self.read_pages(&ChunkView::Version(version), pages_of_row(row)).await?;
-        Ok(Some(
-            read.bad
-                .into_iter()
-                .map(|i| first + u32::try_from(i).expect("a row has 256 pages"))
-                .collect(),
-        ))
+        Ok(Some(read.bad_pages(first_page(row)).map(|(page, _)| page).collect()))
     }
 
     /// Rewrites the bad pages for which the peer's row has a provably correct copy.
@@ -219,13 +198,12 @@ impl CopysetStore {
         version: VersionKey,
         theirs: &FetchedRow,
         applied: u64,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let gate = self.gate.lock().await;
         let first = first_page(theirs.row);
         let pages = pages_of_row(theirs.row);
         let loaded = self.rows_to_change(version, pages.clone()).await?;
-        let ours = self.known_row(&self.state(), &loaded, version.row(theirs.row)).loaded();
-        let Some(ours) = ours else { return Ok(()) };
+        let Some(ours) = self.loaded_row(&loaded, version.row(theirs.row)) else { return Ok(()) };
         let read = self.read_pages_gated(&gate, &ChunkView::Version(version), pages).await?;
         let mended = provable(&ours, theirs, applied, &read.sources, &read.bad);
         drop(ours);
@@ -240,10 +218,7 @@ impl CopysetStore {
         let pieces = self.at_places(version, &loaded, &pieces);
         // Avoid `write_file`: it would wait for space under the gate and stall the copyset. A lost
         // file is recreated once there is space.
-        let file = self.file_to_write(&gate, version);
-        match file.and_then(|file| {
-            pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
-        }) {
+        match self.write_at(&gate, version, &pieces) {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => return Ok(()),
             Err(e) => {
@@ -252,23 +227,15 @@ impl CopysetStore {
                 return Err(e);
             }
         }
-        let changed: Vec<(u32, NewPage)> = mended
-            .iter()
-            .filter(|m| m.was_damaged)
-            .map(|m| (first + m.page, NewPage::Data(m.crc)))
-            .collect();
+        let damaged = mended.iter().filter(|m| m.was_damaged);
+        let changed: Vec<_> = damaged.map(|m| (first + m.page, NewPage::Data(m.crc))).collect();
         if !changed.is_empty() {
             // Index 0: the row keeps the index of its last change.
             self.set_pages(&gate, 0, version, &changed, &loaded);
         }
         self.process().counters.repaired_pages.fetch_add(mended.len() as u64, Ordering::Relaxed);
-        tracing::warn!(
-            copyset = self.id().0,
-            ?version,
-            row = theirs.row,
-            pages = mended.len(),
-            "pages repaired"
-        );
+        let (row, pages) = (theirs.row, mended.len());
+        tracing::warn!(copyset = self.id.0, ?version, row, pages, "pages repaired");
         Ok(())
     }
 
@@ -280,14 +247,10 @@ impl CopysetStore {
 
     /// Repairs some of the queued rows, and requeues those that are still bad. The replica must
     /// have caught up ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
-    pub async fn mend_found(
-        self: &Arc<Self>,
-        others: &[impl SnapshotSource],
-    ) -> Result<(), ChunkStoreError> {
+    pub async fn mend_found(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<()> {
         let found = {
             let mut state = self.state();
-            if !state.servable() || state.installing || state.applied_index() < state.lenient_until
-            {
+            if !state.may_verify() {
                 return Ok(());
             }
             state.take_found()
@@ -295,9 +258,9 @@ impl CopysetStore {
         for key in found {
             let first_bad = match self.bad_pages(key.version, key.row).await {
                 Err(e) if e.kind() == ChunkStoreErrorKind::Busy => None,
-                other => Some(other?.and_then(|bad| bad.first().copied())),
+                other => other?.and_then(|bad| bad.first().copied()),
             };
-            if let Some(Some(page)) = first_bad {
+            if let Some(page) = first_bad {
                 self.repair(key.version, page, others).await?;
             }
             let is_clean = match self.bad_pages(key.version, key.row).await {
@@ -342,12 +305,8 @@ fn provable(
         };
         if is_proven && bad.contains(&index) {
             let was_damaged = matches!(sources[index], PageSource::Damaged { .. });
-            mended.push(RepairedPage {
-                page,
-                crc,
-                bytes: theirs.data.slice(nth * PAGE..(nth + 1) * PAGE),
-                was_damaged,
-            });
+            let bytes = theirs.data.slice(nth * PAGE..(nth + 1) * PAGE);
+            mended.push(RepairedPage { page, crc, bytes, was_damaged });
         }
     }
     mended
@@ -385,7 +344,9 @@ impl CopysetStore {
     /// Counts the metadata rows of the layers that `meant` selects. Visits every version.
     #[must_use]
     pub fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
-        self.state().row_count(meant)
+        let state = self.state();
+        let versions = state.all_versions().filter(|(key, _)| meant(key.at.layer));
+        versions.map(|(_, v)| u64::from(v.record.rows.count_ones())).sum()
     }
 
     /// Verifies the pages of a row and repairs bad ones from `others`. The replica must have caught
@@ -395,30 +356,20 @@ impl CopysetStore {
         self: &Arc<Self>,
         key: RowKey,
         others: &[impl SnapshotSource],
-    ) -> Result<Option<RowScrubbed>, ChunkStoreError> {
-        let servable = {
-            let state = self.state();
-            state.servable() && !state.installing && state.applied_index() >= state.lenient_until
-        };
-        if !servable {
+    ) -> Result<Option<RowScrubbed>> {
+        if !self.state().may_verify() {
             return Ok(None);
         }
-        let first = first_page(key.row);
         let read =
             match self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await {
                 Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
                 other => other?,
             };
-        let pages = read
-            .sources
-            .iter()
-            .filter(|s| matches!(s, PageSource::Data { .. } | PageSource::Damaged { .. }))
-            .count();
+        let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), mended: 0 };
-        for bad in &read.bad {
-            let page = first + count(*bad);
-            self.report_damage(&read.sources[*bad], key.version.at.chunk.0, page);
+        for (page, source) in read.bad_pages(first_page(key.row)) {
+            self.report_damage(&source, key.version.at.chunk.0, page);
             let mended = self.repair(key.version, page, others).await?;
             done.mended += u32::from(mended);
             tracing::warn!(
@@ -449,29 +400,20 @@ impl CopysetStore {
         self: &Arc<Self>,
         after: Option<RowKey>,
         to: Option<RowKey>,
-    ) -> Result<DigestsAnswer, ChunkStoreError> {
+    ) -> Result<DigestsAnswer> {
         let before = self.state().applied_index();
         let mut keys = self.rows_after(after, COMPARE_ROWS_MAX + 1);
         let complete =
             keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
         keys.truncate(COMPARE_ROWS_MAX);
         keys.retain(|key| to.is_none_or(|to| *key <= to));
-        self.with_loaded_rows(|state, loaded| {
-            let (mut rows, mut missing) = (vec![], vec![]);
-            for key in &keys {
-                match self.known_row(state, loaded, *key) {
-                    RowLookup::Absent => {}
-                    RowLookup::Unknown => missing.push(*key),
-                    RowLookup::Row(row) if row.held().is_empty() => {}
-                    RowLookup::Row(row) => rows.push(RowDigest {
-                        key: *key,
-                        last_index: row.last_index,
-                        crc: row.digest(),
-                    }),
-                }
-            }
-            let answer = DigestsAnswer { before, after: state.applied_index(), complete, rows };
-            if missing.is_empty() { Ok(answer) } else { Err(missing) }
+        self.with_loaded_rows(|known| {
+            let digest = |key: &RowKey| {
+                let row = known.get(*key).filter(|row| !row.held().is_empty())?;
+                Some(RowDigest { key: *key, last_index: row.last_index, crc: row.digest() })
+            };
+            let rows = keys.iter().filter_map(digest).collect();
+            DigestsAnswer { before, after: known.state.applied_index(), complete, rows }
         })
         .await
     }
@@ -488,7 +430,7 @@ impl CopysetStore {
         after: Option<RowKey>,
         to: Option<RowKey>,
         others: &[impl SnapshotSource],
-    ) -> Result<Comparison, ChunkStoreError> {
+    ) -> Result<Comparison> {
         let mut answers = vec![];
         for other in others {
             let answer = other.fetch(FetchRequest::Digests { after, to }.encode()).await;

@@ -29,7 +29,7 @@
 //!   leaves the newer versions. A page may enter them if the moment itself is no longer needed.
 //!   That only causes a false positive, so the moment's snapshot may be deleted.
 //! - *A flatten* adds pages to the base version (seq 0). In the moment's own layer that version is
-//!   never newer, and both moments see it alike (`crate::store::rearrange`). In a nearer layer it is
+//!   never newer, and both moments see it alike (`store::rearrange`). In a nearer layer it is
 //!   newer, so all its pages count as changed. For a reader with the pre-flatten ancestry, merges
 //!   may have moved an ancestor's pages out of reach. But then the base version holds those pages,
 //!   or a version above it does, which is also newer.
@@ -55,14 +55,13 @@
 //! Older builds cannot accept such pages. We refuse them for [`PUT_OFF_MAX`], then report damage.
 
 use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
-use crate::store::copyset_store::{LoadedRows, RowLookup};
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
-use crate::store::key::{ChunkKey, RowKey, VersionKey, first_page, pages_of_row};
+use crate::store::copyset_store::RowReader;
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use crate::store::key::{ChunkKey, VersionKey, first_page, pages_of_row};
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
 use crate::store::row::Row;
-use crate::store::state::CopysetState;
 use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -237,9 +236,7 @@ impl CopysetStore {
         }
         let chain = match chain {
             ReadChain::Given(chain) => Arc::clone(chain),
-            ReadChain::Known => {
-                state.layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default()
-            }
+            ReadChain::Known => state.layers.chain(at.layer),
         };
         Ok(ChunkView::Layer { at, seq, chain })
     }
@@ -255,13 +252,11 @@ impl CopysetStore {
         let first = range.offset / PAGE_BYTES;
         let pages = first..(range.offset + range.len).div_ceil(PAGE_BYTES);
         let read = self.read_pages(&view, pages).await.map_err(ReadError::of_store)?;
-        if let Some(bad) = read.bad.first() {
+        if let Some((page, source)) = read.bad_pages(first).next() {
             if !self.servable() {
                 return Err(ReadError::NotReady);
             }
-            let page = first + u32::try_from(*bad).expect("a chunk has few pages");
-            let source = &read.sources[*bad];
-            self.report_damage(source, range.at.chunk.0, page);
+            self.report_damage(&source, range.at.chunk.0, page);
             let version = source.version().expect("only a page with data can be bad");
             return Err(ReadError::Corrupt { at: range.at, page, version });
         }
@@ -327,6 +322,32 @@ struct RowMap {
     changed: PageSet,
 }
 
+impl RowMap {
+    fn of(
+        rows: &mut RowReader<'_>,
+        view: &ChunkView,
+        newer: Option<&NewerVersions>,
+        row: u8,
+    ) -> Self {
+        let (mut map, mut wanted) = (Self::default(), PageSet::ALL);
+        // Versions come newest first, so those newer than the moment precede all others.
+        for version in rows.state.sources(view) {
+            let is_newer = newer.is_some_and(|newer| newer.has(version));
+            if wanted.is_empty() && !is_newer {
+                break;
+            }
+            let Some(known) = rows.get(version.row(row)) else { continue };
+            map.data = map.data.union(known.data().intersection(wanted));
+            map.zero = map.zero.union(known.zero().intersection(wanted));
+            wanted = wanted.minus(known.held());
+            if is_newer {
+                map.changed = map.changed.union(known.held());
+            }
+        }
+        map
+    }
+}
+
 impl CopysetStore {
     /// Serves a client's page map request. The caller has just taken a read barrier on this
     /// replica. Never returns [`ReadError::Corrupt`].
@@ -352,12 +373,8 @@ impl CopysetStore {
         let (mut data, mut zero, mut changed) =
             (ChunkPages::none(), ChunkPages::none(), ChunkPages::none());
         for row in (0..16u8).take(ROWS_PER_CHUNK as usize) {
-            let map = self
-                .with_loaded_rows(|state, loaded| {
-                    self.plan_row_map(state, loaded, view, newer.as_ref(), row)
-                })
-                .await
-                .map_err(ReadError::of_store)?;
+            let map = self.with_loaded_rows(|rows| RowMap::of(rows, view, newer.as_ref(), row));
+            let map = map.await.map_err(ReadError::of_store)?;
             data.set_row(row, &map.data.encode());
             zero.set_row(row, &map.zero.encode());
             changed.set_row(row, &map.changed.encode());
@@ -369,39 +386,6 @@ impl CopysetStore {
         let changed = newer
             .map(|newer| if newer == NewerVersions::All { ChunkPages::all() } else { changed });
         Ok(PageMapReply { data, zero, changed })
-    }
-
-    /// Returns the map of a row, or the metadata rows to load first.
-    fn plan_row_map(
-        &self,
-        state: &CopysetState,
-        loaded: &LoadedRows,
-        view: &ChunkView,
-        newer: Option<&NewerVersions>,
-        row: u8,
-    ) -> Result<RowMap, Vec<RowKey>> {
-        let (mut map, mut missing) = (RowMap::default(), vec![]);
-        let mut wanted = PageSet::range(0..PAGES_PER_ROW);
-        // Versions come newest first, so those newer than the moment precede all others.
-        for version in state.sources(view) {
-            let is_newer = newer.is_some_and(|newer| newer.has(version));
-            if wanted.is_empty() && !is_newer {
-                break;
-            }
-            match self.known_row(state, loaded, version.row(row)) {
-                RowLookup::Absent => {}
-                RowLookup::Unknown => missing.push(version.row(row)),
-                RowLookup::Row(known) => {
-                    map.data = map.data.union(known.data().intersection(wanted));
-                    map.zero = map.zero.union(known.zero().intersection(wanted));
-                    wanted = wanted.minus(known.held());
-                    if is_newer {
-                        map.changed = map.changed.union(known.held());
-                    }
-                }
-            }
-        }
-        if missing.is_empty() { Ok(map) } else { Err(missing) }
     }
 }
 
@@ -447,11 +431,9 @@ impl FetchHandler for CopysetFetch {
 }
 
 impl CopysetStore {
-    /// The state as of the last checkpoint, as a Raft snapshot.
-    ///
-    /// # Errors
-    /// [`ChunkStoreError::Record`] when there are more layers than a manifest holds.
-    pub(crate) fn raft_snapshot(&self) -> Result<RaftSnapshot, ChunkStoreError> {
+    /// The state as of the last checkpoint, as a Raft snapshot. Fails if there are more layers than
+    /// a manifest holds.
+    pub(crate) fn raft_snapshot(&self) -> Result<RaftSnapshot> {
         let state = self.state();
         let manifest = encode_manifest(&state.layers);
         if manifest.len() > MANIFEST_BYTES_MAX {
@@ -478,7 +460,7 @@ impl CopysetStore {
     /// # Errors
     /// [`ChunkStoreError::Fetch`] for a malformed request; [`ChunkStoreError::Busy`] while this
     /// replica is not ready; otherwise the disk failed.
-    pub async fn serve_fetch(self: &Arc<Self>, request: &[u8]) -> Result<Bytes, ChunkStoreError> {
+    pub async fn serve_fetch(self: &Arc<Self>, request: &[u8]) -> Result<Bytes> {
         let request = FetchRequest::decode(request)?;
         if !self.servable() {
             return Err(ChunkStoreError::Busy);
@@ -502,14 +484,10 @@ impl CopysetStore {
     fn list(&self, from: ChunkIndex, to: ChunkIndex) -> ListAnswer {
         let state = self.state();
         let mut columns: BTreeMap<ChunkIndex, Column> = BTreeMap::new();
-        for (key, version) in
-            state.all_versions().filter(|(key, _)| (from..=to).contains(&key.at.chunk))
-        {
-            columns
-                .entry(key.at.chunk)
-                .or_default()
-                .versions
-                .push((key, version.record.last_index));
+        let listed = state.all_versions().filter(|(key, _)| (from..=to).contains(&key.at.chunk));
+        for (key, version) in listed {
+            let column = columns.entry(key.at.chunk).or_default();
+            column.versions.push((key, version.record.last_index));
         }
         let mut next = None;
         let mut bytes = 0;
@@ -542,7 +520,7 @@ impl CopysetStore {
         from_row: u8,
         from_index: u64,
         ahead: AheadPolicy,
-    ) -> Result<RowsAnswer, ChunkStoreError> {
+    ) -> Result<RowsAnswer> {
         let last = u8::try_from(ROWS_PER_CHUNK).expect("a chunk has few rows");
         let mut answer = RowsAnswer { next_row: last, ..RowsAnswer::default() };
         // Read this before the rows, because it only decreases.
@@ -569,11 +547,7 @@ impl CopysetStore {
 
     /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above
     /// its `last_index`.
-    async fn row_now(
-        self: &Arc<Self>,
-        version: VersionKey,
-        row: u8,
-    ) -> Result<RowsAnswer, ChunkStoreError> {
+    async fn row_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<RowsAnswer> {
         if u32::from(row) >= ROWS_PER_CHUNK {
             return Err(ChunkStoreError::Fetch { what: "request for a row" });
         }
@@ -591,7 +565,7 @@ impl CopysetStore {
         row: u8,
         from_index: u64,
         ahead: AheadPolicy,
-    ) -> Result<Option<FetchedRow>, ChunkStoreError> {
+    ) -> Result<Option<FetchedRow>> {
         let pages = pages_of_row(row);
         let Some(before) = self.last_index(version, row).await? else { return Ok(None) };
         if before < from_index {
@@ -622,8 +596,7 @@ impl CopysetStore {
                             data.extend_from_slice(bytes);
                             sent_ahead.insert(page);
                         }
-                        AheadPolicy::Sent => meta.set_damaged(page),
-                        AheadPolicy::Damaged => meta.set_damaged(page),
+                        AheadPolicy::Sent | AheadPolicy::Damaged => meta.set_damaged(page),
                         AheadPolicy::Refused => {
                             self.state().put_off.get_or_insert_with(clock::now);
                             return Err(ChunkStoreError::Busy);
@@ -650,11 +623,10 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         row: u8,
-    ) -> Result<Option<u64>, ChunkStoreError> {
+    ) -> Result<Option<u64>> {
         let first = first_page(row);
         let loaded = self.rows_to_change(version, first..first + 1).await?;
-        let known = self.known_row(&self.state(), &loaded, version.row(row)).loaded();
-        Ok(known.map(|row| row.last_index))
+        Ok(self.loaded_row(&loaded, version.row(row)).map(|row| row.last_index))
     }
 }
 

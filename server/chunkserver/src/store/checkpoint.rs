@@ -12,10 +12,10 @@
 //! a failed flush only once (INV) and the gathered state is lost.
 
 use super::copyset_store::{CopysetStore, GateGuard};
-use super::error::{ChunkStoreError, blocking};
+use super::error::{ChunkStoreError, Result, blocking};
 use super::key::{
     KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
-    VersionKey, copyset_key, directory,
+    VersionKey, copyset_key, directory, layer_key,
 };
 use super::layers::LayerInfo;
 use super::process::count;
@@ -57,7 +57,7 @@ pub(crate) struct PendingCheckpoint {
 
 impl PendingCheckpoint {
     /// Makes the checkpoint durable and returns its position. Waits if the disk is full.
-    pub(crate) async fn finish(mut self) -> Result<Applied, ChunkStoreError> {
+    pub(crate) async fn finish(mut self) -> Result<Applied> {
         if let Some(work) = &self.work {
             self.store.carry_out(work).await?;
         }
@@ -77,7 +77,7 @@ impl Drop for PendingCheckpoint {
 impl CopysetStore {
     /// Makes all applied entries durable and returns the position. Waits if the disk is full. The
     /// caller must not apply entries meanwhile.
-    pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied, ChunkStoreError> {
+    pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied> {
         let turn = Arc::clone(&self.checkpointing).lock_owned().await;
         let gate = self.gate.lock().await;
         let begun = self.gather(&gate, turn);
@@ -100,18 +100,11 @@ impl CopysetStore {
     ) -> PendingCheckpoint {
         let mut state = self.state();
         let work = state.is_dirty().then(|| Arc::new(CheckpointWork::take(&mut state)));
-        PendingCheckpoint {
-            store: Arc::clone(self),
-            applied: state.applied.clone(),
-            work,
-            _turn: turn,
-        }
+        let applied = state.applied.clone();
+        PendingCheckpoint { store: Arc::clone(self), applied, work, _turn: turn }
     }
 
-    async fn carry_out(
-        self: &Arc<Self>,
-        work: &Arc<CheckpointWork>,
-    ) -> Result<(), ChunkStoreError> {
+    async fn carry_out(self: &Arc<Self>, work: &Arc<CheckpointWork>) -> Result<()> {
         let (store, flush) = (Arc::clone(self), Arc::clone(work));
         blocking(move || store.flush(&flush)).await?;
         let (store, write) = (Arc::clone(self), Arc::clone(work));
@@ -132,11 +125,8 @@ impl CopysetStore {
         for some in work.removed.chunks(UNLINK_TOGETHER) {
             // The version may have been recreated since, reusing the file.
             let gate = self.gate.lock().await;
-            let gone = some
-                .iter()
-                .map(|(key, _)| *key)
-                .filter(|key| self.state().version(*key).is_none())
-                .collect();
+            let keys = some.iter().map(|(key, _)| *key);
+            let gone = keys.filter(|key| self.state().version(*key).is_none()).collect();
             self.unlink(&gate, gone).await?;
         }
         Ok(())
@@ -156,43 +146,69 @@ impl CopysetStore {
         }
     }
 
-    fn flush(&self, work: &CheckpointWork) -> Result<(), ChunkStoreError> {
+    fn flush(&self, work: &CheckpointWork) -> Result<()> {
         if self.checkpoint_failed.load(Ordering::SeqCst) {
             return Err(ChunkStoreError::CheckpointFailed);
         }
-        for (_, _, file) in &work.files {
-            file.sync_data()?;
-        }
-        // A concurrent placement in one of these files may have seen a write-back error.
+        self.flush_files(work.files.iter().map(|(_, _, file)| file), work.created)
+    }
+
+    /// Flushes data files, and their names if one was `created`. Blocks.
+    pub(crate) fn flush_files<'a>(
+        &self,
+        mut files: impl Iterator<Item = &'a Arc<DataFile>>,
+        created: bool,
+    ) -> Result<()> {
+        files.try_for_each(|file| file.sync_data())?;
+        // Another flush, such as a placement's, may have taken the write-back error of a file.
         if self.checkpoint_failed.load(Ordering::SeqCst) {
             return Err(ChunkStoreError::CheckpointFailed);
         }
-        if work.created {
+        if created {
             self.flush_names()?;
         }
         Ok(())
     }
 
     fn checkpoint_batch(&self, work: &CheckpointWork) -> Batch {
+        let mut batch = self.removal_batch(&work.removed);
+        let forgotten = usize::from(sim::planted(Canary::ForgetRow));
+        let rows = work.rows.iter().skip(forgotten).map(|(key, row)| (key, &**row));
+        self.put_records(&mut batch, rows, &work.versions);
+        work.layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, *layer, info));
+        batch
+    }
+
+    /// A batch that deletes versions and the rows that they had.
+    pub(crate) fn removal_batch(&self, removed: &[(VersionKey, u16)]) -> Batch {
         let mut batch = Batch::new();
-        for (key, rows) in &work.removed {
+        for (key, rows) in removed {
             batch.delete(TABLE_VERSION, &key.encode(self.id));
             rows_of(*rows).for_each(|row| batch.delete(TABLE_ROW, &key.row(row).encode(self.id)));
         }
-        let forgotten = usize::from(sim::planted(Canary::ForgetRow));
-        for (key, row) in work.rows.iter().skip(forgotten) {
+        batch
+    }
+
+    /// Adds rows and versions to a batch.
+    pub(crate) fn put_records<'a>(
+        &self,
+        batch: &mut Batch,
+        rows: impl Iterator<Item = (&'a RowKey, &'a Row)>,
+        versions: &[(VersionKey, VersionRecord)],
+    ) {
+        for (key, row) in rows {
             let key = key.encode(self.id);
             batch.put(TABLE_ROW, &key, &row.encode(&key));
         }
-        for (key, record) in &work.versions {
+        for (key, record) in versions {
             let key = key.encode(self.id);
             batch.put(TABLE_VERSION, &key, &record.encode(&key));
         }
-        for (layer, info) in &work.layers {
-            let key = self.layer_key(*layer);
-            batch.put(TABLE_LAYER, &key, &self.process.encode_layer(&key, info));
-        }
-        batch
+    }
+
+    pub(crate) fn put_layer(&self, batch: &mut Batch, layer: LayerId, info: &LayerInfo) {
+        let key = layer_key(self.id, layer);
+        batch.put(TABLE_LAYER, &key, &self.process.encode_layer(&key, info));
     }
 
     /// Adds position and recovery record to a batch.
@@ -234,11 +250,8 @@ impl CopysetStore {
         state.orphans = orphans;
         self.process.with_files(|cache| {
             for (key, written, file) in &work.files {
-                let Some(dirty) =
-                    state.dirty_files.get_mut(key).filter(|dirty| Arc::ptr_eq(&dirty.file, file))
-                else {
-                    continue;
-                };
+                let dirty = state.dirty_files.get_mut(key);
+                let Some(dirty) = dirty.filter(|d| Arc::ptr_eq(&d.file, file)) else { continue };
                 dirty.created = false;
                 if dirty.written == *written {
                     state.dirty_files.remove(key);
@@ -260,7 +273,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         _gate: &GateGuard<'_>,
         mut versions: Vec<VersionKey>,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         {
             let mut state = self.state();
             let claimed =
@@ -284,26 +297,17 @@ impl CopysetStore {
 impl CheckpointWork {
     /// Collects everything dirty. Sets that could not be told apart from later changes are drained.
     fn take(state: &mut CopysetState) -> Self {
-        let (versions, layers) =
-            (std::mem::take(&mut state.dirty_versions), state.layers.take_dirty());
+        let versions = std::mem::take(&mut state.dirty_versions).into_iter();
+        let layers = state.layers.take_dirty().into_iter();
+        let files = state.dirty_files.iter();
         (state.unsubmitted, state.turned_since) = (0, None);
         Self {
             applied: state.applied.clone(),
-            files: state
-                .dirty_files
-                .iter()
-                .map(|(key, d)| (*key, d.written, Arc::clone(&d.file)))
-                .collect(),
+            files: files.map(|(key, d)| (*key, d.written, Arc::clone(&d.file))).collect(),
             created: state.dirty_files.values().any(|d| d.created),
             rows: state.dirty_rows.iter().map(|(key, row)| (*key, Arc::clone(row))).collect(),
-            versions: versions
-                .into_iter()
-                .filter_map(|key| Some((key, state.version(key)?.record)))
-                .collect(),
-            layers: layers
-                .into_iter()
-                .filter_map(|id| Some((id, state.layers.get(id)?.clone())))
-                .collect(),
+            versions: versions.filter_map(|key| Some((key, state.version(key)?.record))).collect(),
+            layers: layers.filter_map(|id| Some((id, state.layers.get(id)?.clone()))).collect(),
             removed: std::mem::take(&mut state.removed).into_iter().collect(),
         }
     }

@@ -6,10 +6,10 @@
 //! gate only to tell whether a checksum mismatch was a race or real damage. So a normal read never
 //! waits for a write, and a race is never reported as damage.
 
-use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::key::{
     KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
-    VersionKey, copyset_key, directory, layer_key,
+    VersionKey, copyset_key, directory,
 };
 use super::layers::{LayerInfo, LayerRefusal};
 use super::pace::Pace;
@@ -18,15 +18,17 @@ use super::record::{RecoveryRecord, VersionRecord, decode_applied};
 use super::row::Row;
 use super::state::{CopysetState, RowStamp};
 use ogee_common::id::{CopysetId, LayerId};
-use ogee_common::limits::CHUNK_BYTES;
+use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
 use ogee_disk::meta::KeyValue;
 use ogee_disk::{Batch, Durability, Table};
 use ogee_proto::data::{DropVersionHead, LayerHead};
 use ogee_raft::api::Applied;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
+use std::error::Error;
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 /// Metadata store rows per scan while loading.
 const SCAN_ROWS: usize = 4096;
@@ -96,11 +98,30 @@ impl RowLookup {
     }
 }
 
+/// Reads rows from memory for [`CopysetStore::with_loaded_rows`], and notes those to load.
+pub(crate) struct RowReader<'a> {
+    store: &'a CopysetStore,
+    pub(crate) state: &'a CopysetState,
+    loaded: &'a LoadedRows,
+    missing: Vec<RowKey>,
+}
+
+impl RowReader<'_> {
+    /// The row; `None` if the version lacks it, or if it must be loaded for another attempt.
+    pub(crate) fn get(&mut self, key: RowKey) -> Option<Arc<Row>> {
+        let known = self.store.known_row(self.state, self.loaded, key);
+        if matches!(known, RowLookup::Unknown) {
+            self.missing.push(key);
+        }
+        known.loaded()
+    }
+}
+
 /// Purges the copyset from the process-wide counters and caches. The next replica of this copyset
 /// may be a different one whose rows and files have the same names.
 impl Drop for CopysetStore {
     fn drop(&mut self) {
-        let (rows, files) = self.state.get_mut().unwrap_or_else(PoisonError::into_inner).counted;
+        let (rows, files) = self.state.get_mut().counted;
         self.process.dirty_rows.fetch_sub(rows, Ordering::Relaxed);
         self.process.dirty_files.fetch_sub(files, Ordering::Relaxed);
         self.process.copysets.fetch_sub(1, Ordering::Relaxed);
@@ -158,7 +179,7 @@ impl CopysetStore {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, CopysetState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Why the replica must stop, if it must. The owner polls this and shuts the replica down.
@@ -170,6 +191,7 @@ impl CopysetStore {
     /// Records an error if it is fatal for the replica. A failed disk or metadata store also stops
     /// the process.
     pub(crate) fn note(&self, error: &ChunkStoreError) {
+        let cause = error as &dyn Error;
         let fault = match error.kind() {
             ChunkStoreErrorKind::Corrupt => ReplicaFault::Damaged,
             ChunkStoreErrorKind::Disk => {
@@ -182,11 +204,7 @@ impl CopysetStore {
             }
             // Data and disk are fine, so no rebuild is needed. The heartbeat reports the stop.
             ChunkStoreErrorKind::UnknownEntry => {
-                tracing::error!(
-                    copyset = self.id.0,
-                    error = error as &dyn std::error::Error,
-                    "a replica stops"
-                );
+                tracing::error!(copyset = self.id.0, error = cause, "a replica stops");
                 return;
             }
             ChunkStoreErrorKind::NoSpace
@@ -195,12 +213,7 @@ impl CopysetStore {
             | ChunkStoreErrorKind::Stopped => return,
         };
         if self.fault.set(fault).is_ok() {
-            tracing::error!(
-                copyset = self.id.0,
-                ?fault,
-                error = error as &dyn std::error::Error,
-                "a replica has failed"
-            );
+            tracing::error!(copyset = self.id.0, ?fault, error = cause, "a replica has failed");
         }
     }
 
@@ -244,7 +257,7 @@ impl CopysetStore {
     }
 
     /// Loads the last checkpoint, removes files unknown to it, and returns its position. Call once.
-    pub async fn load(self: &Arc<Self>) -> Result<Applied, ChunkStoreError> {
+    pub async fn load(self: &Arc<Self>) -> Result<Applied> {
         let store = Arc::clone(self);
         let mut state = blocking(move || {
             let mut state = store.read_checkpoint()?;
@@ -259,7 +272,7 @@ impl CopysetStore {
         Ok(applied)
     }
 
-    fn read_checkpoint(&self) -> Result<CopysetState, ChunkStoreError> {
+    fn read_checkpoint(&self) -> Result<CopysetState> {
         let meta = &self.process.meta;
         let mut state = CopysetState::default();
         let key = copyset_key(self.id, KIND_APPLIED);
@@ -273,11 +286,9 @@ impl CopysetStore {
         }
         state.lenient_until = state.recovery.horizon.max(state.recovery.install_high);
         self.scan(TABLE_LAYER, |(key, record)| {
-            let id: &[u8; 8] =
-                key.last_chunk().ok_or(ChunkStoreError::Record { what: "layer key" })?;
-            state
-                .layers
-                .restore(LayerId(u64::from_be_bytes(*id)), LayerInfo::decode(&key, &record)?);
+            let id = key.last_chunk().ok_or(ChunkStoreError::Record { what: "layer key" })?;
+            let info = LayerInfo::decode(&key, &record)?;
+            state.layers.restore(LayerId(u64::from_be_bytes(*id)), info);
             Ok(())
         })?;
         self.scan(TABLE_VERSION, |(key, record)| {
@@ -290,21 +301,13 @@ impl CopysetStore {
         Ok(state)
     }
 
-    fn scan(
-        &self,
-        table: Table,
-        mut row: impl FnMut(KeyValue) -> Result<(), ChunkStoreError>,
-    ) -> Result<(), ChunkStoreError> {
+    fn scan(&self, table: Table, mut row: impl FnMut(KeyValue) -> Result<()>) -> Result<()> {
         let start = self.id.0.to_be_bytes().to_vec();
         let end = ogee_disk::meta::prefix_end(&start);
         let mut from = Bound::Included(start);
         loop {
-            let rows = self.process.meta.scan(
-                table,
-                from.as_ref().map(Vec::as_slice),
-                end.as_deref(),
-                SCAN_ROWS,
-            )?;
+            let start = from.as_ref().map(Vec::as_slice);
+            let rows = self.process.meta.scan(table, start, end.as_deref(), SCAN_ROWS)?;
             let Some((last, _)) = rows.last() else { return Ok(()) };
             from = Bound::Excluded(last.clone());
             rows.into_iter().try_for_each(&mut row)?;
@@ -314,7 +317,7 @@ impl CopysetStore {
     /// Removes files of versions that are not in the checkpoint. Either the process died before
     /// unlinking them, or they are newer and replay recreates them. Keeps and returns files with
     /// placed data, because the log may refer to them.
-    fn sweep(&self, state: &CopysetState) -> Result<Vec<VersionKey>, ChunkStoreError> {
+    fn sweep(&self, state: &CopysetState) -> Result<Vec<VersionKey>> {
         let mut orphans = vec![];
         let dir = &self.process.dir;
         let directory = directory(self.id);
@@ -364,17 +367,27 @@ impl CopysetStore {
             .map_or(RowLookup::Unknown, RowLookup::Row)
     }
 
-    /// Runs `look` on the locked state until it has an answer. Otherwise `look` returns the rows
-    /// that it lacks, which are loaded before the next attempt.
+    /// The row, if the version has it. The caller must have loaded it.
+    pub(crate) fn loaded_row(&self, loaded: &LoadedRows, key: RowKey) -> Option<Arc<Row>> {
+        self.known_row(&self.state(), loaded, key).loaded()
+    }
+
+    /// Runs `look` on the locked state. If it asked for rows that are not in memory, drops its
+    /// answer, loads them and tries again.
     pub(crate) async fn with_loaded_rows<T>(
         self: &Arc<Self>,
-        look: impl Fn(&CopysetState, &LoadedRows) -> Result<T, Vec<RowKey>>,
-    ) -> Result<T, ChunkStoreError> {
+        look: impl Fn(&mut RowReader<'_>) -> T,
+    ) -> Result<T> {
         let mut loaded = LoadedRows::new();
         loop {
-            let missing = match look(&self.state(), &loaded) {
-                Ok(answer) => return Ok(answer),
-                Err(missing) => missing,
+            let missing = {
+                let state = &self.state();
+                let mut rows = RowReader { store: self, state, loaded: &loaded, missing: vec![] };
+                let answer = look(&mut rows);
+                if rows.missing.is_empty() {
+                    return Ok(answer);
+                }
+                rows.missing
             };
             self.load_rows(missing, &mut loaded).await?;
         }
@@ -386,20 +399,15 @@ impl CopysetStore {
         self: &Arc<Self>,
         wanted: Vec<RowKey>,
         loaded: &mut LoadedRows,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let stamps: Vec<(RowKey, RowStamp)> = {
             let state = self.state();
             wanted.into_iter().filter_map(|key| Some((key, state.stamp(key.version)?))).collect()
         };
         let store = Arc::clone(self);
-        let rows = blocking(move || {
-            stamps
-                .into_iter()
-                .map(|(key, stamp)| Ok((key, stamp, store.read_row(key)?)))
-                .collect::<Result<Vec<_>, _>>()
-        })
-        .await
-        .inspect_err(|e| self.note(e))?;
+        let read = move |(key, stamp)| Ok((key, stamp, store.read_row(key)?));
+        let rows = blocking(move || stamps.into_iter().map(read).collect::<Result<Vec<_>>>());
+        let rows = rows.await.inspect_err(|e| self.note(e))?;
         let state = self.state();
         for (key, stamp, row) in rows {
             if state.stamp(key.version) != Some(stamp) || state.dirty_rows.contains_key(&key) {
@@ -413,14 +421,11 @@ impl CopysetStore {
         Ok(())
     }
 
-    pub(crate) fn read_row(&self, key: RowKey) -> Result<Option<Row>, ChunkStoreError> {
+    pub(crate) fn read_row(&self, key: RowKey) -> Result<Option<Row>> {
         count(&self.process.counters.row_loads);
         let bytes = key.encode(self.id);
-        self.process
-            .meta
-            .get(TABLE_ROW, &bytes)?
-            .map(|record| Row::decode(&bytes, &record))
-            .transpose()
+        let record = self.process.meta.get(TABLE_ROW, &bytes)?;
+        record.map(|record| Row::decode(&bytes, &record)).transpose()
     }
 
     /// Removes a version from memory. The next checkpoint deletes its rows and file.
@@ -462,11 +467,8 @@ impl CopysetStore {
     pub fn checkpoint_due(&self) -> bool {
         let (rows, files) = self.state().counted;
         let tuning = &self.process.tuning;
-        let share = self
-            .process
-            .copysets
-            .load(Ordering::Relaxed)
-            .max(ogee_common::limits::COPYSETS_PER_CHUNKSERVER_MAX as usize);
+        let copysets = self.process.copysets.load(Ordering::Relaxed);
+        let share = copysets.max(COPYSETS_PER_CHUNKSERVER_MAX as usize);
         let over = |all: usize, own: usize, max: usize| all > max && own > max / share;
         over(self.process.dirty_rows.load(Ordering::Relaxed), rows, tuning.dirty_rows)
             || over(self.process.dirty_files.load(Ordering::Relaxed), files, tuning.dirty_files)
@@ -482,7 +484,7 @@ impl CopysetStore {
     pub(crate) async fn change_recovery(
         self: &Arc<Self>,
         change: impl FnOnce(RecoveryRecord) -> RecoveryRecord,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let _alone = self.recovering.lock().await;
         let recovery = change(self.state().recovery);
         let mut batch = Batch::new();
@@ -494,20 +496,11 @@ impl CopysetStore {
     }
 
     /// Writes a batch durably on the blocking pool, waiting for space if need be.
-    pub(crate) async fn write_batch(self: &Arc<Self>, batch: Batch) -> Result<(), ChunkStoreError> {
-        let mut pauses = 0;
-        loop {
+    pub(crate) async fn write_batch(self: &Arc<Self>, batch: Batch) -> Result<()> {
+        self.retry_when_full(|| {
             let (store, batch) = (Arc::clone(self), batch.clone());
-            match blocking(move || Ok(store.process.meta.write(batch, Durability::Synced)?)).await {
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
-                    self.pause_for_space(&mut pauses, &e).await
-                }
-                other => return other,
-            }
-        }
-    }
-
-    pub(crate) fn layer_key(&self, layer: LayerId) -> Vec<u8> {
-        layer_key(self.id, layer)
+            blocking(move || Ok(store.process.meta.write(batch, Durability::Synced)?))
+        })
+        .await
     }
 }

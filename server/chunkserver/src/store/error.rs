@@ -7,6 +7,9 @@
 use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};
 use ogee_proto::data::DecodeError;
 
+/// The result of a chunk store operation.
+pub type Result<T, E = ChunkStoreError> = std::result::Result<T, E>;
+
 /// The category of a [`ChunkStoreError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ChunkStoreErrorKind {
@@ -100,7 +103,7 @@ impl ChunkStoreError {
 /// Runs `work` on the blocking pool: for flushes, cold reads and anything else that may wait for
 /// the device.
 pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ChunkStoreError> + Send + 'static,
-) -> Result<T, ChunkStoreError> {
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
     ogee_common::sim::spawn_blocking(work).await.map_err(|_| ChunkStoreError::Stopped)?
 }

@@ -5,6 +5,7 @@
 //! of a copyset, layer or version share a prefix. A key or file name is never reused for other
 //! content: layer ids are unique, and a merged version's seq stays below the minimum seq forever.
 
+use super::pages::PageSet;
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_disk::Table;
@@ -67,13 +68,8 @@ impl VersionKey {
     /// The path of the data file, relative to the data directory.
     #[must_use]
     pub fn file_name(&self, copyset: CopysetId) -> String {
-        format!(
-            "{}/{:08x}.{:016x}.{:016x}",
-            directory(copyset),
-            self.at.chunk.0,
-            self.at.layer.0,
-            self.seq.0
-        )
+        let Self { at: ChunkKey { layer, chunk }, seq } = self;
+        format!("{}/{:08x}.{:016x}.{:016x}", directory(copyset), chunk.0, layer.0, seq.0)
     }
 
     /// Parses a file name in the copyset's directory; `None` if it is not a data file name.
@@ -165,6 +161,20 @@ pub fn first_page(row: u8) -> u32 {
 /// The pages of a row, relative to the chunk.
 pub(crate) fn pages_of_row(row: u8) -> Range<u32> {
     first_page(row)..first_page(row) + PAGES_PER_ROW
+}
+
+/// The maximal runs of some pages of a row, relative to the chunk.
+pub(crate) fn runs_of(row: u8, pages: PageSet) -> impl Iterator<Item = Range<u32>> {
+    pages.runs().map(move |run| first_page(row) + run.start..first_page(row) + run.end)
+}
+
+/// The runs of a row's pages in the first plane (`false`), then those in the second (`true`).
+pub(crate) fn plane_runs(
+    row: u8,
+    [first, second]: [PageSet; 2],
+) -> impl Iterator<Item = (Range<u32>, bool)> {
+    let first = runs_of(row, first).map(|run| (run, false));
+    first.chain(runs_of(row, second).map(|run| (run, true)))
 }
 
 #[cfg(test)]

@@ -21,15 +21,15 @@
 //! it removes data. So a reader that checks again *after* reading knows that nothing was missing.
 //!
 //! The table must not check the ancestry that a reader supplies. After a flatten, a reader may keep
-//! using the old ancestry, whose layers may be merged or deleted by then (`super::rearrange`). In all
-//! other cases the MDS deletes a child before its parents (`ogee_mds::machine::tasks`).
+//! using the old ancestry, whose layers may be merged or deleted by then (`super::rearrange`). In
+//! all other cases the MDS deletes a child before its parents (`ogee_mds::machine::tasks`).
 //!
 //! An attached client is its layer's only writer and always reads the newest content, whichever seq
 //! it sends.
 
-use super::error::ChunkStoreError;
+use super::error::Result;
 use super::merged::MergedSeqs;
-use super::record::{FORMAT, FieldReader, seal};
+use super::record::{FORMAT, FieldReader, seal, unseal};
 use ogee_common::id::{AttachEpoch, LayerId, Term, VolumeSeq};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_common::sim::{self, Canary};
@@ -41,7 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A copyset's record of a layer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LayerInfo {
     /// Lowest attach epoch that may write; 0 when nobody has opened it here.
     pub fence: AttachEpoch,
@@ -57,19 +57,6 @@ pub struct LayerInfo {
 
 /// The fence of a permanently sealed layer.
 const FENCED_FOR_GOOD: AttachEpoch = AttachEpoch(u64::MAX);
-
-impl Default for LayerInfo {
-    fn default() -> Self {
-        let merged = MergedSeqs::default();
-        Self {
-            fence: AttachEpoch(0),
-            min_seq: VolumeSeq(0),
-            chain: Arc::new([]),
-            gone: false,
-            merged,
-        }
-    }
-}
 
 /// Why a request is refused; the status and head of the reply follow from it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -148,16 +135,15 @@ impl LayerTable {
         self.layers.iter().map(|(id, info)| (*id, info))
     }
 
-    /// Number of layers and tombstones.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.layers.len()
-    }
-
     /// Whether no layer is known.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
+    }
+
+    /// A layer's parents, nearest first; none if the layer is unknown.
+    pub(crate) fn chain(&self, layer: LayerId) -> Arc<[Ancestor]> {
+        self.get(layer).map(|info| Arc::clone(&info.chain)).unwrap_or_default()
     }
 
     /// Inserts a loaded or fetched layer.
@@ -186,10 +172,13 @@ impl LayerTable {
         self.layers.get(&layer).is_some_and(|l| l.gone)
     }
 
+    /// Refuses a deleted layer. This is the only check of a paste or a reclaim: no fence applies.
+    pub fn check_not_gone(&self, layer: LayerId) -> Result<(), LayerRefusal> {
+        if self.is_gone(layer) { Err(LayerRefusal::LayerGone) } else { Ok(()) }
+    }
+
     fn check_epoch(&self, layer: LayerId, epoch: AttachEpoch) -> Result<&LayerInfo, LayerRefusal> {
-        let Some(info) = self.layers.get(&layer) else {
-            return Err(LayerRefusal::LayerNotOpen);
-        };
+        let info = self.layers.get(&layer).ok_or(LayerRefusal::LayerNotOpen)?;
         if info.gone {
             Err(LayerRefusal::LayerGone)
         } else if epoch < info.fence && !sim::planted(Canary::SkipFence) {
@@ -265,9 +254,7 @@ impl LayerTable {
         if head.term != term {
             return Err(LayerRefusal::NotLeader(term));
         }
-        if self.is_gone(head.layer) {
-            return Err(LayerRefusal::LayerGone);
-        }
+        self.check_not_gone(head.layer)?;
         if self.layers.get(&head.layer).is_some_and(|l| head.epoch < l.fence) {
             return Err(LayerRefusal::Fenced);
         }
@@ -281,16 +268,9 @@ impl LayerTable {
 
     /// Admits a flatten unless the layer is deleted, and makes its inherited data immutable.
     pub fn flatten(&mut self, layer: LayerId, chain: &[Ancestor]) -> Result<(), LayerRefusal> {
-        if self.is_gone(layer) {
-            return Err(LayerRefusal::LayerGone);
-        }
+        self.check_not_gone(layer)?;
         self.protect(chain);
         Ok(())
-    }
-
-    /// Admits a paste unless the layer is deleted. The fence does not apply.
-    pub fn admit_paste(&self, layer: LayerId) -> Result<(), LayerRefusal> {
-        if self.is_gone(layer) { Err(LayerRefusal::LayerGone) } else { Ok(()) }
     }
 
     /// Raises each ancestor's minimum seq above the seq that the child sees.
@@ -307,9 +287,7 @@ impl LayerTable {
     /// Refuses lower seqs from now on. [`SEALED_FOR_GOOD`] fences every attach epoch: a rollback
     /// has taken the layer from its client, and only its snapshots stay readable.
     pub fn seal(&mut self, head: &SealHead) -> Result<(), LayerRefusal> {
-        if self.is_gone(head.layer) {
-            return Err(LayerRefusal::LayerGone);
-        }
+        self.check_not_gone(head.layer)?;
         if head.seq == SEALED_FOR_GOOD {
             self.change(head.layer).fence = FENCED_FOR_GOOD;
         } else if self.layers.get(&head.layer).is_none_or(|l| l.min_seq < head.seq) {
@@ -342,7 +320,7 @@ impl LayerInfo {
         }
     }
 
-    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let gone = fields.u8()? == 1;
         let depth = usize::from(fields.u16()?);
         let (fence, min_seq) = (AttachEpoch(fields.u64()?), VolumeSeq(fields.u64()?));
@@ -351,7 +329,7 @@ impl LayerInfo {
         }
         let chain = (0..depth)
             .map(|_| Ok(Ancestor { layer: LayerId(fields.u64()?), seq: VolumeSeq(fields.u64()?) }))
-            .collect::<Result<Vec<_>, ChunkStoreError>>()?;
+            .collect::<Result<Vec<_>>>()?;
         Ok(Self { fence, min_seq, chain: chain.into(), gone, merged: MergedSeqs::default() })
     }
 
@@ -365,13 +343,12 @@ impl LayerInfo {
     }
 
     /// Decodes a stored record.
-    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = FieldReader::open("layer record", key, record)?;
-        let info = Self::take(&mut fields)?;
-        // The record ends here if nothing was merged away or an older build wrote it.
-        let merged = MergedSeqs::take(&mut fields)?;
-        fields.finish()?;
-        Ok(Self { merged, ..info })
+    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
+        unseal("layer record", key, record, |fields| {
+            let info = Self::take(fields)?;
+            // The record ends here if nothing was merged away or an older build wrote it.
+            Ok(Self { merged: MergedSeqs::take(fields)?, ..info })
+        })
     }
 }
 
@@ -462,8 +439,8 @@ mod tests {
             t.seal(&SealHead { layer: LayerId(7), seq: VolumeSeq(1) }),
             Err(LayerRefusal::LayerGone)
         );
-        assert_eq!(t.admit_paste(LayerId(7)), Err(LayerRefusal::LayerGone));
-        assert_eq!(t.admit_paste(LayerId(8)), Ok(()), "nobody has opened it here");
+        assert_eq!(t.check_not_gone(LayerId(7)), Err(LayerRefusal::LayerGone));
+        assert_eq!(t.check_not_gone(LayerId(8)), Ok(()), "nobody has opened it here");
     }
 
     #[test]

@@ -40,11 +40,8 @@ pub enum PageSource {
 impl PageSource {
     /// The version whose file holds the page, if any does.
     #[must_use]
-    pub const fn version(&self) -> Option<VersionKey> {
-        match self {
-            Self::Data { version, .. } | Self::Damaged { version, .. } => Some(*version),
-            Self::Absent | Self::Zero => None,
-        }
+    pub fn version(&self) -> Option<VersionKey> {
+        self.place().map(|(version, _)| version)
     }
 
     /// The version whose file holds the page, if any, and whether the page is in the second plane.

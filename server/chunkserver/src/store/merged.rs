@@ -5,7 +5,7 @@
 //! Invariants: the set only grows. An order never adds `after` or `next`, which may still be read.
 //! Spans are sorted and never adjacent, so there is at most one more span than snapshots.
 
-use super::error::ChunkStoreError;
+use super::error::Result;
 use super::record::FieldReader;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_proto::data::{Ancestor, DropVersionHead, NOBODY_READS};
@@ -88,7 +88,7 @@ impl MergedSeqs {
     }
 
     /// Decodes spans from the rest of a record.
-    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let mut merged = Self::default();
         while !fields.rest().is_empty() {
             let (first, last) = (fields.u64()?, fields.u64()?);

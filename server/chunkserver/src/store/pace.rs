@@ -8,8 +8,8 @@
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BACKGROUND_REST, BACKGROUND_REST_MAX};
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// Counts the guest requests that this process served: reads, and writes on all its replicas.
@@ -84,14 +84,14 @@ impl Pace {
     /// of many portions must not add up to a timeout.
     fn rest(&self, time: Duration) {
         let now = clock::now();
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = self.free_at.lock();
         let taken = free_at.unwrap_or(now).max(now);
         *free_at = Some(taken.max((taken + time).min(now + BACKGROUND_REST_MAX)));
     }
 
     /// Reserves the next slot of length `time` and returns its start.
     fn reserve(&self, time: Duration) -> Instant {
-        let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free_at = self.free_at.lock();
         let turn = free_at.unwrap_or_else(clock::now).max(clock::now());
         *free_at = Some(turn + time);
         turn

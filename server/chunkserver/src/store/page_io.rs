@@ -3,17 +3,17 @@
 //! Invariant: [`CopysetStore::read_pages`] checks every page against a checksum that was current at
 //! some point during the call. Mismatches are listed in [`PagesRead::bad`] and never used as data.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
-use super::error::{ChunkStoreError, ChunkStoreErrorKind, blocking};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowReader};
+use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::key::{RowKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
 use super::pages::PageSet;
 use super::process::count;
-use super::state::CopysetState;
 use bytes::BytesMut;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
 use ogee_disk::{DataFile, DiskError, DiskErrorKind, Part};
+use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -48,7 +48,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         view: &ChunkView,
         pages: Range<u32>,
-    ) -> Result<PagesRead, ChunkStoreError> {
+    ) -> Result<PagesRead> {
         let sources = self.sources_of(view, pages.clone()).await?;
         let read = self.fill(sources, pages.start).await?;
         if read.is_settled() {
@@ -58,9 +58,7 @@ impl CopysetStore {
         let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock())
             .await
             .map_err(|_| ChunkStoreError::Busy)?;
-        let read = self.read_pages_gated(&gate, view, pages).await?;
-        drop(gate);
-        Ok(read)
+        self.read_pages_gated(&gate, view, pages).await
     }
 
     /// Like [`CopysetStore::read_pages`], but no write can race, so one read is enough.
@@ -69,7 +67,7 @@ impl CopysetStore {
         _gate: &GateGuard<'_>,
         view: &ChunkView,
         pages: Range<u32>,
-    ) -> Result<PagesRead, ChunkStoreError> {
+    ) -> Result<PagesRead> {
         let sources = self.sources_of(view, pages.clone()).await?;
         self.fill(sources, pages.start).await
     }
@@ -79,21 +77,13 @@ impl CopysetStore {
         self: &Arc<Self>,
         view: &ChunkView,
         pages: Range<u32>,
-    ) -> Result<Vec<PageSource>, ChunkStoreError> {
-        self.with_loaded_rows(|state, loaded| self.plan(state, loaded, view, pages.clone())).await
+    ) -> Result<Vec<PageSource>> {
+        self.with_loaded_rows(|rows| Self::plan(rows, view, pages.clone())).await
     }
 
-    /// The sources, or the rows to load first.
-    fn plan(
-        &self,
-        state: &CopysetState,
-        loaded: &LoadedRows,
-        view: &ChunkView,
-        pages: Range<u32>,
-    ) -> Result<Vec<PageSource>, Vec<RowKey>> {
-        let versions = state.sources(view);
+    fn plan(rows: &mut RowReader<'_>, view: &ChunkView, pages: Range<u32>) -> Vec<PageSource> {
+        let versions = rows.state.sources(view);
         let mut out = Vec::with_capacity(pages.len());
-        let mut missing = vec![];
         let mut at = pages.start;
         while at < pages.end {
             let (row, first) = row_of(at);
@@ -102,12 +92,8 @@ impl CopysetStore {
             let found = out.len();
             out.resize(found + (end - at) as usize, PageSource::Absent);
             for version in &versions {
-                match self.known_row(state, loaded, version.row(row)) {
-                    RowLookup::Absent => {}
-                    RowLookup::Unknown => missing.push(version.row(row)),
-                    RowLookup::Row(known) => {
-                        wanted = resolve(wanted, *version, &known, first, &mut out[found..])
-                    }
+                if let Some(known) = rows.get(version.row(row)) {
+                    wanted = resolve(wanted, *version, &known, first, &mut out[found..]);
                 }
                 if wanted.is_empty() {
                     break;
@@ -115,48 +101,35 @@ impl CopysetStore {
             }
             at = end;
         }
-        if missing.is_empty() { Ok(out) } else { Err(missing) }
+        out
     }
 
     /// Reads the bytes of planned pages and verifies them.
-    async fn fill(
-        &self,
-        sources: Vec<PageSource>,
-        first: u32,
-    ) -> Result<PagesRead, ChunkStoreError> {
+    async fn fill(&self, sources: Vec<PageSource>, first: u32) -> Result<PagesRead> {
         // Zero-fill only the gaps between reads.
         let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
         let (mut cold, mut failed) = (vec![], vec![]);
+        let warn = |e: DiskError| {
+            tracing::warn!(copyset = self.id.0, error = &e as &dyn Error, "read of a page failed");
+        };
         for run in self.runs(&sources, first, &mut failed) {
             bytes.resize(run.range.start, 0);
             match run.file.append_nowait(&mut bytes, run.range.len(), run.offset) {
                 Ok(true) => {}
                 Ok(false) => cold.push(run),
                 Err(e) => {
-                    tracing::warn!(
-                        copyset = self.id.0,
-                        error = &e as &dyn std::error::Error,
-                        "read of a page failed"
-                    );
+                    warn(e);
                     failed.push(run.range);
                 }
             }
         }
         bytes.resize(sources.len() * PAGE, 0);
         if !cold.is_empty() {
-            let (read, unread) = self
-                .process
-                .cold_reads
-                .read(bytes, cold)
-                .await
-                .map_err(|_| ChunkStoreError::Stopped)?;
+            let read = self.process.cold_reads.read(bytes, cold).await;
+            let (read, unread) = read.map_err(|_| ChunkStoreError::Stopped)?;
             bytes = read;
             for (range, e) in unread {
-                tracing::warn!(
-                    copyset = self.id.0,
-                    error = &e as &dyn std::error::Error,
-                    "read of a page failed"
-                );
+                warn(e);
                 failed.push(range);
             }
         }
@@ -181,26 +154,17 @@ impl CopysetStore {
         first: u32,
         failed: &mut Vec<Range<usize>>,
     ) -> Vec<Part> {
-        let place_at = |i: usize| sources.get(i).and_then(PageSource::place);
         let mut runs = vec![];
         let mut at = 0;
-        while at < sources.len() {
-            let place = place_at(at);
-            let end = (at..)
-                .find(|i| *i >= sources.len() || place_at(*i) != place)
-                .unwrap_or(sources.len());
-            if let Some((version, second)) = place {
-                let range = at * PAGE..end * PAGE;
-                match self.file_to_read(version) {
-                    Some(file) => runs.push(Part {
-                        file,
-                        offset: offset_of(first, second) + (at * PAGE) as u64,
-                        range,
-                    }),
-                    None => failed.push(range),
-                }
+        for run in sources.chunk_by(|a, b| a.place() == b.place()) {
+            let range = at..at + run.len() * PAGE;
+            at = range.end;
+            let Some((version, second)) = run[0].place() else { continue };
+            let offset = offset_of(first, second) + range.start as u64;
+            match self.file_to_read(version) {
+                Some(file) => runs.push(Part { file, offset, range }),
+                None => failed.push(range),
             }
-            at = end;
         }
         runs
     }
@@ -229,11 +193,8 @@ impl CopysetStore {
                 Some(file)
             }
             Err(e) => {
-                tracing::warn!(
-                    copyset = self.id.0,
-                    error = &e as &dyn std::error::Error,
-                    "cannot open a data file"
-                );
+                let error = &e as &dyn Error;
+                tracing::warn!(copyset = self.id.0, error, "cannot open a data file");
                 None
             }
         }
@@ -244,7 +205,7 @@ impl CopysetStore {
         &self,
         gate: &GateGuard<'_>,
         version: VersionKey,
-    ) -> Result<Arc<DataFile>, ChunkStoreError> {
+    ) -> Result<Arc<DataFile>> {
         if let Some(file) = self.state().dirty_file_to_write(version) {
             return Ok(file);
         }
@@ -299,7 +260,7 @@ impl CopysetStore {
             let (mut page, mut rest) = (*first, *bytes);
             while !rest.is_empty() {
                 let (row, at) = row_of(page);
-                let second = self.second_plane(&self.state(), loaded, version, row);
+                let second = self.second_plane(loaded, version.row(row));
                 let is_second = second.contains(at);
                 let last = PAGES_PER_ROW.min(
                     at + u32::try_from(rest.len().div_ceil(PAGE)).expect("a chunk has 4096 pages"),
@@ -315,16 +276,19 @@ impl CopysetStore {
     }
 
     /// The pages of a row that are in the second plane. The caller must have loaded the row.
-    pub(crate) fn second_plane(
+    pub(crate) fn second_plane(&self, loaded: &LoadedRows, key: RowKey) -> PageSet {
+        self.loaded_row(loaded, key).map_or(PageSet::EMPTY, |row| row.second())
+    }
+
+    /// Writes the result of [`CopysetStore::at_places`] to a version's file, without retries.
+    pub(crate) fn write_at(
         &self,
-        state: &CopysetState,
-        loaded: &LoadedRows,
+        gate: &GateGuard<'_>,
         version: VersionKey,
-        row: u8,
-    ) -> PageSet {
-        self.known_row(state, loaded, version.row(row))
-            .loaded()
-            .map_or(PageSet::EMPTY, |row| row.second())
+        pieces: &[(u64, &[u8])],
+    ) -> Result<()> {
+        let file = self.file_to_write(gate, version)?;
+        pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
     }
 
     /// Writes page-aligned pieces to a version's file ([`CopysetStore::at_places`]), waiting if the
@@ -335,21 +299,9 @@ impl CopysetStore {
         version: VersionKey,
         loaded: &LoadedRows,
         pieces: &[(u32, &[u8])],
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let pieces = self.at_places(version, loaded, pieces);
-        let mut pauses = 0;
-        loop {
-            let result = self.file_to_write(gate, version).and_then(|file| {
-                pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
-            });
-            match result {
-                Ok(()) => break,
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
-                    self.pause_for_space(&mut pauses, &e).await
-                }
-                Err(e) => return Err(e),
-            }
-        }
+        self.retry_when_full(|| async { self.write_at(gate, version, &pieces) }).await?;
         let written: u64 = pieces.iter().map(|(_, bytes)| bytes.len() as u64).sum();
         let mut state = self.state();
         state.unsubmitted += written;
@@ -366,44 +318,41 @@ impl CopysetStore {
         version: VersionKey,
         pages: Range<u32>,
         second: bool,
-    ) -> Result<(), ChunkStoreError> {
-        let (offset, len) = (
-            offset_of(pages.start, second),
-            offset_of(pages.end, second) - offset_of(pages.start, second),
-        );
-        let mut pauses = 0;
-        loop {
-            let result = match self.file_to_write(gate, version) {
-                Ok(file) if len <= PUNCH_INLINE_BYTES => {
-                    file.punch_hole(offset, len).map_err(ChunkStoreError::from)
-                }
-                Ok(file) => blocking(move || Ok(file.punch_hole(offset, len)?)).await,
-                Err(e) => Err(e),
-            };
-            match result {
-                Ok(()) => return Ok(()),
-                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
-                    self.pause_for_space(&mut pauses, &e).await
-                }
-                Err(e) => return Err(e),
-            }
-        }
+    ) -> Result<()> {
+        let offset = offset_of(pages.start, second);
+        let len = offset_of(pages.end, second) - offset;
+        self.retry_when_full(|| async move {
+            let file = self.file_to_write(gate, version)?;
+            let punch = move || Ok(file.punch_hole(offset, len)?);
+            if len <= PUNCH_INLINE_BYTES { punch() } else { blocking(punch).await }
+        })
+        .await
     }
 
-    /// Sleeps before a retry on a full disk.
-    pub(crate) async fn pause_for_space(&self, pauses: &mut u64, error: &ChunkStoreError) {
-        if pauses.is_multiple_of(NO_SPACE_LOG_EVERY) {
-            let error = error as &dyn std::error::Error;
-            tracing::error!(
-                copyset = self.id.0,
-                error,
-                pauses,
-                "disk full: a committed entry waits for space"
-            );
+    /// Repeats `attempt`, with pauses, for as long as it finds the disk full.
+    pub(crate) async fn retry_when_full<F: Future<Output = Result<()>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<()> {
+        let mut pauses = 0_u64;
+        loop {
+            let full = match attempt().await {
+                Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => e,
+                other => return other,
+            };
+            if pauses.is_multiple_of(NO_SPACE_LOG_EVERY) {
+                let error = &full as &dyn Error;
+                tracing::error!(
+                    copyset = self.id.0,
+                    error,
+                    pauses,
+                    "disk full: a committed entry waits for space"
+                );
+            }
+            pauses += 1;
+            count(&self.process.counters.no_space_pauses);
+            tokio::time::sleep(self.process.tuning.no_space_pause).await;
         }
-        *pauses += 1;
-        count(&self.process.counters.no_space_pauses);
-        tokio::time::sleep(self.process.tuning.no_space_pause).await;
     }
 
     /// Returns the files due for write-back, once enough was written since the last time. The
@@ -420,6 +369,12 @@ impl CopysetStore {
 }
 
 impl PagesRead {
+    /// The number and source of each bad page. `first` is the first page that was read.
+    pub(crate) fn bad_pages(&self, first: u32) -> impl Iterator<Item = (u32, PageSource)> {
+        let page = move |i| first + u32::try_from(i).expect("a chunk has few pages");
+        self.bad.iter().copied().map(move |i| (page(i), self.sources[i]))
+    }
+
     /// Whether the result is final, so that rereading under the gate would not help.
     fn is_settled(&self) -> bool {
         self.bad.iter().all(|i| matches!(self.sources[*i], PageSource::Damaged { .. }))

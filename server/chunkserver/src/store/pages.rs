@@ -14,6 +14,8 @@ pub struct PageSet([u64; WORDS]);
 impl PageSet {
     /// The empty set.
     pub const EMPTY: Self = Self([0; WORDS]);
+    /// Every page of a row.
+    pub const ALL: Self = Self([u64::MAX; WORDS]);
     /// Encoded size in bytes.
     pub const BYTES: usize = WORDS * 8;
 
@@ -65,6 +67,12 @@ impl PageSet {
         self.zip(other, |a, b| a & !b)
     }
 
+    /// The pages that are not in `other`, and those that are.
+    #[must_use]
+    pub fn split(self, other: Self) -> [Self; 2] {
+        [self.minus(other), self.intersection(other)]
+    }
+
     /// Whether the set is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -112,6 +120,22 @@ impl PageSet {
         }
         Self(words)
     }
+}
+
+/// Pages of a chunk, row by row.
+pub(crate) type ChunkSet = Vec<PageSet>;
+
+pub(crate) fn page_count(set: &[PageSet]) -> usize {
+    set.iter().map(PageSet::len).sum()
+}
+
+/// Combines the pages of two chunks, row by row.
+pub(crate) fn each(
+    a: &[PageSet],
+    b: &[PageSet],
+    with: fn(PageSet, PageSet) -> PageSet,
+) -> ChunkSet {
+    a.iter().zip(b).map(|(a, b)| with(*a, *b)).collect()
 }
 
 #[cfg(test)]

@@ -29,23 +29,24 @@
 //! the version for [`ogee_common::limits::PLANE_KEPT`], so repeated overwrites reuse them.
 
 use super::copyset_store::{CopysetStore, GateGuard, RowLookup};
-use super::error::{ChunkStoreError, blocking};
-use super::key::{VersionKey, directory, first_page, pages_of_row, row_of};
+use super::error::{ChunkStoreError, Result, blocking};
+use super::key::{VersionKey, directory, pages_of_row, plane_runs, row_of};
 use super::page_io::offset_of;
 use super::pages::PageSet;
 use super::process::SpaceState;
 use super::record::{FORMAT, FieldReader, VersionRecord};
 use super::state::{CopysetState, rows_of};
-use super::write::{NewPage, pages_of};
+use super::write::{NewPage, pages_in_row, pages_of, rows_touched};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
+use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES};
 use ogee_disk::DataFile;
 use ogee_proto::data::{Command, LayerHead, Opcode, WriteHead};
 use ogee_raft::api::{LogPos, Placer};
 use smallvec::SmallVec;
+use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -132,12 +133,7 @@ impl Placement {
     fn runs(&self) -> Vec<(Range<u32>, bool)> {
         let mut runs = vec![];
         for (row, second) in rows_touched(&self.head.at).zip(&self.second) {
-            let first = first_page(row);
-            for (plane, is_second) in [(self.pages(row).minus(*second), false), (*second, true)] {
-                runs.extend(
-                    plane.runs().map(|run| (first + run.start..first + run.end, is_second)),
-                );
-            }
+            runs.extend(plane_runs(row, [self.pages(row).minus(*second), *second]));
         }
         runs
     }
@@ -153,12 +149,11 @@ impl Placement {
         out.freeze()
     }
 
-    pub(crate) fn decode(reference: &[u8]) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn decode(reference: &[u8]) -> Result<Self> {
         let mut fields = FieldReader::bare("reference of the log to placed data", reference);
         let [format, rows] = fields.array::<2>()?;
-        let second: SmallVec<[PageSet; 2]> = (0..rows)
-            .map(|_| Ok::<_, ChunkStoreError>(PageSet::decode(&fields.array()?)))
-            .collect::<Result<_, _>>()?;
+        let second: SmallVec<[PageSet; 2]> =
+            (0..rows).map(|_| Ok(PageSet::decode(&fields.array()?))).collect::<Result<_>>()?;
         let head = WriteHead::decode(fields.rest()).map_err(|_| fields.error())?;
         let placement = Self { head, second };
         let at = &placement.head.at;
@@ -173,17 +168,9 @@ impl Placement {
     }
 }
 
-fn rows_touched(at: &LayerHead) -> impl Iterator<Item = u8> + use<> {
-    let pages = pages_of(at);
-    row_of(pages.start).0..=row_of(pages.end - 1).0
-}
-
-fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
-    let (pages, first) = (pages_of(at), first_page(row));
-    PageSet::range(
-        pages.start.clamp(first, first + PAGES_PER_ROW) - first
-            ..pages.end.clamp(first, first + PAGES_PER_ROW) - first,
-    )
+/// Whether whole pages match their checksums.
+fn matches_crcs(data: &[u8], crcs: &[u32]) -> bool {
+    data.chunks_exact(PAGE).zip(crcs).all(|(page, crc)| crc32c(page) == *crc)
 }
 
 const fn is_aligned(at: &LayerHead) -> bool {
@@ -191,14 +178,15 @@ const fn is_aligned(at: &LayerHead) -> bool {
 }
 
 impl CopysetState {
+    /// The claimed placements in a version.
+    fn placements(&self, version: VersionKey) -> impl Iterator<Item = &Arc<Placement>> {
+        let all = self.claims.values().filter_map(PlacementClaim::placement);
+        all.filter(move |placement| placement.version() == version)
+    }
+
     /// The pages of a row that any claim covers.
     fn claimed(&self, version: VersionKey, row: u8) -> PageSet {
-        let placements = self
-            .claims
-            .values()
-            .filter_map(PlacementClaim::placement)
-            .filter(|p| p.version() == version);
-        placements.fold(PageSet::EMPTY, |all, placement| all.union(placement.pages(row)))
+        self.placements(version).fold(PageSet::EMPTY, |all, one| all.union(one.pages(row)))
     }
 
     /// Whether data is being placed in a version right now.
@@ -210,10 +198,7 @@ impl CopysetState {
 
     /// Whether a version's file holds data of an entry that is unapplied or may still be sent.
     pub(crate) fn is_claimed(&self, version: VersionKey) -> bool {
-        self.claims
-            .values()
-            .filter_map(PlacementClaim::placement)
-            .any(|placement| placement.version() == version)
+        self.placements(version).next().is_some()
     }
 
     /// Releases claims up to `index`, whose entries were applied or truncated. A refused entry
@@ -379,11 +364,9 @@ impl CopysetStore {
         pos: LogPos,
         command: &Bytes,
         files: &mut PlacementFiles,
-    ) -> Result<Option<PlacementJob>, ChunkStoreError> {
+    ) -> Result<Option<PlacementJob>> {
         let Ok(Command::Write(head, data)) = Command::decode(command) else { return Ok(None) };
-        if data.len() != head.crcs.len() * PAGE
-            || data.chunks_exact(PAGE).zip(&head.crcs).any(|(page, crc)| crc32c(page) != *crc)
-        {
+        if data.len() != head.crcs.len() * PAGE || !matches_crcs(&data, &head.crcs) {
             return Ok(None);
         }
         let version = Self::target(&head.at);
@@ -392,10 +375,8 @@ impl CopysetStore {
             // A write that is sure to be refused may target a removed version. Replay may still
             // need that version, and we no longer know which of its planes are active.
             let state = self.state();
-            let is_late = state
-                .layers
-                .get(head.at.layer)
-                .is_none_or(|layer| layer.gone || head.at.seq < layer.min_seq);
+            let layer = state.layers.get(head.at.layer);
+            let is_late = layer.is_none_or(|layer| layer.gone || head.at.seq < layer.min_seq);
             if is_late
                 || state.removed.contains_key(&version)
                 || !state.may_place()
@@ -409,20 +390,17 @@ impl CopysetStore {
         let mut second = SmallVec::new();
         for row in rows_touched(&head.at) {
             let pages = pages_in_row(&head.at, row);
-            let (turned, lives_in_second) = match self.known_row(&state, &loaded, version.row(row))
-            {
-                RowLookup::Row(row) => (row.turned(), row.second()),
-                RowLookup::Absent | RowLookup::Unknown => (PageSet::EMPTY, PageSet::EMPTY),
-            };
+            let known = self.known_row(&state, &loaded, version.row(row)).loaded();
+            let (turned, lives_in_second) =
+                known.map(|row| (row.turned(), row.second())).unwrap_or_default();
             if !pages.intersection(turned.union(state.claimed(version, row))).is_empty() {
                 return Ok(None);
             }
             second.push(pages.minus(lives_in_second));
         }
         let placement = Arc::new(Placement { head, second });
-        state
-            .claims
-            .insert((pos.index, pos.term.0), PlacementClaim::Writing(Arc::clone(&placement)));
+        let claim = PlacementClaim::Writing(Arc::clone(&placement));
+        state.claims.insert((pos.index, pos.term.0), claim);
         state.spare_planes.insert(version, clock::now());
         Ok(Some(PlacementJob { nth, pos, placement, data }))
     }
@@ -433,7 +411,7 @@ impl CopysetStore {
         gate: &GateGuard<'_>,
         version: VersionKey,
         files: &mut PlacementFiles,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         if files.open.iter().any(|(known, _)| *known == version) {
             return Ok(());
         }
@@ -450,11 +428,7 @@ impl CopysetStore {
     }
 
     /// Writes the data of claims to their files and flushes those. Blocks.
-    fn write_placed(
-        &self,
-        jobs: &[PlacementJob],
-        files: &PlacementFiles,
-    ) -> Result<(), ChunkStoreError> {
+    fn write_placed(&self, jobs: &[PlacementJob], files: &PlacementFiles) -> Result<()> {
         // Flush names first, so that they are durable even if a write fails.
         if files.is_new {
             self.flush_names()?;
@@ -472,19 +446,13 @@ impl CopysetStore {
                 // After any flush error we no longer know what is durable in this file, including
                 // the data of other entries.
                 self.checkpoint_failed.store(true, Ordering::SeqCst);
-                tracing::error!(
-                    copyset = self.id.0,
-                    error = &error as &dyn std::error::Error,
-                    "placed data cannot be flushed"
-                );
+                let error = &error as &dyn Error;
+                tracing::error!(copyset = self.id.0, error, "placed data cannot be flushed");
                 return Err(ChunkStoreError::CheckpointFailed);
             }
         }
-        let counters = &self.process.counters;
-        counters.placed_pages.fetch_add(
-            jobs.iter().map(|job| job.placement.head.crcs.len() as u64).sum(),
-            Ordering::Relaxed,
-        );
+        let pages = jobs.iter().map(|job| job.placement.head.crcs.len() as u64).sum();
+        self.process.counters.placed_pages.fetch_add(pages, Ordering::Relaxed);
         Ok(())
     }
 
@@ -525,7 +493,7 @@ impl CopysetStore {
         index: u64,
         placement: &Placement,
         replayed: bool,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let gate = self.gate.lock().await;
         let (at, target) = (&placement.head.at, placement.version());
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
@@ -534,14 +502,8 @@ impl CopysetStore {
         for (page, crc) in pages_of(at).zip(&placement.head.crcs) {
             let (row, in_row) = row_of(page);
             let nth = usize::from(row - row_of(pages_of(at).start).0);
-            pages.push((
-                page,
-                NewPage::Placed {
-                    crc: *crc,
-                    second: placement.second[nth].contains(in_row),
-                    replayed,
-                },
-            ));
+            let second = placement.second[nth].contains(in_row);
+            pages.push((page, NewPage::Placed { crc: *crc, second, replayed }));
         }
         self.set_pages(&gate, index, target, &pages, &loaded);
         self.state().turned_since.get_or_insert_with(clock::now);
@@ -568,23 +530,15 @@ impl CopysetStore {
             let first = pages_of(&placement.head.at).start;
             for (run, second) in placement.runs() {
                 let at = head.len() + (run.start - first) as usize * PAGE;
-                file.read_at(
-                    &mut command[at..at + run.len() * PAGE],
-                    offset_of(run.start, second),
-                )?;
+                let into = &mut command[at..at + run.len() * PAGE];
+                file.read_at(into, offset_of(run.start, second))?;
             }
-            let is_whole = command[head.len()..]
-                .chunks_exact(PAGE)
-                .zip(&placement.head.crcs)
-                .all(|(page, crc)| crc32c(page) == *crc);
+            let is_whole = matches_crcs(&command[head.len()..], &placement.head.crcs);
             Ok(is_whole.then(|| command.freeze()))
         });
         read.await.unwrap_or_else(|error| {
-            tracing::warn!(
-                copyset = self.id.0,
-                error = &error as &dyn std::error::Error,
-                "cannot read what the log refers to"
-            );
+            let error = &error as &dyn Error;
+            tracing::warn!(copyset = self.id.0, error, "cannot read what the log refers to");
             None
         })
     }
@@ -596,11 +550,8 @@ impl CopysetStore {
             SpaceState::Roomy => self.process.tuning.plane_kept,
         };
         let now = clock::now();
-        let due = state
-            .spare_planes
-            .iter()
-            .filter(|(_, since)| now.saturating_duration_since(**since) >= kept);
-        due.map(|(version, since)| (*version, *since)).collect()
+        let all = state.spare_planes.iter().map(|(version, since)| (*version, *since));
+        all.filter(|(_, since)| now.saturating_duration_since(*since) >= kept).collect()
     }
 
     /// The number of versions that are due for [`CopysetStore::free_planes`].
@@ -611,7 +562,7 @@ impl CopysetStore {
 
     /// Frees the inactive planes of up to `most` versions and removes orphan files that the log did
     /// not need. Call it periodically; it costs one lock when idle. Returns the number of versions.
-    pub async fn free_planes(self: &Arc<Self>, most: usize) -> Result<usize, ChunkStoreError> {
+    pub async fn free_planes(self: &Arc<Self>, most: usize) -> Result<usize> {
         let has_work = {
             let (state, is_full) = (self.state(), self.process.space_state() == SpaceState::Full);
             !state.orphans.is_empty()
@@ -625,7 +576,7 @@ impl CopysetStore {
         to_the_end(async move { store.free_planes_now(most).await }).await
     }
 
-    async fn free_planes_now(self: &Arc<Self>, most: usize) -> Result<usize, ChunkStoreError> {
+    async fn free_planes_now(self: &Arc<Self>, most: usize) -> Result<usize> {
         // Skip this round if a checkpoint is running, as it may remove the same files. Also skip if
         // the gate is busy: an entry that waits for space holds it for a long time.
         let Ok(turn) = self.checkpointing.try_lock() else { return Ok(0) };
@@ -677,7 +628,7 @@ impl CopysetStore {
     }
 
     /// Scans once for versions with a second plane, to find placements made by earlier processes.
-    async fn find_planes(self: &Arc<Self>) -> Result<(), ChunkStoreError> {
+    async fn find_planes(self: &Arc<Self>) -> Result<()> {
         if std::mem::replace(&mut self.state().planes_found, true) {
             return Ok(());
         }
@@ -688,11 +639,8 @@ impl CopysetStore {
             for name in dir.list(&own)? {
                 let Some(version) = VersionKey::parse_name(&name) else { continue };
                 // The file may have been removed meanwhile.
-                if dir
-                    .open_data(&format!("{own}/{name}"))
-                    .and_then(|file| file.size())
-                    .is_ok_and(|bytes| bytes > u64::from(CHUNK_BYTES))
-                {
+                let size = dir.open_data(&format!("{own}/{name}")).and_then(|file| file.size());
+                if size.is_ok_and(|bytes| bytes > u64::from(CHUNK_BYTES)) {
                     found.push(version);
                 }
             }
@@ -714,20 +662,15 @@ impl CopysetStore {
         self: &Arc<Self>,
         version: VersionKey,
         row: u8,
-    ) -> Result<bool, ChunkStoreError> {
+    ) -> Result<bool> {
         let store = Arc::clone(self);
         to_the_end(async move { store.free_plane_now(version, row).await }).await
     }
 
-    async fn free_plane_now(
-        self: &Arc<Self>,
-        version: VersionKey,
-        row: u8,
-    ) -> Result<bool, ChunkStoreError> {
+    async fn free_plane_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<bool> {
         let Ok(_gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
             return Ok(false);
         };
-        let first = first_page(row);
         let loaded = self.rows_to_change(version, pages_of_row(row)).await?;
         let (data, second, needed) = {
             let state = self.state();
@@ -736,28 +679,15 @@ impl CopysetStore {
             };
             (known.data(), known.second(), known.turned().union(state.claimed(version, row)))
         };
-        let free = PageSet::range(0..PAGES_PER_ROW).minus(needed);
+        let free = PageSet::ALL.minus(needed);
         let is_empty = free.minus(data);
-        let planes = [
-            (free.intersection(second).union(is_empty), false),
-            (free.minus(second).union(is_empty), true),
-        ];
-        let holes: Vec<(Range<u32>, bool)> = planes
-            .into_iter()
-            .flat_map(|(plane, is_second)| {
-                plane.runs().map(move |run| (first + run.start..first + run.end, is_second))
-            })
-            .collect();
+        let planes =
+            [free.intersection(second).union(is_empty), free.minus(second).union(is_empty)];
         let Some(file) = self.file_to_read(version) else { return Ok(true) };
         blocking(move || {
             let has_second = file.size()? > u64::from(CHUNK_BYTES);
-            for (hole, is_second) in
-                holes.into_iter().filter(|(_, is_second)| has_second || !is_second)
-            {
-                file.punch_hole(
-                    offset_of(hole.start, is_second),
-                    u64::from(PAGE_BYTES) * hole.len() as u64,
-                )?;
+            for (hole, is_second) in plane_runs(row, planes).filter(|run| has_second || !run.1) {
+                file.punch_hole(offset_of(hole.start, is_second), (hole.len() * PAGE) as u64)?;
             }
             Ok(())
         })
@@ -770,8 +700,8 @@ impl CopysetStore {
 /// Runs `work` to completion even if the caller is cancelled, as at shutdown. The work punches
 /// holes and removes files under the gate. Releasing the gate early could destroy a new write.
 async fn to_the_end<T: Send + 'static>(
-    work: impl Future<Output = Result<T, ChunkStoreError>> + Send + 'static,
-) -> Result<T, ChunkStoreError> {
+    work: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
     tokio::spawn(work).await.map_err(|_| ChunkStoreError::Stopped)?
 }
 

@@ -6,7 +6,7 @@
 
 use super::cache::ClockCache;
 use super::copyset_store::CopysetStore;
-use super::error::ChunkStoreError;
+use super::error::{ChunkStoreError, Result};
 use super::key::{
     RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, directory,
 };
@@ -18,8 +18,9 @@ use super::unread::UnreadBytes;
 use ogee_common::id::CopysetId;
 use ogee_common::{limits, sim};
 use ogee_disk::{Batch, ColdReads, DataDir, DataFile, Durability, MetaStore};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -218,7 +219,7 @@ impl ChunkStore {
 
     /// Deletes a removed replica: first its rows, durably, then its files. Blocks for several
     /// flushes. Safe to repeat after a crash.
-    pub fn remove_copyset(&self, copyset: CopysetId) -> Result<(), ChunkStoreError> {
+    pub fn remove_copyset(&self, copyset: CopysetId) -> Result<()> {
         let prefix = copyset.0.to_be_bytes();
         let mut batch = Batch::new();
         for table in [TABLE_COPYSET, TABLE_LAYER, TABLE_VERSION, TABLE_ROW] {
@@ -259,7 +260,7 @@ impl ChunkStore {
 
     /// Checks free space and decides whether new data may be allocated, with a quarter of the
     /// reserve as hysteresis. Call it about once a second; it costs one system call.
-    pub fn refresh_space(&self) -> Result<SpaceState, ChunkStoreError> {
+    pub fn refresh_space(&self) -> Result<SpaceState> {
         let free = self.dir.usage()?.free_bytes;
         let reserve = self.tuning.space_reserve_bytes;
         let threshold = if self.full.load(Ordering::Relaxed) {
@@ -280,27 +281,27 @@ impl ChunkStore {
     /// Clean rows in memory.
     #[must_use]
     pub fn cached_rows(&self) -> usize {
-        self.rows.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.rows.lock().len()
     }
 
     /// Clean files open.
     #[must_use]
     pub fn cached_files(&self) -> usize {
-        self.files.lock().unwrap_or_else(PoisonError::into_inner).len()
+        self.files.lock().len()
     }
 
     pub(crate) fn with_rows<T>(
         &self,
         f: impl FnOnce(&mut ClockCache<(CopysetId, RowKey), Arc<Row>>) -> T,
     ) -> T {
-        f(&mut self.rows.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.rows.lock())
     }
 
     pub(crate) fn with_files<T>(
         &self,
         f: impl FnOnce(&mut ClockCache<(CopysetId, VersionKey), Arc<DataFile>>) -> T,
     ) -> T {
-        f(&mut self.files.lock().unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.files.lock())
     }
 }
 

@@ -87,12 +87,12 @@
 //! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
 //! source would have been. The leader repairs its own source first.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
-use super::error::ChunkStoreError;
-use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of};
+use super::copyset_store::{CopysetStore, GateGuard, LoadedRows};
+use super::error::Result;
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of, runs_of};
 use super::lookup::{ChunkView, PageSource};
 use super::page_io::PagesRead;
-use super::pages::PageSet;
+use super::pages::{ChunkSet, PageSet, each, page_count};
 use super::process::SpaceState;
 use super::record::VersionRecord;
 use super::row::Row;
@@ -101,7 +101,7 @@ use super::write::NewPage;
 use ogee_common::checksum::PAGE;
 use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::{PAGES_PER_CHUNK, PAGES_PER_ROW, ROWS_PER_CHUNK};
+use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_proto::data::{
     Ancestor, Command, DropVersionHead, FlattenHead, MergeHead, ReclaimHead, ReclaimPages,
 };
@@ -119,14 +119,10 @@ fn merging(
 ) -> Option<(Vec<VersionKey>, VersionKey)> {
     let versions = state.versions(at);
     let key = |seq| VersionKey { at, seq };
-    let givers: Vec<_> = versions
-        .iter()
-        .rev()
-        .map(|v| v.seq)
-        .filter(|s| *s > order.after && *s <= order.seq)
-        .map(key)
-        .collect();
-    let taker = versions.iter().map(|v| v.seq).find(|s| *s > order.seq && *s <= order.next)?;
+    let seqs = || versions.iter().map(|v| v.seq);
+    let givers: Vec<_> =
+        seqs().rev().filter(|s| *s > order.after && *s <= order.seq).map(key).collect();
+    let taker = seqs().find(|s| *s > order.seq && *s <= order.next)?;
     (!givers.is_empty()).then_some((givers, key(taker)))
 }
 
@@ -149,7 +145,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         index: u64,
         order: &DropVersionHead,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let chunks = self.state().chunks_of(order.layer);
         for at in chunks {
             self.merge_part(index, &MergeHead { order: *order, chunk: at.chunk, row: None })
@@ -159,11 +155,7 @@ impl CopysetStore {
     }
 
     /// Applies a Merge entry.
-    pub(crate) async fn merge_part(
-        self: &Arc<Self>,
-        index: u64,
-        head: &MergeHead,
-    ) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn merge_part(self: &Arc<Self>, index: u64, head: &MergeHead) -> Result<()> {
         let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
         let merging = merging(&self.state(), at, &head.order);
         let Some((givers, taker)) = merging else { return Ok(()) };
@@ -184,10 +176,8 @@ impl CopysetStore {
         let mut heads = vec![];
         for at in state.chunks_of(order.layer) {
             let Some((givers, _)) = merging(&state, at, order) else { continue };
-            let rows = givers
-                .iter()
-                .filter_map(|giver| state.version(*giver))
-                .fold(0, |mask, v| mask | v.record.rows);
+            let givers = givers.iter().filter_map(|giver| state.version(*giver));
+            let rows = givers.fold(0, |mask, v| mask | v.record.rows);
             let head = |row| MergeHead { order: *order, chunk: at.chunk, row };
             heads.extend(rows_of(rows).map(|row| head(Some(row))).chain([head(None)]));
         }
@@ -195,21 +185,14 @@ impl CopysetStore {
     }
 
     /// How many pages a Merge of one row would copy now; `None` if the chunk has nothing to merge.
-    pub async fn merge_pages(
-        self: &Arc<Self>,
-        head: &MergeHead,
-    ) -> Result<Option<usize>, ChunkStoreError> {
+    pub async fn merge_pages(self: &Arc<Self>, head: &MergeHead) -> Result<Option<usize>> {
         let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
         let merging = merging(&self.state(), at, &head.order);
         let Some((givers, taker)) = merging else { return Ok(None) };
         let Some(row) = head.row else { return Ok(Some(0)) };
         let pages = pages_of_row(row);
-        let mut lacking: Vec<bool> = self
-            .sources_of(&ChunkView::Version(taker), pages.clone())
-            .await?
-            .iter()
-            .map(|s| *s == PageSource::Absent)
-            .collect();
+        let taken = self.sources_of(&ChunkView::Version(taker), pages.clone()).await?;
+        let mut lacking: Vec<bool> = taken.iter().map(|s| *s == PageSource::Absent).collect();
         let mut copied = 0;
         for giver in givers {
             let given = self.sources_of(&ChunkView::Version(giver), pages.clone()).await?;
@@ -226,7 +209,7 @@ impl CopysetStore {
         index: u64,
         giver: VersionKey,
         taker: VersionKey,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let rows = self.state().version(giver).map_or(0, |v| v.record.rows);
         for row in rows_of(rows) {
             self.merge_row(index, giver, taker, row).await?;
@@ -245,7 +228,7 @@ impl CopysetStore {
         giver: VersionKey,
         taker: VersionKey,
         row: u8,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let gate = self.gate.lock().await;
         let first = first_page(row);
         let loaded = self.rows_to_change(taker, pages_of_row(row)).await?;
@@ -256,13 +239,11 @@ impl CopysetStore {
                 self.known_row(&state, loaded, key.row(row)).loaded().unwrap_or_default()
             };
             let (from, to) = (get(&from, giver), get(&loaded, taker));
-            let lacking = PageSet::range(0..PAGES_PER_ROW).minus(to.held());
-            (from.zero().intersection(lacking), from.data().intersection(lacking))
+            (from.zero().minus(to.held()), from.data().minus(to.held()))
         };
         let mut pages: Vec<(u32, NewPage)> =
             zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
-        for run in data.runs() {
-            let run = first + run.start..first + run.end;
+        for run in runs_of(row, data) {
             pages.extend(self.copy_run(&gate, giver, taker, &loaded, run).await?);
         }
         if !pages.is_empty() {
@@ -279,7 +260,7 @@ impl CopysetStore {
         taker: VersionKey,
         loaded: &LoadedRows,
         run: Range<u32>,
-    ) -> Result<Vec<(u32, NewPage)>, ChunkStoreError> {
+    ) -> Result<Vec<(u32, NewPage)>> {
         debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
         let read = self.read_pages_gated(gate, &ChunkView::Version(giver), run.clone()).await?;
         self.write_file(gate, taker, loaded, &[(run.start, &read.bytes)]).await?;
@@ -300,9 +281,6 @@ impl CopysetStore {
         Ok(pages)
     }
 }
-
-/// Pages of a chunk, row by row.
-type ChunkSet = Vec<PageSet>;
 
 /// A version that every reader sees beneath a newer one.
 struct CoveredVersion {
@@ -325,28 +303,14 @@ fn covered(state: &CopysetState, at: ChunkKey) -> Vec<CoveredVersion> {
     versions.iter().rev().filter_map(look).collect()
 }
 
-fn count(set: &[PageSet]) -> usize {
-    set.iter().map(PageSet::len).sum()
-}
-
-fn each(a: &[PageSet], b: &[PageSet], with: impl Fn(PageSet, PageSet) -> PageSet) -> ChunkSet {
-    a.iter().zip(b).map(|(a, b)| with(*a, *b)).collect()
-}
-
 fn reclaim_entry(version: VersionKey, pages: &[PageSet]) -> Option<Command> {
-    let rows: Vec<_> = (0..)
-        .zip(pages)
-        .filter(|(_, pages)| !pages.is_empty())
-        .map(|(row, pages)| (row, pages.encode()))
-        .collect();
-    let VersionKey { at, seq } = version;
-    let head = |rows| ReclaimHead {
-        layer: at.layer,
-        chunk: at.chunk,
-        seq,
-        pages: ReclaimPages::Rows(rows),
-    };
-    (!rows.is_empty()).then(|| Command::Reclaim(head(rows)))
+    let some = (0..).zip(pages).filter(|(_, pages)| !pages.is_empty());
+    let rows: Vec<_> = some.map(|(row, pages)| (row, pages.encode())).collect();
+    (!rows.is_empty()).then(|| Command::Reclaim(reclaim_head(version, ReclaimPages::Rows(rows))))
+}
+
+fn reclaim_head(VersionKey { at, seq }: VersionKey, pages: ReclaimPages) -> ReclaimHead {
+    ReclaimHead { layer: at.layer, chunk: at.chunk, seq, pages }
 }
 
 impl CopysetStore {
@@ -363,7 +327,7 @@ impl CopysetStore {
 
     /// The entries that free a chunk's hidden pages, in the order to propose them. No merge may be
     /// in progress in the copyset.
-    pub async fn hidden(self: &Arc<Self>, at: ChunkKey) -> Result<Vec<Command>, ChunkStoreError> {
+    pub async fn hidden(self: &Arc<Self>, at: ChunkKey) -> Result<Vec<Command>> {
         let covered = covered(&self.state(), at);
         // The merge target, and the pages that it will hold by then.
         let mut taker: Option<(VersionKey, ChunkSet)> = None;
@@ -379,7 +343,7 @@ impl CopysetStore {
             };
             let hidden = each(&data, &over, PageSet::intersection);
             let copied = each(&each(&data, &hidden, PageSet::minus), &held, PageSet::minus);
-            if version.seq != BASE_SEQ && count(&copied) <= self.process.tuning.fold_pages {
+            if version.seq != BASE_SEQ && page_count(&copied) <= self.process.tuning.fold_pages {
                 let [after, seq] = [version.seq.0 - 1, next.seq.0 - 1].map(VolumeSeq);
                 let order = DropVersionHead { layer: at.layer, after, seq, next: next.seq };
                 // First reclaim pages that only other versions hide, so the merge does not copy
@@ -400,20 +364,18 @@ impl CopysetStore {
         self: &Arc<Self>,
         versions: &[VersionKey],
         of: impl Fn(&Row) -> PageSet,
-    ) -> Result<ChunkSet, ChunkStoreError> {
-        self.with_loaded_rows(|state, loaded| {
-            let (mut found, mut missing) = (vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize], vec![]);
+    ) -> Result<ChunkSet> {
+        self.with_loaded_rows(|rows| {
+            let mut found = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
             for key in versions {
-                for row in rows_of(state.version(*key).map_or(0, |v| v.record.rows)) {
+                for row in rows_of(rows.state.version(*key).map_or(0, |v| v.record.rows)) {
                     let all = &mut found[usize::from(row)];
-                    match self.known_row(state, loaded, key.row(row)) {
-                        RowLookup::Row(row) => *all = all.union(of(&row)),
-                        RowLookup::Absent => {}
-                        RowLookup::Unknown => missing.push(key.row(row)),
+                    if let Some(known) = rows.get(key.row(row)) {
+                        *all = all.union(of(&known));
                     }
                 }
             }
-            if missing.is_empty() { Ok(found) } else { Err(missing) }
+            found
         })
         .await
     }
@@ -425,21 +387,12 @@ impl CopysetStore {
         let chunks = state.chunks_of(order.layer);
         let versions =
             chunks.iter().flat_map(|at| state.versions(*at).iter().map(|v| (*at, v.seq)));
-        let head = |(at, seq): (ChunkKey, _)| ReclaimHead {
-            layer: at.layer,
-            chunk: at.chunk,
-            seq,
-            pages: ReclaimPages::Version,
-        };
+        let head = |(at, seq)| reclaim_head(VersionKey { at, seq }, ReclaimPages::Version);
         versions.filter(|(_, seq)| *seq > order.after).map(head).collect()
     }
 
     /// Applies a Reclaim entry.
-    pub(crate) async fn reclaim(
-        self: &Arc<Self>,
-        index: u64,
-        head: &ReclaimHead,
-    ) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn reclaim(self: &Arc<Self>, index: u64, head: &ReclaimHead) -> Result<()> {
         let gate = self.gate.lock().await;
         let version = VersionKey::new(head.layer, head.chunk, head.seq);
         if self.state().version(version).is_none() {
@@ -485,24 +438,16 @@ impl FlattenOrder {
     /// Builds the entry for some pages of a row. An entry without pages only seals the ancestors.
     #[must_use]
     pub fn head(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHead {
-        FlattenHead {
-            layer: self.layer,
-            chunk,
-            row,
-            pages: pages.encode(),
-            chain: self.chain.to_vec(),
-        }
+        let (layer, chain) = (self.layer, self.chain.to_vec());
+        FlattenHead { layer, chunk, row, pages: pages.encode(), chain }
     }
 }
 
 /// A view of only the ancestors; `None` if there are none.
 fn ancestors_view(chain: &[Ancestor], chunk: ChunkIndex) -> Option<ChunkView> {
     let (parent, rest) = chain.split_first()?;
-    Some(ChunkView::Layer {
-        at: ChunkKey { layer: parent.layer, chunk },
-        seq: parent.seq,
-        chain: rest.into(),
-    })
+    let at = ChunkKey { layer: parent.layer, chunk };
+    Some(ChunkView::Layer { at, seq: parent.seq, chain: rest.into() })
 }
 
 impl CopysetStore {
@@ -519,7 +464,7 @@ impl CopysetStore {
             }
         }
         rows.into_iter()
-            .flat_map(|(chunk, mask)| super::state::rows_of(mask).map(move |row| (chunk, row)))
+            .flat_map(|(chunk, mask)| rows_of(mask).map(move |row| (chunk, row)))
             .collect()
     }
 
@@ -531,7 +476,7 @@ impl CopysetStore {
         chunk: ChunkIndex,
         row: u8,
         others: &[impl SnapshotSource],
-    ) -> Result<PageSet, ChunkStoreError> {
+    ) -> Result<PageSet> {
         let Some(above) = ancestors_view(&order.chain, chunk) else { return Ok(PageSet::EMPTY) };
         let at = ChunkKey { layer: order.layer, chunk };
         let own = ChunkView::Layer { at, seq: order.needed, chain: Arc::new([]) };
@@ -543,13 +488,11 @@ impl CopysetStore {
                 wanted.insert(page);
             }
         }
-        for run in wanted.runs() {
-            let first = first_page(row) + run.start;
-            let read = self.read_pages(&above, first..first + (run.end - run.start)).await?;
-            for bad in &read.bad {
-                let page = first + u32::try_from(*bad).expect("a row has 256 pages");
-                self.report_damage(&read.sources[*bad], chunk.0, page);
-                if let Some(version) = read.sources[*bad].version() {
+        for run in runs_of(row, wanted) {
+            let read = self.read_pages(&above, run.clone()).await?;
+            for (page, source) in read.bad_pages(run.start) {
+                self.report_damage(&source, chunk.0, page);
+                if let Some(version) = source.version() {
                     self.repair(version, page, others).await?;
                 }
             }
@@ -564,28 +507,18 @@ impl CopysetStore {
     }
 
     /// Applies an admitted Flatten entry.
-    pub(crate) async fn flatten(
-        self: &Arc<Self>,
-        index: u64,
-        head: &FlattenHead,
-    ) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn flatten(self: &Arc<Self>, index: u64, head: &FlattenHead) -> Result<()> {
         let Some(above) = ancestors_view(&head.chain, head.chunk) else { return Ok(()) };
         let gate = self.gate.lock().await;
-        let target =
-            VersionKey { at: ChunkKey { layer: head.layer, chunk: head.chunk }, seq: BASE_SEQ };
+        let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
         let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
-        let known = self.known_row(&self.state(), &loaded, target.row(head.row)).loaded();
+        let known = self.loaded_row(&loaded, target.row(head.row));
         let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let mut pages = vec![];
-        for run in PageSet::decode(&head.pages).minus(held).runs() {
-            let run = first_page(head.row) + run.start..first_page(head.row) + run.end;
+        for run in runs_of(head.row, PageSet::decode(&head.pages).minus(held)) {
             let read = self.read_pages_gated(&gate, &above, run.clone()).await?;
-            for bad in &read.bad {
-                self.report_damage(
-                    &read.sources[*bad],
-                    head.chunk.0,
-                    run.start + u32::try_from(*bad).unwrap_or(0),
-                );
+            for (page, source) in read.bad_pages(run.start) {
+                self.report_damage(&source, head.chunk.0, page);
             }
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {

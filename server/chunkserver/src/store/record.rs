@@ -4,7 +4,7 @@
 //! so damaged or misplaced records are rejected. Decoders never panic. Byte tables:
 //! `docs/internals/formats/chunkserver.md`.
 
-use super::error::ChunkStoreError;
+use super::error::{ChunkStoreError, Result};
 use bytes::Bytes;
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_common::id::Term;
@@ -20,6 +20,22 @@ pub(crate) fn seal(key: &[u8], mut body: Vec<u8>) -> Vec<u8> {
     body
 }
 
+/// Checks a record's checksum and version, and reads it with `take`. No bytes may be left over.
+pub(crate) fn unseal<T>(
+    what: &'static str,
+    key: &[u8],
+    record: &[u8],
+    take: impl FnOnce(&mut FieldReader<'_>) -> Result<T>,
+) -> Result<T> {
+    let (body, crc) = record.split_last_chunk::<4>().ok_or(ChunkStoreError::Record { what })?;
+    let mut fields = FieldReader::bare(what, body);
+    if crc32c_append(crc32c(key), body) != u32::from_le_bytes(*crc) || fields.u8()? != FORMAT {
+        return Err(fields.error());
+    }
+    let value = take(&mut fields)?;
+    if fields.rest.is_empty() { Ok(value) } else { Err(fields.error()) }
+}
+
 /// A cursor over a record whose checksum and version were checked.
 #[derive(Debug)]
 pub(crate) struct FieldReader<'a> {
@@ -28,23 +44,6 @@ pub(crate) struct FieldReader<'a> {
 }
 
 impl<'a> FieldReader<'a> {
-    /// Checks a stored record.
-    pub(crate) fn open(
-        what: &'static str,
-        key: &[u8],
-        record: &'a [u8],
-    ) -> Result<Self, ChunkStoreError> {
-        let (body, crc) = record.split_last_chunk::<4>().ok_or(ChunkStoreError::Record { what })?;
-        if crc32c_append(crc32c(key), body) != u32::from_le_bytes(*crc) {
-            return Err(ChunkStoreError::Record { what });
-        }
-        let mut fields = Self::bare(what, body);
-        if fields.u8()? != FORMAT {
-            return Err(ChunkStoreError::Record { what });
-        }
-        Ok(fields)
-    }
-
     /// Reads bytes that carry no checksum of their own.
     pub(crate) const fn bare(what: &'static str, rest: &'a [u8]) -> Self {
         Self { what, rest }
@@ -54,7 +53,7 @@ impl<'a> FieldReader<'a> {
         ChunkStoreError::Record { what: self.what }
     }
 
-    pub(crate) fn take(&mut self, n: usize) -> Result<&'a [u8], ChunkStoreError> {
+    pub(crate) fn take(&mut self, n: usize) -> Result<&'a [u8]> {
         let (now, rest) = self.rest.split_at_checked(n).ok_or_else(|| self.error())?;
         self.rest = rest;
         Ok(now)
@@ -66,25 +65,25 @@ impl<'a> FieldReader<'a> {
         Ok(*now)
     }
 
-    pub(crate) fn u8(&mut self) -> Result<u8, ChunkStoreError> {
+    pub(crate) fn u8(&mut self) -> Result<u8> {
         Ok(self.array::<1>()?[0])
     }
 
-    pub(crate) fn u16(&mut self) -> Result<u16, ChunkStoreError> {
+    pub(crate) fn u16(&mut self) -> Result<u16> {
         Ok(u16::from_le_bytes(self.array()?))
     }
 
-    pub(crate) fn u32(&mut self) -> Result<u32, ChunkStoreError> {
+    pub(crate) fn u32(&mut self) -> Result<u32> {
         Ok(u32::from_le_bytes(self.array()?))
     }
 
-    pub(crate) fn u64(&mut self) -> Result<u64, ChunkStoreError> {
+    pub(crate) fn u64(&mut self) -> Result<u64> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
     /// Reads a list length and checks that this many `item`-byte elements fit in the remaining
     /// input. This bounds allocations.
-    pub(crate) fn count(&mut self, item: usize) -> Result<usize, ChunkStoreError> {
+    pub(crate) fn count(&mut self, item: usize) -> Result<usize> {
         let n = self.u32()? as usize;
         if n.checked_mul(item).is_none_or(|bytes| bytes > self.rest.len()) {
             return Err(self.error());
@@ -96,49 +95,34 @@ impl<'a> FieldReader<'a> {
     pub(crate) const fn rest(&self) -> &'a [u8] {
         self.rest
     }
-
-    pub(crate) fn finish(self) -> Result<(), ChunkStoreError> {
-        if self.rest.is_empty() { Ok(()) } else { Err(self.error()) }
-    }
-}
-
-/// Encodes position and membership without a checksum, because manifests use this too.
-pub(crate) fn put_applied(applied: &Applied, out: &mut Vec<u8>) {
-    let pos = applied.pos.unwrap_or(LogPos { term: Term(0), index: 0 });
-    out.extend_from_slice(&[u8::from(applied.pos.is_some()), 0, 0]);
-    out.extend_from_slice(&pos.term.0.to_le_bytes());
-    out.extend_from_slice(&pos.index.to_le_bytes());
-    let len = u32::try_from(applied.membership.len()).expect("a membership is small");
-    out.extend_from_slice(&len.to_le_bytes());
-    out.extend_from_slice(&applied.membership);
-}
-
-pub(crate) fn take_applied(fields: &mut FieldReader<'_>) -> Result<Applied, ChunkStoreError> {
-    let [has_pos, _, _] = fields.array::<3>()?;
-    let pos = LogPos { term: Term(fields.u64()?), index: fields.u64()? };
-    let len = fields.count(1)?;
-    let membership = Bytes::copy_from_slice(fields.take(len)?);
-    match has_pos {
-        0 => Ok(Applied { pos: None, membership }),
-        1 => Ok(Applied { pos: Some(pos), membership }),
-        _ => Err(fields.error()),
-    }
 }
 
 /// Encodes the record of [`super::key::KIND_APPLIED`].
 #[must_use]
 pub fn encode_applied(key: &[u8], applied: &Applied) -> Vec<u8> {
-    let mut body = vec![FORMAT];
-    put_applied(applied, &mut body);
+    let pos = applied.pos.unwrap_or(LogPos { term: Term(0), index: 0 });
+    let mut body = vec![FORMAT, u8::from(applied.pos.is_some()), 0, 0];
+    body.extend_from_slice(&pos.term.0.to_le_bytes());
+    body.extend_from_slice(&pos.index.to_le_bytes());
+    let len = u32::try_from(applied.membership.len()).expect("a membership is small");
+    body.extend_from_slice(&len.to_le_bytes());
+    body.extend_from_slice(&applied.membership);
     seal(key, body)
 }
 
 /// Decodes the record of [`super::key::KIND_APPLIED`].
-pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied, ChunkStoreError> {
-    let mut fields = FieldReader::open("applied position", key, record)?;
-    let applied = take_applied(&mut fields)?;
-    fields.finish()?;
-    Ok(applied)
+pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied> {
+    unseal("applied position", key, record, |fields| {
+        let [has_pos, _, _] = fields.array::<3>()?;
+        let pos = LogPos { term: Term(fields.u64()?), index: fields.u64()? };
+        let len = fields.count(1)?;
+        let membership = Bytes::copy_from_slice(fields.take(len)?);
+        match has_pos {
+            0 => Ok(Applied { pos: None, membership }),
+            1 => Ok(Applied { pos: Some(pos), membership }),
+            _ => Err(fields.error()),
+        }
+    })
 }
 
 /// What recovery must know beyond the checkpoint.
@@ -164,16 +148,12 @@ impl RecoveryRecord {
     }
 
     /// Decodes the record of [`super::key::KIND_RECOVERY`].
-    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = FieldReader::open("recovery record", key, record)?;
-        let [installing, _, _] = fields.array::<3>()?;
-        let v = Self {
-            horizon: fields.u64()?,
-            install_high: fields.u64()?,
-            installing: installing == 1,
-        };
-        fields.finish()?;
-        Ok(v)
+    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
+        unseal("recovery record", key, record, |fields| {
+            let [installing, _, _] = fields.array::<3>()?;
+            let (horizon, install_high) = (fields.u64()?, fields.u64()?);
+            Ok(Self { horizon, install_high, installing: installing == 1 })
+        })
     }
 }
 
@@ -197,11 +177,10 @@ impl VersionRecord {
     }
 
     /// Decodes the record.
-    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = FieldReader::open("version record", key, record)?;
-        fields.u8()?;
-        let v = Self { rows: fields.u16()?, last_index: fields.u64()? };
-        fields.finish()?;
-        Ok(v)
+    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
+        unseal("version record", key, record, |fields| {
+            fields.u8()?;
+            Ok(Self { rows: fields.u16()?, last_index: fields.u64()? })
+        })
     }
 }

@@ -15,9 +15,9 @@
 //! Invariants: data and zero pages are disjoint, damaged pages are a subset of data pages, and
 //! `last_index` never decreases.
 
-use super::error::ChunkStoreError;
+use super::error::Result;
 use super::pages::PageSet;
-use super::record::{FORMAT, FieldReader, seal};
+use super::record::{FORMAT, FieldReader, seal, unseal};
 use ogee_common::checksum::crc32c;
 use ogee_common::limits::PAGES_PER_ROW;
 
@@ -242,7 +242,7 @@ impl Row {
         }
     }
 
-    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self, ChunkStoreError> {
+    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let [flags, _, _] = fields.array::<3>()?;
         let mut row = Self { last_index: fields.u64()?, ..Self::default() };
         row.data = PageSet::decode(&fields.array()?);
@@ -273,10 +273,7 @@ impl Row {
     }
 
     /// Decodes a stored row. Fails if it is damaged or belongs to another key.
-    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self, ChunkStoreError> {
-        let mut fields = FieldReader::open("metadata row", key, record)?;
-        let row = Self::take(&mut fields)?;
-        fields.finish()?;
-        Ok(row)
+    pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
+        unseal("metadata row", key, record, Self::take)
     }
 }

@@ -11,11 +11,11 @@
 //! one stat. The rows of other chunks are reread only when a file has grown or shrunk.
 
 use super::copyset_store::CopysetStore;
-use super::error::{ChunkStoreError, blocking};
+use super::error::{Result, blocking};
 use super::key::{ChunkKey, VersionKey};
 use super::layers::LayerInfo;
 use super::pace::Pace;
-use super::pages::PageSet;
+use super::pages::{PageSet, each, page_count};
 use super::row::Row;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
@@ -66,7 +66,7 @@ type VersionSizes = Vec<(VolumeSeq, u64)>;
 pub struct SpaceBook(HashMap<ChunkKey, (VersionSizes, LayerSpace)>);
 
 fn pages(set: &[PageSet]) -> u64 {
-    set.iter().map(PageSet::len).sum::<usize>() as u64 * u64::from(PAGE_BYTES)
+    page_count(set) as u64 * u64::from(PAGE_BYTES)
 }
 
 impl CopysetStore {
@@ -95,8 +95,8 @@ impl CopysetStore {
         self: &Arc<Self>,
         book: &mut SpaceBook,
         pace: &Pace,
-    ) -> Result<BTreeMap<LayerId, LayerSpace>, ChunkStoreError> {
-        let all: Vec<VersionKey> = self.state().all_versions().map(|(key, _)| key).collect();
+    ) -> Result<BTreeMap<LayerId, LayerSpace>> {
+        let all = self.versions();
         let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
         let mut counted = HashMap::new();
         let mut rest = &all[..];
@@ -139,10 +139,7 @@ impl CopysetStore {
     }
 
     /// The allocated size of each version's file; 0 if the file is gone.
-    async fn file_sizes(
-        self: &Arc<Self>,
-        versions: Vec<VersionKey>,
-    ) -> Result<Vec<u64>, ChunkStoreError> {
+    async fn file_sizes(self: &Arc<Self>, versions: Vec<VersionKey>) -> Result<Vec<u64>> {
         let store = self.clone();
         blocking(move || {
             let size =
@@ -156,7 +153,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         at: ChunkKey,
         files: &[(VolumeSeq, u64)],
-    ) -> Result<LayerSpace, ChunkStoreError> {
+    ) -> Result<LayerSpace> {
         let merged =
             self.state().layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
         let key = |(seq, _): &(VolumeSeq, u64)| VersionKey { at, seq: *seq };
@@ -166,10 +163,6 @@ impl CopysetStore {
             // Reading cached rows never yields, so let guest IO run.
             tokio::task::yield_now().await;
         }
-        let with = |a: &[PageSet],
-                    b: &[PageSet],
-                    how: fn(PageSet, PageSet) -> PageSet|
-         -> Vec<PageSet> { a.iter().zip(b).map(|(a, b)| how(*a, *b)).collect() };
         let none = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
         let (mut space, mut over) = (LayerSpace::default(), none.clone());
         for (n, file) in files.iter().enumerate().rev() {
@@ -177,21 +170,16 @@ impl CopysetStore {
             let hiding = files[n + 1..].partition_point(|(seq, _)| *seq <= read_at);
             let hidden = held[n + 1..][..hiding]
                 .iter()
-                .fold(none.clone(), |all, set| with(&all, set, PageSet::union));
+                .fold(none.clone(), |all, set| each(&all, set, PageSet::union));
             let data = self.pages_now(&[key(file)], Row::data).await?;
-            let (newer, unread) = (
-                pages(&with(&data, &over, PageSet::intersection)),
-                pages(&with(&data, &hidden, PageSet::intersection)),
-            );
+            let newer = pages(&each(&data, &over, PageSet::intersection));
+            let unread = pages(&each(&data, &hidden, PageSet::intersection));
             // A compressing file system may use fewer blocks than there are pages.
-            let newest = (pages(&data) - newer).min(file.1);
-            let older = (newer - unread).min(file.1 - newest);
-            space += LayerSpace {
-                newest_bytes: newest,
-                older_bytes: older,
-                unread_bytes: file.1 - newest - older,
-            };
-            over = with(&over, &held[n], PageSet::union);
+            let newest_bytes = (pages(&data) - newer).min(file.1);
+            let older_bytes = (newer - unread).min(file.1 - newest_bytes);
+            let unread_bytes = file.1 - newest_bytes - older_bytes;
+            space += LayerSpace { newest_bytes, older_bytes, unread_bytes };
+            over = each(&over, &held[n], PageSet::union);
             tokio::task::yield_now().await;
         }
         Ok(space)

@@ -137,10 +137,9 @@ impl CopysetState {
 
     /// Queues a layer's chunks for a sweep after some of its seqs became unreadable.
     pub(crate) fn sweep_layer(&mut self, layer: LayerId) {
-        let chunks = self.chunks_of(layer);
-        self.unswept.extend(
-            chunks.into_iter().filter(|at| self.versions(*at).len() > 1).collect::<Vec<_>>(),
-        );
+        let mut chunks = self.chunks_of(layer);
+        chunks.retain(|at| self.versions(*at).len() > 1);
+        self.unswept.extend(chunks);
     }
 
     /// Forgets a version; the next checkpoint deletes it.
@@ -224,14 +223,6 @@ impl CopysetState {
         rows.filter(|key| after.is_none_or(|after| *key > after)).take(limit).collect()
     }
 
-    /// Counts the rows of the layers that `meant` selects.
-    pub(crate) fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
-        self.all_versions()
-            .filter(|(key, _)| meant(key.at.layer))
-            .map(|(_, v)| u64::from(v.record.rows.count_ones()))
-            .sum()
-    }
-
     /// Versions to look through for a view, in order.
     pub(crate) fn sources(&self, view: &ChunkView) -> SmallVec<[VersionKey; 8]> {
         if let ChunkView::Version(key) = view {
@@ -282,6 +273,11 @@ impl CopysetState {
     pub(crate) fn servable(&self) -> bool {
         self.loaded
             && (!self.recovery.installing || self.applied_index() >= self.recovery.install_high)
+    }
+
+    /// Whether the files match the rows, so that a page that fails its checksum is really bad.
+    pub(crate) fn may_verify(&self) -> bool {
+        self.servable() && !self.installing && self.applied_index() >= self.lenient_until
     }
 
     pub(crate) fn is_dirty(&self) -> bool {

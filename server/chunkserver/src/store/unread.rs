@@ -4,8 +4,8 @@
 //! it costs CPU time and evicts what other guests read. This only steers the cache, never the data.
 
 use ogee_common::id::LayerId;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Unread bytes of a layer that one chunkserver caches.
 const CACHED_BYTES_MAX: u64 = 1 << 30;
@@ -17,13 +17,9 @@ const LAYERS_MAX: usize = 1024;
 pub(crate) struct UnreadBytes(Mutex<HashMap<LayerId, u64>>);
 
 impl UnreadBytes {
-    fn layers(&self) -> MutexGuard<'_, HashMap<LayerId, u64>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts a large write. Returns whether it is worth caching.
     pub(crate) fn placed(&self, layer: LayerId, bytes: u32) -> bool {
-        let mut layers = self.layers();
+        let mut layers = self.0.lock();
         if layers.len() > LAYERS_MAX {
             layers.clear();
         }
@@ -33,7 +29,7 @@ impl UnreadBytes {
     }
 
     pub(crate) fn read(&self, layer: LayerId) {
-        let mut layers = self.layers();
+        let mut layers = self.0.lock();
         if !layers.is_empty() {
             layers.remove(&layer);
         }

@@ -8,8 +8,8 @@
 //! Applies Paste entries, which carry pages of the backup that a layer is based on (ADR 0016).
 //!
 //! A paste fills only missing pages of the layer's *base version* (seq [`BASE_SEQ`], see
-//! [`super::rearrange`]), which writes and merges never touch. The backup is immutable and the sender
-//! has verified it, so each page has only one possible content. Therefore:
+//! [`super::rearrange`]), which writes and merges never touch. The backup is immutable and the
+//! sender has verified it, so each page has only one possible content. Therefore:
 //!
 //! - **Readers see no difference.** A base version page is visible exactly where no nearer layer
 //!   and no version up to the reader's seq holds the page. Before the paste, the reader was told
@@ -33,14 +33,13 @@
 //! changes nothing) or the backup has zeros there.
 
 use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
-use super::error::ChunkStoreError;
-use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of};
+use super::error::{ChunkStoreError, Result};
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, plane_runs, row_of};
 use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
 use super::process::count;
 use super::rearrange::BASE_SEQ;
 use super::record::VersionRecord;
-use super::row::Row;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::geometry::{PageFragment, page_fragments};
 use ogee_common::limits::{PAGE_BYTES, PAGES_PER_ROW};
@@ -55,6 +54,18 @@ struct PatchedPage {
     bytes: Vec<u8>,
     /// `None` if the old page was damaged, so that no valid checksum exists.
     crc: Option<u32>,
+}
+
+impl PatchedPage {
+    fn new_page(&self) -> (u32, NewPage) {
+        (self.page, self.crc.map_or(NewPage::Damaged, NewPage::Data))
+    }
+
+    /// Computes the checksum of the finished page, unless it is damaged.
+    fn seal(mut self) -> Self {
+        self.crc = self.crc.map(|_| crc32c(&self.bytes));
+        self
+    }
 }
 
 /// The new state of a page.
@@ -78,6 +89,19 @@ pub(crate) fn pages_of(at: &LayerHead) -> Range<u32> {
     at.offset / PAGE_BYTES..(at.offset + at.len).div_ceil(PAGE_BYTES)
 }
 
+/// Rows that a request touches.
+pub(crate) fn rows_touched(at: &LayerHead) -> impl Iterator<Item = u8> + use<> {
+    let pages = pages_of(at);
+    row_of(pages.start).0..=row_of(pages.end - 1).0
+}
+
+/// Pages of a row that a request touches.
+pub(crate) fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
+    let (pages, first) = (pages_of(at), first_page(row));
+    let in_row = |page: u32| page.clamp(first, first + PAGES_PER_ROW) - first;
+    PageSet::range(in_row(pages.start)..in_row(pages.end))
+}
+
 impl CopysetStore {
     pub(crate) fn target(at: &LayerHead) -> VersionKey {
         VersionKey::new(at.layer, at.chunk, at.seq)
@@ -85,8 +109,7 @@ impl CopysetStore {
 
     /// The view from which a partial write at `at` reads the old page.
     fn write_view(&self, at: &LayerHead) -> ChunkView {
-        let chain =
-            self.state().layers.get(at.layer).map(|l| Arc::clone(&l.chain)).unwrap_or_default();
+        let chain = self.state().layers.chain(at.layer);
         ChunkView::Layer { at: ChunkKey { layer: at.layer, chunk: at.chunk }, seq: at.seq, chain }
     }
 
@@ -96,7 +119,7 @@ impl CopysetStore {
         index: u64,
         head: &WriteHead,
         data: &[u8],
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let at = &head.at;
         let fragments: Vec<PageFragment> = page_fragments(at.offset, data.len()).collect();
         let good = |(f, crc): (&PageFragment, &u32)| crc32c(&data[f.range.clone()]) == *crc;
@@ -121,7 +144,7 @@ impl CopysetStore {
         }
         for p in &patched {
             pieces.push((p.page, &p.bytes));
-            pages.push((p.page, p.crc.map_or(NewPage::Damaged, NewPage::Data)));
+            pages.push(p.new_page());
         }
         let target = Self::target(at);
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
@@ -133,11 +156,7 @@ impl CopysetStore {
 
     /// Applies an admitted Zero. Whole pages become zero pages. A partial page is written like
     /// data, unless it already reads as zeros.
-    pub(crate) async fn zero(
-        self: &Arc<Self>,
-        index: u64,
-        head: &ZeroHead,
-    ) -> Result<(), ChunkStoreError> {
+    pub(crate) async fn zero(self: &Arc<Self>, index: u64, head: &ZeroHead) -> Result<()> {
         let at = &head.at;
         let gate = self.gate.lock().await;
         let target = Self::target(at);
@@ -165,10 +184,7 @@ impl CopysetStore {
         if !pieces.is_empty() {
             self.write_file(&gate, target, &loaded, &pieces).await?;
         }
-        let mut pages: Vec<(u32, NewPage)> = patched
-            .iter()
-            .map(|p| (p.page, p.crc.map_or(NewPage::Damaged, NewPage::Data)))
-            .collect();
+        let mut pages: Vec<(u32, NewPage)> = patched.iter().map(PatchedPage::new_page).collect();
         if masks {
             self.punch_data(&gate, target, whole.clone(), &loaded).await?;
             pages.extend(whole.map(|p| (p, NewPage::Zero)));
@@ -191,7 +207,7 @@ impl CopysetStore {
         target: VersionKey,
         pages: Range<u32>,
         loaded: &LoadedRows,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let mut at = pages.start;
         let mut holes: Vec<(Range<u32>, bool)> = vec![];
         while at < pages.end {
@@ -199,17 +215,12 @@ impl CopysetStore {
             let end = (first_page(row) + PAGES_PER_ROW).min(pages.end);
             if let RowLookup::Row(known) = self.known_row(&self.state(), loaded, target.row(row)) {
                 let data = known.data().intersection(PageSet::range(first..first + (end - at)));
-                for (plane, second) in
-                    [(data.minus(known.second()), false), (data.intersection(known.second()), true)]
-                {
-                    for run in plane.runs() {
-                        let run = first_page(row) + run.start..first_page(row) + run.end;
-                        match holes.last_mut() {
-                            Some((last, its)) if last.end == run.start && *its == second => {
-                                last.end = run.end
-                            }
-                            _ => holes.push((run, second)),
+                for (run, second) in plane_runs(row, data.split(known.second())) {
+                    match holes.last_mut() {
+                        Some((last, its)) if last.end == run.start && *its == second => {
+                            last.end = run.end
                         }
+                        _ => holes.push((run, second)),
                     }
                 }
             }
@@ -228,7 +239,7 @@ impl CopysetStore {
         index: u64,
         at: &LayerHead,
         page: u32,
-    ) -> Result<(PageSource, PatchedPage), ChunkStoreError> {
+    ) -> Result<(PageSource, PatchedPage)> {
         let read = self.read_pages_gated(gate, &self.write_view(at), page..page + 1).await?;
         let source = read.sources[0];
         let mut crc = Some(0);
@@ -251,13 +262,8 @@ impl CopysetStore {
             self.state().find(version.row(row_of(page).0));
         }
         count(&self.process.counters.corrupt_pages);
-        tracing::error!(
-            copyset = self.id.0,
-            chunk,
-            page,
-            ?source,
-            "stored page does not match its checksum"
-        );
+        let copyset = self.id.0;
+        tracing::error!(copyset, chunk, page, ?source, "stored page does not match its checksum");
     }
 
     /// Loads the existing rows that cover `pages`, so that they can be changed without waiting.
@@ -265,7 +271,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         target: VersionKey,
         pages: Range<u32>,
-    ) -> Result<LoadedRows, ChunkStoreError> {
+    ) -> Result<LoadedRows> {
         let mut loaded = LoadedRows::new();
         let rows = row_of(pages.start).0..=row_of(pages.end - 1).0;
         loop {
@@ -311,11 +317,7 @@ impl CopysetStore {
             if !state.dirty_rows.contains_key(&key) {
                 self.process.with_rows(|rows| rows.remove(&(self.id, key)));
             }
-            let clean = || {
-                loaded
-                    .get(&key)
-                    .map_or_else(|| Arc::new(Row::default()), |(_, row)| Arc::clone(row))
-            };
+            let clean = || loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default();
             let row = state.row_mut(key, index, clean);
             match new {
                 NewPage::Data(crc) => row.set_data(page, *crc),
@@ -339,9 +341,7 @@ impl CopysetStore {
     #[must_use]
     pub fn needs_space(&self, at: &LayerHead) -> bool {
         let target = Self::target(at);
-        let pages = pages_of(at);
-        let (first_row, last_row) = (row_of(pages.start).0, row_of(pages.end - 1).0);
-        (first_row..=last_row).any(|row| {
+        rows_touched(at).any(|row| {
             let known = self.known_row(&self.state(), &LoadedRows::new(), target.row(row));
             let data = match known {
                 RowLookup::Absent => PageSet::EMPTY,
@@ -352,30 +352,17 @@ impl CopysetStore {
                     _ => PageSet::EMPTY,
                 },
             };
-            let first = first_page(row);
-            let wanted =
-                pages.start.max(first) - first..pages.end.min(first + PAGES_PER_ROW) - first;
-            !PageSet::range(wanted).minus(data).is_empty()
+            !pages_in_row(at, row).minus(data).is_empty()
         })
     }
-}
 
-impl PatchedPage {
-    /// Computes the checksum of the finished page, unless it is damaged.
-    fn seal(mut self) -> Self {
-        self.crc = self.crc.map(|_| crc32c(&self.bytes));
-        self
-    }
-}
-
-impl CopysetStore {
     /// Applies an admitted Paste entry. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
     pub(crate) async fn paste(
         self: &Arc<Self>,
         index: u64,
         head: &PasteHead,
         data: &[u8],
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         if !head.pages.matches(data) {
             return Err(ChunkStoreError::Entry { index });
         }
@@ -383,8 +370,8 @@ impl CopysetStore {
         let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
         let (row, first) = (head.pages.row, first_page(head.pages.row));
         let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
-        let known = self.known_row(&self.state(), &loaded, target.row(row)).loaded();
-        let held = known.map_or(PageSet::EMPTY, |row| row.held());
+        let held =
+            self.loaded_row(&loaded, target.row(row)).map_or(PageSet::EMPTY, |row| row.held());
         let carried = PageSet::decode(&head.pages.data)
             .iter()
             .zip(data.chunks_exact(PAGE))
