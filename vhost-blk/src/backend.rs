@@ -19,26 +19,27 @@
 //! may be skipped.
 
 use crate::config_space::ConfigSpace;
-use crate::dirty_log::QueueLog;
 use crate::identity::Identity;
 use crate::inflight::QueueRecord;
 use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
-use crate::queue_phase::QueuePhase;
+use crate::queue_phase::{PhaseEvent, QueuePhase};
 use crate::queue_thread::{QueueCommand, QueueMailbox};
 use crate::resubmit::{ResubmitError, recover};
 use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
 use ogee_client::{Arrival, BlockDevice};
+use ogee_common::clock;
 use ogee_common::limits::{
     VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_DRAIN_UNRECORDED, VHOST_UPGRADE_STEP,
     VHOST_UPGRADE_WARM_UP,
 };
+use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -72,7 +73,7 @@ impl<D: BlockDevice> QueueWorker<D> {
 /// One virtqueue and its thread.
 pub(crate) struct Queue {
     pub(crate) vring: Vring,
-    phase: QueuePhase,
+    pub(crate) phase: QueuePhase,
     summons: QueueMailbox,
     reported: AtomicBool,
     /// The in-flight record. The queue thread holds this lock while its loop runs.
@@ -81,6 +82,13 @@ pub(crate) struct Queue {
     recorded: AtomicBool,
     /// Set when the ring starts, cleared once the thread has recovered the in-flight record.
     unrecovered: AtomicBool,
+}
+
+impl Queue {
+    /// Whether the ring is started.
+    pub(crate) fn is_started(&self) -> bool {
+        self.vring.get_ref().get_queue().ready()
+    }
 }
 
 /// The device as one front end sees it.
@@ -143,7 +151,7 @@ impl<D: BlockDevice> Backend<D> {
                 Vring::new(memory.clone(), VHOST_QUEUE_SIZE_MAX).map_err(io::Error::other)?;
             Ok(Queue {
                 vring,
-                phase: QueuePhase::new(),
+                phase: QueuePhase::default(),
                 summons: QueueMailbox::default(),
                 reported: AtomicBool::new(false),
                 record: Mutex::new(None),
@@ -193,15 +201,14 @@ impl<D: BlockDevice> Backend<D> {
                     }
                 }
             });
-        self.threads.lock().unwrap_or_else(PoisonError::into_inner).push(thread?);
+        self.threads.lock().push(thread?);
         Ok(())
     }
 
     /// Stops and joins the threads. Every queue must be closed and idle.
     pub(crate) fn end_threads(&self) {
         self.queues.iter().for_each(|queue| queue.summons.end());
-        let threads =
-            std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *self.threads.lock());
         for thread in threads {
             if thread.join().is_err() {
                 tracing::error!(target: "controlpath", "a virtqueue's thread panicked");
@@ -209,27 +216,16 @@ impl<D: BlockDevice> Backend<D> {
         }
     }
 
-    /// Closes every queue and lets requests in flight complete.
-    pub(crate) fn close_and_drain(&self) {
-        self.queues.iter().for_each(|queue| queue.phase.close_and_drain());
-    }
-
-    /// Closes every queue of a front end that is gone.
-    pub(crate) fn close_and_discard(&self) {
-        self.queues.iter().for_each(|queue| queue.phase.close_and_discard());
-    }
-
-    /// Closes every queue and drops requests in flight.
-    pub(crate) fn close_and_give_up(&self) {
-        self.queues.iter().for_each(|queue| queue.phase.close_and_give_up());
+    /// Closes every queue; see [`QueuePhase::close`].
+    pub(crate) fn close(&self, how: PhaseEvent) {
+        self.queues.iter().for_each(|queue| queue.phase.close(how));
     }
 
     /// Waits until all queues are idle. Returns false on timeout.
     pub(crate) fn wait_idle(&self, timeout: Duration) -> bool {
-        let deadline = ogee_common::clock::now() + timeout;
-        self.queues.iter().all(|queue| {
-            queue.phase.wait_idle(deadline.saturating_duration_since(ogee_common::clock::now()))
-        })
+        let deadline = clock::now() + timeout;
+        let left = || deadline.saturating_duration_since(clock::now());
+        self.queues.iter().all(|queue| queue.phase.wait_idle(left()))
     }
 
     /// Lets the threads of the first `count` queues open their connections, and waits for them.
@@ -249,10 +245,9 @@ impl<D: BlockDevice> Backend<D> {
         if self.wait_idle(VHOST_UPGRADE_DRAIN) {
             return Ok(());
         }
-        let deadline = ogee_common::clock::now() + VHOST_UPGRADE_DRAIN_UNRECORDED;
+        let deadline = clock::now() + VHOST_UPGRADE_DRAIN_UNRECORDED;
         for queue in self.queues.iter().filter(|queue| !queue.recorded.load(Ordering::Acquire)) {
-            if !queue.phase.wait_idle(deadline.saturating_duration_since(ogee_common::clock::now()))
-            {
+            if !queue.phase.wait_idle(deadline.saturating_duration_since(clock::now())) {
                 return Err(FreezeError::InFlight);
             }
         }
@@ -271,7 +266,7 @@ impl<D: BlockDevice> Backend<D> {
     /// Starts a configured ring and wakes its thread. Requests in flight are tracked in `record`.
     pub(crate) fn start_ring(&self, queue: &Queue, record: Option<QueueRecord>) {
         queue.recorded.store(record.is_some(), Ordering::Release);
-        *queue.record.lock().unwrap_or_else(PoisonError::into_inner) = record;
+        *queue.record.lock() = record;
         queue.unrecovered.store(true, Ordering::Release);
         if !self.is_new.load(Ordering::Acquire) {
             // Decide here, in message order. The queue thread might not run until the front end has
@@ -289,11 +284,6 @@ impl<D: BlockDevice> Backend<D> {
     pub(crate) fn enable_ring(&self, queue: &Queue, enabled: bool) {
         queue.vring.set_enabled(enabled);
         queue.summons.call();
-    }
-
-    /// Switches the queue's dirty log. Later writes to guest memory are marked only in `log`.
-    pub(crate) fn set_log(queue: &Queue, log: Option<QueueLog>) {
-        queue.phase.set_log(log);
     }
 
     /// Stops a ring and waits for its requests in flight to complete.
@@ -365,10 +355,7 @@ impl<D: BlockDevice> Backend<D> {
 
     /// The index of the last started ring plus one, or 0 if none is started.
     pub(crate) fn rings_in_use(&self) -> usize {
-        self.queues
-            .iter()
-            .rposition(|queue| queue.vring.get_ref().get_queue().ready())
-            .map_or(0, |last| last + 1)
+        self.queues.iter().rposition(Queue::is_started).map_or(0, |last| last + 1)
     }
 
     /// Exports the arrival state for a hand-over.
@@ -402,7 +389,7 @@ impl<D: BlockDevice> Backend<D> {
             }
         };
         worker.device.guest_starts(self.arrival());
-        let mut record = queue.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = queue.record.lock();
         let again = match self.left_in_flight(index, queue, record.as_mut()) {
             Ok(again) => again,
             Err(error) => {

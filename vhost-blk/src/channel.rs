@@ -9,12 +9,12 @@
 //! SET_BACKEND_REQ_FD.
 
 use ogee_client::BlockDevice;
-use rustix::io::Errno;
+use parking_lot::Mutex;
+use rustix::io::retry_on_intr;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use std::io::{self, IoSliceMut, Write};
 use std::mem::MaybeUninit;
 use std::os::unix::net::UnixStream;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, watch};
@@ -36,17 +36,12 @@ impl Channel {
         if let Err(error) = stream.set_write_timeout(Some(SEND_LIMIT)) {
             tracing::warn!(target: "controlpath", %error, "no limit for messages to the front end");
         }
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(stream);
+        *self.0.lock() = Some(stream);
     }
 
     /// Duplicates the channel's descriptor for a hand-over.
     pub(crate) fn duplicate(&self) -> io::Result<Option<UnixStream>> {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .as_ref()
-            .map(UnixStream::try_clone)
-            .transpose()
+        self.0.lock().as_ref().map(UnixStream::try_clone).transpose()
     }
 
     /// Asks the front end to reread the configuration space. Without a channel this does nothing,
@@ -55,7 +50,7 @@ impl Channel {
         let mut message = [0; HEADER_BYTES];
         message[..4].copy_from_slice(&(BackendReq::CONFIG_CHANGE_MSG as u32).to_ne_bytes());
         message[4..8].copy_from_slice(&FLAGS.to_ne_bytes());
-        let mut channel = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channel = self.0.lock();
         let Some(stream) = channel.as_mut() else { return };
         match stream.write_all(&message) {
             Ok(()) => {
@@ -75,18 +70,8 @@ impl Channel {
 pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>> {
     let mut header = [0; HEADER_BYTES];
     let flags = RecvFlags::PEEK | RecvFlags::CMSG_CLOEXEC;
-    loop {
-        match recvmsg(
-            stream,
-            &mut [IoSliceMut::new(&mut header)],
-            &mut RecvAncillaryBuffer::default(),
-            flags,
-        ) {
-            Ok(_) => break,
-            Err(Errno::INTR) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
+    let mut none = RecvAncillaryBuffer::default();
+    retry_on_intr(|| recvmsg(stream, &mut [IoSliceMut::new(&mut header)], &mut none, flags))?;
     let [a, b, c, d, ..] = header;
     if u32::from_ne_bytes([a, b, c, d]) != FrontendReq::SET_BACKEND_REQ_FD as u32 {
         return Ok(None);
@@ -106,7 +91,7 @@ pub(crate) fn peek_channel(stream: &UnixStream) -> io::Result<Option<UnixStream>
 #[derive(Debug)]
 pub(crate) struct ResizeWatch {
     runtime: Runtime,
-    size: Mutex<watch::Receiver<u64>>,
+    size: watch::Receiver<u64>,
     end: Notify,
 }
 
@@ -115,16 +100,12 @@ impl ResizeWatch {
     pub(crate) fn new<D: BlockDevice>(device: &D) -> io::Result<Self> {
         let mut size = device.resized();
         size.mark_unchanged();
-        Ok(Self {
-            runtime: Builder::new_current_thread().build()?,
-            size: Mutex::new(size),
-            end: Notify::new(),
-        })
+        Ok(Self { runtime: Builder::new_current_thread().build()?, size, end: Notify::new() })
     }
 
     /// Calls `changed` after each change, until [`ResizeWatch::end`] or until the device closes.
     pub(crate) fn run(&self, changed: impl Fn()) {
-        let mut size = self.size.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let mut size = self.size.clone();
         self.runtime.block_on(async {
             loop {
                 tokio::select! {

@@ -100,25 +100,15 @@ pub(crate) struct ConfigSpace {
 impl ConfigSpace {
     pub(crate) fn new(num_queues: u16, queue_size: u16) -> Self {
         let seg_max = u32::from(queue_size.saturating_sub(2)).max(1);
-        Self {
-            num_queues,
-            seg_max,
-            writeback: AtomicBool::new(true),
-            told_bytes: AtomicU64::new(0),
-        }
+        Self { num_queues, seg_max, writeback: true.into(), told_bytes: 0.into() }
     }
 
     /// Reads `len` bytes at `offset`. An out-of-range read returns no bytes, which the front end
     /// treats as an error.
     pub(crate) fn read(&self, info: &DeviceInfo, offset: u32, len: u32) -> Vec<u8> {
-        let range = usize::try_from(offset)
-            .ok()
-            .zip(offset.checked_add(len).and_then(|end| usize::try_from(end).ok()));
         let bytes = self.bytes(info);
-        let answer = range
-            .and_then(|(start, end)| bytes.get(start..end))
-            .map(<[u8]>::to_vec)
-            .unwrap_or_default();
+        let asked = bytes.get(offset as usize..).and_then(|rest| rest.get(..len as usize));
+        let answer = asked.unwrap_or_default().to_vec();
         if offset == 0 && answer.len() >= CAPACITY_BYTES {
             self.told_bytes.store(info.size_bytes, Ordering::Relaxed);
         }

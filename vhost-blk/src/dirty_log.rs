@@ -20,6 +20,7 @@
 //!
 //! `queue_phase.rs` explains when a new log takes effect.
 
+use crate::handover::state::SharedMemory;
 use ogee_common::limits::VHOST_LOG_BYTES_MAX;
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use std::fs::File;
@@ -50,12 +51,8 @@ pub(crate) enum LogError {
     Short { bytes: u64, offset: u64, file_len: u64 },
     #[error("dirty log of {bytes} bytes does not cover guest memory")]
     DoesNotCover { bytes: u64 },
-    #[error("{verb} dirty log")]
-    Io {
-        verb: &'static str,
-        #[source]
-        source: io::Error,
-    },
+    #[error("measure dirty log")]
+    Measure(#[source] io::Error),
     #[error("map dirty log")]
     Map(#[source] MmapRegionError),
 }
@@ -73,13 +70,11 @@ impl DirtyLog {
         let len = usize::try_from(bytes).ok().filter(|_| bytes <= VHOST_LOG_BYTES_MAX);
         let len = len.ok_or(LogError::TooLarge { bytes })?;
         // Files other than memfds have no seals and return EINVAL.
-        let seals = fcntl_get_seals(&file).map_err(|_| LogError::NotSealed)?;
-        if !seals.contains(SealFlags::SHRINK) {
+        if !fcntl_get_seals(&file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
             return Err(LogError::NotSealed);
         }
         // mmap does not check the length, and access past the end of the file raises SIGBUS.
-        let file_len =
-            file.metadata().map_err(|source| LogError::Io { verb: "measure", source })?.len();
+        let file_len = file.metadata().map_err(LogError::Measure)?.len();
         if offset.checked_add(bytes).is_none_or(|end| end > file_len) {
             return Err(LogError::Short { bytes, offset, file_len });
         }
@@ -89,9 +84,8 @@ impl DirtyLog {
     }
 
     /// Returns the log's size, offset and file, for a hand-over.
-    pub(crate) fn source(&self) -> Option<(VhostUserLog, &File)> {
-        let at = self.mapping.file_offset()?;
-        Some((VhostUserLog::new(self.mapping.size() as u64, at.start()), at.file()))
+    pub(crate) fn export(&self) -> io::Result<Option<SharedMemory>> {
+        SharedMemory::of(&self.mapping)
     }
 
     /// Checks that the log has a bit for every page of guest memory.

@@ -102,7 +102,7 @@ pub(crate) async fn execute<D: BlockDevice>(
 #[derive(Debug, thiserror::Error)]
 enum CallError {
     #[error(transparent)]
-    Io(IoError),
+    Io(#[from] IoError),
     #[error("read returned {got} bytes of {want}")]
     ReadLen { got: usize, want: u32 },
 }
@@ -114,7 +114,7 @@ async fn call<D: BlockDevice>(
 ) -> Result<(u64, ReplyData), CallError> {
     match operation {
         Operation::Read { offset, len } => {
-            let data = device.read(offset, len).await.map_err(CallError::Io)?;
+            let data = device.read(offset, len).await?;
             if data.len() != len as usize {
                 return Err(CallError::ReadLen { got: data.len(), want: len });
             }
@@ -122,23 +122,23 @@ async fn call<D: BlockDevice>(
         }
         Operation::Write { offset, data } => {
             let len = data.len() as u64;
-            device.write(offset, data).await.map_err(CallError::Io)?;
+            device.write(offset, data).await?;
             Ok((len, ReplyData::None))
         }
         Operation::Flush => {
-            device.flush().await.map_err(CallError::Io)?;
+            device.flush().await?;
             Ok((0, ReplyData::None))
         }
         Operation::GetId => Ok((0, ReplyData::Id(id_bytes(&device.info().serial)))),
         Operation::Discard(ranges) => {
             for ByteRange { offset, len } in ranges.iter().filter(|range| range.len > 0) {
-                device.discard(*offset, *len).await.map_err(CallError::Io)?;
+                device.discard(*offset, *len).await?;
             }
             Ok((ranges.iter().map(|range| range.len).sum(), ReplyData::None))
         }
         Operation::WriteZeroes(ranges) => {
             for ByteRange { offset, len } in ranges.iter().filter(|range| range.len > 0) {
-                device.write_zeroes(*offset, *len).await.map_err(CallError::Io)?;
+                device.write_zeroes(*offset, *len).await?;
             }
             Ok((ranges.iter().map(|range| range.len).sum(), ReplyData::None))
         }

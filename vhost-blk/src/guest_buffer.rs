@@ -14,7 +14,7 @@
 
 use ogee_client::{ReadData, ReadPiece};
 use smallvec::SmallVec;
-use vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryError};
+use vm_memory::{Bytes, GuestAddress, GuestMemory, GuestMemoryResult};
 
 /// Zeros to copy from for [`ReadPiece::Zeros`]: 4 KiB, so it stays in the first-level cache.
 static ZEROS: [u8; 4096] = [0; 4096];
@@ -70,16 +70,13 @@ impl Segments {
 
     /// Appends up to `len` bytes to `out`, starting at offset `skip`. On error, some bytes may
     /// already have been appended.
-    pub fn copy_out<M>(
+    pub fn copy_out<M: GuestMemory + ?Sized>(
         &self,
         memory: &M,
         skip: u64,
         len: usize,
         out: &mut Vec<u8>,
-    ) -> Result<(), GuestMemoryError>
-    where
-        M: GuestMemory + ?Sized,
-    {
+    ) -> GuestMemoryResult<()> {
         out.reserve_exact(len);
         let mut left = len;
         for (address, count) in self.after(skip) {
@@ -94,15 +91,12 @@ impl Segments {
     }
 
     /// Fills `out`, starting at offset `skip`. The caller must check that there are enough bytes.
-    pub fn read_into<M>(
+    pub fn read_into<M: GuestMemory + ?Sized>(
         &self,
         memory: &M,
         skip: u64,
         out: &mut [u8],
-    ) -> Result<(), GuestMemoryError>
-    where
-        M: GuestMemory + ?Sized,
-    {
+    ) -> GuestMemoryResult<()> {
         let mut rest = out;
         for (address, count) in self.after(skip) {
             let (now, later) = rest.split_at_mut(count.min(rest.len()));
@@ -149,26 +143,17 @@ pub struct ReplyArea {
 
 impl ReplyArea {
     /// Writes the status byte.
-    pub fn write_status<M>(&self, memory: &M, status: u8) -> Result<(), GuestMemoryError>
-    where
-        M: GuestMemory + ?Sized,
-    {
+    pub fn write_status(&self, memory: &impl GuestMemory, status: u8) -> GuestMemoryResult<()> {
         memory.write_slice(&[status], self.status)
     }
 
     /// Writes `bytes` to the start of the data segments, truncated to fit.
-    pub fn write_bytes<M>(&self, memory: &M, bytes: &[u8]) -> Result<(), GuestMemoryError>
-    where
-        M: GuestMemory + ?Sized,
-    {
+    pub fn write_bytes(&self, memory: &impl GuestMemory, bytes: &[u8]) -> GuestMemoryResult<()> {
         ReplyWriter::new(&self.data).write(memory, bytes)
     }
 
     /// Writes the pieces of a read in order, without an intermediate buffer.
-    pub fn write_data<M>(&self, memory: &M, data: &ReadData) -> Result<(), GuestMemoryError>
-    where
-        M: GuestMemory + ?Sized,
-    {
+    pub fn write_data(&self, memory: &impl GuestMemory, data: &ReadData) -> GuestMemoryResult<()> {
         let mut writer = ReplyWriter::new(&self.data);
         for piece in &data.pieces {
             match piece {
@@ -198,10 +183,7 @@ impl<'a> ReplyWriter<'a> {
         Self { list: &segments.list, used_of_first: 0 }
     }
 
-    fn write<M>(&mut self, memory: &M, bytes: &[u8]) -> Result<(), GuestMemoryError>
-    where
-        M: GuestMemory + ?Sized,
-    {
+    fn write(&mut self, memory: &impl GuestMemory, bytes: &[u8]) -> GuestMemoryResult<()> {
         let mut rest = bytes;
         while let (Some(first), false) = (self.list.first(), rest.is_empty()) {
             let room = first.len - self.used_of_first;

@@ -120,8 +120,10 @@ impl<D: BlockDevice> Handler<D> {
 
     /// Stops the ring if it is running, so that it can be reconfigured.
     fn settle(&self, index: usize, queue: &Queue) -> Result<()> {
-        let ready = queue.vring.get_ref().get_queue().ready();
-        if ready { self.backend.stop_ring(index, queue).map_err(refused) } else { Ok(()) }
+        if queue.is_started() {
+            self.backend.stop_ring(index, queue).map_err(refused)?;
+        }
+        Ok(())
     }
 
     /// Passes the current dirty log to a queue's loop and waits until the loop uses it.
@@ -129,15 +131,21 @@ impl<D: BlockDevice> Handler<D> {
         let wanted = self.acked_features & VhostUserVirtioFeatures::LOG_ALL.bits() != 0;
         let log = self.log.as_ref().filter(|_| wanted);
         let used = self.used_in_log.get(index).copied().flatten();
-        Backend::<D>::set_log(queue, log.map(|log| QueueLog { log: Arc::clone(log), used }));
+        queue.phase.set_log(log.map(|log| QueueLog { log: Arc::clone(log), used }));
     }
 
     fn apply_logs(&self) {
-        self.backend
-            .queues
-            .iter()
-            .enumerate()
-            .for_each(|(index, queue)| self.apply_log(index, queue));
+        for (index, queue) in self.backend.queues.iter().enumerate() {
+            self.apply_log(index, queue);
+        }
+    }
+
+    /// Maps a new dirty log. The queues use it after [`Handler::apply_logs`].
+    fn map_log(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
+        let log = DirtyLog::map(log, file).map_err(refused)?;
+        log.check_covers(&self.backend.memory.memory()).map_err(refused)?;
+        self.log = Some(Arc::new(log));
+        Ok(())
     }
 
     /// Whether the ring runs with these addresses.
@@ -164,27 +172,16 @@ impl<D: BlockDevice> Handler<D> {
         if about.is_file() && end > about.len() {
             return Err(Error::InvalidParam);
         }
-        let mapped =
-            GuestRegionMmap::new(region.mmap_region(file)?, GuestAddress(region.guest_phys_addr));
-        let mapping = Mapping {
-            user: region.user_addr,
-            guest: region.guest_phys_addr,
-            len: region.memory_size,
-        };
-        Ok((Arc::new(mapped.ok_or(Error::InvalidParam)?), mapping))
-    }
-
-    /// Builds guest memory from regions, which a front end may list in any order.
-    fn memory_of(mut regions: Vec<Arc<GuestRegionMmap>>) -> Result<GuestMemoryMmap> {
-        regions.sort_by_key(|region| region.start_addr());
-        GuestMemoryMmap::from_arc_regions(regions).map_err(refused)
+        let (user, guest, len) = (region.user_addr, region.guest_phys_addr, region.memory_size);
+        let mapped = GuestRegionMmap::new(region.mmap_region(file)?, GuestAddress(guest));
+        Ok((Arc::new(mapped.ok_or(Error::InvalidParam)?), Mapping { user, guest, len }))
     }
 
     fn replace_memory(&mut self, memory: GuestMemoryMmap) -> Result<()> {
         if let Some(Err(error)) = self.log.as_ref().map(|log| log.check_covers(&memory)) {
             // While rings run, the front end must grow the log first. Stopped rings will get a new
             // log.
-            if self.backend.queues.iter().any(|queue| queue.vring.get_ref().get_queue().ready()) {
+            if self.backend.queues.iter().any(Queue::is_started) {
                 return Err(refused(error));
             }
             self.log = None;
@@ -255,19 +252,18 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         _postcopy_listening: Option<bool>,
     ) -> Result<Option<Vec<VhostUserMemoryRegionBase>>> {
         let pairs = regions.iter().zip(files).map(|(region, file)| self.region(region, file));
-        let (mapped, mappings): (Vec<_>, Vec<_>) =
-            pairs.collect::<Result<Vec<_>>>()?.into_iter().unzip();
-        self.replace_memory(Self::memory_of(mapped)?)?;
+        let (mut mapped, mappings): (Vec<_>, Vec<_>) = pairs.collect::<Result<_>>()?;
+        // A front end may list regions in any order.
+        mapped.sort_by_key(|region| region.start_addr());
+        self.replace_memory(GuestMemoryMmap::from_arc_regions(mapped).map_err(refused)?)?;
         self.mappings = mappings;
         Ok(None)
     }
 
     fn set_vring_num(&mut self, index: u32, num: u32) -> Result<()> {
         let (index, queue) = self.queue(index)?;
-        let num = u16::try_from(num)
-            .ok()
-            .filter(|num| num.is_power_of_two() && *num <= VHOST_QUEUE_SIZE_MAX);
-        let num = num.ok_or(Error::InvalidParam)?;
+        let fits = |num: &u16| num.is_power_of_two() && *num <= VHOST_QUEUE_SIZE_MAX;
+        let num = u16::try_from(num).ok().filter(fits).ok_or(Error::InvalidParam)?;
         self.settle(index, queue)?;
         queue.vring.set_queue_size(num);
         Ok(())
@@ -286,9 +282,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         let (descriptor, available, used) =
             (self.translate(descriptor)?, self.translate(available)?, self.translate(used)?);
         let logged = flags.contains(VhostUserVringAddrFlags::VHOST_VRING_F_LOG);
-        if let Some(used_in_log) = self.used_in_log.get_mut(position) {
-            *used_in_log = logged.then_some(GuestAddress(log));
-        }
+        self.used_in_log[position] = logged.then_some(GuestAddress(log));
         let (index, queue) = self.queue(index)?;
         // Migration uses this message to turn logging on or off for a running ring.
         if Self::runs_at(queue, (descriptor, available, used)) {
@@ -435,12 +429,8 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
 
     fn remove_mem_region(&mut self, region: &VhostUserSingleMemoryRegion) -> Result<()> {
         let start = GuestAddress(region.guest_phys_addr);
-        let (memory, _) = self
-            .backend
-            .memory
-            .memory()
-            .remove_region(start, region.memory_size)
-            .map_err(refused)?;
+        let removed = self.backend.memory.memory().remove_region(start, region.memory_size);
+        let (memory, _) = removed.map_err(refused)?;
         self.replace_memory(memory)?;
         self.mappings.retain(|mapping| mapping.guest != region.guest_phys_addr);
         Ok(())
@@ -472,9 +462,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
     }
 
     fn set_log_base(&mut self, log: &VhostUserLog, file: File) -> Result<()> {
-        let log = DirtyLog::map(log, file).map_err(refused)?;
-        log.check_covers(&self.backend.memory.memory()).map_err(refused)?;
-        self.log = Some(Arc::new(log));
+        self.map_log(log, file)?;
         self.apply_logs();
         Ok(())
     }

@@ -69,25 +69,34 @@ pub struct HandOverTerms {
 }
 
 /// Why the running daemon refused a hand-over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HandOverRefusal {
     /// The protocol versions differ.
+    #[error("it speaks another version of the hand-over protocol")]
     Version,
     /// Another daemon is taking over.
+    #[error("another daemon is taking over")]
     Busy,
     /// The daemons serve different devices or use different options.
+    #[error("it serves something else, or with other options")]
     OtherSubject,
     /// The number of queues or ring entries differs.
+    #[error("it has another number of queues")]
     OtherShape,
     /// The running daemon did not finish handling a front-end message in time.
+    #[error("the hypervisor waits for an answer of it")]
     FrontEndBusy,
     /// Requests did not complete in time, and the front end keeps no in-flight memory.
+    #[error("requests in flight do not end, and the hypervisor keeps no in-flight memory")]
     InFlight,
     /// The running daemon had an internal error; see its log.
+    #[error("it failed; see its log")]
     Failed,
     /// The running daemon is attaching the volume for a guest that just arrived.
+    #[error("it is attaching the volume for a guest that has just arrived")]
     Attaching,
     /// A reason that this build does not know.
+    #[error("it gives a reason that this version does not know")]
     Unknown(u16),
 }
 
@@ -118,28 +127,6 @@ impl HandOverRefusal {
             Self::Attaching,
         ];
         known.into_iter().find(|refusal| refusal.code() == code).unwrap_or(Self::Unknown(code))
-    }
-
-    const fn words(self) -> &'static str {
-        match self {
-            Self::Version => "it speaks another version of the hand-over protocol",
-            Self::Busy => "another daemon is taking over",
-            Self::OtherSubject => "it serves something else, or with other options",
-            Self::OtherShape => "it has another number of queues",
-            Self::FrontEndBusy => "the hypervisor waits for an answer of it",
-            Self::InFlight => {
-                "requests in flight do not end, and the hypervisor keeps no in-flight memory"
-            }
-            Self::Failed => "it failed; see its log",
-            Self::Attaching => "it is attaching the volume for a guest that has just arrived",
-            Self::Unknown(_) => "it gives a reason that this version does not know",
-        }
-    }
-}
-
-impl std::fmt::Display for HandOverRefusal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.words())
     }
 }
 
@@ -174,7 +161,7 @@ pub enum HandOverError {
     Serve(#[from] crate::server::ServeError),
     /// A message was not sent or received.
     #[error("speak with the running daemon")]
-    Wire(#[source] wire::WireError),
+    Wire(#[from] wire::WireError),
     /// The caller stopped this daemon before it took anything over.
     #[error("stopped; the running daemon goes on")]
     Stopped,
@@ -216,9 +203,7 @@ pub(crate) fn socket_beside(socket: &Path) -> PathBuf {
 /// Returns the peer's uid if it is neither ours nor root.
 fn stranger(stream: &UnixStream) -> io::Result<Option<u32>> {
     let uid = rustix::net::sockopt::socket_peercred(stream)?.uid;
-    Ok(Some(uid)
-        .filter(|uid| *uid != geteuid() && !uid.is_root())
-        .map(rustix::process::Uid::as_raw))
+    Ok((uid != geteuid() && !uid.is_root()).then(|| uid.as_raw()))
 }
 
 #[cfg(test)]

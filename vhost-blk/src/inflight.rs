@@ -40,6 +40,7 @@
 
 mod slots;
 
+use crate::handover::state::{InflightState, SharedMemory};
 use crate::identity::{Identity, IdentityMismatch};
 use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_QUEUES_MAX};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, memfd_create};
@@ -103,8 +104,8 @@ pub(crate) enum InflightError {
     Map(#[source] MmapRegionError),
 }
 
-fn failed(verb: &'static str) -> impl FnOnce(rustix::io::Errno) -> InflightError {
-    move |errno| InflightError::Io { verb, source: errno.into() }
+fn failed<E: Into<io::Error>>(verb: &'static str) -> impl FnOnce(E) -> InflightError {
+    move |error| InflightError::Io { verb, source: error.into() }
 }
 
 /// Bytes of one queue's record.
@@ -132,12 +133,11 @@ impl InflightArea {
         let bytes = Self::bytes(num_queues, queue_size)?;
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = File::from(memfd_create("ogee-inflight", flags).map_err(failed("create"))?);
-        file.set_len(bytes as u64).map_err(|source| InflightError::Io { verb: "size", source })?;
+        file.set_len(bytes as u64).map_err(failed("size"))?;
         fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
             .map_err(failed("seal"))?;
         let message = VhostUserInflight::new(bytes as u64, 0, num_queues, queue_size);
-        let copy =
-            file.try_clone().map_err(|source| InflightError::Io { verb: "duplicate", source })?;
+        let copy = file.try_clone().map_err(failed("duplicate"))?;
         Self::map(&message, copy, identity)?;
         Ok((message, file))
     }
@@ -155,14 +155,12 @@ impl InflightArea {
             return Err(InflightError::NotSealed);
         }
         // mmap does not check the length, and access past the end of the file raises SIGBUS.
-        let file_len =
-            file.metadata().map_err(|source| InflightError::Io { verb: "measure", source })?.len();
+        let file_len = file.metadata().map_err(failed("measure"))?.len();
         if mmap_offset.checked_add(mmap_size).is_none_or(|end| end > file_len) {
             return Err(InflightError::Short { mmap_offset, mmap_size, file_len });
         }
         let mut header = [0; HEADER_BYTES];
-        let read = file.read_exact_at(&mut header, mmap_offset);
-        read.map_err(|source| InflightError::Io { verb: "read", source })?;
+        file.read_exact_at(&mut header, mmap_offset).map_err(failed("read"))?;
         let [.., v0, v1, d0, d1, _, _, _, _] = header;
         let is_new = u16::from_ne_bytes([v0, v1]) == 0;
         let entries = if is_new { queue_size } else { u16::from_ne_bytes([d0, d1]) };
@@ -188,35 +186,21 @@ impl InflightArea {
 
     fn record_at(&self, index: u16) -> QueueRecord {
         let at = usize::from(index) * record_bytes(self.entries);
-        QueueRecord {
-            mapping: Arc::clone(&self.mapping),
-            at,
-            entries: self.entries,
-            counter: 0,
-            slots: None,
-        }
+        let mapping = Arc::clone(&self.mapping);
+        QueueRecord { mapping, at, entries: self.entries, counter: 0, slots: None }
     }
 
     /// Returns the memory's layout and file, for a hand-over.
-    pub(crate) fn source(&self) -> Option<(VhostUserInflight, &File)> {
-        let at = self.mapping.file_offset()?;
-        Some((
-            VhostUserInflight::new(
-                self.mapping.size() as u64,
-                at.start(),
-                self.num_queues,
-                self.entries,
-            ),
-            at.file(),
-        ))
+    pub(crate) fn export(&self) -> io::Result<Option<InflightState>> {
+        let (num_queues, queue_size) = (self.num_queues, self.entries);
+        let memory = SharedMemory::of(&self.mapping)?;
+        Ok(memory.map(|memory| InflightState { memory, num_queues, queue_size }))
     }
 
     /// Returns a queue's record, or `None` if the memory was created for fewer queues.
     pub(crate) fn record(&self, index: usize) -> Option<QueueRecord> {
-        u16::try_from(index)
-            .ok()
-            .filter(|index| *index < self.num_queues)
-            .map(|index| self.record_at(index))
+        let index = u16::try_from(index).ok().filter(|index| *index < self.num_queues)?;
+        Some(self.record_at(index))
     }
 }
 
@@ -286,10 +270,8 @@ impl QueueRecord {
         }
         let mut slots = Slots::new(ring_size);
         // Hand out the lowest entries first, to touch less memory.
-        (0..self.entries)
-            .rev()
-            .filter(|entry| !self.is_noted(*entry))
-            .for_each(|entry| slots.free(entry));
+        let unused = (0..self.entries).rev().filter(|entry| !self.is_noted(*entry));
+        unused.for_each(|entry| slots.free(entry));
         let mut heads = Vec::new();
         for entry in entries {
             let head = self.load(self.entry(entry) + HEAD_AT);

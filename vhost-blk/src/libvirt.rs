@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 pub const LIBVIRT_MEMORY_BACKING: &str =
     "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
 /// PCI Express ports per domain: one for the disk, one for the balloon, the rest for hot-plugging.
-const ROOT_PORTS: u32 = 8;
+const ROOT_PORTS: usize = 8;
 /// Letters after `vd` in a target name. libvirt goes up to `vdzzz`.
 const TARGET_LETTERS_MAX: usize = 3;
 
@@ -126,13 +126,8 @@ impl LibvirtDomain {
         if name.trim().is_empty() || name.contains(bad) {
             return Err(LibvirtError::DomainName { name: name.to_owned() });
         }
-        Ok(Self {
-            name: name.to_owned(),
-            memory_kib: 1 << 20,
-            vcpus: 2,
-            virt_type: VirtType::Kvm,
-            disk,
-        })
+        let name = name.to_owned();
+        Ok(Self { name, memory_kib: 1 << 20, vcpus: 2, virt_type: VirtType::Kvm, disk })
     }
 
     /// Returns the XML for `virsh define`.
@@ -143,10 +138,7 @@ impl LibvirtDomain {
             VirtType::Kvm => ("kvm", "  <cpu mode='host-passthrough'/>\n"),
             VirtType::Qemu => ("qemu", ""),
         };
-        let mut ports = String::new();
-        for _ in 0..ROOT_PORTS {
-            ports.push_str("    <controller type='pci' model='pcie-root-port'/>\n");
-        }
+        let ports = "    <controller type='pci' model='pcie-root-port'/>\n".repeat(ROOT_PORTS);
         format!(
             "<domain type='{virt}'>\n  \
                <name>{}</name>\n  \

@@ -13,13 +13,11 @@
 //! Invariants: only one thread calls `park`; a thread that has exited never counts as parked; new
 //! messages wait in the socket.
 
+use crate::stop::{EventPair, new_event};
+use parking_lot::{Condvar, Mutex};
 use std::io;
 use std::os::unix::net::UnixStream;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
-use vmm_sys_util::event::{
-    EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier,
-};
 use vmm_sys_util::poll::PollContext;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +41,7 @@ pub(crate) enum ProtocolStep {
 pub(crate) struct Parking {
     state: Mutex<ParkingState>,
     changed: Condvar,
-    wish: (EventConsumer, EventNotifier),
+    wish: EventPair,
 }
 
 const STREAM: u32 = 0;
@@ -51,15 +49,15 @@ const WISH: u32 = 1;
 
 impl Parking {
     pub(crate) fn new() -> io::Result<Self> {
-        let wish = new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)?;
+        let wish = new_event()?;
         Ok(Self { state: Mutex::new(ParkingState::Driving), changed: Condvar::new(), wish })
     }
 
     /// Called by the protocol thread: waits for the next message on `stream`, and parks on request.
     pub(crate) fn next(&self, stream: &UnixStream) -> io::Result<ProtocolStep> {
-        let poll = PollContext::new().map_err(io::Error::from)?;
-        poll.add(stream, STREAM).map_err(io::Error::from)?;
-        poll.add(&self.wish.0, WISH).map_err(io::Error::from)?;
+        let poll = PollContext::new()?;
+        poll.add(stream, STREAM)?;
+        poll.add(&self.wish.0, WISH)?;
         loop {
             let (mut message, mut asked) = (false, false);
             match poll.wait() {
@@ -83,25 +81,24 @@ impl Parking {
     fn park_here(&self) -> ParkingState {
         // The event may already have been consumed.
         let _ = self.wish.0.consume();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if *state == ParkingState::Asked {
             *state = ParkingState::Parked;
             self.changed.notify_all();
         }
-        let parked = |state: &mut ParkingState| *state == ParkingState::Parked;
-        *self.changed.wait_while(state, parked).unwrap_or_else(PoisonError::into_inner)
+        self.changed.wait_while(&mut state, |state| *state == ParkingState::Parked);
+        *state
     }
 
     /// Parks the protocol thread. Returns false if it does not park within `limit`.
     pub(crate) fn park(&self, limit: Duration) -> bool {
-        *self.lock() = ParkingState::Asked;
+        *self.state.lock() = ParkingState::Asked;
         if self.wish.1.notify().is_err() {
-            *self.lock() = ParkingState::Driving;
+            *self.state.lock() = ParkingState::Driving;
             return false;
         }
-        let asked = |state: &mut ParkingState| *state == ParkingState::Asked;
-        let waited = self.changed.wait_timeout_while(self.lock(), limit, asked);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.changed.wait_while_for(&mut state, |state| *state == ParkingState::Asked, limit);
         if *state == ParkingState::Parked {
             return true;
         }
@@ -120,12 +117,8 @@ impl Parking {
     }
 
     fn end_parking(&self, state: ParkingState) {
-        *self.lock() = state;
+        *self.state.lock() = state;
         self.changed.notify_all();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ParkingState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

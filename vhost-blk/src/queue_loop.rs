@@ -196,16 +196,13 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     }
 
     /// Waits for a completion, a kick or a phase change, and collects all completions.
-    fn poll_turn<F>(
+    fn poll_turn(
         cx: &mut Context<'_>,
         kick: &AsyncFd<EventConsumer>,
         changed: Pin<&mut Notified<'_>>,
-        in_flight: &mut FuturesUnordered<F>,
+        in_flight: &mut FuturesUnordered<impl Future<Output = FinishedRequest>>,
         finished: &mut Vec<FinishedRequest>,
-    ) -> Poll<()>
-    where
-        F: Future<Output = FinishedRequest>,
-    {
+    ) -> Poll<()> {
         let mut woken = changed.poll(cx).is_ready();
         while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
             finished.push(done);
@@ -220,15 +217,12 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     }
 
     /// Waits for a phase change while driving the requests in flight.
-    fn poll_held<F>(
+    fn poll_held(
         cx: &mut Context<'_>,
         changed: Pin<&mut Notified<'_>>,
-        in_flight: &mut FuturesUnordered<F>,
+        in_flight: &mut FuturesUnordered<impl Future<Output = FinishedRequest>>,
         finished: &mut Vec<FinishedRequest>,
-    ) -> Poll<()>
-    where
-        F: Future<Output = FinishedRequest>,
-    {
+    ) -> Poll<()> {
         while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
             finished.push(done);
         }

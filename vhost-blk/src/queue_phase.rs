@@ -36,13 +36,14 @@
 //! old.
 
 use crate::dirty_log::QueueLog;
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Condvar, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
 /// See the table in the module documentation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum LoopPhase {
+    #[default]
     Idle,
     Running,
     Draining,
@@ -90,7 +91,7 @@ impl LoopPhase {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct QueuePhaseState {
     phase: LoopPhase,
     closed: bool,
@@ -114,7 +115,7 @@ pub(crate) struct TurnLog {
 }
 
 /// The phase of one queue and the means to wait for its changes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct QueuePhase {
     state: Mutex<QueuePhaseState>,
     idle: Condvar,
@@ -127,7 +128,7 @@ pub(crate) struct LoopGuard<'a>(&'a QueuePhase);
 
 impl Drop for LoopGuard<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.lock();
+        let mut state = self.0.state.lock();
         state.phase = state.phase.after(PhaseEvent::Leave);
         drop(state);
         self.0.idle.notify_all();
@@ -135,27 +136,13 @@ impl Drop for LoopGuard<'_> {
 }
 
 impl QueuePhase {
-    pub(crate) fn new() -> Self {
-        let state = QueuePhaseState {
-            phase: LoopPhase::Idle,
-            closed: false,
-            gave_up: false,
-            paused: false,
-            holds: false,
-            log: None,
-            log_number: 0,
-            log_seen: 0,
-        };
-        Self { state: Mutex::new(state), idle: Condvar::new(), changed: Notify::new() }
-    }
-
     pub(crate) fn get(&self) -> LoopPhase {
-        self.lock().phase
+        self.state.lock().phase
     }
 
     /// Enters `Running`, unless the queue is closed, paused or already running.
     pub(crate) fn enter(&self) -> Option<LoopGuard<'_>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed || state.paused || state.phase != LoopPhase::Idle {
             return None;
         }
@@ -166,7 +153,7 @@ impl QueuePhase {
 
     /// Begins a turn of the loop. Returns the phase and stores the current dirty log in `turn`.
     pub(crate) fn begin_turn(&self, turn: &mut TurnLog) -> LoopPhase {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if turn.number != state.log_number {
             turn.log.clone_from(&state.log);
             turn.number = state.log_number;
@@ -182,7 +169,7 @@ impl QueuePhase {
 
     /// Changes the dirty log. If the loop is running, waits until it has switched.
     pub(crate) fn set_log(&self, log: Option<QueueLog>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if log.is_none() && state.log.is_none() {
             return;
         }
@@ -192,12 +179,12 @@ impl QueuePhase {
         let other = |state: &mut QueuePhaseState| {
             state.phase != LoopPhase::Idle && state.log_seen != state.log_number
         };
-        drop(self.idle.wait_while(state, other).unwrap_or_else(PoisonError::into_inner));
+        self.idle.wait_while(&mut state, other);
     }
 
     /// Drains the ring for a hand-over. `thaw` undoes this.
     pub(crate) fn pause(&self) {
-        self.lock().paused = true;
+        self.state.lock().paused = true;
         self.apply(PhaseEvent::Drain, false);
     }
 
@@ -206,15 +193,15 @@ impl QueuePhase {
     pub(crate) fn hold(&self, timeout: Duration) -> bool {
         self.apply(PhaseEvent::Hold, false);
         let turning = |state: &mut QueuePhaseState| state.phase != LoopPhase::Idle && !state.holds;
-        let waited = self.idle.wait_timeout_while(self.lock(), timeout, turning);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.idle.wait_while_for(&mut state, turning, timeout);
         !turning(&mut state)
     }
 
     /// Resumes after a failed hand-over. The caller must wake the queue thread, because the loop
     /// may have exited.
     pub(crate) fn thaw(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.paused, state.holds) = (false, false);
         drop(state);
         self.apply(PhaseEvent::Thaw, false);
@@ -225,32 +212,24 @@ impl QueuePhase {
         self.apply(PhaseEvent::Drain, false);
     }
 
-    /// Drains the ring and closes it permanently.
-    pub(crate) fn close_and_drain(&self) {
-        self.apply(PhaseEvent::Drain, true);
-    }
-
-    pub(crate) fn close_and_discard(&self) {
-        self.apply(PhaseEvent::Discard, true);
-    }
-
-    pub(crate) fn close_and_give_up(&self) {
-        self.apply(PhaseEvent::GiveUp, true);
+    /// Closes the queue permanently. `how` says what becomes of its requests: `Drain`, `Discard` or
+    /// `GiveUp`.
+    pub(crate) fn close(&self, how: PhaseEvent) {
+        self.apply(how, true);
     }
 
     /// Waits until the loop is idle. Returns false on timeout.
     pub(crate) fn wait_idle(&self, timeout: Duration) -> bool {
-        let state = self.lock();
-        let waited =
-            self.idle.wait_timeout_while(state, timeout, |state| state.phase != LoopPhase::Idle);
-        let (state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
+        self.idle.wait_while_for(&mut state, |state| state.phase != LoopPhase::Idle, timeout);
         state.phase == LoopPhase::Idle
     }
 
     /// Waits until the loop is idle. Returns false if it abandoned or discarded its requests.
     pub(crate) fn wait_drained(&self) -> bool {
-        let waited = self.idle.wait_while(self.lock(), |state| state.phase != LoopPhase::Idle);
-        !waited.unwrap_or_else(PoisonError::into_inner).gave_up
+        let mut state = self.state.lock();
+        self.idle.wait_while(&mut state, |state| state.phase != LoopPhase::Idle);
+        !state.gave_up
     }
 
     /// Completes when another thread changes the phase or the log. Only the loop may wait on this.
@@ -259,17 +238,13 @@ impl QueuePhase {
     }
 
     fn apply(&self, event: PhaseEvent, close: bool) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let next = state.phase.after(event);
         state.gave_up |= next == LoopPhase::Abandoning || next == LoopPhase::Discarding;
         state.phase = next;
         state.closed |= close;
         drop(state);
         self.changed.notify_one();
-    }
-
-    fn lock(&self) -> MutexGuard<'_, QueuePhaseState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -300,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_drained_queue_runs_again_and_a_closed_one_never() {
-        let queue = QueuePhase::new();
+        let queue = QueuePhase::default();
         let running = queue.enter().expect("idle queue starts");
         assert!(queue.enter().is_none(), "no second loop");
         queue.drain();
@@ -309,14 +284,14 @@ mod tests {
         drop(running);
         assert!(queue.wait_drained());
         drop(queue.enter().expect("drained queue starts again"));
-        queue.close_and_drain();
+        queue.close(PhaseEvent::Drain);
         assert!(queue.enter().is_none());
         assert!(queue.wait_idle(Duration::ZERO));
     }
 
     #[test]
     fn a_paused_queue_does_not_start_until_it_is_thawed() {
-        let queue = QueuePhase::new();
+        let queue = QueuePhase::default();
         let running = queue.enter().expect("idle queue starts");
         queue.pause();
         assert!(!queue.hold(Duration::ZERO), "its turn is not over");
@@ -348,7 +323,7 @@ mod tests {
             DirtyLog::map(&vhost::vhost_user::message::VhostUserLog::new(8, 0), file).unwrap();
         let log = QueueLog { log: Arc::new(log), used: None };
         // 0: between turns, 1: in a turn without a log, 2: in a turn with one.
-        let (queue, turns, end) = (QueuePhase::new(), AtomicU8::new(0), AtomicBool::new(false));
+        let (queue, turns, end) = (QueuePhase::default(), AtomicU8::new(0), AtomicBool::new(false));
         queue.set_log(Some(log.clone()));
         queue.set_log(None);
         std::thread::scope(|scope| {
@@ -380,10 +355,10 @@ mod tests {
 
     #[test]
     fn giving_up_is_told_to_who_waits_for_the_drain() {
-        let queue = QueuePhase::new();
+        let queue = QueuePhase::default();
         let running = queue.enter().expect("idle queue starts");
         queue.drain();
-        queue.close_and_give_up();
+        queue.close(PhaseEvent::GiveUp);
         drop(running);
         assert!(!queue.wait_drained());
     }

@@ -4,8 +4,8 @@
 //! ring again afterwards. The thread sees an exit request only between runs, so the caller must
 //! close the queue first.
 
+use parking_lot::{Condvar, Mutex};
 use std::sync::mpsc::SyncSender;
-use std::sync::{Condvar, Mutex, PoisonError};
 
 #[derive(Debug, Default)]
 struct PendingCommands {
@@ -33,29 +33,26 @@ pub(crate) struct QueueMailbox {
 impl QueueMailbox {
     /// Wakes the thread because its ring may have started.
     pub(crate) fn call(&self) {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).run = true;
+        self.wanted.lock().run = true;
         self.changed.notify_one();
     }
 
     /// Asks the thread to open its connections before the ring starts.
     pub(crate) fn warm_up(&self, ready: SyncSender<()>) {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).warm_up = Some(ready);
+        self.wanted.lock().warm_up = Some(ready);
         self.changed.notify_one();
     }
 
     /// Asks the thread to exit.
     pub(crate) fn end(&self) {
-        self.wanted.lock().unwrap_or_else(PoisonError::into_inner).end = true;
+        self.wanted.lock().end = true;
         self.changed.notify_one();
     }
 
     /// Waits for a command. Returns `None` if the thread must exit.
     pub(crate) fn wait(&self) -> Option<QueueCommand> {
-        let wanted = self.wanted.lock().unwrap_or_else(PoisonError::into_inner);
-        let nothing =
-            |wanted: &mut PendingCommands| !wanted.run && !wanted.end && wanted.warm_up.is_none();
-        let waited = self.changed.wait_while(wanted, nothing);
-        let mut wanted = waited.unwrap_or_else(PoisonError::into_inner);
+        let mut wanted = self.wanted.lock();
+        self.changed.wait_while(&mut wanted, |w| !w.run && !w.end && w.warm_up.is_none());
         if wanted.end {
             return None;
         }

@@ -15,22 +15,26 @@ use crate::handover::HandOverTerms;
 use crate::handover::doorman::Doorman;
 use crate::handover::giver::give;
 use crate::identity::Identity;
+use crate::queue_phase::PhaseEvent;
 use crate::stats::VhostBlkStats;
-use crate::stop::{StopHandle, WaitOutcome, wait_for_one};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
+use crate::stop::{StopHandle, new_event, wait_for_one};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::PeerCredentials;
 use ogee_client::BlockDevice;
 use ogee_common::limits::{VHOST_CHAIN_DESCRIPTORS_MAX, VHOST_QUEUES_MAX, VHOST_STOP_DRAIN};
 use ogee_proto::unix_socket::{BoundSocket, ReservedSocket, SocketError};
+use parking_lot::Mutex;
 use std::fs::{self, Permissions};
-use std::io::{self, ErrorKind};
+use std::io;
+use std::io::ErrorKind::{ConnectionAborted, WouldBlock};
 use std::net::Shutdown;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
-use vmm_sys_util::event::{EventConsumer, EventFlag, new_event_consumer_and_notifier};
+use vmm_sys_util::event::EventConsumer;
 
 /// Default number of queues. It covers the vCPUs of a small VM, so `num-queues` can be omitted.
 pub const NUM_QUEUES_DEFAULT: u16 = 8;
@@ -313,15 +317,13 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             server.serve_all(taken)
         })?;
         if end == ServeEnd::HandedOver {
-            self.socket.into_iter().for_each(BoundSocket::leave);
-            self.doorman.into_iter().for_each(Doorman::leave);
+            self.leave();
         }
         Ok(end)
     }
 
     fn queues_in_use(&self) -> usize {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        current.as_ref().map_or(0, |backend| backend.rings_in_use())
+        self.current.lock().as_ref().map_or(0, |backend| backend.rings_in_use())
     }
 
     fn serve_all(&self, taken: Option<TakenConnection<D>>) -> Result<ServeEnd, ServeError> {
@@ -346,14 +348,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             let end = match self.listener.accept() {
                 Ok((stream, _)) => self.serve_front_end(stream)?,
                 // The peer disconnected before the accept.
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        ErrorKind::WouldBlock | ErrorKind::ConnectionAborted
-                    ) =>
-                {
-                    continue;
-                }
+                Err(e) if matches!(e.kind(), WouldBlock | ConnectionAborted) => continue,
                 Err(source) => return Err(ServeError::Io { verb: "accept front end", source }),
             };
             if end == ServeEnd::HandedOver {
@@ -367,9 +362,9 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         let mut wanted: Vec<&dyn AsRawFd> = vec![self.stop.event(), other];
         wanted.extend(self.doorman.as_ref().map(Doorman::ready_event));
         Ok(match wait_for_one(&wanted, None)? {
-            WaitOutcome::For(1) => WakeReason::Other,
-            WaitOutcome::For(2) => WakeReason::Successor,
-            WaitOutcome::For(_) | WaitOutcome::TimedOut => WakeReason::Stop,
+            Some(1) => WakeReason::Other,
+            Some(2) => WakeReason::Successor,
+            _ => WakeReason::Stop,
         })
     }
 
@@ -393,7 +388,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         match made {
             Ok((connection, requests)) => self.serve_connection(&connection, requests),
             Err(error) => {
-                backend.close_and_discard();
+                backend.close(PhaseEvent::Discard);
                 backend.end_threads();
                 Err(error)
             }
@@ -406,16 +401,14 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         requests: Requests<D>,
     ) -> Result<ServeEnd, ServeError> {
         let backend = &connection.backend;
-        let set_current =
-            |current| *self.current.lock().unwrap_or_else(PoisonError::into_inner) = current;
         let _unwinding = EndOnPanic(backend);
-        set_current(Some(Arc::clone(backend)));
+        *self.current.lock() = Some(Arc::clone(backend));
         let served = self.watch(connection, requests);
         if !matches!(served, Ok(ServeEnd::HandedOver)) {
             self.leave_front_end(backend);
         }
         backend.end_threads();
-        set_current(None);
+        *self.current.lock() = None;
         self.stats.count_end_of_connection();
         served
     }
@@ -430,9 +423,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         let peer = getsockopt(&connection.stream, PeerCredentials);
         self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
         tracing::info!(target: "controlpath", socket = %self.config.socket.display(), "front end connected");
-        let (gone, notifier) =
-            new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)
-                .map_err(io_error("make connection event"))?;
+        let (gone, notifier) = new_event().map_err(io_error("make connection event"))?;
         let resizes = ResizeWatch::new(&self.device).map_err(io_error("watch size"))?;
         let span = tracing::Span::current();
         let (ended, waited) = std::thread::scope(|scope| {
@@ -487,24 +478,24 @@ impl<D: BlockDevice> VhostBlkServer<D> {
 
     /// Completes requests in flight, and drops those that remain after the drain timeout.
     fn drain(&self, backend: &Backend<D>) {
-        backend.close_and_drain();
+        backend.close(PhaseEvent::Drain);
         if !backend.wait_idle(self.config.drain_timeout) {
             tracing::warn!(target: "controlpath", timeout = ?self.config.drain_timeout,
                 "requests in flight left unanswered at stop");
-            backend.close_and_give_up();
+            backend.close(PhaseEvent::GiveUp);
         }
     }
 
     /// Waits for a disconnected front end's requests to finish. Times out only after a stop.
     fn leave_front_end(&self, backend: &Backend<D>) {
-        backend.close_and_discard();
+        backend.close(PhaseEvent::Discard);
         if !self.stop.is_stopped() {
             self.device.guest_left();
         }
         while !backend.wait_idle(GONE_POLL) {
             if self.stop.is_stopped() {
                 if !backend.wait_idle(self.config.drain_timeout) {
-                    backend.close_and_give_up();
+                    backend.close(PhaseEvent::GiveUp);
                 }
                 // The loops never block, so they exit promptly.
                 while !backend.wait_idle(GONE_POLL) {}
@@ -520,7 +511,7 @@ struct EndOnPanic<'a, D: BlockDevice>(&'a Arc<Backend<D>>);
 impl<D: BlockDevice> Drop for EndOnPanic<'_, D> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.0.close_and_give_up();
+            self.0.close(PhaseEvent::GiveUp);
             while !self.0.wait_idle(GONE_POLL) {}
             self.0.end_threads();
         }

@@ -4,6 +4,8 @@
 //! because its event stays readable.
 
 use crate::server::{ServeError, io_error};
+use rustix::io::Errno;
+use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,6 +15,13 @@ use vmm_sys_util::event::{
 };
 use vmm_sys_util::poll::PollContext;
 
+/// An eventfd: the side to wait on, and the side that wakes it.
+pub(crate) type EventPair = (EventConsumer, EventNotifier);
+
+pub(crate) fn new_event() -> io::Result<EventPair> {
+    new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC)
+}
+
 /// Stops a server from another thread. Clones stop the same server.
 #[derive(Debug, Clone)]
 pub struct StopHandle(Arc<Stop>);
@@ -20,14 +29,13 @@ pub struct StopHandle(Arc<Stop>);
 #[derive(Debug)]
 struct Stop {
     requested: AtomicBool,
-    event: (EventConsumer, EventNotifier),
+    event: EventPair,
 }
 
 impl StopHandle {
     /// Creates a handle for [`crate::VhostBlkServer::bind`] or [`crate::serve`].
     pub fn new() -> Result<Self, ServeError> {
-        let event = new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC);
-        let event = event.map_err(io_error("make stop event"))?;
+        let event = new_event().map_err(io_error("make stop event"))?;
         Ok(Self(Arc::new(Stop { requested: AtomicBool::new(false), event })))
     }
 
@@ -52,43 +60,26 @@ impl StopHandle {
     }
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WaitOutcome {
-    /// The index of the first readable descriptor.
-    For(usize),
-    TimedOut,
-}
-
-/// Waits until one of `wanted` is readable.
+/// Waits until one of `wanted` is readable. Returns the index of the first one; `None` on timeout.
 pub(crate) fn wait_for_one(
     wanted: &[&dyn AsRawFd],
     limit: Option<Duration>,
-) -> Result<WaitOutcome, ServeError> {
-    let failed = |source: vmm_sys_util::errno::Error| ServeError::Io {
-        verb: "wait for events",
-        source: source.into(),
-    };
+) -> Result<Option<usize>, ServeError> {
+    let failed = |source: vmm_sys_util::errno::Error| io_error("wait for events")(source.into());
     let poll = PollContext::new().map_err(failed)?;
-    for (token, one) in (0_u32..).zip(wanted) {
+    for (token, one) in wanted.iter().enumerate() {
         poll.add(*one, token).map_err(failed)?;
     }
     loop {
-        let waited = limit.map_or_else(|| poll.wait(), |limit| poll.wait_timeout(limit));
-        match waited {
-            Ok(events) => match events.iter().map(|event| event.token()).min() {
-                Some(token) => {
-                    return Ok(
-                        usize::try_from(token).map_or(WaitOutcome::TimedOut, WaitOutcome::For)
-                    );
+        match limit.map_or_else(|| poll.wait(), |limit| poll.wait_timeout(limit)) {
+            Ok(events) => {
+                let first = events.iter().map(|event| event.token()).min();
+                if first.is_some() || limit.is_some() {
+                    return Ok(first);
                 }
-                None if limit.is_some() => return Ok(WaitOutcome::TimedOut),
-                None => {}
-            },
-            Err(error) if error.errno() == EINTR => {}
+            }
+            Err(error) if error.errno() == Errno::INTR.raw_os_error() => {}
             Err(error) => return Err(failed(error)),
         }
     }
 }
-
-/// `EINTR` of Linux.
-const EINTR: i32 = 4;

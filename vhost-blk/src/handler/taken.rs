@@ -11,7 +11,6 @@ use crate::handover::state::{FrontEndState, InflightState, QueueState, RegionSta
 use crate::inflight::InflightArea;
 use ogee_client::BlockDevice;
 use ogee_common::limits::VHOST_QUEUE_SIZE_MAX;
-use std::sync::Arc;
 use vhost::vhost_user::message::{VhostUserInflight, VhostUserLog, VhostUserMemoryRegion};
 use vhost::vhost_user::{Error, Result, VhostUserBackendReqHandlerMut};
 use vhost_user_backend::VringT;
@@ -21,29 +20,10 @@ use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, GuestMemory
 impl<D: BlockDevice> Handler<D> {
     /// Exports the negotiated state and the ring positions. The caller adds the channel.
     pub(crate) fn state(&self) -> Result<FrontEndState> {
-        let inflight = match self.inflight.as_ref().and_then(InflightArea::source) {
-            Some((message, file)) => {
-                let memory = SharedMemory {
-                    size: message.mmap_size,
-                    offset: message.mmap_offset,
-                    file: duplicate(file)?,
-                };
-                Some(InflightState {
-                    memory,
-                    num_queues: message.num_queues,
-                    queue_size: message.queue_size,
-                })
-            }
-            None => None,
-        };
-        let log = match self.log.as_ref().and_then(|log| log.source()) {
-            Some((message, file)) => Some(SharedMemory {
-                size: message.mmap_size,
-                offset: message.mmap_offset,
-                file: duplicate(file)?,
-            }),
-            None => None,
-        };
+        let inflight = self.inflight.as_ref().map_or(Ok(None), InflightArea::export);
+        let inflight = inflight.map_err(Error::ReqHandlerError)?;
+        let log = self.log.as_deref().map_or(Ok(None), DirtyLog::export);
+        let log = log.map_err(Error::ReqHandlerError)?;
         Ok(FrontEndState {
             features: self.acked_features,
             protocol_features: self.protocol_features,
@@ -64,16 +44,13 @@ impl<D: BlockDevice> Handler<D> {
     fn region_states(&self) -> Result<Vec<RegionState>> {
         let memory = self.backend.memory.memory();
         let state = |mapping: &Mapping| -> Result<RegionState> {
-            let region = memory
-                .find_region(GuestAddress(mapping.guest))
-                .ok_or(Error::BackendInternalError)?;
-            let at = region.file_offset().ok_or(Error::BackendInternalError)?;
             let Mapping { user, guest, len } = *mapping;
-            Ok(RegionState {
-                guest,
-                user,
-                memory: SharedMemory { size: len, offset: at.start(), file: duplicate(at.file())? },
-            })
+            let at =
+                memory.find_region(GuestAddress(guest)).and_then(|region| region.file_offset());
+            let at = at.ok_or(Error::BackendInternalError)?;
+            let file = at.file().try_clone().map_err(Error::ReqHandlerError)?;
+            let memory = SharedMemory { size: len, offset: at.start(), file };
+            Ok(RegionState { guest, user, memory })
         };
         // Hot-plugged regions may be out of order, and older daemons require them sorted.
         let mut mappings = self.mappings.clone();
@@ -120,9 +97,7 @@ impl<D: BlockDevice> Handler<D> {
             self.set_inflight_fd(&message, memory.file)?;
         }
         if let Some(SharedMemory { size, offset, file }) = state.log {
-            let log = DirtyLog::map(&VhostUserLog::new(size, offset), file).map_err(refused)?;
-            log.check_covers(&self.backend.memory.memory()).map_err(refused)?;
-            self.log = Some(Arc::new(log));
+            self.map_log(&VhostUserLog::new(size, offset), file)?;
         }
         let mut started = Vec::new();
         for (index, queue) in state.queues.into_iter().enumerate() {
@@ -136,19 +111,13 @@ impl<D: BlockDevice> Handler<D> {
     }
 
     fn adopt_memory(&mut self, regions: Vec<RegionState>) -> Result<()> {
-        let mapped = regions.into_iter().map(|RegionState { guest, user, memory }| {
-            self.region(
-                &VhostUserMemoryRegion::new(guest, memory.size, user, memory.offset),
-                memory.file,
-            )
-        });
-        let (mapped, mappings): (Vec<_>, Vec<_>) =
-            mapped.collect::<Result<Vec<_>>>()?.into_iter().unzip();
-        if mappings.is_empty() {
-            return Ok(());
+        let region = |RegionState { guest, user, memory }| {
+            (VhostUserMemoryRegion::new(guest, memory.size, user, memory.offset), memory.file)
+        };
+        let (regions, files): (Vec<_>, Vec<_>) = regions.into_iter().map(region).unzip();
+        if !regions.is_empty() {
+            self.set_mem_table(&regions, files, None)?;
         }
-        self.replace_memory(Self::memory_of(mapped)?)?;
-        self.mappings = mappings;
         Ok(())
     }
 
@@ -192,8 +161,4 @@ impl<D: BlockDevice> Handler<D> {
             self.backend.start_ring(&self.backend.queues[*index], record);
         }
     }
-}
-
-fn duplicate(file: &std::fs::File) -> Result<std::fs::File> {
-    file.try_clone().map_err(Error::ReqHandlerError)
 }

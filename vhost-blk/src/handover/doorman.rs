@@ -18,17 +18,14 @@
 use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{HandOverRefusal, HandOverTerms, socket_beside, stranger};
 use crate::server::{ServeError, VhostBlkConfig};
-use crate::stop::{WaitOutcome, wait_for_one};
+use crate::stop::{EventPair, new_event, wait_for_one};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_PREPARE};
 use ogee_proto::unix_socket::BoundSocket;
+use parking_lot::Mutex;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use vmm_sys_util::event::{
-    EventConsumer, EventFlag, EventNotifier, new_event_consumer_and_notifier,
-};
 
 #[derive(Debug)]
 enum SuccessorSlot {
@@ -59,11 +56,9 @@ pub(crate) struct Successor<'a> {
 
 impl Drop for Successor<'_> {
     fn drop(&mut self) {
-        *self.doorman.slot() = SuccessorSlot::Free;
+        *self.doorman.slot.lock() = SuccessorSlot::Free;
     }
 }
-
-type EventPair = (EventConsumer, EventNotifier);
 
 fn failed(source: io::Error) -> ServeError {
     ServeError::Io { verb: "prepare for a hand-over", source }
@@ -71,10 +66,7 @@ fn failed(source: io::Error) -> ServeError {
 
 /// Creates the `ready` and `end` events.
 fn events() -> Result<(EventPair, EventPair), ServeError> {
-    let event = || {
-        new_event_consumer_and_notifier(EventFlag::NONBLOCK | EventFlag::CLOEXEC).map_err(failed)
-    };
-    Ok((event()?, event()?))
+    Ok((new_event().map_err(failed)?, new_event().map_err(failed)?))
 }
 
 impl Doorman {
@@ -108,10 +100,6 @@ impl Doorman {
         Self { listener, terms, shape, slot: Mutex::new(SuccessorSlot::Free), ready, end, socket }
     }
 
-    fn slot(&self) -> MutexGuard<'_, SuccessorSlot> {
-        self.slot.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Becomes readable when a successor is ready.
     pub(crate) fn ready_event(&self) -> &dyn AsRawFd {
         &self.ready.0
@@ -121,7 +109,7 @@ impl Doorman {
     pub(crate) fn successor(&self) -> Option<Successor<'_>> {
         // Reset the event before checking the slot. It may not be set.
         let _ = self.ready.0.consume();
-        let mut slot = self.slot();
+        let mut slot = self.slot.lock();
         match std::mem::replace(&mut *slot, SuccessorSlot::Giving) {
             SuccessorSlot::Ready(stream) => Some(Successor { stream, doorman: self }),
             other => {
@@ -155,19 +143,19 @@ impl Doorman {
             wanted.push(&self.listener);
             let visitor = wanted.len() - 1;
             match wait_for_one(&wanted, left) {
-                Ok(WaitOutcome::For(0)) => return,
-                Ok(WaitOutcome::For(at)) if at == visitor => {
+                Ok(Some(0)) => return,
+                Ok(Some(at)) if at == visitor => {
                     if let Some(stream) = self.accept()
                         && let Some(welcome) = self.greet(stream, queues_in_use())
                     {
                         preparing = Some((welcome, clock::now() + VHOST_UPGRADE_PREPARE));
                     }
                 }
-                Ok(WaitOutcome::For(_)) => self.hear(preparing.take()),
-                Ok(WaitOutcome::TimedOut) => {
+                Ok(Some(_)) => self.hear(preparing.take()),
+                Ok(None) => {
                     tracing::warn!(target: "controlpath", limit = ?VHOST_UPGRADE_PREPARE, "a daemon that wants to take over does not get ready");
                     preparing = None;
-                    *self.slot() = SuccessorSlot::Free;
+                    *self.slot.lock() = SuccessorSlot::Free;
                 }
                 Err(error) => {
                     tracing::error!(target: "controlpath", %error, source = ?std::error::Error::source(&error), "no upgrade is possible any more");
@@ -213,20 +201,17 @@ impl Doorman {
             return None;
         }
         let queues = u16::try_from(queues_in_use).unwrap_or(u16::MAX);
-        let welcome = [
-            &self.terms.client.to_le_bytes()[..],
-            &self.terms.volume.to_le_bytes(),
-            &queues.to_le_bytes(),
-        ]
-        .concat();
-        match send(&stream, FrameKind::Welcome, (&welcome, &[]), VHOST_UPGRADE_ACCEPT) {
+        let HandOverTerms { client, volume, .. } = self.terms;
+        let welcome =
+            [&client.to_le_bytes()[..], &volume.to_le_bytes(), &queues.to_le_bytes()].concat();
+        match send(&stream, FrameKind::Welcome, &welcome, &[]) {
             Ok(()) => {
                 tracing::info!(target: "controlpath", "another daemon gets ready to take over");
                 Some(stream)
             }
             Err(error) => {
                 tracing::debug!(target: "controlpath", %error, "visitor gone");
-                *self.slot() = SuccessorSlot::Free;
+                *self.slot.lock() = SuccessorSlot::Free;
                 None
             }
         }
@@ -244,7 +229,7 @@ impl Doorman {
         if subject != self.terms.subject.as_bytes() {
             return Err(HandOverRefusal::OtherSubject);
         }
-        let mut slot = self.slot();
+        let mut slot = self.slot.lock();
         if matches!(*slot, SuccessorSlot::Free) {
             *slot = SuccessorSlot::Preparing;
             Ok(())
@@ -258,14 +243,14 @@ impl Doorman {
         let Some((stream, _)) = preparing else { return };
         let heard = receive(&stream, VHOST_UPGRADE_ACCEPT);
         if matches!(&heard, Ok(frame) if frame.kind == Some(FrameKind::Ready)) {
-            *self.slot() = SuccessorSlot::Ready(stream);
+            *self.slot.lock() = SuccessorSlot::Ready(stream);
             if let Err(error) = self.ready.1.notify() {
                 tracing::error!(target: "controlpath", %error, "hand-over not signalled");
             }
             return;
         }
         tracing::warn!(target: "controlpath", ?heard, "a daemon that wanted to take over did not get ready");
-        *self.slot() = SuccessorSlot::Free;
+        *self.slot.lock() = SuccessorSlot::Free;
     }
 }
 
@@ -276,9 +261,7 @@ pub(crate) fn shape_bytes((num_queues, queue_size): (u16, u16)) -> [u8; 4] {
 }
 
 pub(crate) fn refuse(stream: &UnixStream, refusal: HandOverRefusal) {
-    if let Err(error) =
-        send(stream, FrameKind::Refused, (&refusal.code().to_le_bytes(), &[]), VHOST_UPGRADE_ACCEPT)
-    {
+    if let Err(error) = send(stream, FrameKind::Refused, &refusal.code().to_le_bytes(), &[]) {
         tracing::debug!(target: "controlpath", %error, "refusal not told");
     }
 }

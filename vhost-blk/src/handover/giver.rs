@@ -11,6 +11,7 @@ use crate::handover::HandOverRefusal;
 use crate::handover::doorman::{Doorman, Successor, refuse};
 use crate::handover::state::Estate;
 use crate::handover::wire::{FrameKind, WireError, receive, send};
+use crate::queue_phase::PhaseEvent;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_STEP};
@@ -32,10 +33,10 @@ enum GiveError {
     #[error("collect the state of the rings")]
     State(#[source] vhost::vhost_user::Error),
     #[error("duplicate descriptors")]
-    Io(#[source] io::Error),
+    Io(#[from] io::Error),
     /// The new daemon died, timed out, or rejected the state by exiting.
     #[error("speak with the new daemon")]
-    Wire(#[source] WireError),
+    Wire(#[from] WireError),
     #[error("the new daemon said something out of place")]
     OutOfPlace,
 }
@@ -81,7 +82,7 @@ pub(crate) fn give<D: BlockDevice>(
         connection.parking.leave();
     }
     device.leave();
-    match send(&successor.stream, FrameKind::Go, (&[], &[]), VHOST_UPGRADE_ACCEPT) {
+    match send(&successor.stream, FrameKind::Go, &[], &[]) {
         Ok(()) => {
             tracing::info!(target: "controlpath", stood = ?began.elapsed(), "handed over to another daemon")
         }
@@ -111,38 +112,26 @@ fn offer<D: BlockDevice>(
         Some(connection) => {
             let handler = connection.handler.lock().unwrap_or_else(PoisonError::into_inner);
             let mut state = handler.state().map_err(GiveError::State)?;
-            state.channel = connection.channel.duplicate().map_err(GiveError::Io)?;
-            Some((connection.stream.try_clone().map_err(GiveError::Io)?, state))
+            state.channel = connection.channel.duplicate()?;
+            Some((connection.stream.try_clone()?, state))
         }
         None => None,
     };
     let estate = Estate {
-        listener: listener.try_clone().map_err(GiveError::Io)?,
-        upgrades: doorman.listener.try_clone().map_err(GiveError::Io)?,
-        claim: doorman
-            .terms
-            .claim
-            .as_ref()
-            .map(|claim| claim.try_clone())
-            .transpose()
-            .map_err(GiveError::Io)?,
+        listener: listener.try_clone()?,
+        upgrades: doorman.listener.try_clone()?,
+        claim: doorman.terms.claim.as_ref().map(|claim| claim.try_clone()).transpose()?,
         front_end,
     };
     let encoded = estate.encode();
-    send(
-        &successor.stream,
-        FrameKind::Estate,
-        (&encoded.bytes, &encoded.files),
-        VHOST_UPGRADE_ACCEPT,
-    )
-    .map_err(GiveError::Wire)?;
-    let answer = receive(&successor.stream, VHOST_UPGRADE_ACCEPT).map_err(GiveError::Wire)?;
+    send(&successor.stream, FrameKind::Estate, &encoded.bytes, &encoded.files)?;
+    let answer = receive(&successor.stream, VHOST_UPGRADE_ACCEPT)?;
     if answer.kind == Some(FrameKind::Accepted) { Ok(()) } else { Err(GiveError::OutOfPlace) }
 }
 
 /// Drops requests in flight and stops the queue loops. The new daemon resubmits the requests.
 fn let_go<D: BlockDevice>(backend: &Backend<D>) {
-    backend.close_and_give_up();
+    backend.close(PhaseEvent::GiveUp);
     // The loops never block, so they exit promptly.
     while !backend.wait_idle(VHOST_UPGRADE_STEP) {}
 }

@@ -29,8 +29,10 @@ use crate::backend::KnownArrival;
 use ogee_common::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUES_MAX};
 use std::collections::VecDeque;
 use std::fs::File;
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use vm_memory::MmapRegion;
 
 /// Shared memory: a part of a file.
 #[derive(Debug)]
@@ -38,6 +40,15 @@ pub(crate) struct SharedMemory {
     pub(crate) size: u64,
     pub(crate) offset: u64,
     pub(crate) file: File,
+}
+
+impl SharedMemory {
+    /// Describes a mapping and duplicates its file; `None` if it has no file.
+    pub(crate) fn of(mapping: &MmapRegion) -> io::Result<Option<Self>> {
+        let Some(at) = mapping.file_offset() else { return Ok(None) };
+        let file = at.file().try_clone()?;
+        Ok(Some(Self { size: mapping.size() as u64, offset: at.start(), file }))
+    }
 }
 
 /// A region of guest memory with its guest-physical and front-end addresses.
@@ -160,17 +171,16 @@ impl<'a> EncodedEstate<'a> {
     }
 
     fn front_end(&mut self, state: &'a FrontEndState) {
-        [state.features, state.protocol_features, state.size_bytes]
-            .into_iter()
-            .for_each(|value| self.u64(value));
-        let arrival = match state.arrival {
+        self.u64(state.features);
+        self.u64(state.protocol_features);
+        self.u64(state.size_bytes);
+        self.u8(u8::from(state.owned));
+        self.u8(u8::from(state.writeback));
+        self.u8(match state.arrival {
             KnownArrival::Unknown => 0,
             KnownArrival::New => 1,
             KnownArrival::Used => 2,
-        };
-        [u8::from(state.owned), u8::from(state.writeback), arrival]
-            .into_iter()
-            .for_each(|value| self.u8(value));
+        });
         self.count(state.regions.len());
         for region in &state.regions {
             self.u64(region.guest);
@@ -188,9 +198,9 @@ impl<'a> EncodedEstate<'a> {
         for queue in &state.queues {
             self.u16(queue.size);
             self.u16(queue.next_avail);
-            [queue.descriptors, queue.available, queue.used]
-                .into_iter()
-                .for_each(|value| self.u64(value));
+            self.u64(queue.descriptors);
+            self.u64(queue.available);
+            self.u64(queue.used);
             self.option(queue.used_in_log, Self::u64);
             self.u8(u8::from(queue.ready));
             self.u8(u8::from(queue.enabled));

@@ -19,11 +19,12 @@ use crate::handover::{
     HandOverError, HandOverRefusal, HandOverTerms, io_error, socket_beside, stranger,
 };
 use crate::parking::Parking;
+use crate::queue_phase::PhaseEvent;
 use crate::server::{TakenConnection, VhostBlkConfig, VhostBlkServer};
 use crate::stats::VhostBlkStats;
 use crate::stop::StopHandle;
 use ogee_client::BlockDevice;
-use ogee_common::limits::{VHOST_STOP_DRAIN, VHOST_UPGRADE_ACCEPT};
+use ogee_common::limits::VHOST_STOP_DRAIN;
 use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 use std::fs::File;
 use std::io::{ErrorKind, Write};
@@ -54,9 +55,7 @@ pub struct Upgrade {
 
 impl Upgrade {
     /// Asks the daemon on `config.socket` for a hand-over. Returns `None` if there is no daemon.
-    ///
-    /// # Errors
-    /// The daemon refuses, belongs to another user, or uses another protocol version.
+    /// Fails if it refuses, belongs to another user, or uses another protocol version.
     pub fn begin(config: &VhostBlkConfig, subject: &str) -> Result<Option<Self>, HandOverError> {
         config.validate()?;
         let path = socket_beside(&config.socket);
@@ -78,12 +77,9 @@ impl Upgrade {
         }
         let hello =
             [&shape_bytes((config.num_queues, config.queue_size))[..], subject.as_bytes()].concat();
-        send(&stream, FrameKind::Hello, (&hello, &[]), VHOST_UPGRADE_ACCEPT)
-            .map_err(HandOverError::Wire)?;
+        send(&stream, FrameKind::Hello, &hello, &[])?;
         let welcome = expect(&stream, FrameKind::Welcome, ESTATE_LIMIT)?;
-        let Some((client, rest)) = welcome.body.split_first_chunk::<8>() else {
-            return Err(HandOverError::OutOfPlace);
-        };
+        let (client, rest) = welcome.body.split_first_chunk().ok_or(HandOverError::OutOfPlace)?;
         let Some((volume, &[q0, q1])) = rest.split_first_chunk::<8>() else {
             return Err(HandOverError::OutOfPlace);
         };
@@ -150,7 +146,7 @@ pub struct TakenOver<D: BlockDevice> {
 impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
     fn drop(&mut self) {
         if let Some(backend) = self.backend.take() {
-            backend.close_and_give_up();
+            backend.close(PhaseEvent::GiveUp);
             backend.end_threads();
         }
     }
@@ -165,8 +161,7 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
     pub fn take(mut self) -> Result<TakenOver<D>, HandOverError> {
         let stream = self.upgrade.stream.try_clone().map_err(io_error("duplicate connection"))?;
         self.check_stop()?;
-        send(&stream, FrameKind::Ready, (&[], &[]), VHOST_UPGRADE_ACCEPT)
-            .map_err(HandOverError::Wire)?;
+        send(&stream, FrameKind::Ready, &[], &[])?;
         let frame = expect(&stream, FrameKind::Estate, ESTATE_LIMIT)?;
         let Estate { listener, upgrades, claim, front_end } =
             Estate::decode(&frame.body, frame.files)?;
@@ -273,7 +268,7 @@ fn led<D: BlockDevice>(
 
 /// Receives a frame and checks its kind and version.
 fn expect(stream: &UnixStream, kind: FrameKind, limit: Duration) -> Result<Frame, HandOverError> {
-    let frame = receive(stream, limit).map_err(HandOverError::Wire)?;
+    let frame = receive(stream, limit)?;
     if frame.version == VERSION && frame.kind == Some(kind) {
         Ok(frame)
     } else {
@@ -283,8 +278,7 @@ fn expect(stream: &UnixStream, kind: FrameKind, limit: Duration) -> Result<Frame
 
 /// Sends `Accepted` and waits for `Go`.
 fn agree(stream: &UnixStream) -> Result<(), HandOverError> {
-    send(stream, FrameKind::Accepted, (&[], &[]), VHOST_UPGRADE_ACCEPT)
-        .map_err(HandOverError::Wire)?;
+    send(stream, FrameKind::Accepted, &[], &[])?;
     match receive(stream, GO_LIMIT) {
         Ok(frame) if frame.kind == Some(FrameKind::Go) => Ok(()),
         // The old daemon timed out and sent a refusal before `Accepted` arrived.

@@ -13,7 +13,8 @@
 //! the limits below bound what is allocated and received; every read has a timeout; unwanted
 //! descriptors are closed.
 
-use rustix::io::Errno;
+use ogee_common::limits::VHOST_UPGRADE_ACCEPT;
+use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -40,19 +41,19 @@ const BATCH: usize = 64;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FrameKind {
     /// New daemon: requests a hand-over. Body: queues (2), entries (2), subject in UTF-8.
-    Hello,
+    Hello = 1,
     /// Old daemon: keeps serving. Body: reason (2).
-    Refused,
+    Refused = 2,
     /// Old daemon: agrees. Body: client (8), volume (8), queues in use (2).
-    Welcome,
+    Welcome = 3,
     /// New daemon: asks the old one to pause its rings.
-    Ready,
+    Ready = 4,
     /// Old daemon: has paused its rings. Body and descriptors: see `state.rs`.
-    Estate,
+    Estate = 5,
     /// New daemon: has validated the state.
-    Accepted,
+    Accepted = 6,
     /// Old daemon: has stopped all IO permanently.
-    Go,
+    Go = 7,
 }
 
 impl FrameKind {
@@ -65,18 +66,6 @@ impl FrameKind {
         Self::Accepted,
         Self::Go,
     ];
-
-    const fn code(self) -> u16 {
-        match self {
-            Self::Hello => 1,
-            Self::Refused => 2,
-            Self::Welcome => 3,
-            Self::Ready => 4,
-            Self::Estate => 5,
-            Self::Accepted => 6,
-            Self::Go => 7,
-        }
-    }
 }
 
 /// A received frame.
@@ -126,13 +115,14 @@ pub enum WireError {
     },
 }
 
-/// Sends a frame. Each write times out after `limit`.
+/// Sends a frame. Each write times out after [`VHOST_UPGRADE_ACCEPT`].
 pub(crate) fn send(
     stream: &UnixStream,
     kind: FrameKind,
-    (body, files): (&[u8], &[BorrowedFd<'_>]),
-    limit: Duration,
+    body: &[u8],
+    files: &[BorrowedFd<'_>],
 ) -> Result<(), WireError> {
+    let limit = VHOST_UPGRADE_ACCEPT;
     let too_large = WireError::TooLarge { bytes: body.len(), files: files.len() };
     let (len, count) = match (u32::try_from(body.len()), u32::try_from(files.len())) {
         (Ok(len), Ok(count)) if body.len() <= BODY_BYTES_MAX && files.len() <= FILES_MAX => {
@@ -143,7 +133,7 @@ pub(crate) fn send(
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&VERSION.to_le_bytes());
-    bytes.extend_from_slice(&kind.code().to_le_bytes());
+    bytes.extend_from_slice(&(kind as u16).to_le_bytes());
     bytes.extend_from_slice(&len.to_le_bytes());
     bytes.extend_from_slice(&count.to_le_bytes());
     bytes.extend_from_slice(body);
@@ -157,13 +147,8 @@ pub(crate) fn send(
         if !control.push(SendAncillaryMessage::ScmRights(batch)) {
             return Err(too_large);
         }
-        loop {
-            match sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL) {
-                Ok(_) => break,
-                Err(Errno::INTR) => {}
-                Err(error) => return Err(failed(error.into())),
-            }
-        }
+        let send = || sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL);
+        retry_on_intr(send).map_err(|errno| failed(errno.into()))?;
     }
     Ok(())
 }
@@ -196,7 +181,7 @@ pub(crate) fn receive(stream: &UnixStream, limit: Duration) -> Result<Frame, Wir
         }
     }
     let code = u16::from_le_bytes([k0, k1]);
-    let kind = FrameKind::ALL.into_iter().find(|kind| kind.code() == code);
+    let kind = FrameKind::ALL.into_iter().find(|kind| *kind as u16 == code);
     Ok(Frame { version: u16::from_le_bytes([v0, v1]), kind, body, files })
 }
 
@@ -204,17 +189,9 @@ fn receive_batch(stream: &UnixStream, files: &mut Vec<OwnedFd>) -> io::Result<()
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(BATCH))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut byte = [0];
-    let received = loop {
-        match recvmsg(
-            stream,
-            &mut [IoSliceMut::new(&mut byte)],
-            &mut control,
-            RecvFlags::CMSG_CLOEXEC,
-        ) {
-            Err(Errno::INTR) => {}
-            other => break other?,
-        }
-    };
+    let received = retry_on_intr(|| {
+        recvmsg(stream, &mut [IoSliceMut::new(&mut byte)], &mut control, RecvFlags::CMSG_CLOEXEC)
+    })?;
     if received.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -247,7 +224,7 @@ mod tests {
     #[test]
     fn the_header_is_as_documented() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
-        send(&ours, FrameKind::Welcome, (&[7, 8], &[]), LIMIT).unwrap();
+        send(&ours, FrameKind::Welcome, &[7, 8], &[]).unwrap();
         let mut bytes = [0; 18];
         theirs.read_exact(&mut bytes).unwrap();
         assert_eq!(bytes, *b"OGUP\x01\x00\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x07\x08");
@@ -261,8 +238,8 @@ mod tests {
             file.write_all_at(&[u8::try_from(number).unwrap()], 0).unwrap();
         }
         let borrowed: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-        send(&ours, FrameKind::Estate, (b"body", &borrowed), LIMIT).unwrap();
-        send(&ours, FrameKind::Go, (&[], &[]), LIMIT).unwrap();
+        send(&ours, FrameKind::Estate, b"body", &borrowed).unwrap();
+        send(&ours, FrameKind::Go, &[], &[]).unwrap();
         let frame = receive(&theirs, LIMIT).unwrap();
         assert_eq!(
             (frame.version, frame.kind, &frame.body[..]),
