@@ -44,16 +44,26 @@
 //! committed entries, hence `install_high`, before its first lease read.
 
 use super::fetch::{
-    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest,
+    Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest, pages_sent,
 };
 use crate::store::CopysetStore;
-use crate::store::column::ColumnDraft;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
-use crate::store::key::VersionKey;
+use crate::store::copyset_store::GateGuard;
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
+use crate::store::key::{
+    RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, plane_runs,
+};
+use crate::store::layers::LayerTable;
+use crate::store::pages::PageSet;
+use crate::store::record::{RecoveryRecord, VersionRecord};
+use crate::store::row::Row;
+use crate::store::state::{CopysetState, rows_of};
 use bytes::Bytes;
+use ogee_common::checksum::PAGE;
 use ogee_common::id::ChunkIndex;
 use ogee_common::limits::{COLUMN_FETCH_ATTEMPTS, ROWS_PER_CHUNK};
-use ogee_raft::api::{RaftSnapshot, SnapshotSource, StateMachineError};
+use ogee_disk::{Batch, DataFile};
+use ogee_raft::api::{Applied, RaftSnapshot, SnapshotSource, StateMachineError};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -165,7 +175,8 @@ impl<S: SnapshotSource> Install<'_, S> {
     ) -> Result<Option<ColumnDraft>, InstallError> {
         let ours = by_layer(self.store.column_versions(chunk).into_iter());
         let theirs = by_layer(column.versions.iter().map(|v| v.0));
-        let mut draft = ColumnDraft::new(chunk, column.versions.iter().map(|v| v.0).collect());
+        let versions = column.versions.iter().map(|v| v.0).collect();
+        let mut draft = ColumnDraft { chunk, versions, ..ColumnDraft::default() };
         for (version, last_index) in &column.versions {
             let have = ours.get(&version.at).map_or(&[][..], Vec::as_slice);
             let is_prefix = theirs.get(&version.at).is_some_and(|t| t.starts_with(have));
@@ -174,7 +185,7 @@ impl<S: SnapshotSource> Install<'_, S> {
                 continue;
             }
             let from_index = if incremental { self.from_index } else { 0 };
-            draft.begin(*version, !incremental);
+            draft.fetched.insert(*version, !incremental);
             if !self.fetch_version(*version, from_index, &mut draft).await? {
                 return Ok(None);
             }
@@ -211,10 +222,254 @@ impl<S: SnapshotSource> Install<'_, S> {
             let _portion = self.store.process().pace.work(&self.store.process().guests);
             for row in answer.rows {
                 let second = self.store.write_fetched(version, &row).await?;
-                draft.add(version.row(row.row), row, second);
+                let key = version.row(row.row);
+                if !row.meta.damaged().is_empty() || !row.ahead.is_empty() {
+                    draft.doubtful.push(key);
+                }
+                draft.rows.push((key, row.meta.untouched().in_planes(second)));
             }
             from_row = answer.next_row;
         }
         Ok(true)
+    }
+}
+
+/// A fetched column, before it replaces ours.
+#[derive(Debug, Default)]
+struct ColumnDraft {
+    chunk: ChunkIndex,
+    /// Every version that the column has afterwards.
+    versions: BTreeSet<VersionKey>,
+    /// Versions with fetched rows. `true` means that the version has no other rows.
+    fetched: BTreeMap<VersionKey, bool>,
+    rows: Vec<(RowKey, Row)>,
+    /// Rows with pages that are damaged, or ahead and perhaps damaged.
+    doubtful: Vec<RowKey>,
+}
+
+/// The changes that commit a column, computed before anything is written.
+struct ColumnChange {
+    records: Vec<(VersionKey, VersionRecord)>,
+    removed: Vec<(VersionKey, u16)>,
+    /// Rows to delete from versions that remain.
+    dropped_rows: Vec<RowKey>,
+    files: Vec<Arc<DataFile>>,
+    created: bool,
+}
+
+impl CopysetStore {
+    /// Chunks of any layer in a range.
+    fn chunks_between(&self, first: ChunkIndex, last: ChunkIndex) -> BTreeSet<ChunkIndex> {
+        let state = self.state();
+        let chunks = state.all_versions().map(|(key, _)| key.at.chunk);
+        chunks.filter(|chunk| (first..=last).contains(chunk)).collect()
+    }
+
+    /// Our versions of a chunk index, of all layers, in order.
+    fn column_versions(&self, chunk: ChunkIndex) -> Vec<VersionKey> {
+        let state = self.state();
+        state.all_versions().map(|(key, _)| key).filter(|key| key.at.chunk == chunk).collect()
+    }
+
+    /// Marks the copyset as being installed, durably. Nothing may be dirty.
+    async fn begin_install(self: &Arc<Self>) -> Result<()> {
+        self.change_recovery(|now| RecoveryRecord { installing: true, ..now }).await?;
+        // Files may now get ahead of rows. Evict the cached rows to clear their `touched` bits.
+        let mut state = self.state();
+        assert!(!state.is_dirty(), "an install begins from a checkpoint");
+        let keys: Vec<_> = state.all_versions().map(|(key, v)| (key, v.record.rows)).collect();
+        state.cleaned += 1;
+        self.process.with_rows(|cache| {
+            for (key, rows) in keys {
+                rows_of(rows).for_each(|row| cache.remove(&(self.id, key.row(row))));
+            }
+        });
+        Ok(())
+    }
+
+    /// Records durably that the files may hold the sender's data up to `index`.
+    async fn raise_install_high(self: &Arc<Self>, index: u64) -> Result<()> {
+        if index <= self.state().recovery.install_high {
+            return Ok(());
+        }
+        self.change_recovery(|now| RecoveryRecord {
+            install_high: index,
+            horizon: now.horizon.max(index),
+            ..now
+        })
+        .await?;
+        let mut state = self.state();
+        state.lenient_until = state.lenient_until.max(index);
+        Ok(())
+    }
+
+    /// Records durably that fetched pages may be ahead of their rows, by entries up to `index`.
+    async fn raise_horizon(self: &Arc<Self>, index: u64) -> Result<()> {
+        let known = {
+            let state = self.state();
+            state.recovery.horizon.min(state.lenient_until)
+        };
+        if index <= known {
+            return Ok(());
+        }
+        self.change_recovery(|now| RecoveryRecord { horizon: now.horizon.max(index), ..now })
+            .await?;
+        let mut state = self.state();
+        state.lenient_until = state.lenient_until.max(index);
+        Ok(())
+    }
+
+    /// Writes the pages of a fetched row to the version's file. The row itself is written with the
+    /// column. Returns the pages that live in the second plane on this replica.
+    async fn write_fetched(
+        self: &Arc<Self>,
+        version: VersionKey,
+        row: &FetchedRow,
+    ) -> Result<PageSet> {
+        let gate = self.gate.lock().await;
+        let first = first_page(row.row);
+        let loaded = self.rows_to_change(version, pages_of_row(row.row)).await?;
+        let second = self.second_plane(&loaded, version.row(row.row));
+        let mut data = row.data.as_ref();
+        let mut pieces: Vec<(u32, &[u8])> = vec![];
+        for run in pages_sent(&row.meta).runs() {
+            let (now, rest) = data.split_at(run.len() * PAGE);
+            pieces.push((first + run.start, now));
+            data = rest;
+        }
+        if !pieces.is_empty() {
+            self.write_file(&gate, version, &loaded, &pieces).await?;
+        }
+        Ok(second)
+    }
+
+    /// Replaces a column with a fetched one: flushes its files, writes its rows in one batch, then
+    /// frees obsolete files and blocks.
+    async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<()> {
+        let gate = self.gate.lock().await;
+        let work = Arc::new((self.column_change(&gate, &draft), draft));
+        let (store, flush) = (Arc::clone(self), Arc::clone(&work));
+        blocking(move || store.flush_files(flush.0.files.iter(), flush.0.created)).await?;
+        let (change, draft) = &*work;
+        self.write_batch(self.column_batch(change, draft)).await?;
+        self.replace_column(&gate, change, draft);
+        self.unlink(&gate, change.removed.iter().map(|(key, _)| *key).collect()).await?;
+        self.punch_unused(&gate, draft).await
+    }
+
+    fn column_change(&self, _gate: &GateGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
+        let ours = self.column_versions(draft.chunk);
+        let state = self.state();
+        let record = |key: &VersionKey| state.version(*key).map(|v| v.record);
+        let gone = ours.iter().filter(|key| !draft.versions.contains(key));
+        let removed = gone.map(|key| (*key, record(key).map_or(0, |r| r.rows))).collect();
+        let mut dropped_rows = vec![];
+        let mut records: BTreeMap<VersionKey, VersionRecord> = BTreeMap::new();
+        for (key, whole) in &draft.fetched {
+            let old = record(key).unwrap_or_default();
+            if *whole {
+                dropped_rows.extend(rows_of(old.rows).map(|row| key.row(row)));
+            }
+            records.insert(*key, if *whole { VersionRecord::default() } else { old });
+        }
+        for (key, row) in &draft.rows {
+            let record = records.entry(key.version).or_default();
+            record.rows |= 1 << key.row;
+            record.last_index = record.last_index.max(row.last_index);
+        }
+        let dirty: Vec<_> =
+            draft.fetched.keys().filter_map(|key| state.dirty_files.get(key)).collect();
+        ColumnChange {
+            records: records.into_iter().collect(),
+            removed,
+            dropped_rows,
+            files: dirty.iter().map(|d| Arc::clone(&d.file)).collect(),
+            created: dirty.iter().any(|d| d.created),
+        }
+    }
+
+    fn column_batch(&self, change: &ColumnChange, draft: &ColumnDraft) -> Batch {
+        let mut batch = self.removal_batch(&change.removed);
+        change.dropped_rows.iter().for_each(|key| batch.delete(TABLE_ROW, &key.encode(self.id)));
+        let rows = draft.rows.iter().map(|(key, row)| (key, row));
+        self.put_records(&mut batch, rows, &change.records);
+        batch
+    }
+
+    /// Updates the in-memory state to match the written batch.
+    fn replace_column(&self, gate: &GateGuard<'_>, change: &ColumnChange, draft: &ColumnDraft) {
+        let mut state = self.state();
+        for (key, _) in &change.removed {
+            self.forget_version(gate, &mut state, *key);
+            state.removed.remove(key);
+        }
+        // Queue damaged pages for repair now: the sender may lose its disk before the next read.
+        draft.doubtful.iter().for_each(|key| state.find(*key));
+        for (key, record) in &change.records {
+            state.set_record(*key, *record);
+            self.clean_file(&mut state, *key);
+        }
+        state.cleaned += 1;
+        self.process.with_rows(|cache| {
+            let replaced = change.dropped_rows.iter().chain(draft.rows.iter().map(|(key, _)| key));
+            replaced.for_each(|key| cache.remove(&(self.id, *key)));
+        });
+        self.recount(&mut state);
+    }
+
+    /// Moves a file that needs no more flush from the dirty ones to the cache.
+    fn clean_file(&self, state: &mut CopysetState, key: VersionKey) {
+        if let Some(dirty) = state.dirty_files.remove(&key) {
+            self.process.with_files(|files| files.insert((self.id, key), dirty.file));
+        }
+    }
+
+    /// Frees the blocks of pages without data in the fetched rows. A crash before this step leaks
+    /// the blocks until they are overwritten.
+    async fn punch_unused(
+        self: &Arc<Self>,
+        gate: &GateGuard<'_>,
+        draft: &ColumnDraft,
+    ) -> Result<()> {
+        for (key, row) in &draft.rows {
+            if row.data().is_empty() {
+                continue;
+            }
+            // Punch only the active plane: the log may refer to data in the other one.
+            let unused = PageSet::ALL.minus(row.data());
+            for (run, second) in plane_runs(key.row, unused.split(row.second())) {
+                self.punch(gate, key.version, run, second).await?;
+            }
+        }
+        // The holes need not be durable: nothing reads there.
+        let mut state = self.state();
+        draft.fetched.keys().for_each(|key| self.clean_file(&mut state, *key));
+        self.recount(&mut state);
+        Ok(())
+    }
+
+    /// Finishes an install by writing the Raft snapshot's position and layers in one synced batch.
+    async fn finish_install(
+        self: &Arc<Self>,
+        applied: &Applied,
+        mut layers: LayerTable,
+    ) -> Result<()> {
+        let index = applied.pos.map_or(0, |p| p.index);
+        // Older builds do not send merged seqs.
+        layers.learn_merged(&self.state().layers);
+        let ahead = index.saturating_add(self.process.tuning.horizon_entries);
+        let horizon = ahead.max(self.state().lenient_until);
+        let recovery = RecoveryRecord { horizon, install_high: 0, installing: false };
+        let mut batch = Batch::new();
+        batch.delete_prefix(TABLE_LAYER, &self.id.0.to_be_bytes());
+        layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, layer, info));
+        self.put_position(&mut batch, applied, recovery);
+        self.write_batch(batch).await?;
+        let mut state = self.state();
+        state.layers = layers;
+        state.applied = applied.clone();
+        state.checkpointed = applied.clone();
+        state.recovery = recovery;
+        Ok(())
     }
 }

@@ -15,20 +15,56 @@
 //! the current row already describes, so replay still converges (module docs of `store`). It never
 //! changes which pages a row holds, or its last index. The next checkpoint flushes the file, and
 //! stops the replica if that fails. After a crash before then, the page is simply repaired again.
+//!
+//! # Scrubbing
+//!
+//! Scrubbing reads all data, to find corruption while another replica can still repair it.
+//!
+//! The daemon calls this row by row, on leaders and followers, and chooses the pace and order.
+//! Invariants: a page counts as bad only if it fails its checksum while nothing changes it *and*
+//! the replica has replayed all that an earlier process may have applied. Until then the file may
+//! legitimately be newer than the row. Only a repair rewrites pages.
+//!
+//! Reads go through the page cache, so corruption under a cached page is found only after eviction.
+//!
+//! ## Comparing replicas
+//!
+//! A scrub also compares the replicas' bitmaps and checksums row by row, while entries are applied.
+//!
+//! A row is a function of the log, so replicas that applied the same entries to it must agree. Log
+//! indexes decide which rows are comparable. Each side reports its applied index *before* and
+//! *after* reading its rows: they include all entries up to the first and none above the second.
+//! For each row it also reports an upper bound on the index of the last change.
+//!
+//! - Both have the row. The rows must be equal if each side's *before* covers the other's last
+//!   change, because then neither lacks an entry.
+//! - Only we have the row. The peer must have it too if its *before* covers our last change and our
+//!   *before* covers its *after*, because then we would have applied any removal as well.
+//! - Only the peer has the row. We read after the peer, so its own comparison handles this case.
+//!
+//! Other rows wait for the next round. Rows with damaged pages are left to repair. An
+//! empty row counts as missing.
+//!
+//! If at least two peers form a majority of the group and agree with each other but not with us,
+//! our records are damaged and this replica must be rebuilt. Other differences are only reported.
 
-use super::fetch::{FetchRequest, FetchedRow, RowsAnswer, pages_sent};
-use super::reading::{ReadAnswer, ReadError};
+use super::fetch::{DigestsAnswer, FetchRequest, FetchedRow, RowDigest, RowsAnswer, pages_sent};
+use super::serving::{ReadAnswer, ReadError};
 use crate::store::CopysetStore;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind};
-use crate::store::key::{VersionKey, first_page, pages_of_row, row_of};
+use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::{ChunkView, PageSource};
 use crate::store::row::{PageState, Row};
 use crate::store::write::NewPage;
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
-use ogee_common::limits::{READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX};
+use ogee_common::id::LayerId;
+use ogee_common::limits::{
+    COMPARE_ROWS_MAX, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX,
+};
 use ogee_proto::data::ReadHead;
 use ogee_raft::api::SnapshotSource;
+use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -56,13 +92,10 @@ impl CopysetStore {
         others: &[impl SnapshotSource],
     ) -> Result<ReadAnswer, ReadError> {
         for _ in 0..READ_REPAIRS_MAX {
-            let error = match self.read(head).await {
-                Err(error @ ReadError::Corrupt { .. }) => error,
-                other => return other,
-            };
-            let ReadError::Corrupt { page, version, .. } = &error else { return Err(error) };
-            if !self.repair(*version, *page, others).await.map_err(ReadError::Store)? {
-                return Err(error);
+            let read = self.read(head).await;
+            let Err(ReadError::Corrupt { page, version, .. }) = read else { return read };
+            if !self.repair(version, page, others).await.map_err(ReadError::Store)? {
+                return read;
             }
         }
         self.read(head).await
@@ -76,13 +109,11 @@ impl CopysetStore {
         version: VersionKey,
         page: u32,
         others: &[impl SnapshotSource],
-    ) -> Result<bool, ChunkStoreError> {
+    ) -> Result<bool> {
         let _one_at_a_time = self.repairing.lock().await;
         let row = row_of(page).0;
-        let is_good = async || {
-            Ok::<_, ChunkStoreError>(
-                self.bad_pages(version, row).await?.is_none_or(|b| !b.contains(&page)),
-            )
+        let is_good = async || -> Result<bool> {
+            Ok(self.bad_pages(version, row).await?.is_none_or(|bad| !bad.contains(&page)))
         };
         for round in 0..READ_REPAIR_ROUNDS {
             for other in others {
@@ -113,7 +144,7 @@ impl CopysetStore {
         version: VersionKey,
         theirs: &FetchedRow,
         applied: u64,
-    ) -> Result<bool, ChunkStoreError> {
+    ) -> Result<bool> {
         for _ in 0..CATCH_UP_LOOKS {
             match self.last_index(version, theirs.row).await? {
                 Some(ours) if ours < theirs.meta.last_index => {
@@ -145,35 +176,20 @@ impl CopysetStore {
                 Some((theirs, answer.applied))
             }
             Err(error) => {
-                tracing::warn!(
-                    copyset = self.id().0,
-                    ?version,
-                    row,
-                    error = &*error as &dyn Error,
-                    "no help to repair"
-                );
+                let error = &*error as &dyn Error;
+                tracing::warn!(copyset = self.id.0, ?version, row, error, "no help to repair");
                 None
             }
         }
     }
 
     /// Pages of a row that do not match their checksums now; `None` when the version is gone.
-    async fn bad_pages(
-        self: &Arc<Self>,
-        version: VersionKey,
-        row: u8,
-    ) -> Result<Option<Vec<u32>>, ChunkStoreError> {
+    async fn bad_pages(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<Option<Vec<u32>>> {
         if self.state().version(version).is_none() {
             return Ok(None);
         }
-        let first = first_page(row);
         let read = self.read_pages(&ChunkView::Version(version), pages_of_row(row)).await?;
-        Ok(Some(
-            read.bad
-                .into_iter()
-                .map(|i| first + u32::try_from(i).expect("a row has 256 pages"))
-                .collect(),
-        ))
+        Ok(Some(read.bad_pages(first_page(row)).map(|(page, _)| page).collect()))
     }
 
     /// Rewrites the bad pages for which the peer's row has a provably correct copy.
@@ -182,13 +198,12 @@ impl CopysetStore {
         version: VersionKey,
         theirs: &FetchedRow,
         applied: u64,
-    ) -> Result<(), ChunkStoreError> {
+    ) -> Result<()> {
         let gate = self.gate.lock().await;
         let first = first_page(theirs.row);
         let pages = pages_of_row(theirs.row);
         let loaded = self.rows_to_change(version, pages.clone()).await?;
-        let ours = self.known_row(&self.state(), &loaded, version.row(theirs.row)).loaded();
-        let Some(ours) = ours else { return Ok(()) };
+        let Some(ours) = self.loaded_row(&loaded, version.row(theirs.row)) else { return Ok(()) };
         let read = self.read_pages_gated(&gate, &ChunkView::Version(version), pages).await?;
         let mended = provable(&ours, theirs, applied, &read.sources, &read.bad);
         drop(ours);
@@ -203,10 +218,7 @@ impl CopysetStore {
         let pieces = self.at_places(version, &loaded, &pieces);
         // Avoid `write_file`: it would wait for space under the gate and stall the copyset. A lost
         // file is recreated once there is space.
-        let file = self.file_to_write(&gate, version);
-        match file.and_then(|file| {
-            pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
-        }) {
+        match self.write_at(&gate, version, &pieces) {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => return Ok(()),
             Err(e) => {
@@ -215,23 +227,15 @@ impl CopysetStore {
                 return Err(e);
             }
         }
-        let changed: Vec<(u32, NewPage)> = mended
-            .iter()
-            .filter(|m| m.was_damaged)
-            .map(|m| (first + m.page, NewPage::Data(m.crc)))
-            .collect();
+        let damaged = mended.iter().filter(|m| m.was_damaged);
+        let changed: Vec<_> = damaged.map(|m| (first + m.page, NewPage::Data(m.crc))).collect();
         if !changed.is_empty() {
             // Index 0: the row keeps the index of its last change.
             self.set_pages(&gate, 0, version, &changed, &loaded);
         }
         self.process().counters.repaired_pages.fetch_add(mended.len() as u64, Ordering::Relaxed);
-        tracing::warn!(
-            copyset = self.id().0,
-            ?version,
-            row = theirs.row,
-            pages = mended.len(),
-            "pages repaired"
-        );
+        let (row, pages) = (theirs.row, mended.len());
+        tracing::warn!(copyset = self.id.0, ?version, row, pages, "pages repaired");
         Ok(())
     }
 
@@ -243,14 +247,10 @@ impl CopysetStore {
 
     /// Repairs some of the queued rows, and requeues those that are still bad. The replica must
     /// have caught up ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
-    pub async fn mend_found(
-        self: &Arc<Self>,
-        others: &[impl SnapshotSource],
-    ) -> Result<(), ChunkStoreError> {
+    pub async fn mend_found(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<()> {
         let found = {
             let mut state = self.state();
-            if !state.servable() || state.installing || state.applied_index() < state.lenient_until
-            {
+            if !state.may_verify() {
                 return Ok(());
             }
             state.take_found()
@@ -258,9 +258,9 @@ impl CopysetStore {
         for key in found {
             let first_bad = match self.bad_pages(key.version, key.row).await {
                 Err(e) if e.kind() == ChunkStoreErrorKind::Busy => None,
-                other => Some(other?.and_then(|bad| bad.first().copied())),
+                other => other?.and_then(|bad| bad.first().copied()),
             };
-            if let Some(Some(page)) = first_bad {
+            if let Some(page) = first_bad {
                 self.repair(key.version, page, others).await?;
             }
             let is_clean = match self.bad_pages(key.version, key.row).await {
@@ -305,13 +305,192 @@ fn provable(
         };
         if is_proven && bad.contains(&index) {
             let was_damaged = matches!(sources[index], PageSource::Damaged { .. });
-            mended.push(RepairedPage {
-                page,
-                crc,
-                bytes: theirs.data.slice(nth * PAGE..(nth + 1) * PAGE),
-                was_damaged,
-            });
+            let bytes = theirs.data.slice(nth * PAGE..(nth + 1) * PAGE);
+            mended.push(RepairedPage { page, crc, bytes, was_damaged });
         }
     }
     mended
+}
+
+/// The result of scrubbing a row.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RowScrubbed {
+    /// Pages with data that were read.
+    pub pages: u32,
+    /// Pages that failed their checksum.
+    pub bad: u32,
+    /// Bad pages that were repaired.
+    pub mended: u32,
+}
+
+/// The result of comparing a range of rows.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Comparison {
+    /// Pairs of rows that were compared.
+    pub judged: u64,
+    /// Rows in which this replica differs from another.
+    pub different: Vec<RowKey>,
+    /// The differing rows on which the peers agree, so this replica is wrong.
+    pub outvoted: Vec<RowKey>,
+}
+
+impl CopysetStore {
+    /// The first `limit` metadata rows after `after`, in order.
+    #[must_use]
+    pub fn rows_after(&self, after: Option<RowKey>, limit: usize) -> Vec<RowKey> {
+        self.state().rows_after(after, limit)
+    }
+
+    /// Counts the metadata rows of the layers that `meant` selects. Visits every version.
+    #[must_use]
+    pub fn row_count(&self, meant: impl Fn(LayerId) -> bool) -> u64 {
+        let state = self.state();
+        let versions = state.all_versions().filter(|(key, _)| meant(key.at.layer));
+        versions.map(|(_, v)| u64::from(v.record.rows.count_ones())).sum()
+    }
+
+    /// Verifies the pages of a row and repairs bad ones from `others`. The replica must have caught
+    /// up ([`CopysetStore::caught_up`]). Returns `None` if it is not ready; retry later. Local disk
+    /// and metadata errors are fatal.
+    pub async fn scrub_row(
+        self: &Arc<Self>,
+        key: RowKey,
+        others: &[impl SnapshotSource],
+    ) -> Result<Option<RowScrubbed>> {
+        if !self.state().may_verify() {
+            return Ok(None);
+        }
+        let read =
+            match self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await {
+                Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
+                other => other?,
+            };
+        let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
+        let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
+        let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), mended: 0 };
+        for (page, source) in read.bad_pages(first_page(key.row)) {
+            self.report_damage(&source, key.version.at.chunk.0, page);
+            let mended = self.repair(key.version, page, others).await?;
+            done.mended += u32::from(mended);
+            tracing::warn!(
+                target: "scrub",
+                finding = "page",
+                copyset = self.id().0,
+                layer = key.version.at.layer.0,
+                chunk = key.version.at.chunk.0,
+                seq = key.version.seq.0,
+                page,
+                mended,
+                "a page did not match its checksum"
+            );
+        }
+        // The list of planes to free is lost on restart, so free them here too.
+        if self.state().may_place() {
+            self.free_plane_of(key.version, key.row).await?;
+        }
+        let counters = &self.process().counters;
+        counters.scrubbed_pages.fetch_add(u64::from(done.pages), Ordering::Relaxed);
+        counters.scrub_bad_pages.fetch_add(u64::from(done.bad), Ordering::Relaxed);
+        counters.scrub_mended_pages.fetch_add(u64::from(done.mended), Ordering::Relaxed);
+        Ok(Some(done))
+    }
+
+    /// Computes the digests of a range of rows.
+    pub(crate) async fn digests(
+        self: &Arc<Self>,
+        after: Option<RowKey>,
+        to: Option<RowKey>,
+    ) -> Result<DigestsAnswer> {
+        let before = self.state().applied_index();
+        let mut keys = self.rows_after(after, COMPARE_ROWS_MAX + 1);
+        let complete =
+            keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
+        keys.truncate(COMPARE_ROWS_MAX);
+        keys.retain(|key| to.is_none_or(|to| *key <= to));
+        self.with_loaded_rows(|known| {
+            let digest = |key: &RowKey| {
+                let row = known.get(*key).filter(|row| !row.held().is_empty())?;
+                Some(RowDigest { key: *key, last_index: row.last_index, crc: row.digest() })
+            };
+            let rows = keys.iter().filter_map(digest).collect();
+            DigestsAnswer { before, after: known.state.applied_index(), complete, rows }
+        })
+        .await
+    }
+
+    /// Fails this replica because its peers outvoted it. It is then rebuilt from them.
+    pub fn give_up_outvoted(&self) {
+        self.note(&ChunkStoreError::Record { what: "a record that the other replicas agree on" });
+    }
+
+    /// Compares a range of at most [`COMPARE_ROWS_MAX`] local rows with the other replicas. Fails
+    /// only if a local row cannot be read.
+    pub async fn compare(
+        self: &Arc<Self>,
+        after: Option<RowKey>,
+        to: Option<RowKey>,
+        others: &[impl SnapshotSource],
+    ) -> Result<Comparison> {
+        let mut answers = vec![];
+        for other in others {
+            let answer = other.fetch(FetchRequest::Digests { after, to }.encode()).await;
+            let answer = answer
+                .map_err(|e| e.to_string())
+                .and_then(|a| DigestsAnswer::decode(&a).map_err(|e| e.to_string()));
+            match answer {
+                Ok(answer) => answers.push(answer),
+                Err(error) => {
+                    tracing::debug!(target: "scrub", copyset = self.id().0, error, "a replica is not compared")
+                }
+            }
+        }
+        let mut own = self.digests(after, to).await?;
+        let newest = answers.iter().map(|a| a.after).max().unwrap_or(0);
+        for _ in 0..READ_REPAIR_ROUNDS {
+            if own.before >= newest {
+                break;
+            }
+            tokio::time::sleep(READ_REPAIR_PAUSE).await;
+            own = self.digests(after, to).await?;
+        }
+        Ok(judge(&own, &answers, others.len() + 1))
+    }
+}
+
+/// Checks our rows against the peers that replied. `replicas` is the size of the group.
+fn judge(own: &DigestsAnswer, others: &[DigestsAnswer], replicas: usize) -> Comparison {
+    let rows: Vec<BTreeMap<RowKey, RowDigest>> =
+        others.iter().map(|o| o.rows.iter().map(|r| (r.key, *r)).collect()).collect();
+    let mut result = Comparison::default();
+    for ours in &own.rows {
+        let Some(crc) = ours.crc else { continue };
+        // The digest from each comparable peer; `Some(None)` if the peer lacks the row.
+        let said = others.iter().zip(&rows).filter_map(|(other, rows)| match rows.get(&ours.key) {
+            Some(theirs) if own.before >= theirs.last_index && other.before >= ours.last_index => {
+                theirs.crc.map(Some)
+            }
+            Some(_) => None,
+            None => {
+                let covered =
+                    other.complete || other.rows.last().is_some_and(|last| last.key > ours.key);
+                (covered && other.before >= ours.last_index && own.before >= other.after)
+                    .then_some(None)
+            }
+        });
+        let said: Vec<Option<u32>> = said.collect();
+        result.judged += said.len() as u64;
+        let against: Vec<&Option<u32>> = said.iter().filter(|s| **s != Some(crc)).collect();
+        if against.is_empty() {
+            continue;
+        }
+        result.different.push(ours.key);
+        if against.len() == said.len()
+            && against.len() >= 2
+            && against.len() * 2 > replicas
+            && against.windows(2).all(|w| w[0] == w[1])
+        {
+            result.outvoted.push(ours.key);
+        }
+    }
+    result
 }
