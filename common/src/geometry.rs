@@ -66,15 +66,9 @@ pub fn chunk_spans(offset: u64, len: u64, span_max: u32) -> impl Iterator<Item =
         // alike.
         let to_cut = span_max - in_chunk % span_max;
         let len = u32::try_from(room).expect("a chunk's room fits").min(to_cut);
-        let span = ChunkSpan {
-            chunk: ChunkIndex(
-                u32::try_from(at / chunk_bytes)
-                    .expect("volume size is bounded by VOLUME_BYTES_MAX"),
-            ),
-            offset: in_chunk,
-            len,
-            buffer_offset: at - offset,
-        };
+        let chunk = u32::try_from(at / chunk_bytes).map(ChunkIndex);
+        let chunk = chunk.expect("volume size is bounded by VOLUME_BYTES_MAX");
+        let span = ChunkSpan { chunk, offset: in_chunk, len, buffer_offset: at - offset };
         at += u64::from(len);
         Some(span)
     })
@@ -91,11 +85,8 @@ pub fn page_fragments(offset: u32, len: usize) -> impl Iterator<Item = PageFragm
         let at = start + done;
         let in_page = at % PAGE;
         let take = (PAGE - in_page).min(len - done);
-        let fragment = PageFragment {
-            page: u32::try_from(at / PAGE).expect("chunk offsets fit in 32 bits"),
-            offset: in_page,
-            range: done..done + take,
-        };
+        let page = u32::try_from(at / PAGE).expect("chunk offsets fit in 32 bits");
+        let fragment = PageFragment { page, offset: in_page, range: done..done + take };
         done += take;
         Some(fragment)
     })

@@ -4,46 +4,30 @@ use crate::limits::{NAME_BYTES_MAX, PATH_BYTES_MAX, PATH_DEPTH_MAX};
 use std::fmt;
 
 /// Why a name was refused. The message says what to change.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     /// Nothing between two slashes, or nothing at all.
+    #[error("a name is empty; write it as name or folder/name")]
     Empty,
     /// Longer than [`NAME_BYTES_MAX`] or [`PATH_BYTES_MAX`] bytes.
+    #[error("longer than {NAME_BYTES_MAX} bytes a name or {PATH_BYTES_MAX} bytes in all")]
     TooLong,
     /// Deeper than [`PATH_DEPTH_MAX`].
+    #[error("deeper than {PATH_DEPTH_MAX} folders")]
     TooDeep,
     /// A character outside letters, digits, `.`, `_`, `-`.
+    #[error("{0:?} is not allowed; use letters, digits, '.', '_' and '-'")]
     BadCharacter(char),
     /// `.` or `..`.
+    #[error("'.' and '..' are not names")]
     Dots,
     /// Expected a volume, but got `volume@snapshot`.
+    #[error("a volume is wanted here, not volume@snapshot")]
     UnexpectedSnapshot,
     /// Expected `volume@snapshot`, but got a volume.
+    #[error("a snapshot is wanted here, written volume@snapshot")]
     MissingSnapshot,
 }
-
-impl fmt::Display for NameError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Empty => write!(f, "a name is empty; write it as name or folder/name"),
-            Self::TooLong => write!(
-                f,
-                "longer than {NAME_BYTES_MAX} bytes a name or {PATH_BYTES_MAX} bytes in all"
-            ),
-            Self::TooDeep => write!(f, "deeper than {PATH_DEPTH_MAX} folders"),
-            Self::BadCharacter(c) => {
-                write!(f, "{c:?} is not allowed; use letters, digits, '.', '_' and '-'")
-            }
-            Self::Dots => write!(f, "'.' and '..' are not names"),
-            Self::UnexpectedSnapshot => write!(f, "a volume is wanted here, not volume@snapshot"),
-            Self::MissingSnapshot => {
-                write!(f, "a snapshot is wanted here, written volume@snapshot")
-            }
-        }
-    }
-}
-
-impl std::error::Error for NameError {}
 
 /// A volume path, without leading slash: `golden` or `tenant-a/web/disk0`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]

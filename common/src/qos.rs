@@ -155,11 +155,8 @@ impl VolumeLimits {
 
     /// The kinds that are limited.
     pub fn set(&self) -> impl Iterator<Item = (LimitKind, RateLimit)> {
-        let limits = *self;
-        LimitKind::ALL
-            .into_iter()
-            .map(move |kind| (kind, limits.get(kind)))
-            .filter(|(_, limit)| !limit.is_none())
+        let limits = LimitKind::ALL.into_iter().zip(self.0);
+        limits.filter(|(_, limit)| !limit.is_none())
     }
 }
 
@@ -190,10 +187,7 @@ impl LimitChanges {
     /// The limits after the changes.
     #[must_use]
     pub fn apply(&self, to: VolumeLimits) -> VolumeLimits {
-        let changed = |limits: VolumeLimits, kind| {
-            self.get(kind).map_or(limits, |limit| limits.with(kind, limit))
-        };
-        LimitKind::ALL.into_iter().fold(to, changed)
+        VolumeLimits(std::array::from_fn(|kind| self.0[kind].unwrap_or(to.0[kind])))
     }
 
     /// Validates the new limits. The error names the first invalid one.

@@ -51,16 +51,9 @@ pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
 }
 
 /// An invalid size.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a size; write for example 10G, 512MiB or 4096")]
 pub struct ParseBytesError(String);
-
-impl fmt::Display for ParseBytesError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} is not a size; write for example 10G, 512MiB or 4096", self.0)
-    }
-}
-
-impl std::error::Error for ParseBytesError {}
 
 #[cfg(test)]
 mod tests {

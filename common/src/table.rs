@@ -27,12 +27,8 @@ impl Table {
 
     /// Whether a column holds counts only (sizes such as `1.5 GiB` count as well).
     fn is_numeric(&self, column: usize) -> bool {
-        let mut cells = self
-            .rows
-            .iter()
-            .map(|r| r[column].as_str())
-            .filter(|c| !c.is_empty() && *c != "-")
-            .peekable();
+        let cells = self.rows.iter().map(|r| r[column].as_str());
+        let mut cells = cells.filter(|c| !c.is_empty() && *c != "-").peekable();
         let is_number =
             |c: &str| c.split_whitespace().next().is_some_and(|n| n.parse::<f64>().is_ok());
         cells.peek().is_some() && cells.all(is_number)
@@ -46,18 +42,12 @@ impl fmt::Display for Table {
         let widths: Vec<usize> =
             (0..self.head.len()).map(|c| cell_width(c).max(self.head[c].len())).collect();
         let right: Vec<bool> = (0..self.head.len()).map(|c| self.is_numeric(c)).collect();
+        let pad = |(c, text): (usize, &str)| {
+            let width = widths[c];
+            if right[c] { format!("{text:>width$}") } else { format!("{text:<width$}") }
+        };
         let line = |cells: &mut dyn Iterator<Item = &str>| {
-            let padded: Vec<String> = cells
-                .enumerate()
-                .map(|(c, text)| {
-                    if right[c] {
-                        format!("{text:>w$}", w = widths[c])
-                    } else {
-                        format!("{text:<w$}", w = widths[c])
-                    }
-                })
-                .collect();
-            padded.join("  ").trim_end().to_owned()
+            cells.enumerate().map(pad).collect::<Vec<_>>().join("  ").trim_end().to_owned()
         };
         writeln!(f, "{}", line(&mut self.head.iter().copied()))?;
         for row in &self.rows {

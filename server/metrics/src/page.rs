@@ -95,12 +95,7 @@ impl Page<'_> {
         label: &str,
         values: impl IntoIterator<Item = (&'v str, u64)>,
     ) -> fmt::Result {
-        let mut family = self.0.encode_descriptor(name, meaning, None, MetricType::Counter)?;
-        for (value, count) in values {
-            let labels = [(label, value)];
-            ConstCounter::new(count).encode(family.encode_family(&labels)?)?;
-        }
-        Ok(())
+        self.counters_by(name, meaning, [label], values.into_iter().map(|(value, n)| ([value], n)))
     }
 
     /// Writes counters with several labels as `ogee_<name>_total{a="...",b="..."}`. Each set of

@@ -7,7 +7,7 @@ use crate::page::{Figures, render};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -140,9 +140,7 @@ fn answer(request: &Request<Incoming>, figures: &Arc<dyn Figures>) -> Response<F
     match render(figures) {
         Ok(text) => {
             let mut response = Response::new(Full::from(text));
-            response
-                .headers_mut()
-                .insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(TEXT));
+            response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
             response
         }
         Err(_) => plain(StatusCode::INTERNAL_SERVER_ERROR, "the figures cannot be written\n"),
