@@ -15,11 +15,12 @@ use crate::io::{rung, watched_uring};
 use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
 use ogee_common::sim;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::oneshot;
@@ -70,12 +71,8 @@ impl ColdReads {
             && bytes <= READ_BYTES_MAX
             && parts.len() <= READ_PARTS_MAX
             && !sim::running();
-        let ring = if short && !parts.iter().any(|part| part.file.has_faults()) {
-            self.ring()
-        } else {
-            None
-        };
-        let (mut buf, parts) = match ring {
+        let ring = (short && !parts.iter().any(|part| part.file.has_faults())).then(|| self.ring());
+        let (mut buf, parts) = match ring.flatten() {
             None => (buf, parts),
             Some(ring) => match ring.submit(buf, parts) {
                 Ok(answer) => answer.await.map_err(|_| RuntimeEnded)?,
@@ -87,10 +84,8 @@ impl ColdReads {
         }
         let rest = sim::spawn_blocking(move || {
             let read = |part: Part| {
-                Some((
-                    part.range.clone(),
-                    part.file.read_at(&mut buf[part.range], part.offset).err()?,
-                ))
+                let error = part.file.read_at(&mut buf[part.range.clone()], part.offset).err()?;
+                Some((part.range, error))
             };
             let failed = parts.into_iter().filter_map(read).collect();
             (buf, failed)
@@ -147,20 +142,11 @@ impl std::fmt::Debug for ReadRingState {
     }
 }
 
-fn lock(core: &Mutex<ReadRingState>) -> MutexGuard<'_, ReadRingState> {
-    core.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl ReadRing {
     fn new() -> io::Result<Self> {
         let (uring, event) = watched_uring(RING_ENTRIES)?;
-        let core = Arc::new(Mutex::new(ReadRingState {
-            uring,
-            reads: HashMap::new(),
-            next: 0,
-            open: 0,
-            ended: false,
-        }));
+        let state = ReadRingState { uring, reads: HashMap::new(), next: 0, open: 0, ended: false };
+        let core = Arc::new(Mutex::new(state));
         let watcher = tokio::spawn(watch(WatcherGuard(Arc::clone(&core)), event)).abort_handle();
         Ok(Self { core, watcher })
     }
@@ -171,7 +157,7 @@ impl ReadRing {
         mut buf: BytesMut,
         parts: Vec<Part>,
     ) -> Result<oneshot::Receiver<UnreadParts>, UnreadParts> {
-        let mut core = lock(&self.core);
+        let mut core = self.core.lock();
         if core.ended
             || core.open + parts.len() > PARTS_MAX
             || parts.iter().any(|part| part.range.end > buf.len())
@@ -278,7 +264,7 @@ struct WatcherGuard(Arc<Mutex<ReadRingState>>);
 
 impl Drop for WatcherGuard {
     fn drop(&mut self) {
-        let mut core = lock(&self.0);
+        let mut core = self.0.lock();
         core.ended = true;
         // Fail all waiters, but keep the buffers until the kernel is done with them.
         core.reads.values_mut().for_each(|read| read.done = None);
@@ -286,11 +272,8 @@ impl Drop for WatcherGuard {
 }
 
 async fn watch(ring: WatcherGuard, event: AsyncFd<File>) {
-    loop {
-        if rung(&event).await.is_err() {
-            return;
-        }
-        lock(&ring.0).reap();
+    while rung(&event).await.is_ok() {
+        ring.0.lock().reap();
     }
 }
 
@@ -358,7 +341,7 @@ mod tests {
             task.await.expect("read");
         }
         let ring = reads.ring.get().expect("made").as_ref().expect("this kernel has io_uring");
-        let core = lock(&ring.core);
+        let core = ring.core.lock();
         assert_eq!((core.open, core.reads.len()), (0, 0));
         assert!(core.next > 0, "and it was used");
     }

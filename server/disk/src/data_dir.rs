@@ -7,7 +7,7 @@
 //!   [`DataDir::create_data`].
 
 use crate::data_file::{DataCounters, DataFile};
-use crate::error::{DiskError, DiskErrorKind};
+use crate::error::{DiskError, DiskErrorKind, Result};
 use crate::fault::{self, DiskOp, FaultPlan, Faults};
 use ogee_common::file_lock;
 use std::fs::{self, File, OpenOptions, TryLockError};
@@ -23,12 +23,7 @@ const LOCK_NAME: &str = "LOCK";
 const LOCK_LIMIT: Duration = Duration::from_secs(3);
 
 /// Locks a file, blocking for up to `limit`. Fails with `Locked` if another owner holds it.
-pub(crate) fn take(
-    lock: &File,
-    limit: Duration,
-    op: &'static str,
-    path: &Path,
-) -> Result<(), DiskError> {
+pub(crate) fn take(lock: &File, limit: Duration, op: &'static str, path: &Path) -> Result<()> {
     file_lock::take(lock, limit).map_err(|e| match e {
         TryLockError::WouldBlock => {
             DiskError::with_kind(DiskErrorKind::Locked, op, path, io::ErrorKind::WouldBlock.into())
@@ -65,7 +60,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `Locked` if another owner holds the lock; `NoSpace`, `Io`.
-    pub fn open(root: &Path) -> Result<Self, DiskError> {
+    pub fn open(root: &Path) -> Result<Self> {
         Self::open_with_faults(root, crate::simulated::faults())
     }
 
@@ -80,21 +75,15 @@ impl DataDir {
     }
 
     /// Like [`DataDir::open`], with a fault plan for tests.
-    pub fn open_with_faults(root: &Path, plan: Option<Arc<FaultPlan>>) -> Result<Self, DiskError> {
+    pub fn open_with_faults(root: &Path, plan: Option<Arc<FaultPlan>>) -> Result<Self> {
         let op = "open data directory";
         create_dirs(root).map_err(|e| DiskError::new(op, root, e))?;
         let path = root.join(LOCK_NAME);
         let options = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
         let lock = options.map_err(|e| DiskError::new(op, &path, e))?;
         take(&lock, LOCK_LIMIT, op, &path)?;
-        Ok(Self {
-            inner: Arc::new(LockedDir {
-                root: root.to_owned(),
-                _lock: lock,
-                counters: Arc::default(),
-            }),
-            faults: plan,
-        })
+        let locked = LockedDir { root: root.to_owned(), _lock: lock, counters: Arc::default() };
+        Ok(Self { inner: Arc::new(locked), faults: plan })
     }
 
     /// The path of `name` in the directory. An empty name means the directory itself.
@@ -113,22 +102,32 @@ impl DataDir {
         &self.faults
     }
 
+    /// Runs `work` unless the fault plan fails it. An error names `op` and `path`.
+    fn attempt<T>(
+        &self,
+        kind: DiskOp,
+        op: &'static str,
+        path: &Path,
+        work: impl FnOnce() -> io::Result<T>,
+    ) -> Result<T> {
+        fault::check(&self.faults, kind, op, path)?;
+        work().map_err(|e| DiskError::new(op, path, e))
+    }
+
     /// Creates a subdirectory and its parents if missing, durably.
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
-    pub fn create_dir(&self, name: &str) -> Result<(), DiskError> {
+    pub fn create_dir(&self, name: &str) -> Result<()> {
         let path = self.path(name);
-        let op = "create directory";
-        fault::check(&self.faults, DiskOp::Create, op, &path)?;
-        create_dirs(&path).map_err(|e| DiskError::new(op, &path, e))
+        self.attempt(DiskOp::Create, "create directory", &path, || create_dirs(&path))
     }
 
     /// Names in a subdirectory (empty: the directory itself), sorted; the lock file is left out.
     ///
     /// # Errors
     /// `NotFound`, `Io`.
-    pub fn list(&self, name: &str) -> Result<Vec<String>, DiskError> {
+    pub fn list(&self, name: &str) -> Result<Vec<String>> {
         let path = self.path(name);
         let fail = |e| DiskError::new("list directory", &path, e);
         let mut names = vec![];
@@ -150,19 +149,15 @@ impl DataDir {
     /// # Errors
     /// `NoSpace`, `Io`. The old content remains. After a failed directory flush, either content may
     /// survive.
-    pub fn write_small(&self, name: &str, bytes: &[u8]) -> Result<(), DiskError> {
+    pub fn write_small(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.path(name);
         let temp = self.path(&format!("{name}.new"));
-        let op = "replace file";
-        fault::check(&self.faults, DiskOp::Write, op, &path)?;
-        let write = || {
+        self.attempt(DiskOp::Write, "replace file", &path, || {
             let mut file = File::create(&temp)?;
             file.write_all(bytes)?;
             file.sync_all()
-        };
-        write().map_err(|e| DiskError::new(op, &path, e))?;
-        fault::check(&self.faults, DiskOp::Rename, op, &path)?;
-        fs::rename(&temp, &path).map_err(|e| DiskError::new(op, &path, e))?;
+        })?;
+        self.attempt(DiskOp::Rename, "replace file", &path, || fs::rename(&temp, &path))?;
         self.sync_dir_of(name)
     }
 
@@ -170,7 +165,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `Corrupt` when it is longer than `max_bytes`; `Io`.
-    pub fn read_small(&self, name: &str, max_bytes: u64) -> Result<Option<Vec<u8>>, DiskError> {
+    pub fn read_small(&self, name: &str, max_bytes: u64) -> Result<Option<Vec<u8>>> {
         let path = self.path(name);
         let op = "read file";
         fault::check(&self.faults, DiskOp::Read, op, &path)?;
@@ -194,44 +189,37 @@ impl DataDir {
     ///
     /// # Errors
     /// `NotFound`, `Io`.
-    pub fn rename(&self, from: &str, to: &str) -> Result<(), DiskError> {
+    pub fn rename(&self, from: &str, to: &str) -> Result<()> {
         let path = self.path(from);
-        fault::check(&self.faults, DiskOp::Rename, "rename file", &path)?;
-        fs::rename(&path, self.path(to)).map_err(|e| DiskError::new("rename file", &path, e))?;
+        self.attempt(DiskOp::Rename, "rename file", &path, || fs::rename(&path, self.path(to)))?;
         self.sync_dir_of(to)
     }
 
     /// Removes a file if it exists. The removal is durable only after [`DataDir::sync_dir_of`], so
     /// that many removals can share one flush.
-    pub fn unlink(&self, name: &str) -> Result<(), DiskError> {
+    pub fn unlink(&self, name: &str) -> Result<()> {
         let path = self.path(name);
-        fault::check(&self.faults, DiskOp::Unlink, "remove file", &path)?;
-        match fs::remove_file(&path) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => {
-                Err(DiskError::new("remove file", &path, e))
-            }
-            _ => Ok(()),
-        }
+        self.attempt(DiskOp::Unlink, "remove file", &path, || match fs::remove_file(&path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        })
     }
 
     /// Flushes the directory that holds `name`, making its creations, renames and removals durable.
-    pub fn sync_dir_of(&self, name: &str) -> Result<(), DiskError> {
+    pub fn sync_dir_of(&self, name: &str) -> Result<()> {
         let path = self.path(name);
         let dir = path.parent().unwrap_or(&path);
-        fault::check(&self.faults, DiskOp::Sync, "flush directory", dir)?;
-        sync_dir(dir).map_err(|e| DiskError::new("flush directory", dir, e))
+        self.attempt(DiskOp::Sync, "flush directory", dir, || sync_dir(dir))
     }
 
     /// Creates a data file; its name is durable only after [`DataDir::sync_dir_of`].
     ///
     /// # Errors
     /// `AlreadyExists`, `NoSpace`, `Io`.
-    pub fn create_data(&self, name: &str) -> Result<DataFile, DiskError> {
+    pub fn create_data(&self, name: &str) -> Result<DataFile> {
         let path = self.path(name);
-        let op = "create data file";
-        fault::check(&self.faults, DiskOp::Create, op, &path)?;
-        let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path);
-        let file = file.map_err(|e| DiskError::new(op, &path, e))?;
+        let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+        let file = self.attempt(DiskOp::Create, "create data file", &path, create)?;
         Ok(DataFile::new(file, path, self.faults.clone(), self.inner.counters.clone()))
     }
 
@@ -239,7 +227,7 @@ impl DataDir {
     ///
     /// # Errors
     /// `NotFound`, `Io`.
-    pub fn open_data(&self, name: &str) -> Result<DataFile, DiskError> {
+    pub fn open_data(&self, name: &str) -> Result<DataFile> {
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).open(&path);
         let file = file.map_err(|e| DiskError::new("open data file", &path, e))?;
@@ -254,20 +242,21 @@ impl DataDir {
     }
 
     /// Bytes allocated to a file or, recursively, to a directory; 0 if it does not exist.
-    pub fn taken_bytes(&self, name: &str) -> Result<u64, DiskError> {
+    pub fn taken_bytes(&self, name: &str) -> Result<u64> {
         let path = self.path(name);
         taken_bytes(&path).map_err(|e| DiskError::new("stat", &path, e))
     }
 
     /// Size and free space of the file system.
-    pub fn usage(&self) -> Result<DiskUsage, DiskError> {
+    pub fn usage(&self) -> Result<DiskUsage> {
         if ogee_common::sim::running() {
             return Ok(DiskUsage { total_bytes: 1 << 40, free_bytes: 1 << 39 });
         }
         let root = &self.inner.root;
-        let (total_bytes, free_bytes) = crate::io::file_system_bytes(root)
-            .map_err(|e| DiskError::new("stat file system", root, e))?;
-        Ok(DiskUsage { total_bytes, free_bytes })
+        let stat = rustix::fs::statvfs(root)
+            .map_err(|e| DiskError::new("stat file system", root, e.into()))?;
+        let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
+        Ok(DiskUsage { total_bytes: bytes(stat.f_blocks), free_bytes: bytes(stat.f_bavail) })
     }
 }
 

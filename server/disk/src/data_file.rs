@@ -4,14 +4,15 @@
 //! caller must keep the log entries that replay them. Every function except
 //! [`DataFile::append_nowait`] may block. Locking and checksums are up to the chunk store.
 
-use crate::error::DiskError;
+use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use bytes::BytesMut;
 use std::fs::File;
 use std::io;
+use std::io::ErrorKind::{Unsupported, WouldBlock};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -48,12 +49,6 @@ impl DataFile {
         Self { file, path, faults, counters }
     }
 
-    /// The path it was opened by.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// The descriptor, valid only until the file is dropped.
     pub(crate) fn raw_fd(&self) -> RawFd {
         self.file.as_raw_fd()
@@ -71,7 +66,7 @@ impl DataFile {
     ///
     /// # Errors
     /// `Corrupt` beyond the end of the file; `Io`.
-    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), DiskError> {
+    pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let op = "read data file";
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
         self.file.read_exact_at(buf, offset).map_err(self.fail(op))
@@ -79,25 +74,13 @@ impl DataFile {
 
     /// Reads `len` bytes at `offset` and appends them to `buf` without waiting for the device.
     /// Returns `Ok(false)` if some are not in the page cache, and appends zeros in their place.
-    pub fn append_nowait(
-        &self,
-        buf: &mut BytesMut,
-        len: usize,
-        offset: u64,
-    ) -> Result<bool, DiskError> {
+    pub fn append_nowait(&self, buf: &mut BytesMut, len: usize, offset: u64) -> Result<bool> {
         let (op, end) = ("read data file", buf.len() + len);
         let checked = fault::check(&self.faults, DiskOp::Read, op, &self.path);
         let read =
             checked.and_then(|()| match crate::io::append_nowait(&self.file, buf, len, offset) {
                 Ok(read) => Ok(read == len),
-                Err(e)
-                    if matches!(
-                        e.kind(),
-                        io::ErrorKind::WouldBlock | io::ErrorKind::Unsupported
-                    ) =>
-                {
-                    Ok(false)
-                }
+                Err(e) if matches!(e.kind(), WouldBlock | Unsupported) => Ok(false),
                 Err(e) => Err(self.fail(op)(e)),
             });
         buf.resize(end, 0);
@@ -108,7 +91,7 @@ impl DataFile {
     ///
     /// # Errors
     /// `NoSpace`, `Io`. A part of `buf` may have been written.
-    pub fn write_at(&self, buf: &[u8], offset: u64) -> Result<(), DiskError> {
+    pub fn write_at(&self, buf: &[u8], offset: u64) -> Result<()> {
         let op = "write data file";
         fault::before_change(&self.faults, &self.file, &self.path, offset, buf.len() as u64)
             .map_err(self.fail(op))?;
@@ -128,7 +111,7 @@ impl DataFile {
     }
 
     /// Frees the blocks of a range, which then reads as zeros.
-    pub fn punch_hole(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+    pub fn punch_hole(&self, offset: u64, len: u64) -> Result<()> {
         let op = "punch data file";
         fault::check(&self.faults, DiskOp::Punch, op, &self.path)?;
         fault::before_change(&self.faults, &self.file, &self.path, offset, len)
@@ -140,18 +123,18 @@ impl DataFile {
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
-    pub fn set_size(&self, bytes: u64) -> Result<(), DiskError> {
+    pub fn set_size(&self, bytes: u64) -> Result<()> {
         fault::check(&self.faults, DiskOp::Create, "size data file", &self.path)?;
         self.file.set_len(bytes).map_err(self.fail("size data file"))
     }
 
     /// Size in bytes.
-    pub fn size(&self) -> Result<u64, DiskError> {
+    pub fn size(&self) -> Result<u64> {
         Ok(self.file.metadata().map_err(self.fail("stat data file"))?.len())
     }
 
     /// Bytes that the file system has allocated to the file.
-    pub fn allocated_bytes(&self) -> Result<u64, DiskError> {
+    pub fn allocated_bytes(&self) -> Result<u64> {
         // st_blocks counts 512-byte units whatever the block size of the file system (stat(2)).
         Ok(self.file.metadata().map_err(self.fail("stat data file"))?.blocks() * 512)
     }
@@ -161,7 +144,7 @@ impl DataFile {
     /// # Errors
     /// `Io`, `NoSpace`. It is then unknown what is durable, even if a retry succeeds. The caller
     /// must poison its store.
-    pub fn sync_data(&self) -> Result<(), DiskError> {
+    pub fn sync_data(&self) -> Result<()> {
         let op = "flush data file";
         fault::check(&self.faults, DiskOp::Sync, op, &self.path)?;
         self.file.sync_data().map_err(self.fail(op))?;
@@ -176,7 +159,7 @@ impl DataFile {
     }
 
     /// Starts writeback of a range without waiting. This makes nothing durable.
-    pub fn start_writeback(&self, offset: u64, len: u64) -> Result<(), DiskError> {
+    pub fn start_writeback(&self, offset: u64, len: u64) -> Result<()> {
         crate::io::start_writeback(&self.file, offset, len)
             .map_err(self.fail("write back data file"))
     }

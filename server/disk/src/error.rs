@@ -26,6 +26,8 @@ pub enum DiskErrorKind {
     WouldBlock,
 }
 
+pub(crate) type Result<T, E = DiskError> = std::result::Result<T, E>;
+
 /// A failed disk operation. `Display` shows the operation and path; the source is the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{op} {}: {kind:?}", path.display())]
@@ -59,18 +61,6 @@ impl DiskError {
     #[must_use]
     pub const fn kind(&self) -> DiskErrorKind {
         self.kind
-    }
-
-    /// The operation, as verb and object.
-    #[must_use]
-    pub const fn op(&self) -> &'static str {
-        self.op
-    }
-
-    /// The file or directory.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
     }
 }
 

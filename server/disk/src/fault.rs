@@ -5,12 +5,14 @@
 //! they were added, and the first that fires wins. After [`FaultPlan::watch_power`], a plan can
 //! also discard unflushed writes ([`FaultPlan::power_cut`]).
 
-use crate::error::DiskError;
+use crate::error::{DiskError, Result};
 use crate::power::UnflushedPages;
+use parking_lot::Mutex;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Operations that can be made to fail.
@@ -67,8 +69,8 @@ pub struct FaultRule {
 pub struct FaultPlan {
     rules: Mutex<Vec<FaultRule>>,
     unflushed: Mutex<Option<UnflushedPages>>,
-    dead: std::sync::atomic::AtomicBool,
-    struck: std::sync::atomic::AtomicU64,
+    dead: AtomicBool,
+    struck: AtomicU64,
 }
 
 impl FaultPlan {
@@ -80,28 +82,28 @@ impl FaultPlan {
 
     /// Appends a rule.
     pub fn add(&self, rule: FaultRule) {
-        self.rules.lock().unwrap_or_else(PoisonError::into_inner).push(rule);
+        self.rules.lock().push(rule);
     }
 
     /// Replaces all rules.
     pub fn replace(&self, rules: Vec<FaultRule>) {
-        *self.rules.lock().unwrap_or_else(PoisonError::into_inner) = rules;
+        *self.rules.lock() = rules;
     }
 
     /// Removes all rules.
     pub fn clear(&self) {
-        self.rules.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.rules.lock().clear();
     }
 
     /// Number of faults injected so far.
     #[must_use]
     pub fn struck(&self) -> u64 {
-        self.struck.load(std::sync::atomic::Ordering::Relaxed)
+        self.struck.load(Ordering::Relaxed)
     }
 
     /// Starts saving the data that unflushed data file writes overwrite. Costs a read per write.
     pub fn watch_power(&self) {
-        self.unflushed.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default();
+        self.unflushed.lock().get_or_insert_default();
     }
 
     /// Simulates a power cut: a page with `n` unflushed writes keeps the first `survive(n)`. Every
@@ -111,25 +113,22 @@ impl FaultPlan {
     /// # Errors
     /// If the files cannot be rolled back, which invalidates the test.
     pub fn power_cut(&self, survive: &mut dyn FnMut(usize) -> usize) -> io::Result<()> {
-        self.dead.store(true, std::sync::atomic::Ordering::SeqCst);
-        match self.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
-            Some(unflushed) => unflushed.cut(survive),
-            None => Ok(()),
-        }
+        self.dead.store(true, Ordering::SeqCst);
+        self.unflushed.lock().as_mut().map_or(Ok(()), |unflushed| unflushed.cut(survive))
     }
 
     fn ask(&self, op: DiskOp, path: &Path) -> Option<Fault> {
-        if self.dead.load(std::sync::atomic::Ordering::SeqCst) {
+        if self.dead.load(Ordering::SeqCst) {
             return Some(Fault::Errno(libc::EIO));
         }
-        let mut rules = self.rules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rules = self.rules.lock();
         let path = path.to_string_lossy();
         for rule in rules.iter_mut().filter(|r| r.op == op && path.contains(&r.path_contains)) {
             if rule.skip > 0 {
                 rule.skip -= 1;
             } else if rule.times > 0 {
                 rule.times -= 1;
-                self.struck.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+                self.struck.fetch_add(1, Ordering::Relaxed);
                 if !matches!(rule.fault, Fault::Delay(_)) {
                     tracing::warn!(target: "controlpath", ?op, %path, fault = ?rule.fault, "planted disk fault");
                 }
@@ -144,12 +143,7 @@ impl FaultPlan {
 pub(crate) type Faults = Option<Arc<FaultPlan>>;
 
 /// Consults the plan before an operation that cannot be torn. Sleeps for any injected delay.
-pub(crate) fn check(
-    faults: &Faults,
-    op: DiskOp,
-    what: &'static str,
-    path: &Path,
-) -> Result<(), DiskError> {
+pub(crate) fn check(faults: &Faults, op: DiskOp, what: &'static str, path: &Path) -> Result<()> {
     if let Some(late) = check_late(faults, op, what, path)? {
         std::thread::sleep(late);
     }
@@ -162,7 +156,7 @@ pub(crate) fn check_late(
     op: DiskOp,
     what: &'static str,
     path: &Path,
-) -> Result<Option<Duration>, DiskError> {
+) -> Result<Option<Duration>> {
     let errno = match faults.as_ref().and_then(|plan| plan.ask(op, path)) {
         None => return Ok(None),
         Some(Fault::Delay(late)) => return Ok(Some(late)),
@@ -177,7 +171,7 @@ pub(crate) fn check_write(
     faults: &Faults,
     what: &'static str,
     path: &Path,
-) -> Result<Option<usize>, DiskError> {
+) -> Result<Option<usize>> {
     match faults.as_ref().and_then(|plan| plan.ask(DiskOp::Write, path)) {
         None | Some(Fault::Delay(_)) => Ok(None),
         Some(Fault::Errno(errno)) => {
@@ -196,17 +190,13 @@ pub(crate) fn before_change(
     len: u64,
 ) -> io::Result<()> {
     let Some(plan) = faults else { return Ok(()) };
-    match plan.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
-        Some(unflushed) => unflushed.before_change(file, path, offset, len),
-        None => Ok(()),
-    }
+    plan.unflushed.lock().as_mut().map_or(Ok(()), |u| u.before_change(file, path, offset, len))
 }
 
 /// Tells the plan that a data file is durable.
 pub(crate) fn flushed(faults: &Faults, path: &Path) {
     let Some(plan) = faults else { return };
-    if let Some(unflushed) = plan.unflushed.lock().unwrap_or_else(PoisonError::into_inner).as_mut()
-    {
+    if let Some(unflushed) = plan.unflushed.lock().as_mut() {
         unflushed.flushed(path);
     }
 }

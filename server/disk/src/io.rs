@@ -8,11 +8,11 @@
 use crate::aligned::AlignedBuf;
 use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
+use rustix::event::{EventfdFlags, eventfd};
+use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
-use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::os::fd::AsRawFd as _;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -23,11 +23,7 @@ fn offset_of(value: u64) -> io::Result<libc::off64_t> {
 /// Frees the blocks of `[offset, offset + len)`; the range then reads as zeros and the file keeps
 /// its size.
 pub(crate) fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
-    // SAFETY: fallocate takes no pointers; the descriptor is open for the life of `file`.
-    let rc =
-        unsafe { libc::fallocate64(file.as_raw_fd(), mode, offset_of(offset)?, offset_of(len)?) };
-    if rc == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, offset, len)?)
 }
 
 /// Starts writeback of the dirty pages in a range. Does not wait or make them durable.
@@ -79,30 +75,10 @@ pub(crate) fn append_nowait(
     Ok(read)
 }
 
-/// `(total, available to us)` bytes of the file system that holds `path`.
-pub(crate) fn file_system_bytes(path: &Path) -> io::Result<(u64, u64)> {
-    let path = std::ffi::CString::new(path.as_os_str().as_bytes())?;
-    let mut out = std::mem::MaybeUninit::<libc::statvfs64>::zeroed();
-    // SAFETY: `path` is NUL-terminated and `out` is writable for the size of the struct.
-    let rc = unsafe { libc::statvfs64(path.as_ptr(), out.as_mut_ptr()) };
-    if rc != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the struct holds integers only, was zeroed, and the call has succeeded.
-    let stat = unsafe { out.assume_init() };
-    Ok((stat.f_blocks.saturating_mul(stat.f_frsize), stat.f_bavail.saturating_mul(stat.f_frsize)))
-}
-
 /// Creates an io_uring and registers its completion eventfd with the calling tokio runtime.
 pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)> {
     let ring = IoUring::new(entries)?;
-    // SAFETY: eventfd takes no pointers.
-    let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
-    if fd < 0 {
-        return Err(io::Error::last_os_error());
-    }
-    // SAFETY: the descriptor was just returned to us and nobody else owns it.
-    let event = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
+    let event = File::from(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
     ring.submitter().register_eventfd(event.as_raw_fd())?;
     // SAFETY: the `File` owns a valid descriptor that is neither replaced nor closed while
     // `AsyncFd` owns it.
@@ -143,9 +119,8 @@ impl LogRing {
         buf: AlignedBuf,
     ) -> (io::Result<usize>, AlignedBuf) {
         self.drain();
-        let len = match u32::try_from(buf.len()) {
-            Ok(len) => len,
-            Err(_) => return (Err(io::Error::from(io::ErrorKind::InvalidInput)), buf),
+        let Ok(len) = u32::try_from(buf.len()) else {
+            return (Err(io::ErrorKind::InvalidInput.into()), buf);
         };
         let entry = opcode::Write::new(types::Fd(file.as_raw_fd()), buf.as_ptr(), len)
             .offset(offset)

@@ -10,14 +10,14 @@
 
 use crate::aligned::{ALIGN, AlignedBuf};
 use crate::data_dir::{self, DataDir};
-use crate::error::DiskError;
+use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use crate::io::LogRing;
 use ogee_common::sim::{self, Canary};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,6 +26,10 @@ use std::time::Duration;
 const LOCK_LIMIT: Duration = Duration::from_secs(10);
 /// Bytes written at a time when a file is created. A flush of the log waits for at most one step.
 const ZERO_STEP: usize = 256 << 10;
+const WRITE: &str = "write log file";
+
+/// The result of a write, and its buffer.
+type Written = (Result<()>, AlignedBuf);
 
 /// An open log file. Its size never changes.
 #[derive(Debug)]
@@ -43,23 +47,19 @@ impl LogFile {
     ///
     /// # Errors
     /// `NoSpace`, `AlreadyExists`, `Io`.
-    pub fn create_zeroed(dir: &DataDir, name: &str, bytes: u64) -> Result<(), DiskError> {
+    pub fn create_zeroed(dir: &DataDir, name: &str, bytes: u64) -> Result<()> {
         let path = dir.path(name);
         let op = "create log file";
         fault::check(dir.faults(), DiskOp::Create, op, &path)?;
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .open(&path)
-            .map_err(|e| DiskError::new(op, &path, e))?;
-        let written = write_zeros(&file, bytes).map_err(|e| DiskError::new(op, &path, e));
-        if written.is_err() {
+        let file = OpenOptions::new().write(true).create_new(true).open(&path);
+        let file = file.map_err(|e| DiskError::new(op, &path, e))?;
+        if let Err(e) = write_zeros(&file, bytes) {
             drop(file);
             // Best effort: report the first error. A leftover file still has its temporary name, so
             // it is not mistaken for a log file.
             let _ = std::fs::remove_file(&path);
+            return Err(DiskError::new(op, &path, e));
         }
-        written?;
         dir.sync_dir_of(name)
     }
 
@@ -68,7 +68,7 @@ impl LogFile {
     ///
     /// # Errors
     /// `NotFound`, `Locked`, `Io`.
-    pub fn open(dir: &DataDir, name: &str) -> Result<Self, DiskError> {
+    pub fn open(dir: &DataDir, name: &str) -> Result<Self> {
         let path = dir.path(name);
         let op = "open log file";
         let fail = |e| DiskError::new(op, &path, e);
@@ -93,23 +93,11 @@ impl LogFile {
         self.bytes
     }
 
-    /// Whether writes bypass the page cache.
-    #[must_use]
-    pub const fn is_direct(&self) -> bool {
-        self.direct
-    }
-
-    /// The path it was opened by; renaming does not change it.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
     /// Reads `len` bytes at `offset`, both multiples of [`ALIGN`] and inside the file. Blocks.
     ///
     /// # Errors
     /// `Io`; `Corrupt` when the file is shorter.
-    pub fn read(&self, offset: u64, len: usize) -> Result<AlignedBuf, DiskError> {
+    pub fn read(&self, offset: u64, len: usize) -> Result<AlignedBuf> {
         let op = "read log file";
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
         let mut buf = AlignedBuf::with_capacity(len);
@@ -119,10 +107,34 @@ impl LogFile {
     }
 
     /// Blocks until all earlier writes are durable.
-    pub fn flush(&self) -> Result<(), DiskError> {
+    pub fn flush(&self) -> Result<()> {
         let op = "flush log file";
         fault::check(&self.faults, DiskOp::Sync, op, &self.path)?;
         self.file.sync_data().map_err(|e| DiskError::new(op, &self.path, e))
+    }
+
+    fn write_error(&self, source: io::Error) -> DiskError {
+        DiskError::new(WRITE, &self.path, source)
+    }
+
+    /// Checks a write's bounds and consults the fault plan. Carries out a planned torn write.
+    fn check_write(&self, offset: u64, buf: &[u8]) -> Result<()> {
+        assert!(
+            buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64),
+            "log writes are whole pages"
+        );
+        assert!(offset + buf.len() as u64 <= self.bytes, "log files do not grow");
+        let Some(bytes) = fault::check_write(&self.faults, WRITE, &self.path)? else {
+            return Ok(());
+        };
+        // Tear at a sector boundary, as a device would.
+        let keep = (bytes.min(buf.len()) / 512) * 512;
+        let mut torn = AlignedBuf::with_capacity(buf.len());
+        torn.extend(&buf[..keep]);
+        if keep > 0 {
+            self.write_blocking(offset, &torn).map_err(|e| self.write_error(e))?;
+        }
+        Err(fault::short_write(WRITE, &self.path))
     }
 
     fn write_blocking(&self, offset: u64, buf: &[u8]) -> io::Result<()> {
@@ -179,12 +191,6 @@ impl LogWriter {
         Self { ring, told: false }
     }
 
-    /// Whether writes to `file` go through io_uring.
-    #[must_use]
-    pub fn uses_ring(&self, file: &LogFile) -> bool {
-        self.ring.is_some() && file.is_direct()
-    }
-
     /// Writes `buf` durably. Its length and `offset` must be multiples of [`ALIGN`]. Returns the
     /// buffer, or a new one if a failure lost it.
     ///
@@ -193,31 +199,19 @@ impl LogWriter {
     ///
     /// # Errors
     /// `Io` or `NoSpace`. The content of the range is then unknown: the caller must poison the log.
-    pub async fn write(
-        &mut self,
-        file: &Arc<LogFile>,
-        offset: u64,
-        buf: AlignedBuf,
-    ) -> (Result<(), DiskError>, AlignedBuf) {
-        let op = "write log file";
-        assert!(
-            buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64),
-            "log writes are whole pages"
-        );
-        assert!(offset + buf.len() as u64 <= file.bytes, "log files do not grow");
-        match fault::check_write(&file.faults, op, &file.path) {
-            Ok(None) => {}
-            Ok(Some(torn)) => return (Err(write_torn(file, offset, &buf, torn)), buf),
-            Err(e) => return (Err(e), buf),
+    pub async fn write(&mut self, file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
+        if let Err(e) = file.check_write(offset, &buf) {
+            return (Err(e), buf);
         }
-        match fault::check_late(&file.faults, DiskOp::Sync, op, &file.path) {
+        match fault::check_late(&file.faults, DiskOp::Sync, WRITE, &file.path) {
             Ok(None) => {}
             Ok(Some(late)) => tokio::time::sleep(late).await,
             Err(e) => return (Err(e), buf),
         }
         if !self.told {
             self.told = true;
-            tracing::info!(target: "controlpath", path = %file.path.display(), ring = self.uses_ring(file), direct = file.direct, "log writer");
+            let ring = self.ring.is_some() && file.direct;
+            tracing::info!(target: "controlpath", path = %file.path.display(), ring, direct = file.direct, "log writer");
         }
         if sim::running() {
             return write_simulated(file, offset, buf).await;
@@ -228,12 +222,12 @@ impl LogWriter {
                 let (result, buf) = ring.write(&file.file, offset, buf).await;
                 let result = match result {
                     Ok(n) if n == want => Ok(()),
-                    Ok(_) => Err(fault::short_write(op, &file.path)),
-                    Err(e) => Err(DiskError::new(op, &file.path, e)),
+                    Ok(_) => Err(fault::short_write(WRITE, &file.path)),
+                    Err(e) => Err(file.write_error(e)),
                 };
                 (result, buf)
             }
-            _ => write_on_pool(file, offset, buf).await,
+            _ => on_pool(file, buf, move |file, buf| file.write_blocking(offset, buf)).await,
         }
     }
 
@@ -244,30 +238,16 @@ impl LogWriter {
         file: &Arc<LogFile>,
         offset: u64,
         buf: AlignedBuf,
-    ) -> (Result<(), DiskError>, AlignedBuf) {
-        let op = "write log file";
-        assert!(
-            buf.len().is_multiple_of(ALIGN) && offset.is_multiple_of(ALIGN as u64),
-            "log writes are whole pages"
-        );
-        assert!(offset + buf.len() as u64 <= file.bytes, "log files do not grow");
-        match fault::check_write(&file.faults, op, &file.path) {
-            Ok(None) => {
-                on_pool(file, buf, move |file, buf| file.file.write_all_at(buf, offset)).await
-            }
-            Ok(Some(torn)) => (Err(write_torn(file, offset, &buf, torn)), buf),
-            Err(e) => (Err(e), buf),
+    ) -> Written {
+        if let Err(e) = file.check_write(offset, &buf) {
+            return (Err(e), buf);
         }
+        on_pool(file, buf, move |file, buf| file.file.write_all_at(buf, offset)).await
     }
 }
 
 /// A simulated write takes time. A kill or power cut during that time leaves only a prefix.
-async fn write_simulated(
-    file: &Arc<LogFile>,
-    offset: u64,
-    buf: AlignedBuf,
-) -> (Result<(), DiskError>, AlignedBuf) {
-    let fail = |e| DiskError::new("write log file", &file.path, e);
+async fn write_simulated(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
     let (time, share) = sim::log_write();
     if sim::planted(Canary::AckBeforeFlush) {
         let (late, copy) = (Arc::clone(file), buf.to_vec());
@@ -283,45 +263,19 @@ async fn write_simulated(
         (0..buf.len() / 512).take_while(|i| (*i as f64) < share * (buf.len() / 512) as f64).count();
     let begun = file.file.write_all_at(&buf[..sectors * 512], offset);
     tokio::time::sleep(time).await;
-    let result = begun.and_then(|()| file.write_blocking(offset, &buf)).map_err(fail);
-    (result, buf)
-}
-
-async fn write_on_pool(
-    file: &Arc<LogFile>,
-    offset: u64,
-    buf: AlignedBuf,
-) -> (Result<(), DiskError>, AlignedBuf) {
-    on_pool(file, buf, move |file, buf| file.write_blocking(offset, buf)).await
+    let result = begun.and_then(|()| file.write_blocking(offset, &buf));
+    (result.map_err(|e| file.write_error(e)), buf)
 }
 
 async fn on_pool(
     file: &Arc<LogFile>,
     buf: AlignedBuf,
     write: impl FnOnce(&LogFile, &[u8]) -> io::Result<()> + Send + 'static,
-) -> (Result<(), DiskError>, AlignedBuf) {
+) -> Written {
     let owned = Arc::clone(file);
     let task = sim::spawn_blocking(move || (write(&owned, &buf), buf));
     match task.await {
-        Ok((result, buf)) => {
-            (result.map_err(|e| DiskError::new("write log file", &file.path, e)), buf)
-        }
-        Err(e) => {
-            let e = DiskError::new("write log file", &file.path, io::Error::other(e));
-            (Err(e), AlignedBuf::with_capacity(0))
-        }
+        Ok((result, buf)) => (result.map_err(|e| file.write_error(e)), buf),
+        Err(e) => (Err(file.write_error(io::Error::other(e))), AlignedBuf::with_capacity(0)),
     }
-}
-
-fn write_torn(file: &LogFile, offset: u64, buf: &AlignedBuf, bytes: usize) -> DiskError {
-    // Tear at a sector boundary, as a device would.
-    let keep = (bytes.min(buf.len()) / 512) * 512;
-    let mut torn = AlignedBuf::with_capacity(buf.len());
-    torn.extend(&buf[..keep]);
-    if keep > 0
-        && let Err(e) = file.write_blocking(offset, &torn)
-    {
-        return DiskError::new("write log file", &file.path, e);
-    }
-    fault::short_write("write log file", &file.path)
 }

@@ -28,10 +28,7 @@ impl UnflushedPages {
         offset: u64,
         len: u64,
     ) -> io::Result<()> {
-        if !self.files.contains_key(path) {
-            self.files.insert(path.to_owned(), BTreeMap::new());
-        }
-        let Some(pages) = self.files.get_mut(path) else { return Ok(()) };
+        let pages = self.files.entry(path.to_owned()).or_default();
         let (first, end) = (offset / PAGE, (offset + len).div_ceil(PAGE));
         let mut held = vec![0u8; usize::try_from((end - first) * PAGE).unwrap_or(0)];
         let mut filled = 0;

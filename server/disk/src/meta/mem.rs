@@ -3,10 +3,10 @@
 //! Invariant: after [`MemStore::power_cut`] it holds every synced batch and a prefix of the
 //! deferred ones, and no partial batch.
 
-use super::{Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, Table};
+use super::{Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, Table};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 type Map = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -30,14 +30,10 @@ impl MemStore {
         Self::default()
     }
 
-    fn lock(&self) -> MutexGuard<'_, MemStoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Copies the current rows into a new store, all durable. Simulates a copy of the disk.
     #[must_use]
     pub fn copy(&self) -> Self {
-        let current = self.lock().current.clone();
+        let current = self.state.lock().current.clone();
         let state = MemStoreState { durable: current.clone(), current, deferred: vec![] };
         Self { state: Mutex::new(state) }
     }
@@ -45,12 +41,12 @@ impl MemStore {
     /// Batches that a power cut could lose now.
     #[must_use]
     pub fn deferred(&self) -> usize {
-        self.lock().deferred.len()
+        self.state.lock().deferred.len()
     }
 
     /// Discards all deferred batches except the first `keep`.
     pub fn power_cut(&self, keep: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let kept: Vec<Batch> = state.deferred.drain(..).take(keep).collect();
         for batch in &kept {
             apply(&mut state.durable, batch);
@@ -83,8 +79,8 @@ fn sync(state: &mut MemStoreState) {
 }
 
 impl MetaStore for MemStore {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.lock().current.get(&table.key(key)).cloned())
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        Ok(self.state.lock().current.get(&table.key(key)).cloned())
     }
 
     fn scan(
@@ -93,21 +89,21 @@ impl MetaStore for MemStore {
         from: Bound<&[u8]>,
         to: Option<&[u8]>,
         limit: usize,
-    ) -> Result<Vec<KeyValue>, StoreError> {
+    ) -> Result<Vec<KeyValue>> {
         let from = match from {
             Bound::Included(k) => Bound::Included(table.key(k)),
             Bound::Excluded(k) => Bound::Excluded(table.key(k)),
             Bound::Unbounded => Bound::Included(table.key(&[])),
         };
-        let to = to.map_or_else(|| table.end(), |to| Some(table.key(to)));
-        let state = self.lock();
+        let to = table.end(to);
+        let state = self.state.lock();
         let rows = state.current.range((from, Bound::Unbounded));
         let rows = rows.take_while(|(k, _)| to.as_ref().is_none_or(|to| *k < to)).take(limit);
         Ok(rows.map(|(k, v)| (k[1..].to_vec(), v.clone())).collect())
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
-        let mut state = self.lock();
+    fn write(&self, batch: Batch, durability: Durability) -> Result<()> {
+        let mut state = self.state.lock();
         apply(&mut state.current, &batch);
         state.deferred.push(batch);
         if durability == Durability::Synced {
@@ -116,13 +112,13 @@ impl MetaStore for MemStore {
         Ok(())
     }
 
-    fn sync(&self) -> Result<(), StoreError> {
-        sync(&mut self.lock());
+    fn sync(&self) -> Result<()> {
+        sync(&mut self.state.lock());
         Ok(())
     }
 
-    fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<(), StoreError> {
-        let moment = self.lock().current.clone();
+    fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {
+        let moment = self.state.lock().current.clone();
         let mut tables = tables.to_vec();
         tables.sort_unstable();
         for table in tables {

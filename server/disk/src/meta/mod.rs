@@ -41,9 +41,10 @@ impl Table {
         full
     }
 
-    /// The first key after this table, or `None` for table 255.
-    fn end(self) -> Option<Vec<u8>> {
-        self.number.checked_add(1).map(|n| vec![n])
+    /// The full key for the exclusive bound `to`, where `None` is the end of the table. Returns
+    /// `None` for the end of table 255.
+    fn end(self, to: Option<&[u8]>) -> Option<Vec<u8>> {
+        to.map_or_else(|| self.number.checked_add(1).map(|n| vec![n]), |to| Some(self.key(to)))
     }
 }
 
@@ -91,8 +92,7 @@ impl Batch {
 
     /// Removes every key from `from` up to, not including, `to`; `None` is the end of the table.
     pub fn delete_range(&mut self, table: Table, from: &[u8], to: Option<&[u8]>) {
-        let to = to.map_or_else(|| table.end(), |to| Some(table.key(to)));
-        self.changes.push(Change::DeleteRange(table.key(from), to));
+        self.changes.push(Change::DeleteRange(table.key(from), table.end(to)));
     }
 
     /// Removes every key that starts with `prefix`.
@@ -148,6 +148,8 @@ pub enum StoreErrorKind {
     Io,
 }
 
+type Result<T, E = StoreError> = std::result::Result<T, E>;
+
 /// A failed metadata store operation. `Display` shows the operation; the source is the cause.
 #[derive(Debug, thiserror::Error)]
 #[error("{op} in metadata store: {kind:?}")]
@@ -189,7 +191,7 @@ pub trait MetaStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// Returns up to `limit` rows in order, starting at `from` and ending before `to`. To continue,
     /// call again with `Bound::Excluded` of the last key.
@@ -202,18 +204,13 @@ pub trait MetaStore: Send + Sync + 'static {
         from: Bound<&[u8]>,
         to: Option<&[u8]>,
         limit: usize,
-    ) -> Result<Vec<KeyValue>, StoreError>;
+    ) -> Result<Vec<KeyValue>>;
 
     /// Up to `limit` rows whose key starts with `prefix`, in order.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
-    fn scan_prefix(
-        &self,
-        table: Table,
-        prefix: &[u8],
-        limit: usize,
-    ) -> Result<Vec<KeyValue>, StoreError> {
+    fn scan_prefix(&self, table: Table, prefix: &[u8], limit: usize) -> Result<Vec<KeyValue>> {
         self.scan(table, Bound::Included(prefix), prefix_end(prefix).as_deref(), limit)
     }
 
@@ -221,7 +218,7 @@ pub trait MetaStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `NoSpace`, `Io`, `Corrupt`.
-    fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError>;
+    fn write(&self, batch: Batch, durability: Durability) -> Result<()>;
 
     /// The store's counters for metrics, if it has any.
     fn counters(&self) -> Option<&MetaCounters> {
@@ -232,31 +229,28 @@ pub trait MetaStore: Send + Sync + 'static {
     ///
     /// # Errors
     /// `NoSpace`, `Io`.
-    fn sync(&self) -> Result<(), StoreError>;
+    fn sync(&self) -> Result<()>;
 
     /// Calls `row` for every row of `tables`, ordered by table and key, until it returns `false`.
     /// Reads a consistent view that excludes concurrent batches.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
-    fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<(), StoreError>;
+    fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()>;
 
     /// Replaces the content of `tables` with `rows` in one durable batch. Panics if a row belongs
     /// to another table.
     ///
     /// # Errors
     /// `NoSpace`, `Io`. The old content remains.
-    fn replace_all(&self, tables: &[Table], rows: Vec<Row>) -> Result<(), StoreError> {
+    fn replace_all(&self, tables: &[Table], rows: Vec<Row>) -> Result<()> {
         let mut batch = Batch::new();
         for table in tables {
             batch.delete_range(*table, &[], None);
         }
         for row in rows {
-            let table = tables
-                .iter()
-                .find(|t| t.number == row.table)
-                .expect("rows belong to the replaced tables");
-            batch.put(*table, &row.key, &row.value);
+            let table = tables.iter().find(|t| t.number == row.table);
+            batch.put(*table.expect("rows belong to the replaced tables"), &row.key, &row.value);
         }
         self.write(batch, Durability::Synced)
     }

@@ -8,7 +8,8 @@
 //! crash therefore keeps a prefix of the batches, and other damage is an error, not silent loss.
 
 use super::{
-    Batch, Change, Durability, KeyValue, MetaStore, RowSink, StoreError, StoreErrorKind, Table,
+    Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, StoreError, StoreErrorKind,
+    Table,
 };
 use crate::error::DiskErrorKind;
 use crate::fault::{self, DiskOp, Faults};
@@ -40,16 +41,11 @@ pub struct MetaCounters {
 }
 
 /// The metadata store on RocksDB.
+#[derive(Debug)]
 pub struct RocksStore {
     db: DB,
     counters: MetaCounters,
     faults: Faults,
-}
-
-impl std::fmt::Debug for RocksStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RocksStore").field("path", &self.db.path()).finish()
-    }
 }
 
 impl RocksStore {
@@ -57,19 +53,16 @@ impl RocksStore {
     ///
     /// # Errors
     /// `Locked` when another process has it open; `Corrupt`, `NoSpace`, `Io`.
-    pub fn open(path: &Path) -> Result<Self, StoreError> {
+    pub fn open(path: &Path) -> Result<Self> {
         let db = DB::open(&options(), path).map_err(|e| error("open", e))?;
         Ok(Self { db, counters: MetaCounters::default(), faults: crate::simulated::faults() })
     }
 
     /// Consults the fault plan.
-    fn check(&self, op: DiskOp, what: &'static str) -> Result<(), StoreError> {
+    fn check(&self, op: DiskOp, what: &'static str) -> Result<()> {
         fault::check(&self.faults, op, what, self.db.path()).map_err(|e| {
-            let kind = if e.kind() == DiskErrorKind::NoSpace {
-                StoreErrorKind::NoSpace
-            } else {
-                StoreErrorKind::Io
-            };
+            let is_full = e.kind() == DiskErrorKind::NoSpace;
+            let kind = if is_full { StoreErrorKind::NoSpace } else { StoreErrorKind::Io };
             StoreError::new(kind, what, Box::new(e))
         })
     }
@@ -122,7 +115,7 @@ impl MetaStore for RocksStore {
         Some(&self.counters)
     }
 
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>> {
         self.db.get(table.key(key)).map_err(|e| error("get", e))
     }
 
@@ -132,7 +125,7 @@ impl MetaStore for RocksStore {
         from: Bound<&[u8]>,
         to: Option<&[u8]>,
         limit: usize,
-    ) -> Result<Vec<KeyValue>, StoreError> {
+    ) -> Result<Vec<KeyValue>> {
         let mut start = table.key(match from {
             Bound::Included(k) | Bound::Excluded(k) => k,
             Bound::Unbounded => &[],
@@ -141,7 +134,7 @@ impl MetaStore for RocksStore {
             // The next possible key in byte order.
             start.push(0);
         }
-        let to = to.map_or_else(|| table.end(), |to| Some(table.key(to)));
+        let to = table.end(to);
         if to.as_ref().is_some_and(|to| *to <= start) {
             return Ok(vec![]);
         }
@@ -154,7 +147,7 @@ impl MetaStore for RocksStore {
         Ok(rows)
     }
 
-    fn write(&self, batch: Batch, durability: Durability) -> Result<(), StoreError> {
+    fn write(&self, batch: Batch, durability: Durability) -> Result<()> {
         let mut out = WriteBatch::default();
         for change in batch.changes {
             match change {
@@ -181,21 +174,21 @@ impl MetaStore for RocksStore {
         Ok(())
     }
 
-    fn sync(&self) -> Result<(), StoreError> {
+    fn sync(&self) -> Result<()> {
         self.check(DiskOp::Sync, "sync")?;
         self.db.flush_wal(true).map_err(|e| error("sync", e))?;
         self.counters.syncs.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
-    fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<(), StoreError> {
+    fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {
         let moment = self.db.snapshot();
         let mut tables = tables.to_vec();
         tables.sort_unstable();
         for table in tables {
             let start = table.key(&[]);
             let mode = IteratorMode::From(&start, Direction::Forward);
-            for item in moment.iterator_opt(mode, read_options(table.end())) {
+            for item in moment.iterator_opt(mode, read_options(table.end(None))) {
                 let (key, value) = item.map_err(|e| error("dump", e))?;
                 if !row(table.number, &key[1..], &value) {
                     return Ok(());
