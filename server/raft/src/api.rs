@@ -10,7 +10,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::{ReplicaId, Term};
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::Arc;
 
 /// A position of the Raft log.
@@ -76,6 +75,8 @@ pub struct StateMachineError {
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
+type Result<T, E = StateMachineError> = std::result::Result<T, E>;
+
 /// Fetches parts of the sender's state during a snapshot install. The state machine defines the
 /// formats. A request is at most 64 KiB, a reply at most [`MANIFEST_BYTES_MAX`].
 pub trait SnapshotSource: Send + Sync {
@@ -83,10 +84,7 @@ pub trait SnapshotSource: Send + Sync {
     ///
     /// # Errors
     /// If the sender is unreachable or refuses. The install fails and the leader retries.
-    fn fetch(
-        &self,
-        request: Bytes,
-    ) -> impl Future<Output = Result<Bytes, StateMachineError>> + Send;
+    fn fetch(&self, request: Bytes) -> impl Future<Output = Result<Bytes>> + Send;
 }
 
 /// Serves the [`SnapshotSource`] of a replica that is installing this replica's snapshot. It runs
@@ -96,7 +94,7 @@ pub trait FetchHandler: Send + Sync + 'static {
     ///
     /// # Errors
     /// If the request is invalid or the data is unreadable. The install fails and is retried.
-    fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>>;
+    fn fetch(&self, request: Bytes) -> BoxFuture<'_, Result<Bytes>>;
 }
 
 /// Writes the data of large commands to its final location before commit, so that it is written
@@ -138,7 +136,7 @@ pub trait StateMachine: Send + Sync + 'static {
     ///
     /// # Errors
     /// When the checkpoint cannot be read; the replica does not start.
-    fn load(&mut self) -> impl Future<Output = Result<Applied, StateMachineError>> + Send;
+    fn load(&mut self) -> impl Future<Output = Result<Applied>> + Send;
 
     /// Applies entries in order and returns one reply per entry (empty for blanks and memberships).
     /// A refused command (stale epoch, malformed) gets a normal reply. Errors (disk failure) stop
@@ -146,16 +144,16 @@ pub trait StateMachine: Send + Sync + 'static {
     fn apply(
         &mut self,
         entries: Vec<ApplyEntry>,
-    ) -> impl Future<Output = Result<Vec<Bytes>, StateMachineError>> + Send;
+    ) -> impl Future<Output = Result<Vec<Bytes>>> + Send;
 
     /// Makes all applied entries durable and returns the position up to which the log may now be
     /// purged. An error stops the replica.
-    fn checkpoint(&mut self) -> impl Future<Output = Result<Applied, StateMachineError>> + Send;
+    fn checkpoint(&mut self) -> impl Future<Output = Result<Applied>> + Send;
 
     /// Like [`StateMachine::checkpoint`], but in the background: this call captures the applied
     /// state, and the future runs while further entries are applied. Returns `None` (the default)
     /// if that is not possible now; apply then waits for the checkpoint.
-    fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
+    fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
         None
     }
 
@@ -167,14 +165,12 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Describes the state of the last checkpoint (or a later one) for a replica that fell behind
     /// the log. An error stops the replica.
-    fn snapshot(&mut self) -> impl Future<Output = Result<RaftSnapshot, StateMachineError>> + Send;
+    fn snapshot(&mut self) -> impl Future<Output = Result<RaftSnapshot>> + Send;
 
     /// Like [`StateMachine::snapshot`], but the future runs while further entries are applied. This
     /// requires that the manifest holds the whole state and that the store has point-in-time reads.
     /// With `None` (the default), apply waits for the snapshot.
-    fn snapshot_aside(
-        &self,
-    ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
+    fn snapshot_aside(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot>>> {
         None
     }
 
@@ -187,7 +183,7 @@ pub trait StateMachine: Send + Sync + 'static {
         &mut self,
         snapshot: RaftSnapshot,
         source: &(impl SnapshotSource + 'static),
-    ) -> impl Future<Output = Result<(), StateMachineError>> + Send;
+    ) -> impl Future<Output = Result<()>> + Send;
 }
 
 /// The addresses of the cluster's processes. They come from the MDS or, on the MDS itself, from the

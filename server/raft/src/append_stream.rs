@@ -10,14 +10,14 @@
 //! that are already committed is held back in case the next one supersedes it. The follower
 //! then trails ([`crate::trailing`]).
 
-use crate::alias::{AppendRequest, AppendResponse, RpcError};
 use crate::codec::{self, AppendFrame};
 use crate::links::LiveLink;
-use crate::network::{PeerCall, PeerRefused, answer, unreachable};
+use crate::network::{PeerClient, PeerRefused, unreachable};
 use crate::recall;
 use crate::trailing::{ROUND, fills_round};
-use crate::types::TypeConfig;
-use futures_util::{Stream, StreamExt};
+use crate::types::{AppendRequest, AppendResponse, RpcError, TypeConfig};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, Stream, StreamExt};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{RAFT_PIPELINE_BYTES_MAX, RAFT_PIPELINE_FRAMES_MAX};
 use ogee_proto::data::{Frame, Opcode};
@@ -26,7 +26,6 @@ use openraft::errors::Timeout;
 use openraft::raft::StreamAppendResult;
 use smallvec::SmallVec;
 use std::collections::VecDeque;
-use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
@@ -42,13 +41,15 @@ const COMMIT_HOLD: Duration = Duration::from_millis(20);
 /// How long to hold back a reply that no commit is waiting for.
 const ANSWER_HOLD: Duration = Duration::from_millis(20);
 
-type Answer = Pin<Box<dyn Future<Output = Result<Frame, LinkError>> + Send>>;
+type Answer = BoxFuture<'static, Result<Frame, LinkError>>;
 type Item = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Timer = Pin<Box<tokio::time::Sleep>>;
 
-type Recalled<'a> = Pin<Box<dyn Future<Output = AppendRequest> + Send + 'a>>;
-
-fn recalled(call: &PeerCall, request: AppendRequest) -> Recalled<'_> {
-    Box::pin(recall::whole(call, request))
+/// Arms `timer` unless it is running. Ready when it fires, which also disarms it.
+fn poll_after(timer: &mut Option<Timer>, after: Duration, cx: &mut Context<'_>) -> Poll<()> {
+    ready!(timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(after))).as_mut().poll(cx));
+    *timer = None;
+    Poll::Ready(())
 }
 
 struct InFlightFrame {
@@ -59,29 +60,29 @@ struct InFlightFrame {
 
 /// The stream of answers.
 pub(crate) struct AppendStream<'a, S> {
-    call: &'a PeerCall,
+    peer: &'a PeerClient,
     live: LiveLink,
     /// `None` once it has ended.
     requests: Option<S>,
     /// A request whose entries are being read back.
-    recalled: Option<Recalled<'a>>,
+    recalled: Option<BoxFuture<'a, AppendRequest>>,
     /// Frames of the last request that wait for room.
     waiting: SmallVec<[AppendFrame; 1]>,
     /// The last reply to entries came after their commit.
     is_trailing: bool,
     /// The round that `waiting` waits for, and its latest end. Meanwhile openraft collects further
     /// entries into its next request.
-    round: Option<(u64, Pin<Box<tokio::time::Sleep>>)>,
+    round: Option<(u64, Timer)>,
     /// A frame that only updates the commit index. The first frame of a stream is never held, so
     /// heartbeats are not delayed.
     held: Option<AppendFrame>,
-    hold_timer: Option<Pin<Box<tokio::time::Sleep>>>,
+    hold_timer: Option<Timer>,
     under_way: VecDeque<InFlightFrame>,
     under_way_bytes: usize,
-    timer: Option<Pin<Box<tokio::time::Sleep>>>,
+    timer: Option<Timer>,
     /// The last answer, if no commit waits for it.
     spare: Option<Item>,
-    spare_timer: Option<Pin<Box<tokio::time::Sleep>>>,
+    spare_timer: Option<Timer>,
     /// A reply that followed `spare` but does not supersede it.
     next: Option<Item>,
     failed: bool,
@@ -92,18 +93,18 @@ where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
     pub(crate) fn new(
-        call: &'a PeerCall,
+        peer: &'a PeerClient,
         live: LiveLink,
         first: AppendRequest,
         requests: S,
     ) -> Self {
         let (recalled, waiting) = if recall::has_references(&first) {
-            (Some(recalled(call, first)), SmallVec::new())
+            (Some(recall::whole(peer, first).boxed()), SmallVec::new())
         } else {
             (None, recall::frames_of(first))
         };
         Self {
-            call,
+            peer,
             live,
             requests: Some(requests),
             recalled,
@@ -129,7 +130,7 @@ where
 
     fn send(&mut self, mut frame: AppendFrame) {
         let payload = std::mem::take(&mut frame.payload);
-        let head = self.call.head(std::mem::take(&mut frame.message));
+        let head = self.peer.head(std::mem::take(&mut frame.message));
         let sent = clock::now();
         let answer = Box::pin(self.live.call(Opcode::RaftAppend, &head, payload));
         self.under_way_bytes += frame.payload_bytes;
@@ -141,9 +142,9 @@ where
         self.waiting = recall::frames_of(request);
         let bytes = self.waiting.iter().map(|frame| frame.payload_bytes).sum();
         let is_small = entries > 0 && !fills_round(entries, bytes);
-        if self.is_trailing && is_small && self.call.rounds.may_trail() {
-            let end = tokio::time::sleep_until(self.call.links().next_multiple(ROUND));
-            self.round = Some((self.call.rounds.join(), Box::pin(end)));
+        if self.is_trailing && is_small && self.peer.net.rounds.may_trail() {
+            let end = tokio::time::sleep_until(self.peer.net.links.next_multiple(ROUND));
+            self.round = Some((self.peer.net.rounds.join(), Box::pin(end)));
         }
         // This request supersedes any held frame. openraft does not need a reply to each request.
         self.held = if self.waiting.iter().any(|frame| frame.has_entries) {
@@ -157,7 +158,7 @@ where
     fn fill(&mut self, cx: &mut Context<'_>) {
         while self.has_room() {
             if let Some((number, end)) = &mut self.round {
-                let ended = self.call.rounds.poll_ended(*number, cx);
+                let ended = self.peer.net.rounds.poll_ended(*number, cx);
                 if ended.is_pending() && end.as_mut().poll(cx).is_pending() {
                     return;
                 }
@@ -177,7 +178,7 @@ where
             let Some(requests) = &mut self.requests else { return };
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(request)) if recall::has_references(&request) => {
-                    self.recalled = Some(recalled(self.call, request))
+                    self.recalled = Some(recall::whole(self.peer, request).boxed())
                 }
                 Poll::Ready(Some(request)) => self.queue(request),
                 Poll::Ready(None) => {
@@ -200,29 +201,25 @@ where
         if self.held.is_none() {
             return Poll::Pending;
         }
-        let timer =
-            self.hold_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(COMMIT_HOLD)));
-        ready!(timer.as_mut().poll(cx));
-        self.hold_timer = None;
-        Poll::Ready(())
+        poll_after(&mut self.hold_timer, COMMIT_HOLD, cx)
     }
 
     fn finish(&mut self, result: Result<Frame, LinkError>) -> Item {
         let done =
             self.under_way.pop_front().expect("an answer belongs to the first frame under way");
         self.under_way_bytes -= done.frame.payload_bytes;
-        let frame = answer(self.call, result)?;
+        let frame = self.peer.answer(result)?;
         let reply = codec::decode_append_reply(frame.head(), done.frame.prev.as_ref())
             .map_err(|e| unreachable(&e))?;
         if !matches!(reply, AppendResponse::HigherVote(_)) {
-            self.call.lease.answered(done.frame.term, self.call.target, done.sent);
+            self.peer.net.lease.answered(done.frame.term, self.peer.target, done.sent);
         }
         if let (AppendResponse::Conflict, Some(index)) = (&reply, done.frame.asks_for) {
-            self.call.gone.fetch_max(index, Ordering::Relaxed);
-            return Err(unreachable(&PeerRefused::Gone { target: self.call.target, index }));
+            self.peer.net.gone.fetch_max(index, Ordering::Relaxed);
+            return Err(unreachable(&PeerRefused::Gone { target: self.peer.target, index }));
         }
         if let (AppendResponse::Conflict, Some(prev)) = (&reply, &done.frame.prev) {
-            self.call.refused(done.frame.term, prev, done.sent);
+            self.peer.refused(done.frame.term, prev, done.sent);
         }
         Ok(reply.into_stream_result(done.frame.prev, done.frame.last))
     }
@@ -247,7 +244,7 @@ where
         // Never hold back the last reply of a stream.
         let goes_on =
             self.requests.is_some() || !self.under_way.is_empty() || !self.waiting.is_empty();
-        goes_on && matches!(item, Ok(Ok(Some(matching))) if self.call.is_committed(matching))
+        goes_on && matches!(item, Ok(Ok(Some(matching))) if self.peer.is_committed(matching))
     }
 
     /// Ready when `spare` is due. The timer is armed at most once per [`ANSWER_HOLD`].
@@ -255,11 +252,7 @@ where
         if self.spare.is_none() {
             return Poll::Pending;
         }
-        let timer =
-            self.spare_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(ANSWER_HOLD)));
-        ready!(timer.as_mut().poll(cx));
-        self.spare_timer = None;
-        Poll::Ready(self.spare.take())
+        poll_after(&mut self.spare_timer, ANSWER_HOLD, cx).map(|()| self.spare.take())
     }
 
     fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
@@ -304,11 +297,11 @@ where
         }
         ready!(self.poll_timeout(cx));
         self.failed = true;
-        self.call.links().suspect(&self.live);
+        self.peer.net.links.suspect(&self.live);
         let timeout = Timeout {
             action: openraft::RPCTypes::AppendEntries,
-            id: self.call.replica,
-            target: self.call.target,
+            id: self.peer.net.replica,
+            target: self.peer.target,
             timeout: ANSWER_TIMEOUT,
         };
         Poll::Ready(Some(Err(RpcError::Timeout(timeout))))

@@ -5,7 +5,7 @@
 //! therefore covers everything that this replica can have applied before a restart, provided that
 //! the leader has committed an entry of its own term.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 const ENOUGH: u64 = 3;
 
@@ -16,13 +16,13 @@ pub(crate) struct BeatCount(Mutex<(u64, u64)>);
 impl BeatCount {
     /// Records an accepted beat from the leader of `term`.
     pub(crate) fn heard(&self, term: u64) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         *seen = if seen.0 == term { (term, seen.1.saturating_add(1)) } else { (term, 1) };
     }
 
     /// Whether the commit index from the leader of `term` covers everything before process start.
     pub(crate) fn is_enough(&self, term: u64) -> bool {
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = self.0.lock();
         seen.0 == term && seen.1 >= ENOUGH
     }
 }

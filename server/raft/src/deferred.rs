@@ -20,13 +20,12 @@
 //!
 //! A crash loses nothing: the next core starts from the log.
 
-use crate::alias::{AppendRequest, AppendResponse, LogId};
 use crate::codec;
 use crate::log_store::{LogStore, point};
 use crate::machine::MachineAdapter;
 use crate::poll_once;
 use crate::ticker::ElectionTimer;
-use crate::types::TypeConfig;
+use crate::types::{AppendRequest, AppendResponse, LogId, TypeConfig};
 use crate::wal::Completion;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
@@ -34,7 +33,8 @@ use ogee_common::sim::{self, Canary};
 use ogee_proto::data::Status;
 use ogee_proto::link::Responder;
 use openraft::{EntryPayload, Raft};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A batch is delivered when it has this many entries. Applying more would delay other groups.
@@ -73,10 +73,6 @@ impl DeferredAppends {
         Self { state: Mutex::default(), core, log, timer }
     }
 
-    fn state(&self) -> MutexGuard<'_, DeferredState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes a request, in arrival order. Either defers it and replies, or returns it; the caller
     /// must then queue it for the core at once. `follows` checks rule 1 and promises the lease.
     pub(crate) fn receive(
@@ -85,7 +81,7 @@ impl DeferredAppends {
         follows: impl FnOnce() -> bool,
         responder: Responder,
     ) -> Option<(AppendRequest, Responder)> {
-        let (mut state, now) = (self.state(), clock::now());
+        let (mut state, now) = (self.state.lock(), clock::now());
         let term = request.vote.leader_id.term;
         let continues = state.newest == (term, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -124,14 +120,14 @@ impl DeferredAppends {
     /// Puts everything that was deferred into the core's queue, ahead of any later request.
     pub(crate) fn deliver(&self) {
         if !sim::planted(Canary::StaleVote) {
-            self.queue(self.state().batch.take());
+            self.queue(self.state.lock().batch.take());
         }
     }
 
     /// Delivers a batch that no later request has pushed on.
     pub(crate) fn tick(&self, now: Instant) {
         if !sim::planted(Canary::StaleVote) {
-            self.queue(self.state().batch.take_if(|(_, since)| now >= *since + 2 * BATCH_AGE));
+            self.queue(self.state.lock().batch.take_if(|(_, since)| now >= *since + 2 * BATCH_AGE));
         }
     }
 

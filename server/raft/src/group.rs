@@ -10,22 +10,25 @@ use crate::replica::{LeaseRead, Replica};
 use crate::settled::TakenBack;
 use crate::snapshot::ReplicaSource;
 use crate::state::{GroupState, GroupStatus, InitializeError, MembershipError};
-use crate::types::{Command, PeerNode, TypeConfig};
+use crate::types::{Command, Membership, PeerNode, TypeConfig, matching};
 use crate::wal::WalErrorKind;
 use bytes::Bytes;
 use ogee_common::clock;
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::limits::RAFT_COMMAND_BYTES_MAX;
 use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::RaftError::{APIError, Fatal};
 use openraft::errors::{ClientWriteError, InitializeError as NotInitialized};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::{ChangeMembers, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::{Future, IntoFuture};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
+
+/// The answer to a queued proposal, and its share of the budget.
+type Queued = (oneshot::Receiver<ClientWriteResult<TypeConfig>>, ProposalPermit);
 
 /// One replica of one group. Clones are the same replica.
 #[derive(Clone)]
@@ -38,6 +41,11 @@ impl std::fmt::Debug for RaftGroup {
             .field("replica", &self.0.id)
             .finish_non_exhaustive()
     }
+}
+
+/// The process that hosts `replica`; 0 if unknown.
+fn process_of(membership: &Membership, replica: u64) -> u32 {
+    membership.get_node(&replica).map_or(0, |node| node.process)
 }
 
 impl RaftGroup {
@@ -56,18 +64,11 @@ impl RaftGroup {
     /// Sets the members of a new group. Call it on every replica with the same members. Does
     /// nothing if the replica already has members.
     pub async fn initialize(&self, members: Members) -> Result<(), InitializeError> {
-        let nodes: BTreeMap<u64, PeerNode> = members
-            .into_iter()
-            .map(|(replica, process)| (replica.0, PeerNode { process }))
-            .collect();
-        match self.0.raft.initialize(nodes).await {
-            Ok(()) | Err(openraft::errors::RaftError::APIError(NotInitialized::NotAllowed(_))) => {
-                Ok(())
-            }
-            Err(openraft::errors::RaftError::APIError(NotInitialized::NotInMembers(_))) => {
-                Err(InitializeError::NotMember)
-            }
-            Err(openraft::errors::RaftError::Fatal(_)) => Err(InitializeError::Stopped),
+        let nodes = members.into_iter().map(|(replica, process)| (replica.0, PeerNode { process }));
+        match self.0.raft.initialize(nodes.collect::<BTreeMap<_, _>>()).await {
+            Ok(()) | Err(APIError(NotInitialized::NotAllowed(_))) => Ok(()),
+            Err(APIError(NotInitialized::NotInMembers(_))) => Err(InitializeError::NotMember),
+            Err(Fatal(_)) => Err(InitializeError::Stopped),
         }
     }
 
@@ -95,14 +96,7 @@ impl RaftGroup {
         }
     }
 
-    fn queue(
-        &self,
-        command: Bytes,
-        expected_term: Option<Term>,
-    ) -> Result<
-        (tokio::sync::oneshot::Receiver<ClientWriteResult<TypeConfig>>, ProposalPermit),
-        RaftError,
-    > {
+    fn queue(&self, command: Bytes, expected_term: Option<Term>) -> Result<Queued, RaftError> {
         if command.len() > RAFT_COMMAND_BYTES_MAX {
             return Err(RaftError::TooLong);
         }
@@ -272,8 +266,7 @@ impl RaftGroup {
     pub fn members(&self) -> Members {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let process = |id: &u64| membership.get_node(id).map_or(0, |node| node.process);
-        membership.voter_ids().map(|id| (ReplicaId(id), process(&id))).collect()
+        membership.voter_ids().map(|id| (ReplicaId(id), process_of(membership, id))).collect()
     }
 
     /// Sources for fetching state from the other voters.
@@ -288,8 +281,7 @@ impl RaftGroup {
     pub fn learners(&self) -> Members {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let process = |id: &u64| membership.get_node(id).map_or(0, |node| node.process);
-        membership.learner_ids().map(|id| (ReplicaId(id), process(&id))).collect()
+        membership.learner_ids().map(|id| (ReplicaId(id), process_of(membership, id))).collect()
     }
 
     /// The voter sets that each need a majority, as process ids. A membership change has two.
@@ -297,12 +289,9 @@ impl RaftGroup {
     pub fn quorum_sets(&self) -> Vec<BTreeSet<u32>> {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let process = |id: &u64| membership.get_node(id).map_or(0, |node| node.process);
-        membership
-            .get_joint_config()
-            .iter()
-            .map(|voters| voters.iter().map(process).collect())
-            .collect()
+        let processes =
+            |ids: &BTreeSet<u64>| ids.iter().map(|id| process_of(membership, *id)).collect();
+        membership.get_joint_config().iter().map(processes).collect()
     }
 
     /// The voters and learners, or `None` while the membership is uncommitted or changing.
@@ -311,11 +300,8 @@ impl RaftGroup {
         let (changed, uniform, applied) = {
             let metrics = self.0.metrics.borrow_watched();
             let config = &metrics.membership_config;
-            (
-                *config.log_id(),
-                config.membership().get_joint_config().len() == 1,
-                metrics.last_applied,
-            )
+            let uniform = config.membership().get_joint_config().len() == 1;
+            (*config.log_id(), uniform, metrics.last_applied)
         };
         (uniform && changed.is_some() && changed <= applied)
             .then(|| (self.members(), self.learners()))
@@ -325,7 +311,7 @@ impl RaftGroup {
     #[must_use]
     pub fn behind(&self, replica: ReplicaId) -> Option<u64> {
         let metrics = self.0.metrics.borrow_watched();
-        let matching = metrics.replication.as_ref()?.get(&replica.0).copied().flatten()?;
+        let matching = matching(&metrics, replica.0)?;
         Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matching.index))
     }
 
@@ -388,13 +374,10 @@ impl RaftGroup {
             if metrics.state != ServerState::Leader {
                 return Ok(());
             }
-            let matching = |id: &u64| {
-                metrics.replication.as_ref().and_then(|all| all.get(id).copied().flatten())
-            };
             let configs = metrics.membership_config.get_joint_config();
             let eligible =
                 voters.iter().map(|id| id.0).filter(|id| configs.iter().all(|c| c.contains(id)));
-            (metrics.current_term, eligible.max_by_key(matching))
+            (metrics.current_term, eligible.max_by_key(|id| matching(&metrics, *id)))
         };
         let heir = heir.ok_or(MembershipError::Refused)?;
         let mut state = self.0.state.subscribe();
@@ -412,11 +395,10 @@ impl RaftGroup {
         &self,
         error: Option<openraft::errors::RaftError<TypeConfig, ClientWriteError<TypeConfig>>>,
     ) -> Result<(), MembershipError> {
-        use openraft::errors::RaftError as E;
         Err(match error {
             None => return Ok(()),
-            Some(E::Fatal(_)) => MembershipError::Stopped,
-            Some(E::APIError(refusal)) => match refusal {
+            Some(Fatal(_)) => MembershipError::Stopped,
+            Some(APIError(refusal)) => match refusal {
                 ClientWriteError::ForwardToLeader(_) => MembershipError::NotLeader(self.leader()),
                 ClientWriteError::LogEntryDiscarded(_) => MembershipError::Unknown,
                 ClientWriteError::ChangeMembershipError(_)

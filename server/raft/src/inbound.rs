@@ -8,7 +8,6 @@
 //! - Entries that do not fit on a full disk are refused, and the leader resends them. An append
 //!   that waited for space would block the purges that free it.
 
-use crate::alias::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 use crate::api::MANIFEST_BYTES_MAX;
 use crate::codec;
 use crate::poll_once;
@@ -16,6 +15,7 @@ use crate::promise::Doubt;
 use crate::replica::Replica;
 use crate::snapshot;
 use crate::state::FailureCause;
+use crate::types::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 use crate::wal::WalErrorKind;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
@@ -62,6 +62,14 @@ fn refuse(replica: &Replica, opcode: Opcode, error: &codec::CodecError, responde
     responder.bad_request(error);
 }
 
+/// Sends the core's reply. An error means that the replica has stopped.
+fn answer<T, E>(responder: Responder, result: Result<T, E>, encode: fn(&T) -> Bytes) {
+    match result {
+        Ok(reply) => responder.send(Status::Ok, &encode(&reply), Bytes::new()),
+        Err(_) => responder.status(Status::DiskFailed),
+    }
+}
+
 /// Whether the disk is full and the log must reserve its remaining space.
 fn has_no_room(replica: &Replica, bytes: usize) -> bool {
     replica.wal.admit(bytes).is_err_and(|e| e.kind() == WalErrorKind::NoSpace)
@@ -83,15 +91,11 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
         return;
     };
     let (raft, promise) = (replica.raft.clone(), replica.promise.clone());
-    let reply = move |result: Result<AppendResponse, _>, responder: Responder| match result {
-        Ok(reply) => {
-            if !matches!(reply, AppendResponse::HigherVote(_)) {
-                promise.accepted(term, arrival);
-            }
-            responder.send(Status::Ok, &codec::encode_append_reply(&reply), Bytes::new());
+    let reply = move |result: Result<AppendResponse, _>, responder: Responder| {
+        if result.as_ref().is_ok_and(|reply| !matches!(reply, AppendResponse::HigherVote(_))) {
+            promise.accepted(term, arrival);
         }
-        // The replica has stopped.
-        Err(_) => responder.status(Status::DiskFailed),
+        answer(responder, result, codec::encode_append_reply);
     };
     match poll_once::start(async move { raft.append_entries(request).await }) {
         Ok(result) => reply(result, responder),
@@ -127,10 +131,7 @@ fn vote(replica: &Arc<Replica>, message: &[u8], ballot: Ballot, responder: Respo
         // A pre-vote never changes the core's vote.
         drop(doubt);
         tokio::spawn(async move {
-            let Ok(reply) = replica.raft.pre_vote(request).await else {
-                return responder.status(Status::DiskFailed);
-            };
-            responder.send(Status::Ok, &codec::encode_vote_reply(&reply), Bytes::new());
+            answer(responder, replica.raft.pre_vote(request).await, codec::encode_vote_reply);
         });
         return;
     }
@@ -169,12 +170,7 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
     tokio::spawn(async move {
         let result = raft.handle_transfer_leader(request).await;
         drop(doubt);
-        match result {
-            Ok(reply) => {
-                responder.send(Status::Ok, &codec::encode_transfer_reply(&reply), Bytes::new())
-            }
-            Err(_) => responder.status(Status::DiskFailed),
-        }
+        answer(responder, result, codec::encode_transfer_reply);
     });
 }
 

@@ -10,8 +10,8 @@
 //! Accepting a beat also starts one ([`crate::promise`]).
 
 use ogee_common::clock::Instant;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 #[derive(Debug, Default)]
 struct LeaseState {
@@ -29,7 +29,7 @@ pub(crate) struct LeaseClock(Mutex<LeaseState>);
 impl LeaseClock {
     /// Records that `replica` accepted, in `term`, a frame sent at `sent`.
     pub(crate) fn answered(&self, term: u64, replica: u64, sent: Instant) {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock();
         if term > inner.term {
             *inner = LeaseState { term, ..LeaseState::default() };
         }
@@ -44,7 +44,7 @@ impl LeaseClock {
     /// Records that `replica` accepted, in `term`, a beat sent at `sent` with index `committed`.
     pub(crate) fn beaten(&self, term: u64, replica: u64, sent: Instant, committed: u64) {
         self.answered(term, replica, sent);
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock();
         if term == inner.term {
             match inner.beaten.iter_mut().find(|(id, ..)| *id == replica) {
                 Some(known) if known.1 > sent => {}
@@ -56,14 +56,14 @@ impl LeaseClock {
 
     /// Records that `replica` refused a beat, so that openraft's next heartbeat is really sent.
     pub(crate) fn refused(&self, replica: u64) {
-        let mut inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.0.lock();
         inner.beaten.retain(|(id, ..)| *id != replica);
     }
 
     /// Whether `replica` accepted, in `term`, a beat sent at or after `since` with a commit index
     /// of at least `committed`.
     pub(crate) fn knows(&self, term: u64, replica: u64, since: Instant, committed: u64) -> bool {
-        let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.0.lock();
         let known = |(id, sent, upto): &(u64, Instant, u64)| {
             *id == replica && *sent >= since && *upto >= committed
         };
@@ -90,17 +90,10 @@ impl LeaseClock {
         configs: &[BTreeSet<u64>],
         now: Instant,
     ) -> Option<Instant> {
-        let inner = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let inner = self.0.lock();
         let answered: &[(u64, Instant)] = if inner.term == term { &inner.answered } else { &[] };
-        let of = |id: u64| {
-            let known = || {
-                answered
-                    .iter()
-                    .find(|(known, _)| *known == id && Some(id) != left_out)
-                    .map(|(_, at)| *at)
-            };
-            if id == me { Some(now) } else { known() }
-        };
+        let known = |id| answered.iter().find(|(known, _)| *known == id && Some(id) != left_out);
+        let of = |id: u64| if id == me { Some(now) } else { known(id).map(|(_, at)| *at) };
         let mut oldest = Some(now).filter(|_| !configs.is_empty());
         for config in configs {
             let mut times: smallvec::SmallVec<[Instant; 8]> =

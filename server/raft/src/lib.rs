@@ -8,7 +8,6 @@
 //! Invariants: a proposal is acknowledged only after a majority holds it durably and the leader has
 //! applied it. A read barrier succeeds only while no other leader can exist.
 
-mod alias;
 pub mod api;
 mod append_stream;
 mod beat;

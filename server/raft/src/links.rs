@@ -20,11 +20,11 @@ use ogee_common::rng;
 use ogee_proto::data::{Frame, HelloHead, Opcode, Role};
 use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::HashMap;
-use std::future::Future;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -111,12 +111,6 @@ struct Peer {
     changed: Notify,
 }
 
-impl Peer {
-    fn state(&self) -> MutexGuard<'_, PeerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// How this process identifies itself in a hello, and how it connects.
 #[derive(Debug, Clone)]
 pub struct Identity {
@@ -163,7 +157,7 @@ impl Links {
     }
 
     fn peer(&self, process: u32) -> Arc<Peer> {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         let new = || {
             let state = Mutex::new(PeerState::Down { retry_at: None, failures: 0 });
             Arc::new(Peer { process, state, changed: Notify::new() })
@@ -180,7 +174,7 @@ impl Links {
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
-                let mut state = peer.state();
+                let mut state = peer.state.lock();
                 match &*state {
                     PeerState::Up(live) if !live.link.is_closed() => return Ok(live.clone()),
                     // Its watcher is about to notice.
@@ -209,20 +203,14 @@ impl Links {
         let link = match self.attempt(peer.process).await {
             Ok(link) => link,
             Err(error) => {
-                let mut state = peer.state();
+                let mut state = peer.state.lock();
                 if let PeerState::Connecting { failures } = *state {
                     let failures = failures.saturating_add(1);
-                    *state = PeerState::Down {
-                        retry_at: Some(clock::now() + backoff(failures)),
-                        failures,
-                    };
+                    let retry_at = Some(clock::now() + backoff(failures));
+                    *state = PeerState::Down { retry_at, failures };
                     if failures == 1 {
-                        let process = peer.process;
-                        tracing::info!(
-                            process,
-                            error = &*error as &dyn std::error::Error,
-                            "cannot connect to peer"
-                        );
+                        let error = &*error as &dyn std::error::Error;
+                        tracing::info!(process = peer.process, error, "cannot connect to peer");
                     }
                 }
                 drop(state);
@@ -235,14 +223,8 @@ impl Links {
         let torn = watch::Sender::new(false);
         let mut torn_watch = torn.subscribe();
         let answered = Arc::new(AtomicU64::new(since_ms(self.epoch)));
-        *peer.state() = PeerState::Up(LiveLink {
-            link,
-            generation,
-            process,
-            answered,
-            torn,
-            epoch: self.epoch,
-        });
+        let live = LiveLink { link, generation, process, answered, torn, epoch: self.epoch };
+        *peer.state.lock() = PeerState::Up(live);
         peer.changed.notify_waiters();
         tracing::debug!(process, "connected to peer");
         let events = self.events.clone();
@@ -305,10 +287,10 @@ impl Links {
 
     /// Closes all connections, for shutdown.
     pub(crate) fn close(&self) {
-        let mut peers = self.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.peers.lock();
         for (_, peer) in peers.drain() {
             let down = PeerState::Down { retry_at: None, failures: 0 };
-            if let PeerState::Up(live) = std::mem::replace(&mut *peer.state(), down) {
+            if let PeerState::Up(live) = std::mem::replace(&mut *peer.state.lock(), down) {
                 live.torn.send_replace(true);
             }
         }
@@ -317,7 +299,7 @@ impl Links {
 
 /// Takes a connection out of its slot; `false` if it was no longer there.
 fn end(peer: &Peer, generation: u64) -> bool {
-    let mut state = peer.state();
+    let mut state = peer.state.lock();
     let current = matches!(&*state, PeerState::Up(live) if live.generation == generation);
     if current {
         *state = PeerState::Down { retry_at: None, failures: 0 };

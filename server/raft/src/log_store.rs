@@ -14,14 +14,15 @@ use crate::catch_up::CatchUp;
 use crate::placing::{HeldEntry, Placing};
 use crate::settled::AppliedPrefix;
 use crate::types::{Command, Entry, LogId, Membership, TypeConfig, Vote};
-use crate::wal::{Completion, EntryKind, LogEntry, LogPoint, SavedVote, Wal, WalError, completion};
+use crate::wal::{
+    Completion, EntryKind, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalError, completion,
+};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use ogee_common::id::Term;
 use ogee_common::limits::WAL_READ_BYTES_MAX;
 use ogee_common::sim::{self, Canary};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
-use openraft::type_config::alias::EntryOf;
 use openraft::{EntryPayload, OptionalSend};
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -54,7 +55,7 @@ pub(crate) const fn point(id: &LogId) -> LogPoint {
     LogPoint { term: id.leader_id.term, index: id.index }
 }
 
-fn encode(entry: Entry) -> Result<LogEntry, io::Error> {
+fn encode(entry: Entry) -> io::Result<LogEntry> {
     let (kind, payload) = match entry.payload {
         EntryPayload::Blank => (EntryKind::Blank, Bytes::new()),
         EntryPayload::Normal(command) => (EntryKind::Command, command.bytes),
@@ -67,7 +68,7 @@ fn encode(entry: Entry) -> Result<LogEntry, io::Error> {
     Ok(LogEntry { index, term, kind, payload })
 }
 
-fn decode(entry: LogEntry) -> Result<Entry, io::Error> {
+fn decode(entry: LogEntry) -> io::Result<Entry> {
     let log_id = log_id(entry.point());
     let payload = match entry.kind {
         EntryKind::Blank => EntryPayload::Blank,
@@ -133,7 +134,7 @@ impl LogStore {
         self.group
     }
 
-    async fn read(&self, range: Range<u64>, max_bytes: usize) -> Result<Vec<Entry>, io::Error> {
+    async fn read(&self, range: Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
         let entries = self.wal.read(self.group, range, max_bytes).await?;
         entries.into_iter().map(decode).collect()
     }
@@ -164,7 +165,7 @@ impl LogStore {
     }
 
     /// Fails unless openraft knows the whole log.
-    fn check_known(&self, verb: &'static str) -> Result<(), io::Error> {
+    fn check_known(&self, verb: &'static str) -> io::Result<()> {
         if self.deferred_entries() == 0 || sim::planted(Canary::StaleVote) {
             return Ok(());
         }
@@ -173,9 +174,7 @@ impl LogStore {
 
     /// Appends entries to the log, and has the data of large ones placed.
     fn write(&self, entries: Vec<LogEntry>, done: Completion) -> Result<(), WalError> {
-        let Some(placing) =
-            self.placing.as_ref().filter(|placing| !placing.catch_up.is_under_way())
-        else {
+        let Some(placing) = self.placing.as_ref().filter(|p| !p.catch_up.is_under_way()) else {
             return self.wal.append(self.group, entries, done);
         };
         let mut held = vec![];
@@ -219,7 +218,7 @@ struct EntryCursor {
 }
 
 impl EntryCursor {
-    async fn next(mut self) -> Option<(Result<Entry, io::Error>, Self)> {
+    async fn next(mut self) -> Option<(io::Result<Entry>, Self)> {
         if self.part.is_empty() && !self.failed && !self.range.is_empty() {
             match self.store.read(self.range.clone(), WAL_READ_BYTES_MAX).await {
                 Ok(entries) => {
@@ -241,42 +240,28 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
-    ) -> impl Stream<Item = Result<EntryOf<TypeConfig>, io::Error>> + OptionalSend
+    ) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let parts = EntryCursor {
-            store: self.clone(),
-            range: indexes(&range),
-            part: VecDeque::new(),
-            failed: false,
-        };
+        let (store, range) = (self.clone(), indexes(&range));
+        let parts = EntryCursor { store, range, part: VecDeque::new(), failed: false };
         Box::pin(stream::unfold(parts, EntryCursor::next))
     }
 
-    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         self.read(indexes(&range), usize::MAX).await
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         let vote = self.wal.group(self.group).vote;
-        Ok(vote.map(|v| {
-            if v.committed {
-                Vote::new_committed(v.term, v.replica)
-            } else {
-                Vote::new(v.term, v.replica)
-            }
-        }))
+        Ok(vote.map(|v| Vote { committed: v.committed, ..Vote::new(v.term, v.replica) }))
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, WAL_READ_BYTES_MAX).await?;
         // For placed entries from before a restart, the log counted only the reference's size.
         let mut bytes = 0;
@@ -292,35 +277,25 @@ impl RaftLogReader<TypeConfig> for LogStore {
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let view = self.wal.group(self.group);
-        Ok(LogState {
-            last_purged_log_id: view.purged.map(log_id),
-            last_log_id: view.last.map(log_id),
-        })
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        let GroupView { purged, last, .. } = self.wal.group(self.group);
+        Ok(LogState { last_purged_log_id: purged.map(log_id), last_log_id: last.map(log_id) })
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.check_known("vote")?;
-        let saved = SavedVote {
-            term: vote.leader_id.term,
-            replica: vote.leader_id.voted_for,
-            committed: vote.committed,
-        };
+        let (term, replica) = (vote.leader_id.term, vote.leader_id.voted_for);
+        let saved = SavedVote { term, replica, committed: vote.committed };
         let (done, durable) = completion();
         self.wal.save_vote(self.group, saved, done)?;
         Ok(durable.wait("save vote").await?)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: IOFlushed<TypeConfig>,
-    ) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -346,13 +321,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(self.write(entries, done)?)
     }
 
-    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         self.check_known("truncate")?;
         self.settled.check_cut(last_log_id.map_or(0, |id| id.index)).map_err(io::Error::other)?;
         Ok(self.wal.truncate_from(self.group, last_log_id.map_or(0, |id| id.index + 1))?)
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         Ok(self.wal.purge(self.group, point(&log_id))?)
     }
 }

@@ -9,14 +9,15 @@
 //! - `checkpoint` is the durable position. openraft never sees a later one, so it never purges the
 //!   log beyond it.
 
-use crate::alias::{Entry, LogId, Membership, SnapshotMeta, StoredMembership, log_id_at, pos_of};
 use crate::api::{
     Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, StateMachine, StateMachineError,
 };
 use crate::codec::{self, CodecError};
 use crate::settled::AppliedPrefix;
 use crate::snapshot::ReplicaSource;
-use crate::types::{Reply, TypeConfig};
+use crate::types::{
+    Entry, LogId, Membership, Reply, SnapshotMeta, StoredMembership, TypeConfig, log_id_at, pos_of,
+};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
@@ -24,53 +25,43 @@ use ogee_common::checksum::crc32c;
 use ogee_common::limits::RAFT_APPLY_ENTRIES_MAX;
 use ogee_common::sim;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
-use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
+use openraft::type_config::alias::SnapshotOf;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use std::io;
 use std::sync::Arc;
 use tokio::sync::{Mutex, watch};
 
+type Call<'a, T> = BoxFuture<'a, Result<T, StateMachineError>>;
+
 /// An object-safe [`StateMachine`].
 trait AnyMachine: Send + Sync {
-    fn apply(
-        &mut self,
-        entries: Vec<ApplyEntry>,
-    ) -> BoxFuture<'_, Result<Vec<Bytes>, StateMachineError>>;
-    fn checkpoint(&mut self) -> BoxFuture<'_, Result<Applied, StateMachineError>>;
-    fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>>;
-    fn snapshot(&mut self) -> BoxFuture<'_, Result<RaftSnapshot, StateMachineError>>;
-    fn snapshot_aside(&self)
-    -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>>;
-    fn install<'a>(
-        &'a mut self,
-        snapshot: RaftSnapshot,
-        source: &'a ReplicaSource,
-    ) -> BoxFuture<'a, Result<(), StateMachineError>>;
+    fn apply(&mut self, entries: Vec<ApplyEntry>) -> Call<'_, Vec<Bytes>>;
+    fn checkpoint(&mut self) -> Call<'_, Applied>;
+    fn checkpoint_aside(&self) -> Option<Call<'static, Applied>>;
+    fn snapshot(&mut self) -> Call<'_, RaftSnapshot>;
+    fn snapshot_aside(&self) -> Option<Call<'static, RaftSnapshot>>;
+    fn install<'a>(&'a mut self, snapshot: RaftSnapshot, source: &'a ReplicaSource)
+    -> Call<'a, ()>;
 }
 
 impl<S: StateMachine> AnyMachine for S {
-    fn apply(
-        &mut self,
-        entries: Vec<ApplyEntry>,
-    ) -> BoxFuture<'_, Result<Vec<Bytes>, StateMachineError>> {
+    fn apply(&mut self, entries: Vec<ApplyEntry>) -> Call<'_, Vec<Bytes>> {
         Box::pin(StateMachine::apply(self, entries))
     }
 
-    fn checkpoint(&mut self) -> BoxFuture<'_, Result<Applied, StateMachineError>> {
+    fn checkpoint(&mut self) -> Call<'_, Applied> {
         Box::pin(StateMachine::checkpoint(self))
     }
 
-    fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
+    fn checkpoint_aside(&self) -> Option<Call<'static, Applied>> {
         StateMachine::checkpoint_aside(self)
     }
 
-    fn snapshot(&mut self) -> BoxFuture<'_, Result<RaftSnapshot, StateMachineError>> {
+    fn snapshot(&mut self) -> Call<'_, RaftSnapshot> {
         Box::pin(StateMachine::snapshot(self))
     }
 
-    fn snapshot_aside(
-        &self,
-    ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
+    fn snapshot_aside(&self) -> Option<Call<'static, RaftSnapshot>> {
         StateMachine::snapshot_aside(self)
     }
 
@@ -78,7 +69,7 @@ impl<S: StateMachine> AnyMachine for S {
         &'a mut self,
         snapshot: RaftSnapshot,
         source: &'a ReplicaSource,
-    ) -> BoxFuture<'a, Result<(), StateMachineError>> {
+    ) -> Call<'a, ()> {
         Box::pin(StateMachine::install(self, snapshot, source))
     }
 }
@@ -142,21 +133,11 @@ impl SharedMachine {
         let membership = codec::decode_stored_membership(&loaded.membership)?;
         let applied = loaded.pos.map(log_id_at);
         let checkpoint = applied.map(|id| meta(id, membership.clone()));
-        let inner = MachineState {
-            machine: Box::new(machine),
-            applied,
-            membership,
-            confirmed: applied,
-            checkpoint,
-        };
-        let settled = Arc::new(AppliedPrefix::default());
+        let machine = Box::new(machine);
+        let state = MachineState { machine, applied, membership, confirmed: applied, checkpoint };
+        let (inner, settled) = (Mutex::new(state), Arc::new(AppliedPrefix::default()));
         settled.raise(applied);
-        Ok(Arc::new(Self {
-            name,
-            inner: Mutex::new(inner),
-            checkpoints: watch::Sender::new(0),
-            settled,
-        }))
+        Ok(Arc::new(Self { name, inner, checkpoints: watch::Sender::new(0), settled }))
     }
 
     pub(crate) const fn settled(&self) -> &Arc<AppliedPrefix> {
@@ -275,6 +256,8 @@ fn meta(last: LogId, membership: StoredMembership) -> SnapshotMeta {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SnapshotMarker;
 
+pub(crate) type MarkerSnapshot = SnapshotOf<TypeConfig, SnapshotMarker>;
+
 /// The state machine that openraft owns.
 pub(crate) struct MachineAdapter(pub(crate) Arc<SharedMachine>);
 
@@ -319,9 +302,8 @@ impl MachineAdapter {
             let expected = entries.len();
             let replies = inner.machine.apply(entries).await.map_err(MachineFault::Machine)?;
             if replies.len() != expected {
-                return Err(
-                    MachineFault::Replies { entries: expected, replies: replies.len() }.into()
-                );
+                let fault = MachineFault::Replies { entries: expected, replies: replies.len() };
+                return Err(fault.into());
             }
             inner.applied = Some(log_id_at(at));
             inner.membership = membership.unwrap_or_else(|| std::mem::take(&mut inner.membership));
@@ -372,11 +354,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
         Checkpointer(self.0.clone())
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMetaOf<TypeConfig>,
-        _snapshot: SnapshotMarker,
-    ) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, _: SnapshotMarker) -> io::Result<()> {
         let mut inner = self.0.inner.lock().await;
         if inner.applied < meta.last_log_id {
             return Err(MachineFault::NotInstalled.into());
@@ -386,9 +364,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<SnapshotOf<TypeConfig, SnapshotMarker>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<MarkerSnapshot>> {
         let inner = self.0.inner.lock().await;
         Ok(inner.checkpoint.clone().map(|meta| Snapshot { meta, snapshot: SnapshotMarker }))
     }
@@ -400,7 +376,7 @@ pub(crate) struct Checkpointer(Arc<SharedMachine>);
 impl RaftSnapshotBuilder<TypeConfig> for Checkpointer {
     type SnapshotData = SnapshotMarker;
 
-    async fn build_snapshot(&mut self) -> io::Result<SnapshotOf<TypeConfig, SnapshotMarker>> {
+    async fn build_snapshot(&mut self) -> io::Result<MarkerSnapshot> {
         let result = self.0.checkpoint().await;
         self.0.checkpoints.send_modify(|n| *n += 1);
         Ok(Snapshot { meta: result?, snapshot: SnapshotMarker })

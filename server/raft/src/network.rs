@@ -5,23 +5,22 @@
 //! fails. Calls to a peer that is down fail immediately with `Unreachable`, and openraft retries
 //! with backoff. openraft also applies the timeouts for votes.
 
-use crate::alias::{
-    AppendRequest, AppendResponse, LogId, RpcError, TransferRequest, TransferResponse, Vote,
-    VoteRequest, VoteResponse,
-};
 use crate::api::{MANIFEST_BYTES_MAX, Placer};
 use crate::append_stream::AppendStream;
 use crate::catch_up::CatchUp;
 use crate::codec::{self, CodecError, SnapshotHead};
 use crate::lease::LeaseClock;
 use crate::links::{Links, LiveLink};
-use crate::machine::{SharedMachine, SnapshotMarker};
+use crate::machine::{MarkerSnapshot, SharedMachine, SnapshotMarker};
 use crate::short_logs::ShortLogs;
 use crate::ticker::ElectionTimer;
 use crate::trailing::TrailingRounds;
-use crate::types::{PeerNode, TypeConfig};
+use crate::types::{
+    AppendRequest, AppendResponse, LogId, MetricsWatch, PeerNode, RpcError, TransferRequest,
+    TransferResponse, TypeConfig, Vote, VoteRequest, VoteResponse, matching,
+};
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use ogee_common::clock::{self, Instant};
 use ogee_proto::data::{Frame, Opcode, RaftHead, Status};
 use ogee_proto::link::LinkError;
@@ -30,10 +29,11 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{SnapshotResponse, StreamAppendResult};
-use openraft::type_config::alias::{SnapshotOf, WatchReceiverOf};
-use openraft::{OptionalSend, RaftMetrics, RaftNetworkFactory, RaftNetworkV2, StorageError};
+use openraft::{
+    ErrorSubject, ErrorVerb, OptionalSend, RaftNetworkFactory, RaftNetworkV2, StorageError,
+};
 use smallvec::SmallVec;
-use std::future::Future;
+use std::future::ready;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -42,6 +42,10 @@ use std::time::Duration;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replicas that are silent this long are not expected to help commit entries.
 const SILENT: Duration = Duration::from_secs(1);
+
+type Result<T, E = RpcError> = std::result::Result<T, E>;
+/// The replies to a stream of AppendEntries.
+type Answers<'a> = BoxStream<'a, Result<StreamAppendResult<TypeConfig>>>;
 
 /// Why a request to a peer failed.
 #[derive(Debug, thiserror::Error)]
@@ -63,22 +67,16 @@ pub(crate) fn unreachable(error: &(impl std::error::Error + 'static)) -> RpcErro
     RpcError::Unreachable(Unreachable::new(error))
 }
 
-/// Returns the reply frame if its status is `Ok`.
-pub(crate) fn answer(call: &PeerCall, result: Result<Frame, LinkError>) -> Result<Frame, RpcError> {
-    let frame = result.map_err(|e| unreachable(&e))?;
-    match Status::parse(frame.header.status) {
-        Status::Ok => Ok(frame),
-        status => Err(unreachable(&PeerRefused::Status { target: call.target, status })),
-    }
-}
-
-/// Makes clients for one group.
+/// What the clients of one group share.
+#[derive(Clone)]
 pub(crate) struct GroupNetwork {
     pub(crate) links: Arc<Links>,
     pub(crate) group: u64,
+    /// The local replica.
     pub(crate) replica: u64,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) timer: Arc<ElectionTimer>,
+    /// Records replies to AppendEntries.
     pub(crate) lease: Arc<LeaseClock>,
     /// An accepted beat up to this age counts as a heartbeat reply.
     pub(crate) fresh: Duration,
@@ -93,108 +91,70 @@ pub(crate) struct GroupNetwork {
 }
 
 /// The latest metrics of the replica's core. Set once the core has started.
-pub(crate) type CoreMetrics = Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>;
-
-impl GroupNetwork {
-    fn client(&self, target: u64, node: &PeerNode, fresh: Option<Duration>) -> PeerClient {
-        let call = PeerCall {
-            links: self.links.clone(),
-            group: self.group,
-            replica: self.replica,
-            target,
-            process: node.process,
-            lease: self.lease.clone(),
-            published: self.published.clone(),
-            gone: self.gone.clone(),
-            short: self.short.clone(),
-            catch_up: self.catch_up.clone(),
-            rounds: self.rounds.clone(),
-            placer: self.placer.clone(),
-        };
-        PeerClient { call, machine: self.machine.clone(), timer: self.timer.clone(), fresh }
-    }
-}
+pub(crate) type CoreMetrics = Arc<OnceLock<MetricsWatch>>;
 
 impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &PeerNode) -> PeerClient {
-        self.client(target, node, None)
+        PeerClient { net: self.clone(), target, process: node.process, fresh: None }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &PeerNode) -> PeerClient {
-        self.client(target, node, Some(self.fresh))
+        PeerClient { net: self.clone(), target, process: node.process, fresh: Some(self.fresh) }
     }
 }
 
-/// The context for calls to one peer replica.
-pub(crate) struct PeerCall {
-    links: Arc<Links>,
-    group: u64,
-    /// The local replica.
-    pub(crate) replica: u64,
+/// openraft's client of one other replica.
+pub(crate) struct PeerClient {
+    pub(crate) net: GroupNetwork,
     /// The remote replica.
     pub(crate) target: u64,
     process: u32,
-    /// Records replies to AppendEntries.
-    pub(crate) lease: Arc<LeaseClock>,
-    published: CoreMetrics,
-    pub(crate) gone: Arc<AtomicU64>,
-    short: Arc<ShortLogs>,
-    catch_up: Arc<CatchUp>,
-    pub(crate) rounds: Arc<TrailingRounds>,
-    pub(crate) placer: Option<Arc<dyn Placer>>,
+    /// Heartbeat clients only: an accepted beat up to this age counts as a heartbeat reply.
+    fresh: Option<Duration>,
 }
 
-impl PeerCall {
-    pub(crate) fn links(&self) -> &Arc<Links> {
-        &self.links
-    }
-
+impl PeerClient {
     /// The head of a frame with `message`.
     pub(crate) fn head(&self, message: Bytes) -> Bytes {
-        RaftHead { group: self.group, target: self.target, message }.encode()
+        RaftHead { group: self.net.group, target: self.target, message }.encode()
     }
 
     /// Whether the core reports `at` as committed.
     pub(crate) fn is_committed(&self, at: &LogId) -> bool {
-        self.published.get().is_some_and(|core| {
+        self.net.published.get().is_some_and(|core| {
             core.borrow_watched().cluster_committed.is_some_and(|upto| upto >= *at)
         })
     }
 
     /// Records that the target refused a frame of `term`, sent at `sent`, that began after `prev`.
     pub(crate) fn refused(&self, term: u64, prev: &LogId, sent: Instant) {
-        let Some(core) = self.published.get() else { return };
-        let matching = core
-            .borrow_watched()
-            .replication
-            .as_ref()
-            .and_then(|all| all.get(&self.target).copied().flatten());
-        self.short.refused((term, self.target), prev, matching.as_ref(), (sent, clock::now()));
+        let Some(core) = self.net.published.get() else { return };
+        let matching = matching(&core.borrow_watched(), self.target);
+        self.net.short.refused((term, self.target), prev, matching.as_ref(), (sent, clock::now()));
     }
 
-    async fn acquire(&self) -> Result<LiveLink, RpcError> {
-        self.links.acquire(self.process).await.map_err(|e| unreachable(&e))
+    /// Returns the reply frame if its status is `Ok`.
+    pub(crate) fn answer(&self, result: Result<Frame, LinkError>) -> Result<Frame> {
+        let frame = result.map_err(|e| unreachable(&e))?;
+        match Status::parse(frame.header.status) {
+            Status::Ok => Ok(frame),
+            status => Err(unreachable(&PeerRefused::Status { target: self.target, status })),
+        }
     }
 
-    pub(crate) async fn ask(&self, opcode: Opcode, message: Bytes) -> Result<Frame, RpcError> {
+    async fn acquire(&self) -> Result<LiveLink> {
+        self.net.links.acquire(self.process).await.map_err(|e| unreachable(&e))
+    }
+
+    pub(crate) async fn ask(&self, opcode: Opcode, message: Bytes) -> Result<Frame> {
         let live = self.acquire().await?;
-        let result = live.call(opcode, &self.head(message), SmallVec::new()).await;
-        answer(self, result)
+        self.answer(live.call(opcode, &self.head(message), SmallVec::new()).await)
     }
 }
 
-/// openraft's client of one other replica.
-pub(crate) struct PeerClient {
-    call: PeerCall,
-    machine: Arc<SharedMachine>,
-    timer: Arc<ElectionTimer>,
-    /// Heartbeat clients only: an accepted beat up to this age counts as a heartbeat reply.
-    fresh: Option<Duration>,
-}
-
-fn decoded<T>(result: Result<T, CodecError>) -> Result<T, RpcError> {
+fn decoded<T>(result: Result<T, CodecError>) -> Result<T> {
     result.map_err(|e| unreachable(&e))
 }
 
@@ -205,9 +165,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendRequest,
         option: RPCOption,
-    ) -> Result<AppendResponse, RpcError> {
-        let requests = Box::pin(futures_util::stream::once(std::future::ready(rpc)));
-        let target = self.call.target;
+    ) -> Result<AppendResponse> {
+        let requests = Box::pin(stream::once(ready(rpc)));
+        let target = self.target;
         let mut answers = self.stream_append(requests, option).await?;
         match answers.next().await {
             Some(result) => Ok(AppendResponse::from(result?)),
@@ -219,10 +179,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &'s mut self,
         mut input: S,
         _option: RPCOption,
-    ) -> BoxFuture<
-        's,
-        Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>,
-    >
+    ) -> BoxFuture<'s, Result<Answers<'s>>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
@@ -230,46 +187,32 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             // Take the request before connecting, because openraft backs off while producing it.
             // Failing earlier would retry in a busy loop while the peer is down.
             let Some(first) = input.next().await else {
-                let nothing: BoxStream<'s, _> = Box::pin(futures_util::stream::empty());
-                return Ok(nothing);
+                return Ok(stream::empty().boxed());
             };
             if self.is_known(&first) {
-                let answer: StreamAppendResult<TypeConfig> = Ok(first.prev_log_id);
-                let answers: BoxStream<'s, _> =
-                    Box::pin(futures_util::stream::once(std::future::ready(Ok(answer))));
-                return Ok(answers);
+                return Ok(stream::once(ready(Ok(Ok(first.prev_log_id)))).boxed());
             }
-            let live = self.call.acquire().await?;
-            let answers: BoxStream<'s, _> =
-                Box::pin(AppendStream::new(&self.call, live, first, input));
-            Ok(answers)
+            let live = self.acquire().await?;
+            Ok(AppendStream::new(self, live, first, input).boxed())
         })
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest,
-        _option: RPCOption,
-    ) -> Result<VoteResponse, RpcError> {
-        let frame = self.call.ask(Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
+    async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
+        let frame = self.ask(Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
         decoded(codec::decode_vote_reply(frame.head()))
     }
 
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest,
-        _option: RPCOption,
-    ) -> Result<VoteResponse, RpcError> {
-        let frame = self.call.ask(Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
+    async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
+        let frame = self.ask(Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
         let reply = decoded(codec::decode_vote_reply(frame.head()))?;
-        self.timer.probed(reply.vote_granted);
+        self.net.timer.probed(reply.vote_granted);
         Ok(reply)
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        _snapshot: SnapshotOf<TypeConfig, SnapshotMarker>,
+        _snapshot: MarkerSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
@@ -283,8 +226,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         req: TransferRequest,
         _option: RPCOption,
-    ) -> Result<TransferResponse, RpcError> {
-        let frame = self.call.ask(Opcode::RaftTransfer, codec::encode_transfer(&req)).await?;
+    ) -> Result<TransferResponse> {
+        let frame = self.ask(Opcode::RaftTransfer, codec::encode_transfer(&req)).await?;
         decoded(codec::decode_transfer_reply(frame.head()))
     }
 }
@@ -297,7 +240,7 @@ impl PeerClient {
         let committed = request.leader_commit.map_or(0, |id| id.index);
         request.entries.is_empty()
             && since.is_some_and(|at| {
-                self.call.lease.knows(request.vote.leader_id.term, self.call.target, at, committed)
+                self.net.lease.knows(request.vote.leader_id.term, self.target, at, committed)
             })
     }
 
@@ -305,7 +248,7 @@ impl PeerClient {
     /// references, so the snapshot should include them. Gives up if there is no majority without
     /// the receiver, because nothing can be applied then. The receiver may need a second snapshot.
     async fn wait_until_applied(&self) {
-        let Some(mut core) = self.call.published.get().cloned() else { return };
+        let Some(mut core) = self.net.published.get().cloned() else { return };
         let last = core.borrow_watched().last_log_index;
         let begun = clock::now();
         loop {
@@ -315,11 +258,9 @@ impl PeerClient {
                 if metrics.last_applied.map(|id| id.index) >= last {
                     return;
                 }
-                let (configs, me) = (
-                    metrics.membership_config.get_joint_config(),
-                    (metrics.current_term, self.call.replica),
-                );
-                let held = self.call.lease.held_without(Some(self.call.target), me, configs, now);
+                let configs = metrics.membership_config.get_joint_config();
+                let me = (metrics.current_term, self.net.replica);
+                let held = self.net.lease.held_without(Some(self.target), me, configs, now);
                 (held.map_or(begun, |at| at.max(begun)) + SILENT).min(begun + APPLY_TIMEOUT)
             };
             // After a timeout, check again: new replies may have extended the deadline.
@@ -337,40 +278,33 @@ impl PeerClient {
         &self,
         vote: Vote,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let live = self.call.acquire().await?;
-        let _sending = self.call.catch_up.begin();
+        let live = self.acquire().await?;
+        let _sending = self.net.catch_up.begin();
         self.wait_until_applied().await;
-        let snapshot = self.machine.snapshot().await.map_err(|e| {
-            StorageError::from_io_error(
-                openraft::ErrorSubject::StateMachine,
-                openraft::ErrorVerb::Read,
-                e,
-            )
+        let snapshot = self.net.machine.snapshot().await.map_err(|e| {
+            StorageError::from_io_error(ErrorSubject::StateMachine, ErrorVerb::Read, e)
         })?;
-        let head = SnapshotHead {
-            vote,
-            sender_process: self.call.links.process(),
-            sender_replica: self.call.replica,
-        };
+        let (sender_process, sender_replica) = (self.net.links.process(), self.net.replica);
+        let head = SnapshotHead { vote, sender_process, sender_replica };
         let Some(message) = head.encode(&snapshot) else {
             return Err(ReplicationClosed::new("the state machine has nothing to send").into());
         };
         let bytes = snapshot.manifest.len();
         if bytes > MANIFEST_BYTES_MAX {
-            let error = PeerRefused::ManifestTooLong { target: self.call.target, bytes };
-            tracing::error!(target: "controlpath", group = self.call.group, %error, "cannot send raft snapshot");
+            let error = PeerRefused::ManifestTooLong { target: self.target, bytes };
+            tracing::error!(target: "controlpath", group = self.net.group, %error, "cannot send raft snapshot");
             return Err(unreachable(&error).into());
         }
         tracing::info!(
             target: "controlpath",
-            group = self.call.group,
-            to = self.call.target,
+            group = self.net.group,
+            to = self.target,
             manifest_bytes = bytes,
             "sending raft snapshot"
         );
         let payload = SmallVec::from_iter([snapshot.manifest]);
-        let result = live.long_call(Opcode::RaftSnapshot, &self.call.head(message), payload).await;
-        let frame = answer(&self.call, result)?;
+        let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
+        let frame = self.answer(result)?;
         Ok(SnapshotResponse::new(decoded(codec::decode_vote_only(frame.head()))?))
     }
 }

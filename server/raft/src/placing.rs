@@ -11,7 +11,8 @@ use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
 use crate::wal::Wal;
 use bytes::Bytes;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 
 pub(crate) struct HeldEntry {
     pub(crate) pos: LogPos,
@@ -49,7 +50,7 @@ impl Placing {
 
     /// Places held entries of a group and settles them in the log.
     pub(crate) fn submit(&self, wal: &Wal, group: u64, held: Vec<HeldEntry>) {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
         queue.held.extend(held);
         if !std::mem::replace(&mut queue.is_served, true) {
             tokio::spawn(self.clone().serve(wal.clone(), group));
@@ -57,7 +58,7 @@ impl Placing {
     }
 
     fn next(&self) -> Option<Vec<HeldEntry>> {
-        let mut queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queue = self.queue.lock();
         queue.is_served = !queue.held.is_empty();
         queue.is_served.then(|| std::mem::take(&mut queue.held))
     }

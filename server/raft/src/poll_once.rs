@@ -5,7 +5,6 @@
 //! the queue's wait list. Invariant: that poll is exempt from tokio's cooperative budget, so a send
 //! to a queue with room always completes.
 
-use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 

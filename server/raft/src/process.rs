@@ -8,25 +8,21 @@
 use crate::api::{AddressBook, FetchHandler, StateMachine};
 use crate::beat;
 use crate::beat_count::BeatCount;
-use crate::budget::ProposalBudget;
 use crate::catch_up::CatchUp;
 use crate::deferred::DeferredAppends;
 use crate::group::RaftGroup;
 use crate::inbound;
-use crate::lease::LeaseClock;
 use crate::links::{Identity, LinkEvents, Links};
 use crate::log_store::LogStore;
-use crate::machine::{MachineAdapter, MachineFault, SharedMachine};
+use crate::machine::{MachineAdapter, SharedMachine};
 use crate::network::{CoreMetrics, GroupNetwork};
 use crate::poll_once;
 use crate::repair::{self, RepairError};
 use crate::replica::Replica;
-use crate::short_logs::ShortLogs;
 use crate::state::{FailureCause, GroupState, GroupStatus};
 use crate::ticker::{self, ElectionTimer, ReplicaStart};
-use crate::trailing::TrailingRounds;
 use crate::tuning::{RaftTuning, TuningError};
-use crate::types::TypeConfig;
+use crate::types::{MetricsWatch, TypeConfig};
 use crate::wal::{Wal, WalError, WalErrorKind};
 use ogee_common::id::ReplicaId;
 use ogee_common::{clock, sim};
@@ -35,12 +31,12 @@ use ogee_proto::link::{Handler, Responder};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
-use openraft::storage::RaftLogStorage as _;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{ConfigError, Raft, RaftLogReader as _, RaftMetrics};
+use openraft::{Raft, RaftLogReader as _};
+use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
 /// Why a replica was not opened.
@@ -154,7 +150,7 @@ impl RaftProcess {
         }
         let machine = SharedMachine::load((group, replica.0), machine)
             .await
-            .map_err(|e: MachineFault| OpenError::load(group, e))?;
+            .map_err(|e| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
         place.fill(opened.clone());
         Ok(RaftGroup(opened))
@@ -169,84 +165,65 @@ impl RaftProcess {
         fetch: Arc<dyn FetchHandler>,
     ) -> Result<Replica, OpenError> {
         let applied = machine.applied().await;
-        repair::align(&mut log, applied)
-            .await
-            .map_err(|e: RepairError| OpenError::load(group, e))?;
+        repair::align(&mut log, applied).await.map_err(|e| OpenError::load(group, e))?;
         log.keep_settled(machine.settled().clone());
-        let mut reader = log.get_log_reader().await;
-        let vote = reader.read_vote().await.map_err(|e| OpenError::load(group, e))?;
+        let vote = log.read_vote().await.map_err(|e| OpenError::load(group, e))?;
         let promised = vote.is_some_and(|v| v.leader_id.term > 0);
         let started = if promised { ReplicaStart::Again } else { ReplicaStart::Fresh };
         let promise = if promised { self.tuning.lease() } else { std::time::Duration::ZERO };
-        let config = self
-            .tuning
-            .openraft()
-            .validate()
-            .map_err(|e: ConfigError| OpenError::Config(e.into()))?;
-        let links = self.links.clone();
-        let timer = Arc::new(ElectionTimer::new(&self.tuning, started));
-        let lease = Arc::new(LeaseClock::default());
+        let config = self.tuning.openraft().validate().map_err(|e| OpenError::Config(e.into()))?;
         let published = CoreMetrics::default();
-        let gone: Arc<AtomicU64> = Arc::default();
-        let short: Arc<ShortLogs> = Arc::default();
-        let rounds: Arc<TrailingRounds> = Arc::default();
-        let catch_up = CatchUp::new(published.clone());
-        log.whole_during(catch_up.clone());
-        let network = GroupNetwork {
-            links: links.clone(),
+        let net = GroupNetwork {
+            links: self.links.clone(),
             group,
             replica: id.0,
             machine: machine.clone(),
-            timer: timer.clone(),
-            lease: lease.clone(),
+            timer: Arc::new(ElectionTimer::new(&self.tuning, started)),
+            lease: Arc::default(),
             // Tolerate one lost or late beat before all groups fall back to their own heartbeats.
             fresh: self.tuning.heartbeat * 3,
-            published: published.clone(),
-            gone: gone.clone(),
-            short: short.clone(),
-            catch_up,
-            rounds: rounds.clone(),
+            catch_up: CatchUp::new(published.clone()),
+            published,
+            gone: Arc::default(),
+            short: Arc::default(),
+            rounds: Arc::default(),
             placer: log.placer(),
         };
-        let (adapter, deferred_log) = (MachineAdapter(machine.clone()), log.clone());
+        log.whole_during(net.catch_up.clone());
         let raft =
-            Raft::<TypeConfig, MachineAdapter>::new(id.0, Arc::new(config), network, log, adapter)
+            Raft::new(id.0, Arc::new(config), net.clone(), log.clone(), MachineAdapter(machine))
                 .await
-                .map_err(|e: Fatal<TypeConfig>| OpenError::load(group, e))?;
+                .map_err(|e| OpenError::load(group, e))?;
         // Cannot fail: nothing else sets it.
-        let _ = published.set(raft.metrics());
+        let _ = net.published.set(raft.metrics());
         let now = clock::now();
         let state = watch::Sender::new(GroupState::starting());
-        tokio::spawn(publish_state(
-            (group, id.0),
-            raft.server_metrics(),
-            raft.metrics(),
-            state.clone(),
-        ));
+        let server = raft.server_metrics();
+        tokio::spawn(publish_state((group, id.0), server, raft.metrics(), state.clone()));
         Ok(Replica {
             group,
             id,
             metrics: raft.metrics(),
             state,
-            deferred: DeferredAppends::new(raft.clone(), deferred_log, timer.clone()),
-            rounds,
+            deferred: DeferredAppends::new(raft.clone(), log, net.timer.clone()),
+            rounds: net.rounds,
             raft,
-            machine,
+            machine: net.machine,
             fetch,
-            links,
+            links: net.links,
             wal: self.wal.clone(),
-            timer,
+            timer: net.timer,
             tuning: self.tuning.clone(),
-            lease,
+            lease: net.lease,
             promise: Arc::default(),
             beats: BeatCount::default(),
             told: AtomicU64::new(0),
-            gone,
-            short,
+            gone: net.gone,
+            short: net.short,
             votes_from: now + promise,
             installing: watch::Sender::new(false),
             handed_over: AtomicU64::new(u64::MAX),
-            budget: Arc::new(ProposalBudget::default()),
+            budget: Arc::default(),
             checkpointing: tokio::sync::Mutex::new(()),
         })
     }
@@ -309,7 +286,7 @@ impl RaftProcess {
     }
 
     pub(crate) fn replica(&self, group: u64) -> Option<Arc<Replica>> {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned().flatten()
+        self.groups.read().get(&group).cloned().flatten()
     }
 
     pub(crate) fn links(&self) -> &Arc<Links> {
@@ -325,10 +302,8 @@ impl RaftProcess {
         self.for_each(|replica| {
             let gone = replica.gone.load(Ordering::Relaxed);
             if gone > self.wal.group(replica.group).purged.map_or(0, |purged| purged.index) {
-                outside
-                    .entry(replica.group)
-                    .and_modify(|upto| *upto = gone.max(*upto))
-                    .or_insert(gone);
+                let upto = outside.entry(replica.group).or_default();
+                *upto = gone.max(*upto);
             }
         });
         for (group, upto) in outside {
@@ -357,8 +332,7 @@ impl RaftProcess {
 
     /// Stops and unregisters a replica. Its log stays until [`Wal::remove_group`].
     pub async fn close_group(&self, group: u64) {
-        let replica =
-            self.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&group).flatten();
+        let replica = self.groups.write().remove(&group).flatten();
         if let Some(replica) = replica {
             RaftGroup(replica).shutdown().await;
         }
@@ -366,8 +340,7 @@ impl RaftProcess {
 
     /// Stops all replicas and closes all connections.
     pub async fn shutdown(&self) {
-        let open: Vec<u64> =
-            self.groups.read().unwrap_or_else(PoisonError::into_inner).keys().copied().collect();
+        let open: Vec<u64> = self.groups.read().keys().copied().collect();
         for group in open {
             self.close_group(group).await;
         }
@@ -375,7 +348,7 @@ impl RaftProcess {
     }
 
     pub(crate) fn for_each(&self, f: impl FnMut(&Arc<Replica>)) {
-        self.groups.read().unwrap_or_else(PoisonError::into_inner).values().flatten().for_each(f);
+        self.groups.read().values().flatten().for_each(f);
     }
 }
 
@@ -384,12 +357,9 @@ impl LinkEvents for RaftProcess {
         // Resume any replication that is backing off from this peer.
         self.for_each(|replica| {
             let metrics = replica.metrics.borrow_watched();
-            let here: Vec<u64> = metrics
-                .membership_config
-                .nodes()
-                .filter(|(_, node)| node.process == process)
-                .map(|(id, _)| *id)
-                .collect();
+            let nodes = metrics.membership_config.nodes();
+            let here: Vec<u64> =
+                nodes.filter(|(_, node)| node.process == process).map(|(id, _)| *id).collect();
             let leads = metrics.state == openraft::ServerState::Leader;
             drop(metrics);
             if leads && !here.is_empty() {
@@ -413,7 +383,7 @@ struct GroupReservation {
 
 impl GroupReservation {
     fn take(process: &Arc<RaftProcess>, group: u64) -> Result<Self, OpenError> {
-        let mut groups = process.groups.write().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = process.groups.write();
         if groups.contains_key(&group) {
             return Err(OpenError::AlreadyOpen(group));
         }
@@ -424,18 +394,14 @@ impl GroupReservation {
 
     fn fill(mut self, replica: Arc<Replica>) {
         self.filled = true;
-        self.process
-            .groups
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(self.group, Some(replica));
+        self.process.groups.write().insert(self.group, Some(replica));
     }
 }
 
 impl Drop for GroupReservation {
     fn drop(&mut self) {
         if !self.filled {
-            self.process.groups.write().unwrap_or_else(PoisonError::into_inner).remove(&self.group);
+            self.process.groups.write().remove(&self.group);
         }
     }
 }
@@ -444,7 +410,7 @@ impl Drop for GroupReservation {
 async fn publish_state(
     (group, replica): (u64, u64),
     mut server: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
-    all: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    all: MetricsWatch,
     publish: watch::Sender<GroupState>,
 ) {
     loop {
@@ -470,15 +436,13 @@ async fn publish_state(
 /// Stops all replicas when the log fails (INV). Idle replicas would not notice, and a leader would
 /// keep serving reads from a failed disk.
 async fn watch_log(mut ended: watch::Receiver<Option<WalError>>, process: Weak<RaftProcess>) {
-    let why = match ended.wait_for(Option::is_some).await {
-        Ok(why) => why.clone(),
-        Err(_) => return,
-    };
-    let (Some(why), Some(process)) =
-        (why.filter(|e| e.kind() != WalErrorKind::Closed), process.upgrade())
-    else {
+    let Ok(Some(why)) = ended.wait_for(Option::is_some).await.map(|why| why.clone()) else {
         return;
     };
+    if why.kind() == WalErrorKind::Closed {
+        return;
+    }
+    let Some(process) = process.upgrade() else { return };
     let mut replicas = Vec::new();
     process.for_each(|replica| replicas.push(replica.clone()));
     for replica in replicas {

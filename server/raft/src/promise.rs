@@ -24,7 +24,8 @@
 //! and each of them kept its own promises.
 
 use ogee_common::clock::Instant;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 #[derive(Debug, Default)]
@@ -45,19 +46,15 @@ struct PromiseState {
 pub(crate) struct Promise(Mutex<PromiseState>);
 
 impl Promise {
-    fn inner(&self) -> MutexGuard<'_, PromiseState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     #[cfg(test)]
     fn runs(&self, now: Instant, lease: Duration) -> bool {
-        self.inner().made.is_some_and(|at| now < at + lease)
+        self.0.lock().made.is_some_and(|at| now < at + lease)
     }
 
     /// Call this before passing the core a vote request or election that no leader authorized.
     /// Returns `None` while a promise is valid.
     pub(crate) fn ballot(self: &Arc<Self>, now: Instant, lease: Duration) -> Option<Doubt> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         if inner.made.is_some_and(|at| now < at + lease) {
             return None;
         }
@@ -67,19 +64,19 @@ impl Promise {
 
     /// Like [`Self::ballot`], for a request that the leader authorized. Ignores the promise.
     pub(crate) fn authorized(self: &Arc<Self>) -> Doubt {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         (inner.open, inner.count) = (inner.open + 1, inner.count + 1);
         Doubt { promise: self.clone(), term: 0 }
     }
 
     /// Call this when an AppendEntries arrives, before passing it to the core.
     pub(crate) fn arrival(&self) -> Arrival {
-        Arrival(self.inner().count)
+        Arrival(self.0.lock().count)
     }
 
     /// Records that the core accepted the AppendEntries of `arrival` in `term`.
     pub(crate) fn accepted(&self, term: u64, arrival: Arrival) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         if inner.open == 0
             && inner.count == arrival.0
             && inner.trusted.is_none_or(|(_, known)| known <= term)
@@ -90,7 +87,7 @@ impl Promise {
 
     /// Promises the leader of `term` a lease from `now` on, if the core certainly follows it.
     pub(crate) fn renew(&self, term: u64, now: Instant) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         let sure = inner.open == 0 && inner.trusted == Some((inner.count, term));
         if sure {
             inner.made = inner.made.max(Some(now));
@@ -100,7 +97,7 @@ impl Promise {
 
     /// Whether this replica, as leader of `term`, has certainly not voted in a later term.
     pub(crate) fn may_lead(&self, term: u64) -> bool {
-        let inner = self.inner();
+        let inner = self.0.lock();
         inner.open == 0 && inner.voted <= term
     }
 }
@@ -132,7 +129,7 @@ impl Doubt {
 
 impl Drop for Doubt {
     fn drop(&mut self) {
-        let mut inner = self.promise.inner();
+        let mut inner = self.promise.0.lock();
         (inner.open, inner.count) = (inner.open - 1, inner.count + 1);
         inner.voted = inner.voted.max(self.term);
     }

@@ -5,11 +5,10 @@
 //! entry. Invariant: an entry whose data was overwritten is never sent. The first frame names it as
 //! `prev` instead, which succeeds only if the follower has it ([`crate::append_stream`]).
 
-use crate::alias::{AppendRequest, AppendResponse, Entry, LogId};
 use crate::append_stream::ANSWER_TIMEOUT;
 use crate::codec::{self, AppendFrame};
-use crate::network::PeerCall;
-use crate::types::Command;
+use crate::network::PeerClient;
+use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId};
 use ogee_proto::data::Opcode;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
@@ -24,17 +23,14 @@ pub(crate) fn has_references(request: &AppendRequest) -> bool {
 }
 
 /// Replaces references with whole commands, unless the follower has them or their data is gone.
-pub(crate) async fn whole(call: &PeerCall, mut request: AppendRequest) -> AppendRequest {
-    let Some(last) =
-        request.entries.iter().rfind(|entry| is_reference(entry)).map(|entry| entry.log_id)
-    else {
-        return request;
-    };
-    if has(call, &request, last).await {
+pub(crate) async fn whole(peer: &PeerClient, mut request: AppendRequest) -> AppendRequest {
+    let last = request.entries.iter().rfind(|entry| is_reference(entry));
+    let Some(last) = last.map(|entry| entry.log_id) else { return request };
+    if has(peer, &request, last).await {
         return request;
     }
     for entry in &mut request.entries {
-        let (EntryPayload::Normal(command), Some(placer)) = (&mut entry.payload, &call.placer)
+        let (EntryPayload::Normal(command), Some(placer)) = (&mut entry.payload, &peer.net.placer)
         else {
             continue;
         };
@@ -48,7 +44,7 @@ pub(crate) async fn whole(call: &PeerCall, mut request: AppendRequest) -> Append
 }
 
 /// Asks the follower whether it has an entry. An error or timeout counts as no.
-async fn has(call: &PeerCall, request: &AppendRequest, entry: LogId) -> bool {
+async fn has(peer: &PeerClient, request: &AppendRequest, entry: LogId) -> bool {
     let question = AppendRequest {
         vote: request.vote,
         prev_log_id: Some(entry),
@@ -56,11 +52,8 @@ async fn has(call: &PeerCall, request: &AppendRequest, entry: LogId) -> bool {
         leader_commit: None,
     };
     let message = codec::encode_append(question).remove(0).message;
-    let Ok(Ok(frame)) =
-        tokio::time::timeout(ANSWER_TIMEOUT, call.ask(Opcode::RaftAppend, message)).await
-    else {
-        return false;
-    };
+    let asked = tokio::time::timeout(ANSWER_TIMEOUT, peer.ask(Opcode::RaftAppend, message));
+    let Ok(Ok(frame)) = asked.await else { return false };
     matches!(codec::decode_append_reply(frame.head(), Some(&entry)), Ok(AppendResponse::Success))
 }
 

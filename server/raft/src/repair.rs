@@ -5,8 +5,8 @@
 //! openraft treats as corruption. The checkpoint is committed, so entries that contradict it are
 //! not and can be removed. Invariant: an entry that may be committed is never removed.
 
-use crate::alias::LogId;
 use crate::log_store::LogStore;
+use crate::types::LogId;
 use openraft::storage::RaftLogStorage;
 use openraft::{LogState, RaftLogReader};
 use std::io;
@@ -40,8 +40,7 @@ pub(crate) async fn align(log: &mut LogStore, applied: Option<LogId>) -> Result<
         // openraft itself drops a log that ends before the checkpoint.
         return Ok(());
     }
-    let mut reader = log.get_log_reader().await;
-    let entries = reader.try_get_log_entries(at.index..=at.index).await?;
+    let entries = log.try_get_log_entries(at.index..=at.index).await?;
     if entries.first().is_some_and(|entry| entry.log_id == at) {
         return Ok(());
     }

@@ -4,7 +4,6 @@
 //! here. It is never granted after a leadership transfer or a possible vote for another replica. A
 //! queued proposal is reported as "not proposed" only if openraft says so.
 
-use crate::alias::{LogId, Vote};
 use crate::api::{FetchHandler, LeaderHint, Proposed, RaftError};
 use crate::beat_count::BeatCount;
 use crate::budget::ProposalBudget;
@@ -20,16 +19,17 @@ use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::ticker::{ElectionTimer, Tick};
 use crate::trailing::TrailingRounds;
 use crate::tuning::RaftTuning;
-use crate::types::TypeConfig;
+use crate::types::{LogId, MetricsWatch, TypeConfig, Vote, pos_of};
 use crate::wal::Wal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::sim::{self, Canary};
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
+use openraft::errors::LinearizableReadError as ReadRefusal;
+use openraft::errors::RaftError::{APIError, Fatal};
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
 use openraft::raft::ClientWriteResult;
-use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Raft, RaftMetrics, ServerState};
+use openraft::{Raft, ServerState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ pub(crate) struct Replica {
     pub(crate) links: Arc<Links>,
     pub(crate) wal: Wal,
     pub(crate) tuning: RaftTuning,
-    pub(crate) metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
+    pub(crate) metrics: MetricsWatch,
     pub(crate) state: watch::Sender<GroupState>,
     pub(crate) timer: Arc<ElectionTimer>,
     pub(crate) lease: Arc<LeaseClock>,
@@ -259,9 +259,7 @@ impl Replica {
         result: ClientWriteResult<TypeConfig>,
     ) -> Result<Proposed, RaftError> {
         match result {
-            Ok(done) => {
-                Ok(Proposed { pos: crate::alias::pos_of(&done.log_id), reply: done.data.0 })
-            }
+            Ok(done) => Ok(Proposed { pos: pos_of(&done.log_id), reply: done.data.0 }),
             Err(ClientWriteError::ForwardToLeader(forward)) => Err(self.refused(&forward)),
             Err(ClientWriteError::LogEntryDiscarded(_)) => Err(RaftError::Unknown),
             // Only membership changes return these errors.
@@ -309,14 +307,9 @@ impl Replica {
             .with_wait_timeout(patience);
         let linearizer = match self.raft.get_read_linearizer(option).await {
             Ok(linearizer) => linearizer,
-            Err(openraft::errors::RaftError::Fatal(_)) => return Err(RaftError::Stopped),
-            Err(openraft::errors::RaftError::APIError(refusal)) => {
-                use openraft::errors::LinearizableReadError as Refusal;
-                return Err(match refusal {
-                    Refusal::ForwardToLeader(forward) => self.refused(&forward),
-                    Refusal::QuorumNotEnough(_) => RaftError::NoQuorum,
-                });
-            }
+            Err(Fatal(_)) => return Err(RaftError::Stopped),
+            Err(APIError(ReadRefusal::ForwardToLeader(to))) => return Err(self.refused(&to)),
+            Err(APIError(ReadRefusal::QuorumNotEnough(_))) => return Err(RaftError::NoQuorum),
         };
         let mut published = self.metrics.clone();
         match linearizer.try_await_ready(&self.raft, Some(2 * lease)).await {

@@ -5,7 +5,7 @@
 //! sees it. openraft does not compare entries up to the commit index (INV), so this replica would
 //! otherwise keep its own entries and append the group's after them.
 
-use crate::alias::{AppendRequest, LogId};
+use crate::types::{AppendRequest, LogId};
 use crate::wal::Wal;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -9,9 +9,9 @@
 //! acknowledged position in the same term. The second frame must be sent after the first refusal,
 //! because a single refusal may be stale.
 
-use crate::alias::LogId;
+use crate::types::LogId;
 use ogee_common::clock::Instant;
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 #[derive(Debug, Clone, Copy)]
 struct Suspect {
@@ -39,7 +39,7 @@ impl ShortLogs {
         if matching.is_none_or(|upto| upto < prev) {
             return;
         }
-        let mut suspects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut suspects = self.0.lock();
         suspects.retain(|s| s.term >= term);
         match suspects.iter_mut().find(|s| (s.term, s.replica) == (term, replica)) {
             Some(known) if sent > known.since && !known.sure => {
@@ -55,7 +55,7 @@ impl ShortLogs {
 
     /// The followers confirmed in `term` to have lost entries.
     pub(crate) fn sure(&self, term: u64) -> Vec<u64> {
-        let suspects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let suspects = self.0.lock();
         suspects.iter().filter(|s| s.sure && s.term == term).map(|s| s.replica).collect()
     }
 }
@@ -63,8 +63,8 @@ impl ShortLogs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::alias::log_id_at;
     use crate::api::LogPos;
+    use crate::types::log_id_at;
     use ogee_common::clock;
     use ogee_common::id::Term;
     use std::time::Duration;

@@ -7,7 +7,6 @@
 //! Invariants: the installed state is committed, whoever sent it, and newer than the old state. A
 //! replica runs one install at a time. [`crate::repair`] handles a crash before the confirmation.
 
-use crate::alias::{SnapshotMeta, log_id_at};
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use crate::codec::{self, SnapshotHead};
 use crate::links::Links;
@@ -15,6 +14,7 @@ use crate::machine::{InstallOutcome, MachineFault, SnapshotMarker};
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
 use crate::trailing::TrailingRounds;
+use crate::types::{SnapshotMeta, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::limits::{RAFT_FETCH_REQUEST_BYTES_MAX, RAFT_FETCH_TIMEOUT};
@@ -125,10 +125,8 @@ struct InstallGuard(Arc<Replica>);
 
 impl InstallGuard {
     fn begin(replica: &Arc<Replica>) -> Option<Self> {
-        replica
-            .installing
-            .send_if_modified(|on| !std::mem::replace(on, true))
-            .then(|| Self(replica.clone()))
+        let is_first = replica.installing.send_if_modified(|on| !std::mem::replace(on, true));
+        is_first.then(|| Self(replica.clone()))
     }
 }
 
@@ -206,10 +204,6 @@ async fn install(
     let _doubt = replica.authorized();
     // Snapshots reach the core on a channel of their own and would overtake the delivery.
     replica.raft.with_raft_state(|_| ()).await.map_err(InstallError::Raft)?;
-    let answer = replica
-        .raft
-        .install_full_snapshot(head.vote, confirmed)
-        .await
-        .map_err(InstallError::Raft)?;
-    Ok(codec::encode_vote_only(&answer.vote))
+    let answer = replica.raft.install_full_snapshot(head.vote, confirmed).await;
+    Ok(codec::encode_vote_only(&answer.map_err(InstallError::Raft)?.vote))
 }

@@ -22,7 +22,8 @@ use crate::process::RaftProcess;
 use crate::tuning::RaftTuning;
 use ogee_common::clock::{self, Instant};
 use ogee_common::rng;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use parking_lot::Mutex;
+use std::sync::Weak;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
@@ -58,14 +59,14 @@ impl ElectionTimer {
         let (lease, min, step) = (tuning.lease(), tuning.election_min, tuning.election_step);
         let spread = tuning.election_max.saturating_sub(min);
         let now = clock::now();
-        let base = match started {
+        let heard = match started {
             ReplicaStart::Fresh => now.checked_sub(lease).unwrap_or(now),
             ReplicaStart::Again => now,
         };
         // The replicas of a group often start together. Half a timeout of jitter separates them.
         let patience = rng::jitter(min);
         let inner = TimerState {
-            heard: base,
+            heard,
             patience,
             not_before: now,
             suspect: false,
@@ -75,10 +76,6 @@ impl ElectionTimer {
         Self { inner: Mutex::new(inner), lease, min, spread, step }
     }
 
-    fn inner(&self) -> MutexGuard<'_, TimerState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn random(&self) -> Duration {
         // `jitter(2 * spread)` lies in `spread..2 * spread`, so the difference covers `0..spread`.
         self.min + (rng::jitter(self.spread * 2).saturating_sub(self.spread))
@@ -86,7 +83,7 @@ impl ElectionTimer {
 
     /// Resets the timer after contact with a leader, or while this replica leads.
     pub(crate) fn heard(&self) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.heard = clock::now();
         if inner.suspect || inner.attempts > 0 {
             (inner.suspect, inner.attempts) = (false, 0);
@@ -97,18 +94,18 @@ impl ElectionTimer {
     /// Records that the core starts its lease anew, as it does with each delivery. It would
     /// silently ignore an election before that lease ends.
     pub(crate) fn core_renewed(&self) {
-        self.inner().heard = clock::now();
+        self.inner.lock().heard = clock::now();
     }
 
     /// Postpones this replica's election, so that a candidate that asked for its vote can win.
     pub(crate) fn asked(&self) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         inner.not_before = inner.not_before.max(clock::now() + self.random());
     }
 
     /// Records a reply to this replica's pre-vote.
     pub(crate) fn probed(&self, granted: bool) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if granted {
             inner.favoured = true;
             inner.not_before = inner.not_before.max(clock::now() + self.min);
@@ -120,7 +117,7 @@ impl ElectionTimer {
 
     /// Records that the leader disconnected. `rank` orders this replica among the remaining voters.
     pub(crate) fn suspect(&self, rank: u32) {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if !inner.suspect {
             inner.suspect = true;
             inner.patience = self.step * rank + rng::jitter(self.step / 4);
@@ -130,14 +127,14 @@ impl ElectionTimer {
     /// [`ElectionTimer::due`] is false before this time, unless [`ElectionTimer::suspect`] is
     /// called.
     fn quiet_until(&self) -> Instant {
-        let inner = self.inner();
+        let inner = self.inner.lock();
         // Replies to an attempt can move the next one earlier.
         if inner.attempts > 0 { inner.heard } else { inner.heard + self.lease + inner.patience }
     }
 
     /// Whether to start an election at `now`. If so, also schedules the next attempt.
     pub(crate) fn due(&self, now: Instant) -> bool {
-        let mut inner = self.inner();
+        let mut inner = self.inner.lock();
         if now < inner.heard + self.lease + inner.patience || now < inner.not_before {
             return false;
         }

@@ -9,8 +9,7 @@
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::sim;
-use std::future::Future;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::Mutex;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -50,20 +49,16 @@ struct RoundState {
 pub(crate) struct TrailingRounds(Mutex<RoundState>);
 
 impl TrailingRounds {
-    fn state(&self) -> MutexGuard<'_, RoundState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts to wait. Returns the number for [`Self::poll_ended`].
     pub(crate) fn join(&self) -> u64 {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         (state.entries, state.bytes) = (0, 0);
         state.number
     }
 
     /// Ready once round `number` has ended early.
     pub(crate) fn poll_ended(&self, number: u64, cx: &Context<'_>) -> Poll<()> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.number != number {
             return Poll::Ready(());
         }
@@ -75,7 +70,7 @@ impl TrailingRounds {
 
     /// Sends all delayed entries now.
     pub(crate) fn end(&self) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         (state.number, state.entries, state.bytes) = (state.number + 1, 0, 0);
         state.waiting.drain(..).for_each(Waker::wake);
     }
@@ -83,23 +78,23 @@ impl TrailingRounds {
     /// Suspends trailing and [`crate::deferred`] for a moment. Replicas that repair or compare busy
     /// rows need to have applied the same entries.
     pub(crate) fn keep_in_step(&self) {
-        self.state().in_step_until = Some(clock::now() + IN_STEP_FOR);
+        self.0.lock().in_step_until = Some(clock::now() + IN_STEP_FOR);
         self.end();
     }
 
     /// Whether [`Self::keep_in_step`] is in force.
     pub(crate) fn is_in_step(&self) -> bool {
-        self.state().in_step_until.is_some_and(|until| clock::now() < until)
+        self.0.lock().in_step_until.is_some_and(|until| clock::now() < until)
     }
 
     /// Whether a follower may trail now. Simulated disks are slow, and must not prevent it.
     pub(crate) fn may_trail(&self) -> bool {
-        !self.is_in_step() && (self.state().usual <= USUAL_MAX || sim::running())
+        !self.is_in_step() && (self.0.lock().usual <= USUAL_MAX || sim::running())
     }
 
     /// Counts a proposed command of `bytes`.
     pub(crate) fn proposed(&self, bytes: usize) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         (state.entries, state.bytes) = (state.entries + 1, state.bytes + bytes);
         if fills_round(state.entries, state.bytes) {
             drop(state);
@@ -109,7 +104,7 @@ impl TrailingRounds {
 
     /// Waits for a proposal's reply, and ends the round if it is late.
     pub(crate) async fn watch<F: Future + Unpin>(&self, mut reply: F) -> F::Output {
-        let (began, patience) = (clock::now(), LATE_AFTER + 2 * self.state().usual);
+        let (began, patience) = (clock::now(), LATE_AFTER + 2 * self.0.lock().usual);
         let output = match tokio::time::timeout_at(began + patience, &mut reply).await {
             Ok(output) => output,
             Err(_) => {
@@ -119,7 +114,7 @@ impl TrailingRounds {
         };
         // One stall must not raise the average much, or the next would be noticed late.
         let took = began.elapsed().min(patience).min(ROUND);
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.usual = (state.usual * 7 + took) / 8;
         output
     }

@@ -1,4 +1,5 @@
-//! The openraft type configuration, shared by the MDS and the chunkservers.
+//! The openraft type configuration, shared by the MDS and the chunkservers, with aliases of
+//! openraft's generic types and conversions to ours.
 //!
 //! Commands and replies are opaque, reference-counted bytes. A [`PeerNode`] holds only a process
 //! id, which the address book resolves.
@@ -6,8 +7,11 @@
 //! Invariants: a node id is a replica id and is never reused. Each term has at most one leader
 //! (standard Raft), so a log id is just `(term, index)`.
 
+use crate::api::LogPos;
 use bytes::Bytes;
-use serde::de::{self, Visitor};
+use ogee_common::id::Term;
+use openraft::RaftMetrics;
+use openraft::type_config::alias;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
@@ -64,15 +68,38 @@ openraft::declare_raft_types!(
 );
 
 /// A log id: `(term, index)`.
-pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
+pub type LogId = alias::LogIdOf<TypeConfig>;
 /// A vote as openraft keeps it.
-pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
+pub type Vote = alias::VoteOf<TypeConfig>;
 /// A log entry as openraft keeps it.
-pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
+pub type Entry = alias::EntryOf<TypeConfig>;
 /// A membership of a group.
 pub type Membership = openraft::Membership<u64, PeerNode>;
 /// A membership and the log id of the entry that set it.
-pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
+pub type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
+pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
+pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
+pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
+pub(crate) type TransferRequest = openraft::raft::TransferLeaderRequest<TypeConfig>;
+pub(crate) type TransferResponse = openraft::raft::TransferLeaderResponse<TypeConfig>;
+pub(crate) type MetricsWatch = alias::WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
+pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
+
+pub(crate) fn pos_of(id: &LogId) -> LogPos {
+    LogPos { term: Term(id.leader_id.term), index: id.index }
+}
+
+pub(crate) fn log_id_at(pos: LogPos) -> LogId {
+    LogId::new(pos.term.0.into(), pos.index)
+}
+
+/// The last entry that `replica` has acknowledged to this leader.
+pub(crate) fn matching(metrics: &RaftMetrics<TypeConfig>, replica: u64) -> Option<LogId> {
+    *metrics.replication.as_ref()?.get(&replica)?
+}
 
 macro_rules! opaque_bytes {
     ($name:ident, $bytes:tt, $word:literal) => {
@@ -96,7 +123,7 @@ macro_rules! opaque_bytes {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                deserializer.deserialize_byte_buf(BytesVisitor).map(Self::from)
+                Vec::<u8>::deserialize(deserializer).map(|bytes| Self::from(Bytes::from(bytes)))
             }
         }
     };
@@ -104,24 +131,6 @@ macro_rules! opaque_bytes {
 
 opaque_bytes!(Command, bytes, "command");
 opaque_bytes!(Reply, 0, "reply");
-
-struct BytesVisitor;
-
-impl Visitor<'_> for BytesVisitor {
-    type Value = Bytes;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("bytes")
-    }
-
-    fn visit_bytes<E: de::Error>(self, v: &[u8]) -> Result<Bytes, E> {
-        Ok(Bytes::copy_from_slice(v))
-    }
-
-    fn visit_byte_buf<E: de::Error>(self, v: Vec<u8>) -> Result<Bytes, E> {
-        Ok(Bytes::from(v))
-    }
-}
 
 #[cfg(test)]
 mod tests {

@@ -9,10 +9,10 @@
 //! conflict at `prev`, 2 higher vote (vote 17), 3 partial success (option(16)).
 
 use super::reader::{
-    CodecError, Reader, decode_membership, encode_membership, put_len, put_option_log_id, put_vote,
+    CodecError, Reader, Result, decode_membership, encode_membership, put_len, put_option_log_id,
+    put_vote, whole,
 };
-use crate::alias::{AppendRequest, AppendResponse, Entry, LogId};
-use crate::types::Command;
+use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_APPEND_ENTRIES_MAX};
@@ -121,7 +121,7 @@ fn entry_bytes(entry: &Entry) -> (u8, Bytes) {
 }
 
 /// Decodes a frame; commands are slices of `payload`.
-pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendRequest, CodecError> {
+pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendRequest> {
     let mut r = Reader(message);
     if r.u8("version")? != VERSION {
         return Err(CodecError::OutOfRange("version"));
@@ -157,10 +157,8 @@ pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendReq
             return Err(CodecError::Short("entry payload"));
         }
         let bytes = payload.slice(offset..end);
-        entries.push(Entry {
-            log_id: LogId::new(term.into(), index),
-            payload: decode_payload(kind, bytes)?,
-        });
+        let log_id = LogId::new(term.into(), index);
+        entries.push(Entry { log_id, payload: decode_payload(kind, bytes)? });
         (oldest, index, offset) = (term, index + 1, end);
     }
     r.finish()?;
@@ -170,10 +168,7 @@ pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendReq
     Ok(AppendRequest { vote, prev_log_id, entries, leader_commit })
 }
 
-fn decode_payload(
-    kind: u8,
-    bytes: Bytes,
-) -> Result<EntryPayload<Command, u64, crate::types::PeerNode>, CodecError> {
+fn decode_payload(kind: u8, bytes: Bytes) -> Result<EntryPayload<Command, u64, PeerNode>> {
     match kind {
         0 if bytes.is_empty() => Ok(EntryPayload::Blank),
         1 => Ok(EntryPayload::Normal(Command::from(bytes))),
@@ -200,18 +195,12 @@ pub(crate) fn encode_append_reply(reply: &AppendResponse) -> Bytes {
 }
 
 /// Decodes the answer to a frame that started at `prev`: without `prev` nothing can conflict.
-pub(crate) fn decode_append_reply(
-    bytes: &[u8],
-    prev: Option<&LogId>,
-) -> Result<AppendResponse, CodecError> {
-    let mut r = Reader(bytes);
-    let reply = match r.u8("append reply")? {
-        0 => AppendResponse::Success,
-        1 if prev.is_some() => AppendResponse::Conflict,
-        2 => AppendResponse::HigherVote(r.vote()?),
-        3 => AppendResponse::PartialSuccess(r.option_log_id()?),
-        _ => return Err(CodecError::OutOfRange("append reply")),
-    };
-    r.finish()?;
-    Ok(reply)
+pub(crate) fn decode_append_reply(bytes: &[u8], prev: Option<&LogId>) -> Result<AppendResponse> {
+    whole(bytes, |r| match r.u8("append reply")? {
+        0 => Ok(AppendResponse::Success),
+        1 if prev.is_some() => Ok(AppendResponse::Conflict),
+        2 => Ok(AppendResponse::HigherVote(r.vote()?)),
+        3 => Ok(AppendResponse::PartialSuccess(r.option_log_id()?)),
+        _ => Err(CodecError::OutOfRange("append reply")),
+    })
 }

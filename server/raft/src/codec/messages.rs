@@ -11,12 +11,13 @@
 //! ```
 
 use super::reader::{
-    CodecError, Reader, decode_stored_membership, put_log_id, put_option_log_id, put_vote,
-};
-use crate::alias::{
-    LogId, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at, pos_of,
+    CodecError, Reader, Result, decode_stored_membership, put_log_id, put_option_log_id, put_vote,
+    whole,
 };
 use crate::api::{Applied, MANIFEST_BYTES_MAX, RaftSnapshot};
+use crate::types::{
+    LogId, TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at, pos_of,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use openraft::raft::TransferLeaderError;
@@ -30,7 +31,7 @@ pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
 }
 
 /// Rejects a committed vote, which would make the receiver follow a mere candidate.
-pub(crate) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest, CodecError> {
+pub(crate) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest> {
     let mut r = Reader(bytes);
     let mut request = VoteRequest::new(r.vote()?, r.option_log_id()?);
     request.leadership_transfer = r.flag("transfer")?;
@@ -50,12 +51,11 @@ pub(crate) fn encode_vote_reply(reply: &VoteResponse) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_vote_reply(bytes: &[u8]) -> Result<VoteResponse, CodecError> {
-    let mut r = Reader(bytes);
-    let (vote, granted) = (r.vote()?, r.flag("granted")?);
-    let reply = VoteResponse::new(vote, r.option_log_id()?, granted);
-    r.finish()?;
-    Ok(reply)
+pub(crate) fn decode_vote_reply(bytes: &[u8]) -> Result<VoteResponse> {
+    whole(bytes, |r| {
+        let (vote, granted) = (r.vote()?, r.flag("granted")?);
+        Ok(VoteResponse::new(vote, r.option_log_id()?, granted))
+    })
 }
 
 pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
@@ -66,7 +66,7 @@ pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_transfer(bytes: &[u8]) -> Result<TransferRequest, CodecError> {
+pub(crate) fn decode_transfer(bytes: &[u8]) -> Result<TransferRequest> {
     let mut r = Reader(bytes);
     let (vote, to) = (r.vote()?, r.u64("target replica")?);
     let request = TransferRequest::new(vote, to, r.option_log_id()?);
@@ -92,19 +92,16 @@ pub(crate) fn encode_transfer_reply(reply: &TransferResponse) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_transfer_reply(bytes: &[u8]) -> Result<TransferResponse, CodecError> {
-    let mut r = Reader(bytes);
-    let reply = match r.u8("transfer reply")? {
-        0 => Ok(()),
-        1 => Err(TransferLeaderError::VoteChanged { expected: r.vote()?, actual: r.vote()? }),
-        2 => Err(TransferLeaderError::LogNotFlushed {
+pub(crate) fn decode_transfer_reply(bytes: &[u8]) -> Result<TransferResponse> {
+    whole(bytes, |r| match r.u8("transfer reply")? {
+        0 => Ok(Ok(())),
+        1 => Ok(Err(TransferLeaderError::VoteChanged { expected: r.vote()?, actual: r.vote()? })),
+        2 => Ok(Err(TransferLeaderError::LogNotFlushed {
             expected: r.option_log_id()?,
             actual: r.option_log_id()?,
-        }),
-        _ => return Err(CodecError::OutOfRange("transfer reply")),
-    };
-    r.finish()?;
-    Ok(reply)
+        })),
+        _ => Err(CodecError::OutOfRange("transfer reply")),
+    })
 }
 
 /// The sender of a snapshot and the vote that makes it leader.
@@ -130,10 +127,7 @@ impl SnapshotHead {
         Some(out.freeze())
     }
 
-    pub(crate) fn decode(
-        message: &[u8],
-        manifest: Bytes,
-    ) -> Result<(Self, RaftSnapshot), CodecError> {
+    pub(crate) fn decode(message: &[u8], manifest: Bytes) -> Result<(Self, RaftSnapshot)> {
         let mut r = Reader(message);
         let head = Self {
             vote: r.vote()?,
@@ -166,20 +160,15 @@ pub(crate) fn encode_vote_only(vote: &Vote) -> Bytes {
     out.freeze()
 }
 
-pub(crate) fn decode_vote_only(bytes: &[u8]) -> Result<Vote, CodecError> {
-    let mut r = Reader(bytes);
-    let vote = r.vote()?;
-    r.finish()?;
-    Ok(vote)
+pub(crate) fn decode_vote_only(bytes: &[u8]) -> Result<Vote> {
+    whole(bytes, |r| r.vote())
 }
 
 pub(crate) fn encode_fetch_reply(payload: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&crc32c(payload).to_le_bytes())
 }
 
-pub(crate) fn decode_fetch_reply(head: &[u8], payload: &[u8]) -> Result<(), CodecError> {
-    let mut r = Reader(head);
-    let crc = r.u32("payload crc")?;
-    r.finish()?;
+pub(crate) fn decode_fetch_reply(head: &[u8], payload: &[u8]) -> Result<()> {
+    let crc = whole(head, |r| r.u32("payload crc"))?;
     if crc32c(payload) == crc { Ok(()) } else { Err(CodecError::Checksum) }
 }

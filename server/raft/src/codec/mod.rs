@@ -10,17 +10,9 @@ mod beat;
 mod messages;
 mod reader;
 
-pub(crate) use append::{
-    AppendFrame, decode_append, decode_append_reply, encode_append, encode_append_reply,
-};
-pub(crate) use beat::{
-    BEATS_MAX, Beat, decode_beats, decode_beats_reply, encode_beats, encode_beats_reply,
-};
-pub(crate) use messages::{
-    SnapshotHead, decode_fetch_reply, decode_transfer, decode_transfer_reply, decode_vote,
-    decode_vote_only, decode_vote_reply, encode_fetch_reply, encode_transfer,
-    encode_transfer_reply, encode_vote, encode_vote_only, encode_vote_reply,
-};
+pub(crate) use append::*;
+pub(crate) use beat::*;
+pub(crate) use messages::*;
 pub(crate) use reader::{CodecError, decode_stored_membership, encode_stored_membership};
 
 #[cfg(test)]

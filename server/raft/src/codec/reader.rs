@@ -1,6 +1,6 @@
 //! Bounds-checked reading of the pieces that several messages share. Pure.
 
-use crate::alias::{LogId, Membership, StoredMembership, Vote};
+use crate::types::{LogId, Membership, StoredMembership, Vote};
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::vote::RaftLeaderId as _;
 
@@ -25,25 +25,30 @@ pub(crate) enum CodecError {
     Checksum,
 }
 
+pub(super) type Result<T, E = CodecError> = std::result::Result<T, E>;
+
+/// Decodes a message with `read`, which must use all of its bytes.
+pub(super) fn whole<T>(bytes: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Result<T>) -> Result<T> {
+    let mut reader = Reader(bytes);
+    let value = read(&mut reader)?;
+    reader.finish().map(|()| value)
+}
+
 /// A cursor over a received message.
 pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Reader<'a> {
-    pub(crate) fn take(&mut self, n: usize, field: &'static str) -> Result<&'a [u8], CodecError> {
-        let (now, rest) = self.0.split_at_checked(n).ok_or(CodecError::Short(field))?;
+impl Reader<'_> {
+    fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N]> {
+        let (now, rest) = self.0.split_first_chunk().ok_or(CodecError::Short(field))?;
         self.0 = rest;
-        Ok(now)
+        Ok(*now)
     }
 
-    fn array<const N: usize>(&mut self, field: &'static str) -> Result<[u8; N], CodecError> {
-        self.take(N, field)?.try_into().map_err(|_| CodecError::Short(field))
-    }
-
-    pub(crate) fn u8(&mut self, field: &'static str) -> Result<u8, CodecError> {
+    pub(crate) fn u8(&mut self, field: &'static str) -> Result<u8> {
         Ok(self.array::<1>(field)?[0])
     }
 
-    pub(crate) fn flag(&mut self, field: &'static str) -> Result<bool, CodecError> {
+    pub(crate) fn flag(&mut self, field: &'static str) -> Result<bool> {
         match self.u8(field)? {
             0 => Ok(false),
             1 => Ok(true),
@@ -51,39 +56,39 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(crate) fn u32(&mut self, field: &'static str) -> Result<u32, CodecError> {
+    pub(crate) fn u32(&mut self, field: &'static str) -> Result<u32> {
         Ok(u32::from_le_bytes(self.array(field)?))
     }
 
-    pub(crate) fn u64(&mut self, field: &'static str) -> Result<u64, CodecError> {
+    pub(crate) fn u64(&mut self, field: &'static str) -> Result<u64> {
         Ok(u64::from_le_bytes(self.array(field)?))
     }
 
     /// A term or an index.
-    pub(crate) fn counter(&mut self, field: &'static str) -> Result<u64, CodecError> {
+    pub(crate) fn counter(&mut self, field: &'static str) -> Result<u64> {
         let value = self.u64(field)?;
         if value < COUNTER_MAX { Ok(value) } else { Err(CodecError::OutOfRange(field)) }
     }
 
     /// `term u64 | replica u64 | committed u8`.
-    pub(crate) fn vote(&mut self) -> Result<Vote, CodecError> {
+    pub(crate) fn vote(&mut self) -> Result<Vote> {
         let (term, replica) = (self.counter("vote term")?, self.u64("vote replica")?);
         let leader_id = openraft::impls::leader_id_std::LeaderId::new(term, replica);
         Ok(Vote { leader_id, committed: self.flag("vote committed")? })
     }
 
     /// `term u64 | index u64`.
-    pub(crate) fn log_id(&mut self) -> Result<LogId, CodecError> {
+    pub(crate) fn log_id(&mut self) -> Result<LogId> {
         let (term, index) = (self.counter("log id term")?, self.counter("log id index")?);
         Ok(LogId::new(term.into(), index))
     }
 
     /// `present u8 | log id or nothing`.
-    pub(crate) fn option_log_id(&mut self) -> Result<Option<LogId>, CodecError> {
+    pub(crate) fn option_log_id(&mut self) -> Result<Option<LogId>> {
         if self.flag("log id present")? { self.log_id().map(Some) } else { Ok(None) }
     }
 
-    pub(crate) fn finish(self) -> Result<(), CodecError> {
+    pub(crate) fn finish(self) -> Result<()> {
         if self.0.is_empty() { Ok(()) } else { Err(CodecError::Trailing(self.0.len())) }
     }
 }
@@ -107,9 +112,8 @@ pub(crate) fn put_option_log_id(out: &mut BytesMut, id: Option<&LogId>) {
 }
 
 pub(crate) fn put_len(out: &mut BytesMut, len: usize) {
-    out.put_u32_le(
-        u32::try_from(len).expect("parts of a frame are bounded by FRAME_BODY_BYTES_MAX"),
-    );
+    let len = u32::try_from(len).expect("parts of a frame are bounded by FRAME_BODY_BYTES_MAX");
+    out.put_u32_le(len);
 }
 
 /// Encodes a membership for a log entry.
@@ -121,14 +125,14 @@ pub(crate) fn encode_membership(membership: &Membership) -> Bytes {
 
 /// The inverse of [`encode_membership`]. openraft looks members up without checking, so each voter
 /// must have a node.
-pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership, CodecError> {
+pub(crate) fn decode_membership(bytes: &[u8]) -> Result<Membership> {
     let membership: Membership =
         postcard::from_bytes(bytes).map_err(|_| CodecError::OutOfRange("membership encoding"))?;
     check_membership(&membership)?;
     Ok(membership)
 }
 
-fn check_membership(membership: &Membership) -> Result<(), CodecError> {
+fn check_membership(membership: &Membership) -> Result<()> {
     let known = membership.voter_ids().all(|id| membership.get_node(&id).is_some());
     let populated = membership.get_joint_config().iter().all(|config| !config.is_empty());
     if known && populated { Ok(()) } else { Err(CodecError::OutOfRange("membership voters")) }
@@ -140,7 +144,7 @@ pub(crate) fn encode_stored_membership(stored: &StoredMembership) -> Bytes {
 }
 
 /// The inverse of [`encode_stored_membership`]. Empty input means no membership.
-pub(crate) fn decode_stored_membership(bytes: &[u8]) -> Result<StoredMembership, CodecError> {
+pub(crate) fn decode_stored_membership(bytes: &[u8]) -> Result<StoredMembership> {
     if bytes.is_empty() {
         return Ok(StoredMembership::default());
     }

@@ -1,13 +1,12 @@
 //! Golden bytes, round trips and garbage.
 
 use super::*;
-use crate::alias::{
-    AppendRequest, AppendResponse, Entry, LogId, Membership, StoredMembership, TransferRequest,
-    TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at,
-};
 use crate::api::{Applied, LogPos, RaftSnapshot};
 use crate::codec::reader::decode_membership;
-use crate::types::{Command, PeerNode};
+use crate::types::{
+    AppendRequest, AppendResponse, Command, Entry, LogId, Membership, PeerNode, StoredMembership,
+    TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at,
+};
 use bytes::{Bytes, BytesMut};
 use ogee_common::id::Term;
 use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_COMMAND_BYTES_MAX};

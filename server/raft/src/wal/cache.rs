@@ -13,6 +13,7 @@ const SWEEP_MIN: usize = 1024;
 /// leader needs them; the rest of the limit is for followers that lag.
 const CONSUMED_SHARE: usize = 8;
 
+#[derive(Default)]
 pub(super) struct PayloadCache {
     limit: usize,
     bytes: usize,

@@ -9,7 +9,7 @@
 //!   store. `groups` also includes the queued records.
 
 use super::cache::PayloadCache;
-use super::error::{WalError, WalErrorKind};
+use super::error::{Result, WalError, WalErrorKind};
 use super::format::{
     BATCH_HEADER, BatchEncoder, BatchId, EntryKind, GROUP_STATE, GroupState, LogPoint, SavedVote,
     WalRecord, record_bytes,
@@ -52,8 +52,9 @@ pub(super) struct Segment {
 const PLACED_PER_BYTE: u64 = 8;
 
 /// Whether the log accepts work.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) enum WalPhase {
+    #[default]
     Open,
     /// The log drains its queue, then stops.
     Closing,
@@ -88,6 +89,7 @@ impl Tail {
     }
 }
 
+#[derive(Default)]
 pub(super) struct WalCore {
     pub(super) log: u64,
     pub(super) entry_bytes_max: usize,
@@ -110,7 +112,7 @@ pub(super) struct WalCore {
     pub(super) durable_sequence: u64,
     pub(super) stamp: u64,
     pub(super) durable_stamp: u64,
-    cache: PayloadCache,
+    pub(super) cache: PayloadCache,
     /// The disk was full when the log last tried to grow.
     pub(super) no_space: bool,
     pub(super) has_plenty_of_space: bool,
@@ -120,30 +122,10 @@ pub(super) struct WalCore {
 
 impl WalCore {
     pub(super) fn new(log: u64, entry_bytes_max: usize, cache_limit: usize) -> Self {
-        Self {
-            log,
-            entry_bytes_max,
-            phase: WalPhase::Open,
-            groups: HashMap::new(),
-            logged: BTreeMap::new(),
-            queue: VecDeque::new(),
-            waiting: HashMap::new(),
-            queue_bytes: 0,
-            segments: VecDeque::new(),
-            freed: VecDeque::new(),
-            tail: None,
-            sequence: 0,
-            durable_sequence: 0,
-            stamp: 0,
-            durable_stamp: 0,
-            cache: PayloadCache::new(cache_limit),
-            no_space: false,
-            has_plenty_of_space: false,
-            prepared_bytes: 0,
-        }
+        Self { log, entry_bytes_max, cache: PayloadCache::new(cache_limit), ..Self::default() }
     }
 
-    fn ready(&self, op: &'static str) -> Result<(), WalError> {
+    fn ready(&self, op: &'static str) -> Result<()> {
         match &self.phase {
             WalPhase::Open => Ok(()),
             WalPhase::Closing => Err(WalError::new(WalErrorKind::Closed, op)),
@@ -153,7 +135,7 @@ impl WalCore {
     }
 
     /// Creates the group if it is new.
-    pub(super) fn open_group(&mut self, group: u64) -> Result<(), WalError> {
+    pub(super) fn open_group(&mut self, group: u64) -> Result<()> {
         if !self.groups.contains_key(&group) && self.groups.len() >= WAL_GROUPS_MAX {
             return Err(WalError::new(WalErrorKind::TooBig, "open group"));
         }
@@ -168,16 +150,8 @@ impl WalCore {
         releases: Releases,
         done: Option<Completion>,
     ) {
-        let stamp = self.stamp;
-        self.push(QueuedRecord {
-            group,
-            record,
-            payload: Bytes::new(),
-            stamp,
-            releases,
-            done,
-            held: false,
-        });
+        let (payload, stamp) = (Bytes::new(), self.stamp);
+        self.push(QueuedRecord { group, record, payload, stamp, releases, done, held: false });
     }
 
     fn push(&mut self, item: QueuedRecord) {
@@ -210,11 +184,8 @@ impl WalCore {
         for mut item in freed {
             if let WalRecord::Entry { kind, point } = item.record {
                 self.stamp += 1;
-                let slot = self
-                    .groups
-                    .get_mut(&group)
-                    .and_then(|g| g.slot_mut(point.index))
-                    .filter(|s| s.stamp == item.stamp);
+                let slot = self.groups.get_mut(&group).and_then(|g| g.slot_mut(point.index));
+                let slot = slot.filter(|s| s.stamp == item.stamp);
                 item.stamp = self.stamp;
                 if let Some(slot) = slot {
                     (slot.stamp, slot.kind, slot.stored) = (item.stamp, kind, item.payload.len());
@@ -240,7 +211,7 @@ impl WalCore {
         entries: Vec<LogEntry>,
         held: &[u64],
         done: Completion,
-    ) -> Result<Vec<u64>, WalError> {
+    ) -> Result<Vec<u64>> {
         self.ready("append entries")?;
         let log = self.groups.entry(group).or_default();
         let mut next = log.next();
@@ -261,41 +232,20 @@ impl WalCore {
         let mut stamps = vec![];
         let last = entries.len() - 1;
         let mut done = Some(done);
-        for (i, e) in entries.into_iter().enumerate() {
+        for (i, LogEntry { index, term, kind, payload }) in entries.into_iter().enumerate() {
             self.stamp += 1;
-            let (stamp, len) = (self.stamp, e.payload.len());
-            let cached = Some(e.payload.clone());
-            let log = self.groups.entry(group).or_default();
-            log.push(
-                e.index,
-                Slot {
-                    term: e.term,
-                    kind: e.kind,
-                    len,
-                    stored: len,
-                    stamp,
-                    location: None,
-                    cached,
-                },
-            );
-            self.cache.added(group, e.index, stamp, len);
+            let (stamp, len, cached) = (self.stamp, payload.len(), Some(payload.clone()));
+            let slot = Slot { term, kind, len, stored: len, stamp, location: None, cached };
+            self.groups.entry(group).or_default().push(index, slot);
+            self.cache.added(group, index, stamp, len);
             self.queue_bytes += len;
-            let record =
-                WalRecord::Entry { kind: e.kind, point: LogPoint { term: e.term, index: e.index } };
+            let record = WalRecord::Entry { kind, point: LogPoint { term, index } };
             let done = if i == last { done.take() } else { None };
-            let held = held.contains(&e.index);
+            let held = held.contains(&index);
             if held {
                 stamps.push(stamp);
             }
-            self.push(QueuedRecord {
-                group,
-                record,
-                payload: e.payload,
-                stamp,
-                releases: vec![],
-                done,
-                held,
-            });
+            self.push(QueuedRecord { group, record, payload, stamp, releases: vec![], done, held });
         }
         Ok(stamps)
     }
@@ -305,7 +255,7 @@ impl WalCore {
         group: u64,
         vote: SavedVote,
         done: Completion,
-    ) -> Result<(), WalError> {
+    ) -> Result<()> {
         self.ready("save vote")?;
         self.groups.entry(group).or_default().vote = Some(vote);
         self.enqueue(group, WalRecord::Vote(vote), vec![], Some(done));
@@ -317,7 +267,7 @@ impl WalCore {
         removed.releases
     }
 
-    pub(super) fn truncate_from(&mut self, group: u64, from: u64) -> Result<(), WalError> {
+    pub(super) fn truncate_from(&mut self, group: u64, from: u64) -> Result<()> {
         self.ready("truncate log")?;
         let removed = self.groups.entry(group).or_default().truncate_from(from);
         let releases = self.account(removed);
@@ -325,7 +275,7 @@ impl WalCore {
         Ok(())
     }
 
-    pub(super) fn purge(&mut self, group: u64, point: LogPoint) -> Result<(), WalError> {
+    pub(super) fn purge(&mut self, group: u64, point: LogPoint) -> Result<()> {
         self.ready("purge log")?;
         let removed = self.groups.entry(group).or_default().purge(point);
         let releases = self.account(removed);
@@ -333,14 +283,10 @@ impl WalCore {
         Ok(())
     }
 
-    pub(super) fn remove_group(&mut self, group: u64, done: Completion) -> Result<(), WalError> {
+    pub(super) fn remove_group(&mut self, group: u64, done: Completion) -> Result<()> {
         self.ready("remove group")?;
-        let removed = self
-            .groups
-            .remove(&group)
-            .map(|mut g| RemovedEntries::of(g.slots.drain(..)))
-            .unwrap_or_default();
-        let releases = self.account(removed);
+        let removed = self.groups.remove(&group).map(|g| RemovedEntries::of(g.slots.into_iter()));
+        let releases = self.account(removed.unwrap_or_default());
         self.enqueue(group, WalRecord::Remove, releases, Some(done));
         Ok(())
     }
@@ -409,11 +355,8 @@ impl WalCore {
         for item in self.queue.drain(..count).collect::<Vec<_>>() {
             let at = batch.push(item.group, &item.record, &item.payload);
             self.queue_bytes -= item.payload.len();
-            self.encoded(
-                &item,
-                Location { segment: number, offset: start + at as u64 },
-                &mut flight,
-            );
+            let location = Location { segment: number, offset: start + at as u64 };
+            self.encoded(&item, location, &mut flight);
             flight.releases.push(item.releases);
             flight.done.extend(item.done);
         }
@@ -427,15 +370,10 @@ impl WalCore {
     /// Encodes a mark, which is an empty batch at the tail. Neither tail nor sequence advances, so
     /// the next batch overwrites it. Returns `None` if there is no room or no tail.
     pub(super) fn mark(&self, buf: &mut AlignedBuf) -> Option<(Arc<LogFile>, u64)> {
-        let tail = self
-            .tail
-            .as_ref()
-            .filter(|t| t.offset > 0 && t.offset + ALIGN as u64 <= t.file.bytes())?;
-        BatchEncoder::new(
-            buf,
-            BatchId { log: self.log, segment: tail.number, sequence: self.sequence + 1 },
-        )
-        .finish();
+        let has_room = |t: &&Tail| t.offset > 0 && t.offset + ALIGN as u64 <= t.file.bytes();
+        let tail = self.tail.as_ref().filter(has_room)?;
+        let id = BatchId { log: self.log, segment: tail.number, sequence: self.sequence + 1 };
+        BatchEncoder::new(buf, id).finish();
         Some((Arc::clone(&tail.file), tail.offset))
     }
 
@@ -488,16 +426,13 @@ impl WalCore {
 
     /// Frees the oldest segments without live entries and without readers. Never the tail.
     fn free_segments(&mut self) {
-        while self.segments.len() > 1 {
-            let Some(oldest) = self.segments.front() else { return };
-            // A reader holds a clone of the file while it reads an entry that may have been purged
-            // since.
-            if oldest.live > 0 || Arc::strong_count(&oldest.file) > 1 {
-                return;
-            }
-            if let Some(oldest) = self.segments.pop_front() {
-                self.freed.push_back((oldest.number, oldest.file));
-            }
+        // A reader holds a clone of the file while it reads an entry that may have been purged
+        // since.
+        let is_free = |s: &mut Segment| s.live == 0 && Arc::strong_count(&s.file) == 1;
+        while self.segments.len() > 1
+            && let Some(oldest) = self.segments.pop_front_if(is_free)
+        {
+            self.freed.push_back((oldest.number, oldest.file));
         }
     }
 
@@ -506,11 +441,6 @@ impl WalCore {
         let slot = self.groups.get(&group).and_then(|log| log.slot(index));
         // A held entry has an old stamp but no location yet.
         slot.is_some_and(|slot| slot.location.is_some() && slot.stamp <= self.durable_stamp)
-    }
-
-    /// Payload bytes held for reads.
-    pub(super) const fn cached_bytes(&self) -> usize {
-        self.cache.bytes()
     }
 
     /// Ends the log and returns all pending callbacks.

@@ -5,6 +5,7 @@
 //! appends.
 
 use ogee_disk::{DiskError, DiskErrorKind};
+use std::io;
 use std::sync::Arc;
 
 /// The category of a [`WalError`].
@@ -28,28 +29,22 @@ pub enum WalErrorKind {
     Io,
 }
 
-/// The on-disk position of bad content.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct WalPosition {
-    /// Segment number.
-    pub segment: u64,
-    /// Byte offset in the segment.
-    pub offset: u64,
-}
-
 /// A failed log operation. `Display` shows the operation and position; the source is the cause.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{op}{}: {kind:?}", place_text(*place))]
 pub struct WalError {
     kind: WalErrorKind,
     op: &'static str,
-    place: Option<WalPosition>,
+    /// Segment number and byte offset of bad content.
+    place: Option<(u64, u64)>,
     #[source]
     source: Option<Arc<DiskError>>,
 }
 
-fn place_text(place: Option<WalPosition>) -> String {
-    place.map_or_else(String::new, |p| format!(" at segment {} offset {}", p.segment, p.offset))
+pub(super) type Result<T, E = WalError> = std::result::Result<T, E>;
+
+fn place_text(place: Option<(u64, u64)>) -> String {
+    place.map_or_else(String::new, |(segment, at)| format!(" at segment {segment} offset {at}"))
 }
 
 impl WalError {
@@ -63,7 +58,7 @@ impl WalError {
         segment: u64,
         offset: u64,
     ) -> Self {
-        Self { kind, op, place: Some(WalPosition { segment, offset }), source: None }
+        Self { kind, op, place: Some((segment, offset)), source: None }
     }
 
     pub(crate) fn disk(op: &'static str, source: DiskError) -> Self {
@@ -85,29 +80,17 @@ impl WalError {
     pub const fn kind(&self) -> WalErrorKind {
         self.kind
     }
-
-    /// The failed operation.
-    #[must_use]
-    pub const fn op(&self) -> &'static str {
-        self.op
-    }
-
-    /// The position of the bad content, if any.
-    #[must_use]
-    pub const fn place(&self) -> Option<WalPosition> {
-        self.place
-    }
 }
 
-impl From<WalError> for std::io::Error {
+impl From<WalError> for io::Error {
     /// openraft needs an `io::Error`. Keeps the kind where std has an equivalent.
     fn from(e: WalError) -> Self {
         let kind = match e.kind {
-            WalErrorKind::NoSpace => std::io::ErrorKind::StorageFull,
-            WalErrorKind::TooBig | WalErrorKind::Gap => std::io::ErrorKind::InvalidInput,
-            WalErrorKind::Corrupt | WalErrorKind::Unsupported => std::io::ErrorKind::InvalidData,
+            WalErrorKind::NoSpace => io::ErrorKind::StorageFull,
+            WalErrorKind::TooBig | WalErrorKind::Gap => io::ErrorKind::InvalidInput,
+            WalErrorKind::Corrupt | WalErrorKind::Unsupported => io::ErrorKind::InvalidData,
             WalErrorKind::Poisoned | WalErrorKind::Closed | WalErrorKind::Io => {
-                std::io::ErrorKind::Other
+                io::ErrorKind::Other
             }
         };
         Self::new(kind, e)

@@ -191,9 +191,8 @@ fn record_header(group: u64, record: &WalRecord, payload: &[u8]) -> [u8; RECORD_
     let mut h = [0u8; RECORD_HEADER];
     h[0] = record.kind();
     h[1] = flags;
-    h[4..8].copy_from_slice(
-        &u32::try_from(payload.len()).expect("payloads are bounded").to_le_bytes(),
-    );
+    let len = u32::try_from(payload.len()).expect("payloads are bounded");
+    h[4..8].copy_from_slice(&len.to_le_bytes());
     h[8..16].copy_from_slice(&group.to_le_bytes());
     h[16..24].copy_from_slice(&index.to_le_bytes());
     h[24..32].copy_from_slice(&term.to_le_bytes());
@@ -244,11 +243,11 @@ pub(crate) struct Batch {
     pub(crate) records: Vec<DecodedRecord>,
 }
 
-fn u32_at(b: &[u8], at: usize) -> u32 {
+pub(super) fn u32_at(b: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(b[at..at + 4].try_into().expect("four bytes"))
 }
 
-fn u64_at(b: &[u8], at: usize) -> u64 {
+pub(super) fn u64_at(b: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(b[at..at + 8].try_into().expect("eight bytes"))
 }
 
@@ -272,13 +271,11 @@ pub(crate) fn decode_batch(bytes: &[u8], log: u64, segment: u64) -> Result<Batch
     for _ in 0..count {
         let (header, payload) = record_parts(used, at).ok_or(BatchFault::Invalid)?;
         crc = crc32c_append(crc, header);
+        let group = u64_at(header, 8);
         match record_of(header, payload) {
-            Some(record) => records.push(DecodedRecord {
-                group: u64_at(header, 8),
-                record,
-                at,
-                payload: payload.len(),
-            }),
+            Some(record) => {
+                records.push(DecodedRecord { group, record, at, payload: payload.len() })
+            }
             None => unknown = true,
         }
         at += record_bytes(payload.len());

@@ -28,23 +28,26 @@ mod tests;
 mod view;
 mod writer;
 
-pub use error::{WalError, WalErrorKind, WalPosition};
+pub use error::{WalError, WalErrorKind};
 pub use format::{EntryKind, LogPoint, SavedVote};
 pub use stats::WalStats;
 pub use view::{GroupView, WalOptions, WalPressure};
 
 use self::core::{WalCore, WalPhase};
+use self::error::Result;
+use self::group::GroupLog;
 use bytes::Bytes;
 use ogee_common::limits::{WAL_ENTRY_BYTES_MAX, WAL_QUEUE_BYTES_MAX};
 use ogee_disk::{ALIGN, DataDir};
+use parking_lot::{Mutex, MutexGuard};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 /// Called once, when its records are durable or have failed. Runs on the writer's task and must not
 /// block.
-pub type Completion = Box<dyn FnOnce(Result<(), WalError>) + Send>;
+pub type Completion = Box<dyn FnOnce(Result<()>) + Send>;
 
 /// One entry of a group's log.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +88,16 @@ struct WalShared {
 
 impl WalShared {
     fn lock(&self) -> MutexGuard<'_, WalCore> {
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        self.core.lock()
+    }
+
+    fn start_closing(&self) {
+        let mut core = self.lock();
+        if matches!(core.phase, WalPhase::Open) {
+            core.phase = WalPhase::Closing;
+        }
+        drop(core);
+        self.work.notify_one();
     }
 }
 
@@ -98,17 +110,6 @@ struct WalHandle {
 impl Drop for WalHandle {
     fn drop(&mut self) {
         self.shared.start_closing();
-    }
-}
-
-impl WalShared {
-    fn start_closing(&self) {
-        let mut core = self.lock();
-        if matches!(core.phase, WalPhase::Open) {
-            core.phase = WalPhase::Closing;
-        }
-        drop(core);
-        self.work.notify_one();
     }
 }
 
@@ -132,7 +133,7 @@ impl Wal {
     /// # Errors
     /// `Corrupt` if the log is damaged, `Unsupported` if a newer version wrote it, `NoSpace` if the
     /// next segment cannot be created, `TooBig` for invalid options, `Io`.
-    pub async fn open(dir: &DataDir, sub: &str, mut options: WalOptions) -> Result<Self, WalError> {
+    pub async fn open(dir: &DataDir, sub: &str, mut options: WalOptions) -> Result<Self> {
         if ogee_common::sim::running() {
             // Small segments roll often and let hundreds of simulated disks fit in memory.
             options.segment_bytes = options.segment_bytes.min(SEGMENT_BYTES_SIMULATED);
@@ -141,15 +142,15 @@ impl Wal {
             return Err(WalError::new(WalErrorKind::TooBig, "choose segment size"));
         }
         let place = segments::SegmentDir { dir: dir.clone(), sub: sub.to_owned() };
-        let start = writer::PreparedWal::prepare(place, options).await?;
-        let (core, writer) = start.into_parts();
+        let segment_bytes = options.segment_bytes;
+        let (core, writer) = writer::WalWriter::prepare(place, options).await?;
         let shared = Arc::new(WalShared {
             core: Mutex::new(core),
             work: Notify::new(),
             drained: Notify::new(),
             ended: watch::Sender::new(None),
             counters: stats::WalCounters::default(),
-            segment_bytes: writer.segment_bytes(),
+            segment_bytes,
         });
         let task = tokio::spawn(writer.run(Arc::clone(&shared)));
         Ok(Self { handle: Arc::new(WalHandle { shared, writer: Mutex::new(Some(task)) }) })
@@ -160,10 +161,7 @@ impl Wal {
     }
 
     /// Runs a change of the state and wakes the writer if there is now something to write.
-    fn change<T>(
-        &self,
-        f: impl FnOnce(&mut WalCore) -> Result<T, WalError>,
-    ) -> Result<T, WalError> {
+    fn change<T>(&self, f: impl FnOnce(&mut WalCore) -> Result<T>) -> Result<T> {
         let mut core = self.shared().lock();
         let idle = !core.has_work();
         let out = f(&mut core);
@@ -179,14 +177,10 @@ impl Wal {
     ///
     /// # Errors
     /// The failure that ended the log, if any.
-    pub async fn close(&self) -> Result<(), WalError> {
+    pub async fn close(&self) -> Result<()> {
         self.shared().start_closing();
-        let mut ended = self.ended();
-        let why = match ended.wait_for(Option::is_some).await {
-            Ok(why) => why.clone(),
-            Err(_) => None,
-        };
-        let task = self.handle.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let why = self.ended().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        let task = self.handle.writer.lock().take();
         if let Some(task) = task {
             // A panic of the writer has already ended the log with an error.
             let _ = task.await;
@@ -217,7 +211,7 @@ impl Wal {
     ///
     /// # Errors
     /// `TooBig` above [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
-    pub fn open_group(&self, group: u64) -> Result<crate::log_store::LogStore, WalError> {
+    pub fn open_group(&self, group: u64) -> Result<crate::log_store::LogStore> {
         self.shared().lock().open_group(group)?;
         Ok(crate::log_store::LogStore::new(self.clone(), group))
     }
@@ -226,7 +220,7 @@ impl Wal {
     ///
     /// # Errors
     /// `Poisoned`, `Closed`, `Io`.
-    pub async fn remove_group(&self, group: u64) -> Result<(), WalError> {
+    pub async fn remove_group(&self, group: u64) -> Result<()> {
         let (done, durable) = completion();
         self.change(|core| core.remove_group(group, done))?;
         durable.wait("remove group").await
@@ -264,7 +258,7 @@ impl Wal {
     ///
     /// # Errors
     /// `NoSpace`; `Poisoned` once the log has ended.
-    pub fn admit(&self, bytes: usize) -> Result<(), WalError> {
+    pub fn admit(&self, bytes: usize) -> Result<()> {
         let core = self.shared().lock();
         if let WalPhase::Ended(e) = &core.phase {
             return Err(e.poisoned());
@@ -287,7 +281,7 @@ impl Wal {
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
-    pub async fn queue_room(&self) -> Result<(), WalError> {
+    pub async fn queue_room(&self) -> Result<()> {
         loop {
             let drained = self.shared().drained.notified();
             tokio::pin!(drained);
@@ -310,12 +304,7 @@ impl Wal {
     ///
     /// # Errors
     /// `Gap`, `TooBig`, `Poisoned`, `Closed`. Nothing is appended and `done` is never called.
-    pub fn append(
-        &self,
-        group: u64,
-        entries: Vec<LogEntry>,
-        done: Completion,
-    ) -> Result<(), WalError> {
+    pub fn append(&self, group: u64, entries: Vec<LogEntry>, done: Completion) -> Result<()> {
         self.change(|core| core.append(group, entries, &[], done)).map(drop)
     }
 
@@ -335,12 +324,7 @@ impl Wal {
     }
 
     /// Runs `done` once the group's entries up to `index` are durable: now, if they are.
-    pub(crate) fn when_durable(
-        &self,
-        group: u64,
-        index: u64,
-        done: Completion,
-    ) -> Result<(), WalError> {
+    pub(crate) fn when_durable(&self, group: u64, index: u64, done: Completion) -> Result<()> {
         if !self.shared().lock().is_durable(group, index) {
             return self.append(group, vec![], done);
         }
@@ -364,17 +348,15 @@ impl Wal {
         entries: Vec<LogEntry>,
         held: &[u64],
         done: Completion,
-    ) -> Result<Vec<u64>, WalError> {
+    ) -> Result<Vec<u64>> {
         self.change(|core| core.append(group, entries, held, done))
     }
 
     /// Releases held entries by stamp. Each record stores its reference, or its payload for `None`.
     pub(crate) fn settle(&self, group: u64, placed: Vec<(u64, Option<Bytes>)>) {
         let settled = self.change(|core| {
-            Ok(placed
-                .into_iter()
-                .map(|(stamp, reference)| core.settle(group, stamp, reference))
-                .sum::<usize>())
+            let saved = placed.into_iter().map(|(stamp, placed)| core.settle(group, stamp, placed));
+            Ok(saved.sum::<usize>())
         });
         stats::WalCounters::add(&self.shared().counters.placed_bytes, settled.unwrap_or(0) as u64);
     }
@@ -383,7 +365,7 @@ impl Wal {
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
-    pub fn save_vote(&self, group: u64, vote: SavedVote, done: Completion) -> Result<(), WalError> {
+    pub fn save_vote(&self, group: u64, vote: SavedVote, done: Completion) -> Result<()> {
         self.change(|core| core.save_vote(group, vote, done))
     }
 
@@ -391,7 +373,7 @@ impl Wal {
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
-    pub fn truncate_from(&self, group: u64, from: u64) -> Result<(), WalError> {
+    pub fn truncate_from(&self, group: u64, from: u64) -> Result<()> {
         self.change(|core| core.truncate_from(group, from))
     }
 
@@ -400,7 +382,7 @@ impl Wal {
     ///
     /// # Errors
     /// `Poisoned`, `Closed`.
-    pub fn purge(&self, group: u64, point: LogPoint) -> Result<(), WalError> {
+    pub fn purge(&self, group: u64, point: LogPoint) -> Result<()> {
         self.change(|core| core.purge(group, point))
     }
 
@@ -414,7 +396,7 @@ impl Wal {
         group: u64,
         range: Range<u64>,
         max_bytes: usize,
-    ) -> Result<Vec<LogEntry>, WalError> {
+    ) -> Result<Vec<LogEntry>> {
         self.shared().read(group, range, max_bytes).await
     }
 
@@ -429,15 +411,9 @@ impl Wal {
             bytes += segment.file.bytes() + segment.excess;
             bytes <= keep_bytes
         });
-        let Some(first) = inside.last().or(core.segments.back()).map(|segment| segment.number)
-        else {
-            return vec![];
-        };
-        let mut outside: Vec<(u64, u64)> = core
-            .groups
-            .iter()
-            .filter_map(|(id, group)| Some((*id, group.last_before(first)?)))
-            .collect();
+        let Some(first) = inside.last().or(core.segments.back()) else { return vec![] };
+        let last = |(id, log): (&u64, &GroupLog)| Some((*id, log.last_before(first.number)?));
+        let mut outside: Vec<(u64, u64)> = core.groups.iter().filter_map(last).collect();
         outside.sort_unstable();
         outside
     }
@@ -459,7 +435,7 @@ impl Wal {
             excess_bytes: core.segments.iter().map(|s| s.excess).sum(),
             room_bytes: room_bytes(&core),
             queued_bytes: core.queue_bytes,
-            cached_bytes: core.cached_bytes(),
+            cached_bytes: core.cache.bytes(),
             no_space: core.no_space,
         }
     }
@@ -488,7 +464,7 @@ fn entry_bytes_max(segment_bytes: u64) -> usize {
 }
 
 /// Waits for one completion.
-pub(crate) struct CompletionWaiter(tokio::sync::oneshot::Receiver<Result<(), WalError>>);
+pub(crate) struct CompletionWaiter(tokio::sync::oneshot::Receiver<Result<()>>);
 
 /// A completion and its waiter.
 pub(crate) fn completion() -> (Completion, CompletionWaiter) {
@@ -498,7 +474,7 @@ pub(crate) fn completion() -> (Completion, CompletionWaiter) {
 }
 
 impl CompletionWaiter {
-    pub(crate) async fn wait(self, op: &'static str) -> Result<(), WalError> {
+    pub(crate) async fn wait(self, op: &'static str) -> Result<()> {
         self.0.await.unwrap_or_else(|_| Err(WalError::new(WalErrorKind::Closed, op)))
     }
 }

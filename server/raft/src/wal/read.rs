@@ -7,8 +7,8 @@
 //! - A read holds its segment's file, which prevents the segment from being reused.
 
 use super::core::WalCore;
-use super::error::{WalError, WalErrorKind};
-use super::format::{EntryKind, LogPoint, entry_payload, record_bytes};
+use super::error::{Result, WalError, WalErrorKind};
+use super::format::{EntryKind, entry_payload, record_bytes};
 use super::group::Location;
 use super::{LogEntry, WalShared};
 use bytes::Bytes;
@@ -59,12 +59,8 @@ fn plan(core: &WalCore, group: u64, range: &Range<u64>, max_bytes: usize) -> Wal
                 let segment = core.segments.iter().find(|s| s.number == location.segment);
                 let segment = segment.expect("a segment stays while an entry in it is live");
                 let (at, file) = (out.entries.len(), Arc::clone(&segment.file));
-                out.stored.push(StoredEntry {
-                    at,
-                    file,
-                    location,
-                    bytes: record_bytes(slot.stored) as u64,
-                });
+                let bytes = record_bytes(slot.stored) as u64;
+                out.stored.push(StoredEntry { at, file, location, bytes });
                 Bytes::new()
             }
             (None, _) => Bytes::new(),
@@ -82,7 +78,7 @@ impl WalShared {
         group: u64,
         range: Range<u64>,
         max_bytes: usize,
-    ) -> Result<Vec<LogEntry>, WalError> {
+    ) -> Result<Vec<LogEntry>> {
         let WalReadPlan { entries, stored } = plan(&self.lock(), group, &range, max_bytes);
         if stored.is_empty() {
             return Ok(entries);
@@ -101,11 +97,7 @@ impl WalShared {
     }
 }
 
-fn fill(
-    group: u64,
-    mut entries: Vec<LogEntry>,
-    stored: &[StoredEntry],
-) -> Result<Vec<LogEntry>, WalError> {
+fn fill(group: u64, mut entries: Vec<LogEntry>, stored: &[StoredEntry]) -> Result<Vec<LogEntry>> {
     let mut rest = stored;
     while let Some(first) = rest.first() {
         let (span, behind) = rest.split_at(span_len(rest));
@@ -119,29 +111,14 @@ fn fill(
         let bytes = first.file.read(start, len).map_err(|e| WalError::disk("read log entry", e))?;
         for s in span {
             let entry = &mut entries[s.at];
-            let at = usize::try_from(s.location.offset - start).unwrap_or(usize::MAX);
-            entry.payload =
-                payload_of(&bytes, at, group, entry.kind, entry.point()).ok_or_else(|| {
-                    WalError::at(
-                        WalErrorKind::Corrupt,
-                        "read log entry",
-                        s.location.segment,
-                        s.location.offset,
-                    )
-                })?;
+            let Location { segment, offset } = s.location;
+            let at = usize::try_from(offset - start).unwrap_or(usize::MAX);
+            let payload = entry_payload(&bytes, at, group, entry.kind, entry.point());
+            let corrupt = || WalError::at(WalErrorKind::Corrupt, "read log entry", segment, offset);
+            entry.payload = Bytes::copy_from_slice(payload.ok_or_else(corrupt)?);
         }
     }
     Ok(entries)
-}
-
-fn payload_of(
-    bytes: &[u8],
-    at: usize,
-    group: u64,
-    kind: EntryKind,
-    point: LogPoint,
-) -> Option<Bytes> {
-    entry_payload(bytes, at, group, kind, point).map(Bytes::copy_from_slice)
 }
 
 /// How many of the first entries one file read serves.

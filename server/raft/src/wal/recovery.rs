@@ -17,9 +17,9 @@
 //! flushes the last segment. Old segments are never appended to, so torn bytes are never
 //! reinterpreted.
 
-use super::core::WalCore;
-use super::error::{WalError, WalErrorKind};
-use super::format::{BATCH_HEADER, BATCH_MAGIC, Batch, BatchFault, decode_batch};
+use super::core::{Segment, WalCore};
+use super::error::{Result, WalError, WalErrorKind};
+use super::format::{BATCH_HEADER, BATCH_MAGIC, BatchFault, decode_batch, u32_at};
 use super::group::Location;
 use super::segments::{IDENTITY_NAME, TEMP_NAME, WalIdentity, segment_name, segment_number};
 use ogee_disk::{ALIGN, DataDir, LogFile};
@@ -46,6 +46,10 @@ fn corrupt(op: &'static str, segment: u64, offset: u64) -> WalError {
     WalError::at(WalErrorKind::Corrupt, op, segment, offset)
 }
 
+fn unsupported(op: &'static str, segment: u64, offset: u64) -> WalError {
+    WalError::at(WalErrorKind::Unsupported, op, segment, offset)
+}
+
 fn disk(e: ogee_disk::DiskError) -> WalError {
     WalError::disk("open log", e)
 }
@@ -55,7 +59,7 @@ pub(super) fn recover(
     dir: &DataDir,
     sub: &str,
     new_core: impl Fn(u64) -> WalCore,
-) -> Result<RecoveredWal, WalError> {
+) -> Result<RecoveredWal> {
     dir.create_dir(sub).map_err(disk)?;
     let path = |name: &str| format!("{sub}/{name}");
     dir.unlink(&path(TEMP_NAME)).map_err(disk)?;
@@ -89,28 +93,19 @@ pub(super) fn recover(
         // A killed process may have left unflushed batches, which now count as durable.
         last.file.flush().map_err(disk)?;
     }
-    for f in found {
-        core.segments.push_back(super::core::Segment {
-            number: f.number,
-            file: f.file,
-            live: 0,
-            excess: 0,
-        });
+    for FoundSegment { number, file, .. } in found {
+        core.segments.push_back(Segment { number, file, live: 0, excess: 0 });
     }
     core.recovered().map_err(|group| {
         tracing::error!(target: "controlpath", group, "log has a hole");
         corrupt("recover group", 0, 0)
     })?;
-    Ok(RecoveredWal {
-        core,
-        identity,
-        next_number,
-        empty: empties.into_iter().next().map(|f| f.file),
-    })
+    let empty = empties.into_iter().next().map(|f| f.file);
+    Ok(RecoveredWal { core, identity, next_number, empty })
 }
 
 /// Only the last segments may lack a head: a crash left them unused or tore their first batch.
-fn check_order(found: &[FoundSegment], identity: WalIdentity) -> Result<(), WalError> {
+fn check_order(found: &[FoundSegment], identity: WalIdentity) -> Result<()> {
     for pair in found.windows(2) {
         if pair[1].number != pair[0].number + 1 {
             return Err(corrupt("find segment", pair[0].number + 1, 0));
@@ -130,22 +125,19 @@ fn whole_bytes(file: &LogFile) -> usize {
     usize::try_from(file.bytes()).unwrap_or(usize::MAX) / ALIGN * ALIGN
 }
 
-fn head_of(file: &LogFile, log: u64, number: u64) -> Result<Option<u64>, WalError> {
+fn head_of(file: &LogFile, log: u64, number: u64) -> Result<Option<u64>> {
     if whole_bytes(file) == 0 {
         return Ok(None);
     }
     let first = file.read(0, ALIGN).map_err(disk)?;
-    let body = u32::from_le_bytes(first[32..36].try_into().expect("four bytes"));
+    let body = u32_at(&first, 32);
     let bytes =
         (u64::from(body) + BATCH_HEADER as u64).next_multiple_of(ALIGN as u64).min(file.bytes());
-    let whole = file
-        .read(0, usize::try_from(bytes).unwrap_or(ALIGN).min(whole_bytes(file)))
-        .map_err(disk)?;
+    let bytes = usize::try_from(bytes).unwrap_or(ALIGN).min(whole_bytes(file));
+    let whole = file.read(0, bytes).map_err(disk)?;
     match decode_batch(&whole, log, number) {
         Ok(batch) => Ok(Some(batch.sequence)),
-        Err(BatchFault::Unsupported) => {
-            Err(WalError::at(WalErrorKind::Unsupported, "read segment", number, 0))
-        }
+        Err(BatchFault::Unsupported) => Err(unsupported("read segment", number, 0)),
         Err(BatchFault::Invalid) => {
             // A torn first batch means that nothing in this segment was acknowledged. An intact
             // later batch would prove damage instead.
@@ -162,7 +154,7 @@ fn replay(
     log: u64,
     segment: &FoundSegment,
     next_head: Option<u64>,
-) -> Result<(), WalError> {
+) -> Result<()> {
     let number = segment.number;
     let bytes = segment.file.read(0, whole_bytes(&segment.file)).map_err(disk)?;
     let mut at = 0usize;
@@ -176,12 +168,7 @@ fn replay(
         let batch = match decode_batch(&bytes[at.min(bytes.len())..], log, number) {
             Ok(batch) if batch.sequence == core.sequence + 1 => batch,
             Err(BatchFault::Unsupported) => {
-                return Err(WalError::at(
-                    WalErrorKind::Unsupported,
-                    "read batch",
-                    number,
-                    at as u64,
-                ));
+                return Err(unsupported("read batch", number, at as u64));
             }
             // With a successor, the batches up to its head were acknowledged.
             _ if next_head.is_some() => return Err(corrupt("read batch", number, at as u64)),
@@ -193,16 +180,12 @@ fn replay(
             }
             return refuse_later_batches(&bytes, at + batch.bytes, log, number, core.sequence);
         }
-        apply(core, number, at, &batch);
+        for found in &batch.records {
+            let location = Location { segment: number, offset: (at + found.at) as u64 };
+            core.replay(found.group, found.record, found.payload, location);
+        }
         core.sequence = batch.sequence;
         at += batch.bytes;
-    }
-}
-
-fn apply(core: &mut WalCore, segment: u64, at: usize, batch: &Batch) {
-    for found in &batch.records {
-        let location = Location { segment, offset: (at + found.at) as u64 };
-        core.replay(found.group, found.record, found.payload, location);
     }
 }
 
@@ -213,7 +196,7 @@ fn refuse_later_batches(
     log: u64,
     number: u64,
     sequence: u64,
-) -> Result<(), WalError> {
+) -> Result<()> {
     let magic = BATCH_MAGIC.to_le_bytes();
     for at in (from..bytes.len()).step_by(ALIGN) {
         let rest = &bytes[at..];

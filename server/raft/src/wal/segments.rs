@@ -5,7 +5,8 @@
 //! consecutive, and recovery detects a missing file. The new name is durable before the file is
 //! reused, so a crash cannot leave new batches under the old name.
 
-use super::error::{WalError, WalErrorKind};
+use super::error::{Result, WalError, WalErrorKind};
+use super::format::{u32_at, u64_at};
 use ogee_common::checksum::crc32c;
 use ogee_common::rng;
 use ogee_disk::{DataDir, DiskError, LogFile};
@@ -41,7 +42,7 @@ pub(super) struct WalIdentity {
 }
 
 impl WalIdentity {
-    pub(super) fn create(dir: &DataDir, path: &str) -> Result<Self, WalError> {
+    pub(super) fn create(dir: &DataDir, path: &str) -> Result<Self> {
         let identity = Self { log: rng::nonzero_u64(), used: false };
         identity.write(dir, path).map_err(|e| WalError::disk("create log", e))?;
         Ok(identity)
@@ -64,17 +65,14 @@ impl WalIdentity {
 
     pub(super) fn decode(b: &[u8]) -> Option<Self> {
         let b: &[u8; IDENTITY_BYTES] = b.try_into().ok()?;
-        let crc = u32::from_le_bytes(b[20..].try_into().expect("four bytes"));
+        let crc = u32_at(b, 20);
         if b[..4] != *IDENTITY_MAGIC || b[4] != 1 || b[5] > 1 || crc != crc32c(&b[..20]) {
             return None;
         }
-        Some(Self {
-            log: u64::from_le_bytes(b[8..16].try_into().expect("eight bytes")),
-            used: b[5] == 1,
-        })
+        Some(Self { log: u64_at(b, 8), used: b[5] == 1 })
     }
 
-    pub(super) fn read(dir: &DataDir, path: &str) -> Result<Option<Self>, WalError> {
+    pub(super) fn read(dir: &DataDir, path: &str) -> Result<Option<Self>> {
         let op = "read log identity";
         let Some(bytes) = dir.read_small(path, 4096).map_err(|e| WalError::disk(op, e))? else {
             return Ok(None);

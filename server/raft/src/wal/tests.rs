@@ -125,7 +125,7 @@ async fn callbacks_come_in_order_and_mean_durable() {
             let order = Arc::clone(&order);
             Box::new(move |r| {
                 r.expect("durable");
-                order.lock().expect("lock").push(n);
+                order.lock().push(n);
             })
         };
         wal.append(1, vec![entry(0, 1, 30_000)], note(0)).expect("append");
@@ -137,7 +137,7 @@ async fn callbacks_come_in_order_and_mean_durable() {
     };
     assert_eq!(all(&wal, 2).await.len(), 2, "readable before it is durable");
     last.wait("append").await.expect("durable");
-    assert_eq!(*order.lock().expect("lock"), vec![0, 1, 2, 3]);
+    assert_eq!(*order.lock(), vec![0, 1, 2, 3]);
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@
 //! is not an error: the roll waits for space.
 
 use super::core::{InFlightBatch, WalCore, WalPhase};
-use super::error::{WalError, WalErrorKind};
+use super::error::{Result, WalError, WalErrorKind};
 use super::recovery::{self, RecoveredWal};
 use super::segments::{IDENTITY_NAME, SegmentDir, WalIdentity};
 use super::stats::WalCounters;
@@ -24,6 +24,7 @@ use super::{Completion, WalOptions, WalShared, entry_bytes_max};
 use futures_util::FutureExt as _;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{WAL_MARK_AFTER, WAL_NO_SPACE_RETRY};
+use ogee_common::sim;
 use ogee_disk::{ALIGN, AlignedBuf, DiskError, DiskErrorKind, LogFile, LogWriter};
 use std::sync::Arc;
 use tokio::task::JoinHandle;
@@ -31,50 +32,7 @@ use tokio::task::JoinHandle;
 /// Initial size of the batch buffer, which grows as needed.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// A recovered log with its next segment, before the writer runs.
-pub(super) struct PreparedWal {
-    core: WalCore,
-    writer: WalWriter,
-}
-
-impl PreparedWal {
-    pub(super) async fn prepare(
-        segments: SegmentDir,
-        options: WalOptions,
-    ) -> Result<Self, WalError> {
-        let io = LogWriter::new(options.engine);
-        let task = ogee_common::sim::spawn_blocking(move || {
-            prepare_blocking(&segments, &options).map(|r| (r, segments, options))
-        });
-        let (recovered, segments, options) =
-            task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
-        let RecoveredWal { mut core, identity, next_number, empty } = recovered;
-        core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
-        let buf = AlignedBuf::with_capacity(BUFFER_BYTES);
-        // The recovered log may lack a mark if the previous process was killed while busy.
-        let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
-        let writer = WalWriter {
-            shared: None,
-            segments,
-            options,
-            io,
-            buf,
-            identity,
-            next_number,
-            ready: empty,
-            job: None,
-            retry_at: None,
-            mark_at,
-        };
-        Ok(Self { core, writer })
-    }
-
-    pub(super) fn into_parts(self) -> (WalCore, WalWriter) {
-        (self.core, self.writer)
-    }
-}
-
-fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal, WalError> {
+fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal> {
     let new_core =
         |log| WalCore::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
     let mut recovered = recovery::recover(&segments.dir, &segments.sub, new_core)?;
@@ -88,6 +46,9 @@ fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<Recov
     }
     Ok(recovered)
 }
+
+/// Why the log ends, and the batch that was in flight.
+type Failure = Box<(WalError, Option<InFlightBatch>)>;
 
 /// The result of a job on the blocking pool.
 enum JobResult {
@@ -114,8 +75,36 @@ pub(super) struct WalWriter {
 }
 
 impl WalWriter {
-    pub(super) const fn segment_bytes(&self) -> u64 {
-        self.options.segment_bytes
+    /// Recovers the log and prepares its next segment. The writer does not run yet.
+    pub(super) async fn prepare(
+        segments: SegmentDir,
+        options: WalOptions,
+    ) -> Result<(WalCore, Self)> {
+        let io = LogWriter::new(options.engine);
+        let task = sim::spawn_blocking(move || {
+            prepare_blocking(&segments, &options).map(|r| (r, segments, options))
+        });
+        let (recovered, segments, options) =
+            task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
+        let RecoveredWal { mut core, identity, next_number, empty } = recovered;
+        core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
+        let buf = AlignedBuf::with_capacity(BUFFER_BYTES);
+        // The recovered log may lack a mark if the previous process was killed while busy.
+        let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
+        let writer = Self {
+            shared: None,
+            segments,
+            options,
+            io,
+            buf,
+            identity,
+            next_number,
+            ready: empty,
+            job: None,
+            retry_at: None,
+            mark_at,
+        };
+        Ok((core, writer))
     }
 
     pub(super) async fn run(mut self, shared: Arc<WalShared>) {
@@ -140,10 +129,7 @@ impl WalWriter {
     }
 
     /// Waits for work and writes one batch; `false` when the log closes.
-    async fn step(
-        &mut self,
-        shared: &WalShared,
-    ) -> Result<bool, Box<(WalError, Option<InFlightBatch>)>> {
+    async fn step(&mut self, shared: &WalShared) -> Result<bool, Failure> {
         if !self.wait_for_work(shared).await? {
             if self.mark_at.is_some() {
                 self.mark(shared).await?;
@@ -166,10 +152,7 @@ impl WalWriter {
     }
 
     /// Writes as many queued records as fit in one batch.
-    async fn write_batch(
-        &mut self,
-        shared: &WalShared,
-    ) -> Result<(), Box<(WalError, Option<InFlightBatch>)>> {
+    async fn write_batch(&mut self, shared: &WalShared) -> Result<(), Failure> {
         let encoded = shared.lock().encode(&mut self.buf);
         let Some((file, offset, flight)) = encoded else { return Ok(()) };
         // A batch without records at the start of a segment is the mark of the segment before.
@@ -201,10 +184,7 @@ impl WalWriter {
 
     /// Writes a mark after the last batch. If the tail is full or this process has not written yet,
     /// the head of a new segment serves as the mark.
-    async fn mark(
-        &mut self,
-        shared: &WalShared,
-    ) -> Result<(), Box<(WalError, Option<InFlightBatch>)>> {
+    async fn mark(&mut self, shared: &WalShared) -> Result<(), Failure> {
         self.mark_at = None;
         if self.buf.capacity() < ALIGN {
             self.buf = AlignedBuf::with_capacity(BUFFER_BYTES);
@@ -222,10 +202,7 @@ impl WalWriter {
         result.map_err(|e| alone(WalError::disk("mark end of log", e)))
     }
 
-    async fn wait_for_work(
-        &mut self,
-        shared: &WalShared,
-    ) -> Result<bool, Box<(WalError, Option<InFlightBatch>)>> {
+    async fn wait_for_work(&mut self, shared: &WalShared) -> Result<bool, Failure> {
         loop {
             {
                 let core = shared.lock();
@@ -245,7 +222,7 @@ impl WalWriter {
     }
 
     /// Waits for a wake-up, the end of a job, or the time to try again.
-    async fn pause(&mut self, shared: &WalShared) -> Result<(), WalError> {
+    async fn pause(&mut self, shared: &WalShared) -> Result<()> {
         tokio::select! {
             () = shared.work.notified() => Ok(()),
             result = finished(&mut self.job) => {
@@ -263,7 +240,7 @@ impl WalWriter {
 
     /// Makes the next segment the tail, waiting for space if need be; `false` when the log closes
     /// meanwhile.
-    async fn roll(&mut self, shared: &WalShared) -> Result<bool, WalError> {
+    async fn roll(&mut self, shared: &WalShared) -> Result<bool> {
         let fresh = shared.lock().tail.as_ref().is_some_and(|t| t.offset == 0);
         if fresh {
             // The states of all groups plus one record do not fit even in an empty segment.
@@ -291,7 +268,7 @@ impl WalWriter {
 
     /// Reaps a finished job and starts the next: preparing a segment, or deleting surplus freed
     /// ones. Never waits. Under load, only this function notices that a job has finished.
-    fn housekeeping(&mut self, shared: &WalShared) -> Result<(), WalError> {
+    fn housekeeping(&mut self, shared: &WalShared) -> Result<()> {
         if let Some(result) = finished(&mut self.job).now_or_never() {
             self.job = None;
             self.job_done(shared, result)?;
@@ -310,7 +287,7 @@ impl WalWriter {
             let oldest = shared.lock().freed.pop_front();
             if let Some((number, file)) = oldest {
                 let segments = self.segments.clone();
-                self.job = Some(ogee_common::sim::spawn_blocking(move || {
+                self.job = Some(sim::spawn_blocking(move || {
                     drop(file);
                     JobResult::Removed(segments.remove(number))
                 }));
@@ -323,21 +300,18 @@ impl WalWriter {
         let freed = shared.lock().freed.pop_front();
         let (segments, number, bytes) =
             (self.segments.clone(), self.next_number, self.options.segment_bytes);
-        self.job = Some(ogee_common::sim::spawn_blocking(move || {
+        self.job = Some(sim::spawn_blocking(move || {
             let reused = freed.as_ref().is_some_and(|(_, f)| f.bytes() == bytes);
             JobResult::Prepared { file: segments.prepare(number, bytes, freed), reused }
         }));
     }
 
-    fn job_done(&mut self, shared: &WalShared, result: JobResult) -> Result<(), WalError> {
+    fn job_done(&mut self, shared: &WalShared, result: JobResult) -> Result<()> {
         match result {
             JobResult::Removed(result) => result.map_err(|e| WalError::disk("remove segment", e)),
             JobResult::Prepared { file: Ok(file), reused } => {
-                let counters = &shared.counters;
-                WalCounters::add(
-                    if reused { &counters.segments_reused } else { &counters.segments_created },
-                    1,
-                );
+                let WalCounters { segments_reused, segments_created, .. } = &shared.counters;
+                WalCounters::add(if reused { segments_reused } else { segments_created }, 1);
                 let mut core = shared.lock();
                 core.prepared_bytes = file.bytes();
                 core.no_space = false;
@@ -360,13 +334,13 @@ impl WalWriter {
     }
 
     /// Durably sets the identity's `used` flag after the log's first batch.
-    async fn mark_used(&mut self) -> Result<(), WalError> {
+    async fn mark_used(&mut self) -> Result<()> {
         if self.identity.used {
             return Ok(());
         }
         self.identity.used = true;
         let (identity, segments) = (self.identity, self.segments.clone());
-        let task = ogee_common::sim::spawn_blocking(move || {
+        let task = sim::spawn_blocking(move || {
             identity.write(&segments.dir, &segments.path(IDENTITY_NAME))
         });
         let written =
@@ -384,7 +358,7 @@ impl Drop for WalWriter {
     }
 }
 
-fn alone(e: WalError) -> Box<(WalError, Option<InFlightBatch>)> {
+fn alone(e: WalError) -> Failure {
     Box::new((e, None))
 }
 
@@ -400,7 +374,7 @@ fn end(shared: &WalShared, why: WalError, flight: Option<InFlightBatch>) {
     shared.drained.notify_waiters();
 }
 
-fn tell(done: Vec<Completion>, result: &Result<(), WalError>) {
+fn tell(done: Vec<Completion>, result: &Result<()>) {
     for completion in done {
         completion(result.clone());
     }
@@ -408,13 +382,10 @@ fn tell(done: Vec<Completion>, result: &Result<(), WalError>) {
 
 async fn finished(job: &mut Option<JoinHandle<JobResult>>) -> JobResult {
     let Some(job) = job else { return std::future::pending().await };
-    match job.await {
-        Ok(result) => result,
-        Err(e) => {
-            let source = std::io::Error::other(e);
-            JobResult::Removed(Err(DiskError::new("run log job", std::path::Path::new(""), source)))
-        }
-    }
+    job.await.unwrap_or_else(|e| {
+        let source = std::io::Error::other(e);
+        JobResult::Removed(Err(DiskError::new("run log job", std::path::Path::new(""), source)))
+    })
 }
 
 async fn until(at: Option<Instant>) {
