@@ -3,115 +3,16 @@
 //! `cargo run --release -p ogee-raft --example depth -- DIR [SECONDS]`. Prints writes per second,
 //! total CPU per write, latency, and each disk's flushes per 1,000 writes.
 
+mod support;
+
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ogee_common::clock;
-use ogee_common::id::ReplicaId;
-use ogee_disk::DataDir;
-use ogee_proto::data::Role;
-use ogee_proto::link;
-use ogee_proto::net::{self, Network};
-use ogee_raft::{
-    AddressBook, Applied, ApplyEntry, EntryKind, FetchHandler, Identity, PeerConnection, RaftGroup,
-    RaftProcess, RaftSnapshot, RaftTuning, SnapshotSource, StateMachine, StateMachineError, Wal,
-    WalOptions,
-};
-use std::collections::HashMap;
-use std::net::SocketAddr;
+use ogee_raft::{RaftGroup, Wal, WalOptions};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
-
-const CLUSTER: [u8; 16] = *b"depth benchmark!";
-
-/// A state machine that tracks only its position.
-#[derive(Default)]
-struct Counter(Applied);
-
-impl StateMachine for Counter {
-    async fn load(&mut self) -> Result<Applied, StateMachineError> {
-        Ok(Applied::default())
-    }
-
-    async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
-        let replies = vec![Bytes::new(); entries.len()];
-        for entry in entries {
-            self.0.pos = Some(entry.pos);
-            if let EntryKind::Membership(m) = entry.kind {
-                self.0.membership = m;
-            }
-        }
-        Ok(replies)
-    }
-
-    async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
-        Ok(self.0.clone())
-    }
-
-    async fn snapshot(&mut self) -> Result<RaftSnapshot, StateMachineError> {
-        Ok(RaftSnapshot { applied: self.0.clone(), manifest: Bytes::new() })
-    }
-
-    async fn install(
-        &mut self,
-        snapshot: RaftSnapshot,
-        _source: &(impl SnapshotSource + 'static),
-    ) -> Result<(), StateMachineError> {
-        self.0 = snapshot.applied;
-        Ok(())
-    }
-}
-
-struct Nothing;
-
-impl FetchHandler for Nothing {
-    fn fetch(&self, _request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
-        Box::pin(async { Ok(Bytes::new()) })
-    }
-}
-
-#[derive(Default)]
-struct Book(Mutex<HashMap<u32, SocketAddr>>);
-
-impl AddressBook for Book {
-    fn addr(&self, process: u32) -> Option<SocketAddr> {
-        self.0.lock().expect("not poisoned").get(&process).copied()
-    }
-}
-
-fn identity(process: u32) -> Identity {
-    Identity { process, role: Role::Chunkserver, cluster: CLUSTER, network: Network::default() }
-}
-
-async fn start(process: u32, dir: &Path, groups: u64, book: Arc<Book>) -> (Wal, Vec<RaftGroup>) {
-    let data = DataDir::open(&dir.join(format!("process-{process}"))).expect("data directory");
-    let wal = Wal::open(&data, "wal", WalOptions::default()).await.expect("log");
-    let raft =
-        RaftProcess::new(identity(process), wal.clone(), book.clone(), RaftTuning::default());
-    let mut opened = Vec::new();
-    for group in 1..=groups {
-        let id = ReplicaId(group * 10 + u64::from(process));
-        opened.push(
-            raft.open_group(group, id, Counter::default(), Arc::new(Nothing))
-                .await
-                .expect("open group"),
-        );
-    }
-    let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
-    book.0.lock().expect("not poisoned").insert(process, listener.local_addr().expect("address"));
-    tokio::spawn(async move {
-        loop {
-            let accepted = net::accept(&listener).await.expect("accept");
-            let stream = Network::default().admit(accepted).await.expect("a plain connection");
-            let raft = raft.clone();
-            tokio::spawn(link::serve(stream, process, move |hello| {
-                Ok(PeerConnection::new(raft, hello.process))
-            }));
-        }
-    });
-    (wal, opened)
-}
+use support::{Book, initialize, start};
 
 fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("procfs");
@@ -170,14 +71,14 @@ fn main() {
             let mut wals = Vec::new();
             let mut first = Vec::new();
             for process in 1..=3 {
-                let (wal, opened) = start(process, &place, groups, book.clone()).await;
+                let (wal, opened) =
+                    start(process, &place, groups, WalOptions::default(), book.clone(), |c| c)
+                        .await;
                 wals.push(wal);
                 first = if process == 1 { opened } else { first };
             }
             for group in &first {
-                let members =
-                    (1..=3).map(|p| (ReplicaId(group.group() * 10 + u64::from(p)), p)).collect();
-                group.initialize(members).await.expect("initialize");
+                initialize(group).await;
                 let mut state = group.state();
                 state.wait_for(|s| s.is_leader).await.expect("leads");
                 while group.read_barrier().await.is_err() {

@@ -1,138 +1,36 @@
-//! Measures the cost of idle groups of three replicas. Each of three [`RaftProcess`] instances has
-//! its own thread and runtime.
+//! Measures the cost of idle groups of three replicas. Each of three processes has its own thread
+//! and runtime.
 //!
 //! `cargo run --release --example idle -- DIR [SECONDS] [GROUPS]...`. Prints total frames per
 //! second, and each thread's CPU use and wake-ups (voluntary context switches) per second.
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use ogee_common::id::ReplicaId;
-use ogee_disk::DataDir;
-use ogee_proto::data::{Frame, Role};
-use ogee_proto::link::{self, Handler, Responder};
-use ogee_proto::net::{self, Network};
-use ogee_raft::{
-    AddressBook, Applied, ApplyEntry, EntryKind, FetchHandler, Identity, PeerConnection, RaftGroup,
-    RaftProcess, RaftSnapshot, RaftTuning, SnapshotSource, StateMachine, StateMachineError, Wal,
-    WalOptions,
-};
-use std::collections::HashMap;
-use std::net::SocketAddr;
+mod support;
+
+use ogee_proto::data::Frame;
+use ogee_proto::link::{Handler, Responder};
+use ogee_raft::{PeerConnection, RaftGroup, WalOptions};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
+use support::{Book, initialize, start};
 use tokio::sync::oneshot;
 
-const CLUSTER: [u8; 16] = *b"idle benchmark !";
-
-/// A state machine that tracks only its position.
-#[derive(Default)]
-struct Nothing(Applied);
-
-impl StateMachine for Nothing {
-    async fn load(&mut self) -> Result<Applied, StateMachineError> {
-        Ok(Applied::default())
-    }
-
-    async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
-        let replies = vec![Bytes::new(); entries.len()];
-        for entry in entries {
-            self.0.pos = Some(entry.pos);
-            if let EntryKind::Membership(m) = entry.kind {
-                self.0.membership = m;
-            }
-        }
-        Ok(replies)
-    }
-
-    async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
-        Ok(self.0.clone())
-    }
-
-    async fn snapshot(&mut self) -> Result<RaftSnapshot, StateMachineError> {
-        Ok(RaftSnapshot { applied: self.0.clone(), manifest: Bytes::new() })
-    }
-
-    async fn install(
-        &mut self,
-        snapshot: RaftSnapshot,
-        _source: &(impl SnapshotSource + 'static),
-    ) -> Result<(), StateMachineError> {
-        self.0 = snapshot.applied;
-        Ok(())
-    }
-}
-
-struct NoParts;
-
-impl FetchHandler for NoParts {
-    fn fetch(&self, _request: Bytes) -> BoxFuture<'_, Result<Bytes, StateMachineError>> {
-        Box::pin(async { Ok(Bytes::new()) })
-    }
-}
-
-#[derive(Default)]
-struct Book {
-    addrs: Mutex<HashMap<u32, SocketAddr>>,
-    frames: AtomicU64,
-}
-
-impl AddressBook for Book {
-    fn addr(&self, process: u32) -> Option<SocketAddr> {
-        self.addrs.lock().expect("not poisoned").get(&process).copied()
-    }
-}
+/// Frames that all processes have received.
+static FRAMES: AtomicU64 = AtomicU64::new(0);
 
 /// Counts incoming frames.
-struct Counted(PeerConnection, Arc<Book>);
+struct Counted(PeerConnection);
 
 impl Handler for Counted {
     fn handle(&self, frame: Frame, responder: Responder) {
-        self.1.frames.fetch_add(1, Ordering::Relaxed);
+        FRAMES.fetch_add(1, Ordering::Relaxed);
         self.0.handle(frame, responder);
     }
 
     fn closed(&self) {
         self.0.closed();
     }
-}
-
-fn identity(process: u32) -> Identity {
-    Identity { process, role: Role::Chunkserver, cluster: CLUSTER, network: Network::default() }
-}
-
-async fn open(process: u32, dir: PathBuf, groups: u64, book: Arc<Book>) -> Vec<RaftGroup> {
-    let data = DataDir::open(&dir.join(format!("process-{process}"))).expect("data directory");
-    let options = WalOptions { segment_bytes: 8 << 20, ..WalOptions::default() };
-    let wal = Wal::open(&data, "wal", options).await.expect("log");
-    let raft = RaftProcess::new(identity(process), wal, book.clone(), RaftTuning::default());
-    let mut opened = Vec::new();
-    for group in 1..=groups {
-        let id = ReplicaId(group * 10 + u64::from(process));
-        opened.push(
-            raft.open_group(group, id, Nothing::default(), Arc::new(NoParts))
-                .await
-                .expect("open group"),
-        );
-    }
-    let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
-    book.addrs
-        .lock()
-        .expect("not poisoned")
-        .insert(process, listener.local_addr().expect("address"));
-    tokio::spawn(async move {
-        loop {
-            let accepted = net::accept(&listener).await.expect("accept");
-            let stream = Network::default().admit(accepted).await.expect("a plain connection");
-            let (raft, book) = (raft.clone(), book.clone());
-            let handler = move |hello: &ogee_proto::data::HelloHead| {
-                Ok(Counted(PeerConnection::new(raft, hello.process), book))
-            };
-            tokio::spawn(link::serve(stream, process, handler));
-        }
-    });
-    opened
 }
 
 /// A thread that stands in for a process.
@@ -158,7 +56,8 @@ impl Process {
             let place =
                 Path::new("/proc").join(std::fs::read_link("/proc/thread-self").expect("procfs"));
             runtime.block_on(async move {
-                let opened = open(process, dir, groups, book).await;
+                let options = WalOptions { segment_bytes: 8 << 20, ..WalOptions::default() };
+                let (_, opened) = start(process, &dir, groups, options, book, Counted).await;
                 ready_tx.send((opened, handle, place)).expect("the benchmark waits");
                 // An error means that the benchmark has ended.
                 let _ = stopped.await;
@@ -174,9 +73,7 @@ impl Process {
         let groups = self.groups.clone();
         self.handle.spawn(async move {
             for group in &groups {
-                let members =
-                    (1..=3).map(|p| (ReplicaId(group.group() * 10 + u64::from(p)), p)).collect();
-                group.initialize(members).await.expect("initialize");
+                initialize(group).await;
             }
             done_tx.send(()).expect("the benchmark waits");
         });
@@ -220,12 +117,10 @@ fn measure(dir: &Path, groups: u64, span: Duration) {
     }
     // Let the groups settle after the elections.
     std::thread::sleep(Duration::from_secs(5));
-    let (before, frames) = (
-        processes.iter().map(Process::spent).collect::<Vec<_>>(),
-        book.frames.load(Ordering::Relaxed),
-    );
+    let before: Vec<_> = processes.iter().map(Process::spent).collect();
+    let frames = FRAMES.load(Ordering::Relaxed);
     std::thread::sleep(span);
-    let frames = book.frames.load(Ordering::Relaxed) - frames;
+    let frames = FRAMES.load(Ordering::Relaxed) - frames;
     let seconds = span.as_secs_f64();
     println!("{groups} groups: {:.0} frames/s in all", frames as f64 / seconds);
     for (process, (cpu, woken)) in processes.iter().zip(before) {
