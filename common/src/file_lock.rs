@@ -12,11 +12,9 @@ pub const BRIEF: Duration = Duration::from_millis(500);
 
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Locks `file` exclusively, blocking for up to about `limit`.
-///
-/// # Errors
-/// [`TryLockError::WouldBlock`] if the lock is still held; [`TryLockError::Error`] if the file
-/// system fails.
+/// Locks `file` exclusively, blocking for up to about `limit`. Fails with
+/// [`TryLockError::WouldBlock`] if the lock is still held, or with [`TryLockError::Error`] if the
+/// file system fails.
 pub fn take(file: &File, limit: Duration) -> Result<(), TryLockError> {
     let mut pauses = limit.as_millis() / PAUSE.as_millis();
     loop {

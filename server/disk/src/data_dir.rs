@@ -56,10 +56,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Opens and locks a directory, creating it and its parents if needed.
-    ///
-    /// # Errors
-    /// `Locked` if another owner holds the lock; `NoSpace`, `Io`.
+    /// Opens and locks a directory, creating it and its parents if needed. Fails with `Locked` if
+    /// another owner holds the lock, or with `NoSpace` or `Io`.
     pub fn open(root: &Path) -> Result<Self> {
         Self::open_with_faults(root, crate::simulated::faults())
     }
@@ -114,19 +112,14 @@ impl DataDir {
         work().map_err(|e| DiskError::new(op, path, e))
     }
 
-    /// Creates a subdirectory and its parents if missing, durably.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`.
+    /// Creates a subdirectory and its parents if missing, durably. Fails with `NoSpace` or `Io`.
     pub fn create_dir(&self, name: &str) -> Result<()> {
         let path = self.path(name);
         self.attempt(DiskOp::Create, "create directory", &path, || create_dirs(&path))
     }
 
     /// Names in a subdirectory (empty: the directory itself), sorted; the lock file is left out.
-    ///
-    /// # Errors
-    /// `NotFound`, `Io`.
+    /// Fails with `NotFound` or `Io`.
     pub fn list(&self, name: &str) -> Result<Vec<String>> {
         let path = self.path(name);
         let fail = |e| DiskError::new("list directory", &path, e);
@@ -144,11 +137,8 @@ impl DataDir {
     }
 
     /// Replaces a small file atomically: writes and flushes a temporary file, renames it, and
-    /// flushes the directory. Blocks for two flushes.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`. The old content remains. After a failed directory flush, either content may
-    /// survive.
+    /// flushes the directory. Blocks for two flushes. Fails with `NoSpace` or `Io`. The old content
+    /// then remains. After a failed directory flush, either content may survive.
     pub fn write_small(&self, name: &str, bytes: &[u8]) -> Result<()> {
         let path = self.path(name);
         let temp = self.path(&format!("{name}.new"));
@@ -161,10 +151,8 @@ impl DataDir {
         self.sync_dir_of(name)
     }
 
-    /// The content of a small file, `None` when there is none.
-    ///
-    /// # Errors
-    /// `Corrupt` when it is longer than `max_bytes`; `Io`.
+    /// The content of a small file, `None` when there is none. Fails with `Corrupt` when it is
+    /// longer than `max_bytes`, or with `Io`.
     pub fn read_small(&self, name: &str, max_bytes: u64) -> Result<Option<Vec<u8>>> {
         let path = self.path(name);
         let op = "read file";
@@ -185,10 +173,8 @@ impl DataDir {
         Ok(Some(bytes))
     }
 
-    /// Renames a file over `to`, durably. Both names lie in the same subdirectory.
-    ///
-    /// # Errors
-    /// `NotFound`, `Io`.
+    /// Renames a file over `to`, durably. Both names lie in the same subdirectory. Fails with
+    /// `NotFound` or `Io`.
     pub fn rename(&self, from: &str, to: &str) -> Result<()> {
         let path = self.path(from);
         self.attempt(DiskOp::Rename, "rename file", &path, || fs::rename(&path, self.path(to)))?;
@@ -212,10 +198,8 @@ impl DataDir {
         self.attempt(DiskOp::Sync, "flush directory", dir, || sync_dir(dir))
     }
 
-    /// Creates a data file; its name is durable only after [`DataDir::sync_dir_of`].
-    ///
-    /// # Errors
-    /// `AlreadyExists`, `NoSpace`, `Io`.
+    /// Creates a data file; its name is durable only after [`DataDir::sync_dir_of`]. Fails with
+    /// `AlreadyExists`, `NoSpace` or `Io`.
     pub fn create_data(&self, name: &str) -> Result<DataFile> {
         let path = self.path(name);
         let create = || OpenOptions::new().read(true).write(true).create_new(true).open(&path);
@@ -223,10 +207,7 @@ impl DataDir {
         Ok(DataFile::new(file, path, self.faults.clone(), self.inner.counters.clone()))
     }
 
-    /// Opens a data file.
-    ///
-    /// # Errors
-    /// `NotFound`, `Io`.
+    /// Opens a data file. Fails with `NotFound` or `Io`.
     pub fn open_data(&self, name: &str) -> Result<DataFile> {
         let path = self.path(name);
         let file = OpenOptions::new().read(true).write(true).open(&path);

@@ -62,10 +62,8 @@ impl DataFile {
         move |e| DiskError::new(op, &self.path, e)
     }
 
-    /// Fills `buf` from byte `offset`. Holes read as zeros.
-    ///
-    /// # Errors
-    /// `Corrupt` beyond the end of the file; `Io`.
+    /// Fills `buf` from byte `offset`. Holes read as zeros. Fails with `Corrupt` beyond the end of
+    /// the file, or with `Io`.
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<()> {
         let op = "read data file";
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
@@ -87,10 +85,8 @@ impl DataFile {
         read
     }
 
-    /// Writes `buf` at `offset` to the page cache.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`. A part of `buf` may have been written.
+    /// Writes `buf` at `offset` to the page cache. Fails with `NoSpace` or `Io`. A part of `buf`
+    /// may then have been written.
     pub fn write_at(&self, buf: &[u8], offset: u64) -> Result<()> {
         let op = "write data file";
         fault::before_change(&self.faults, &self.file, &self.path, offset, buf.len() as u64)
@@ -119,10 +115,7 @@ impl DataFile {
         crate::io::punch_hole(&self.file, offset, len).map_err(self.fail(op))
     }
 
-    /// Sets the size in bytes. Growing the file adds a hole.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`.
+    /// Sets the size in bytes. Growing the file adds a hole. Fails with `NoSpace` or `Io`.
     pub fn set_size(&self, bytes: u64) -> Result<()> {
         fault::check(&self.faults, DiskOp::Create, "size data file", &self.path)?;
         self.file.set_len(bytes).map_err(self.fail("size data file"))
@@ -139,10 +132,8 @@ impl DataFile {
         Ok(self.file.metadata().map_err(self.fail("stat data file"))?.blocks() * 512)
     }
 
-    /// Makes all earlier writes, holes and size changes durable. Blocks for a flush.
-    ///
-    /// # Errors
-    /// `Io`, `NoSpace`. It is then unknown what is durable, even if a retry succeeds. The caller
+    /// Makes all earlier writes, holes and size changes durable. Blocks for a flush. Fails with
+    /// `Io` or `NoSpace`. It is then unknown what is durable, even if a retry succeeds. The caller
     /// must poison its store.
     pub fn sync_data(&self) -> Result<()> {
         let op = "flush data file";

@@ -43,10 +43,8 @@ pub struct LogFile {
 
 impl LogFile {
     /// Creates a file of `bytes` zeros (a multiple of [`ALIGN`]) and makes it and its name durable.
-    /// Blocks until it is written. Removes the file if writing fails.
-    ///
-    /// # Errors
-    /// `NoSpace`, `AlreadyExists`, `Io`.
+    /// Blocks until it is written. Removes the file if writing fails. Fails with `NoSpace`,
+    /// `AlreadyExists` or `Io`.
     pub fn create_zeroed(dir: &DataDir, name: &str, bytes: u64) -> Result<()> {
         let path = dir.path(name);
         let op = "create log file";
@@ -64,10 +62,7 @@ impl LogFile {
     }
 
     /// Opens a file made by [`LogFile::create_zeroed`] and locks it, waiting up to ten seconds for
-    /// a former owner.
-    ///
-    /// # Errors
-    /// `NotFound`, `Locked`, `Io`.
+    /// a former owner. Fails with `NotFound`, `Locked` or `Io`.
     pub fn open(dir: &DataDir, name: &str) -> Result<Self> {
         let path = dir.path(name);
         let op = "open log file";
@@ -94,9 +89,7 @@ impl LogFile {
     }
 
     /// Reads `len` bytes at `offset`, both multiples of [`ALIGN`] and inside the file. Blocks.
-    ///
-    /// # Errors
-    /// `Io`; `Corrupt` when the file is shorter.
+    /// Fails with `Io`, or with `Corrupt` when the file is shorter.
     pub fn read(&self, offset: u64, len: usize) -> Result<AlignedBuf> {
         let op = "read log file";
         fault::check(&self.faults, DiskOp::Read, op, &self.path)?;
@@ -195,10 +188,8 @@ impl LogWriter {
     /// buffer, or a new one if a failure lost it.
     ///
     /// Not cancellation-safe: if the future is dropped, the write may or may not happen. Memory
-    /// that the kernel uses is never freed.
-    ///
-    /// # Errors
-    /// `Io` or `NoSpace`. The content of the range is then unknown: the caller must poison the log.
+    /// that the kernel uses is never freed. Fails with `Io` or `NoSpace`. The content of the range
+    /// is then unknown: the caller must poison the log.
     pub async fn write(&mut self, file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
         if let Err(e) = file.check_write(offset, &buf) {
             return (Err(e), buf);

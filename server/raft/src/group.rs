@@ -122,10 +122,8 @@ impl RaftGroup {
     }
 
     /// Waits until a read that starts now is linearizable, and returns the leader's term. With a
-    /// valid lease and everything applied, this takes only a few comparisons.
-    ///
-    /// # Errors
-    /// [`RaftError`]: `NotLeader`, `NoQuorum`, `Stopped`.
+    /// valid lease and everything applied, this takes only a few comparisons. Fails with
+    /// `NotLeader`, `NoQuorum` or `Stopped`.
     pub fn read_barrier(
         &self,
     ) -> impl Future<Output = Result<Term, RaftError>> + Send + 'static + use<> {
@@ -185,10 +183,8 @@ impl RaftGroup {
     /// Makes all applied entries durable in the state machine, so that
     /// [`crate::RaftProcess::trim_log`] may purge them. All but the last
     /// [`crate::RaftTuning::tail_entries`] are purged now. During a snapshot install, this returns
-    /// immediately without a checkpoint.
-    ///
-    /// # Errors
-    /// `Stopped`, also if the state machine fails during the call.
+    /// immediately without a checkpoint. Fails with `Stopped`, also if the state machine fails
+    /// during the call.
     pub async fn checkpoint(&self) -> Result<(), RaftError> {
         let replica = &self.0;
         let _one_at_a_time = replica.checkpointing.lock().await;

@@ -187,17 +187,11 @@ pub type KeyValue = (Vec<u8>, Vec<u8>);
 /// An ordered map of bytes, by table. Every function blocks its thread: reads for a cache miss,
 /// writes for the log of the store, [`Durability::Synced`] for a flush.
 pub trait MetaStore: Send + Sync + 'static {
-    /// The value of a key.
-    ///
-    /// # Errors
-    /// `Corrupt`, `Io`.
+    /// The value of a key. Fails with `Corrupt` or `Io`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// Returns up to `limit` rows in order, starting at `from` and ending before `to`. To continue,
-    /// call again with `Bound::Excluded` of the last key.
-    ///
-    /// # Errors
-    /// `Corrupt`, `Io`.
+    /// call again with `Bound::Excluded` of the last key. Fails with `Corrupt` or `Io`.
     fn scan(
         &self,
         table: Table,
@@ -206,18 +200,12 @@ pub trait MetaStore: Send + Sync + 'static {
         limit: usize,
     ) -> Result<Vec<KeyValue>>;
 
-    /// Up to `limit` rows whose key starts with `prefix`, in order.
-    ///
-    /// # Errors
-    /// `Corrupt`, `Io`.
+    /// Up to `limit` rows whose key starts with `prefix`, in order. Fails with `Corrupt` or `Io`.
     fn scan_prefix(&self, table: Table, prefix: &[u8], limit: usize) -> Result<Vec<KeyValue>> {
         self.scan(table, Bound::Included(prefix), prefix_end(prefix).as_deref(), limit)
     }
 
-    /// Applies a batch.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`, `Corrupt`.
+    /// Applies a batch. Fails with `NoSpace`, `Io` or `Corrupt`.
     fn write(&self, batch: Batch, durability: Durability) -> Result<()>;
 
     /// The store's counters for metrics, if it has any.
@@ -225,24 +213,15 @@ pub trait MetaStore: Send + Sync + 'static {
         None
     }
 
-    /// Makes every earlier batch durable.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`.
+    /// Makes every earlier batch durable. Fails with `NoSpace` or `Io`.
     fn sync(&self) -> Result<()>;
 
     /// Calls `row` for every row of `tables`, ordered by table and key, until it returns `false`.
-    /// Reads a consistent view that excludes concurrent batches.
-    ///
-    /// # Errors
-    /// `Corrupt`, `Io`.
+    /// Reads a consistent view that excludes concurrent batches. Fails with `Corrupt` or `Io`.
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()>;
 
     /// Replaces the content of `tables` with `rows` in one durable batch. Panics if a row belongs
-    /// to another table.
-    ///
-    /// # Errors
-    /// `NoSpace`, `Io`. The old content remains.
+    /// to another table. Fails with `NoSpace` or `Io`. The old content then remains.
     fn replace_all(&self, tables: &[Table], rows: Vec<Row>) -> Result<()> {
         let mut batch = Batch::new();
         for table in tables {

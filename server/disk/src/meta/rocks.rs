@@ -49,10 +49,8 @@ pub struct RocksStore {
 }
 
 impl RocksStore {
-    /// Opens a store, creating it if missing, and recovers it.
-    ///
-    /// # Errors
-    /// `Locked` when another process has it open; `Corrupt`, `NoSpace`, `Io`.
+    /// Opens a store, creating it if missing, and recovers it. Fails with `Locked` when another
+    /// process has it open, or with `Corrupt`, `NoSpace` or `Io`.
     pub fn open(path: &Path) -> Result<Self> {
         let db = DB::open(&options(), path).map_err(|e| error("open", e))?;
         Ok(Self { db, counters: MetaCounters::default(), faults: crate::simulated::faults() })

@@ -128,11 +128,9 @@ impl std::fmt::Debug for Wal {
 
 impl Wal {
     /// Opens or creates the log in the subdirectory `sub`. Recovers it on the blocking pool and
-    /// starts the writer on the calling tokio runtime.
-    ///
-    /// # Errors
-    /// `Corrupt` if the log is damaged, `Unsupported` if a newer version wrote it, `NoSpace` if the
-    /// next segment cannot be created, `TooBig` for invalid options, `Io`.
+    /// starts the writer on the calling tokio runtime. Fails with `Corrupt` if the log is damaged,
+    /// `Unsupported` if a newer version wrote it, `NoSpace` if the next segment cannot be created,
+    /// `TooBig` for invalid options, or `Io`.
     pub async fn open(dir: &DataDir, sub: &str, mut options: WalOptions) -> Result<Self> {
         if ogee_common::sim::running() {
             // Small segments roll often and let hundreds of simulated disks fit in memory.
@@ -207,19 +205,14 @@ impl Wal {
     }
 
     /// The store of one group; creates the group if it is new. Several stores of one group share
-    /// its state.
-    ///
-    /// # Errors
-    /// `TooBig` above [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
+    /// its state. Fails with `TooBig` above [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
     pub fn open_group(&self, group: u64) -> Result<crate::log_store::LogStore> {
         self.shared().lock().open_group(group)?;
         Ok(crate::log_store::LogStore::new(self.clone(), group))
     }
 
     /// Durably removes a group with its entries and vote. The caller must stop the replica first.
-    ///
-    /// # Errors
-    /// `Poisoned`, `Closed`, `Io`.
+    /// Fails with `Poisoned`, `Closed` or `Io`.
     pub async fn remove_group(&self, group: u64) -> Result<()> {
         let (done, durable) = completion();
         self.change(|core| core.remove_group(group, done))?;
@@ -254,10 +247,7 @@ impl Wal {
     /// Checks whether an entry with `bytes` of payload may be proposed or accepted from a leader.
     /// On a full disk, the log reserves space for votes, purges and writes in flight. An entry
     /// smaller than a page carries no data and may free space (a deletion), so it may use half the
-    /// reserve.
-    ///
-    /// # Errors
-    /// `NoSpace`; `Poisoned` once the log has ended.
+    /// reserve. Fails with `NoSpace`, or with `Poisoned` once the log has ended.
     pub fn admit(&self, bytes: usize) -> Result<()> {
         let core = self.shared().lock();
         if let WalPhase::Ended(e) = &core.phase {
@@ -277,10 +267,7 @@ impl Wal {
         self.shared().lock().has_plenty_of_space = has_plenty;
     }
 
-    /// Waits until the queue has room for more appends.
-    ///
-    /// # Errors
-    /// `Poisoned`, `Closed`.
+    /// Waits until the queue has room for more appends. Fails with `Poisoned` or `Closed`.
     pub async fn queue_room(&self) -> Result<()> {
         loop {
             let drained = self.shared().drained.notified();
@@ -300,10 +287,8 @@ impl Wal {
     }
 
     /// Appends entries that directly follow the group's last one. They are readable on return.
-    /// `done` runs when all are durable, after the group's earlier callbacks.
-    ///
-    /// # Errors
-    /// `Gap`, `TooBig`, `Poisoned`, `Closed`. Nothing is appended and `done` is never called.
+    /// `done` runs when all are durable, after the group's earlier callbacks. Fails with `Gap`,
+    /// `TooBig`, `Poisoned` or `Closed`. Then nothing is appended and `done` is never called.
     pub fn append(&self, group: u64, entries: Vec<LogEntry>, done: Completion) -> Result<()> {
         self.change(|core| core.append(group, entries, &[], done)).map(drop)
     }
@@ -361,36 +346,27 @@ impl Wal {
         stats::WalCounters::add(&self.shared().counters.placed_bytes, settled.unwrap_or(0) as u64);
     }
 
-    /// Saves a vote after the group's earlier records. `done` runs when it is durable.
-    ///
-    /// # Errors
-    /// `Poisoned`, `Closed`.
+    /// Saves a vote after the group's earlier records. `done` runs when it is durable. Fails with
+    /// `Poisoned` or `Closed`.
     pub fn save_vote(&self, group: u64, vote: SavedVote, done: Completion) -> Result<()> {
         self.change(|core| core.save_vote(group, vote, done))
     }
 
     /// Removes the entries at and after `from`. This is durable before the group's later records.
-    ///
-    /// # Errors
-    /// `Poisoned`, `Closed`.
+    /// Fails with `Poisoned` or `Closed`.
     pub fn truncate_from(&self, group: u64, from: u64) -> Result<()> {
         self.change(|core| core.truncate_from(group, from))
     }
 
     /// Removes the entries up to `point`, which may be past the last one. This is durable before
-    /// the group's later records.
-    ///
-    /// # Errors
-    /// `Poisoned`, `Closed`.
+    /// the group's later records. Fails with `Poisoned` or `Closed`.
     pub fn purge(&self, group: u64, point: LogPoint) -> Result<()> {
         self.change(|core| core.purge(group, point))
     }
 
     /// The live entries of a range: at least one if there is any, then up to `max_bytes` of
-    /// payload. Reads files on the blocking pool when an entry is not cached.
-    ///
-    /// # Errors
-    /// `Corrupt` when a stored entry is not what was written; `Io`.
+    /// payload. Reads files on the blocking pool when an entry is not cached. Fails with `Corrupt`
+    /// when a stored entry is not what was written, or with `Io`.
     pub async fn read(
         &self,
         group: u64,
