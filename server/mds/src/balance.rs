@@ -17,7 +17,6 @@ pub(crate) const HAND_OVERS_MAX: usize = 2;
 /// A replica at most this many entries behind may become leader: it catches up quickly.
 pub(crate) const BEHIND_MAX: u64 = 1024;
 
-/// A copyset and its current leader.
 #[derive(Debug, Clone)]
 pub(crate) struct LedCopyset<'a> {
     pub(crate) copyset: CopysetId,
@@ -29,7 +28,6 @@ pub(crate) struct LedCopyset<'a> {
     pub(crate) fixed: bool,
 }
 
-/// A planned leadership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HandOver {
     pub(crate) copyset: CopysetId,

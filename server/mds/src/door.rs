@@ -27,7 +27,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Routes incoming connections to gRPC or Raft.
 #[derive(Clone)]
 pub(crate) struct Door {
-    /// This node and the others.
     pub(crate) nodes: Arc<NodeBook>,
     /// Handles Raft connections. `None` until the node is a member.
     pub(crate) raft: Option<Arc<RaftProcess>>,

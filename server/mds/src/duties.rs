@@ -5,17 +5,16 @@
 //! Invariant: each duty's command is a no-op when it is not needed. So it is safe to repeat a duty,
 //! and safe if two nodes both believe that they lead.
 
+use crate::identity::random_id;
 use crate::log::Lead;
 use crate::machine::command::Command;
 use crate::machine::row::ClusterRow;
 use crate::service::Core;
 use crate::service::status::CallError;
-use ogee_common::rng;
 use ogee_proto::FEATURE_LEVEL;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often the leader runs its duties.
 const DUTY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the duties whenever this node leads, until its replica stops.
@@ -46,8 +45,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 async fn duty(core: &Core) -> Result<(), CallError> {
     core.lead_at_any_age().await?;
     if core.row::<ClusterRow>(&())?.is_none() {
-        let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
-        let cluster = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
+        let cluster = random_id();
         // Older builds cannot found a cluster together with this build.
         if core.nodes.known().nodes.values().all(|node| node.instance != [0; 16]) {
             core.propose(Command::RaiseLevel { level: FEATURE_LEVEL }).await?;

@@ -2,46 +2,38 @@
 
 use crate::config::ConfigError;
 use std::error::Error;
-use std::fmt;
 use std::path::PathBuf;
 
 /// What a node was doing when it failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MdsErrorStage {
     /// Reading its certificates.
+    #[error("read certificates")]
     Certificate,
     /// Listening on its addresses.
+    #[error("listen for clients and peers")]
     Listen,
     /// Opening its data directory.
+    #[error("open data directory")]
     DataDir,
     /// Reading its identity.
+    #[error("read identity of the node")]
     Identity,
     /// Opening its metadata.
+    #[error("open metadata store")]
     Store,
     /// Opening its log.
+    #[error("open log")]
     Log,
     /// Joining the group.
+    #[error("join the MDS group")]
     Join,
     /// Serving calls.
+    #[error("serve calls")]
     Serve,
     /// Replicating; the disk of the log or the metadata failed.
+    #[error("replicate metadata")]
     Replicate,
-}
-
-impl fmt::Display for MdsErrorStage {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Certificate => "read certificates",
-            Self::Listen => "listen for clients and peers",
-            Self::DataDir => "open data directory",
-            Self::Identity => "read identity of the node",
-            Self::Store => "open metadata store",
-            Self::Log => "open log",
-            Self::Join => "join the MDS group",
-            Self::Serve => "serve calls",
-            Self::Replicate => "replicate metadata",
-        })
-    }
 }
 
 /// Why a node cannot run.

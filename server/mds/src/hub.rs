@@ -109,7 +109,6 @@ impl Hub {
         is_news
     }
 
-    /// Builds a state event.
     fn told(&self, current: CurrentAttach) -> Event {
         let mds = self.nodes.lock().clone();
         let CurrentAttach { seq, size_bytes, limits, complete, .. } = current;
@@ -179,7 +178,6 @@ impl Hub {
         }
     }
 
-    /// Whether the client has an open stream.
     pub(crate) fn is_connected(&self, volume: VolumeId, epoch: AttachEpoch) -> bool {
         self.state.lock().sessions.get(&volume).is_some_and(|s| s.epoch == epoch && s.is_open())
     }
@@ -212,7 +210,6 @@ impl Hub {
         Some(EventStream { events, hub: Arc::downgrade(self), volume, number })
     }
 
-    /// Waits until the attach has a stream.
     pub(crate) async fn stream_open(&self, volume: VolumeId, epoch: AttachEpoch) {
         loop {
             let mut opened = std::pin::pin!(self.opened.notified());

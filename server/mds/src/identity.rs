@@ -33,7 +33,6 @@ const BYTES_MAX: u64 = 512;
 #[error("the identity file is damaged")]
 struct DamagedIdentity;
 
-/// The identity of a data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
     /// Number of the node; 0: not a member yet.
@@ -42,7 +41,6 @@ pub(crate) struct Identity {
     pub(crate) configured: u32,
     /// Random, or all zeros if an older build created the directory.
     pub(crate) instance: [u8; 16],
-    /// Name of the cluster.
     pub(crate) cluster: String,
 }
 
@@ -99,6 +97,12 @@ impl Identity {
     }
 }
 
+/// A new id for a cluster, a data directory or a lead. Never all zeros.
+pub(crate) fn random_id() -> [u8; 16] {
+    let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
+    ((u128::from(high) << 64) | u128::from(low)).to_be_bytes()
+}
+
 /// Rewrites a version 1 identity as version 2, which older builds refuse before they touch anything
 /// else. Blocks for one read, and for two flushes if it rewrites the file.
 pub(crate) fn renew(dir: &DataDir) -> Result<(), MdsError> {
@@ -130,8 +134,7 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
         }
         None if !config.bootstrap => Err(MdsError::NoIdentity(dir.path(""))),
         None => {
-            let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
-            let instance = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
+            let instance = random_id();
             let (configured, cluster) = (config.node, config.cluster.clone());
             Identity { node: 0, configured, instance, cluster }.become_member(dir, 0)
         }

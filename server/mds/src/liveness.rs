@@ -59,7 +59,6 @@ impl Vitals {
     }
 }
 
-/// Whether a chunkserver works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Health {
     /// It reported recently.
@@ -71,7 +70,6 @@ pub(crate) enum Health {
 }
 
 impl Health {
-    /// The name shown in listings.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Up => "up",
@@ -105,7 +103,6 @@ struct LivenessState {
     displaced: HashSet<ChunkserverId>,
     /// Requested leadership transfers, with the time of the request.
     hand_overs: HashMap<CopysetId, (HandOver, Instant)>,
-    /// Pending scrub orders.
     scrubs: HashMap<ChunkserverId, ScrubOrder>,
     /// Pending orders to verify a single volume.
     verifications: HashMap<ChunkserverId, ScrubOrder>,
@@ -132,7 +129,6 @@ impl Liveness {
         *state = LivenessState { term, since, ..LivenessState::default() };
     }
 
-    /// Records a heartbeat.
     pub(crate) fn heard(&self, id: ChunkserverId, vitals: Vitals) {
         let mut state = self.0.lock();
         let now = clock::now();
@@ -162,7 +158,6 @@ impl Liveness {
         self.0.lock().seen.get(&id).is_some_and(|(at, _)| *at > moment)
     }
 
-    /// Records a chunkserver's orphans.
     pub(crate) fn note_orphans(&self, id: ChunkserverId, orphans: &[(CopysetId, ReplicaId)]) {
         let mut state = self.0.lock();
         if orphans.is_empty() {
@@ -196,12 +191,10 @@ impl Liveness {
         orders.insert(id, order);
     }
 
-    /// The chunkserver's pending scrub order.
     pub(crate) fn scrub_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
         self.0.lock().scrubs.get(&id).cloned()
     }
 
-    /// The chunkserver's pending verification order.
     pub(crate) fn verify_order(&self, id: ChunkserverId) -> Option<ScrubOrder> {
         self.0.lock().verifications.get(&id).cloned()
     }
@@ -221,7 +214,6 @@ impl Liveness {
         }
     }
 
-    /// Records a report of who leads a copyset.
     pub(crate) fn leads(&self, copyset: CopysetId, leader: ReportedLeader) {
         if leader.chunkserver.0 == 0 {
             return;
@@ -233,7 +225,6 @@ impl Liveness {
         }
     }
 
-    /// Records a replica's applied index.
     pub(crate) fn applies(&self, copyset: CopysetId, id: ChunkserverId, index: u64) {
         let mut state = self.0.lock();
         let before = state.applied.insert((copyset, id), index);

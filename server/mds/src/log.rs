@@ -16,7 +16,6 @@ use tokio::sync::watch;
 pub(crate) struct Lead {
     /// Number of the MDS node that leads; 0 unknown.
     pub(crate) node: u32,
-    /// The term this node is in.
     pub(crate) term: Term,
     /// Whether it is this node.
     pub(crate) here: bool,
@@ -24,7 +23,6 @@ pub(crate) struct Lead {
     pub(crate) stopped: bool,
 }
 
-/// A replicated log.
 pub(crate) trait ReplicatedLog: Send + Sync + 'static {
     /// Proposes a command, which is queued immediately. Resolves to the state machine's answer once
     /// this node has applied it.
@@ -33,7 +31,6 @@ pub(crate) trait ReplicatedLog: Send + Sync + 'static {
     /// Waits until a local read that starts now is linearizable.
     fn read_barrier(&self) -> BoxFuture<'static, Result<Term, RaftError>>;
 
-    /// Subscribes to leadership changes.
     fn lead(&self) -> watch::Receiver<Lead>;
 
     /// Index of the last entry applied here.
@@ -45,7 +42,6 @@ pub(crate) trait ReplicatedLog: Send + Sync + 'static {
     }
 }
 
-/// The log of a Raft group.
 pub(crate) struct GroupLog {
     group: RaftGroup,
     lead: watch::Receiver<Lead>,

@@ -14,7 +14,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The sources of the metrics.
 pub(crate) struct Metrics {
     pub(crate) core: Arc<Core>,
     pub(crate) group: RaftGroup,

@@ -26,7 +26,6 @@ pub(crate) struct Disk {
     pub(crate) zone: String,
 }
 
-/// Why no plan exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PlacementError {
     /// Each replica needs its own zone, but only `zones` have a chunkserver.
@@ -37,12 +36,10 @@ pub(crate) enum PlacementError {
         "{needed} copysets on one chunkserver, at most {max} are allowed (copysets_per_chunkserver_max of the MDS); ask for fewer"
     )]
     TooManyCopysets { needed: usize, max: u32 },
-    /// Replicas outside 1 to 5.
     #[error("{0} replicas; 1 to {REPLICAS_MAX} are possible")]
     Replicas(u32),
 }
 
-/// The default number of copysets for a pool with `disks` disks.
 pub(crate) fn default_copysets(disks: usize, replicas: u32) -> u32 {
     let disks = u32::try_from(disks).unwrap_or(u32::MAX);
     (disks.saturating_mul(COPYSETS_PER_CHUNKSERVER_DEFAULT) / replicas.max(1)).max(1)

@@ -22,7 +22,6 @@ const NEARLY_FULL_PERCENT: u64 = 85;
 /// The gap between the rules for giving and for taking, which keeps a replica from coming back.
 const MARGIN_PERCENT: u64 = 5;
 
-/// The space usage of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DiskRoom {
     /// Never 0.
@@ -33,7 +32,6 @@ pub(crate) struct DiskRoom {
     pub(crate) data_bytes: u64,
 }
 
-/// A planned rebalancing move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Transfer {
     pub(crate) copyset: CopysetId,

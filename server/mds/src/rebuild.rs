@@ -46,7 +46,6 @@ pub(crate) struct CandidateDisk {
 pub(crate) struct ClusterScene {
     pub(crate) chunkservers: BTreeMap<ChunkserverId, CandidateDisk>,
     pub(crate) copysets: Vec<(CopysetId, CopysetRow)>,
-    /// Moves in progress.
     pub(crate) moves: HashMap<CopysetId, MoveRow>,
     /// Replicas that failed on chunkservers that are up.
     pub(crate) failed: HashSet<ReplicaId>,
@@ -60,7 +59,6 @@ pub(crate) struct ClusterScene {
     pub(crate) replica_bytes: HashMap<CopysetId, u64>,
 }
 
-/// A planner's decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MoveAction {
     /// Begin to replace the replica `removed` with a new one on `to`.

@@ -58,7 +58,6 @@ pub(crate) struct Layer {
     pub(crate) merged: Vec<(VolumeSeq, VolumeSeq)>,
 }
 
-/// One chunkserver's report.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ChunkserverFacts {
     pub(crate) host: Registration,
@@ -90,6 +89,8 @@ struct LayerSummary {
     chunks: BTreeMap<ChunkIndex, CopysetId>,
     merged: Vec<(VolumeSeq, VolumeSeq)>,
 }
+
+type Layers = BTreeMap<LayerId, LayerSummary>;
 
 impl LayerSummary {
     /// Whether the snapshot at `seq` was deleted. One copyset's report is enough, because the MDS
@@ -234,8 +235,8 @@ fn members(
     skip(tx, Counter::Copyset, id.0.into())
 }
 
-fn known_layers(facts: &[ChunkserverFacts]) -> BTreeMap<LayerId, LayerSummary> {
-    let mut layers: BTreeMap<LayerId, LayerSummary> = BTreeMap::new();
+fn known_layers(facts: &[ChunkserverFacts]) -> Layers {
+    let mut layers = Layers::new();
     for report in facts.iter().flat_map(|f| &f.layers) {
         let known = layers.entry(report.layer).or_default();
         // `u64::MAX` is the permanent fence of a rollback, not an attach epoch.
@@ -316,11 +317,7 @@ fn layer(
 
 /// Removes snapshots that were deleted after the copy was made. Their data is gone, so a clone
 /// would read zeros.
-fn deleted_snapshots(
-    tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, LayerSummary>,
-    found: &mut RecoveryFindings,
-) -> Step<()> {
+fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     for (id, known) in known.iter().filter(|(_, known)| !known.merged.is_empty()) {
         let (from, to) = ((*id, VolumeSeq(0)), (*id, VolumeSeq(u64::MAX)));
         let all = tx.scan_range::<LayerSnapshotRow>(&from, &to, usize::MAX)?;
@@ -348,11 +345,7 @@ fn deleted_snapshots(
 /// Handles volumes that were rolled back after the copy was made. The copy lacks the new head, and
 /// the old head's data after its last snapshot may be freed. So the volume gets a new head on that
 /// snapshot.
-fn heads_left_behind(
-    tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, LayerSummary>,
-    found: &mut RecoveryFindings,
-) -> Step<()> {
+fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     for (id, _) in known.iter().filter(|(_, known)| known.left && !known.gone) {
         let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head && !row.dropping) else {
             continue;
@@ -381,7 +374,7 @@ fn heads_left_behind(
 /// use. A volume with a newer client leaves the trash. For all others the retention starts again.
 fn trash(
     tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, LayerSummary>,
+    known: &Layers,
     now_unix_ms: u64,
     found: &mut RecoveryFindings,
 ) -> Step<()> {
@@ -506,7 +499,7 @@ fn segments(
 /// Lets running guests keep their attach, and ensures that the next attach gets an unused epoch.
 fn attaches(
     tx: &mut Tx<'_>,
-    known: &BTreeMap<LayerId, LayerSummary>,
+    known: &Layers,
     ended: &BTreeSet<VolumeId>,
     found: &mut RecoveryFindings,
 ) -> Step<()> {

@@ -24,7 +24,6 @@ pub(crate) const SNAPSHOTS_PER_VOLUME_MAX: u32 = 4096;
 /// Maximum names listed in an "in use" error.
 pub(crate) const USERS_SHOWN_MAX: usize = 8;
 
-/// A refused command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum CommandRefusal {
     #[error("there is no volume {path:?}")]
@@ -168,7 +167,6 @@ pub(crate) fn list(names: &[String], more: bool) -> String {
 }
 
 impl CommandRefusal {
-    /// The machine-readable error kind.
     pub(crate) const fn kind(&self) -> MdsErrorKind {
         use MdsErrorKind as Kind;
         match self {

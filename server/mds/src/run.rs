@@ -15,7 +15,7 @@
 use crate::config::MdsConfig;
 use crate::door::Door;
 use crate::duties;
-use crate::error::{MdsError, MdsErrorStage};
+use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
 use crate::log::GroupLog;
 use crate::machine::{MdsMachine, SharedRows};
@@ -25,8 +25,8 @@ use crate::nodes::{self, founding};
 use crate::service::rpc::MdsService;
 use crate::service::{Core, Trash};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use ogee_common::clock;
 use ogee_common::id::ReplicaId;
+use ogee_common::{clock, sim};
 use ogee_disk::{DataDir, MetaStore};
 use ogee_proto::data::Role;
 use ogee_proto::mds::mds_server::MdsServer;
@@ -96,18 +96,17 @@ async fn found_and_serve(
     config.validate().map_err(MdsError::Config)?;
     let listener = Arc::new(match listener {
         Some(listener) => listener,
-        None => net::listen(config.listen).await.map_err(MdsError::at(MdsErrorStage::Listen))?,
+        None => net::listen(config.listen).await.map_err(MdsError::at(Stage::Listen))?,
     });
-    let network =
-        Network::new(config.tls.as_ref()).map_err(MdsError::at(MdsErrorStage::Certificate))?;
+    let network = Network::new(config.tls.as_ref()).map_err(MdsError::at(Stage::Certificate))?;
     let claimed = (config.clone(), network.clone());
-    let opened = ogee_common::sim::spawn_blocking(move || -> Result<_, MdsError> {
+    let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
-        let dir = DataDir::open(&config.data_dir).map_err(MdsError::at(MdsErrorStage::DataDir))?;
+        let dir = DataDir::open(&config.data_dir).map_err(MdsError::at(Stage::DataDir))?;
         let (identity, book) = founding::open(&dir, &config, &network)?;
         Ok((dir, identity, book))
     });
-    let (dir, identity, mut book) = opened.await.map_err(MdsError::at(MdsErrorStage::Store))??;
+    let (dir, identity, mut book) = opened.await.map_err(MdsError::at(Stage::Store))??;
     if identity.node == 0 {
         let settled = settle(&listener, &config, &network, (&dir, identity, Arc::new(book)));
         book = tokio::select! {
@@ -162,7 +161,6 @@ async fn serve_calls(
         .await
 }
 
-/// What a running node holds.
 struct Node {
     raft: Arc<RaftProcess>,
     group: RaftGroup,
@@ -181,13 +179,11 @@ impl Node {
         network: Network,
     ) -> Result<Self, MdsError> {
         let place = dir.path("meta");
-        let opened = ogee_common::sim::spawn_blocking(move || ogee_disk::open_meta(&place)).await;
-        let store: Arc<dyn MetaStore> = opened
-            .map_err(MdsError::at(MdsErrorStage::Store))?
-            .map_err(MdsError::at(MdsErrorStage::Store))?;
+        let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&place)).await;
+        let store: Arc<dyn MetaStore> =
+            opened.map_err(MdsError::at(Stage::Store))?.map_err(MdsError::at(Stage::Store))?;
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
-        let wal =
-            Wal::open(&dir, "wal", options).await.map_err(MdsError::at(MdsErrorStage::Log))?;
+        let wal = Wal::open(&dir, "wal", options).await.map_err(MdsError::at(Stage::Log))?;
         let tuning = RaftTuning::default();
         let number = nodes.own.number;
         let cluster = link_identity(&config.cluster, &nodes.own.instance);
@@ -196,13 +192,13 @@ impl Node {
         let shared = SharedRows::new(store);
         let machine = MdsMachine::new(shared.clone());
         let group = raft.open_group(GROUP, ReplicaId(number.into()), machine, shared.clone()).await;
-        let group = group.map_err(MdsError::at(MdsErrorStage::Join))?;
+        let group = group.map_err(MdsError::at(Stage::Join))?;
         let known = nodes.known();
         // A node that joins gets its log, and with it the members, from the leader.
         if known.founding {
             let members: Members =
                 known.nodes.keys().map(|n| (ReplicaId((*n).into()), *n)).collect();
-            group.initialize(members).await.map_err(MdsError::at(MdsErrorStage::Join))?;
+            group.initialize(members).await.map_err(MdsError::at(Stage::Join))?;
         }
         Ok(Self { raft, group, wal, shared, network, nodes, _dir: dir })
     }
@@ -238,8 +234,8 @@ impl Node {
             failed = self.failed(config) => failed,
             removed = nodes::run(core.clone(), self.group.clone(), &config.data_dir) => removed,
             ended = &mut server => match ended {
-                Ok(result) => return result.map_err(MdsError::at(MdsErrorStage::Serve)),
-                Err(panic) => return Err(MdsError::at(MdsErrorStage::Serve)(panic)),
+                Ok(result) => return result.map_err(MdsError::at(Stage::Serve)),
+                Err(panic) => return Err(MdsError::at(Stage::Serve)(panic)),
             },
         };
         self.hand_over(&core).await;
@@ -284,7 +280,7 @@ impl Node {
                 node: self.nodes.own.number,
                 dir: config.data_dir.clone(),
             }),
-            GroupStatus::Failed(failure) => Err(MdsError::at(MdsErrorStage::Replicate)(failure)),
+            GroupStatus::Failed(failure) => Err(MdsError::at(Stage::Replicate)(failure)),
             _ => Ok(()),
         }
     }

@@ -5,17 +5,14 @@
 //! same seed gives the same sequence. The generator is splitmix64 (Steele, Lea, Flood, OOPSLA
 //! 2014); it is not for secrets.
 
-/// A deterministic sequence of numbers.
 #[derive(Debug, Clone)]
 pub(crate) struct Seeded(u64);
 
 impl Seeded {
-    /// A sequence that starts at `seed`.
     pub(crate) const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 bits.
     pub(crate) const fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;

@@ -18,8 +18,7 @@
 use super::command::{Command, CommandOutcome};
 use super::row::{LeadRow, Mark, OutdatedRow, VersionRow};
 use super::tx::{RowError, Tx};
-use super::{Step, level};
-use crate::refusal::CommandRefusal;
+use super::{CommandRefusal, Step, level};
 use ogee_common::id::ChunkserverId;
 
 /// Number of leads kept. A mark from an older lead cannot be checked and is accepted.
@@ -27,7 +26,7 @@ const LEADS_KEPT: u64 = 10_000;
 
 /// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its age with
 /// that of other copies.
-pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step<CommandOutcome> {
+pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step {
     if tx.has::<OutdatedRow>(&())? {
         return Ok(CommandOutcome::Done);
     }
@@ -83,7 +82,7 @@ pub(crate) fn note_outdated(
     chunkserver: ChunkserverId,
     seen: Mark,
     now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+) -> Step {
     if !knows(tx, &seen)? && !tx.has::<OutdatedRow>(&())? {
         tx.put(&(), &OutdatedRow { chunkserver, seen, since_unix_ms: now_unix_ms });
     }

@@ -59,7 +59,7 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 }
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
-fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<CommandOutcome> {
+fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
     age::admit(tx, command)?;
     let empty_volume = |path, &size_bytes, owner: &String, &create_parents, options| NewVolume {
         path,

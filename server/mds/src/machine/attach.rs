@@ -17,25 +17,21 @@ use super::row::{
     AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotState, TaskEffect,
     TaskKind, VolumeRow,
 };
-use super::tx::Tx;
-use super::{Step, info, layers, namespace, snapshots, tasks};
-use crate::refusal::CommandRefusal;
+use super::{CommandRefusal, Step, Tx, info, layers, namespace, snapshots, tasks};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
-/// Attaches a volume for writing. `takes_over` names the attach that is dead or being stolen.
-///
-/// # Errors
-/// `Attached` if an attach other than `takes_over` holds the volume; `Unavailable` while copysets
-/// are still fencing a client that a rollback detached.
+/// Attaches a volume for writing. `takes_over` names the attach that is dead or being stolen. Fails
+/// with `Attached` if an attach other than `takes_over` holds the volume, or with `Unavailable`
+/// while copysets are still fencing a client that a rollback detached.
 pub(crate) fn attach(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),
     client: u64,
     description: &str,
     takes_over: Option<AttachEpoch>,
-) -> Step<CommandOutcome> {
+) -> Step {
     // The old client must not get a write acknowledged after one of the new client. Checked here
     // because the MDS leader that waited for the fence may have died.
     if !layers::is_fenced(tx, id)? {
@@ -114,12 +110,7 @@ fn grant(
 /// Ends an attach whose client has drained its writes. `unclean` means that it abandoned writes
 /// with an unknown outcome. Idempotent. Fails with `NotFound`, or with `Fenced` when it is not the
 /// last attach.
-pub(crate) fn detach(
-    tx: &mut Tx<'_>,
-    id: VolumeId,
-    epoch: AttachEpoch,
-    unclean: bool,
-) -> Step<CommandOutcome> {
+pub(crate) fn detach(tx: &mut Tx<'_>, id: VolumeId, epoch: AttachEpoch, unclean: bool) -> Step {
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     // After a metadata recovery, `volume.epoch` is higher than the epoch of the current attach.
     if epoch != volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch) {
@@ -175,9 +166,8 @@ pub(crate) struct WantedSegment {
 }
 
 /// The existing placement of a segment, if any. The leader checks this before it proposes one.
-///
-/// # Errors
-/// `NotFound`, `Fenced`, `InvalidArgument`; `Unavailable` while a snapshot is being made.
+/// Fails with `NotFound`, `Fenced` or `InvalidArgument`, or with `Unavailable` while a snapshot is
+/// being made.
 pub(crate) fn placed(tx: &Tx<'_>, wanted: WantedSegment) -> Step<Option<SegmentRow>> {
     let volume = writes_to(tx, wanted.volume, wanted.epoch, wanted.layer)?;
     if u64::from(wanted.index.0) * SEGMENT_BYTES >= volume.size_bytes {
@@ -197,11 +187,7 @@ pub(crate) fn placed(tx: &Tx<'_>, wanted: WantedSegment) -> Step<Option<SegmentR
 /// # Errors
 /// As for [`placed`]; `InvalidArgument` for a copyset outside the volume's pool; `Unavailable`
 /// unless there are 64 copysets.
-pub(crate) fn allocate(
-    tx: &mut Tx<'_>,
-    wanted: WantedSegment,
-    copysets: &[CopysetId],
-) -> Step<CommandOutcome> {
+pub(crate) fn allocate(tx: &mut Tx<'_>, wanted: WantedSegment, copysets: &[CopysetId]) -> Step {
     if let Some(row) = placed(tx, wanted)? {
         return Ok(CommandOutcome::Segment { copysets: row.copysets, sealing: row.sealing });
     }

@@ -15,12 +15,9 @@
 //!   page that has not been pasted would read as zeros.
 //! - The hydrator removes the row, idempotently, once the layer has every page with data.
 
-use super::command::CommandOutcome;
 use super::namespace::{self, NewVolume};
 use super::row::{BackupRow, LayerRow, SegmentRow};
-use super::tx::Tx;
-use super::{Step, attach, info, layers};
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, info, layers};
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 use ogee_common::limits::{CHUNKS_PER_SEGMENT, SEGMENT_BYTES};
 
@@ -38,7 +35,7 @@ pub(crate) fn create(
     pool_name: &str,
     backup: &BackupRow,
     placements: &[Vec<CopysetId>],
-) -> Step<CommandOutcome> {
+) -> Step {
     namespace::check_size(new.size_bytes)?;
     new.pool = namespace::pool(tx, pool_name)?;
     let pool = new.pool;
@@ -78,13 +75,12 @@ pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
     Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
 }
 
-/// Whether any layer depends on a backup.
 pub(crate) fn is_any(tx: &Tx<'_>) -> Step<bool> {
     Ok(!tx.scan::<BackupRow>(&(), None, 1)?.is_empty())
 }
 
 /// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
-pub(crate) fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step<CommandOutcome> {
+pub(crate) fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step {
     tx.delete::<BackupRow>(&layer);
     Ok(CommandOutcome::Done)
 }

@@ -5,12 +5,9 @@
 //! keeps every visible snapshot and only moves the volume's head; no layer has more than
 //! [`ANCESTRY_DEPTH_MAX`] ancestors.
 
-use super::command::CommandOutcome;
 use super::namespace::{self, NewVolume};
 use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow};
-use super::tx::Tx;
-use super::{Step, info, layers, options, snapshots};
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, Tx, info, layers, options, snapshots};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 
@@ -29,10 +26,8 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
 }
 
-/// Creates a volume from a snapshot. With an empty `owner` it inherits the source's.
-///
-/// # Errors
-/// `NotFound`, `AlreadyExists`, `Limit`, `Unavailable` while the snapshot is not ready.
+/// Creates a volume from a snapshot. With an empty `owner` it inherits the source's. Fails with
+/// `NotFound`, `AlreadyExists` or `Limit`, or with `Unavailable` while the snapshot is not ready.
 pub(crate) fn clone_volume(
     tx: &mut Tx<'_>,
     id: VolumeSnapshotId,
@@ -40,7 +35,7 @@ pub(crate) fn clone_volume(
     owner: &str,
     create_parents: bool,
     now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+) -> Step {
     let snapshot: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     let source: VolumeRow = tx.expect(&snapshot.volume)?;
     let source_path = namespace::path_of(tx, &source)?;
@@ -70,7 +65,7 @@ pub(crate) fn rollback_for_readers(
     path: &str,
     name: &str,
     ends: Option<AttachEpoch>,
-) -> Step<CommandOutcome> {
+) -> Step {
     let (done, left) = rollback(tx, path, name, ends)?;
     // If an attach ends, its fence already refuses the readers.
     if ends.is_none() {
@@ -81,10 +76,8 @@ pub(crate) fn rollback_for_readers(
 }
 
 /// Rolls a volume back to one of its snapshots. Returns the updated volume and its old head. `ends`
-/// names the attach that the caller agreed to end.
-///
-/// # Errors
-/// `NotFound`, `Attached`, `Limit`, `Unavailable` while the snapshot is not ready.
+/// names the attach that the caller agreed to end. Fails with `NotFound`, `Attached` or `Limit`, or
+/// with `Unavailable` while the snapshot is not ready.
 pub(crate) fn rollback(
     tx: &mut Tx<'_>,
     path: &str,

@@ -20,10 +20,8 @@ use ogee_common::id::{
 use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
 
-/// Version of the log's commands.
 pub(crate) const COMMAND_VERSION: u8 = 1;
 
-/// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Envelope {
     /// The leader's wall clock.
@@ -38,24 +36,19 @@ pub(crate) struct Envelope {
 pub(crate) struct ExpectedHead {
     /// The head layer.
     pub(crate) layer: LayerId,
-    /// Its seq.
     pub(crate) seq: VolumeSeq,
     /// The attach that was held or bypassed; `None` if the volume is detached.
     pub(crate) attached: Option<AttachEpoch>,
 }
 
-/// One volume of a group snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupPart {
     pub(crate) volume: VolumeId,
-    /// The snapshot's name.
     pub(crate) name: String,
     pub(crate) expected: ExpectedHead,
-    /// Whether the volume's client held its writes.
     pub(crate) hold: Hold,
 }
 
-/// The details that a chunkserver registers with.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Registration {
     /// From its superblock.
@@ -66,7 +59,6 @@ pub(crate) struct Registration {
     pub(crate) cluster: Option<[u8; 16]>,
     /// Data address.
     pub(crate) addr: String,
-    /// Name of the pool.
     pub(crate) pool: String,
     /// Failure domain.
     pub(crate) zone: String,
@@ -213,7 +205,6 @@ pub(crate) enum Command {
     LimitRebalance { bytes_per_second: u64 },
 }
 
-/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum CommandOutcome {
     /// There is nothing to return.
@@ -294,10 +285,8 @@ pub(crate) struct Grant {
     pub(crate) backup: Option<(LayerId, BackupRow)>,
 }
 
-/// The answer to a command.
 pub(crate) type Answer = Result<CommandOutcome, CommandRefusal>;
 
-/// Why this build cannot decode a command or answer.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
     #[error("empty")]

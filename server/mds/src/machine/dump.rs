@@ -44,7 +44,6 @@ struct PageRequest {
     page: u32,
 }
 
-/// Why a manifest or page was rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DumpError {
     #[error("malformed")]
@@ -92,7 +91,6 @@ impl Dump {
         Ok((Self { id: rng::nonzero_u64(), pages }, applied))
     }
 
-    /// The manifest of the snapshot.
     pub(super) fn manifest(&self) -> Bytes {
         let manifest = match &self.pages[..] {
             [only] => Manifest::Whole(decode(only).expect("the page was encoded here")),
@@ -136,7 +134,6 @@ pub(crate) fn read_page(page: &[u8]) -> Result<Vec<Row>, DumpError> {
     checked(decode(page)?)
 }
 
-/// Answers a request for a page.
 pub(super) fn page(dump: Option<&Dump>, request: &[u8]) -> Result<Bytes, DumpError> {
     let request: PageRequest = decode(request)?;
     let dump = dump.filter(|d| d.id == request.dump).ok_or(DumpError::Gone)?;

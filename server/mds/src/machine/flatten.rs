@@ -17,14 +17,11 @@
 //! - A layer has at most one flatten, and the cluster at most [`FLATTENS_MAX`].
 //! - Requesting a flatten that is running or done succeeds.
 
-use super::command::CommandOutcome;
 use super::row::{
     FlattenRow, LayerRow, LayerSnapshotRow, SegmentRow, TaskEffect, TaskKind, TaskRow, TaskTodoRow,
     VolumeRow,
 };
-use super::tx::Tx;
-use super::{Step, backups, info, layers, namespace, tasks};
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
 use ogee_common::id::{LayerId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_common::limits::FLATTEN_DEPTH;
 
@@ -32,16 +29,9 @@ use ogee_common::limits::FLATTEN_DEPTH;
 /// tasks must not starve.
 pub(crate) const FLATTENS_MAX: usize = 16;
 
-/// Starts or cancels flattening a volume's head.
-///
-/// # Errors
-/// `NotFound`; `Limit` if too many are running; `InUse` while the volume depends on a backup.
-pub(crate) fn volume(
-    tx: &mut Tx<'_>,
-    path: &str,
-    cancels: bool,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+/// Starts or cancels flattening a volume's head. Fails with `NotFound`, with `Limit` if too many
+/// are running, or with `InUse` while the volume depends on a backup.
+pub(crate) fn volume(tx: &mut Tx<'_>, path: &str, cancels: bool, now_unix_ms: u64) -> Step {
     let (id, row) = namespace::volume(tx, path)?;
     if cancels {
         cancel(tx, row.layer)?;
@@ -65,7 +55,7 @@ pub(crate) fn is_due(tx: &Tx<'_>, id: LayerId) -> Step<bool> {
 }
 
 /// Starts to flatten a layer if [`is_due`].
-pub(crate) fn layer(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<CommandOutcome> {
+pub(crate) fn layer(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step {
     if is_due(tx, id)? {
         start(tx, id, now_unix_ms)?;
     }
@@ -93,7 +83,6 @@ fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
     Ok(())
 }
 
-/// Cancels the layer's flatten, if any.
 pub(crate) fn cancel(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let Some(row) = tx.get::<FlattenRow>(&id)? else { return Ok(()) };
     // Placements only grow, so this includes every copyset that the task started with.

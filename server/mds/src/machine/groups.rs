@@ -30,17 +30,11 @@ use super::row::{
     VolumeRow,
 };
 use super::snapshots::{self, NewSnapshot, PendingSnapshot};
-use super::tx::Tx;
-use super::{Step, info, namespace};
-use crate::refusal::CommandRefusal;
+use super::{CommandRefusal, Step, Tx, info, namespace};
 use ogee_common::id::{SnapshotGroupId, VolumeSnapshotId};
 
 /// Atomically commits the snapshots of a group. Fails with the first refusal of any volume.
-pub(crate) fn create(
-    tx: &mut Tx<'_>,
-    parts: &[GroupPart],
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+pub(crate) fn create(tx: &mut Tx<'_>, parts: &[GroupPart], now_unix_ms: u64) -> Step {
     let group = SnapshotGroupId(tx.next_id(Counter::SnapshotGroup)?);
     let mut members = vec![];
     for part in parts {
@@ -96,12 +90,10 @@ pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<b
 }
 
 /// Confirms that the cut is exact. The snapshots become ready, unless they still wait for a seal
-/// against an older attach.
-///
-/// # Errors
-/// `NotFound` if the group or one of its snapshots is gone; `Unavailable` if a bypassed client is
-/// not sealed off or a volume was attached meanwhile. The caller must then drop the group.
-pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<CommandOutcome> {
+/// against an older attach. Fails with `NotFound` if the group or one of its snapshots is gone, or
+/// with `Unavailable` if a bypassed client is not sealed off or a volume was attached meanwhile.
+/// The caller must then drop the group.
+pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step {
     let row: SnapshotGroupRow = tx.get(&group)?.ok_or(CommandRefusal::SnapshotGone)?;
     if !bypassed_are_sealed(tx, group)? {
         return Err(CommandRefusal::SnapshotUnderWay.into());
@@ -129,7 +121,7 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<CommandOu
 
 /// Removes an unconfirmed group and its snapshots, and seals layers whose clients may not know the
 /// new seq. A no-op for any other group.
-pub(crate) fn drop_group(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step<CommandOutcome> {
+pub(crate) fn drop_group(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step {
     let Some(row) = tx.get::<SnapshotGroupRow>(&group)? else { return Ok(CommandOutcome::Done) };
     tx.delete::<SnapshotGroupRow>(&group);
     for member in &row.members {

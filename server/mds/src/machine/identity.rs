@@ -9,9 +9,7 @@
 
 use super::command::{CommandOutcome, Registration};
 use super::row::{ChunkserverRow, ChunkserverUuidRow, IdentityRow};
-use super::tx::Tx;
-use super::{Step, topology};
-use crate::refusal::CommandRefusal;
+use super::{CommandRefusal, Step, Tx, topology};
 use ogee_common::id::ChunkserverId;
 use serde::{Deserialize, Serialize};
 
@@ -44,11 +42,7 @@ pub(crate) enum IdentityCommand {
 /// # Errors
 /// Those of [`topology::register`]; `AddressTaken`; `PlanOutdated` when another incarnation has the
 /// identity.
-pub(crate) fn run(
-    tx: &mut Tx<'_>,
-    command: &IdentityCommand,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) -> Step {
     match command {
         IdentityCommand::Claim(claim) => take(tx, claim, now_unix_ms),
         IdentityCommand::Promised { promised } => {
@@ -68,7 +62,7 @@ pub(crate) fn of(tx: &Tx<'_>, id: ChunkserverId) -> Step<IdentityRow> {
     Ok(tx.get::<IdentityRow>(&id)?.unwrap_or_default())
 }
 
-fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step<CommandOutcome> {
+fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step {
     if !claim.new_disk {
         refuse_taken_address(tx, &claim.registration)?;
     }

@@ -8,8 +8,7 @@ use super::row::{
     ChildRow, EntryRow, GroupedRow, LayerRow, SnapshotNameRow, SnapshotRow, SnapshotState,
     VolumeOptionsRow, VolumeRow,
 };
-use super::tx::Tx;
-use super::{Step, namespace, options};
+use super::{Step, Tx, namespace, options};
 use crate::refusal::USERS_SHOWN_MAX;
 use ogee_common::id::{DirectoryId, LayerId, VolumeId, VolumeSnapshotId};
 use std::collections::HashMap;
@@ -17,7 +16,6 @@ use std::collections::HashMap;
 /// Caches layer depths during a listing, because clones of one image share their ancestors.
 type Depths = HashMap<LayerId, u32>;
 
-/// The layer's current number of ancestors.
 fn depth(tx: &Tx<'_>, layer: &LayerRow, known: &mut Depths) -> Step<u32> {
     let (mut chain, mut depth, mut next) = (vec![], 0, layer.parent);
     while let Some(parent) = next {
@@ -35,13 +33,12 @@ fn depth(tx: &Tx<'_>, layer: &LayerRow, known: &mut Depths) -> Step<u32> {
     Ok(depth)
 }
 
-/// A volume as callers see it.
 pub(crate) fn volume(tx: &Tx<'_>, id: VolumeId, row: &VolumeRow) -> Step<VolumeInfo> {
     volume_at(tx, (id, row), namespace::path_of(tx, row)?, &mut Depths::new())
 }
 
 /// The outcome of a command that returns the volume as it is now.
-pub(crate) fn volume_now(tx: &Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
+pub(crate) fn volume_now(tx: &Tx<'_>, id: VolumeId) -> Step {
     Ok(CommandOutcome::Volume(Box::new(volume(tx, id, &tx.expect(&id)?)?)))
 }
 
@@ -70,7 +67,6 @@ fn volume_at(
     })
 }
 
-/// A snapshot as callers see it.
 pub(crate) fn snapshot(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<SnapshotInfo> {
     snapshot_of(tx, (id, row), namespace::path_of(tx, &tx.expect(&row.volume)?)?)
 }
@@ -130,30 +126,24 @@ pub(crate) fn users(tx: &Tx<'_>, row: &SnapshotRow) -> Step<(Vec<String>, bool)>
     Ok((names, more))
 }
 
-/// An entry of a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ListingEntry {
     /// A folder, by path.
     Folder(String),
-    /// A volume, and its options.
     Volume(Box<VolumeInfo>, VolumeOptionsRow),
 }
 
-/// What to list.
 pub(crate) struct Listing<'a> {
     /// The folder; empty: the root.
     pub(crate) directory: &'a str,
-    /// Whether to go into folders.
     pub(crate) recursive: bool,
     /// Path of the previous page's last entry; empty for the first page.
     pub(crate) start_after: &'a str,
     pub(crate) limit: usize,
 }
 
-/// Up to `limit` entries, and whether there are more.
-///
-/// # Errors
-/// `NotFound`, `InvalidArgument` when the folder is a volume.
+/// Up to `limit` entries, and whether there are more. Fails with `NotFound`, or with
+/// `InvalidArgument` when the folder is a volume.
 pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<ListingEntry>, bool)> {
     let parts: Vec<&str> = listing.directory.split('/').filter(|p| !p.is_empty()).collect();
     let directory = namespace::folder(tx, &parts)?;

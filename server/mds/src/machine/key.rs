@@ -7,9 +7,7 @@ use ogee_common::id::{
     ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 
-/// A part of a key.
 pub(crate) trait KeyPart: Sized {
-    /// Appends the part.
     fn put(&self, out: &mut Vec<u8>);
 
     /// Takes the part off the front; `None` when it is malformed.

@@ -17,8 +17,7 @@ use super::row::{
     BackupRow, ChildRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow, SegmentRow, SnapshotRow,
     TaskEffect, TaskKind, TaskRow,
 };
-use super::tx::Tx;
-use super::{Step, flatten, level, snapshots, tasks};
+use super::{Step, Tx, flatten, level, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 use std::collections::{BTreeMap, BTreeSet};

@@ -17,7 +17,6 @@ use super::row::LevelRow;
 use super::tx::{RowError, Tx};
 use ogee_proto::FEATURE_LEVEL;
 
-/// The level of the cluster.
 pub(crate) fn of(tx: &Tx<'_>) -> Result<u32, RowError> {
     Ok(tx.get::<LevelRow>(&())?.map_or(0, |LevelRow(level)| level))
 }
@@ -27,11 +26,8 @@ pub(crate) fn check(level: u32) -> Result<(), RowError> {
     if level > FEATURE_LEVEL { Err(RowError::TooOld { level }) } else { Ok(()) }
 }
 
-/// Raises the level. Idempotent.
-///
-/// # Errors
-/// `TooOld`: the replica stops.
-pub(crate) fn raise(tx: &mut Tx<'_>, to: u32) -> Step<CommandOutcome> {
+/// Raises the level. Idempotent. Fails with `TooOld`: the replica stops.
+pub(crate) fn raise(tx: &mut Tx<'_>, to: u32) -> Step {
     check(to)?;
     if to > of(tx)? {
         tx.put(&(), &LevelRow(to));

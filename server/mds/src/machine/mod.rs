@@ -57,7 +57,7 @@ pub(crate) mod topology;
 pub(crate) mod trash;
 pub(crate) mod tx;
 
-use self::command::{Envelope, encode_answer};
+use self::command::{CommandOutcome, Envelope, encode_answer};
 use self::dump::Dump;
 use self::row::{AppliedRow, ClusterRow, CounterRow, LeadRow, Mark, Row, VersionRow};
 use self::tx::{RowError, Tx, decode_row};
@@ -96,8 +96,8 @@ impl From<RowError> for Halt {
     }
 }
 
-/// The result of a step.
-pub(crate) type Step<T> = Result<T, Halt>;
+/// The result of a step of a command. Without `T`, that of a whole command.
+pub(crate) type Step<T = CommandOutcome> = Result<T, Halt>;
 
 /// Turns a refusal into `None`. Use this instead of `.ok()`: a replica that went on after a failed
 /// read would apply the command differently from the others.
@@ -191,7 +191,6 @@ impl FetchHandler for SharedRows {
 }
 
 impl AppliedRow {
-    /// Converts to the Raft layer's type.
     fn told(&self) -> Applied {
         let pos = self.pos.map(|(term, index)| LogPos { term: Term(term), index });
         Applied { pos, membership: Bytes::from(self.membership.clone()) }
@@ -205,7 +204,6 @@ fn failed(
     StateMachineError { verb, source: Box::new(source) }
 }
 
-/// The state machine.
 pub(crate) struct MdsMachine {
     shared: Arc<SharedRows>,
     applied: AppliedRow,

@@ -15,14 +15,11 @@
 //!   garbage).
 //! - Every command carries its preconditions and has no effect if they no longer hold.
 
-use super::command::CommandOutcome;
 use super::row::{
     ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow,
     RebalancePausedRow, ReplicaRow, RetiredRow,
 };
-use super::tx::Tx;
-use super::{Step, level};
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, Tx, level};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
 /// Marks a chunkserver out, or back in. `Silent` never overwrites an operator's reason. Fails with
@@ -32,7 +29,7 @@ pub(crate) fn set_out(
     id: ChunkserverId,
     reason: Option<OutReason>,
     now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+) -> Step {
     tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     let known: Option<OutRow> = tx.get(&id)?;
     match (reason, known) {
@@ -45,11 +42,7 @@ pub(crate) fn set_out(
 }
 
 /// Pauses or resumes rebalancing. Rebuilds continue.
-pub(crate) fn pause_rebalance(
-    tx: &mut Tx<'_>,
-    paused: bool,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+pub(crate) fn pause_rebalance(tx: &mut Tx<'_>, paused: bool, now_unix_ms: u64) -> Step {
     match (paused, tx.get::<RebalancePausedRow>(&())?) {
         (true, None) => tx.put(&(), &RebalancePausedRow { since_unix_ms: now_unix_ms }),
         (false, _) => tx.delete::<RebalancePausedRow>(&()),
@@ -60,7 +53,7 @@ pub(crate) fn pause_rebalance(
 
 /// Forgets a chunkserver. If its disk returns, it gets the same id. Fails with `NotFound`, or with
 /// `InUse` if it is not out, has replicas, or is the target of a move.
-pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step<CommandOutcome> {
+pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
     tx.get::<ChunkserverRow>(&id)?.ok_or(CommandRefusal::NoSuchChunkserver(id))?;
     let copysets = tx.under::<HostedRow>(&id)?.len();
     if !tx.has::<OutRow>(&id)? || copysets > 0 {
@@ -72,7 +65,6 @@ pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step<Com
     Ok(CommandOutcome::Done)
 }
 
-/// A planned move.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NewMove {
     pub(crate) copyset: CopysetId,
@@ -86,7 +78,7 @@ pub(crate) struct NewMove {
 }
 
 /// Begins a move. Fails with `Unavailable` when the copyset or the chunkservers changed meanwhile.
-pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step<CommandOutcome> {
+pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step {
     let row: CopysetRow = tx.get(&new.copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
     let target: ChunkserverRow =
         tx.get(&new.to)?.ok_or(CommandRefusal::NoSuchChunkserver(new.to))?;
@@ -123,11 +115,7 @@ pub(crate) fn created(tx: &mut Tx<'_>, copyset: CopysetId, replica: ReplicaId) -
 }
 
 /// Starts to cancel a move. A no-op if the move has ended.
-pub(crate) fn cancel(
-    tx: &mut Tx<'_>,
-    copyset: CopysetId,
-    added: ReplicaId,
-) -> Step<CommandOutcome> {
+pub(crate) fn cancel(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
     if let Some(row) = of(tx, copyset, added)? {
         tx.put(&copyset, &MoveRow { state: MoveState::Cancelling, ..row });
     }
@@ -135,11 +123,7 @@ pub(crate) fn cancel(
 }
 
 /// Retires the old replica once the group has its new membership. A no-op if the move has ended.
-pub(crate) fn finish(
-    tx: &mut Tx<'_>,
-    copyset: CopysetId,
-    added: ReplicaId,
-) -> Step<CommandOutcome> {
+pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
     let Some(ended) = of(tx, copyset, added)? else { return Ok(CommandOutcome::Done) };
     let mut row: CopysetRow = tx.expect(&copyset)?;
     for replica in row.replicas.iter_mut().filter(|r| r.replica == ended.removed) {
@@ -156,11 +140,7 @@ pub(crate) fn finish(
 }
 
 /// Retires the new replica once the group has dropped it again. A no-op if the move has ended.
-pub(crate) fn end_cancelled(
-    tx: &mut Tx<'_>,
-    copyset: CopysetId,
-    added: ReplicaId,
-) -> Step<CommandOutcome> {
+pub(crate) fn end_cancelled(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
     if let Some(ended) = of(tx, copyset, added)?
         && ended.state == MoveState::Cancelling
     {
@@ -213,7 +193,7 @@ pub(crate) fn delete_orphan(
     chunkserver: ChunkserverId,
     copyset: CopysetId,
     replica: ReplicaId,
-) -> Step<CommandOutcome> {
+) -> Step {
     match standing(tx, copyset, replica)? {
         ReplicaStatus::Needed => Err(CommandRefusal::ReplicaNeeded { copyset, replica }.into()),
         ReplicaStatus::Retired => Ok(CommandOutcome::Done),

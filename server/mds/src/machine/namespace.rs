@@ -4,13 +4,11 @@
 //! folder and name, so its id leads to its path; only empty folders are removed. The service has
 //! validated all paths.
 
-use super::command::CommandOutcome;
 use super::row::{
     Counter, DeletedSnapshotRow, DirectoryRow, EntryRow, LayerRow, PoolNameRow, PoolRow,
     SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeOptionsRow, VolumeRow,
 };
-use super::tx::Tx;
-use super::{Halt, Step, info, layers, snapshots, trash, unless_refused};
+use super::{CommandOutcome, Halt, Step, Tx, info, layers, snapshots, trash, unless_refused};
 use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{
     AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
@@ -20,7 +18,6 @@ use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 /// The root folder. It has no row.
 pub(crate) const ROOT: DirectoryId = DirectoryId(1);
 
-/// Parameters of a new volume.
 pub(crate) struct NewVolume<'a> {
     pub(crate) path: &'a str,
     pub(crate) create_parents: bool,
@@ -118,7 +115,6 @@ impl VolumeSelector {
     }
 }
 
-/// The path of a volume.
 pub(crate) fn path_of(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
     let mut names = vec![volume.name.clone()];
     let mut at = volume.directory;
@@ -188,11 +184,7 @@ pub(crate) fn insert(
 
 /// Creates an empty volume. `pool_name` may be empty if there is only one pool. Fails with
 /// `AlreadyExists`, `NotFound` or `InvalidArgument`.
-pub(crate) fn create(
-    tx: &mut Tx<'_>,
-    mut new: NewVolume<'_>,
-    pool_name: &str,
-) -> Step<CommandOutcome> {
+pub(crate) fn create(tx: &mut Tx<'_>, mut new: NewVolume<'_>, pool_name: &str) -> Step {
     check_size(new.size_bytes)?;
     new.pool = pool(tx, pool_name)?;
     let pool = new.pool;
@@ -202,7 +194,7 @@ pub(crate) fn create(
 
 /// Deletes an unused volume or an empty folder. Layers are deleted in the background. Fails with
 /// `NotFound`, `WrongOwner`, `Attached` or `InUse`.
-pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOutcome> {
+pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step {
     let (parents, name) = split(path);
     if let Some(directory) = unless_refused(folder(tx, &parents))?
         && let Some(EntryRow::Directory(id)) = entry(tx, directory, name)?
@@ -255,7 +247,6 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeId, head: LayerId) -> Step<()> {
     layers::retire_head(tx, head)
 }
 
-/// Removes the volume's entry from its folder.
 pub(crate) fn forget_name(tx: &mut Tx<'_>, row: &VolumeRow) {
     tx.delete::<EntryRow>(&(row.directory, row.name.clone()));
 }
@@ -310,12 +301,7 @@ fn unused_snapshots(
 
 /// Renames a volume. This is safe while it is attached, because everything else uses its id. Fails
 /// with `NotFound`, `AlreadyExists` or `InvalidArgument`.
-pub(crate) fn rename(
-    tx: &mut Tx<'_>,
-    path: &str,
-    new_path: &str,
-    create_parents: bool,
-) -> Step<CommandOutcome> {
+pub(crate) fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents: bool) -> Step {
     let (id, row) = volume(tx, path)?;
     name_again(tx, id, new_path, create_parents)?;
     forget_name(tx, &row);
@@ -324,7 +310,7 @@ pub(crate) fn rename(
 
 /// Grows a volume. Accepts the current size, so that a retry succeeds. Fails with `NotFound` or
 /// `InvalidArgument`.
-pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step<CommandOutcome> {
+pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step {
     let (id, mut row) = volume(tx, path)?;
     check_size(size_bytes)?;
     if size_bytes < row.size_bytes {

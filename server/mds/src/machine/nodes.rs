@@ -4,11 +4,9 @@
 //! nodes stay. A directory gets the same number on every retry. The rows do not say which nodes
 //! vote; [`crate::nodes`] derives the Raft membership from them.
 
-use super::Step;
-use super::command::CommandOutcome;
 use super::row::{Counter, CounterRow, MdsNodeRow};
 use super::tx::{RowError, Tx};
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step};
 use ogee_common::limits::MDS_NODES_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -16,7 +14,6 @@ use std::collections::BTreeMap;
 /// All nodes by number, including removed ones.
 pub(crate) type Roster = BTreeMap<u32, MdsNodeRow>;
 
-/// A change to the roster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NodeCommand {
     /// Writes the initial roster. A no-op if one exists.
@@ -27,12 +24,9 @@ pub(crate) enum NodeCommand {
     Remove { node: u32 },
 }
 
-/// Carries out a command.
-///
-/// # Errors
-/// `MdsNodeRemoved`, `NoSuchMdsNode`, `LastMdsNode`, `TooManyMdsNodes`; `NotFormed` before there
-/// are rows.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step<CommandOutcome> {
+/// Carries out a command. Fails with `MdsNodeRemoved`, `NoSuchMdsNode`, `LastMdsNode` or
+/// `TooManyMdsNodes`, or with `NotFormed` before there are rows.
+pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step {
     match command {
         NodeCommand::Seed { nodes } => seed(tx, nodes),
         NodeCommand::Join { node, instance, addr } => join(tx, *node, *instance, addr),
@@ -45,7 +39,7 @@ pub(crate) fn roster(tx: &Tx<'_>) -> Result<Roster, RowError> {
     Ok(tx.all::<MdsNodeRow>()?.into_iter().collect())
 }
 
-fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step<CommandOutcome> {
+fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step {
     if roster(tx)?.is_empty() {
         // Recovered metadata may lack the rows but still has the counter.
         let known = tx.last_id(Counter::MdsNode)?;
@@ -56,7 +50,7 @@ fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step<CommandOutcome> {
     Ok(CommandOutcome::Done)
 }
 
-fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step<CommandOutcome> {
+fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step {
     let known = roster(tx)?;
     if known.is_empty() {
         return Err(CommandRefusal::NotFormed.into());
@@ -87,7 +81,7 @@ fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step<Comm
     Ok(CommandOutcome::MdsNode(number))
 }
 
-fn remove(tx: &mut Tx<'_>, node: u32) -> Step<CommandOutcome> {
+fn remove(tx: &mut Tx<'_>, node: u32) -> Step {
     let known = roster(tx)?;
     let row = known.get(&node).ok_or(CommandRefusal::NoSuchMdsNode(node))?;
     if row.removed {

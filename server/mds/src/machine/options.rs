@@ -5,27 +5,18 @@
 //! because the data was laid out for it. Limits belong to the volume's user, so a clone starts
 //! without any and a rollback keeps them. The service has validated all ranges.
 
-use super::command::CommandOutcome;
 use super::row::VolumeOptionsRow;
-use super::tx::Tx;
-use super::{Step, info, namespace};
+use super::{Step, Tx, info, namespace};
 use ogee_common::id::VolumeId;
 use ogee_common::qos::LimitChanges;
 
-/// The options of a volume.
 pub(crate) fn of(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeOptionsRow> {
     Ok(tx.get(&id)?.unwrap_or_default())
 }
 
-/// Changes some of a volume's limits. If it is attached, the leader notifies the client.
-///
-/// # Errors
-/// `NotFound`, `InvalidArgument` for a folder.
-pub(crate) fn set_limits(
-    tx: &mut Tx<'_>,
-    path: &str,
-    changes: &LimitChanges,
-) -> Step<CommandOutcome> {
+/// Changes some of a volume's limits. If it is attached, the leader notifies the client. Fails with
+/// `NotFound`, or with `InvalidArgument` for a folder.
+pub(crate) fn set_limits(tx: &mut Tx<'_>, path: &str, changes: &LimitChanges) -> Step {
     let (id, _) = namespace::volume(tx, path)?;
     let mut options = of(tx, id)?;
     options.limits = changes.apply(options.limits);

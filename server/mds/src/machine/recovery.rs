@@ -7,19 +7,16 @@
 //! start over. Counters only grow, so ids are never reused. The new version and lead are higher
 //! than any that a chunkserver has seen.
 
-use super::command::CommandOutcome;
 use super::row::{
     AppliedRow, Counter, CounterRow, LeadRow, LevelRow, MdsNodeRow, OutdatedRow, RequestOrderRow,
     RequestRow, Row as _, StagedRow, TABLES, VersionRow,
 };
 use super::tx::{Tx, decode_row};
-use super::{Step, dump};
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, dump};
 use ogee_disk::meta::Table;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A step of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecoveryCommand {
     /// Stages page `part`, from 0, of the recovery with this number. Page 0 first discards
@@ -48,7 +45,7 @@ pub(crate) fn is_taken(table: u8) -> bool {
 }
 
 /// Carries out a step. Fails with `InvalidArgument` when pages are missing.
-pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step<CommandOutcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
     match command {
         RecoveryCommand::Stage { recovery, part, page } => {
             if *part == 0 {

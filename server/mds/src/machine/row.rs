@@ -119,27 +119,19 @@ pub(crate) struct ClusterRow {
 pub(crate) enum Counter {
     /// [`DirectoryId`]; the root took 1.
     Directory = 1,
-    /// [`VolumeId`].
     Volume = 2,
-    /// [`LayerId`].
     Layer = 3,
-    /// [`VolumeSnapshotId`].
     Snapshot = 4,
     /// Layer tasks.
     Task = 5,
-    /// [`ChunkserverId`].
     Chunkserver = 6,
-    /// [`PoolId`].
     Pool = 7,
-    /// [`CopysetId`].
     Copyset = 8,
     /// [`ogee_common::id::ReplicaId`]: never reused (INV).
     Replica = 9,
     /// Position in the order of deduplicated requests.
     Request = 10,
-    /// [`SnapshotGroupId`].
     SnapshotGroup = 11,
-    /// [`ServiceTaskId`].
     ServiceTask = 16,
     /// Position in the order in which service tasks ended.
     EndedServiceTask = 17,
@@ -168,7 +160,6 @@ pub(crate) struct DirectoryRow {
     pub(crate) name: String,
 }
 
-/// A volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeRow {
     pub(crate) directory: DirectoryId,
@@ -177,7 +168,6 @@ pub(crate) struct VolumeRow {
     pub(crate) owner: String,
     /// Bytes, a multiple of 4,096.
     pub(crate) size_bytes: u64,
-    /// The pool of its layers.
     pub(crate) pool: PoolId,
     /// The head layer.
     pub(crate) layer: LayerId,
@@ -192,7 +182,6 @@ pub(crate) struct VolumeRow {
     pub(crate) attached: Option<AttachRow>,
 }
 
-/// An attach for writing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AttachRow {
     pub(crate) epoch: AttachEpoch,
@@ -212,13 +201,11 @@ impl AttachRow {
 /// Where a layer's unwritten blocks are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ParentRef {
-    /// The parent layer.
     pub(crate) layer: LayerId,
     /// The seq to read it at.
     pub(crate) seq: VolumeSeq,
 }
 
-/// A layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LayerRow {
     /// The volume it was made for.
@@ -230,7 +217,6 @@ pub(crate) struct LayerRow {
     pub(crate) parent: Option<ParentRef>,
     /// Number of ancestors at creation.
     pub(crate) depth: u32,
-    /// Whether it is a volume's head.
     pub(crate) head: bool,
     /// Snapshots on it, hidden ones included.
     pub(crate) snapshots: u32,
@@ -250,7 +236,6 @@ pub(crate) struct LayerRow {
     pub(crate) dropping: bool,
 }
 
-/// The placement of a segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SegmentRow {
     /// A copyset per chunk, in chunk order.
@@ -298,7 +283,6 @@ pub(crate) enum SnapshotState {
     Ready,
 }
 
-/// A volume snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotRow {
     pub(crate) volume: VolumeId,
@@ -329,7 +313,6 @@ impl SnapshotRow {
     }
 }
 
-/// The snapshot with a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotNameRow(pub(crate) VolumeSnapshotId);
 
@@ -350,7 +333,6 @@ pub(crate) struct UnsettledRow;
 pub(crate) enum TaskKind {
     /// Refuse writes with a lower seq.
     Seal(VolumeSeq),
-    /// Delete the layer.
     DropLayer,
     /// Merge the versions in `(after, seq]` into the one in `(seq, next]`.
     DropVersion {
@@ -384,7 +366,6 @@ pub(crate) enum TaskEffect {
     ReadersRefused,
 }
 
-/// A layer task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TaskRow {
     pub(crate) layer: LayerId,
@@ -410,7 +391,6 @@ pub(crate) struct FlattenRow {
 /// The cached answer to a request, returned on a retry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RequestRow {
-    /// The encoded answer.
     pub(crate) reply: Vec<u8>,
 }
 
@@ -420,7 +400,6 @@ pub(crate) struct RequestOrderRow(pub(crate) [u8; 16]);
 
 // Chunkservers, pools and copysets.
 
-/// A chunkserver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChunkserverRow {
     /// From its superblock.
@@ -437,11 +416,9 @@ pub(crate) struct ChunkserverRow {
     pub(crate) registered_unix_ms: u64,
 }
 
-/// The chunkserver with a uuid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChunkserverUuidRow(pub(crate) ChunkserverId);
 
-/// A pool.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolRow {
     pub(crate) name: String,
@@ -451,11 +428,9 @@ pub(crate) struct PoolRow {
     pub(crate) copysets: u32,
 }
 
-/// The pool with a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PoolNameRow(pub(crate) PoolId);
 
-/// A replica of a copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplicaRow {
     /// Its id, never reused.
@@ -465,7 +440,6 @@ pub(crate) struct ReplicaRow {
     pub(crate) created: bool,
 }
 
-/// A copyset.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct CopysetRow {
     pub(crate) pool: PoolId,
@@ -502,7 +476,6 @@ impl MoveRow {
     }
 }
 
-/// Why a chunkserver is out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum OutReason {
     /// It was silent for too long. The MDS marks it in again when it reports.
@@ -512,7 +485,6 @@ pub(crate) enum OutReason {
 }
 
 impl OutReason {
-    /// The name shown in listings.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Silent => "silent",
@@ -579,7 +551,6 @@ pub(crate) struct GroupedRow(pub(crate) SnapshotGroupId);
 pub(crate) struct VolumeOptionsRow {
     /// Bytes of a logical sector: 512 or 4,096. Never changes.
     pub(crate) sector_bytes: u32,
-    /// Rate limits for its clients.
     pub(crate) limits: VolumeLimits,
 }
 
@@ -606,7 +577,6 @@ pub(crate) struct BackupRow {
     pub(crate) leaves: [u8; 32],
     /// Bytes that the backup covers, from the start of the volume.
     pub(crate) size_bytes: u64,
-    /// The backup's block size.
     pub(crate) block_bytes: u32,
 }
 
@@ -639,7 +609,6 @@ pub(crate) struct LevelRow(pub(crate) u32);
 pub(crate) struct Mark {
     /// The lead that issued the mark.
     pub(crate) lead: u64,
-    /// That lead's tag.
     pub(crate) tag: [u8; 16],
     pub(crate) version: u64,
 }
@@ -693,10 +662,8 @@ pub(crate) struct DeletedVolumeRow {
     pub(crate) until_unix_ms: u64,
 }
 
-/// Why a snapshot is in the trash.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeletedWhy {
-    /// It was deleted.
     Deleted,
     /// It holds the volume's contents from before a rollback.
     RolledBack {

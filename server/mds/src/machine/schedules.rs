@@ -8,12 +8,9 @@
 //! - Several missed due times (no leader, no snapclone) result in one task.
 //! - A last due time more than one interval ahead came from a fast clock and is ignored.
 
-use super::Step;
-use super::command::CommandOutcome;
 use super::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use super::service_tasks;
-use super::tx::Tx;
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, Tx};
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::SCHEDULES_MAX;
 use serde::{Deserialize, Serialize};
@@ -31,11 +28,7 @@ pub(crate) enum ScheduleCommand {
 }
 
 /// Carries out a command. Fails with `NotFound` or `Limit`.
-pub(crate) fn run(
-    tx: &mut Tx<'_>,
-    command: &ScheduleCommand,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &ScheduleCommand, now_unix_ms: u64) -> Step {
     match command {
         ScheduleCommand::Set { name, kind, repository, arguments, every_ms } => {
             let row = ScheduleRow {

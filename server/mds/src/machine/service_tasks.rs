@@ -12,14 +12,11 @@
 //! This module has no timeouts and does not interpret tasks. The leader decides whether an owner is
 //! alive ([`crate::service::leases`]). A wrong decision wastes work but is safe.
 
-use super::Step;
-use super::command::CommandOutcome;
 use super::row::{
     Counter, EndedServiceTaskRow, OpenServiceTaskRow, ServiceTaskKeyRow, ServiceTaskRow,
     ServiceTaskState as State,
 };
-use super::tx::Tx;
-use crate::refusal::CommandRefusal;
+use super::{CommandOutcome, CommandRefusal, Step, Tx};
 use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{SERVICE_TASKS_KEPT_MAX, SERVICE_TASKS_OPEN_MAX};
 use serde::{Deserialize, Serialize};
@@ -65,11 +62,7 @@ pub(crate) enum ServiceTaskCommand {
 /// # Errors
 /// `NotFound`, `AlreadyExists` (a key of another task), `Limit`, `Fenced`, `Unavailable` (taken
 /// meanwhile), `InvalidArgument`.
-pub(crate) fn run(
-    tx: &mut Tx<'_>,
-    command: &ServiceTaskCommand,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &ServiceTaskCommand, now_unix_ms: u64) -> Step {
     let task = match command {
         ServiceTaskCommand::Create { kind, repository, arguments, key } => {
             create(tx, (kind, repository, arguments), *key, now_unix_ms)?
@@ -112,10 +105,8 @@ pub(crate) fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
     ids.into_iter().map(|(id, OpenServiceTaskRow)| Ok((id, tx.expect(&id)?))).collect()
 }
 
-/// Creates a task, or returns the existing one if `key` is known.
-///
-/// # Errors
-/// `AlreadyExists` (the key of another task), `Limit`.
+/// Creates a task, or returns the existing one if `key` is known. Fails with `AlreadyExists` (the
+/// key of another task), or with `Limit`.
 pub(crate) fn create(
     tx: &mut Tx<'_>,
     (kind, repository, arguments): (&str, &str, &str),

@@ -22,12 +22,10 @@ use super::row::{
     Counter, DeletedSnapshotRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SnapshotNameRow,
     SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
 };
-use super::tx::Tx;
-use super::{Step, groups, info, layers, level, namespace, tasks, trash};
+use super::{Step, Tx, groups, info, layers, level, namespace, tasks, trash};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
 
-/// Parameters of a new snapshot.
 pub(crate) struct NewSnapshot<'a> {
     pub(crate) volume: VolumeId,
     /// `None`: hidden.
@@ -45,12 +43,9 @@ pub(crate) struct PendingSnapshot {
     pub(crate) layer: LayerRow,
 }
 
-/// Commits a snapshot of a volume's head.
-///
-/// # Errors
-/// `NotFound`, `AlreadyExists`, `Limit`; `Unavailable` when the volume is not as the leader
-/// expected.
-pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<CommandOutcome> {
+/// Commits a snapshot of a volume's head. Fails with `NotFound`, `AlreadyExists` or `Limit`, or
+/// with `Unavailable` when the volume is not as the leader expected.
+pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
     let PendingSnapshot { id, mut row, mut layer } = begin(tx, new)?;
     if needs_seal(new.hold, &layer) {
         seal_layer(tx, &mut layer, id, &mut row)?;
@@ -138,11 +133,7 @@ pub(crate) fn seal_layer(
 }
 
 /// Like [`put`], and returns the snapshot as the command's outcome.
-pub(crate) fn finish(
-    tx: &mut Tx<'_>,
-    id: VolumeSnapshotId,
-    row: &SnapshotRow,
-) -> Step<CommandOutcome> {
+pub(crate) fn finish(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step {
     put(tx, id, row)?;
     Ok(CommandOutcome::Snapshot(Box::new(info::snapshot(tx, id, row)?)))
 }
@@ -173,7 +164,7 @@ pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> 
 
 /// Marks a snapshot ready because the hold lasted. Idempotent; a no-op for group members. Fails
 /// with `NotFound`.
-pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
+pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
         end_confirming(tx, row.layer)?;
@@ -184,7 +175,7 @@ pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutc
 
 /// Seals the layer because the hold may have broken. Idempotent; a no-op for group members. Fails
 /// with `NotFound`.
-pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
+pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
         let mut layer = end_confirming(tx, row.layer)?;
@@ -209,7 +200,7 @@ pub(crate) fn named(
 }
 
 /// Deletes a snapshot. Fails with `NotFound`, or with `InUse` if it has clones.
-pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step<CommandOutcome> {
+pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step {
     let (volume_id, _) = namespace::volume(tx, path)?;
     let (id, row) = named(tx, volume_id, path, name)?;
     if row.clones > 0 {
@@ -237,7 +228,7 @@ pub(crate) fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) 
 }
 
 /// Removes a snapshot if it [`is_unused`].
-pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
+pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     if let Some(row) = tx.get::<SnapshotRow>(&id)?
         && is_unused(tx, id, &row)?
     {

@@ -4,10 +4,8 @@
 //! every check. If a separate, later command failed, the guest would have lost its disk for
 //! nothing. See also [`super::clones::rollback`].
 
-use super::command::CommandOutcome;
 use super::namespace::VolumeSelector;
-use super::tx::Tx;
-use super::{Step, attach, info, namespace, unless_refused};
+use super::{CommandOutcome, Step, Tx, attach, info, namespace, unless_refused};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +22,7 @@ pub(crate) enum TakingCommand {
 ///
 /// # Errors
 /// Those of [`namespace::delete`] but `Attached`, and those of [`attach::attach`].
-pub(crate) fn run(tx: &mut Tx<'_>, command: &TakingCommand) -> Step<CommandOutcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &TakingCommand) -> Step {
     match command {
         TakingCommand::Delete { path, owner } => delete(tx, path, owner),
         TakingCommand::Attach { volume, client, description, takes_over } => {
@@ -35,7 +33,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TakingCommand) -> Step<CommandOutco
 }
 
 /// If the volume was attached, returns its state before the deletion.
-fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step<CommandOutcome> {
+fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step {
     let attached =
         unless_refused(namespace::volume(tx, path))?.filter(|(_, row)| row.attached.is_some());
     let Some((id, mut row)) = attached else { return namespace::delete(tx, path, owner) };

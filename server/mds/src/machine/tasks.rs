@@ -17,8 +17,7 @@ use super::row::{
     Counter, LayerRow, SegmentRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
     TaskTodoRow,
 };
-use super::tx::Tx;
-use super::{Step, flatten, layers, snapshots};
+use super::{Step, Tx, flatten, layers, snapshots};
 use ogee_common::id::{CopysetId, LayerId};
 use std::collections::BTreeSet;
 

@@ -5,36 +5,27 @@
 //! again (INV: a wiped disk can only join as a new learner). A copyset's replicas are in distinct
 //! zones, even if zones changed during planning.
 
-use super::Step;
 use super::command::{CommandOutcome, Registration};
 use super::moves;
 use super::row::{
     ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, HostedRow, PoolNameRow,
     PoolRow, ReplicaRow,
 };
-use super::tx::Tx;
-use crate::refusal::CommandRefusal;
+use super::{CommandRefusal, Step, Tx};
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};
 use std::collections::BTreeSet;
 
 /// Sets the cluster id, unless it is already set.
-pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step<CommandOutcome> {
+pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step {
     if !tx.has::<ClusterRow>(&())? {
         tx.put(&(), &ClusterRow { cluster, created_unix_ms: now_unix_ms });
     }
     Ok(CommandOutcome::Done)
 }
 
-/// Registers a disk or brings its row up to date.
-///
-/// # Errors
-/// `WrongCluster` when the identities do not fit; `InvalidArgument` when a disk in use changes its
-/// zone or pool.
-pub(crate) fn register(
-    tx: &mut Tx<'_>,
-    new: &Registration,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+/// Registers a disk or brings its row up to date. Fails with `WrongCluster` when the identities do
+/// not fit, or with `InvalidArgument` when a disk in use changes its zone or pool.
+pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) -> Step {
     let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
     if new.cluster.is_some_and(|c| c != cluster.cluster) {
         return Err(CommandRefusal::WrongCluster.into());
@@ -94,7 +85,7 @@ pub(crate) fn create_pool(
     name: &str,
     replicas: u32,
     copysets: &[Vec<ChunkserverId>],
-) -> Step<CommandOutcome> {
+) -> Step {
     if tx.has::<PoolNameRow>(&name.to_owned())? {
         return Err(CommandRefusal::PoolTaken { name: name.to_owned() }.into());
     }
@@ -125,11 +116,7 @@ pub(crate) fn create_pool(
     Ok(CommandOutcome::Pool(pool))
 }
 
-/// Records that replicas exist.
-pub(crate) fn created(
-    tx: &mut Tx<'_>,
-    replicas: &[(CopysetId, ReplicaId)],
-) -> Step<CommandOutcome> {
+pub(crate) fn created(tx: &mut Tx<'_>, replicas: &[(CopysetId, ReplicaId)]) -> Step {
     for (copyset, replica) in replicas {
         let Some(mut row) = tx.get::<CopysetRow>(copyset)? else { continue };
         for known in row.replicas.iter_mut().filter(|r| r.replica == *replica) {

@@ -13,14 +13,12 @@
 //! the trash does not block discarding its parent, which is then purged after the clone. Everything
 //! that keeps data for the trash has a row here, so it is eventually purged.
 
-use super::command::CommandOutcome;
 use super::row::{
     ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, Hold, LayerRow,
     SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
 };
 use super::snapshots::NewSnapshot;
-use super::tx::Tx;
-use super::{Step, attach, clones, info, namespace, snapshots, unless_refused};
+use super::{CommandOutcome, Step, Tx, attach, clones, info, namespace, snapshots, unless_refused};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{AttachEpoch, DirectoryId, VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
@@ -56,11 +54,7 @@ pub(crate) enum TrashCommand {
 /// # Errors
 /// Those of the commands that delete at once, and of [`clones::rollback`]; `NotFound`,
 /// `AlreadyExists`.
-pub(crate) fn run(
-    tx: &mut Tx<'_>,
-    command: &TrashCommand,
-    now_unix_ms: u64,
-) -> Step<CommandOutcome> {
+pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
     match command {
         TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
@@ -111,12 +105,10 @@ pub(crate) fn hours_of(tx: &Tx<'_>, volume: VolumeId) -> Step<Option<u32>> {
     Ok(tx.get::<TrashTimeRow>(&volume)?.map(|row| row.hours))
 }
 
-/// Whether a volume is in the trash.
 pub(crate) fn has_volume(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     Ok(tx.has::<DeletedVolumeRow>(&volume)?)
 }
 
-/// Whether a snapshot is in the trash.
 pub(crate) fn has_snapshot(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<bool> {
     Ok(tx.has::<DeletedSnapshotRow>(&snapshot)?)
 }
@@ -140,7 +132,7 @@ fn discard_volume(
     tx: &mut Tx<'_>,
     (path, owner, takes): (&str, &str, bool),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
-) -> Step<CommandOutcome> {
+) -> Step {
     let Some((id, mut row)) = unless_refused(namespace::volume(tx, path))? else {
         return namespace::delete(tx, path, owner);
     };
@@ -161,7 +153,7 @@ fn discard_snapshot(
     tx: &mut Tx<'_>,
     (path, name): (&str, &str),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
-) -> Step<CommandOutcome> {
+) -> Step {
     let (volume, _) = namespace::volume(tx, path)?;
     let (id, row) = snapshots::named(tx, volume, path, name)?;
     if has_clones(tx, &row)? {
@@ -198,7 +190,7 @@ fn keep_head(
     snapshots::put(tx, kept.id, &tx.expect(&kept.id)?)
 }
 
-fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<CommandOutcome> {
+fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step {
     let deleted: DeletedVolumeRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
     let path = if path.is_empty() { &deleted.path } else { path };
     namespace::name_again(tx, id, path, true)?;
@@ -206,7 +198,7 @@ fn recover_volume(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<CommandOutc
     info::volume_now(tx, id)
 }
 
-fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<CommandOutcome> {
+fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step {
     let deleted: DeletedSnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::NotInTrash)?;
     let mut row: SnapshotRow = tx.expect(&id)?;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
@@ -231,7 +223,7 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<C
 }
 
 /// Idempotent.
-fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
+fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step {
     if tx.has::<DeletedVolumeRow>(&id)? {
         let row: VolumeRow = tx.expect(&id)?;
         namespace::remove(tx, id, row.layer)?;
@@ -241,7 +233,7 @@ fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step<CommandOutcome> {
 }
 
 /// Idempotent. Child layers keep the snapshot alive, as after an immediate deletion.
-fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<CommandOutcome> {
+fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     if tx.has::<DeletedSnapshotRow>(&id)? {
         tx.delete::<DeletedSnapshotRow>(&id);
         let row: SnapshotRow = tx.expect(&id)?;

@@ -16,7 +16,6 @@ use std::ops::Bound;
 /// Why rows could not be read. Fatal for this replica.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowError {
-    /// The store failed.
     #[error("access metadata rows")]
     Store(#[from] StoreError),
     /// An entry refers to data outside the log. The MDS writes none, so this is not its log.
@@ -29,13 +28,11 @@ pub(crate) enum RowError {
         #[source]
         source: postcard::Error,
     },
-    /// A row was written by a newer build.
     #[error("row of table {table:?} has version {found}, this build knows {known}")]
     Version { table: &'static str, found: u8, known: u8 },
     /// A key or an empty value that no build writes.
     #[error("malformed row of table {table:?}")]
     Malformed { table: &'static str },
-    /// A row that others refer to is missing.
     #[error("row of table {table:?} is missing though it is referred to")]
     Missing { table: &'static str },
     /// The operator has finalised an upgrade to a newer build.
@@ -43,10 +40,12 @@ pub(crate) enum RowError {
         "the cluster was upgraded to level {level}, and this build knows {FEATURE_LEVEL}: start a newer ogee"
     )]
     TooOld { level: u32 },
-    /// A command of the log cannot be read by this build.
     #[error("decode command of the log")]
     Command(#[from] super::command::DecodeError),
 }
+
+/// Rows with their keys, in key order.
+type Scan<R> = Result<Vec<(<R as Row>::Key, R)>, RowError>;
 
 /// The rows as one command sees and changes them.
 pub(crate) struct Tx<'a> {
@@ -71,7 +70,7 @@ pub(crate) fn decode_row<R: Row>(value: &[u8]) -> Result<R, RowError> {
     if rest.is_empty() { Ok(row) } else { Err(RowError::Malformed { table }) }
 }
 
-fn decode_rows<R: Row>(rows: Vec<KeyValue>) -> Result<Vec<(R::Key, R)>, RowError> {
+fn decode_rows<R: Row>(rows: Vec<KeyValue>) -> Scan<R> {
     let decode = |(key, value): KeyValue| {
         let key = R::Key::from_key(&key).ok_or(RowError::Malformed { table: R::TABLE.name })?;
         Ok((key, decode_row(&value)?))
@@ -80,12 +79,10 @@ fn decode_rows<R: Row>(rows: Vec<KeyValue>) -> Result<Vec<(R::Key, R)>, RowError
 }
 
 impl<'a> Tx<'a> {
-    /// A view of the store without changes.
     pub(crate) fn new(store: &'a dyn MetaStore) -> Self {
         Self { store, tables: BTreeMap::new(), changes: BTreeMap::new() }
     }
 
-    /// The row with a key, if there is one.
     pub(crate) fn get<R: Row>(&self, key: &R::Key) -> Result<Option<R>, RowError> {
         let key = key.to_key();
         let stored;
@@ -99,7 +96,6 @@ impl<'a> Tx<'a> {
         value.map(decode_row).transpose()
     }
 
-    /// Whether there is a row with this key.
     pub(crate) fn has<R: Row>(&self, key: &R::Key) -> Result<bool, RowError> {
         Ok(self.get::<R>(key)?.is_some())
     }
@@ -109,12 +105,10 @@ impl<'a> Tx<'a> {
         self.get(key)?.ok_or(RowError::Missing { table: R::TABLE.name })
     }
 
-    /// Sets a row.
     pub(crate) fn put<R: Row>(&mut self, key: &R::Key, row: &R) {
         self.put_bytes(R::TABLE, key.to_key(), encode_row(row));
     }
 
-    /// Removes a row.
     pub(crate) fn delete<R: Row>(&mut self, key: &R::Key) {
         self.tables.insert(R::TABLE.number, R::TABLE);
         self.changes.insert((R::TABLE.number, key.to_key()), None);
@@ -135,7 +129,6 @@ impl<'a> Tx<'a> {
         self.changes.insert((table.number, key), Some(value));
     }
 
-    /// Removes every row of a table.
     pub(crate) fn clear_table(&mut self, table: Table) -> Result<(), RowError> {
         self.tables.insert(table.number, table);
         for (key, _) in self.scan_bytes(table, Bound::Included(&[]), None, usize::MAX)? {
@@ -145,15 +138,12 @@ impl<'a> Tx<'a> {
     }
 
     /// Every row of a table, in key order.
-    pub(crate) fn all<R: Row>(&self) -> Result<Vec<(R::Key, R)>, RowError> {
+    pub(crate) fn all<R: Row>(&self) -> Scan<R> {
         self.under(&())
     }
 
     /// Every row whose key begins with `prefix`, in key order.
-    pub(crate) fn under<R: Row>(
-        &self,
-        prefix: &impl KeyPart,
-    ) -> Result<Vec<(R::Key, R)>, RowError> {
+    pub(crate) fn under<R: Row>(&self, prefix: &impl KeyPart) -> Scan<R> {
         self.scan(prefix, None, usize::MAX)
     }
 
@@ -163,7 +153,7 @@ impl<'a> Tx<'a> {
         prefix: &impl KeyPart,
         after: Option<&R::Key>,
         limit: usize,
-    ) -> Result<Vec<(R::Key, R)>, RowError> {
+    ) -> Scan<R> {
         let (prefix, after) = (prefix.to_key(), after.map(KeyPart::to_key));
         let from = match &after {
             Some(key) => Bound::Excluded(&key[..]),
@@ -173,12 +163,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Up to `limit` rows with keys in `[from, to)`, in key order.
-    pub(crate) fn scan_range<R: Row>(
-        &self,
-        from: &R::Key,
-        to: &R::Key,
-        limit: usize,
-    ) -> Result<Vec<(R::Key, R)>, RowError> {
+    pub(crate) fn scan_range<R: Row>(&self, from: &R::Key, to: &R::Key, limit: usize) -> Scan<R> {
         let (from, to) = (from.to_key(), to.to_key());
         decode_rows(self.scan_bytes(R::TABLE, Bound::Included(&from), Some(&to), limit)?)
     }
@@ -229,7 +214,6 @@ impl<'a> Tx<'a> {
         Ok(last)
     }
 
-    /// As [`Tx::next_id`] for ids of 32 bits.
     pub(crate) fn next_id32(&mut self, counter: Counter) -> Result<u32, RowError> {
         let id = self.next_id(counter)?;
         Ok(u32::try_from(id)

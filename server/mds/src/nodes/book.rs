@@ -40,7 +40,6 @@ pub(crate) struct OwnNode {
     pub(crate) instance: [u8; 16],
     /// Where others reach it.
     pub(crate) addr: SocketAddr,
-    /// Name of the cluster.
     pub(crate) cluster: String,
 }
 
@@ -118,7 +117,6 @@ pub(crate) fn roster_of(nodes: &[mds::MdsNode]) -> Roster {
     nodes.iter().filter_map(row).collect()
 }
 
-/// The nodes as a message.
 pub(crate) fn messages(roster: &Roster) -> Vec<mds::MdsNode> {
     let node = |(id, row): (&u32, &MdsNodeRow)| mds::MdsNode {
         id: *id,
@@ -166,11 +164,9 @@ impl BookState {
 
 #[derive(Debug)]
 pub(crate) struct NodeBook {
-    /// This node.
     pub(crate) own: OwnNode,
     /// Addresses from the configuration, in case no known node answers.
     configured: Vec<SocketAddr>,
-    /// Calls to other nodes.
     pub(crate) callers: Callers,
     dir: Option<DataDir>,
     state: RwLock<BookState>,
@@ -225,7 +221,6 @@ impl NodeBook {
         Ok(true)
     }
 
-    /// Notes which removed nodes are out of the group.
     pub(crate) fn expel(&self, gone: BTreeSet<u32>) {
         self.state.write().gone = gone;
     }

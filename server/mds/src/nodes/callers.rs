@@ -21,10 +21,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum cached connections. A full cache is cleared.
 const CLIENTS_MAX: usize = 64;
 
-/// The result of an identity probe.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ProbeResult {
-    /// The node answered.
     Met(Box<MeetMdsReply>),
     /// The node is up, but its build does not implement the call.
     Older,
@@ -59,7 +57,6 @@ impl Callers {
         Some(client)
     }
 
-    /// Probes the identity of the node at `addr`.
     pub(crate) async fn meet(&self, addr: SocketAddr, own: &OwnNode) -> ProbeResult {
         let Some(mut client) = self.client(addr) else { return ProbeResult::Silent };
         let request = MeetMdsRequest {

@@ -41,7 +41,6 @@ enum FoundingStep {
     Join(BTreeSet<SocketAddr>),
     /// Log this reason and retry.
     Wait(String),
-    /// This node was removed from the cluster.
     Removed(u32),
     /// The configuration cannot form a cluster.
     Hopeless(Vec<ConfigProblem>),
@@ -162,10 +161,8 @@ fn book_of(
 }
 
 /// Founds or joins a cluster. The caller must answer identity probes meanwhile. Waits until all
-/// required peers are up, and logs which one it is waiting for.
-///
-/// # Errors
-/// `Removed`, `Config`; `Failed` when the cluster refuses this node or the disk fails.
+/// required peers are up, and logs which one it is waiting for. Fails with `Removed` or `Config`,
+/// or with `Failed` when the cluster refuses this node or the disk fails.
 pub(crate) async fn settle(
     identity: Identity,
     book: &NodeBook,

@@ -51,10 +51,8 @@ pub(crate) fn replica(node: u32) -> ReplicaId {
     ReplicaId(node.into())
 }
 
-/// Follows the rows until the node is removed.
-///
-/// # Errors
-/// `Removed`, `SecondCluster`; `Failed` when the list of nodes cannot be written.
+/// Follows the rows until the node is removed. Fails with `Removed` or `SecondCluster`, or with
+/// `Failed` when the list of nodes cannot be written.
 pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result<(), MdsError> {
     let mut change: Option<JoinHandle<()>> = None;
     loop {

@@ -39,7 +39,6 @@ pub(crate) struct NodeScene {
     pub(crate) settled: bool,
 }
 
-/// A change of the group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MembershipStep {
     /// Add this node as a learner.
@@ -48,7 +47,6 @@ pub(crate) enum MembershipStep {
     Vote(BTreeSet<u32>),
     /// Remove this learner.
     Drop(u32),
-    /// Nothing to do now.
     Wait,
 }
 
@@ -61,7 +59,6 @@ impl NodeScene {
         })
     }
 
-    /// The desired voters.
     fn wanted(&self) -> BTreeSet<u32> {
         let mut usable: Vec<u32> =
             self.nodes.keys().copied().filter(|n| self.is_usable(*n)).collect();
@@ -80,7 +77,6 @@ impl NodeScene {
     }
 }
 
-/// The next step.
 pub(crate) fn plan(scene: &NodeScene) -> MembershipStep {
     let mut wanted = scene.wanted();
     if !scene.settled {

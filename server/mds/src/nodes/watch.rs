@@ -58,7 +58,6 @@ impl NodeWatch {
         }
     }
 
-    /// Records a node's answer: its roster and its build.
     pub(crate) fn answered(&self, node: u32, knows: Roster, build: DaemonVersion) {
         let mut state = self.0.lock();
         state.older.remove(&node);
@@ -75,7 +74,6 @@ impl NodeWatch {
         state.older.insert(node, clock::now());
     }
 
-    /// A node's build, if it has reported it.
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {
         self.0.lock().builds.get(&node).cloned()
     }

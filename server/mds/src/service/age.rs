@@ -7,8 +7,8 @@
 //! Invariants: the leader serves only chunkservers until a majority of them has reported or the
 //! silent ones count as down. It gives no orders to a chunkserver that has seen newer metadata.
 
-use super::Core;
-use super::status::{CallError, Result};
+use super::{CallError, Core, Result};
+use crate::identity::random_id;
 use crate::machine::age;
 use crate::machine::command::Command;
 use crate::machine::row::{ChunkserverRow, ClusterRow, Mark, OutRow, OutdatedRow, VolumeRow};
@@ -16,7 +16,6 @@ use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_common::rng;
 use ogee_common::sim::{self, Canary};
 use ogee_proto::mds;
 use parking_lot::Mutex;
@@ -48,7 +47,6 @@ pub(crate) struct AgeWatch {
 }
 
 impl AgeWatch {
-    /// The node leads in `term`.
     pub(super) fn enter(&self, term: Term) {
         let mut lead = self.lead.lock();
         if term > lead.term {
@@ -107,18 +105,14 @@ impl Core {
             }
             lead.term
         };
-        let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
-        let tag = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-        self.propose(Command::BeginLead { tag }).await?;
+        self.propose(Command::BeginLead { tag: random_id() }).await?;
         let mut lead = self.age.lead.lock();
         lead.begun |= lead.term == term;
         Ok(())
     }
 
-    /// Waits until the metadata is known to be current.
-    ///
-    /// # Errors
-    /// `Outdated` if it is older than the cluster; `Unavailable` if that is not known yet.
+    /// Waits until the metadata is known to be current. Fails with `Outdated` if it is older than
+    /// the cluster, or with `Unavailable` if that is not known yet.
     pub(super) async fn wait_until_current(&self) -> Result<()> {
         self.read(age::refuse_outdated)?;
         if self.age.is_confirmed() || self.in_use()? == 0 {

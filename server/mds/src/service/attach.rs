@@ -1,7 +1,6 @@
 //! Calls of attached clients: attach, detach, watch, acknowledge, layout, segments.
 
-use super::status::{CallError, Result};
-use super::{Core, convert, names};
+use super::{CallError, Core, Result, convert, names};
 use crate::hub::EventStream;
 use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};

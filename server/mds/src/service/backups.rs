@@ -1,7 +1,6 @@
 //! Calls that create, list and complete volumes based on backups.
 
-use super::status::{CallError, Result};
-use super::{Core, RequestId, names};
+use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::info::page;
@@ -23,7 +22,6 @@ use std::collections::BTreeSet;
 /// Maximum layers per page of a listing.
 const LISTED_MAX: usize = 256;
 
-/// Converts a backup row to its `mds.proto` message.
 pub(super) fn message((layer, row, path): ListedBackup) -> mds::BackupParent {
     mds::BackupParent {
         layer: layer.0,
@@ -58,7 +56,6 @@ fn row_of(parent: &mds::BackupParent) -> Result<BackupRow> {
 }
 
 impl Core {
-    /// Creates a volume based on a backup.
     pub(crate) async fn create_lazy_volume(
         &self,
         id: RequestId,
@@ -161,7 +158,6 @@ impl Core {
         }
     }
 
-    /// Lists the layers that are based on backups.
     pub(crate) async fn list_backup_parents(
         &self,
         r: mds::ListBackupParentsRequest,

@@ -4,8 +4,7 @@
 //!
 //! Invariant: a leader crash loses no work, because the next leader scans all layers again.
 
-use super::Core;
-use super::status::Result;
+use super::{Core, Result};
 use crate::machine::command::Command;
 use crate::machine::flatten;
 use crate::machine::row::LayerRow;

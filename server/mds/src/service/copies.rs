@@ -5,8 +5,7 @@
 //! the leader's time, however many volumes there are.
 
 use super::convert::count_of;
-use super::status::{CallError, Result};
-use super::{Core, age};
+use super::{CallError, Core, Result, age};
 use crate::machine::row::Mark;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
@@ -27,7 +26,6 @@ const KEEPERS: usize = 5;
 /// The other chunkservers get a copy this many times less often.
 const OTHERS_SLOWER: u32 = 20;
 
-/// A point-in-time copy of the metadata.
 #[derive(Debug)]
 pub(crate) struct Copy {
     pub(crate) id: u64,

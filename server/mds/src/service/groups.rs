@@ -18,8 +18,7 @@
 use super::hold::{ATTEMPTS, Held};
 use super::ops::VolumeOpGuard;
 use super::snapshots::detached;
-use super::status::{CallError, Result};
-use super::{Core, names};
+use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
 use crate::machine::row::{Hold, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
 use crate::machine::tx::Tx;
@@ -33,7 +32,6 @@ use ogee_proto::mds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A volume of the group.
 #[derive(Debug, Clone)]
 struct GroupVolume {
     volume: VolumeId,

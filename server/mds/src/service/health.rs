@@ -1,8 +1,7 @@
 //! The health of the cluster as its MDS leader sees it, for `ogee status` and the metrics.
 
-use super::Core;
 use super::convert::count_of;
-use super::status::Result;
+use super::{Core, Result};
 use crate::machine::Step;
 use crate::machine::row::{
     ClusterRow, CopysetRow, DeletedVolumeRow, OutdatedRow, PoolRow, TaskRow, VolumeRow,

@@ -16,9 +16,8 @@
 //! - If the volume changed concurrently, the whole operation starts over.
 //! - Answers are not cached for retries, because a later hold must not confirm an earlier commit.
 
-use super::Core;
 use super::ops::VolumeOpGuard;
-use super::status::{CallError, Result};
+use super::{CallError, Core, Result};
 use crate::machine::attach;
 use crate::machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
 use crate::machine::row::Hold;
@@ -50,7 +49,6 @@ impl Held {
     }
 }
 
-/// Extracts the snapshot from a command's outcome.
 pub(crate) fn snapshot(outcome: CommandOutcome) -> Result<SnapshotInfo> {
     match outcome {
         CommandOutcome::Snapshot(info) => Ok(*info),

@@ -80,7 +80,6 @@ type RequestId = Option<[u8; 16]>;
 pub(crate) struct Core {
     pub(crate) shared: Arc<SharedRows>,
     pub(crate) log: Arc<dyn ReplicatedLog>,
-    /// The nodes of the MDS.
     pub(crate) nodes: Arc<NodeBook>,
     /// Liveness of the other MDS nodes.
     pub(crate) watch: NodeWatch,
@@ -89,7 +88,6 @@ pub(crate) struct Core {
     /// Which process holds each chunkserver identity.
     pub(crate) claims: Claims,
     pub(crate) ops: VolumeOps,
-    /// Leases of service task owners.
     pub(crate) leases: Leases,
     /// Counts reports of done layer tasks.
     pub(crate) progress: watch::Sender<u64>,
@@ -101,7 +99,6 @@ pub(crate) struct Core {
     pub(crate) age: AgeWatch,
     /// Metadata copies for chunkservers and operators.
     pub(crate) copies: Copies,
-    /// The recovery that is under way.
     pub(crate) recovery: Recovery,
     pub(crate) trash: Trash,
     /// Position of the scan for long layer chains.
@@ -190,12 +187,10 @@ impl Core {
         self.shared.read(|tx| read(tx)).map_err(CallError::from)
     }
 
-    /// Reads one row.
     pub(crate) fn row<R: Row>(&self, key: &R::Key) -> Result<Option<R>> {
         Ok(self.shared.read(|tx| tx.get(key))?)
     }
 
-    /// Reads a whole table.
     pub(crate) fn rows<R: Row>(&self) -> Result<Vec<(R::Key, R)>> {
         Ok(self.shared.read(|tx| tx.all())?)
     }

@@ -7,8 +7,7 @@
 //! the rows show it as replaced or being rebuilt in place. Unknown replicas are kept and listed.
 
 use super::convert::count_of;
-use super::status::{CallError, Result};
-use super::{Core, convert, names};
+use super::{CallError, Core, Result, convert, names};
 use crate::balance::{self, LedCopyset};
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, standing};
@@ -24,7 +23,7 @@ use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_common::{clock, sim};
 use ogee_proto::data::PASTE_SINCE;
-use ogee_proto::mds;
+use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -281,20 +280,20 @@ impl Core {
         Ok(orders)
     }
 
-    pub(crate) async fn set_out(&self, r: mds::SetOutRequest) -> Result<mds::Empty> {
+    pub(crate) async fn set_out(&self, r: mds::SetOutRequest) -> Result<Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let reason = r.out.then_some(OutReason::Asked);
         self.propose(Command::SetOut { chunkserver, reason }).await?;
-        Ok(mds::Empty {})
+        Ok(Empty {})
     }
 
     pub(crate) async fn remove_chunkserver(
         &self,
         r: mds::RemoveChunkserverRequest,
-    ) -> Result<mds::Empty> {
+    ) -> Result<Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         self.propose(Command::RemoveChunkserver { chunkserver }).await?;
-        Ok(mds::Empty {})
+        Ok(Empty {})
     }
 
     pub(crate) async fn list_orphans(&self) -> Result<mds::OrphanList> {
@@ -305,7 +304,7 @@ impl Core {
         Ok(mds::OrphanList { orphans: self.live.orphans().into_iter().map(orphan).collect() })
     }
 
-    pub(crate) async fn delete_orphan(&self, r: mds::Orphan) -> Result<mds::Empty> {
+    pub(crate) async fn delete_orphan(&self, r: mds::Orphan) -> Result<Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let (copyset, replica) = (CopysetId(r.copyset), ReplicaId(r.replica));
         self.lead().await?;
@@ -313,26 +312,20 @@ impl Core {
             return Err(CallError::NoSuchOrphan { chunkserver, replica });
         }
         self.propose(Command::DeleteOrphan { chunkserver, copyset, replica }).await?;
-        Ok(mds::Empty {})
+        Ok(Empty {})
     }
 
-    pub(crate) async fn limit_rebalance(
-        &self,
-        r: mds::LimitRebalanceRequest,
-    ) -> Result<mds::Empty> {
+    pub(crate) async fn limit_rebalance(&self, r: mds::LimitRebalanceRequest) -> Result<Empty> {
         let bytes_per_second = r.bytes_per_second;
         let is_valid = bytes_per_second == 0 || bytes_per_second >= MOVE_BYTES_PER_SECOND_MIN;
         names::require(is_valid, "limit", "at least 1MiB, or 0 for none")?;
         self.propose(Command::LimitRebalance { bytes_per_second }).await?;
-        Ok(mds::Empty {})
+        Ok(Empty {})
     }
 
-    pub(crate) async fn pause_rebalance(
-        &self,
-        r: mds::PauseRebalanceRequest,
-    ) -> Result<mds::Empty> {
+    pub(crate) async fn pause_rebalance(&self, r: mds::PauseRebalanceRequest) -> Result<Empty> {
         self.propose(Command::PauseRebalance { paused: r.paused }).await?;
-        Ok(mds::Empty {})
+        Ok(Empty {})
     }
 
     pub(crate) async fn show_rebalance(&self) -> Result<mds::Rebalance> {

@@ -17,7 +17,6 @@ pub(crate) fn require(is_valid: bool, what: &'static str, wanted: &'static str) 
     if is_valid { Ok(()) } else { Err(CallError::Argument { what, wanted }) }
 }
 
-/// Fails with `Limit` if a call names more than `max` things.
 pub(crate) fn at_most(max: usize, what: &'static str, count: usize) -> Result<()> {
     if count > max { Err(CallError::TooMany { what, max }) } else { Ok(()) }
 }
@@ -45,15 +44,12 @@ pub(crate) fn snapshot(text: &str) -> Result<String> {
     name("snapshot name", text)
 }
 
-/// A snapshot's name; `None` if it is empty.
 pub(crate) fn optional_snapshot(text: &str) -> Result<Option<String>> {
     if text.is_empty() { Ok(None) } else { snapshot(text).map(Some) }
 }
 
-/// The `(path, snapshot name)` pairs of a group, in request order.
-///
-/// # Errors
-/// `InvalidArgument`, also for an empty group or a duplicate volume; `Limit`.
+/// The `(path, snapshot name)` pairs of a group, in request order. Fails with `InvalidArgument`,
+/// also for an empty group or a duplicate volume, or with `Limit`.
 pub(crate) fn group(members: &[mds::CreateSnapshotRequest]) -> Result<Vec<(String, String)>> {
     require(!members.is_empty(), "group", "at least one volume")?;
     at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "volumes", members.len())?;

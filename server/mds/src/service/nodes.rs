@@ -4,8 +4,7 @@
 //! number may then be assigned twice, to two instances; only the later one counts.
 
 use super::convert::count_of;
-use super::status::{CallError, Result};
-use super::{Core, names};
+use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::nodes::{NodeCommand, Roster, roster};
 use crate::machine::row::MdsNodeRow;
@@ -24,7 +23,6 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const GROUP_TIMEOUT: Duration = Duration::from_secs(20);
 const LOOK: Duration = Duration::from_millis(100);
 
-/// Refuses a node of another cluster.
 fn check_cluster(book: &NodeBook, cluster: &str) -> Result<()> {
     let wanted = "this MDS node belongs to another cluster";
     names::require(cluster == book.own.cluster, "cluster", wanted)

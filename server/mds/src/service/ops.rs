@@ -48,7 +48,6 @@ impl VolumeOps {
 }
 
 impl VolumeOpGuard {
-    /// The volume that is locked.
     pub(crate) const fn volume(&self) -> VolumeId {
         self.volume
     }

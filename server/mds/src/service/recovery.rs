@@ -7,8 +7,8 @@
 //! command of [`crate::machine::recovery`], so after any crash the operator can simply retry.
 
 use super::convert::count_of;
-use super::status::{CallError, Result};
-use super::{Core, age, names};
+use super::{CallError, Core, Result, age, names};
+use crate::identity::random_id;
 use crate::machine::command::{Command, Registration};
 use crate::machine::recovery::{RecoveryCommand, is_taken};
 use crate::machine::row::{
@@ -238,9 +238,7 @@ impl Core {
             let stage = RecoveryCommand::Stage { recovery, part, page: page.to_vec() };
             self.propose(Command::Recovery(stage)).await?;
         }
-        let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
-        let tag = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
-        let install = RecoveryCommand::Install { recovery, parts, lead, tag, version };
+        let install = RecoveryCommand::Install { recovery, parts, lead, tag: random_id(), version };
         self.propose(Command::Recovery(install)).await?;
         tracing::warn!(target: "controlpath", lead, version, "the metadata was recovered");
         self.recovery.met.lock().clear();
@@ -276,7 +274,6 @@ fn members_of(tx: &Tx<'_>) -> Step<BTreeMap<ChunkserverId, String>> {
     Ok(used.map(|(id, row)| (id, row.addr)).collect())
 }
 
-/// Whether a recovery stages this table.
 fn is_staged(table: u8) -> bool {
     is_taken(table) || table == CounterRow::TABLE.number
 }

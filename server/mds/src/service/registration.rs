@@ -5,8 +5,7 @@
 //! orders, ignores its reports, and gives its address to no other chunkserver.
 
 use super::age::{self, Witness};
-use super::status::{CallError, Result};
-use super::{Core, names};
+use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome, Registration};
 use crate::machine::identity::{self, Claim, IdentityCommand};
 use crate::machine::row::{

@@ -10,7 +10,6 @@ use ogee_proto::net::Peer;
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// The service of one node.
 #[derive(Clone)]
 pub(crate) struct MdsService {
     /// `None` until the node is a member. Until then it only answers identity probes.

@@ -1,8 +1,7 @@
 //! Collects the facts for `ogee why`: what a volume's client and all chunkservers did during the
 //! same few seconds. It changes nothing, and draws no conclusions.
 
-use super::status::Result;
-use super::{Core, names};
+use super::{Core, Result, names};
 use ogee_common::id::{ChunkserverId, VolumeId};
 use ogee_common::limits::IO_SAMPLE_MAX;
 use ogee_proto::mds;

@@ -4,8 +4,7 @@
 //! machine creates one task per due time ([`crate::machine::schedules`]).
 
 use super::service_tasks::text;
-use super::status::{CallError, Result};
-use super::{Core, names};
+use super::{CallError, Core, Result, names};
 use crate::machine::Step;
 use crate::machine::command::Command;
 use crate::machine::info::page;
@@ -18,7 +17,7 @@ use ogee_common::limits::{
     SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
     SERVICE_TASKS_LISTED_MAX,
 };
-use ogee_proto::mds;
+use ogee_proto::mds::{self, Empty};
 use std::collections::HashMap;
 
 /// How long ago a schedule last succeeded.
@@ -77,7 +76,6 @@ impl Core {
         Ok(schedules.iter().map(age).collect())
     }
 
-    /// Creates the tasks that are due.
     pub(crate) async fn run_schedules(&self) -> Result<()> {
         let now = clock::unix_ms();
         let due = self.read(|tx| {
@@ -126,14 +124,11 @@ impl Core {
         })
     }
 
-    pub(crate) async fn delete_schedule(
-        &self,
-        r: mds::DeleteScheduleRequest,
-    ) -> Result<mds::Empty> {
+    pub(crate) async fn delete_schedule(&self, r: mds::DeleteScheduleRequest) -> Result<Empty> {
         let name = names::path("name", &r.name)?;
         self.lead().await?;
         self.propose(Command::Schedule(ScheduleCommand::Delete { name })).await?;
-        Ok(mds::Empty {})
+        Ok(Empty {})
     }
 
     pub(crate) async fn list_schedules(

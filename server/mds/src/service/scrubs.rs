@@ -6,8 +6,7 @@
 //! clocks, so a chunkserver runs each order once and never after a newer one. An id is the current
 //! time or the highest known id plus one, whichever is greater.
 
-use super::status::Result;
-use super::{Core, names};
+use super::{Core, Result, names};
 use crate::machine::row::{ChunkserverRow, CopysetRow};
 use crate::machine::{attach, layers};
 use crate::refusal::CommandRefusal;

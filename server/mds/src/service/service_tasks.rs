@@ -6,8 +6,7 @@
 //! The state machine resolves concurrent takes.
 
 use super::leases::TaskProgress;
-use super::status::{CallError, Result};
-use super::{Core, names};
+use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::info::page;
 use crate::machine::row::{OpenServiceTaskRow, ServiceTaskRow};
@@ -33,7 +32,6 @@ fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
     Ok(ServiceTaskHolder { task, owner, fence })
 }
 
-/// Fails with `InvalidArgument` if `text` is too long.
 pub(crate) fn text(what: &'static str, text: String) -> Result<String> {
     names::require(text.len() <= SERVICE_TASK_TEXT_BYTES_MAX, what, "at most 4 KiB")?;
     Ok(text)

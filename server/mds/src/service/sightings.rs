@@ -5,8 +5,7 @@
 //! are correct. Invariant: these locations are only hints for clients that look for a leader, and a
 //! leader proves itself by its term. The MDS bases no decision on them.
 
-use super::Core;
-use super::status::{CallError, Result};
+use super::{CallError, Core, Result};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
 use ogee_proto::mds;

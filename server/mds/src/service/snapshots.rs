@@ -2,8 +2,7 @@
 //! under the volume's operation lock.
 
 use super::hold::snapshot;
-use super::status::{CallError, Result};
-use super::{Core, RequestId, names, volumes};
+use super::{CallError, Core, RequestId, Result, names, volumes};
 use crate::machine::command::Command;
 use crate::machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
 use crate::machine::trash::TrashCommand;

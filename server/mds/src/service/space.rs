@@ -5,8 +5,7 @@
 //! counted byte appears in exactly one total.
 
 use super::convert::count_of;
-use super::status::Result;
-use super::{Core, names};
+use super::{Core, Result, names};
 use crate::machine::row::{
     ChunkserverRow, LayerRow, LayerSnapshotRow, ParentRef, SnapshotRow, VolumeRow,
 };

@@ -31,29 +31,22 @@ use tonic::{Code, Status};
 /// The result of a call, or of a part of it.
 pub(crate) type Result<T, E = CallError> = std::result::Result<T, E>;
 
-/// A call that failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// The state machine refused.
     #[error(transparent)]
     Refused(Box<CommandRefusal>),
-    /// A name is malformed.
     #[error("bad {what}")]
     Name {
         what: &'static str,
         #[source]
         source: NameError,
     },
-    /// A field is malformed.
     #[error("bad {what}: {wanted}")]
     Argument { what: &'static str, wanted: &'static str },
-    /// A volume occurs twice in a group.
     #[error("volume {path:?} is named twice")]
     Twice { path: String },
-    /// The request exceeds a per-call limit.
     #[error("at most {max} {what} in one call")]
     TooMany { what: &'static str, max: usize },
-    /// The copysets cannot be placed.
     #[error("plan copysets")]
     Placement(#[source] PlacementError),
     /// Every copyset has at least one full disk.
@@ -62,13 +55,11 @@ pub(crate) enum CallError {
     /// No copyset has a majority of its chunkservers up.
     #[error("no copyset is reachable now")]
     NoCopyset,
-    /// This node does not lead.
     #[error("this MDS node does not lead")]
     NotLeader { leader: String },
     /// Raft did not accept or finish the command.
     #[error("replicate the command")]
     Raft(#[source] RaftError),
-    /// The operation timed out but may still take effect.
     #[error("{what} took longer than {limit:?}; it may still happen")]
     TimedOut { what: &'static str, limit: Duration },
     /// Two or more clients of a group did not hold their writes, so no exact cut is possible.
@@ -114,29 +105,24 @@ pub(crate) enum CallError {
          add --without-silent", all(daemons), if daemons.len() == 1 { "it" } else { "them" }
     )]
     SilentDaemons { daemons: Vec<String> },
-    /// The chunkserver's build is older than the cluster's level.
     #[error(
         "the upgrade of this cluster is finalised, and this chunkserver is of an older version: start it with the new one"
     )]
     OlderBuild,
-    /// A joining node does not answer at its advertised address.
     #[error(
         "no MDS node that asks to join listens on {addr}: `listen`, or its entry in `peers`, must be an address that the other nodes can reach"
     )]
     UnreachableNode { addr: String },
-    /// Removing this node would lose the majority.
     #[error(
         "without node {node} the MDS would have no majority: {} down or not caught up; start or remove {} first: ogee mds ls",
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
-    /// The acknowledged hold is not pending.
     #[error("this hold is not under way")]
     NoSuchHold,
     /// The client tried to resume an attach that has ended.
     #[error("this client does not have the volume attached any more")]
     NotHeld,
-    /// The rows of this node cannot be read.
     #[error("read metadata")]
     Rows(#[source] Box<RowError>),
     /// The state machine's answer cannot be decoded. Mixed versions can cause this.
@@ -150,13 +136,10 @@ pub(crate) enum CallError {
         "it is not known yet whether this metadata is as new as the cluster; ask again in a moment"
     )]
     AgeUnknown,
-    /// The requested metadata copy is no longer available.
     #[error("this copy of the metadata is not there any more; begin again")]
     CopyGone,
-    /// The rows cannot be copied.
     #[error("copy the metadata")]
     Copy(#[source] ogee_raft::StateMachineError),
-    /// The offered bytes are not a valid metadata copy.
     #[error("read the copy of the metadata")]
     BadCopy(#[source] ogee_proto::metadata_copy::MetadataCopyError),
     /// A copy holds something that this build does not know.
@@ -193,7 +176,6 @@ impl CallError {
     /// A command had an outcome of another kind, because nodes of mixed versions disagree.
     pub(crate) const OTHER_OUTCOME: Self = Self::Answer(DecodeError::Trailing);
 
-    /// The machine-readable error kind.
     pub(crate) fn kind(&self) -> MdsErrorKind {
         match self {
             Self::Refused(refusal) => refusal.kind(),
@@ -235,13 +217,11 @@ impl CallError {
         }
     }
 
-    /// Whether this is a state machine refusal that matches `test`.
     pub(crate) fn is_refusal(&self, test: impl FnOnce(&CommandRefusal) -> bool) -> bool {
         matches!(self, Self::Refused(refusal) if test(refusal))
     }
 }
 
-/// The status code of a kind.
 const fn code(kind: MdsErrorKind) -> Code {
     match kind {
         MdsErrorKind::NotFound => Code::NotFound,
@@ -267,7 +247,6 @@ fn list(items: impl ExactSizeIterator<Item: ToString>) -> String {
     refusal::list(&shown, more)
 }
 
-/// Joins the names and appends "is" or "are".
 fn all(names: &[String]) -> String {
     format!("{} {}", list(names.iter()), if names.len() == 1 { "is" } else { "are" })
 }

@@ -5,8 +5,7 @@
 //! answer is therefore no, and a script that restarts one daemon after the other waits long enough.
 
 use super::moves::STEADY_FOR;
-use super::status::Result;
-use super::{Core, names};
+use super::{Core, Result, names};
 use crate::balance::BEHIND_MAX;
 use crate::machine::row::ReplicaRow;
 use crate::rebuild::ClusterScene;

@@ -3,8 +3,7 @@
 
 use super::age::{self, Witness};
 use super::convert::count_of;
-use super::status::{CallError, Result};
-use super::{Core, RequestId, convert, names};
+use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{

@@ -2,8 +2,7 @@
 
 use super::convert::count_of;
 use super::space::TrashEntry;
-use super::status::{CallError, Result};
-use super::{Core, RequestId, names};
+use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::row::{
     DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, SnapshotRow, VolumeRow,

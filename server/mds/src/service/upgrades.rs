@@ -8,8 +8,7 @@
 //! silent at the time is refused when it returns: it cannot decode the commands in its log, so it
 //! stops before it does anything else.
 
-use super::Core;
-use super::status::{CallError, Result};
+use super::{CallError, Core, Result};
 use crate::liveness::{Health, Vitals};
 use crate::machine::command::Command;
 use crate::machine::level;
@@ -18,7 +17,6 @@ use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use std::collections::BTreeMap;
 
-/// A daemon's name in error messages.
 fn name(daemon: &mds::DaemonVersion) -> String {
     let what = if daemon.mds { "MDS node" } else { "chunkserver" };
     format!("{what} {} ({})", daemon.id, daemon.addr)
@@ -38,7 +36,6 @@ fn objection(daemons: &[mds::DaemonVersion], without_silent: bool) -> Option<Cal
 }
 
 impl Core {
-    /// The cluster's feature level.
     pub(crate) fn level(&self) -> Result<u32> {
         self.read(|tx| Ok(level::of(tx)?))
     }

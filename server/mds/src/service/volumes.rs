@@ -1,7 +1,6 @@
 //! Calls about names and volumes. Each is one command or one read.
 
-use super::status::{CallError, Result};
-use super::{Core, RequestId, convert, names};
+use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
 use crate::machine::info::Listing;
 use crate::machine::namespace::VolumeSelector;
@@ -41,7 +40,6 @@ impl Core {
         Ok(mds::Volume { backup, trash_hours, ..convert::volume(info, options) })
     }
 
-    /// Proposes a command whose outcome is a volume.
     pub(super) async fn change_volume(
         &self,
         id: RequestId,
@@ -75,10 +73,7 @@ impl Core {
     ) -> Result<mds::Volume> {
         let (path, changes) =
             (names::path("path", &r.path)?, names::limit_changes(r.limits.as_ref())?);
-        self.lead().await?;
-        let info = self.change_volume(id, Command::SetLimits { path, changes }).await?;
-        self.hub.refresh(info.id, || self.current(info.id));
-        self.described(info)
+        self.change_and_tell(id, Command::SetLimits { path, changes }).await
     }
 
     pub(crate) async fn delete_volume(
@@ -124,7 +119,6 @@ impl Core {
         self.described(self.change_volume(id, command).await?)
     }
 
-    /// Whether a schedule names a volume.
     fn is_scheduled(&self, path: &str) -> Result<bool> {
         let quoted = serde_json::Value::from(path).to_string();
         let schedules = self.read(|tx| Ok(tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?))?;
@@ -179,8 +173,12 @@ impl Core {
         id: RequestId,
         r: mds::ExtendVolumeRequest,
     ) -> Result<mds::Volume> {
-        let command =
-            Command::ExtendVolume { path: names::path("path", &r.path)?, size_bytes: r.size_bytes };
+        let path = names::path("path", &r.path)?;
+        self.change_and_tell(id, Command::ExtendVolume { path, size_bytes: r.size_bytes }).await
+    }
+
+    /// Changes a volume and sends the new state to its client.
+    async fn change_and_tell(&self, id: RequestId, command: Command) -> Result<mds::Volume> {
         self.lead().await?;
         let info = self.change_volume(id, command).await?;
         self.hub.refresh(info.id, || self.current(info.id));

@@ -19,22 +19,18 @@ use serde::{Deserialize, Serialize};
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServiceTaskState {
-    /// Waiting for an owner.
     Queued,
     /// Taken by an owner, which may have died since.
     Running,
     /// Cancellation was requested. An owner must undo the work done so far.
     Cancelling,
-    /// Finished successfully.
     Done,
     /// Failed permanently.
     Failed,
-    /// Cancelled on request.
     Cancelled,
 }
 
 impl ServiceTaskState {
-    /// The name shown in listings.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Queued => "queued",
