@@ -9,7 +9,7 @@
 //! - A process exits when it learns that another one has its identity.
 
 use super::config::ChunkserverConfig;
-use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason, Result};
 use super::mds_channel::MdsChannel;
 use super::older_copy::Promises;
 use super::superblock::Superblock;
@@ -17,6 +17,7 @@ use bytes::Bytes;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
 use ogee_disk::{DataDir, StoreError};
+use ogee_proto::mds::RegisterChunkserverRequest as Request;
 use ogee_proto::{ERROR_METADATA, FEATURE_LEVEL, MdsErrorKind, mds};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -41,7 +42,6 @@ pub struct StartOptions {
     pub command: String,
 }
 
-/// Why the MDS denies this process the disk's identity.
 #[derive(Debug, thiserror::Error)]
 enum ClaimRefusal {
     #[error(
@@ -65,14 +65,12 @@ enum ClaimRefusal {
     OlderCopy,
 }
 
-/// The MDS's reply to a claim.
 enum ClaimReply {
     Granted(IdentityGrant),
     Held(mds::Holder),
     Wait,
 }
 
-/// A granted claim.
 struct IdentityGrant {
     id: ChunkserverId,
     cluster: [u8; 16],
@@ -84,7 +82,7 @@ struct IdentityGrant {
 
 /// The claim of one process on the identity of one disk.
 pub(super) struct IdentityClaim {
-    request: mds::RegisterChunkserverRequest,
+    request: Request,
     config: ChunkserverConfig,
     options: StartOptions,
     mds: Arc<MdsChannel>,
@@ -99,7 +97,6 @@ fn refuses(status: &tonic::Status) -> bool {
 }
 
 impl IdentityClaim {
-    /// A claim on the identity of `superblock`.
     pub(super) fn new(
         config: &ChunkserverConfig,
         options: StartOptions,
@@ -108,7 +105,7 @@ impl IdentityClaim {
     ) -> Self {
         let is_new = superblock.id.0 == 0;
         let cluster = if is_new { &[] } else { &superblock.cluster[..] };
-        let request = mds::RegisterChunkserverRequest {
+        let request = Request {
             uuid: Bytes::copy_from_slice(&superblock.uuid),
             id: superblock.id.0,
             addr: config.listen.to_string(),
@@ -126,10 +123,6 @@ impl IdentityClaim {
             level: FEATURE_LEVEL,
         };
         Self { request, config: config.clone(), options, mds }
-    }
-
-    pub(super) const fn incarnation(&self) -> u64 {
-        self.request.incarnation
     }
 
     /// Adds the opened disk's capacity and metadata mark to the request.
@@ -165,10 +158,7 @@ impl IdentityClaim {
         self.fail("use data directory", why)
     }
 
-    async fn ask(
-        &self,
-        request: mds::RegisterChunkserverRequest,
-    ) -> Result<ClaimReply, tonic::Status> {
+    async fn ask(&self, request: Request) -> Result<ClaimReply, tonic::Status> {
         let reply =
             self.mds.call(&request, |mut mds, r| async move { mds.register_chunkserver(r).await });
         let reply = reply.await?;
@@ -183,10 +173,7 @@ impl IdentityClaim {
         Ok(ClaimReply::Granted(IdentityGrant { id, cluster, older_than, accepted }))
     }
 
-    async fn ask_until_known(
-        &self,
-        request: &mds::RegisterChunkserverRequest,
-    ) -> Result<IdentityGrant, DaemonError> {
+    async fn ask_until_known(&self, request: &Request) -> Result<IdentityGrant> {
         let mut said = false;
         loop {
             match self.ask(request.clone()).await {
@@ -207,8 +194,8 @@ impl IdentityClaim {
     }
 
     /// Asks the MDS whether an empty folder may become a new chunkserver. Changes nothing.
-    pub(super) async fn ask_for_new(&self) -> Result<(), DaemonError> {
-        let request = mds::RegisterChunkserverRequest { ask_only: true, ..self.request.clone() };
+    pub(super) async fn ask_for_new(&self) -> Result<()> {
+        let request = Request { ask_only: true, ..self.request.clone() };
         self.ask_until_known(&request).await.map(drop)
     }
 
@@ -217,7 +204,7 @@ impl IdentityClaim {
         &mut self,
         dir: &DataDir,
         superblock: Superblock,
-    ) -> Result<Superblock, DaemonError> {
+    ) -> Result<Superblock> {
         let grant = self.ask_until_known(&self.request).await?;
         let known = Superblock { id: grant.id, cluster: grant.cluster, ..superblock };
         known.store(dir, &self.config.data_dir)?;
@@ -247,7 +234,7 @@ impl Identity {
         claim: IdentityClaim,
         promises: Promises,
         home: Option<SocketAddr>,
-    ) -> Result<Self, DaemonError> {
+    ) -> Result<Self> {
         let started = promises.at_start().map_err(|e| disk(&claim, e))?;
         let identity = Self {
             claim,
@@ -278,11 +265,10 @@ impl Identity {
         Ok(identity)
     }
 
-    /// This process's registration request.
-    pub(super) fn request(&self) -> mds::RegisterChunkserverRequest {
+    pub(super) fn request(&self) -> Request {
         let accept_older = self.claim.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
         let promised = self.promised();
-        mds::RegisterChunkserverRequest { promised, accept_older, ..self.claim.request.clone() }
+        Request { promised, accept_older, ..self.claim.request.clone() }
     }
 
     /// Persists the MDS's verdict on the disk. Must run before any replica opens.
@@ -323,7 +309,7 @@ impl Identity {
     }
 
     pub(super) const fn incarnation(&self) -> u64 {
-        self.claim.incarnation()
+        self.claim.request.incarnation
     }
 
     /// The promise count to report. It stays at the startup value until the MDS has validated that

@@ -50,7 +50,6 @@ impl PeerBook {
         all
     }
 
-    /// Restores saved addresses.
     pub(super) fn restore(&self, peers: impl IntoIterator<Item = (u32, SocketAddr)>) {
         *self.0.write() = peers.into_iter().collect();
     }
@@ -63,7 +62,6 @@ pub(super) struct LayerTasks {
     done: Vec<mds::TaskDone>,
 }
 
-/// The control side of the process.
 pub(super) struct Control {
     pub(super) own: u32,
     pub(super) uuid: [u8; 16],
@@ -282,7 +280,6 @@ impl Control {
         found
     }
 
-    /// Records the outcome of a task.
     fn ended(&self, ended: CopyOutcome, done: mds::TaskDone) {
         match ended {
             CopyOutcome::Done => {

@@ -29,9 +29,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Copying {
     pub(super) pace: Pace,
-    /// One flatten at a time.
     flattens: tokio::sync::Mutex<()>,
-    /// One merge at a time.
     pub(super) merges: tokio::sync::Mutex<()>,
     /// Every replica supports Reclaim entries.
     reclaims: AtomicBool,
@@ -39,7 +37,6 @@ pub(super) struct Copying {
     ordered: Mutex<HashSet<(u64, u32)>>,
 }
 
-/// How the copying for a copyset ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CopyOutcome {
     /// Nothing is left to copy.
@@ -69,7 +66,6 @@ pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHead> {
     order.steps.then(|| drop_version(task.layer, order))
 }
 
-/// Converts an MDS order to its log format.
 pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVersionHead {
     DropVersionHead {
         layer: LayerId(layer),
@@ -89,7 +85,6 @@ impl Copying {
         Self { pace, flattens, merges, reclaims: AtomicBool::new(false), ordered: Mutex::default() }
     }
 
-    /// Whether Reclaim entries may be proposed.
     pub(super) fn may_reclaim(&self) -> bool {
         self.reclaims.load(Ordering::Relaxed)
     }

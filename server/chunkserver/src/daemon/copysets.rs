@@ -10,7 +10,7 @@
 //! - A damaged or missing replica is *failed*. It stops while the disk's other replicas continue,
 //!   and the MDS has it deleted and rebuilt under a new id.
 
-use super::error::{Cause, DaemonError, DaemonErrorKind};
+use super::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use super::older_copy::{self, TABLE_ASIDE};
 use crate::copyset::{CopysetFetch, CopysetMachine};
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault};
@@ -29,7 +29,6 @@ use std::sync::Arc;
 pub(super) const TABLE_REPLICA: Table = Table::new(32, "replica");
 /// Replicas being deleted, in the format of [`TABLE_REPLICA`]. A restart finishes the deletion.
 const TABLE_DROPPING: Table = Table::new(34, "dropping");
-/// Format version of a row.
 const ROW_VERSION: u8 = 1;
 /// Poll interval while a replica closes.
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
@@ -39,7 +38,6 @@ const MAKING: std::time::Duration = std::time::Duration::from_secs(1);
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
 
-/// One hosted replica.
 #[derive(Clone)]
 pub(super) struct HostedReplica {
     pub(super) copyset: CopysetId,
@@ -80,7 +78,6 @@ struct Replicas {
     broken: BTreeMap<CopysetId, BrokenReplica>,
     /// Listed by the MDS as existing, but not here.
     lost: HashMap<CopysetId, ReplicaId>,
-    /// Being deleted.
     dropping: HashSet<CopysetId>,
 }
 
@@ -92,7 +89,6 @@ impl Replicas {
     }
 }
 
-/// All hosted replicas.
 pub(super) struct Copysets {
     process: Arc<RaftProcess>,
     store: Arc<ChunkStore>,
@@ -115,7 +111,7 @@ impl Copysets {
         DaemonErrorKind::Disk.error(verb, &self.path, source)
     }
 
-    fn write(&self, batch: Batch, verb: &'static str) -> Result<(), DaemonError> {
+    fn write(&self, batch: Batch, verb: &'static str) -> Result<()> {
         self.meta.write(batch, Durability::Synced).map_err(|e| self.fail(verb, e))
     }
 
@@ -170,8 +166,7 @@ impl Copysets {
             || hosted.group.taken_back().is_some()
     }
 
-    /// Opens every replica in the table.
-    pub(super) async fn open_all(&self) -> Result<(), DaemonError> {
+    pub(super) async fn open_all(&self) -> Result<()> {
         let rows = |table, verb| {
             self.meta.scan_prefix(table, &[], ROWS_MAX).map_err(|e| self.fail(verb, e))
         };
@@ -195,12 +190,7 @@ impl Copysets {
     }
 
     /// Skips a replica with damaged records. A failed disk or damaged metadata store is fatal.
-    fn set_aside(
-        &self,
-        copyset: CopysetId,
-        replica: ReplicaId,
-        error: DaemonError,
-    ) -> Result<(), DaemonError> {
+    fn set_aside(&self, copyset: CopysetId, replica: ReplicaId, error: DaemonError) -> Result<()> {
         if self.store.damage().borrow().is_some() || !is_damage(&error) {
             return Err(error);
         }
@@ -210,11 +200,7 @@ impl Copysets {
         Ok(())
     }
 
-    async fn open(
-        &self,
-        copyset: CopysetId,
-        replica: ReplicaId,
-    ) -> Result<HostedReplica, DaemonError> {
+    async fn open(&self, copyset: CopysetId, replica: ReplicaId) -> Result<HostedReplica> {
         let store = self.store.copyset(copyset);
         let machine = CopysetMachine::new(store.clone());
         let fetch = Arc::new(CopysetFetch::new(store.clone()));
@@ -226,11 +212,7 @@ impl Copysets {
     }
 
     /// Creates the replicas that the MDS orders. After [`MAKING`], the rest wait one heartbeat.
-    pub(super) async fn follow(
-        &self,
-        own: u32,
-        reply: &mds::HeartbeatReply,
-    ) -> Result<(), DaemonError> {
+    pub(super) async fn follow(&self, own: u32, reply: &mds::HeartbeatReply) -> Result<()> {
         // Skip replicas that are rebuilt on the same disk: the row still lists the old one.
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
         let wanted: Vec<&mds::Copyset> =
@@ -302,7 +284,7 @@ impl Copysets {
     }
 
     /// Like [`Copysets::follow`], for replicas that join existing groups.
-    pub(super) async fn join(&self, wanted: &[mds::Join]) -> Result<(), DaemonError> {
+    pub(super) async fn join(&self, wanted: &[mds::Join]) -> Result<()> {
         let began = clock::now();
         for join in wanted {
             let id = CopysetId(join.copyset);
@@ -370,7 +352,7 @@ impl Copysets {
         copyset: CopysetId,
         replica: ReplicaId,
         hosted: Option<HostedReplica>,
-    ) -> Result<(), DaemonError> {
+    ) -> Result<()> {
         // From here on a restart deletes it instead of opening it.
         let (key, value) = encode_row(copyset, replica);
         let mut batch = Batch::new();
@@ -390,7 +372,7 @@ impl Copysets {
     }
 
     /// Deletes a replica's log and data. Its group must be closed.
-    async fn delete(&self, copyset: CopysetId, replica: ReplicaId) -> Result<(), DaemonError> {
+    async fn delete(&self, copyset: CopysetId, replica: ReplicaId) -> Result<()> {
         let removed = self.process.wal().remove_group(u64::from(copyset.0)).await;
         removed.map_err(|e| self.fail("delete the log of a replica in", e))?;
         let store = self.store.clone();
@@ -404,11 +386,7 @@ impl Copysets {
         self.write(batch, "record deleted replica in")
     }
 
-    async fn create(
-        &self,
-        copyset: CopysetId,
-        replica: ReplicaId,
-    ) -> Result<HostedReplica, DaemonError> {
+    async fn create(&self, copyset: CopysetId, replica: ReplicaId) -> Result<HostedReplica> {
         let mut batch = Batch::new();
         let (key, value) = encode_row(copyset, replica);
         batch.put(TABLE_REPLICA, &key, &value);
@@ -417,7 +395,6 @@ impl Copysets {
         self.open(copyset, replica).await
     }
 
-    /// The replica reports for a heartbeat.
     pub(super) fn reports(&self) -> Vec<mds::CopysetReport> {
         let table = self.table.lock();
         let ready = table.open.values().filter(|h| table.ready.contains(&h.copyset));

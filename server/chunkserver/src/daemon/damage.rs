@@ -14,7 +14,6 @@ use tokio::sync::watch;
 /// File name in the data directory.
 const FILE: &str = "damaged";
 
-/// Refuses a disk that is marked as damaged.
 pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
     if dir.holds(FILE) {
         let (verb, why) = ("use data directory with", DaemonErrorReason::Condemned);

@@ -34,6 +34,8 @@ pub struct DaemonError {
     pub source: Box<dyn std::error::Error + Send + Sync>,
 }
 
+pub(super) type Result<T, E = DaemonError> = std::result::Result<T, E>;
+
 /// Why something failed.
 pub(super) type Cause = Box<dyn std::error::Error + Send + Sync>;
 

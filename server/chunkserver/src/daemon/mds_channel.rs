@@ -3,13 +3,12 @@
 //! Invariant: the node addresses that the MDS reports are saved in the file `mds-nodes`, one per
 //! line. So all configured nodes can be replaced, even while this process is down.
 
-use ogee_common::rng;
+use ogee_common::{rng, sim};
 use ogee_disk::DataDir;
 use ogee_proto::LEADER_METADATA;
 use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::net::{Network, channel};
 use parking_lot::Mutex;
-use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -61,8 +60,7 @@ impl MdsChannel {
         }
         let text: String = new.iter().map(|addr| format!("{addr}\n")).collect();
         let Some(dir) = self.dir.get().cloned() else { return };
-        match ogee_common::sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await
-        {
+        match sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await {
             Ok(Ok(())) => *self.told.lock() = new,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "keep the addresses of the MDS; tried again with the next heartbeat")
@@ -87,14 +85,6 @@ impl MdsChannel {
             .ok_or_else(|| Status::invalid_argument(format!("{addr} makes no URI")))
     }
 
-    fn cached(&self) -> Option<(SocketAddr, MdsClient<Channel>)> {
-        self.current.lock().clone()
-    }
-
-    fn remember(&self, current: Option<(SocketAddr, MdsClient<Channel>)>) {
-        *self.current.lock() = current;
-    }
-
     /// Calls the leader, trying each address once and following redirects. Returns the leader's
     /// error immediately, or the last error if no leader was reached.
     pub(super) async fn call<R: Clone, T, F>(
@@ -106,7 +96,7 @@ impl MdsChannel {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut last = Status::unavailable("no MDS address");
-        let mut next = self.cached();
+        let mut next = self.current.lock().clone();
         let mut others = self.addresses();
         rng::shuffle(&mut others);
         for _ in 0..others.len() * 2 + 1 {
@@ -121,11 +111,11 @@ impl MdsChannel {
             let silent = |_| Err(Status::deadline_exceeded("the MDS does not answer"));
             match attempt.await.unwrap_or_else(silent) {
                 Ok(reply) => {
-                    self.remember(Some((addr, client)));
+                    *self.current.lock() = Some((addr, client));
                     return Ok(reply.into_inner());
                 }
                 Err(status) if is_redirect(&status) => {
-                    self.remember(None);
+                    *self.current.lock() = None;
                     next = match leader_of(&status) {
                         Some(leader) if leader != addr => Some((leader, self.client(leader)?)),
                         _ => None,
@@ -133,7 +123,7 @@ impl MdsChannel {
                     last = status;
                 }
                 Err(status) if is_unreachable(status.code()) => {
-                    self.remember(None);
+                    *self.current.lock() = None;
                     last = status;
                     tokio::time::sleep(rng::jitter(RETRY_PAUSE)).await;
                 }

@@ -113,7 +113,6 @@ impl MetadataKeeper {
         self.known.lock().seen.as_ref().is_some_and(|mark| mark.lead > 0)
     }
 
-    /// The mark of this disk's copy.
     pub(super) fn copy(&self) -> Option<mds::MetadataMark> {
         self.known.lock().copy.clone()
     }

@@ -16,7 +16,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-/// The sources of the metrics.
 pub(super) struct Metrics {
     pub(super) own: u32,
     pub(super) wal: Wal,

@@ -20,12 +20,10 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 #[derive(Debug, Default)]
 pub(super) struct Moves(Mutex<HashSet<CopysetId>>);
 
-/// The next step of a move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum MoveStep {
     /// Add the replica as a learner.
     Add,
-    /// Make these the voters.
     Vote(BTreeSet<ReplicaId>),
     /// Remove the learner.
     Remove,

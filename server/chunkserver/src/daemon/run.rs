@@ -32,7 +32,6 @@ use ogee_proto::link::serve;
 use ogee_proto::net::{self, Network};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalOptions};
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;

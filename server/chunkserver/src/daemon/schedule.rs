@@ -74,11 +74,9 @@ impl LogBudget {
     }
 }
 
-/// A copyset's current status.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CheckpointCandidate {
     pub(super) copyset: CopysetId,
-    /// Index applied.
     pub(super) applied: u64,
     /// Its store asks for a checkpoint: memory for dirty metadata runs short, or large writes wait
     /// to be settled.
@@ -94,7 +92,6 @@ struct LastCheckpoint {
     at: Instant,
 }
 
-/// Tracks each copyset's last checkpoint.
 #[derive(Default)]
 pub(super) struct Schedule {
     last: HashMap<CopysetId, LastCheckpoint>,

@@ -70,7 +70,6 @@ struct ScrubProgress {
     layers: Vec<u64>,
 }
 
-/// What a scrub looks at.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
     /// Only records.
@@ -91,7 +90,6 @@ impl Depth {
     }
 }
 
-/// The result of one step.
 enum ScrubStep {
     Done,
     Wait,
@@ -143,7 +141,6 @@ impl Scrub {
         Some(self.progress.lock()).filter(|p| p.order == order)
     }
 
-    /// The progress report for a heartbeat.
     pub(super) fn report(&self) -> mds::ScrubReport {
         let p = self.progress.lock();
         mds::ScrubReport {

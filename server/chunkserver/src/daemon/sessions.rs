@@ -16,7 +16,6 @@ struct SessionGenerations {
     connections: usize,
 }
 
-/// All sessions of the process.
 #[derive(Debug, Default)]
 pub(super) struct Sessions(Mutex<HashMap<SessionId, SessionGenerations>>);
 
@@ -29,7 +28,6 @@ pub(super) struct SessionGuard {
 }
 
 impl Sessions {
-    /// Counts the live sessions and their connections.
     pub(super) fn count(&self) -> (usize, usize) {
         let all = self.0.lock();
         (all.len(), all.values().map(|entry| entry.connections).sum())
@@ -56,7 +54,6 @@ impl Sessions {
 }
 
 impl SessionGuard {
-    /// Whether this is the session's newest connection.
     pub(super) fn is_current(&self) -> bool {
         self.all.0.lock().get(&self.id).is_some_and(|e| e.newest == self.generation)
     }

@@ -27,7 +27,6 @@ const BEATS: u64 = 5;
 /// Large reports are sent less often, averaging about this many layers per heartbeat.
 const LAYERS_PER_BEAT: u64 = 100;
 
-/// The latest disk usage report.
 #[derive(Debug, Default)]
 pub(super) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,

@@ -14,7 +14,7 @@
 //! the same id. A directory with files but no superblock is refused. Such a disk can only return
 //! empty, as a new chunkserver (INV: a replica id is never reused).
 
-use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason};
+use super::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
 use ogee_common::checksum::crc32c;
 use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
@@ -27,7 +27,6 @@ const MAGIC: [u8; 8] = *b"OGEECS\0\x01";
 const VERSION: u32 = 1;
 const BYTES: usize = 64;
 
-/// The identity of a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Superblock {
     /// Given by the MDS; 0 until then.
@@ -51,7 +50,6 @@ pub(crate) fn superblock_fuzz(data: &[u8]) {
 }
 
 impl Superblock {
-    /// Whether the superblock file still exists.
     pub(super) fn is_in_place(dir: &DataDir) -> bool {
         dir.holds(FILE)
     }
@@ -97,11 +95,7 @@ impl Superblock {
     ///
     /// # Errors
     /// [`DaemonErrorKind::DataDir`] when the directory is foreign or the superblock damaged.
-    pub(super) fn load_or_create(
-        dir: &DataDir,
-        path: &Path,
-        fresh: Self,
-    ) -> Result<Self, DaemonError> {
+    pub(super) fn load_or_create(dir: &DataDir, path: &Path, fresh: Self) -> Result<Self> {
         let fail =
             |verb, source: Cause| DaemonErrorKind::DataDir.error(verb, &path.join(FILE), source);
         let found = dir.read_small(FILE, BYTES as u64);
@@ -129,7 +123,7 @@ impl Superblock {
     }
 
     /// Writes the superblock durably.
-    pub(super) fn store(&self, dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
+    pub(super) fn store(&self, dir: &DataDir, path: &Path) -> Result<()> {
         dir.write_small(FILE, &self.encode())
             .map_err(|e| DaemonErrorKind::DataDir.error("write superblock", &path.join(FILE), e))
     }

@@ -29,7 +29,6 @@ const PLANES_AT_ONCE: usize = 64;
 const TABLE_BOOK: Table = Table::new(33, "address_book");
 const BOOK_KEY: &[u8] = b"book";
 
-/// The upkeep loop.
 pub(super) struct Upkeep {
     pub(super) copysets: Arc<Copysets>,
     pub(super) control: Arc<Control>,
