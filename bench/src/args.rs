@@ -55,7 +55,6 @@ pub(crate) enum Load {
 
 impl Load {
     /// As on the command line.
-    #[must_use]
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -148,7 +147,6 @@ pub struct BenchArgs {
 }
 
 impl BenchArgs {
-    #[must_use]
     pub(crate) fn mix(&self) -> Mix {
         let read_percent = match self.rw {
             Load::Read | Load::Randread => 100,
@@ -169,17 +167,14 @@ impl BenchArgs {
         Timing { ramp, runtime }
     }
 
-    #[must_use]
     pub(crate) fn io_timeout(&self) -> Duration {
         Duration::from_secs(self.io_timeout.into())
     }
 
-    #[must_use]
     pub(crate) fn num_queues(&self) -> u16 {
         self.num_queues.unwrap_or(1)
     }
 
-    #[must_use]
     pub(crate) const fn is_read_only(&self) -> bool {
         matches!(self.rw, Load::Read | Load::Randread) && !self.prefill
     }

@@ -11,7 +11,7 @@ use super::ledger::LedgerEntry;
 use super::live::LiveCounters;
 use super::plan::{BenchOp, Blocks, IoPlan, SplitMix64, Verb};
 use super::tally::{Tally, Window};
-use super::target::{IoBuffer, Target, TargetError};
+use super::target::{IoBuffer, IoResult, Target};
 use super::verifier::Verifier;
 use ogee_common::clock::now;
 use std::cell::{Cell, RefCell};
@@ -42,7 +42,6 @@ impl Region {
         u32::try_from(op.count * self.block_bytes as u64).expect("an IO is bounded by IO_BYTES_MAX")
     }
 
-    #[must_use]
     pub(crate) const fn all(&self) -> Blocks {
         Blocks { first: 0, count: self.blocks }
     }
@@ -64,7 +63,6 @@ pub(crate) struct JobSpec<S> {
     pub(crate) verifier: Option<Arc<Verifier>>,
 }
 
-/// A running job.
 pub(crate) struct Job<T> {
     pub(crate) target: T,
     pub(crate) tally: RefCell<Tally>,
@@ -77,7 +75,6 @@ pub(crate) struct Job<T> {
 }
 
 impl<T: Target> Job<T> {
-    #[must_use]
     pub(crate) fn new<S>(
         spec: JobSpec<S>,
         target: T,
@@ -122,7 +119,7 @@ impl<T: Target> Job<T> {
     }
 
     /// One IO, timed.
-    async fn io(&self, op: BenchOp, buffer: &mut T::Buffer) -> Result<(), TargetError> {
+    async fn io(&self, op: BenchOp, buffer: &mut T::Buffer) -> IoResult {
         let offset = if op.verb == Verb::Flush { 0 } else { self.region.offset_of(op.block) };
         let len = self.region.len_of(&op);
         let start = now();
@@ -145,7 +142,7 @@ impl<T: Target> Job<T> {
         op: BenchOp,
         buffer: &mut T::Buffer,
         entries: &mut Vec<LedgerEntry>,
-    ) -> Result<(), TargetError> {
+    ) -> IoResult {
         if op.verb == Verb::Flush {
             return self.io(op, buffer).await;
         }

@@ -51,7 +51,6 @@ impl LedgerEntry {
     }
 }
 
-/// The blocks of one volume.
 #[derive(Debug)]
 pub(crate) struct Ledger {
     blocks: Vec<AtomicU64>,

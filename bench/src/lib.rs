@@ -192,7 +192,6 @@ async fn replicas(cluster: &Cluster, volume: &VolumeRef) -> Result<u32, CliError
     Ok(pool.map_or(ogee_common::limits::REPLICAS_DEFAULT, |p| p.replicas))
 }
 
-/// A benchmark of any kind of device.
 pub(crate) struct Bench<'a, S> {
     args: &'a BenchArgs,
     sources: Vec<S>,
@@ -261,7 +260,6 @@ impl<'a, S: Source> Bench<'a, S> {
         Phase { what, quiet: self.quiet, threads: self.args.threads.into(), timing, signals }
     }
 
-    /// The jobs of the load.
     fn load(&self) -> Vec<JobSpec<S>> {
         let (args, mix) = (self.args, self.args.mix());
         let mut jobs = Vec::new();

@@ -12,7 +12,6 @@ use std::time::Duration;
 /// Refresh interval of the progress line.
 pub(crate) const TICK: Duration = Duration::from_millis(500);
 
-/// Counters that all threads of a load share.
 #[derive(Debug, Default)]
 pub(crate) struct LiveCounters {
     ios: AtomicU64,
@@ -22,13 +21,11 @@ pub(crate) struct LiveCounters {
 }
 
 impl LiveCounters {
-    /// Counts a successful IO.
     pub(crate) fn done(&self, bytes: u64) {
         self.ios.fetch_add(1, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts a failed IO.
     pub(crate) fn error(&self) {
         self.errors.fetch_add(1, Ordering::Relaxed);
     }
@@ -38,7 +35,6 @@ impl LiveCounters {
         self.stop.store(true, Ordering::Relaxed);
     }
 
-    #[must_use]
     pub(crate) fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
@@ -52,8 +48,6 @@ pub(crate) struct ProgressLine {
 }
 
 impl ProgressLine {
-    /// A line that starts with `what`.
-    #[must_use]
     pub(crate) fn new(what: &'static str, quiet: bool) -> Self {
         let visible = !quiet && std::io::stderr().is_terminal();
         let target =

@@ -9,7 +9,7 @@
 mod link;
 
 use super::plan::Verb;
-use super::target::{Cause, IoBuffer, Source, Target, TargetError};
+use super::target::{Cause, IoBuffer, IoResult, Source, Target, TargetError};
 use link::{Link, Request};
 use ogee_host::error::{CliError, ErrorKind};
 use ogee_nbd::client::{self, ClientError, Negotiated};
@@ -31,7 +31,6 @@ const INPUT_BYTES_LARGE: usize = 4 << 10;
 /// Size of the input buffer for small IOs. It holds many replies with their data.
 const INPUT_BYTES_SMALL: usize = 128 << 10;
 
-/// An export that can be connected to.
 #[derive(Debug, Clone)]
 pub(crate) struct NbdSource {
     socket: PathBuf,
@@ -91,7 +90,6 @@ struct NbdTargetState {
     broken: Option<String>,
 }
 
-/// Why the connection failed.
 #[derive(Debug, thiserror::Error)]
 enum Fault {
     #[error("the server closed the connection")]
@@ -113,7 +111,6 @@ struct Refused {
     errno: u32,
 }
 
-/// One connection.
 #[derive(Debug)]
 pub(crate) struct NbdTarget {
     stream: UnixStream,
@@ -235,13 +232,7 @@ impl Target for NbdTarget {
         Ok(vec![0; len])
     }
 
-    async fn io(
-        &self,
-        verb: Verb,
-        offset: u64,
-        len: u32,
-        buffer: &mut Vec<u8>,
-    ) -> Result<(), TargetError> {
+    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut Vec<u8>) -> IoResult {
         let (kind, data) = match verb {
             Verb::Read => (command::READ, buffer),
             Verb::Write => (command::WRITE, buffer),

@@ -51,10 +51,8 @@ pub(crate) enum Mismatch {
         /// The oldest allowed generation.
         oldest: u64,
     },
-    /// A sector that was written elsewhere.
     #[error("byte {at} holds what was written to volume {volume} at byte {offset}")]
     Misplaced { at: u64, volume: u64, offset: u64 },
-    /// A sector that this run did not write.
     #[error("byte {at} holds something that was not written in this run")]
     Foreign { at: u64 },
     /// The sector's header is correct, but a later byte is wrong.

@@ -21,7 +21,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Runtime of a phase that ends only when its plan does.
 const NO_LIMIT: Duration = Duration::from_secs(365 * 86_400);
 
-/// How long a phase takes.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timing {
     /// Warm-up time, which is not measured.
@@ -37,7 +36,6 @@ impl Timing {
 
 #[derive(Debug)]
 pub(crate) struct PhaseOutcome<O> {
-    /// Counts and latencies.
     pub(crate) tally: Tally,
     /// Measured time.
     pub(crate) seconds: f64,
@@ -45,11 +43,9 @@ pub(crate) struct PhaseOutcome<O> {
     pub(crate) observed: Option<(O, O)>,
 }
 
-/// How a phase is run.
 pub(crate) struct Phase<'a> {
     /// Label of the progress line.
     pub(crate) what: &'static str,
-    /// Hides the progress line.
     pub(crate) quiet: bool,
     /// Threads that share the jobs.
     pub(crate) threads: usize,
@@ -114,7 +110,6 @@ impl Phase<'_> {
 
 type Done = Result<Tally, CliError>;
 
-/// The threads of a phase.
 struct PhaseThreads {
     ready: mpsc::Receiver<()>,
     done: Vec<oneshot::Receiver<Done>>,

@@ -3,7 +3,6 @@
 //! Invariants: every operation stays within the plan's blocks. A random plan picks blocks
 //! uniformly. A sequential plan wraps around. A sweep visits each block once and then ends.
 
-/// What an operation does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verb {
     Read,
@@ -31,14 +30,12 @@ pub(crate) struct BenchOp {
     pub(crate) count: u64,
 }
 
-/// Where the next IO goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
     Random,
     Sequential,
 }
 
-/// The mix of operations in a workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Mix {
     pub(crate) order: Order,
@@ -82,12 +79,10 @@ pub(crate) enum IoPlan {
 }
 
 impl IoPlan {
-    #[must_use]
     pub(crate) fn load(mix: Mix, blocks: Blocks, seed: u64) -> Self {
         Self::Load { mix, blocks, random: SplitMix64(seed), cursor: 0, unflushed: 0 }
     }
 
-    #[must_use]
     pub(crate) fn sweep(verb: Verb, blocks: Blocks, stride: u64) -> Self {
         Self::Sweep { verb, next: blocks.first, end: blocks.first + blocks.count, stride }
     }
@@ -126,7 +121,6 @@ impl IoPlan {
 pub(crate) struct SplitMix64(pub(crate) u64);
 
 impl SplitMix64 {
-    /// 64 random bits.
     pub(crate) fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

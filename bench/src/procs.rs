@@ -25,7 +25,6 @@ pub struct Process {
 
 impl Process {
     /// Only writes of chunkservers count as written by the cluster.
-    #[must_use]
     pub(crate) fn is_chunkserver(&self) -> bool {
         self.name.starts_with("cs")
     }
@@ -52,7 +51,6 @@ impl Process {
 pub(crate) struct Usage {
     /// User and system time, microseconds; grows in steps of 10 ms.
     pub(crate) cpu_us: u64,
-    /// Resident memory.
     pub(crate) rss_bytes: u64,
     /// Bytes written to disk; 0 if the kernel denies access to the counter.
     pub(crate) written_bytes: u64,
@@ -60,7 +58,6 @@ pub(crate) struct Usage {
 
 impl Usage {
     /// Returns `None` if the process is gone.
-    #[must_use]
     pub(crate) fn of(pid: u32) -> Option<Self> {
         let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
         let cpu_us = cpu_ticks(&read("stat")?)? * US_PER_TICK;
@@ -122,26 +119,22 @@ pub(crate) struct Sample {
 }
 
 impl Sample {
-    #[must_use]
     pub(crate) fn take(processes: &[Process]) -> Self {
         let usage = processes.iter().map(|p| Usage::of(p.pid)).collect();
         Self { usage, machine: MachineCpu::now() }
     }
 }
 
-/// Resource usage between two samples.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct UsageDelta {
     /// CPU time per process; `None` if the process is missing from either sample.
     pub(crate) cpu_us: Vec<Option<u64>>,
-    /// Bytes written to disk per process.
     pub(crate) written_bytes: Vec<Option<u64>>,
     /// Share of the machine's CPU used by unmonitored processes, 0 to 1.
     pub(crate) foreign_cpu: Option<f64>,
 }
 
 impl UsageDelta {
-    #[must_use]
     pub(crate) fn between(first: &Sample, last: &Sample) -> Self {
         let difference = |of: fn(&Usage) -> u64| -> Vec<Option<u64>> {
             let pairs = first.usage.iter().zip(&last.usage);

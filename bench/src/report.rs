@@ -15,7 +15,6 @@ use std::fmt::Write as _;
 /// The JSON document of `ogee bench`. Latencies in microseconds.
 #[derive(Debug, Default, Serialize)]
 pub struct Report {
-    /// The system under test.
     pub(crate) system: &'static str,
     /// As given with `--rw`.
     pub(crate) load: &'static str,
@@ -42,13 +41,11 @@ pub struct Report {
     pub(crate) foreign_cpu: Option<f64>,
     /// Chunkserver flushes per 1,000 writes and replica.
     pub(crate) flushes_per_1000: Option<f64>,
-    /// Breakdown of `flushes_per_1000`.
     pub(crate) flushes_per_1000_of: Option<Flushes>,
     /// Bytes that chunkservers write to the log, data files and metadata store, per byte written
     /// and replica. Data that is overwritten before it reaches the disk counts each time. `/proc`
     /// cannot measure this: it counts a whole page cache folio, up to 2 MiB, for one dirty page.
     pub(crate) write_amplification: Option<f64>,
-    /// Breakdown of `write_amplification`.
     pub(crate) write_amplification_of: Option<Amplification>,
     /// Bytes written per process according to `/proc`, which counts whole dirty folios.
     pub(crate) written_bytes: BTreeMap<String, u64>,
@@ -64,8 +61,6 @@ pub struct Report {
 }
 
 impl Report {
-    /// Creates a report without per-process figures.
-    #[must_use]
     pub(crate) fn new(args: &BenchArgs, all: LatencyRow, seconds: f64) -> Self {
         Self {
             system: "ogee",

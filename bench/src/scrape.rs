@@ -17,17 +17,14 @@ const PAGE_BYTES_MAX: u64 = 1 << 20;
 /// Cumulative counters of a chunkserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Counters {
-    /// Durable writes of the log.
     pub(crate) log_flushes: u64,
     /// fdatasync calls on data files.
     pub(crate) data_syncs: u64,
     /// Durable writes of the metadata store.
     pub(crate) meta_syncs: u64,
-    /// Bytes written to the log.
     pub(crate) log_bytes: u64,
     /// Zeros written to new segments of the log.
     pub(crate) log_filled_bytes: u64,
-    /// Bytes written to data files.
     pub(crate) data_bytes: u64,
     /// Bytes written to the metadata store in batches.
     pub(crate) meta_bytes: u64,
@@ -60,13 +57,11 @@ impl Counters {
     }
 }
 
-/// The value of a metric without labels.
 fn value(page: &str, name: &str) -> Option<u64> {
     let lines = page.lines().filter_map(|line| line.split_once(' '));
     lines.filter(|(found, _)| *found == name).find_map(|(_, value)| value.trim().parse().ok())
 }
 
-/// Scrapes one daemon.
 async fn ask(addr: SocketAddr) -> Option<Counters> {
     let page = async {
         let mut stream = TcpStream::connect(addr).await?;
@@ -101,7 +96,6 @@ impl Observation {
     }
 
     /// Sums the counter increases of all chunkservers. Returns `None` unless all of them reported.
-    #[must_use]
     pub(crate) fn between(processes: &[Process], first: &Self, last: &Self) -> Option<Counters> {
         let pairs = processes.iter().zip(first.counters.iter().zip(&last.counters));
         let mut told = pairs.filter(|(p, _)| p.is_chunkserver()).map(|(_, pair)| match pair {
@@ -116,24 +110,19 @@ impl Observation {
 /// Flushes per 1,000 writes and replica.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Flushes {
-    /// Of the write-ahead log.
     pub(crate) log: f64,
-    /// Of data files.
     pub(crate) data: f64,
-    /// Of the metadata store.
     pub(crate) meta: f64,
 }
 
 impl Flushes {
     /// `replica_writes` is the number of writes times the replica count. Returns `None` if it is 0.
-    #[must_use]
     pub(crate) fn of(did: &Counters, replica_writes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 * 1000.0 / replica_writes as f64;
         let [log, data, meta] = [did.log_flushes, did.data_syncs, did.meta_syncs].map(per);
         (replica_writes > 0).then_some(Self { log, data, meta })
     }
 
-    #[must_use]
     pub(crate) fn sum(&self) -> f64 {
         self.log + self.data + self.meta
     }
@@ -146,7 +135,6 @@ pub(crate) struct Amplification {
     pub(crate) log: f64,
     /// Zeros that new segments of the log are filled with.
     pub(crate) log_fill: f64,
-    /// Data files.
     pub(crate) data: f64,
     /// Batches of the metadata store.
     pub(crate) meta: f64,
@@ -154,7 +142,6 @@ pub(crate) struct Amplification {
 
 impl Amplification {
     /// `replica_bytes` is the bytes written times the replica count. Returns `None` if it is 0.
-    #[must_use]
     pub(crate) fn of(did: &Counters, replica_bytes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 / replica_bytes as f64;
         let [log, log_fill, data, meta] =
@@ -162,7 +149,6 @@ impl Amplification {
         (replica_bytes > 0).then_some(Self { log, log_fill, data, meta })
     }
 
-    #[must_use]
     pub(crate) fn sum(&self) -> f64 {
         self.log + self.log_fill + self.data + self.meta
     }

@@ -5,7 +5,7 @@
 //! buffer reclaims its bytes, which needs no copy once the SDK has dropped its reference.
 
 use super::plan::Verb;
-use super::target::{IoBuffer, Source, Target, TargetError};
+use super::target::{IoBuffer, IoResult, Source, Target, TargetError};
 use bytes::{Bytes, BytesMut};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
 use ogee_host::error::CliError;
@@ -34,18 +34,15 @@ impl<D: BlockDevice> Source for SdkSource<D> {
     }
 }
 
-/// A device of the SDK.
 #[derive(Debug)]
 pub(crate) struct SdkTarget<D>(D);
 
-/// The buffer of one IO.
 #[derive(Debug, Default)]
 pub(crate) struct SdkBuffer {
     /// The write data while it is being filled; empty otherwise.
     open: BytesMut,
     /// The write data, frozen for sharing with the SDK.
     sealed: Bytes,
-    /// The result of the last read.
     read: ReadData,
     /// A contiguous copy of `read`, if it arrived in pieces.
     joined: Vec<u8>,
@@ -93,13 +90,7 @@ impl<D: BlockDevice> Target for SdkTarget<D> {
         Ok(SdkBuffer { open: BytesMut::zeroed(len), ..SdkBuffer::default() })
     }
 
-    async fn io(
-        &self,
-        verb: Verb,
-        offset: u64,
-        len: u32,
-        buffer: &mut SdkBuffer,
-    ) -> Result<(), TargetError> {
+    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut SdkBuffer) -> IoResult {
         let done = match verb {
             Verb::Read => self.0.read(offset, len).await.map(|data| buffer.read = data),
             Verb::Write => self.0.write(offset, buffer.payload(len as usize)).await,

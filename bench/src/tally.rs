@@ -35,7 +35,6 @@ pub(crate) struct Latencies {
 
 impl Latencies {
     /// Allocates about 300 KiB.
-    #[must_use]
     pub(crate) fn new() -> Self {
         let histogram = Histogram::new_with_bounds(1, LONGEST_NS, DIGITS)
             .expect("the bounds are constant and sound");
@@ -63,7 +62,6 @@ impl Latencies {
     }
 
     /// Computes the figures for a window of `seconds`.
-    #[must_use]
     pub(crate) fn row(&self, seconds: f64) -> LatencyRow {
         let us = |ns: u64| ns as f64 / 1000.0;
         let quantile = |q| us(self.histogram.value_at_quantile(q).min(self.max_ns));
@@ -86,15 +84,10 @@ pub(crate) struct LatencyRow {
     /// IOs that ended inside the window.
     pub(crate) ios: u64,
     pub(crate) iops: f64,
-    /// Mean latency, microseconds.
     pub(crate) mean_us: f64,
-    /// Median latency, microseconds.
     pub(crate) p50_us: f64,
-    /// 99th percentile latency, microseconds.
     pub(crate) p99_us: f64,
-    /// 99.9th percentile latency, microseconds.
     pub(crate) p999_us: f64,
-    /// Maximum latency, microseconds.
     pub(crate) max_us: f64,
 }
 
@@ -104,23 +97,18 @@ pub(crate) struct Tally {
     kinds: [Latencies; 4],
     /// Failed IOs, including those during the ramp.
     pub(crate) errors: u64,
-    /// The message of the first failure.
     pub(crate) first_error: Option<String>,
 }
 
 impl Tally {
-    #[must_use]
     pub(crate) fn new() -> Self {
         Self { kinds: std::array::from_fn(|_| Latencies::new()), errors: 0, first_error: None }
     }
 
-    /// The counts of one kind of IO.
-    #[must_use]
     pub(crate) fn of(&mut self, verb: Verb) -> &mut Latencies {
         &mut self.kinds[verb as usize]
     }
 
-    /// Counts an IO that failed.
     pub(crate) fn failed(&mut self, error: &dyn std::error::Error) {
         self.errors += 1;
         self.first_error.get_or_insert_with(|| {
@@ -141,7 +129,6 @@ impl Tally {
     }
 
     /// Reads, writes and discards combined, without flushes.
-    #[must_use]
     pub(crate) fn all(&self) -> Latencies {
         let mut all = Latencies::new();
         for verb in [Verb::Read, Verb::Write, Verb::Discard] {
@@ -151,7 +138,6 @@ impl Tally {
     }
 
     /// The figures of one kind; `None` if there were none.
-    #[must_use]
     pub(crate) fn row(&self, verb: Verb, seconds: f64) -> Option<LatencyRow> {
         let row = self.kinds[verb as usize].row(seconds);
         (row.ios > 0).then_some(row)
@@ -160,7 +146,6 @@ impl Tally {
 
 impl Window {
     /// The window's length in seconds, shortened if the load ended early.
-    #[must_use]
     pub(crate) fn seconds(&self, ended: Instant) -> f64 {
         ended.min(self.to).saturating_duration_since(self.from).as_secs_f64()
     }

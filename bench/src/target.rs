@@ -9,10 +9,10 @@ use super::plan::Verb;
 use ogee_host::error::CliError;
 use std::error::Error;
 
-/// Why an IO failed.
 pub(crate) type Cause = Box<dyn Error + Send + Sync>;
 
-/// An IO that failed.
+pub(crate) type IoResult = Result<(), TargetError>;
+
 #[derive(Debug, thiserror::Error)]
 #[error("{verb} of {len} bytes at {offset}")]
 pub(crate) struct TargetError {
@@ -52,13 +52,7 @@ pub(crate) trait Target: 'static {
     /// - A write takes the buffer's first `len` bytes. On error its outcome is unknown.
     /// - A flush waits until every completed write is durable. `offset` and `len` are 0.
     /// - A discard makes the range read as zeros and frees its space.
-    async fn io(
-        &self,
-        verb: Verb,
-        offset: u64,
-        len: u32,
-        buffer: &mut Self::Buffer,
-    ) -> Result<(), TargetError>;
+    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut Self::Buffer) -> IoResult;
 
     /// Background work, such as reaping completions, that runs on the same runtime as the IO. The
     /// future must not complete; it is dropped when the load ends.
@@ -74,7 +68,6 @@ pub(crate) trait Source: Clone + Send + 'static {
     /// Name of the device, for messages.
     fn name(&self) -> String;
 
-    /// Size of the device in bytes.
     fn size_bytes(&self) -> u64;
 
     /// Opens the device for one job, on the job's runtime.

@@ -19,8 +19,6 @@ pub(crate) struct Verifier {
 }
 
 impl Verifier {
-    /// Creates a verifier with an empty ledger.
-    #[must_use]
     pub(crate) fn new(run: u64, volume: u64, blocks: usize) -> Self {
         let (checked, wrong, first) = Default::default();
         Self { ledger: Ledger::new(blocks), run, volume, checked, wrong, first }
@@ -46,7 +44,6 @@ impl Verifier {
     }
 
     /// Returns the number of checked blocks, the number of wrong ones, and the first mismatch.
-    #[must_use]
     pub(crate) fn found(&self) -> (u64, u64, Option<Mismatch>) {
         let first = *self.first.lock().unwrap_or_else(PoisonError::into_inner);
         (self.checked.load(Ordering::Relaxed), self.wrong.load(Ordering::Relaxed), first)

@@ -12,7 +12,7 @@
 mod ring;
 
 use super::plan::Verb;
-use super::target::{Cause, IoBuffer, Source, Target, TargetError};
+use super::target::{Cause, IoBuffer, IoResult, Source, Target, TargetError};
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_host::error::{CliError, ErrorKind};
 use ring::{ENTRIES_MAX, QueueShape, Request, Ring, RingError, SharedMemory};
@@ -49,10 +49,8 @@ const NEEDED: u64 = INDIRECT_DESC | EVENT_IDX | VERSION_1 | PROTOCOL_FEATURES;
 /// larger reads.
 const CONFIG_BYTES: u32 = 60;
 
-/// Connection and queue settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct VhostOptions {
-    /// The back end's socket.
     pub(crate) socket: PathBuf,
     /// Also the maximum number of jobs.
     pub(crate) num_queues: u16,
@@ -61,7 +59,6 @@ pub(crate) struct VhostOptions {
     pub(crate) io_bytes_max: usize,
 }
 
-/// Why a device cannot be used.
 #[derive(Debug, thiserror::Error)]
 enum VhostError {
     #[error("{verb}")]
@@ -94,7 +91,6 @@ struct VhostConnection {
     free: Mutex<Vec<Ring>>,
 }
 
-/// A connected device.
 #[derive(Debug, Clone)]
 pub(crate) struct VhostSource(Arc<VhostConnection>);
 
@@ -426,13 +422,7 @@ impl Target for VhostTarget {
         Ok(VhostBuffer { slot, memory, at, copy: vec![0; len], filled: true })
     }
 
-    async fn io(
-        &self,
-        verb: Verb,
-        offset: u64,
-        len: u32,
-        buffer: &mut VhostBuffer,
-    ) -> Result<(), TargetError> {
+    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut VhostBuffer) -> IoResult {
         let sector = offset / SECTOR;
         let done = match verb {
             Verb::Read => self.request(buffer.slot, Request::Read(len), sector).await,

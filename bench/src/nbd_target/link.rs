@@ -54,13 +54,11 @@ impl Request {
     }
 }
 
-/// The server violated the NBD protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProtocolError {
     /// The stream is out of sync.
     #[error("a reply begins with {magic:#010x}")]
     Magic { magic: u32 },
-    /// The reply matches no outstanding request.
     #[error("a reply to a request {cookie:#x} that waits for none")]
     Cookie { cookie: u64 },
 }
@@ -142,7 +140,6 @@ impl Link {
         !self.outgoing.is_empty()
     }
 
-    /// Whether nothing is in flight.
     pub(super) fn is_idle(&self) -> bool {
         self.free.len() == self.places.len()
     }
@@ -152,7 +149,6 @@ impl Link {
         if request.kind == command::WRITE { &data[..request.len as usize] } else { &[] }
     }
 
-    /// The bytes to send next.
     pub(super) fn output(&self) -> SmallVec<[IoSlice<'_>; SLICES_MAX]> {
         let mut skipped = self.sent;
         let mut slices = SmallVec::new();
@@ -258,7 +254,6 @@ impl Link {
         self.places.iter_mut().filter_map(|place| place.waker.take()).for_each(Waker::wake);
     }
 
-    /// Registers the waker for a slot's reply.
     pub(super) fn wait(&mut self, place: usize, waker: &Waker) {
         let waits = &mut self.places[place].waker;
         if !waits.as_ref().is_some_and(|known| known.will_wake(waker)) {

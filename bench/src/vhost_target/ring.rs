@@ -45,7 +45,6 @@ const F_INDIRECT: u16 = 4;
 /// A status that no device writes. A request that completes with it has failed.
 const NO_STATUS: u8 = 0xff;
 
-/// The dimensions of each queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct QueueShape {
     /// Requests; at most [`ENTRIES_MAX`].
@@ -111,12 +110,10 @@ impl SharedMemory {
         }
     }
 
-    /// Copies out of guest memory.
     pub(super) fn get(&self, at: u64, to: &mut [u8]) -> Result<(), GuestMemoryError> {
         self.map.read_slice(to, GuestAddress(at))
     }
 
-    /// Copies into guest memory.
     pub(super) fn put(&self, at: u64, from: &[u8]) -> Result<(), GuestMemoryError> {
         self.map.write_slice(from, GuestAddress(at))
     }
@@ -156,24 +153,19 @@ impl Request {
     }
 }
 
-/// A protocol violation by the device, or an invalid memory access.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RingError {
-    /// An address outside guest memory.
     #[error("access guest memory")]
     Memory(#[from] GuestMemoryError),
-    /// The device answered a request that was not sent.
     #[error("the device answered head {head}, which is not in flight")]
     Head {
         /// As in the used ring.
         head: u32,
     },
-    /// The device could not be woken.
     #[error("kick the device")]
     Kick(#[source] std::io::Error),
 }
 
-/// One queue.
 #[derive(Debug)]
 pub(super) struct Ring {
     memory: Arc<SharedMemory>,
@@ -228,7 +220,6 @@ impl Ring {
         self.shape.slots
     }
 
-    /// Data bytes of a slot.
     pub(super) const fn data_bytes(&self) -> u64 {
         self.shape.data_bytes
     }
@@ -246,7 +237,6 @@ impl Ring {
         self.base + self.shape.first_slot() + u64::from(slot) * SLOT_BYTES
     }
 
-    /// Whether nothing is in flight.
     pub(super) fn is_idle(&self) -> bool {
         !self.in_flight.contains(&true)
     }
