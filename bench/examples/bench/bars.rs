@@ -11,10 +11,8 @@ use crate::raw::RAW;
 use crate::row::{Row, find};
 use crate::vhost::{OGEE_NULL, QSD_NULL};
 
-/// Which figure of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Figure {
-    /// IOs each second.
     Iops,
     /// Half are as fast.
     P50,
@@ -82,7 +80,6 @@ pub(crate) struct Bar {
     aim: f64,
 }
 
-/// A bar and what was measured.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Verdict {
     pub(crate) what: String,
@@ -181,7 +178,6 @@ fn nbd() -> Vec<Bar> {
     bars
 }
 
-/// Every bar of NBD with what these rows say of it.
 pub(crate) fn judge_nbd(rows: &[Row]) -> Vec<Verdict> {
     judge_all(nbd(), rows)
 }
@@ -191,7 +187,6 @@ pub(crate) fn judge(rows: &[Row]) -> Vec<Verdict> {
     judge_all(all(), rows)
 }
 
-/// These bars with what these rows say of them.
 pub(crate) fn judge_all(bars: Vec<Bar>, rows: &[Row]) -> Vec<Verdict> {
     bars.into_iter().map(|bar| bar.judge(rows)).collect()
 }

@@ -25,6 +25,8 @@ const METRICS_LIMIT: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct Bed {
     pub(crate) cluster: Option<Cluster>,
+    /// Counts the volumes and snapshots that need a new name in each run.
+    pub(crate) named: u32,
 }
 
 impl Bed {

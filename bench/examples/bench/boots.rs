@@ -26,7 +26,6 @@ const WITHOUT: &str = "the backup, without one";
 /// What a lazy restore may take longer than a local clone.
 const BAR: Duration = Duration::from_secs(5);
 
-/// The boots of one kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Boots {
     from: &'static str,

@@ -14,7 +14,6 @@ use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// What holds for all runs.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     /// Bytes of the working set.
@@ -34,7 +33,6 @@ pub(crate) struct Settings {
 /// The priority of measured processes, as `chrt` wants it.
 const REALTIME: [&str; 2] = ["-r", "1"];
 
-/// Whether this user may have real-time priority.
 pub(crate) fn realtime_is_permitted() -> bool {
     let tried = Command::new("chrt").args(REALTIME).arg("true").stderr(Stdio::null()).status();
     tried.is_ok_and(|status| status.success())
@@ -42,7 +40,6 @@ pub(crate) fn realtime_is_permitted() -> bool {
 
 /// What one load is run against.
 pub(crate) struct Subject<'a> {
-    /// The processes of the system.
     pub(crate) processes: &'a [Process],
     /// Copies that the system writes of every byte to the disk; 0: it writes nothing.
     pub(crate) replicas: u32,
@@ -203,7 +200,6 @@ pub(crate) fn vhost_target(socket: &Path, load: &Load) -> Vec<String> {
     vec!["--vhost-socket".to_owned(), socket, "--num-queues".to_owned(), queues]
 }
 
-/// The target of `ogee bench` for an NBD socket.
 pub(crate) fn nbd_target(socket: &Path) -> Vec<String> {
     vec!["--nbd-socket".to_owned(), socket.display().to_string()]
 }

@@ -39,10 +39,8 @@ const SIZE_BYTES: u64 = 20 << 30;
 /// For a node to have the whole state, and for a daemon to listen.
 const LIMIT: Duration = Duration::from_secs(120);
 
-/// The calls of one kind.
 #[derive(Debug, Clone)]
 pub(crate) struct Timed {
-    /// What was called.
     pub(crate) what: String,
     /// How long each took, in the order of the calls.
     pub(crate) took: Vec<Duration>,
@@ -81,7 +79,6 @@ fn spread(volumes: u32, n: u32) -> String {
     path(n * (volumes / CALLS).max(1))
 }
 
-/// The path of a volume by its number.
 fn path(volume: u32) -> String {
     format!("tenant-{:03}/vm-{:02}", volume / FOLDER_VOLUMES, volume % FOLDER_VOLUMES)
 }
@@ -182,7 +179,6 @@ pub(crate) async fn record(mds: &MdsClient, volume: u32) -> Result<()> {
     Ok(())
 }
 
-/// Times calls, one after the other.
 async fn time(what: &str, calls: u32, call: impl AsyncFn(u32) -> Result<()>) -> Result<Timed> {
     let mut took = Vec::with_capacity(calls as usize);
     for n in 0..calls {

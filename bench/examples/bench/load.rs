@@ -1,6 +1,5 @@
 //! What is measured: the loads, by name.
 
-/// What a load does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pattern {
     RandomRead,
@@ -42,17 +41,11 @@ const fn load(name: &'static str, pattern: Pattern, bytes: u32, depth: u16, jobs
     Load { name, pattern, block_bytes: bytes, depth, jobs }
 }
 
-/// 4 KiB random writes, 32 in flight.
 pub(crate) const RANDWRITE_D32: Load = load("4k-randwrite-d32", Pattern::RandomWrite, 4096, 32, 1);
-/// 4 KiB random writes, one after the other.
 pub(crate) const RANDWRITE_D1: Load = load("4k-randwrite-d1", Pattern::RandomWrite, 4096, 1, 1);
-/// 4 KiB random reads, 32 in flight.
 pub(crate) const RANDREAD_D32: Load = load("4k-randread-d32", Pattern::RandomRead, 4096, 32, 1);
-/// 4 KiB random reads, one after the other.
 pub(crate) const RANDREAD_D1: Load = load("4k-randread-d1", Pattern::RandomRead, 4096, 1, 1);
-/// 1 MiB sequential writes, 16 in flight.
 pub(crate) const SEQWRITE: Load = load("1m-seqwrite-d16", Pattern::SequentialWrite, 1 << 20, 16, 1);
-/// 1 MiB sequential reads, 16 in flight.
 pub(crate) const SEQREAD: Load = load("1m-seqread-d16", Pattern::SequentialRead, 1 << 20, 16, 1);
 
 /// The loads of a disk, in the order in which they are run.
@@ -70,7 +63,6 @@ pub(crate) const NBD_SMALL: [Load; 2] = [
     load("nbd-4k-randwrite-d32", Pattern::RandomWrite, 4096, 32, 1),
 ];
 
-/// 4 KiB random writes by queue depth.
 pub(crate) const WRITES_BY_DEPTH: [Load; 7] = [
     RANDWRITE_D1,
     load("4k-randwrite-d4", Pattern::RandomWrite, 4096, 4, 1),
@@ -80,7 +72,6 @@ pub(crate) const WRITES_BY_DEPTH: [Load; 7] = [
     load("4k-randwrite-d128", Pattern::RandomWrite, 4096, 128, 1),
     load("4k-randwrite-d256", Pattern::RandomWrite, 4096, 256, 1),
 ];
-/// 4 KiB random reads by queue depth.
 pub(crate) const READS_BY_DEPTH: [Load; 7] = [
     RANDREAD_D1,
     load("4k-randread-d4", Pattern::RandomRead, 4096, 4, 1),

@@ -12,7 +12,6 @@ pub(crate) const MACHINE_FACTS: [&str; 7] =
 /// Lines of `name: value`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Environment {
-    /// In order.
     pub(crate) facts: Vec<(String, String)>,
 }
 

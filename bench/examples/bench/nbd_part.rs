@@ -31,7 +31,6 @@ The load generator keeps the depth in flight over one connection with simple rep
 
 ";
 
-/// Whether a row belongs to this part.
 pub(crate) fn has(row: &Row) -> bool {
     loads().any(|load| load.name == row.load)
 }

@@ -20,7 +20,6 @@ const TOP: i32 = 34;
 const COLORS: [RGBColor; 3] =
     [RGBColor(31, 119, 180), RGBColor(255, 127, 14), RGBColor(214, 39, 40)];
 
-/// What a plot shows.
 #[derive(Debug, Clone, Copy)]
 struct Plot {
     file: &'static str,

@@ -18,7 +18,6 @@ use std::time::Duration;
 const VOLUMES: [u32; 4] = [100, 1_000, 4_000, 10_000];
 const LIMIT: Duration = Duration::from_secs(300);
 
-/// One recovery.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recovered {
     volumes: u32,

@@ -13,17 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 /// One run. Latencies in microseconds.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Run {
-    /// IOs completed each second.
     pub(crate) iops: f64,
     pub(crate) mean_us: f64,
     pub(crate) p50_us: f64,
-    /// 99 of 100 are as fast.
     pub(crate) p99_us: f64,
-    /// 999 of 1,000 are as fast.
     pub(crate) p999_us: f64,
-    /// The slowest.
     pub(crate) max_us: f64,
-    /// IOs that failed.
     pub(crate) errors: u64,
     /// Seconds that were measured.
     pub(crate) seconds: f64,
@@ -57,7 +52,6 @@ pub(crate) struct DiskCount {
 }
 
 impl Run {
-    /// The CPU of an IO, all processes.
     pub(crate) fn cpu_total(&self) -> Option<f64> {
         self.cpu_us_per_io.get(TOTAL).copied()
     }
@@ -82,9 +76,7 @@ pub(crate) struct Row {
     pub(crate) depth: u16,
     pub(crate) jobs: u16,
     pub(crate) iops: f64,
-    /// The slowest run.
     pub(crate) iops_min: f64,
-    /// The fastest run.
     pub(crate) iops_max: f64,
     pub(crate) mean_us: f64,
     pub(crate) p50_us: f64,

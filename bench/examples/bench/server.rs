@@ -10,7 +10,6 @@ use anyhow::{Context, Result};
 use ogee_vm_tests::vhost::VhostBackend;
 use std::path::{Path, PathBuf};
 
-/// What is spoken at the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Vhost,
@@ -20,12 +19,10 @@ pub(crate) enum Protocol {
 /// A program and what is measured of it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Program {
-    /// See [`Group::what`].
     pub(crate) what: &'static str,
     pub(crate) system: &'static str,
     pub(crate) protocol: Protocol,
     pub(crate) loads: &'static [Load],
-    /// See [`Subject::replicas`].
     pub(crate) replicas: u32,
     /// Prepares its data and starts it, given the name of its log and its socket.
     pub(crate) start: fn(&Settings, &str, &Path) -> Result<VhostBackend>,

@@ -18,7 +18,6 @@ use crate::load::Load;
 use crate::row::Run;
 use anyhow::Result;
 
-/// One thing to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Point {
     pub(crate) system: &'static str,

@@ -45,10 +45,8 @@ impl Stat {
     }
 }
 
-/// What the disk did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Disk {
-    /// Cache flushes.
     pub(crate) flushes: u64,
     pub(crate) written_bytes: u64,
 }
@@ -80,7 +78,6 @@ pub(crate) struct Process {
     pub(crate) pid: u32,
 }
 
-/// Counters at one moment.
 #[derive(Debug, Clone)]
 pub(crate) struct Moment {
     processes: Vec<(String, u64)>,
@@ -122,7 +119,6 @@ fn kernel_threads_us() -> u64 {
     pids.filter_map(Stat::of).filter(|stat| stat.is_kernel).map(|stat| stat.own_us).sum()
 }
 
-/// What was used between two moments.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Used {
     /// CPU of each process, microseconds.

@@ -1,14 +1,15 @@
-//! [`Idle`]: what a chunkserver with 1,000 copysets takes while nobody asks anything of it.
+//! What a chunkserver with 1,000 copysets takes while nobody asks anything of it.
 //!
 //! Every chunkserver of three has all 1,000 and leads about a third. The figure is that of the
 //! busiest one, heartbeats to the MDS and upkeep included; the groups alone are measured by
 //! `server/raft/examples/idle.rs`.
 
+use super::experiment::Experiment;
 use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::IDLE;
 use crate::row::Run;
-use crate::system::{Group, Point, points};
+use crate::system::{Point, points};
 use crate::usage::{Moment, Used, rss_bytes};
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
@@ -33,75 +34,51 @@ const QUIET_LIMIT: Duration = Duration::from_secs(600);
 /// Looked at for so many times the seconds of a run: a tick of the kernel's count is 10 ms.
 const LONGER: u32 = 5;
 
-#[derive(Debug, Default)]
-pub(super) struct Idle {
-    bed: Bed,
-}
-
-impl Idle {
-    fn wait_until_quiet(&self) -> Result<()> {
-        let deadline = clock::now() + QUIET_LIMIT;
-        let mut before = None;
-        loop {
-            let records = Some(self.bed.metric("ogee_wal_records_total")?);
-            if records == before {
-                return Ok(());
-            }
-            let limit = QUIET_LIMIT.as_secs();
-            ensure!(
-                clock::now() < deadline,
-                "the logs of idle copysets still grow after {limit} s"
-            );
-            before = records;
-            std::thread::sleep(QUIET);
+fn wait_until_quiet(bed: &Bed) -> Result<()> {
+    let deadline = clock::now() + QUIET_LIMIT;
+    let mut before = None;
+    loop {
+        let records = Some(bed.metric("ogee_wal_records_total")?);
+        if records == before {
+            return Ok(());
         }
+        let limit = QUIET_LIMIT.as_secs();
+        ensure!(clock::now() < deadline, "the logs of idle copysets still grow after {limit} s");
+        before = records;
+        std::thread::sleep(QUIET);
     }
 }
 
-impl Group for Idle {
-    fn what(&self) -> &'static str {
-        "1,000 idle copysets"
-    }
+pub(super) fn experiment() -> Experiment {
+    Experiment::new("1,000 idle copysets", points(IDLE_COPYSETS, &[IDLE]), start, run).once()
+}
 
-    fn points(&self) -> Vec<Point> {
-        points(IDLE_COPYSETS, &[IDLE])
-    }
+fn start(bed: &mut Bed, settings: &Settings) -> Result<()> {
+    bed.start(3, &["--copysets", COPYSETS, "--timeout", START_LIMIT_SECONDS])?;
+    wait_until_quiet(bed)?;
+    settings.raise(&bed.processes()?)
+}
 
-    fn turns(&self) -> u32 {
-        1
-    }
-
-    fn start(&mut self, settings: &Settings) -> Result<()> {
-        self.bed.start(3, &["--copysets", COPYSETS, "--timeout", START_LIMIT_SECONDS])?;
-        self.wait_until_quiet()?;
-        settings.raise(&self.bed.processes()?)
-    }
-
-    fn run(&mut self, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
-        let processes = self.bed.processes()?;
-        let (before, start) = (Moment::now(&processes, &settings.folder)?, clock::now());
-        std::thread::sleep(Duration::from_secs((settings.runtime * LONGER).into()));
-        let (after, seconds) =
-            (Moment::now(&processes, &settings.folder)?, start.elapsed().as_secs_f64());
-        let used = Used::between(&before, &after);
-        let percent = |us: u64| us as f64 / 1e4 / seconds;
-        let of = |kind: &str| {
-            let named = used.processes_us.iter().filter(|(name, _)| name.starts_with(kind));
-            named.map(|(_, us)| *us).max()
-        };
-        let chunkservers = processes.iter().filter(|p| p.name.starts_with("cs"));
-        let rss = chunkservers.filter_map(|p| rss_bytes(std::slice::from_ref(p))).max();
-        let figures = [
-            (CORE_PERCENT, percent(of("cs").context("a chunkserver")?)),
-            (MDS_PERCENT, percent(of("mds").context("an MDS")?)),
-            (RSS_MIB, rss.context("a chunkserver")? as f64 / f64::from(1 << 20)),
-        ];
-        let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
-        let (foreign_cpu, rss_bytes) = (used.foreign, rss_bytes(&processes));
-        Ok(Run { seconds, foreign_cpu, rss_bytes, figures, ..Run::default() })
-    }
-
-    fn stop(&mut self) -> Result<()> {
-        self.bed.end()
-    }
+fn run(bed: &mut Bed, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
+    let processes = bed.processes()?;
+    let (before, start) = (Moment::now(&processes, &settings.folder)?, clock::now());
+    std::thread::sleep(Duration::from_secs((settings.runtime * LONGER).into()));
+    let (after, seconds) =
+        (Moment::now(&processes, &settings.folder)?, start.elapsed().as_secs_f64());
+    let used = Used::between(&before, &after);
+    let percent = |us: u64| us as f64 / 1e4 / seconds;
+    let of = |kind: &str| {
+        let named = used.processes_us.iter().filter(|(name, _)| name.starts_with(kind));
+        named.map(|(_, us)| *us).max()
+    };
+    let chunkservers = processes.iter().filter(|p| p.name.starts_with("cs"));
+    let rss = chunkservers.filter_map(|p| rss_bytes(std::slice::from_ref(p))).max();
+    let figures = [
+        (CORE_PERCENT, percent(of("cs").context("a chunkserver")?)),
+        (MDS_PERCENT, percent(of("mds").context("an MDS")?)),
+        (RSS_MIB, rss.context("a chunkserver")? as f64 / f64::from(1 << 20)),
+    ];
+    let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
+    let (foreign_cpu, rss_bytes) = (used.foreign, rss_bytes(&processes));
+    Ok(Run { seconds, foreign_cpu, rss_bytes, figures, ..Run::default() })
 }

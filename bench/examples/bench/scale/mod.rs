@@ -8,6 +8,7 @@
 //! | `tail.rs`, `rebuild.rs` | writes beside a slow disk, checkpoints and a rebuild |
 //! | `copies.rs` | first writes on a clone; the pause of a snapshot |
 //! | `stalls.rs` | the pause when a chunkserver dies or hangs |
+//! | `experiment.rs` | what all but the shapes share |
 //! | `limits.rs`, `part.rs` | what bounds a table; the section of `BENCHMARKS.md` |
 //!
 //! All names of systems begin with `scale-`, so `--only scale` is all of this, and
@@ -16,6 +17,7 @@
 //! before.
 
 mod copies;
+mod experiment;
 mod idle;
 mod limits;
 mod memory;
@@ -34,21 +36,19 @@ use crate::system::Group;
 /// Begins the names of all systems here.
 pub(crate) const PREFIX: &str = "scale-";
 
-/// Whether a row belongs here.
 pub(crate) fn has(row: &Row) -> bool {
     row.system.starts_with(PREFIX)
 }
 
-/// Everything that is brought up here.
 pub(crate) fn groups() -> Vec<Box<dyn Group>> {
     let mut all: Vec<Box<dyn Group>> =
         shapes::all().into_iter().map(|shape| Box::new(shape) as Box<dyn Group>).collect();
-    all.push(Box::new(tail::Tail::default()));
-    all.push(Box::new(rebuild::Rebuild::default()));
-    all.push(Box::new(copies::Copies::default()));
-    all.push(Box::new(stalls::Stalls::default()));
-    all.push(Box::new(idle::Idle::default()));
-    all.push(Box::new(memory::Memory::default()));
+    all.push(Box::new(tail::experiment()));
+    all.push(Box::new(rebuild::experiment()));
+    all.push(Box::new(copies::experiment()));
+    all.push(Box::new(stalls::experiment()));
+    all.push(Box::new(idle::experiment()));
+    all.push(Box::new(memory::experiment()));
     all
 }
 

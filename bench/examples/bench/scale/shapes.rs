@@ -36,7 +36,6 @@ pub(super) const CHUNKSERVERS: [(&str, u32); 3] =
 /// Bytes of a volume: of the largest working set, 64 chunks.
 const VOLUME_BYTES: u64 = 1 << 30;
 
-/// One cluster.
 #[derive(Debug)]
 pub(super) struct Shape {
     what: &'static str,
@@ -48,7 +47,6 @@ pub(super) struct Shape {
     filled: Vec<usize>,
 }
 
-/// All of them.
 pub(super) fn all() -> Vec<Shape> {
     let shape = |what, chunkservers, copysets, points| Shape {
         what,

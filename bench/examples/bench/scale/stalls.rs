@@ -1,14 +1,15 @@
-//! [`Stalls`]: the longest operation when a follower or the leader is killed, and when the leader
+//! The longest operation when a follower or the leader is killed, and when the leader
 //! hangs.
 //!
 //! The cluster has one copyset, so that it is known who leads everything; the load and the strikes
 //! are those of the stall test (`vm-tests/src/stall.rs`).
 
+use super::experiment::Experiment;
 use crate::bed::{Bed, attach, runtime};
 use crate::generator::Settings;
 use crate::load::VERIFIED;
 use crate::row::Run;
-use crate::system::{Group, Point};
+use crate::system::Point;
 use anyhow::{Context, Result};
 use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::flips::id_of;
@@ -16,11 +17,8 @@ use ogee_vm_tests::load::Load;
 use ogee_vm_tests::stall::{Strike, longest};
 use std::time::Duration;
 
-/// A follower is killed.
 pub(super) const FOLLOWER: &str = "scale-stalls-follower-killed";
-/// The leader is killed.
 pub(super) const LEADER: &str = "scale-stalls-leader-killed";
-/// The leader hangs.
 pub(super) const HANG: &str = "scale-stalls-leader-hangs";
 /// The longest operation, seconds.
 pub(super) const LONGEST_S: &str = "longest_s";
@@ -30,13 +28,6 @@ const VOLUME_BYTES: u64 = 64 << 20;
 const WORKERS: usize = 4;
 /// Longer than the bar; who waits for the end of it has missed the bar.
 const HANG_FOR: Duration = Duration::from_secs(10);
-
-#[derive(Debug, Default)]
-pub(super) struct Stalls {
-    bed: Bed,
-    /// Volumes made: each run has its own, of zeros.
-    volumes: u32,
-}
 
 /// The chunkserver that leads the only copyset, or one that follows.
 fn victim(cluster: &Cluster, leads: bool) -> Result<String> {
@@ -64,32 +55,22 @@ async fn strike(cluster: &mut Cluster, volume: &str, system: &str, seed: u64) ->
     Ok(longest)
 }
 
-impl Group for Stalls {
-    fn what(&self) -> &'static str {
-        "chunkservers killed and stopped"
-    }
+pub(super) fn experiment() -> Experiment {
+    let all = [FOLLOWER, LEADER, HANG].map(|system| Point { system, load: VERIFIED }).into();
+    Experiment::new("chunkservers killed and stopped", all, start, run)
+}
 
-    fn points(&self) -> Vec<Point> {
-        [FOLLOWER, LEADER, HANG].map(|system| Point { system, load: VERIFIED }).into()
-    }
+fn start(bed: &mut Bed, settings: &Settings) -> Result<()> {
+    bed.start(3, &["--copysets", "1"])?;
+    bed.settle(settings)
+}
 
-    fn start(&mut self, settings: &Settings) -> Result<()> {
-        self.bed.start(3, &["--copysets", "1"])?;
-        self.bed.settle(settings)
-    }
-
-    fn run(&mut self, _: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        self.volumes += 1;
-        let volume = format!("{VOLUME}-{}", self.volumes);
-        let cluster = self.bed.cluster_mut()?;
-        cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
-        let longest =
-            runtime()?.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
-        let figures = [(LONGEST_S.to_owned(), longest)].into();
-        Ok(Run { max_us: longest * 1e6, figures, ..Run::default() })
-    }
-
-    fn stop(&mut self) -> Result<()> {
-        self.bed.end()
-    }
+fn run(bed: &mut Bed, _: &Settings, point: &Point, seed: u64) -> Result<Run> {
+    bed.named += 1;
+    let volume = format!("{VOLUME}-{}", bed.named);
+    let cluster = bed.cluster_mut()?;
+    cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
+    let longest = runtime()?.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
+    let figures = [(LONGEST_S.to_owned(), longest)].into();
+    Ok(Run { max_us: longest * 1e6, figures, ..Run::default() })
 }

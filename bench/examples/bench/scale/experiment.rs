@@ -1,0 +1,57 @@
+//! [`Experiment`]: measurements on one cluster, which is new in each turn.
+
+use crate::bed::Bed;
+use crate::generator::Settings;
+use crate::row::Run;
+use crate::system::{Group, Point};
+use anyhow::Result;
+
+type StartFn = fn(&mut Bed, &Settings) -> Result<()>;
+type RunFn = fn(&mut Bed, &Settings, &Point, u64) -> Result<Run>;
+
+/// [`Group`] explains the fields.
+pub(super) struct Experiment {
+    what: &'static str,
+    points: Vec<Point>,
+    turns: u32,
+    start: StartFn,
+    run: RunFn,
+    bed: Bed,
+}
+
+impl Experiment {
+    pub(super) fn new(what: &'static str, points: Vec<Point>, start: StartFn, run: RunFn) -> Self {
+        Self { what, points, turns: u32::MAX, start, run, bed: Bed::default() }
+    }
+
+    /// Takes part in the first repetition only.
+    pub(super) fn once(self) -> Self {
+        Self { turns: 1, ..self }
+    }
+}
+
+impl Group for Experiment {
+    fn what(&self) -> &'static str {
+        self.what
+    }
+
+    fn points(&self) -> Vec<Point> {
+        self.points.clone()
+    }
+
+    fn turns(&self) -> u32 {
+        self.turns
+    }
+
+    fn start(&mut self, settings: &Settings) -> Result<()> {
+        (self.start)(&mut self.bed, settings)
+    }
+
+    fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
+        (self.run)(&mut self.bed, settings, point, seed)
+    }
+
+    fn stop(&mut self) -> Result<()> {
+        self.bed.end()
+    }
+}
