@@ -17,6 +17,7 @@ const PAGE_BYTES_MAX: u64 = 1 << 20;
 /// Cumulative counters of a chunkserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Counters {
+    /// Durable writes of the log.
     pub(crate) log_flushes: u64,
     /// fdatasync calls on data files.
     pub(crate) data_syncs: u64,

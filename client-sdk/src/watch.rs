@@ -73,6 +73,7 @@ pub(crate) async fn load_layout(weak: Weak<Attachment>) {
 
 struct AttachWatcher {
     at: Weak<Attachment>,
+    /// The backup below the volume, if any.
     backup: Weak<LazyBackup>,
     mds: MdsClient,
     request: WatchAttachRequest,

@@ -23,6 +23,7 @@ pub(crate) struct Program {
     pub(crate) system: &'static str,
     pub(crate) protocol: Protocol,
     pub(crate) loads: &'static [Load],
+    /// See [`Subject::replicas`].
     pub(crate) replicas: u32,
     /// Prepares its data and starts it, given the name of its log and its socket.
     pub(crate) start: fn(&Settings, &str, &Path) -> Result<VhostBackend>,

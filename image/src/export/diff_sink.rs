@@ -17,6 +17,7 @@ pub(crate) struct DiffSink {
 }
 
 impl DiffSink {
+    /// Writes the header.
     pub(crate) fn new(file: File, name: String, header: &DiffHeader) -> Result<Self> {
         let mut sink = Self { out: BufWriter::new(file), name, data_bytes: 0 };
         write_header(&mut sink.out, header).map_err(|e| sink.failed(e))?;

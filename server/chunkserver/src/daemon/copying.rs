@@ -29,7 +29,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Copying {
     pub(super) pace: Pace,
+    /// One flatten at a time.
     flattens: tokio::sync::Mutex<()>,
+    /// One merge at a time.
     pub(super) merges: tokio::sync::Mutex<()>,
     /// Every replica supports Reclaim entries.
     reclaims: AtomicBool,

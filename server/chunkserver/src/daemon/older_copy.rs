@@ -67,6 +67,7 @@ impl Promises {
         self.meta.write(batch, Durability::Synced)
     }
 
+    /// Records that the MDS has validated the disk.
     pub(super) fn note_seen(&self) -> Result<(), StoreError> {
         if number(&*self.meta, UNSEEN)?.is_none() {
             return Ok(());

@@ -28,6 +28,7 @@ pub(super) struct SessionGuard {
 }
 
 impl Sessions {
+    /// Counts the live sessions and their connections.
     pub(super) fn count(&self) -> (usize, usize) {
         let all = self.0.lock();
         (all.len(), all.values().map(|entry| entry.connections).sum())

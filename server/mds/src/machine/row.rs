@@ -217,6 +217,7 @@ pub(crate) struct LayerRow {
     pub(crate) parent: Option<ParentRef>,
     /// Number of ancestors at creation.
     pub(crate) depth: u32,
+    /// Whether it is a volume's head.
     pub(crate) head: bool,
     /// Snapshots on it, hidden ones included.
     pub(crate) snapshots: u32,
