@@ -57,7 +57,6 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    #[must_use]
     pub(crate) fn new(blocks: usize) -> Self {
         Self { blocks: std::iter::repeat_with(AtomicU64::default).take(blocks).collect() }
     }

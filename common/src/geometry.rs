@@ -32,7 +32,6 @@ pub struct PageFragment {
 
 impl PageFragment {
     /// Whether the fragment covers its entire page.
-    #[must_use]
     pub fn is_whole_page(&self) -> bool {
         self.range.len() == PAGE
     }

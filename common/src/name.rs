@@ -58,7 +58,6 @@ impl VolumePath {
     }
 
     /// The path as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }

@@ -100,7 +100,6 @@ impl RateLimit {
     pub const NONE: Self = Self { rate: 0, burst: 0, burst_seconds: 0 };
 
     /// Whether the rate is unlimited.
-    #[must_use]
     pub const fn is_none(&self) -> bool {
         self.rate == 0
     }
@@ -148,7 +147,6 @@ impl VolumeLimits {
     }
 
     /// Whether no limit is set.
-    #[must_use]
     pub fn is_none(&self) -> bool {
         self.0.iter().all(RateLimit::is_none)
     }
@@ -179,7 +177,6 @@ impl LimitChanges {
     }
 
     /// Whether nothing changes.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.iter().all(Option::is_none)
     }

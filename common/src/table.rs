@@ -12,7 +12,6 @@ pub struct Table {
 
 impl Table {
     /// An empty table with these column titles.
-    #[must_use]
     pub fn new(head: &[&'static str]) -> Self {
         Self { head: head.to_vec(), rows: Vec::new() }
     }

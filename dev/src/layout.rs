@@ -64,7 +64,6 @@ impl DaemonPlace {
     }
 
     /// Its standard output and error.
-    #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }

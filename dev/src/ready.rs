@@ -55,7 +55,6 @@ impl Member {
     }
 
     /// Its process id.
-    #[must_use]
     pub fn pid(&self) -> u32 {
         match &self.process {
             Process::Found(running) => running.pid,
@@ -64,7 +63,6 @@ impl Member {
     }
 
     /// When this command started it, if it did.
-    #[must_use]
     pub const fn started(&self) -> Option<Instant> {
         match &self.process {
             Process::Found(_) => None,

@@ -154,13 +154,11 @@ impl CliError {
     }
 
     /// Returns the class of the error.
-    #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         self.kind
     }
 
     /// The whole chain in one line, outermost first.
-    #[must_use]
     pub fn chain(&self) -> String {
         let mut line = one_line(&self.context);
         let mut next = self.source();

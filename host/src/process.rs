@@ -56,7 +56,6 @@ impl ProcessHandle {
     }
 
     /// Whether the process has ended, its threads and open files included.
-    #[must_use]
     pub fn has_ended(&self) -> bool {
         // A failed poll says nothing about the process. The caller will check again.
         is_readable(&self.fd, Duration::ZERO) == Ok(true)

@@ -15,7 +15,6 @@ impl Progress {
     }
 
     /// A bar that counts bytes, with a label such as `import`.
-    #[must_use]
     pub fn new(name: &'static str, total_bytes: u64, quiet: bool) -> Self {
         let template = "{msg} [{bar:32}] {bytes}/{total_bytes} {binary_bytes_per_sec} ETA {eta}";
         Self::with_template(name, total_bytes, quiet, template)

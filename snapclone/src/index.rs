@@ -135,13 +135,11 @@ impl Index {
     }
 
     /// The snapshot's moment, if known.
-    #[must_use]
     pub fn moment(&self) -> Option<Moment> {
         (self.layer != 0).then_some(Moment { layer: LayerId(self.layer), seq: VolumeSeq(self.seq) })
     }
 
     /// The backup's id.
-    #[must_use]
     pub fn backup_id(&self) -> BackupId {
         BackupId(parse_run(&self.id).unwrap_or_default())
     }

@@ -129,7 +129,6 @@ pub struct RepositoryBackup {
 
 impl RepositoryBackup {
     /// Creates a source for `parent` in the repository at `place`.
-    #[must_use]
     pub fn new(place: Place, parent: BackupParent) -> Self {
         let (opened, leaves, reading) = Default::default();
         Self { place, parent, opened, leaves, reading }

@@ -29,7 +29,6 @@ pub struct BootProfile {
 
 impl BootProfile {
     /// Builds a profile from recorded reads.
-    #[must_use]
     pub fn new(runs: &[PageRun]) -> Self {
         Self { format: FORMAT, runs: runs.iter().map(|run| (run.first, run.pages)).collect() }
     }
@@ -50,19 +49,16 @@ impl BootProfile {
     }
 
     /// Serializes the profile.
-    #[must_use]
     pub fn json(&self) -> Vec<u8> {
         serde_json::to_vec(self).expect("a profile is numbers")
     }
 
     /// Total size of its pages, in bytes.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.runs.iter().map(|(_, pages)| u64::from(*pages) * u64::from(PAGE_BYTES)).sum()
     }
 
     /// Number of page runs.
-    #[must_use]
     pub fn runs(&self) -> usize {
         self.runs.len()
     }

@@ -112,7 +112,6 @@ impl Repository {
     }
 
     /// The repository's identity.
-    #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }

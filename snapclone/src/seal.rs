@@ -182,7 +182,6 @@ impl KeyFile {
     }
 
     /// Derives the keys from 256 random bits.
-    #[must_use]
     pub fn new(bytes: &[u8; 32]) -> Self {
         let master = hmac::Key::new(hmac::HMAC_SHA256, bytes);
         let derive = |purpose: &[u8]| {

@@ -17,7 +17,6 @@ pub struct Throttle {
 
 impl Throttle {
     /// At most `rate` bytes per second; 0 is no limit.
-    #[must_use]
     pub fn new(rate: u64) -> Self {
         Self { rate, paid: Mutex::default() }
     }

@@ -79,7 +79,6 @@ impl LibvirtDisk {
     }
 
     /// Returns the XML for `virsh attach-device`.
-    #[must_use]
     pub fn xml(&self) -> String {
         let Self { socket, queues, target, boot_order } = self;
         let boot = boot_order.map_or(String::new(), |order| format!("  <boot order='{order}'/>\n"));
@@ -131,7 +130,6 @@ impl LibvirtDomain {
     }
 
     /// Returns the XML for `virsh define`.
-    #[must_use]
     pub fn xml(&self) -> String {
         let Self { name, memory_kib, vcpus, virt_type, disk } = self;
         let (virt, cpu) = match virt_type {

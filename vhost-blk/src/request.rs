@@ -110,7 +110,6 @@ pub enum Operation {
 
 impl Operation {
     /// Payload bytes the request holds in memory while in flight.
-    #[must_use]
     pub fn payload_bytes(&self) -> usize {
         match self {
             Self::Read { len, .. } => *len as usize,
@@ -196,7 +195,6 @@ pub enum RequestRefusal {
 
 impl RequestRefusal {
     /// The status to report to the guest.
-    #[must_use]
     pub fn status(&self) -> Status {
         match self {
             Self::UnknownType { .. } | Self::UnknownFlags { .. } => Status::Unsupported,

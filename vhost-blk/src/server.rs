@@ -68,7 +68,6 @@ pub struct VhostBlkConfig {
 
 impl VhostBlkConfig {
     /// The defaults for a socket.
-    #[must_use]
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into(),
@@ -294,7 +293,6 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// The counters, readable while the server runs.
-    #[must_use]
     pub fn stats(&self) -> Arc<VhostBlkStats> {
         Arc::clone(&self.stats)
     }

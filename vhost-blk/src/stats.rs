@@ -82,7 +82,6 @@ pub struct VhostBlkStats {
 
 impl VhostBlkStats {
     /// The pid of the most recent front end, or 0 if its pid namespace is not visible.
-    #[must_use]
     pub fn front_end_pid(&self) -> watch::Receiver<Option<u32>> {
         self.pid.subscribe()
     }
@@ -103,19 +102,16 @@ impl VhostBlkStats {
     }
 
     /// Front ends that connected so far.
-    #[must_use]
     pub fn connections(&self) -> u64 {
         self.connections.load(Ordering::Relaxed)
     }
 
     /// Whether a front end is connected, or has disconnected with requests still in flight.
-    #[must_use]
     pub fn is_connected(&self) -> bool {
         self.connected.load(Ordering::Relaxed)
     }
 
     /// The number of requests resubmitted after a crash or a hand-over.
-    #[must_use]
     pub fn resubmitted(&self) -> u64 {
         self.resubmitted.load(Ordering::Relaxed)
     }

@@ -54,7 +54,6 @@ impl StopHandle {
     }
 
     /// Whether a stop was requested.
-    #[must_use]
     pub fn is_stopped(&self) -> bool {
         self.0.requested.load(Ordering::Acquire)
     }

@@ -77,7 +77,6 @@ impl Target {
     }
 
     /// Whether the target is standard output, which must then carry no messages.
-    #[must_use]
     pub fn is_stdout(&self) -> bool {
         let Self::Stream(file) = self else { return false };
         let place = |file: &File| file.metadata().map(|meta| (meta.dev(), meta.ino())).ok();

@@ -98,19 +98,16 @@ impl Header {
     }
 
     /// Cluster size in bytes.
-    #[must_use]
     pub const fn cluster_bytes(&self) -> u64 {
         1 << self.cluster_bits
     }
 
     /// Entries of an L2 table.
-    #[must_use]
     pub const fn l2_entries(&self) -> u64 {
         self.cluster_bytes() / 8
     }
 
     /// Bytes of the disk that one L2 table covers.
-    #[must_use]
     pub const fn l2_covers_bytes(&self) -> u64 {
         self.cluster_bytes() * self.l2_entries()
     }

@@ -58,7 +58,6 @@ impl Reader {
     }
 
     /// Virtual disk size.
-    #[must_use]
     pub fn virtual_bytes(&self) -> u64 {
         self.header.virtual_bytes
     }

@@ -37,7 +37,6 @@ pub struct Writer {
 
 impl Writer {
     /// Starts an image of a disk of `virtual_bytes` in an empty file. Writes nothing yet.
-    #[must_use]
     pub fn new(file: File, virtual_bytes: u64) -> Self {
         let l1_entries = virtual_bytes.div_ceil(CLUSTER * ENTRIES);
         let l1 = vec![0; usize::try_from(l1_entries).unwrap_or(usize::MAX)];

@@ -30,7 +30,6 @@ impl AlignedBuf {
     }
 
     /// Capacity in bytes.
-    #[must_use]
     pub const fn capacity(&self) -> usize {
         self.capacity
     }

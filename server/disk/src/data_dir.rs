@@ -91,7 +91,6 @@ impl DataDir {
     }
 
     /// IO counters of the data files, for metrics.
-    #[must_use]
     pub fn data_counters(&self) -> &DataCounters {
         &self.inner.counters
     }

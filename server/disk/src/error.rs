@@ -41,7 +41,6 @@ pub struct DiskError {
 
 impl DiskError {
     /// Wraps an operating system error and derives the kind from it.
-    #[must_use]
     pub fn new(op: &'static str, path: &Path, source: io::Error) -> Self {
         Self { kind: kind_of(&source), op, path: path.to_owned(), source }
     }
@@ -58,7 +57,6 @@ impl DiskError {
     }
 
     /// The category of the error.
-    #[must_use]
     pub const fn kind(&self) -> DiskErrorKind {
         self.kind
     }

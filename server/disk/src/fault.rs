@@ -75,7 +75,6 @@ pub struct FaultPlan {
 
 impl FaultPlan {
     /// A plan without rules.
-    #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
@@ -96,7 +95,6 @@ impl FaultPlan {
     }
 
     /// Number of faults injected so far.
-    #[must_use]
     pub fn struck(&self) -> u64 {
         self.struck.load(Ordering::Relaxed)
     }

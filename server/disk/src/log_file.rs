@@ -83,7 +83,6 @@ impl LogFile {
     }
 
     /// Size in bytes.
-    #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -168,7 +167,6 @@ pub struct LogWriter {
 
 impl LogWriter {
     /// A writer for the calling tokio runtime, which must have IO enabled.
-    #[must_use]
     pub fn new(engine: LogEngine) -> Self {
         let ring = match engine {
             LogEngine::Blocking => None,

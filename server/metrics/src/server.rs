@@ -73,7 +73,6 @@ impl MetricsServer {
     }
 
     /// The bound address.
-    #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }

@@ -50,13 +50,11 @@ fn process_of(membership: &Membership, replica: u64) -> u32 {
 
 impl RaftGroup {
     /// The group id.
-    #[must_use]
     pub fn group(&self) -> u64 {
         self.0.group
     }
 
     /// The replica id.
-    #[must_use]
     pub fn replica(&self) -> ReplicaId {
         self.0.id
     }
@@ -151,31 +149,26 @@ impl RaftGroup {
     }
 
     /// The leader, as far as this replica knows.
-    #[must_use]
     pub fn leader(&self) -> LeaderHint {
         self.0.leader()
     }
 
     /// Whether this replica leads, as far as it knows.
-    #[must_use]
     pub fn is_leader(&self) -> bool {
         self.0.metrics.borrow_watched().state == ServerState::Leader
     }
 
     /// Index of the last entry applied here; 0 if none.
-    #[must_use]
     pub fn applied_index(&self) -> u64 {
         self.0.metrics.borrow_watched().last_applied.map_or(0, |id| id.index)
     }
 
     /// Index up to which the log was purged; 0 if never.
-    #[must_use]
     pub fn purged_index(&self) -> u64 {
         self.0.metrics.borrow_watched().purged.map_or(0, |id| id.index)
     }
 
     /// Subscribes to changes of leader, term and status.
-    #[must_use]
     pub fn state(&self) -> watch::Receiver<GroupState> {
         self.0.state.subscribe()
     }
@@ -258,7 +251,6 @@ impl RaftGroup {
     }
 
     /// Voters, by replica and process.
-    #[must_use]
     pub fn members(&self) -> Members {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -266,14 +258,12 @@ impl RaftGroup {
     }
 
     /// Sources for fetching state from the other voters.
-    #[must_use]
     pub fn others(&self) -> Vec<ReplicaSource> {
         let others = self.members().into_iter().filter(|(replica, _)| *replica != self.0.id);
         others.map(|(replica, process)| ReplicaSource::new(&self.0, replica, process)).collect()
     }
 
     /// Replicas that receive the log but have no vote.
-    #[must_use]
     pub fn learners(&self) -> Members {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -281,7 +271,6 @@ impl RaftGroup {
     }
 
     /// The voter sets that each need a majority, as process ids. A membership change has two.
-    #[must_use]
     pub fn quorum_sets(&self) -> Vec<BTreeSet<u32>> {
         let metrics = self.0.metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -291,7 +280,6 @@ impl RaftGroup {
     }
 
     /// The voters and learners, or `None` while the membership is uncommitted or changing.
-    #[must_use]
     pub fn settled_members(&self) -> Option<(Members, Members)> {
         let (changed, uniform, applied) = {
             let metrics = self.0.metrics.borrow_watched();
@@ -313,14 +301,12 @@ impl RaftGroup {
 
     /// `Some` if this replica stopped because its group rolled back entries that it had applied.
     /// The replica must then be replaced.
-    #[must_use]
     pub fn taken_back(&self) -> Option<TakenBack> {
         self.0.machine.settled().taken_back()
     }
 
     /// Members that lost entries they had acknowledged to this leader. They cannot catch up in this
     /// term and may have forgotten a vote, so each must be replaced with a new replica.
-    #[must_use]
     pub fn short_logs(&self) -> Vec<ReplicaId> {
         let metrics = self.0.metrics.borrow_watched();
         if metrics.state != ServerState::Leader {

@@ -123,13 +123,11 @@ impl LogStore {
     }
 
     /// The underlying write-ahead log.
-    #[must_use]
     pub const fn wal(&self) -> &Wal {
         &self.wal
     }
 
     /// The group id.
-    #[must_use]
     pub const fn group(&self) -> u64 {
         self.group
     }

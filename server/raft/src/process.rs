@@ -77,7 +77,6 @@ impl OpenError {
     }
 
     /// Whether the log was purged beyond the checkpoint, which means that the disk lost data.
-    #[must_use]
     pub fn is_gap(&self) -> bool {
         matches!(self, Self::Load { source, .. } if matches!(source.downcast_ref(), Some(RepairError::Gap { .. })))
     }
@@ -106,7 +105,6 @@ impl std::fmt::Debug for RaftProcess {
 
 impl RaftProcess {
     /// Starts the Raft layer. All its tasks run on the calling tokio runtime.
-    #[must_use]
     pub fn new(
         identity: Identity,
         wal: Wal,
@@ -325,7 +323,6 @@ impl RaftProcess {
     }
 
     /// The log that all groups share.
-    #[must_use]
     pub fn wal(&self) -> &Wal {
         &self.wal
     }
@@ -459,7 +456,6 @@ pub struct PeerConnection {
 
 impl PeerConnection {
     /// Creates the handler. `peer` is the process id from the hello.
-    #[must_use]
     pub const fn new(process: Arc<RaftProcess>, peer: u32) -> Self {
         Self { process, peer }
     }

@@ -66,7 +66,6 @@ impl fmt::Display for ListenAddr {
 
 impl ListenAddr {
     /// Whether only this host can connect.
-    #[must_use]
     pub fn is_local(&self) -> bool {
         match self {
             Self::Tcp(addr) => addr.ip().to_canonical().is_loopback(),

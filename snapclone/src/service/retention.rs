@@ -48,7 +48,6 @@ fn is_none(n: &u32) -> bool {
 
 impl Keep {
     /// Whether the policy keeps at least one backup.
-    #[must_use]
     pub fn keeps_any(&self) -> bool {
         [self.last, self.hourly, self.daily, self.weekly].iter().any(|n| *n > 0)
     }

@@ -186,7 +186,6 @@ impl Work {
     }
 
     /// The name of the task's kind.
-    #[must_use]
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Backup(_) => "backup",
@@ -201,7 +200,6 @@ impl Work {
     }
 
     /// Serializes the arguments for the MDS.
-    #[must_use]
     pub fn arguments(&self) -> String {
         serde_json::to_string(self).expect("arguments are text and numbers")
     }

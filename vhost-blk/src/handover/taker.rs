@@ -93,13 +93,11 @@ impl Upgrade {
     }
 
     /// The client id under which the running daemon attached the volume, or 0.
-    #[must_use]
     pub fn client(&self) -> u64 {
         self.client
     }
 
     /// The id of the running daemon's volume, which survives renames, or 0.
-    #[must_use]
     pub fn volume(&self) -> u64 {
         self.volume
     }

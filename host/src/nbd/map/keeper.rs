@@ -412,7 +412,6 @@ pub struct MappingOptions {
 
 impl MappingOptions {
     /// The arguments that reproduce these options.
-    #[must_use]
     pub fn arguments(&self) -> Vec<String> {
         let mut words = vec![
             format!("--connections={}", self.connections),

@@ -117,7 +117,6 @@ impl MappingFiles {
     }
 
     /// The record, if there is a readable one.
-    #[must_use]
     pub fn record(&self) -> Option<MappingRecord> {
         read(&self.file("json"))
     }

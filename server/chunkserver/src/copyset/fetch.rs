@@ -180,7 +180,6 @@ fn put_count(n: usize, out: &mut Vec<u8>) {
 
 impl FetchRequest {
     /// Encodes the request.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = vec![FORMAT];
         match self {
@@ -227,7 +226,6 @@ impl FetchRequest {
 
 impl ListAnswer {
     /// Encodes the answer.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = vec![FORMAT, u8::from(self.next.is_some())];
         out.extend_from_slice(&self.applied.to_le_bytes());
@@ -274,7 +272,6 @@ impl ListAnswer {
 
 impl RowsAnswer {
     /// Encodes the answer.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let rows = u8::try_from(self.rows.len()).expect("a version has 16 rows");
         let has_ahead = self.rows.iter().any(|row| !row.ahead.is_empty());
@@ -337,7 +334,6 @@ impl RowsAnswer {
 
 impl DigestsAnswer {
     /// Encodes the answer.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = vec![FORMAT, u8::from(self.complete)];
         out.extend_from_slice(&self.before.to_le_bytes());

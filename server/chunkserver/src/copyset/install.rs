@@ -80,7 +80,6 @@ pub enum InstallError {
 
 impl InstallError {
     /// Whether this replica must stop. Otherwise the install can be retried.
-    #[must_use]
     pub fn is_fatal(&self) -> bool {
         match self {
             Self::Source(_) => false,

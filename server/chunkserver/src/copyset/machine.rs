@@ -39,7 +39,6 @@ pub struct CopysetMachine {
 
 impl CopysetMachine {
     /// Creates the state machine, which shares `store` with readers. At most one per copyset.
-    #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store, writeback: None, failed: false }
     }

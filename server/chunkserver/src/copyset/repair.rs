@@ -240,7 +240,6 @@ impl CopysetStore {
     }
 
     /// Whether any damaged pages await repair.
-    #[must_use]
     pub fn has_found_damage(&self) -> bool {
         self.state().has_found()
     }

@@ -184,7 +184,6 @@ impl ReadError {
     }
 
     /// The status to answer with.
-    #[must_use]
     pub const fn status(&self) -> Status {
         match self {
             Self::Refused(refusal) => refusal.status(),
@@ -195,7 +194,6 @@ impl ReadError {
     }
 
     /// Status (u16, little-endian) and head of the reply, as for a command.
-    #[must_use]
     pub fn reply(&self) -> Vec<u8> {
         match self {
             Self::Refused(refusal) => refusal.reply(),
@@ -415,7 +413,6 @@ pub struct CopysetFetch {
 
 impl CopysetFetch {
     /// Creates the handler.
-    #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store }
     }

@@ -152,19 +152,16 @@ impl CopysetStore {
     }
 
     /// The copyset.
-    #[must_use]
     pub const fn id(&self) -> CopysetId {
         self.id
     }
 
     /// The process-wide store.
-    #[must_use]
     pub const fn process(&self) -> &Arc<ChunkStore> {
         &self.process
     }
 
     /// Whether new data may be proposed. A committed entry needs room on every replica's disk.
-    #[must_use]
     pub fn space_state(&self) -> SpaceState {
         if self.full_replica.load(Ordering::Relaxed) {
             SpaceState::Full
@@ -183,7 +180,6 @@ impl CopysetStore {
     }
 
     /// Why the replica must stop, if it must. The owner polls this and shuts the replica down.
-    #[must_use]
     pub fn fault(&self) -> Option<ReplicaFault> {
         self.fault.get().copied()
     }
@@ -218,14 +214,12 @@ impl CopysetStore {
     }
 
     /// The last applied position and membership.
-    #[must_use]
     pub fn applied(&self) -> Applied {
         self.state().applied.clone()
     }
 
     /// Whether the replica can serve reads. The caller still needs a read barrier. False until
     /// loaded, and after an interrupted install until the log catches up with the fetched data.
-    #[must_use]
     pub fn servable(&self) -> bool {
         self.state().servable()
     }
@@ -251,7 +245,6 @@ impl CopysetStore {
     }
 
     /// Every chunk version, in order of layer, chunk, seq; for reports and tests.
-    #[must_use]
     pub fn versions(&self) -> Vec<VersionKey> {
         self.state().all_versions().map(|(key, _)| key).collect()
     }
@@ -463,7 +456,6 @@ impl CopysetStore {
 
     /// Whether the process has too much dirty state and this copyset holds more than its share.
     /// When the process is over the limit, at least the dirtiest copyset qualifies.
-    #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         let (rows, files) = self.state().counted;
         let tuning = &self.process.tuning;
@@ -475,7 +467,6 @@ impl CopysetStore {
     }
 
     /// Whether the disk is full and a checkpoint would delete files.
-    #[must_use]
     pub fn should_unlink(&self) -> bool {
         self.process.space_state() == SpaceState::Full && !self.state().removed.is_empty()
     }

@@ -82,7 +82,6 @@ pub enum ChunkStoreError {
 
 impl ChunkStoreError {
     /// The category of this error.
-    #[must_use]
     pub fn kind(&self) -> ChunkStoreErrorKind {
         match self {
             Self::Disk(e) if e.kind() == DiskErrorKind::NoSpace => ChunkStoreErrorKind::NoSpace,

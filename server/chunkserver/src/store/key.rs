@@ -54,7 +54,6 @@ pub struct RowKey {
 
 impl VersionKey {
     /// A version of a chunk.
-    #[must_use]
     pub const fn new(layer: LayerId, chunk: ChunkIndex, seq: VolumeSeq) -> Self {
         Self { at: ChunkKey { layer, chunk }, seq }
     }

@@ -136,7 +136,6 @@ impl LayerTable {
     }
 
     /// Whether no layer is known.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.layers.is_empty()
     }
@@ -152,7 +151,6 @@ impl LayerTable {
     }
 
     /// Whether a layer was changed since the last [`LayerTable::take_dirty`].
-    #[must_use]
     pub fn is_dirty(&self) -> bool {
         !self.dirty.is_empty()
     }

@@ -39,13 +39,11 @@ pub enum PageSource {
 
 impl PageSource {
     /// The version whose file holds the page, if any does.
-    #[must_use]
     pub fn version(&self) -> Option<VersionKey> {
         self.place().map(|(version, _)| version)
     }
 
     /// The version whose file holds the page, if any, and whether the page is in the second plane.
-    #[must_use]
     pub const fn place(&self) -> Option<(VersionKey, bool)> {
         match self {
             Self::Data { version, second, .. } | Self::Damaged { version, second } => {
@@ -56,7 +54,6 @@ impl PageSource {
     }
 
     /// Whether the page reads as zeros.
-    #[must_use]
     pub const fn is_zero(&self) -> bool {
         matches!(self, Self::Absent | Self::Zero)
     }

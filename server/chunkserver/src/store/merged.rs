@@ -24,7 +24,6 @@ impl MergedSeqs {
     }
 
     /// Whether the set is empty.
-    #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -40,7 +39,6 @@ impl MergedSeqs {
     }
 
     /// The seq after the last merged one, which the layer must have reached; 0 if the set is empty.
-    #[must_use]
     pub fn next(&self) -> VolumeSeq {
         VolumeSeq(self.0.last().map_or(0, |span| span.end().saturating_add(1)))
     }
@@ -101,7 +99,6 @@ impl MergedSeqs {
     }
 
     /// The spans, in order.
-    #[must_use]
     pub fn spans(&self) -> &[RangeInclusive<u64>] {
         &self.0
     }

@@ -55,7 +55,6 @@ impl Drop for Portion<'_> {
 
 impl Pace {
     /// Creates a limiter. A rate of 0 is unlimited, but rests still apply.
-    #[must_use]
     pub const fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: AtomicU64::new(bytes_per_second), free_at: Mutex::new(None) }
     }

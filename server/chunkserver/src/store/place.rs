@@ -229,7 +229,6 @@ pub struct CopysetPlacer {
 
 impl CopysetPlacer {
     /// Creates a placer. `store` must be the one that the replica's state machine uses.
-    #[must_use]
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store, is_leader: AtomicBool::new(true) }
     }
@@ -512,7 +511,6 @@ impl CopysetStore {
 
     /// Whether a background checkpoint is due for turned pages. It saves later in-place writes from
     /// waiting for one, and lets those pages be placed again.
-    #[must_use]
     pub fn should_settle(&self) -> bool {
         let since = self.state().turned_since;
         since.is_some_and(|since| clock::now().saturating_duration_since(since) >= SETTLE_AFTER)
@@ -555,7 +553,6 @@ impl CopysetStore {
     }
 
     /// The number of versions that are due for [`CopysetStore::free_planes`].
-    #[must_use]
     pub fn planes_due(&self) -> usize {
         self.spare_planes(&self.state()).len()
     }

@@ -169,7 +169,6 @@ impl std::fmt::Debug for ChunkStore {
 
 impl ChunkStore {
     /// A store in a directory. Reads nothing yet; each copyset is read by [`CopysetStore::load`].
-    #[must_use]
     pub fn new(dir: DataDir, meta: Arc<dyn MetaStore>, tuning: StoreTuning) -> Arc<Self> {
         let rows = Mutex::new(ClockCache::new(tuning.row_cache_rows));
         let files = Mutex::new(ClockCache::new(tuning.open_files));
@@ -237,13 +236,11 @@ impl ChunkStore {
     }
 
     /// Receives the error if the metadata store is damaged. The owner must then retire the disk.
-    #[must_use]
     pub fn damage(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.damage.subscribe()
     }
 
     /// Receives the error if the disk fails. The owner must then stop the process.
-    #[must_use]
     pub fn failure(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.failure.subscribe()
     }
@@ -273,19 +270,16 @@ impl ChunkStore {
     }
 
     /// What [`ChunkStore::refresh_space`] last found.
-    #[must_use]
     pub fn space_state(&self) -> SpaceState {
         if self.full.load(Ordering::Relaxed) { SpaceState::Full } else { SpaceState::Roomy }
     }
 
     /// Clean rows in memory.
-    #[must_use]
     pub fn cached_rows(&self) -> usize {
         self.rows.lock().len()
     }
 
     /// Clean files open.
-    #[must_use]
     pub fn cached_files(&self) -> usize {
         self.files.lock().len()
     }

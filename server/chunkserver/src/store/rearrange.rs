@@ -501,7 +501,6 @@ impl CopysetStore {
     }
 
     /// Whether there is room for copies now.
-    #[must_use]
     pub fn may_flatten(&self) -> bool {
         self.space_state() == SpaceState::Roomy
     }

@@ -97,31 +97,26 @@ impl Row {
     }
 
     /// Pages that mask older versions.
-    #[must_use]
     pub fn held(&self) -> PageSet {
         self.data.union(self.zero)
     }
 
     /// Pages with data in the file, damaged ones included.
-    #[must_use]
     pub const fn data(&self) -> PageSet {
         self.data
     }
 
     /// Pages that read as zeros.
-    #[must_use]
     pub const fn zero(&self) -> PageSet {
         self.zero
     }
 
     /// Pages whose active plane is the second.
-    #[must_use]
     pub const fn second(&self) -> PageSet {
         self.second
     }
 
     /// Pages turned or released since the last durable checkpoint.
-    #[must_use]
     pub const fn turned(&self) -> PageSet {
         self.turned
     }
@@ -139,14 +134,12 @@ impl Row {
     }
 
     /// Pages whose data is known to be wrong.
-    #[must_use]
     pub const fn damaged(&self) -> PageSet {
         self.damaged
     }
 
     /// CRC32C over the page states and checksums; `None` if a page is damaged, since damage is
     /// local to a replica. Excludes `last_index`, which may be higher in a fetched row.
-    #[must_use]
     pub fn digest(&self) -> Option<u32> {
         if !self.damaged.is_empty() {
             return None;

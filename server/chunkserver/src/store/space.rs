@@ -71,7 +71,6 @@ fn pages(set: &[PageSet]) -> u64 {
 
 impl CopysetStore {
     /// Every layer that is known here or has data here.
-    #[must_use]
     pub fn inventory(&self) -> BTreeMap<LayerId, LayerInventory> {
         let state = self.state();
         let known = |(id, info): (LayerId, &LayerInfo)| {

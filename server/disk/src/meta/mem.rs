@@ -25,7 +25,6 @@ pub struct MemStore {
 
 impl MemStore {
     /// An empty store.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
@@ -39,7 +38,6 @@ impl MemStore {
     }
 
     /// Batches that a power cut could lose now.
-    #[must_use]
     pub fn deferred(&self) -> usize {
         self.state.lock().deferred.len()
     }

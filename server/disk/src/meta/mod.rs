@@ -29,7 +29,6 @@ pub struct Table {
 
 impl Table {
     /// A table; meant for constants.
-    #[must_use]
     pub const fn new(number: u8, name: &'static str) -> Self {
         Self { number, name }
     }
@@ -75,7 +74,6 @@ pub struct Batch {
 
 impl Batch {
     /// An empty batch.
-    #[must_use]
     pub const fn new() -> Self {
         Self { changes: vec![] }
     }
@@ -101,13 +99,11 @@ impl Batch {
     }
 
     /// Whether it changes nothing.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
     /// Number of changes.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.changes.len()
     }
@@ -162,7 +158,6 @@ pub struct StoreError {
 
 impl StoreError {
     /// Wraps an error of the implementation.
-    #[must_use]
     pub fn new(
         kind: StoreErrorKind,
         op: &'static str,
@@ -172,7 +167,6 @@ impl StoreError {
     }
 
     /// The category of the error.
-    #[must_use]
     pub const fn kind(&self) -> StoreErrorKind {
         self.kind
     }

@@ -76,7 +76,6 @@ impl WalError {
     }
 
     /// The category of the error.
-    #[must_use]
     pub const fn kind(&self) -> WalErrorKind {
         self.kind
     }

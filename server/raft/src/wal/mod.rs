@@ -64,7 +64,6 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// Its position.
-    #[must_use]
     pub const fn point(&self) -> LogPoint {
         LogPoint { term: self.term, index: self.index }
     }
@@ -191,13 +190,11 @@ impl Wal {
 
     /// Becomes `Some` when the log closes or fails. On failure, the process stops its replicas
     /// (INV).
-    #[must_use]
     pub fn ended(&self) -> watch::Receiver<Option<WalError>> {
         self.shared().ended.subscribe()
     }
 
     /// The groups the log knows, in order.
-    #[must_use]
     pub fn groups(&self) -> Vec<u64> {
         let mut groups: Vec<u64> = self.shared().lock().groups.keys().copied().collect();
         groups.sort_unstable();
@@ -396,13 +393,11 @@ impl Wal {
 
     /// Sequence of the last durable batch, or 0 if there is none. It covers every acknowledged
     /// entry and vote. It never decreases unless the disk was restored from an older copy.
-    #[must_use]
     pub fn durable_batches(&self) -> u64 {
         self.shared().lock().durable_sequence
     }
 
     /// How full the log is.
-    #[must_use]
     pub fn pressure(&self) -> WalPressure {
         let core = self.shared().lock();
         WalPressure {
@@ -417,13 +412,11 @@ impl Wal {
     }
 
     /// Counters since the log was opened.
-    #[must_use]
     pub fn stats(&self) -> WalStats {
         self.shared().counters.snapshot()
     }
 
     /// Maximum payload of an entry, in bytes.
-    #[must_use]
     pub fn entry_bytes_max(&self) -> usize {
         self.shared().lock().entry_bytes_max
     }
