@@ -18,7 +18,7 @@ use crate::machine::row::{
     SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
 };
 use crate::machine::tx::Tx;
-use crate::machine::{Step, attach, clones, layers, namespace, snapshots, topology, trash};
+use crate::machine::{unless_refused, Step, attach, clones, layers, namespace, snapshots, topology, trash};
 use ogee_common::geometry::segment_of;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex,
@@ -384,9 +384,12 @@ fn trash(
             // It was purged after the copy was made.
             Some(head) if head.gone => {}
             Some(head) if head.fence > volume.epoch => {
-                let taken = namespace::volume(tx, &deleted.path).is_ok();
-                let path = if taken { format!("{}-{id}", deleted.path) } else { deleted.path };
-                namespace::name_again(tx, id, &path, true)?;
+                let mut path = deleted.path;
+                // A volume or a folder may have its name by now.
+                if unless_refused(namespace::name_again(tx, id, &path, true))?.is_none() {
+                    path = format!("{path}-{id}");
+                    namespace::name_again(tx, id, &path, true)?;
+                }
                 tx.delete::<DeletedVolumeRow>(&id);
                 found.changes.push(format!(
                     "{path}: it was brought back from the trash after the copy was made"

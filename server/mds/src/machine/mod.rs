@@ -101,7 +101,7 @@ pub(crate) type Step<T = CommandOutcome> = Result<T, Halt>;
 
 /// Turns a refusal into `None`. Use this instead of `.ok()`: a replica that went on after a failed
 /// read would apply the command differently from the others.
-fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
+pub(crate) fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
     match step {
         Ok(value) => Ok(Some(value)),
         Err(Halt::Refused(_)) => Ok(None),

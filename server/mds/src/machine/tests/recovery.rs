@@ -216,6 +216,11 @@ fn a_volume_that_was_rolled_back_after_the_copy_stands_on_its_newest_snapshot() 
 /// guest.
 #[test]
 fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
+    // Another volume has its name, or a folder.
+    ["a", "a/inside"].into_iter().for_each(came_back_beside);
+}
+
+fn came_back_beside(other: &str) {
     let mut bench = Bench::with_pool(1);
     let discard = |path: &str| TrashCommand::DiscardVolume {
         path: path.into(),
@@ -231,7 +236,7 @@ fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
         bench.run(Command::Trash(discard(path))).expect("deleted");
         layer
     });
-    bench.create("a", GIB).expect("another one of the name");
+    bench.create(other, GIB).expect("another one of the name");
     let known = |layer, epoch, gone| Layer {
         copyset: CopysetId(1),
         layer,
