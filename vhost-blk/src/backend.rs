@@ -85,7 +85,6 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Whether the ring is started.
     pub(crate) fn is_started(&self) -> bool {
         self.vring.get_ref().get_queue().ready()
     }

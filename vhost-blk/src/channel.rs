@@ -24,7 +24,6 @@ use vhost::vhost_user::message::{BackendReq, FrontendReq};
 const HEADER_BYTES: usize = 12;
 /// Message flags: version 1, no reply requested.
 const FLAGS: u32 = 1;
-/// Timeout for sending a message to the front end.
 const SEND_LIMIT: Duration = Duration::from_secs(1);
 
 /// The channel for our own requests, once the front end has given one.

@@ -131,7 +131,6 @@ impl ConfigSpace {
         }
     }
 
-    /// Whether the write cache is on.
     pub(crate) fn has_writeback(&self) -> bool {
         self.writeback.load(Ordering::Relaxed)
     }

@@ -108,7 +108,6 @@ fn failed<E: Into<io::Error>>(verb: &'static str) -> impl FnOnce(E) -> InflightE
     move |error| InflightError::Io { verb, source: error.into() }
 }
 
-/// Bytes of one queue's record.
 fn record_bytes(queue_size: u16) -> usize {
     (HEADER_BYTES + ENTRY_BYTES * usize::from(queue_size)).next_multiple_of(RECORD_ALIGN)
 }

@@ -115,9 +115,7 @@ fn watch(kick: EventConsumer) -> std::io::Result<AsyncFd<EventConsumer>> {
 
 impl<D: BlockDevice> QueueLoop<'_, D> {
     /// Runs until the ring stops and nothing is in flight. Resubmits `again` before new chains.
-    ///
-    /// # Errors
-    /// The kick cannot be watched. No chain has been taken in that case.
+    /// Fails, before it takes any chain, if the kick cannot be watched.
     pub(crate) async fn run(
         &self,
         kick: EventConsumer,
@@ -285,7 +283,6 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         }
     }
 
-    /// Parses a chain.
     fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> ChainAction {
         let head = chain.head_index();
         let refuse = |reply, status| {

@@ -223,9 +223,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
 
     /// Like [`VhostBlkServer::bind`], but on a reserved socket. `identity` replaces
     /// [`VhostBlkConfig::identity`].
-    ///
-    /// # Errors
-    /// Another process took the socket's path after it was reserved.
+    /// Fails if another process took the socket's path after it was reserved.
     pub fn on(
         socket: VhostBlkSocket,
         device: D,
@@ -264,9 +262,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
 
     /// Listens on `PATH.upgrade`, so that a daemon of the same user or of root can take over; see
     /// `handover.rs`.
-    ///
-    /// # Errors
-    /// That socket cannot be bound. Its path is 8 bytes longer than the server's.
+    /// Fails if that socket cannot be bound. Its path is 8 bytes longer than the server's.
     pub fn allow_upgrade(&mut self, terms: HandOverTerms) -> Result<(), ServeError> {
         self.doorman = Some(Doorman::bind(&self.config, terms)?);
         Ok(())

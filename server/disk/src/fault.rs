@@ -107,9 +107,7 @@ impl FaultPlan {
     /// Simulates a power cut: a page with `n` unflushed writes keeps the first `survive(n)`. Every
     /// later operation under this plan fails with `Io`, so the test must reopen the directory with
     /// another plan.
-    ///
-    /// # Errors
-    /// If the files cannot be rolled back, which invalidates the test.
+    /// Fails if the files cannot be rolled back, which invalidates the test.
     pub fn power_cut(&self, survive: &mut dyn FnMut(usize) -> usize) -> io::Result<()> {
         self.dead.store(true, Ordering::SeqCst);
         self.unflushed.lock().as_mut().map_or(Ok(()), |unflushed| unflushed.cut(survive))

@@ -133,9 +133,7 @@ pub trait Placer: Send + Sync + 'static {
 /// A replicated state machine. Calls are never cancelled unless the process exits.
 pub trait StateMachine: Send + Sync + 'static {
     /// The position of the last durable checkpoint. Called once, before anything else.
-    ///
-    /// # Errors
-    /// When the checkpoint cannot be read; the replica does not start.
+    /// If the checkpoint cannot be read, this fails and the replica does not start.
     fn load(&mut self) -> impl Future<Output = Result<Applied>> + Send;
 
     /// Applies entries in order and returns one reply per entry (empty for blanks and memberships).

@@ -74,8 +74,6 @@ impl RaftGroup {
     /// this replica has applied the command; dropping it does not cancel the command. With
     /// `expected_term`, the command is proposed only if this replica leads in that term. Queued
     /// commands stay pending while no majority is reachable, so the caller needs its own timeout.
-    ///
-    /// # Errors
     /// After [`RaftError::Unknown`] the command may still be applied.
     pub fn propose(
         &self,

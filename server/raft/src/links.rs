@@ -145,7 +145,6 @@ impl Links {
         Arc::new(Self { identity, book, events, peers, generation, epoch: clock::now() })
     }
 
-    /// The id of the local process.
     pub(crate) fn process(&self) -> u32 {
         self.identity.process
     }

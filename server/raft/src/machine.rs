@@ -113,7 +113,6 @@ struct MachineState {
     checkpoint: Option<SnapshotMeta>,
 }
 
-/// The state machine of one replica, shared.
 pub(crate) struct SharedMachine {
     /// Group and replica, for a simulation.
     name: (u64, u64),

@@ -24,7 +24,6 @@ impl AppliedPrefix {
         self.applied.fetch_max(applied.map_or(0, |at| at.index), Ordering::Release);
     }
 
-    /// Records an installed snapshot.
     pub(crate) fn install(&self, last: Option<LogId>) {
         self.installed.fetch_max(last.map_or(0, |at| at.index), Ordering::Release);
         self.raise(last);

@@ -44,7 +44,6 @@ struct TimerState {
     favoured: bool,
 }
 
-/// The election timer of one replica.
 pub(crate) struct ElectionTimer {
     inner: Mutex<TimerState>,
     lease: Duration,

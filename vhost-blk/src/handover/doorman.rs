@@ -64,7 +64,6 @@ fn failed(source: io::Error) -> ServeError {
     ServeError::Io { verb: "prepare for a hand-over", source }
 }
 
-/// Creates the `ready` and `end` events.
 fn events() -> Result<(EventPair, EventPair), ServeError> {
     Ok((new_event().map_err(failed)?, new_event().map_err(failed)?))
 }

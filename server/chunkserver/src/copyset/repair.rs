@@ -394,7 +394,6 @@ impl CopysetStore {
         Ok(Some(done))
     }
 
-    /// Computes the digests of a range of rows.
     pub(crate) async fn digests(
         self: &Arc<Self>,
         after: Option<RowKey>,

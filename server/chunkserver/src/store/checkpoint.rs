@@ -33,7 +33,6 @@ use tokio::sync::OwnedMutexGuard;
 /// Files unlinked per acquisition of the gate. Bounds how long an entry waits.
 const UNLINK_TOGETHER: usize = 16;
 
-/// What one checkpoint writes.
 struct CheckpointWork {
     applied: Applied,
     /// Each file with the stamp of the last write that the flush is sure to cover.
@@ -189,7 +188,6 @@ impl CopysetStore {
         batch
     }
 
-    /// Adds rows and versions to a batch.
     pub(crate) fn put_records<'a>(
         &self,
         batch: &mut Batch,

@@ -165,7 +165,6 @@ impl LayerTable {
         self.layers.entry(layer).or_default()
     }
 
-    /// Whether a layer was deleted.
     pub(crate) fn is_gone(&self, layer: LayerId) -> bool {
         self.layers.get(&layer).is_some_and(|l| l.gone)
     }

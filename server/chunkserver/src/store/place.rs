@@ -168,7 +168,6 @@ impl Placement {
     }
 }
 
-/// Whether whole pages match their checksums.
 fn matches_crcs(data: &[u8], crcs: &[u32]) -> bool {
     data.chunks_exact(PAGE).zip(crcs).all(|(page, crc)| crc32c(page) == *crc)
 }
@@ -189,7 +188,6 @@ impl CopysetState {
         self.placements(version).fold(PageSet::EMPTY, |all, one| all.union(one.pages(row)))
     }
 
-    /// Whether data is being placed in a version right now.
     pub(crate) fn is_placing(&self, version: VersionKey) -> bool {
         self.claims.values().any(
             |claim| matches!(claim, PlacementClaim::Writing(placement) if placement.version() == version),
@@ -212,7 +210,6 @@ impl CopysetState {
         }
     }
 
-    /// Whether the replica's state allows placing data.
     pub(crate) fn may_place(&self) -> bool {
         self.servable()
             && !self.installing

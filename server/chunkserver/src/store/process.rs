@@ -27,7 +27,6 @@ use tokio::sync::watch;
 /// Replaces [`limits::PLANE_KEPT`] in simulations, which last only seconds.
 const PLANE_KEPT_SIMULATED: Duration = Duration::from_secs(1);
 
-/// Minimum size of a placed write in simulations.
 const PLACED_BYTES_MIN_SIMULATED: u32 = 8 << 10;
 
 /// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.

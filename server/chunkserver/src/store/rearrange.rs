@@ -140,7 +140,6 @@ impl CopysetStore {
         self.recount(&mut state);
     }
 
-    /// Applies a DropVersion entry.
     pub(crate) async fn drop_version(
         self: &Arc<Self>,
         index: u64,
@@ -154,7 +153,6 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Applies a Merge entry.
     pub(crate) async fn merge_part(self: &Arc<Self>, index: u64, head: &MergeHead) -> Result<()> {
         let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
         let merging = merging(&self.state(), at, &head.order);
@@ -391,7 +389,6 @@ impl CopysetStore {
         versions.filter(|(_, seq)| *seq > order.after).map(head).collect()
     }
 
-    /// Applies a Reclaim entry.
     pub(crate) async fn reclaim(self: &Arc<Self>, index: u64, head: &ReclaimHead) -> Result<()> {
         let gate = self.gate.lock().await;
         let version = VersionKey::new(head.layer, head.chunk, head.seq);

@@ -122,7 +122,6 @@ impl CopysetState {
         Some(RowStamp { born: self.version(key)?.born, cleaned: self.cleaned })
     }
 
-    /// Adds a version if it is missing.
     pub(crate) fn ensure_version(&mut self, key: VersionKey, record: VersionRecord) {
         self.clock += 1;
         let born = self.clock;

@@ -84,18 +84,15 @@ pub(crate) enum NewPage {
     },
 }
 
-/// Pages that a request touches.
 pub(crate) fn pages_of(at: &LayerHead) -> Range<u32> {
     at.offset / PAGE_BYTES..(at.offset + at.len).div_ceil(PAGE_BYTES)
 }
 
-/// Rows that a request touches.
 pub(crate) fn rows_touched(at: &LayerHead) -> impl Iterator<Item = u8> + use<> {
     let pages = pages_of(at);
     row_of(pages.start).0..=row_of(pages.end - 1).0
 }
 
-/// Pages of a row that a request touches.
 pub(crate) fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
     let (pages, first) = (pages_of(at), first_page(row));
     let in_row = |page: u32| page.clamp(first, first + PAGES_PER_ROW) - first;

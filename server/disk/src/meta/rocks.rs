@@ -26,7 +26,6 @@ const BLOCK_CACHE_BYTES: usize = 32 << 20;
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Size limit of RocksDB's own log. It bounds the recovery time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
-/// Open table files.
 const OPEN_FILES_MAX: i32 = 256;
 
 /// Monotonic counters of a store since it was opened.

@@ -24,7 +24,6 @@ const VERSION: u8 = 1;
 const ENTRY_BYTES: usize = 13;
 const FIXED_BYTES: usize = 1 + 17 + 17 + 17 + 4 + 4;
 
-/// One AppendEntries frame.
 pub(crate) struct AppendFrame {
     pub(crate) message: Bytes,
     pub(crate) payload: SmallVec<[Bytes; 2]>,

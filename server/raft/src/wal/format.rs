@@ -11,7 +11,6 @@ use ogee_disk::{ALIGN, AlignedBuf};
 
 /// "OGWB", little-endian.
 pub(crate) const BATCH_MAGIC: u32 = u32::from_le_bytes(*b"OGWB");
-/// Version of this format.
 pub(crate) const FORMAT_VERSION: u16 = 1;
 /// Bytes of a batch header.
 pub(crate) const BATCH_HEADER: usize = 48;

@@ -69,7 +69,6 @@ impl LogEntry {
     }
 }
 
-/// Bytes of a segment in a simulation.
 const SEGMENT_BYTES_SIMULATED: u64 = 512 << 10;
 
 /// State shared by the handles and the writer.
@@ -171,9 +170,7 @@ impl Wal {
     }
 
     /// Drains the queue and stops. Later calls fail with `Closed`.
-    ///
-    /// # Errors
-    /// The failure that ended the log, if any.
+    /// Returns the failure that ended the log, if any.
     pub async fn close(&self) -> Result<()> {
         self.shared().start_closing();
         let why = self.ended().wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
@@ -432,10 +429,8 @@ fn entry_bytes_max(segment_bytes: u64) -> usize {
     usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX).min(WAL_ENTRY_BYTES_MAX)
 }
 
-/// Waits for one completion.
 pub(crate) struct CompletionWaiter(tokio::sync::oneshot::Receiver<Result<()>>);
 
-/// A completion and its waiter.
 pub(crate) fn completion() -> (Completion, CompletionWaiter) {
     let (tx, rx) = tokio::sync::oneshot::channel();
     // The waiter may have been dropped.

@@ -12,7 +12,6 @@ use ogee_common::rng;
 use ogee_disk::{DataDir, DiskError, LogFile};
 use std::sync::Arc;
 
-/// File with the identity of the log.
 pub(super) const IDENTITY_NAME: &str = "identity";
 /// Name of a segment that is being created.
 pub(super) const TEMP_NAME: &str = "creating.tmp";
@@ -23,7 +22,6 @@ pub(super) fn segment_name(number: u64) -> String {
     format!("segment-{number:016x}")
 }
 
-/// The number in the name of a segment file.
 pub(super) fn segment_number(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("segment-")?;
     if digits.len() != 16 {
