@@ -132,6 +132,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let mut overlaps = Overlaps::default();
         loop {
             let phase = self.phase.begin_turn(&mut self.turn.borrow_mut());
+            // Normally `again` is empty and the phase is `Running`.
             let looked = again.is_empty();
             match phase {
                 LoopPhase::Abandoning => return Ok(()),
