@@ -133,7 +133,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         loop {
             let phase = self.phase.begin_turn(&mut self.turn.borrow_mut());
             // Normally `again` is empty and the phase is `Running`.
-            let looked = again.is_empty();
+            let all_resubmitted = again.is_empty();
             match phase {
                 LoopPhase::Abandoning => return Ok(()),
                 LoopPhase::Holding => {
@@ -150,7 +150,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                     again.clear();
                     waiting.clear();
                 }
-                LoopPhase::Running if ring != RingState::Shut && looked => {
+                LoopPhase::Running if ring != RingState::Shut && all_resubmitted => {
                     // Requests that finished during `Holding` are unanswered, so they still count.
                     ring = self.take(&mut waiting, in_flight.len() + finished.len());
                 }
@@ -176,7 +176,7 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             }
             let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
             // If the last resubmitted request just started, check the ring before waiting.
-            if finished.is_empty() && (looked || !again.is_empty()) {
+            if finished.is_empty() && (all_resubmitted || !again.is_empty()) {
                 if stopped && in_flight.is_empty() && waiting.is_empty() && again.is_empty() {
                     return Ok(());
                 }

@@ -126,7 +126,7 @@ pub(crate) async fn write(
     data: Bytes,
 ) -> Result<()> {
     let part = |span: ChunkSpan, data: Bytes| async move {
-        let copyset = device.plain().place(span.chunk).await?;
+        let copyset = device.plain().copyset_to_change(span.chunk).await?;
         device.write_span(ticket, copyset, span, data).await
     };
     let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
@@ -159,7 +159,7 @@ pub(crate) async fn zero(
 ) -> Result<()> {
     let plain = device.plain();
     let part = |span: ChunkSpan| async move {
-        device.zero_span(ticket, plain.place(span.chunk).await?, span).await
+        device.zero_span(ticket, plain.copyset_to_change(span.chunk).await?, span).await
     };
     let mut parts = FuturesUnordered::new();
     let mut result = Ok(());
@@ -244,7 +244,7 @@ impl ChunkDevice for DataPath<'_> {
 
 impl DataPath<'_> {
     /// The copyset of a chunk that is about to be changed. Places its segment if necessary.
-    async fn place(self, chunk: ChunkIndex) -> Result<CopysetId> {
+    async fn copyset_to_change(self, chunk: ChunkIndex) -> Result<CopysetId> {
         self.copyset(chunk, Unplaced::Place).await?.ok_or_else(|| IoErrorKind::ReadOnly.into())
     }
 

@@ -142,9 +142,9 @@ where
         self.waiting = recall::frames_of(request);
         let bytes = self.waiting.iter().map(|frame| frame.payload_bytes).sum();
         let is_small = entries > 0 && !fills_round(entries, bytes);
-        if self.is_trailing && is_small && self.peer.net.rounds.may_trail() {
+        if self.is_trailing && is_small && self.peer.net.trailing.may_trail() {
             let end = tokio::time::sleep_until(self.peer.net.links.next_multiple(ROUND));
-            self.round = Some((self.peer.net.rounds.join(), Box::pin(end)));
+            self.round = Some((self.peer.net.trailing.join(), Box::pin(end)));
         }
         // This request supersedes any held frame. openraft does not need a reply to each request.
         self.held = if self.waiting.iter().any(|frame| frame.has_entries) {
@@ -158,7 +158,7 @@ where
     fn fill(&mut self, cx: &mut Context<'_>) {
         while self.has_room() {
             if let Some((number, end)) = &mut self.round {
-                let ended = self.peer.net.rounds.poll_ended(*number, cx);
+                let ended = self.peer.net.trailing.poll_ended(*number, cx);
                 if ended.is_pending() && end.as_mut().poll(cx).is_pending() {
                     return;
                 }

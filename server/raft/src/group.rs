@@ -84,7 +84,7 @@ impl RaftGroup {
         let replica = self.0.clone();
         async move {
             let (answer, _spent) = queued?;
-            match replica.rounds.watch(answer).await {
+            match replica.trailing.watch(answer).await {
                 Ok(result) => replica.proposed(result),
                 // The core stopped while the command was pending.
                 Err(_) => Err(RaftError::Unknown),
@@ -102,12 +102,13 @@ impl RaftGroup {
             Err(_) => return Err(RaftError::Stopped),
         }
         let spent = self.0.budget.take(command.len()).ok_or(RaftError::Overloaded)?;
-        self.0.rounds.proposed(command.len());
+        self.0.trailing.proposed(command.len());
         let (responder, answer) = ProgressResponder::complete_only();
         let mut request = self.0.raft.write(Command::from(command)).responder(responder);
         if let Some(term) = expected_term {
             request = request.with_leader(term.0);
         }
+        // This poll queues it for openraft's core, which calls `LogStore::append`.
         match poll_once::ready(request.into_future()) {
             Some(Ok(())) => Ok((answer, spent)),
             Some(Err(_)) => Err(RaftError::Stopped),
@@ -229,7 +230,7 @@ impl RaftGroup {
         {
             // Give up the lease first: followers vote for the new leader despite it.
             self.0.handed_over.store(term, Ordering::Release);
-            self.0.rounds.end();
+            self.0.trailing.end();
             // An error means that the replica has stopped, so it no longer leads anyway.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }

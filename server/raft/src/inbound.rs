@@ -86,7 +86,7 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
     if !replica.is_running() {
         return responder.status(Status::DiskFailed);
     }
-    let follows = || !replica.rounds.is_in_step() && replica.promise.renew(term, clock::now());
+    let follows = || !replica.trailing.is_in_step() && replica.promise.renew(term, clock::now());
     let Some((request, responder)) = replica.deferred.receive(request, follows, responder) else {
         return;
     };
@@ -175,7 +175,7 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
 }
 
 fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
-    replica.rounds.keep_in_step();
+    replica.trailing.keep_in_step();
     replica.deferred.deliver();
     let replica = replica.clone();
     tokio::spawn(async move {

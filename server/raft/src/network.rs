@@ -85,7 +85,7 @@ pub(crate) struct GroupNetwork {
     pub(crate) gone: Arc<AtomicU64>,
     pub(crate) short: Arc<ShortLogs>,
     pub(crate) catch_up: Arc<CatchUp>,
-    pub(crate) rounds: Arc<TrailingRounds>,
+    pub(crate) trailing: Arc<TrailingRounds>,
     /// Reads back commands that the log stores by reference.
     pub(crate) placer: Option<Arc<dyn Placer>>,
 }

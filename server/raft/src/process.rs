@@ -184,7 +184,7 @@ impl RaftProcess {
             published,
             gone: Arc::default(),
             short: Arc::default(),
-            rounds: Arc::default(),
+            trailing: Arc::default(),
             placer: log.placer(),
         };
         log.whole_during(net.catch_up.clone());
@@ -204,7 +204,7 @@ impl RaftProcess {
             metrics: raft.metrics(),
             state,
             deferred: DeferredAppends::new(raft.clone(), log, net.timer.clone()),
-            rounds: net.rounds,
+            trailing: net.trailing,
             raft,
             machine: net.machine,
             fetch,

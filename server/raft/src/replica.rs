@@ -49,7 +49,7 @@ pub(crate) struct Replica {
     pub(crate) lease: Arc<LeaseClock>,
     pub(crate) promise: Arc<Promise>,
     pub(crate) deferred: DeferredAppends,
-    pub(crate) rounds: Arc<TrailingRounds>,
+    pub(crate) trailing: Arc<TrailingRounds>,
     /// Beats accepted in the current term.
     pub(crate) beats: BeatCount,
     /// The highest index that another replica needed after its data was overwritten; 0 for none.

@@ -31,7 +31,7 @@ pub struct ReplicaSource {
     process: u32,
     group: u64,
     replica: u64,
-    rounds: Arc<TrailingRounds>,
+    trailing: Arc<TrailingRounds>,
     /// For a snapshot: the sending leader's term, and a watch to detect a later term.
     reign: Option<(Term, watch::Receiver<GroupState>)>,
 }
@@ -43,7 +43,7 @@ impl ReplicaSource {
             process,
             group: own.group,
             replica: replica.0,
-            rounds: own.rounds.clone(),
+            trailing: own.trailing.clone(),
             reign: None,
         }
     }
@@ -97,7 +97,7 @@ impl SnapshotSource for ReplicaSource {
         if request.len() > RAFT_FETCH_REQUEST_BYTES_MAX {
             return Err(failed(FetchError::TooLong(request.len())));
         }
-        self.rounds.keep_in_step();
+        self.trailing.keep_in_step();
         let live = self.links.acquire(self.process).await.map_err(failed)?;
         let head = RaftHead { group: self.group, target: self.replica, message: request }.encode();
         let call = live.long_call(Opcode::FetchPages, &head, SmallVec::new());
