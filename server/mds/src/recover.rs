@@ -18,7 +18,9 @@ use crate::machine::row::{
     SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
 };
 use crate::machine::tx::Tx;
-use crate::machine::{unless_refused, Step, attach, clones, layers, namespace, snapshots, topology, trash};
+use crate::machine::{
+    Step, attach, clones, layers, namespace, snapshots, topology, trash, unless_refused,
+};
 use ogee_common::geometry::segment_of;
 use ogee_common::id::{
     AttachEpoch, ChunkIndex, ChunkserverId, CopysetId, LayerId, PoolId, ReplicaId, SegmentIndex,
