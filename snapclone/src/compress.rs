@@ -1,10 +1,9 @@
 //! Compresses objects with zstd. Any level reads back the same way, so none of this is format.
 
 use ogee_common::checksum::crc32c;
-use parking_lot::Mutex;
+use parking_lot::{Condvar, Mutex};
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
-use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 use zstd::bulk::Compressor;
 use zstd::zstd_safe::CParameter;
@@ -22,13 +21,38 @@ static IDLE: Mutex<Vec<Compressor<'static>>> = Mutex::new(Vec::new());
 
 /// Runs `work` on a blocking thread, one for each core at a time. More threads would push each
 /// other's tables out of the CPU's cache.
+///
+/// The thread takes its turn, not the future: a backup that is not polled must not stop the others.
 pub(crate) async fn on_a_core<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {
-    static CORES: LazyLock<Semaphore> =
-        LazyLock::new(|| Semaphore::new(available_parallelism().map_or(1, usize::from)));
-    let _core = CORES.acquire().await;
-    tokio::task::spawn_blocking(work).await
+    tokio::task::spawn_blocking(move || {
+        let _turn = CoreTurn::take();
+        work()
+    })
+    .await
+}
+
+static FREE_CORES: LazyLock<Mutex<usize>> =
+    LazyLock::new(|| Mutex::new(available_parallelism().map_or(1, usize::from)));
+static CORE_FREED: Condvar = Condvar::new();
+
+struct CoreTurn;
+
+impl CoreTurn {
+    fn take() -> Self {
+        let mut free = FREE_CORES.lock();
+        CORE_FREED.wait_while(&mut free, |free| *free == 0);
+        *free -= 1;
+        Self
+    }
+}
+
+impl Drop for CoreTurn {
+    fn drop(&mut self) {
+        *FREE_CORES.lock() += 1;
+        CORE_FREED.notify_one();
+    }
 }
 
 /// Returns one zstd frame, or `None` if zstd fails. Equal content gives an equal frame.
