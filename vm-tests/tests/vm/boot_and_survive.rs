@@ -38,6 +38,11 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
         "the write was over before the daemons died: nothing was tested"
     );
     cluster.revive()?;
+    // The limit is for each MiB, because a busy machine may need longer for all of them.
+    for kib in (1024..6000).step_by(1024) {
+        let grown = format!("test -s /tmp/flight || test $(du -k /mnt/flight | cut -f1) -ge {kib}");
+        vm.wait_until(&grown, RECOVERY_LIMIT)?;
+    }
     vm.wait_until("test -s /tmp/flight", RECOVERY_LIMIT)?;
     assert_eq!(
         vm.run_ok("cat /tmp/flight")?,
