@@ -37,6 +37,7 @@ static FREE_CORES: LazyLock<Mutex<usize>> =
     LazyLock::new(|| Mutex::new(available_parallelism().map_or(1, usize::from)));
 static CORE_FREED: Condvar = Condvar::new();
 
+/// The right to use one core. Taking it blocks the thread; dropping it wakes the next one.
 struct CoreTurn;
 
 impl CoreTurn {

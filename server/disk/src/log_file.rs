@@ -24,7 +24,7 @@ use std::time::Duration;
 /// How long [`LogFile::open`] waits for a former owner. A killed process releases the lock as soon
 /// as its last write completes.
 const LOCK_LIMIT: Duration = Duration::from_secs(10);
-/// Bytes written at a time when a file is created. A flush of the log waits for at most one step.
+/// Bytes written at a time when a file is created. Flushes of the log queue behind them.
 const ZERO_STEP: usize = 256 << 10;
 const WRITE: &str = "write log file";
 

@@ -32,7 +32,7 @@
 //!   versions  [A B]  [A . C] . . . [. B .]      hidden: A and B of 0, A of 1 is what 3 reads, as is C
 //! ```
 //!
-//! The leader scans the chunks in [`CopysetState::unswept`] and proposes one of two entries:
+//! The leader scans the chunks in `CopysetState::unswept` and proposes one of two entries:
 //!
 //! - **A merge** if few pages are still needed. They move to the next version, and the file is
 //!   deleted.
@@ -466,7 +466,7 @@ impl CopysetStore {
     }
 
     /// The pages of a row that still need copying. Tries to repair bad ones from `others` first.
-    /// The caller can retry after [`ChunkStoreError::Busy`].
+    /// The caller can retry after [`super::ChunkStoreError::Busy`].
     pub async fn flatten_pages(
         self: &Arc<Self>,
         order: &FlattenOrder,
