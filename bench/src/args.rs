@@ -55,17 +55,8 @@ pub(crate) enum Load {
 
 impl Load {
     /// As on the command line.
-    pub(crate) const fn as_str(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Randread => "randread",
-            Self::Randwrite => "randwrite",
-            Self::Rw => "rw",
-            Self::Randrw => "randrw",
-            Self::Trim => "trim",
-            Self::Randtrim => "randtrim",
-        }
+    pub(crate) fn name(self) -> String {
+        self.to_possible_value().expect("clap skips no variant").get_name().to_owned()
     }
 }
 

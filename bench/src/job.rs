@@ -47,20 +47,26 @@ impl Region {
     }
 }
 
+/// A device, with what all of its jobs share.
+#[derive(Debug, Clone)]
+pub(crate) struct BenchDevice<S> {
+    pub(crate) source: S,
+    pub(crate) region: Region,
+    /// Set with `--verify`.
+    pub(crate) verifier: Option<Arc<Verifier>>,
+}
+
 /// A job before its target is open.
 #[derive(Debug)]
 pub(crate) struct JobSpec<S> {
-    pub(crate) source: S,
+    pub(crate) device: BenchDevice<S>,
     pub(crate) plan: IoPlan,
-    pub(crate) region: Region,
     /// IOs in flight.
     pub(crate) depth: usize,
     /// Maximum blocks per IO.
     pub(crate) stride: u64,
     /// Seeds the contents of unverified writes.
     pub(crate) seed: u64,
-    /// Set with `--verify`.
-    pub(crate) verifier: Option<Arc<Verifier>>,
 }
 
 pub(crate) struct Job<T> {
@@ -81,16 +87,9 @@ impl<T: Target> Job<T> {
         live: Arc<LiveCounters>,
         window: Window,
     ) -> Self {
-        Self {
-            target,
-            tally: RefCell::new(Tally::new()),
-            plan: RefCell::new(spec.plan),
-            region: spec.region,
-            verifier: spec.verifier,
-            live,
-            window,
-            over: Cell::new(false),
-        }
+        let BenchDevice { region, verifier, .. } = spec.device;
+        let (tally, plan) = (RefCell::new(Tally::new()), RefCell::new(spec.plan));
+        Self { target, tally, plan, region, verifier, live, window, over: Cell::new(false) }
     }
 
     /// Issues IOs one at a time until the window or the plan ends.

@@ -39,9 +39,9 @@ pub use procs::{MachineCpu, Process};
 pub use report::Report;
 
 use futures_util::future::LocalBoxFuture;
-use job::{JobSpec, Region};
+use job::{BenchDevice, JobSpec, Region};
 use nbd_target::NbdSource;
-use ogee_client::{Cluster, OpenMode, Volume};
+use ogee_client::{Cluster, OpenMode};
 use ogee_common::name::VolumeRef;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
@@ -50,7 +50,7 @@ use ogee_host::open::{close_volume, open_volume};
 use ogee_host::sdk_error::call_failed;
 use ogee_host::signals::StopSignals;
 use ogee_proto::mds as m;
-use phase::{Phase, PhaseOutcome, Timing};
+use phase::{PhaseOutcome, PhaseRunner};
 use plan::{Blocks, IoPlan, Order, Verb};
 use scrape::{Amplification, Flushes, Observation};
 use sdk_target::SdkSource;
@@ -83,54 +83,49 @@ pub fn run(
     context: &dyn BenchContext,
     args: BenchArgs,
 ) -> LocalBoxFuture<'_, Result<(), CliError>> {
-    Box::pin(measure_any(context, args))
+    Box::pin(async move {
+        args.validate()?;
+        let (args, signals) = (&args, &mut StopSignals::listen()?);
+        if let Some(socket) = &args.vhost_socket {
+            let processes = processes(context, args)?;
+            let source = VhostSource::connect(&vhost_options(args, socket.clone()))?;
+            measure_socket(context, args, "vhost-user-blk", source, &processes, signals).await
+        } else if let Some(socket) = &args.nbd_socket {
+            let processes = processes(context, args)?;
+            let source = NbdSource::connect(socket, &args.nbd_export, io_bytes(args.bs))?;
+            measure_socket(context, args, "nbd", source, &processes, signals).await
+        } else {
+            measure_volumes(context, args, signals).await
+        }
+    })
 }
 
-async fn measure_any(context: &dyn BenchContext, args: BenchArgs) -> Result<(), CliError> {
-    args.validate()?;
-    let signals = &mut StopSignals::listen()?;
-    if let Some(socket) = &args.vhost_socket {
-        let processes = processes(context, &args)?;
-        let source = VhostSource::connect(&vhost_options(&args, socket.clone()))?;
-        return measure_socket(context, &args, "vhost-user-blk", source, &processes, signals).await;
-    }
-    if let Some(socket) = &args.nbd_socket {
-        let processes = processes(context, &args)?;
-        let source = NbdSource::connect(socket, &args.nbd_export, io_bytes(args.bs))?;
-        return measure_socket(context, &args, "nbd", source, &processes, signals).await;
-    }
+async fn measure_volumes(
+    context: &dyn BenchContext,
+    args: &BenchArgs,
+    signals: &mut StopSignals,
+) -> Result<(), CliError> {
     let cluster = context.cluster(args.io_timeout())?;
     let mut volumes = Vec::with_capacity(args.volumes.len());
     let mode =
         if args.is_read_only() { OpenMode::ReadOnly } else { OpenMode::ReadWrite { steal: false } };
     let open_and_measure = async {
+        let mut sources = Vec::new();
         for name in &args.volumes {
-            volumes.push(open_volume(&cluster, name, mode).await?);
+            let volume = open_volume(&cluster, name, mode).await?;
+            sources.push(SdkSource { name: name.to_string(), device: volume.clone() });
+            volumes.push(volume);
         }
-        measure(context, &args, &cluster, &volumes, signals).await
+        let processes = processes(context, args)?;
+        let replicas = replicas(&cluster, &args.volumes[0]).await?;
+        let bench = Bench::new(args, sources, context.is_quiet())?;
+        show(context, bench.run(&processes, replicas, signals).await?)
     };
     let mut done = open_and_measure.await;
     for volume in &volumes {
         done = done.and(close_volume(volume).await);
     }
     done
-}
-
-async fn measure(
-    context: &dyn BenchContext,
-    args: &BenchArgs,
-    cluster: &Cluster,
-    volumes: &[Volume],
-    signals: &mut StopSignals,
-) -> Result<(), CliError> {
-    let processes = processes(context, args)?;
-    let replicas = replicas(cluster, &args.volumes[0]).await?;
-    let named = args.volumes.iter().zip(volumes);
-    let sources =
-        named.map(|(n, v)| SdkSource { name: n.to_string(), device: v.clone() }).collect();
-    let bench = Bench::new(args, sources, context.is_quiet())?;
-    let report = bench.run(&processes, replicas, signals).await?;
-    show(context, report)
 }
 
 fn io_bytes(bytes: u64) -> usize {
@@ -194,24 +189,22 @@ async fn replicas(cluster: &Cluster, volume: &VolumeRef) -> Result<u32, CliError
 
 pub(crate) struct Bench<'a, S> {
     args: &'a BenchArgs,
-    sources: Vec<S>,
-    regions: Vec<Region>,
-    verifiers: Vec<Option<Arc<Verifier>>>,
+    devices: Vec<BenchDevice<S>>,
     quiet: bool,
 }
 
 impl<'a, S: Source> Bench<'a, S> {
     /// Fails with [`ErrorKind::Usage`] if the working set does not fit a device.
     pub(crate) fn new(args: &'a BenchArgs, sources: Vec<S>, quiet: bool) -> Result<Self, CliError> {
-        let regions: Vec<Region> =
-            sources.iter().map(|s| region(args, s)).collect::<Result<_, _>>()?;
         let run = rng::nonzero_u64();
-        let verifier = |(volume, region): (u64, &Region)| {
+        let mut devices = Vec::new();
+        for (volume, source) in (0u64..).zip(sources) {
+            let region = region(args, &source)?;
             let blocks = usize::try_from(region.blocks).unwrap_or(usize::MAX);
-            args.verify.then(|| Arc::new(Verifier::new(run, volume, blocks)))
-        };
-        let verifiers = (0u64..).zip(&regions).map(verifier).collect();
-        Ok(Self { args, sources, regions, verifiers, quiet })
+            let verifier = args.verify.then(|| Arc::new(Verifier::new(run, volume, blocks)));
+            devices.push(BenchDevice { source, region, verifier });
+        }
+        Ok(Self { args, devices, quiet })
     }
 
     /// Runs the prefill, the load and the read-back, and returns the report.
@@ -224,23 +217,23 @@ impl<'a, S: Source> Bench<'a, S> {
         replicas: u32,
         signals: &mut StopSignals,
     ) -> Result<Report, CliError> {
-        let look = || Observation::take(processes);
-        let timing = self.args.timing();
+        let args = self.args;
+        let mut phases = PhaseRunner { quiet: self.quiet, threads: args.threads.into(), signals };
         let mut sweeps = vec![];
-        if self.args.prefill {
-            sweeps.push(self.sweep("prefill", Verb::Write, signals).await?);
+        if args.prefill {
+            sweeps.push(phases.sweep("prefill", self.sweep(Verb::Write)).await?);
         }
-        let load =
-            self.phase(self.args.rw.as_str(), timing, signals).run(self.load(), look).await?;
-        if self.args.verify {
-            sweeps.push(self.sweep("read back", Verb::Read, signals).await?);
+        let look = || Observation::take(processes);
+        let load = phases.run(&args.rw.name(), args.timing(), self.load(), look).await?;
+        if args.verify {
+            sweeps.push(phases.sweep("read back", self.sweep(Verb::Read)).await?);
         }
         let mut report = self.report(&load, processes, replicas);
         for sweep in sweeps {
-            report.errors += sweep.tally.errors;
-            report.first_error = report.first_error.or(sweep.tally.first_error);
+            report.errors += sweep.errors;
+            report.first_error = report.first_error.or(sweep.first_error);
         }
-        for (source, verifier) in self.sources.iter().zip(&self.verifiers) {
+        for BenchDevice { source, verifier, .. } in &self.devices {
             let Some(verifier) = verifier else { continue };
             let (checked, wrong, first) = verifier.found();
             *report.verified_blocks.get_or_insert(0) += checked;
@@ -251,62 +244,32 @@ impl<'a, S: Source> Bench<'a, S> {
         Ok(report)
     }
 
-    fn phase<'s>(
-        &self,
-        what: &'static str,
-        timing: Timing,
-        signals: &'s mut StopSignals,
-    ) -> Phase<'s> {
-        Phase { what, quiet: self.quiet, threads: self.args.threads.into(), timing, signals }
-    }
-
     fn load(&self) -> Vec<JobSpec<S>> {
         let (args, mix) = (self.args, self.args.mix());
         let mut jobs = Vec::new();
-        for (i, source) in self.sources.iter().enumerate() {
+        for (i, device) in (0u64..).zip(&self.devices) {
             for job in 0..u64::from(args.numjobs) {
-                let region = self.regions[i];
                 let blocks = match mix.order {
-                    Order::Random => region.all(),
-                    Order::Sequential => share(region.blocks, job, args.numjobs.into()),
+                    Order::Random => device.region.all(),
+                    Order::Sequential => share(device.region.blocks, job, args.numjobs.into()),
                 };
-                let seed = args.seed ^ (i as u64).rotate_left(32) ^ job.rotate_left(48);
-                jobs.push(JobSpec {
-                    source: source.clone(),
-                    plan: IoPlan::load(mix, blocks, seed),
-                    region,
-                    depth: args.iodepth as usize,
-                    stride: 1,
-                    seed,
-                    verifier: self.verifiers[i].clone(),
-                });
+                let seed = args.seed ^ i.rotate_left(32) ^ job.rotate_left(48);
+                let (plan, depth) = (IoPlan::load(mix, blocks, seed), args.iodepth as usize);
+                jobs.push(JobSpec { device: device.clone(), plan, depth, stride: 1, seed });
             }
         }
         jobs
     }
 
-    /// Writes or reads every block once, with one job for each volume.
-    async fn sweep(
-        &self,
-        what: &'static str,
-        verb: Verb,
-        signals: &mut StopSignals,
-    ) -> Result<PhaseOutcome<()>, CliError> {
-        let job = |(i, source): (usize, &S)| {
-            let region = self.regions[i];
-            let stride = (SWEEP_BYTES / region.block_bytes as u64).max(1);
-            JobSpec {
-                source: source.clone(),
-                plan: IoPlan::sweep(verb, region.all(), stride),
-                region,
-                depth: SWEEP_DEPTH,
-                stride,
-                seed: self.args.seed ^ i as u64,
-                verifier: self.verifiers[i].clone(),
-            }
+    /// One job for each volume, which writes or reads every block once.
+    fn sweep(&self, verb: Verb) -> Vec<JobSpec<S>> {
+        let job = |(i, device): (u64, &BenchDevice<S>)| {
+            let stride = (SWEEP_BYTES / device.region.block_bytes as u64).max(1);
+            let plan = IoPlan::sweep(verb, device.region.all(), stride);
+            let seed = self.args.seed ^ i;
+            JobSpec { device: device.clone(), plan, depth: SWEEP_DEPTH, stride, seed }
         };
-        let jobs = self.sources.iter().enumerate().map(job).collect();
-        self.phase(what, Timing::SWEEP, signals).run(jobs, || std::future::ready(())).await
+        (0u64..).zip(&self.devices).map(job).collect()
     }
 
     fn report(

@@ -94,21 +94,15 @@ struct NbdTargetState {
 enum Fault {
     #[error("the server closed the connection")]
     Gone,
-    #[error("{verb}: {source}")]
-    Io { verb: &'static str, source: io::Error },
+    #[error("send requests: {0}")]
+    Send(io::Error),
+    #[error("receive replies: {0}")]
+    Receive(io::Error),
     #[error(transparent)]
     Protocol(#[from] link::ProtocolError),
-}
-
-fn fault(verb: &'static str) -> impl FnOnce(io::Error) -> Fault {
-    move |source| Fault::Io { verb, source }
-}
-
-/// An error reply (proto.md, "Error values").
-#[derive(Debug, thiserror::Error)]
-#[error("the server answered with error {errno}")]
-struct Refused {
-    errno: u32,
+    /// An error reply (proto.md, "Error values"). It fails only its own request.
+    #[error("the server answered with error {errno}")]
+    Refused { errno: u32 },
 }
 
 #[derive(Debug)]
@@ -152,7 +146,7 @@ impl NbdTarget {
         });
         match answer.await? {
             0 => Ok(()),
-            errno => Err(Box::new(Refused { errno })),
+            errno => Err(Box::new(Fault::Refused { errno })),
         }
     }
 
@@ -178,10 +172,10 @@ impl NbdTarget {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     match self.stream.poll_write_ready(cx) {
                         Poll::Pending => return Ok(()),
-                        Poll::Ready(ready) => ready.map_err(fault("send requests"))?,
+                        Poll::Ready(ready) => ready.map_err(Fault::Send)?,
                     }
                 }
-                Err(error) => return Err(fault("send requests")(error)),
+                Err(error) => return Err(Fault::Send(error)),
             }
         }
         Ok(())
@@ -196,10 +190,10 @@ impl NbdTarget {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     match self.stream.poll_read_ready(cx) {
                         Poll::Pending => return Ok(()),
-                        Poll::Ready(ready) => ready.map_err(fault("receive replies"))?,
+                        Poll::Ready(ready) => ready.map_err(Fault::Receive)?,
                     }
                 }
-                Err(error) => return Err(fault("receive replies")(error)),
+                Err(error) => return Err(Fault::Receive(error)),
             }
         }
     }

@@ -29,11 +29,6 @@ pub(crate) struct Timing {
     pub(crate) runtime: Duration,
 }
 
-impl Timing {
-    /// Runs until the plans are exhausted.
-    pub(crate) const SWEEP: Self = Self { ramp: Duration::ZERO, runtime: NO_LIMIT };
-}
-
 #[derive(Debug)]
 pub(crate) struct PhaseOutcome<O> {
     pub(crate) tally: Tally,
@@ -43,36 +38,42 @@ pub(crate) struct PhaseOutcome<O> {
     pub(crate) observed: Option<(O, O)>,
 }
 
-pub(crate) struct Phase<'a> {
-    /// Label of the progress line.
-    pub(crate) what: &'static str,
+/// Runs the phases of one benchmark, one after the other.
+pub(crate) struct PhaseRunner<'a> {
     pub(crate) quiet: bool,
     /// Threads that share the jobs.
     pub(crate) threads: usize,
-    pub(crate) timing: Timing,
     pub(crate) signals: &'a mut StopSignals,
 }
 
-impl Phase<'_> {
-    /// Runs the jobs. Calls `observe` at the start and at the end of the window.
+impl PhaseRunner<'_> {
+    /// Runs the jobs until their plans are exhausted.
+    pub(crate) async fn sweep<S: Source>(&mut self, what: &str, jobs: Vec<JobSpec<S>>) -> Done {
+        let timing = Timing { ramp: Duration::ZERO, runtime: NO_LIMIT };
+        Ok(self.run(what, timing, jobs, || std::future::ready(())).await?.tally)
+    }
+
+    /// Runs the jobs. Calls `observe` at the start and at the end of the window. `what` is the
+    /// label of the progress line.
     ///
     /// # Errors
     /// A target cannot be opened, a thread cannot start, or a signal interrupts the run. Failed IO
     /// is only counted.
     pub(crate) async fn run<S: Source, O>(
-        self,
+        &mut self,
+        what: &str,
+        timing: Timing,
         jobs: Vec<JobSpec<S>>,
         observe: impl AsyncFn() -> O,
     ) -> Result<PhaseOutcome<O>, CliError> {
         let live = Arc::new(LiveCounters::default());
         let (start, started) = watch::channel(None);
-        let mut crew = PhaseThreads::start(jobs, self.threads, &live, &started)?;
-        crew.ready().await?;
-        let from = now() + self.timing.ramp;
-        let window = Window { from, to: from + self.timing.runtime };
+        let threads = start_threads(jobs, self.threads, &live, &started).await?;
+        let from = now() + timing.ramp;
+        let window = Window { from, to: from + timing.runtime };
         start.send_replace(Some(window));
-        let mut line = ProgressLine::new(self.what, self.quiet);
-        let ended = crew.end();
+        let mut line = ProgressLine::new(what, self.quiet);
+        let ended = join_threads(threads);
         tokio::pin!(ended);
         let (mut first, mut last) = (None, None);
         let mut interrupted = false;
@@ -110,66 +111,55 @@ impl Phase<'_> {
 
 type Done = Result<Tally, CliError>;
 
-struct PhaseThreads {
-    ready: mpsc::Receiver<()>,
-    done: Vec<oneshot::Receiver<Done>>,
+/// Starts the threads and waits until every target is open, or returns the error of a thread that
+/// failed.
+async fn start_threads<S: Source>(
+    jobs: Vec<JobSpec<S>>,
+    threads: usize,
+    live: &Arc<LiveCounters>,
+    started: &watch::Receiver<Option<Window>>,
+) -> Result<Vec<oneshot::Receiver<Done>>, CliError> {
+    let threads = threads.clamp(1, jobs.len().max(1));
+    let mut shares: Vec<Vec<JobSpec<S>>> = std::iter::repeat_with(Vec::new).take(threads).collect();
+    for (i, job) in jobs.into_iter().enumerate() {
+        shares[i % threads].push(job);
+    }
+    let (say_ready, mut ready) = mpsc::channel(threads);
+    let mut ends = Vec::with_capacity(threads);
+    for share in shares {
+        let (finished, end) = oneshot::channel::<Done>();
+        let (live, started, ready) = (live.clone(), started.clone(), say_ready.clone());
+        let run = move || {
+            let done = new_runtime().and_then(|r| r.block_on(load(share, live, started, ready)));
+            // The receiver is gone only if the phase was aborted.
+            let _ = finished.send(done);
+        };
+        let spawned = std::thread::Builder::new().name("bench".to_owned()).spawn(run);
+        spawned.map_err(|e| CliError::caused(ErrorKind::Failure, "start a thread", e))?;
+        ends.push(end);
+    }
+    drop(say_ready);
+    for _ in 0..threads {
+        if ready.recv().await.is_none() {
+            // A thread ended without becoming ready. Its result holds the error.
+            break;
+        }
+    }
+    for end in &mut ends {
+        if let Ok(Err(error)) = end.try_recv() {
+            return Err(error);
+        }
+    }
+    Ok(ends)
 }
 
-impl PhaseThreads {
-    fn start<S: Source>(
-        jobs: Vec<JobSpec<S>>,
-        threads: usize,
-        live: &Arc<LiveCounters>,
-        started: &watch::Receiver<Option<Window>>,
-    ) -> Result<Self, CliError> {
-        let threads = threads.clamp(1, jobs.len().max(1));
-        let mut shares: Vec<Vec<JobSpec<S>>> =
-            std::iter::repeat_with(Vec::new).take(threads).collect();
-        for (i, job) in jobs.into_iter().enumerate() {
-            shares[i % threads].push(job);
-        }
-        let (say_ready, ready) = mpsc::channel(threads);
-        let mut done = Vec::with_capacity(threads);
-        for share in shares {
-            let (finished, end) = oneshot::channel();
-            let (live, started, ready) = (live.clone(), started.clone(), say_ready.clone());
-            let run = move || {
-                let done =
-                    new_runtime().and_then(|r| r.block_on(load(share, live, started, ready)));
-                // The receiver is gone only if the phase was aborted.
-                let _ = finished.send(done);
-            };
-            let spawned = std::thread::Builder::new().name("bench".to_owned()).spawn(run);
-            spawned.map_err(|e| CliError::caused(ErrorKind::Failure, "start a thread", e))?;
-            done.push(end);
-        }
-        Ok(Self { ready, done })
+async fn join_threads(ends: Vec<oneshot::Receiver<Done>>) -> Done {
+    let mut sum = Tally::new();
+    for end in ends {
+        let panicked = |_| CliError::new(ErrorKind::Failure, "a thread of the load panicked");
+        sum.merge(end.await.map_err(panicked)??);
     }
-
-    /// Waits until every target is open, or returns the error of a thread that failed.
-    async fn ready(&mut self) -> Result<(), CliError> {
-        for _ in 0..self.done.len() {
-            if self.ready.recv().await.is_none() {
-                // A thread ended without becoming ready. Its result holds the error.
-                break;
-            }
-        }
-        for end in &mut self.done {
-            if let Ok(Err(error)) = end.try_recv() {
-                return Err(error);
-            }
-        }
-        Ok(())
-    }
-
-    async fn end(self) -> Result<Tally, CliError> {
-        let mut sum = Tally::new();
-        for end in self.done {
-            let panicked = |_| CliError::new(ErrorKind::Failure, "a thread of the load panicked");
-            sum.merge(end.await.map_err(panicked)??);
-        }
-        Ok(sum)
-    }
+    Ok(sum)
 }
 
 fn new_runtime() -> Result<Runtime, CliError> {
@@ -186,7 +176,7 @@ async fn load<S: Source>(
 ) -> Done {
     let mut opened = Vec::with_capacity(specs.len());
     for spec in specs {
-        let target = spec.source.open().await?;
+        let target = spec.device.source.open().await?;
         let buffers = buffers(&spec, &target)?;
         opened.push((spec, target, buffers));
     }
@@ -221,10 +211,10 @@ fn buffers<S: Source>(
     spec: &JobSpec<S>,
     target: &S::Target,
 ) -> Result<Vec<<S::Target as Target>::Buffer>, CliError> {
-    let len = super::io_bytes(spec.stride) * spec.region.block_bytes;
+    let len = super::io_bytes(spec.stride) * spec.device.region.block_bytes;
     let one = |slot: usize| {
         let mut buffer = target.buffer(len).map_err(|e| {
-            let doing = format!("make buffers for {}", spec.source.name());
+            let doing = format!("make buffers for {}", spec.device.source.name());
             CliError::caused(ErrorKind::Failure, doing, e)
         })?;
         noise(&mut buffer, spec.seed ^ slot as u64);

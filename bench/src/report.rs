@@ -17,7 +17,7 @@ use std::fmt::Write as _;
 pub struct Report {
     pub(crate) system: &'static str,
     /// As given with `--rw`.
-    pub(crate) load: &'static str,
+    pub(crate) load: String,
     /// IO size.
     pub(crate) block_bytes: u64,
     /// IOs in flight per job.
@@ -64,7 +64,7 @@ impl Report {
     pub(crate) fn new(args: &BenchArgs, all: LatencyRow, seconds: f64) -> Self {
         Self {
             system: "ogee",
-            load: args.rw.as_str(),
+            load: args.rw.name(),
             block_bytes: args.bs,
             depth: args.iodepth,
             jobs: args.numjobs,

@@ -62,11 +62,7 @@ pub(crate) struct VhostOptions {
 #[derive(Debug, thiserror::Error)]
 enum VhostError {
     #[error("{verb}")]
-    Protocol {
-        verb: &'static str,
-        #[source]
-        source: vhost::Error,
-    },
+    Protocol { verb: &'static str, source: vhost::Error },
     #[error("the back end lacks feature bits {missing:#x}")]
     Features { missing: u64 },
     #[error("the back end has {offered} queues, {wanted} are wanted")]
@@ -75,6 +71,12 @@ enum VhostError {
     Depth { depth: u16 },
     #[error("share memory with the back end")]
     Memory(#[source] std::io::Error),
+    /// A status other than OK (virtio 1.2, 5.2.6).
+    #[error("the device answered with status {status}")]
+    Status { status: u8 },
+    /// No slot is left, or an IO does not fit into one.
+    #[error("the queue has {slots} slots of {data_bytes} bytes")]
+    NoSlot { slots: u16, data_bytes: u64 },
 }
 
 fn protocol(verb: &'static str) -> impl FnOnce(vhost::Error) -> VhostError {
@@ -252,13 +254,6 @@ impl Queue {
     }
 }
 
-/// A status other than OK (virtio 1.2, 5.2.6).
-#[derive(Debug, thiserror::Error)]
-#[error("the device answered with status {status}")]
-struct BadStatus {
-    status: u8,
-}
-
 /// One queue of the device.
 #[derive(Debug)]
 pub(crate) struct VhostTarget {
@@ -273,8 +268,9 @@ impl VhostTarget {
         let call = watch(ring.call.try_clone()?)?;
         // Duplicate the descriptor: jobs on a thread share an epoll, which accepts each only once.
         let hangup = watch(shared.connection.try_clone()?)?;
-        let pending = (0..ring.slots()).map(|_| PendingRequest::default()).collect();
-        let control = (ring.slots() / 2..ring.slots()).collect();
+        let slots = ring.shape.slots;
+        let pending = (0..slots).map(|_| PendingRequest::default()).collect();
+        let control = (slots / 2..slots).collect();
         let queue =
             Queue { ring: Some(ring), pending, next_slot: 0, control, driver: None, broken: None };
         Ok(Self { shared, queue: RefCell::new(queue), call, hangup })
@@ -309,7 +305,7 @@ impl VhostTarget {
         });
         match status.await? {
             0 => Ok(()),
-            status => Err(Box::new(BadStatus { status })),
+            status => Err(Box::new(VhostError::Status { status })),
         }
     }
 
@@ -341,12 +337,9 @@ impl VhostTarget {
 
     /// A request without a buffer.
     async fn control(&self, request: Request, data: &[u8]) -> Result<(), Cause> {
-        let (slot, memory, at) = {
-            let mut queue = self.queue.borrow_mut();
-            let slot = queue.control.pop().ok_or("more requests in flight than the depth")?;
-            let (memory, at) = queue.ring().data(slot);
-            (slot, memory, at)
-        };
+        let slot = self.queue.borrow_mut().control.pop();
+        let slot = slot.ok_or("more requests in flight than the depth")?;
+        let (memory, at) = self.queue.borrow_mut().ring().data(slot);
         memory.put(at, data)?;
         let done = self.request(slot, request, 0).await;
         self.queue.borrow_mut().control.push(slot);
@@ -396,14 +389,6 @@ impl VhostBuffer {
     }
 }
 
-/// No slot is left, or an IO does not fit into one.
-#[derive(Debug, thiserror::Error)]
-#[error("the queue has {slots} slots of {data_bytes} bytes")]
-struct NoSlot {
-    slots: u16,
-    data_bytes: u64,
-}
-
 impl Target for VhostTarget {
     type Buffer = VhostBuffer;
 
@@ -411,10 +396,9 @@ impl Target for VhostTarget {
         let mut queue = self.queue.borrow_mut();
         let slot = queue.next_slot;
         let ring = queue.ring();
-        let fits = slot < ring.slots() / 2 && len as u64 <= ring.data_bytes();
-        if !fits {
-            let source = NoSlot { slots: ring.slots() / 2, data_bytes: ring.data_bytes() }.into();
-            let len = len as u64;
+        let (slots, data_bytes) = (ring.shape.slots / 2, ring.shape.data_bytes);
+        if slot >= slots || len as u64 > data_bytes {
+            let (len, source) = (len as u64, VhostError::NoSlot { slots, data_bytes }.into());
             return Err(TargetError { is_final: true, verb: "buffer", offset: 0, len, source });
         }
         let (memory, at) = ring.data(slot);

@@ -177,6 +177,21 @@ pub(crate) enum PoolCommand {
 pub(crate) struct StatusView {
     cluster: String,
     mds: Vec<MdsNodeView>,
+    #[serde(flatten, with = "StatusCounts")]
+    counts: m::ClusterStatusReply,
+    /// `served`, `at-risk` or `standing-still`.
+    health: Health,
+    /// Reasons for `health`, one sentence each.
+    reasons: Vec<String>,
+    /// Disk usage; `None` until it has been counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    space: Option<SpaceView>,
+}
+
+/// The fields of the reply that JSON shows unchanged.
+#[derive(Serialize)]
+#[serde(remote = "m::ClusterStatusReply")]
+struct StatusCounts {
     mds_may_fail: u32,
     term: u64,
     applied: u64,
@@ -210,51 +225,6 @@ pub(crate) struct StatusView {
     free_bytes: u64,
     /// What all volumes would take if they were full, replicas included.
     promised_bytes: u64,
-    /// `served`, `at-risk` or `standing-still`.
-    health: Health,
-    /// Reasons for `health`, one sentence each.
-    reasons: Vec<String>,
-    /// Disk usage; `None` until it has been counted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    space: Option<SpaceView>,
-}
-
-impl From<m::ClusterStatusReply> for StatusView {
-    fn from(s: m::ClusterStatusReply) -> Self {
-        let (health, reasons) = health::judge(&s);
-        let mds = s.mds.into_iter().map(MdsNodeView::from).collect();
-        Self {
-            cluster: hex(&s.cluster),
-            mds,
-            mds_may_fail: s.mds_may_fail,
-            term: s.term,
-            applied: s.applied,
-            volumes: s.volumes,
-            copysets: s.copysets,
-            copysets_with_leader: s.copysets_with_leader,
-            chunkservers: s.chunkservers,
-            chunkservers_up: s.chunkservers_up,
-            tasks: s.tasks,
-            copysets_degraded: s.copysets_degraded,
-            moves: s.moves,
-            moves_waiting: s.moves_waiting,
-            chunkservers_full: s.chunkservers_full,
-            outdated_by: s.outdated_by,
-            orphans: s.orphans,
-            copysets_stopped: s.copysets_stopped,
-            copysets_at_risk: s.copysets_at_risk,
-            replicas_stuck: s.replicas_stuck,
-            schedules_failing: s.schedules_failing,
-            upgrading: s.upgrading,
-            daemons_older: s.daemons_older,
-            capacity_bytes: s.capacity_bytes,
-            free_bytes: s.free_bytes,
-            promised_bytes: s.promised_bytes,
-            health,
-            reasons,
-            space: None,
-        }
-    }
 }
 
 impl StatusView {
@@ -267,55 +237,57 @@ impl StatusView {
             tokio::time::sleep(UNHEARD_PAUSE).await;
             status = mds.cluster_status().await?;
         }
-        Ok(Self { space: SpaceView::ask(mds, "").await, ..Self::from(status) })
+        let space = SpaceView::ask(mds, "").await;
+        let (health, reasons) = health::judge(&status);
+        let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
+        Ok(Self { cluster: hex(&status.cluster), mds, counts: status, health, reasons, space })
     }
 
     fn up(&self) -> String {
-        let up = format!("{} of {} up", self.chunkservers_up, self.chunkservers);
-        match self.chunkservers_full {
+        let up = format!("{} of {} up", self.counts.chunkservers_up, self.counts.chunkservers);
+        let problem = "FULL: no new data on their copysets (ogee cluster chunkservers)";
+        match self.counts.chunkservers_full {
             0 => up,
-            n => {
-                format!("{up}, {n} FULL: no new data on their copysets (ogee cluster chunkservers)")
-            }
+            n => format!("{up}, {n} {problem}"),
         }
     }
 
     fn mds(&self) -> String {
         let nodes = joined(self.mds.iter().map(MdsNodeView::brief), ", ");
         let tells = self.mds.len() > 1 && self.mds.iter().all(|n| !n.role.is_empty());
-        let margin = if tells { format!("; {}", margin(self.mds_may_fail)) } else { String::new() };
-        nodes + &margin
+        if tells { format!("{nodes}; {}", margin(self.counts.mds_may_fail)) } else { nodes }
     }
 
     fn capacity(&self) -> String {
-        let used = self.capacity_bytes.saturating_sub(self.free_bytes);
-        let [used, all, free, promised] =
-            [used, self.capacity_bytes, self.free_bytes, self.promised_bytes].map(ByteLen);
+        let m::ClusterStatusReply { capacity_bytes, free_bytes, promised_bytes, .. } = self.counts;
+        let used = ByteLen(capacity_bytes.saturating_sub(free_bytes));
+        let [all, free, promised] = [capacity_bytes, free_bytes, promised_bytes].map(ByteLen);
         format!("{used} of {all} used, {free} free; {promised} promised to volumes")
     }
 
     fn degraded(&self) -> String {
-        if self.copysets_degraded == 0 && self.moves + self.moves_waiting == 0 {
+        let s = &self.counts;
+        if s.copysets_degraded == 0 && s.moves + s.moves_waiting == 0 {
             return "none".to_owned();
         }
         format!(
             "{} of {} copysets; {} replicas being rebuilt, {} waiting (ogee cluster moves)",
-            self.copysets_degraded, self.copysets, self.moves, self.moves_waiting
+            s.copysets_degraded, s.copysets, s.moves, s.moves_waiting
         )
     }
 
     pub(crate) fn text(&self) -> String {
-        let (led, copysets) = (self.copysets_with_leader, self.copysets);
+        let (led, copysets) = (self.counts.copysets_with_leader, self.counts.copysets);
         let lines = [
             ("cluster", self.cluster.clone()),
             ("mds", self.mds()),
             ("chunkservers", self.up()),
             ("copysets", format!("{led} of {copysets} with a leader")),
             ("degraded", self.degraded()),
-            ("volumes", self.volumes.to_string()),
+            ("volumes", self.counts.volumes.to_string()),
             ("capacity", self.capacity()),
             ("space", SpaceView::describe(self.space.as_ref())),
-            ("tasks", self.tasks.to_string()),
+            ("tasks", self.counts.tasks.to_string()),
         ];
         format!("{}\n{}", health::headline(self.health, &self.reasons), fields(&lines))
     }
@@ -323,6 +295,20 @@ impl StatusView {
 
 #[derive(Debug, Serialize)]
 struct ChunkserverView {
+    #[serde(flatten, with = "ChunkserverFields")]
+    server: m::Chunkserver,
+    /// What clients sent it in the last few seconds.
+    read_iops: u64,
+    write_iops: u64,
+    read_bytes_per_second: u64,
+    write_bytes_per_second: u64,
+    flush_micros: u64,
+}
+
+/// The fields of a chunkserver that JSON shows unchanged.
+#[derive(Serialize)]
+#[serde(remote = "m::Chunkserver")]
+struct ChunkserverFields {
     id: u32,
     addr: String,
     state: String,
@@ -341,43 +327,21 @@ struct ChunkserverView {
     full: bool,
     /// How it is slower than its peers; empty if it is not.
     slow: String,
-    /// What clients sent it in the last few seconds.
-    read_iops: u64,
-    write_iops: u64,
-    read_bytes_per_second: u64,
-    write_bytes_per_second: u64,
-    flush_micros: u64,
 }
 
-impl ChunkserverView {
-    /// The state, followed by `full` and `out` where they apply.
-    fn standing(&self) -> String {
-        let full = if self.full { ", full" } else { "" };
-        let out = if self.out.is_empty() { String::new() } else { format!(", out ({})", self.out) };
-        let slow = if self.slow.is_empty() { "" } else { ", slow" };
-        format!("{}{full}{slow}{out}", self.state)
-    }
+/// The state, followed by `full` and `out` where they apply.
+fn standing(c: &m::Chunkserver) -> String {
+    let full = if c.full { ", full" } else { "" };
+    let out = if c.out.is_empty() { String::new() } else { format!(", out ({})", c.out) };
+    let slow = if c.slow.is_empty() { "" } else { ", slow" };
+    format!("{}{full}{slow}{out}", c.state)
 }
 
 impl From<m::Chunkserver> for ChunkserverView {
-    fn from(c: m::Chunkserver) -> Self {
-        let load = c.load.unwrap_or_default();
+    fn from(server: m::Chunkserver) -> Self {
+        let load = server.load.unwrap_or_default();
         Self {
-            id: c.id,
-            addr: c.addr,
-            state: c.state,
-            pool: c.pool,
-            zone: c.zone,
-            host: c.host,
-            capacity_bytes: c.capacity_bytes,
-            free_bytes: c.free_bytes,
-            copysets: c.copysets,
-            leaders: c.leaders,
-            silent_ms: c.silent_ms,
-            disk_error: c.disk_error,
-            out: c.out,
-            full: c.full,
-            slow: c.slow,
+            server,
             read_iops: load.per_second(load.reads),
             write_iops: load.per_second(load.writes),
             read_bytes_per_second: load.per_second(load.read_bytes),
@@ -503,13 +467,12 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
 
 async fn chunkservers(context: &Context) -> Result<()> {
     let reply = context.mds()?.list_chunkservers().await.doing("list chunkservers")?;
-    let list: Vec<ChunkserverView> =
-        reply.chunkservers.into_iter().map(ChunkserverView::from).collect();
-    context.out.result(&list, |list| {
-        table(list)
+    let list: Vec<_> = reply.chunkservers.iter().cloned().map(ChunkserverView::from).collect();
+    context.out.result(&list, |_| {
+        table(&reply.chunkservers)
             .column("ID", |c| c.id)
             .column("ADDRESS", |c| &c.addr)
-            .column("STATE", |c| c.standing())
+            .column("STATE", standing)
             .column("POOL", |c| &c.pool)
             .column("ZONE", |c| &c.zone)
             .column("HOST", |c| &c.host)

@@ -18,6 +18,7 @@ use ogee_proto::net::{Network, TlsConfig};
 use ogee_setup::host_conf::{self, HostConf};
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
+use std::ffi::OsString;
 use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,13 +30,8 @@ const DEFAULT_DIR: &str = "./ogee-dev";
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct GlobalArgs {
     /// Addresses of the MDS nodes, host:port[,host:port] [env: OGEE_MDS]
-    #[arg(
-        long,
-        global = true,
-        value_delimiter = ',',
-        value_name = "ADDR",
-        help_heading = "Global options"
-    )]
+    #[arg(long, global = true, value_name = "ADDR", help_heading = "Global options")]
+    #[arg(value_delimiter = ',')]
     pub mds: Vec<String>,
     /// Folder of the dev cluster to use [env: OGEE_DIR] [default: ./ogee-dev]
     #[arg(long, global = true, value_name = "DIR", help_heading = "Global options")]
@@ -54,6 +50,20 @@ pub(crate) struct GlobalArgs {
     /// Print JSON: one document on one line, errors too (on standard error)
     #[arg(long, global = true, help_heading = "Global options")]
     pub json: bool,
+}
+
+/// The options that point a child process at the same cluster.
+pub(crate) fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
+    let mut words: Vec<OsString> = vec![];
+    if !global.mds.is_empty() {
+        words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
+    }
+    let GlobalArgs { dir, tls_dir, repo_config, .. } = global;
+    for (name, dir) in [("--dir", dir), ("--tls-dir", tls_dir), ("--repo-config", repo_config)] {
+        words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
+    }
+    words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
+    words
 }
 
 /// Settings shared by all commands.
@@ -75,22 +85,18 @@ impl Context {
 
     /// Connects to the cluster. Fails with a usage error if no address is known.
     pub(crate) fn cluster(&self) -> Result<Cluster> {
-        self.cluster_as(None, Some(COMMAND_IO_TIMEOUT))
+        connect(self.config()?)
     }
 
     /// Connects for a command that copies volumes. The connection ignores their IO limits.
     pub(crate) fn copying_cluster(&self) -> Result<Cluster> {
-        connect(self.copying_config()?)
+        connect(ClusterConfig { limits: LimitsPolicy::Ignore, ..self.config()? })
     }
 
     /// Like [`Context::copying_cluster`], but reads backups only from the given repositories.
     pub(crate) fn copying_cluster_with(&self, backups: Repositories) -> Result<Cluster> {
-        connect(ClusterConfig { backups: Some(Arc::new(backups)), ..self.copying_config()? })
-    }
-
-    fn copying_config(&self) -> Result<ClusterConfig> {
-        let config = self.config(None, Some(COMMAND_IO_TIMEOUT))?;
-        Ok(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
+        let config = ClusterConfig { backups: Some(Arc::new(backups)), ..self.config()? };
+        connect(ClusterConfig { limits: LimitsPolicy::Ignore, ..config })
     }
 
     /// Like [`Context::cluster`], with a given client id. Without `io_timeout`, IO waits forever.
@@ -99,32 +105,25 @@ impl Context {
         client: Option<NonZeroU64>,
         io_timeout: Option<Duration>,
     ) -> Result<Cluster> {
-        connect(self.config(client, io_timeout)?)
+        connect(ClusterConfig { client, io_timeout, ..self.config()? })
     }
 
-    fn config(
-        &self,
-        client: Option<NonZeroU64>,
-        io_timeout: Option<Duration>,
-    ) -> Result<ClusterConfig> {
+    fn config(&self) -> Result<ClusterConfig> {
         let description = format!("{} ogee {}", host_name(), std::process::id());
         let (mds, network) = (self.mds_addrs()?, self.network()?);
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
-        let usual = ClusterConfig::default();
-        Ok(ClusterConfig { mds, network, description, client, io_timeout, backups, ..usual })
+        let io_timeout = Some(COMMAND_IO_TIMEOUT);
+        Ok(ClusterConfig { mds, network, description, io_timeout, backups, ..Default::default() })
     }
 
     /// Loads the repositories available to this process; `None` if no file is configured.
     pub(crate) fn repositories(&self) -> Result<Option<Repositories>> {
-        let named =
-            std::env::var_os("OGEE_REPO_CONFIG").filter(|path| !path.is_empty()).map(PathBuf::from);
-        let path = match self.global.repo_config.clone().or(named) {
-            Some(path) => path,
-            None => match self.host_conf()?.get("OGEE_REPO_CONFIG") {
-                Some(path) => path.into(),
-                None => return Ok(None),
-            },
-        };
+        let named = path_variable("OGEE_REPO_CONFIG").filter(|path| !path.as_os_str().is_empty());
+        let mut path = self.global.repo_config.clone().or(named);
+        if path.is_none() {
+            path = self.host_conf()?.get("OGEE_REPO_CONFIG").map(PathBuf::from);
+        }
+        let Some(path) = path else { return Ok(None) };
         let all = SnapcloneConfig::load_repositories(&path);
         let all = all.or_usage(format!("repositories of {}", path.display()))?;
         Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.place)))))
@@ -290,5 +289,24 @@ mod tests {
         for bad in ["", "a", "a:", ":1", "a:99999"] {
             assert_eq!(list(&["a:1", bad]).expect_err(bad).kind(), ErrorKind::Usage);
         }
+    }
+
+    #[test]
+    fn the_cluster_is_handed_on() {
+        let global = GlobalArgs {
+            mds: vec!["a:1".to_owned(), "b:2".to_owned()],
+            dir: None,
+            tls_dir: Some("/etc/ogee/tls".into()),
+            tls_loopback: true,
+            repo_config: Some("/etc/ogee/snapclone.toml".into()),
+            json: false,
+        };
+        let repositories = ["--repo-config", "/etc/ogee/snapclone.toml"];
+        let tls = ["--tls-dir", "/etc/ogee/tls"];
+        assert_eq!(
+            cluster_arguments(&global),
+            [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat()
+        );
+        assert!(cluster_arguments(&GlobalArgs::default()).is_empty());
     }
 }

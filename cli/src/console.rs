@@ -1,13 +1,12 @@
 //! `ogee console`: serves [`ogee_console`] until it is told to stop.
 
 use crate::Result;
-use crate::connect::{Context, GlobalArgs};
+use crate::connect::{Context, GlobalArgs, cluster_arguments};
 use crate::signals::StopSignals;
 use clap::Args;
 use ogee_common::rng;
 use ogee_host::fail::{self, OrError};
 use ogee_snapclone::service::{HttpListener, ListenAddr, Tokens};
-use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use tokio::sync::watch;
@@ -28,17 +27,6 @@ pub(crate) struct ConsoleArgs {
     /// Serve HTTPS with ca.pem, cert.pem and key.pem from this folder
     #[arg(long, value_name = "DIR")]
     https_dir: Option<PathBuf>,
-}
-
-/// The options that make another `ogee` talk to the same cluster.
-fn cluster_options(global: &GlobalArgs) -> Vec<OsString> {
-    let mut options: Vec<OsString> =
-        global.mds.iter().map(|a| format!("--mds={a}").into()).collect();
-    for (option, path) in [("--dir", &global.dir), ("--tls-dir", &global.tls_dir)] {
-        options.extend(path.iter().flat_map(|path| [option.into(), path.into()]));
-    }
-    options.extend(global.tls_loopback.then(|| "--tls-loopback".into()));
-    options
 }
 
 pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
@@ -69,7 +57,8 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     }
     context.out.result(&serde_json::json!({"url": url}), |_| format!("open {url}"))?;
     let (stop, stopped) = watch::channel(false);
-    let router = ogee_console::router(tokens, cluster_options(&context.global));
+    let global = GlobalArgs { repo_config: None, ..context.global.clone() };
+    let router = ogee_console::router(tokens, cluster_arguments(&global));
     tokio::join!(listener.serve(router, stopped), async {
         signals.wait().await;
         stop.send_replace(true);

@@ -80,33 +80,56 @@ fn mds_count(text: &str) -> Result<String, &'static str> {
 }
 
 #[derive(Debug, Serialize)]
-struct StartedDaemon {
+struct DaemonView {
     name: String,
-    pid: u32,
+    /// From the last start. It is stale if the daemon is not alive.
+    pid: Option<u32>,
     addr: String,
     log: String,
-    started: bool,
+    #[serde(flatten)]
+    state: DaemonState,
+}
+
+/// In JSON, `up` has the field `started` and `status` has `alive`.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum DaemonState {
+    Started(bool),
+    Alive(bool),
+}
+
+impl DaemonView {
+    fn new(place: &DaemonPlace, pid: Option<u32>, state: DaemonState) -> Self {
+        let (addr, log) = (place.addr.to_string(), place.log().display().to_string());
+        Self { name: place.name.clone(), pid, addr, log, state }
+    }
+
+    fn is_dead(&self) -> bool {
+        self.state == DaemonState::Alive(false)
+    }
+}
+
+fn listing(daemons: &[DaemonView]) -> String {
+    table(daemons)
+        .column("NAME", |d| &d.name)
+        .column("PID", |d| or_dash(d.pid.filter(|_| !d.is_dead())))
+        .column("ADDRESS", |d| &d.addr)
+        .column("STATE", |d| match d.state {
+            DaemonState::Started(true) => "started",
+            DaemonState::Started(false) => "was running",
+            DaemonState::Alive(true) => "running",
+            DaemonState::Alive(false) => "dead",
+        })
+        .column("LOG", |d| &d.log)
+        .to_string()
 }
 
 #[derive(Debug, Serialize)]
 struct UpView {
     mds: Vec<String>,
-    daemons: Vec<StartedDaemon>,
+    daemons: Vec<DaemonView>,
     dir: String,
     elapsed_ms: f64,
-}
-
-impl UpView {
-    fn text(&self) -> String {
-        let table = table(&self.daemons)
-            .column("NAME", |d| &d.name)
-            .column("PID", |d| d.pid)
-            .column("ADDRESS", |d| &d.addr)
-            .column("STATE", |d| if d.started { "started" } else { "was running" })
-            .column("LOG", |d| &d.log);
-        let (seconds, mds) = (self.elapsed_ms / 1000.0, self.mds.join(","));
-        format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
-    }
 }
 
 async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
@@ -120,21 +143,16 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
         timeout: Duration::from_secs(args.timeout),
     };
     let (dev, members) = ogee_dev::up(dir, &request, &|line| context.out.warn(line)).await?;
-    let view = |m: &Member| StartedDaemon {
-        name: m.place.name.clone(),
-        pid: m.pid(),
-        addr: m.place.addr.to_string(),
-        log: m.place.log().display().to_string(),
-        started: m.started().is_some(),
+    let view = |m: &Member| {
+        DaemonView::new(&m.place, Some(m.pid()), DaemonState::Started(m.started().is_some()))
     };
-    let daemons = members.iter().map(view).collect();
-    let up = UpView {
-        mds: dev.mds_addrs(),
-        daemons,
-        dir: dev.root.display().to_string(),
-        elapsed_ms: elapsed_ms(start),
-    };
-    context.out.result(&up, UpView::text)
+    let (daemons, dir) = (members.iter().map(view).collect(), dev.root.display().to_string());
+    let up = UpView { mds: dev.mds_addrs(), daemons, dir, elapsed_ms: elapsed_ms(start) };
+    context.out.result(&up, |up| {
+        let (table, mds) = (listing(&up.daemons), up.mds.join(","));
+        let seconds = up.elapsed_ms / 1000.0;
+        format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
+    })
 }
 
 #[derive(Debug, Serialize)]
@@ -166,16 +184,6 @@ async fn destroy(context: &Context) -> Result<()> {
 }
 
 #[derive(Debug, Serialize)]
-struct DaemonView {
-    name: String,
-    /// From the last start. It is stale unless `alive` is set.
-    pid: Option<u32>,
-    addr: String,
-    log: String,
-    alive: bool,
-}
-
-#[derive(Debug, Serialize)]
 struct DevStatusView {
     mds: Vec<String>,
     daemons: Vec<DaemonView>,
@@ -189,35 +197,20 @@ async fn status(context: &Context) -> Result<()> {
     let dev = DevCluster::open(&context.dev_dir())?;
     let daemons: Vec<DaemonView> = dev.daemons().iter().map(view).collect();
     let mds = dev.mds_addrs();
-    let any_mds = daemons.iter().any(|d| d.alive && mds.contains(&d.addr));
+    let any_mds = daemons.iter().any(|d| !d.is_dead() && mds.contains(&d.addr));
     let cluster = if any_mds { ask(&dev).await } else { None };
-    let status = DevStatusView { mds, daemons, dir: dev.root.display().to_string(), cluster };
-    context.out.result(&status, |s| {
-        let table = table(&s.daemons)
-            .column("NAME", |d| &d.name)
-            .column("PID", |d| or_dash(d.pid.filter(|_| d.alive)))
-            .column("ADDRESS", |d| &d.addr)
-            .column("STATE", |d| if d.alive { "running" } else { "dead" })
-            .column("LOG", |d| &d.log);
-        match &s.cluster {
-            Some(cluster) => format!("{table}\n{}", cluster.text()),
-            None => format!(
-                "{table}\nthe MDS does not answer; start what is dead: ogee dev up --dir {}",
-                s.dir
-            ),
-        }
+    let dir = dev.root.display().to_string();
+    let silent = format!("the MDS does not answer; start what is dead: ogee dev up --dir {dir}");
+    context.out.result(&DevStatusView { mds, daemons, dir, cluster }, |s| {
+        let cluster = s.cluster.as_ref().map_or(silent, StatusView::text);
+        format!("{}\n{cluster}", listing(&s.daemons))
     })
 }
 
 fn view(place: &DaemonPlace) -> DaemonView {
     let running = ogee_dev::find(place).map(|r| r.pid);
-    DaemonView {
-        name: place.name.clone(),
-        pid: running.or_else(|| ogee_dev::recorded_pid(place)),
-        addr: place.addr.to_string(),
-        log: place.log().display().to_string(),
-        alive: running.is_some(),
-    }
+    let pid = running.or_else(|| ogee_dev::recorded_pid(place));
+    DaemonView::new(place, pid, DaemonState::Alive(running.is_some()))
 }
 
 async fn ask(dev: &DevCluster) -> Option<StatusView> {

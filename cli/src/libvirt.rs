@@ -94,22 +94,6 @@ struct LibvirtXmlView {
     disk_xml: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     domain_xml: Option<String>,
-    #[serde(skip)]
-    device_alone: bool,
-}
-
-impl LibvirtXmlView {
-    fn text(&self) -> String {
-        match (&self.domain_xml, self.device_alone) {
-            (Some(domain), _) => domain.clone(),
-            (None, true) => self.disk_xml.clone(),
-            // Keep names out of XML comments, where `--` is not allowed.
-            (None, false) => format!(
-                "<!-- into <domain>: memory that the daemon can map -->\n{}<!-- into <devices> -->\n{}",
-                self.memory_backing_xml, self.disk_xml
-            ),
-        }
-    }
 }
 
 pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
@@ -130,9 +114,16 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
         disk_xml: disk.xml(),
         domain_xml: args.domain.then(|| domain(args, disk)).transpose().or_usage("libvirt XML")?,
         socket,
-        device_alone: args.device,
     };
-    context.out.result(&printed, LibvirtXmlView::text)
+    context.out.result(&printed, |v| match &v.domain_xml {
+        Some(domain) => domain.clone(),
+        None if args.device => v.disk_xml.clone(),
+        // Keep names out of XML comments, where `--` is not allowed.
+        None => format!(
+            "<!-- into <domain>: memory that the daemon can map -->\n{}<!-- into <devices> -->\n{}",
+            v.memory_backing_xml, v.disk_xml
+        ),
+    })
 }
 
 fn disk(args: &LibvirtXmlArgs, socket: &Path) -> Result<LibvirtDisk, LibvirtError> {

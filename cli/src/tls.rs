@@ -4,7 +4,6 @@ use crate::{Context, Result};
 use clap::{Args, Subcommand};
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use ogee_setup::tls::{CA_KEY_FILE, Holder, authority, issue};
-use serde::Serialize;
 use std::path::PathBuf;
 
 /// Default validity period of a certificate.
@@ -62,12 +61,6 @@ pub(crate) struct IssueArgs {
     days: u32,
 }
 
-#[derive(Debug, Serialize)]
-struct MadeView {
-    dir: String,
-    files: Vec<&'static str>,
-}
-
 pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<()> {
     let certify = |args: IssueArgs, holder: Holder<'_>| {
         issue(&args.authority, &args.out, holder, args.days)
@@ -81,6 +74,7 @@ pub(crate) fn run(context: &Context, command: TlsCommand) -> Result<()> {
         TlsCommand::Daemon { addresses, issued } => certify(issued, Holder::Daemon(&addresses))?,
         TlsCommand::Client { name, issued } => certify(issued, Holder::Client(&name))?,
     };
-    let view = MadeView { dir: dir.display().to_string(), files };
-    context.out.result(&view, |v| format!("made {} in {}", v.files.join(", "), v.dir))
+    let dir = dir.display().to_string();
+    let view = serde_json::json!({"dir": dir, "files": files});
+    context.out.result(&view, |_| format!("made {} in {dir}", files.join(", ")))
 }

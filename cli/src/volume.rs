@@ -223,7 +223,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             out.result(&volumes, |volumes| listing(volumes))
         }
         VolumeCommand::Info(args) => info(context, &mds, &args).await,
-        VolumeCommand::Rm(args) => remove(context, args).await,
+        VolumeCommand::Rm(args) => remove(&mds, out, args).await,
         VolumeCommand::Resize { volume, size } => {
             let path = volume.to_string();
             let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: size };
@@ -284,9 +284,8 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<()> {
     })
 }
 
-async fn remove(context: &Context, args: RmArgs) -> Result<()> {
+async fn remove(mds: &MdsClient, out: Output, args: RmArgs) -> Result<()> {
     let path = args.volume.to_string();
-    let mds = context.mds()?;
     let (owner, take) = (args.owner.unwrap_or_default(), args.force);
     // Use a single request, so that a refused delete does not detach the client.
     let request = m::DeleteVolumeRequest { path: path.clone(), owner: owner.clone() };
@@ -303,7 +302,7 @@ async fn remove(context: &Context, args: RmArgs) -> Result<()> {
         if e.kind == MdsErrorKind::Attached { error.with_advice("stop that client first; --force is for a client that is gone: a guest that runs there loses its disk") } else { error }
     })?;
     let result = serde_json::json!({"deleted": path, "until_unix_ms": until.until_unix_ms});
-    context.out.result(&result, |_| how_to_restore(&path, until.until_unix_ms))
+    out.result(&result, |_| how_to_restore(&path, until.until_unix_ms))
 }
 
 /// Starts, stops or waits for a flatten.
@@ -325,16 +324,13 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()>
             )));
         }
     }
-    out.result(&VolumeDetails::from(volume), |v| {
-        match (args.cancel, v.view.flatten_total, v.view.depth) {
-            (_, total, _) if total > 0 => {
-                format!("{path} is being flattened; see: ogee volume info {path}")
-            }
-            (true, ..) => format!("{path} is not being flattened"),
-            (_, _, 0) => format!("{path} stands on nothing"),
-            (..) => format!("{path} is not being flattened any more"),
-        }
-    })
+    let text = match (volume.flatten_total, args.cancel, volume.depth) {
+        (1.., _, _) => format!("{path} is being flattened; see: ogee volume info {path}"),
+        (0, true, _) => format!("{path} is not being flattened"),
+        (0, false, 0) => format!("{path} stands on nothing"),
+        (0, false, _) => format!("{path} is not being flattened any more"),
+    };
+    out.result(&VolumeDetails::from(volume), |_| text)
 }
 
 fn listing(volumes: &[VolumeDetails]) -> String {

@@ -1,6 +1,5 @@
 //! Stops a dev cluster, and deletes it.
 
-use super::record::DevClusterRecord;
 use super::{certificates, layout, process};
 use crate::error::CliError;
 use crate::{DevCluster, Result};
@@ -8,7 +7,6 @@ use ogee_common::clock::{Instant, now};
 use ogee_host::fail::{self, OnFile};
 use ogee_host::process::ProcessHandle;
 use serde::Serialize;
-use std::path::Path;
 use std::time::Duration;
 
 /// From SIGTERM to SIGKILL.
@@ -42,14 +40,15 @@ pub struct StoppedDaemon {
 /// Stops all daemons and keeps their data.
 pub async fn down(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
     let _lock = layout::lock(&dev.root)?;
-    stop_all(&dev.root, &dev.record).await
+    stop_all(dev).await
 }
 
 /// Stops the cluster and deletes it, but only files that `dev up` created.
-pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<()> {
+pub async fn destroy(dev: &DevCluster) -> Result<()> {
+    let DevCluster { root, record } = dev;
     let _lock = layout::lock(root)?;
-    stop_all(root, record).await?;
-    let daemons = layout::daemons(root, record).into_iter().map(|place| place.dir);
+    stop_all(dev).await?;
+    let daemons = dev.daemons().into_iter().map(|place| place.dir);
     for dir in daemons.chain(record.tls.then(|| certificates::folder(root))) {
         match std::fs::remove_dir_all(&dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -69,9 +68,9 @@ pub async fn destroy(DevCluster { root, record }: &DevCluster) -> Result<()> {
 }
 
 /// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
-async fn stop_all(root: &Path, record: &DevClusterRecord) -> Result<Vec<StoppedDaemon>> {
+async fn stop_all(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
     let find = |place| (process::find(&place), place);
-    let found: Vec<_> = layout::daemons(root, record).into_iter().map(find).collect();
+    let found: Vec<_> = dev.daemons().into_iter().map(find).collect();
     for running in found.iter().filter_map(|(running, _)| running.as_ref()) {
         running.terminate()?;
     }

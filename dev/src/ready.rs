@@ -185,11 +185,10 @@ async fn look(
         let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
         return Err(fail::unavailable(text));
     }
-    let known = answer(mds.list_chunkservers().await, "list chunkservers")?;
-    let Some(known) = known.map(|list| list.chunkservers) else {
+    let Some(known) = answer(mds.list_chunkservers().await, "list chunkservers")? else {
         return Ok(Some(LEADER.to_owned()));
     };
-    if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known)) {
+    if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known.chunkservers)) {
         return Ok(Some(format!("a report of {}", silent.name)));
     }
     if let Some(missing) = ensure_pool(mds, chunkservers.len(), warn, copysets).await? {

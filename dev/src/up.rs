@@ -59,27 +59,21 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
     let Some(mut record) = DevClusterRecord::load(root)? else {
         let (mds, chunkservers) = (mds_wanted.unwrap_or(1), wanted.unwrap_or(CHUNKSERVERS_DEFAULT));
         refuse_foreign(root)?;
-        let mut mds_addrs = ports::choose(2 * (mds + chunkservers))?;
-        let mut chunkserver_addrs = mds_addrs.split_off(mds);
-        let mut mds_metrics = chunkserver_addrs.split_off(chunkservers);
-        let chunkserver_metrics = mds_metrics.split_off(mds);
+        let mut free = ports::choose(2 * (mds + chunkservers))?.into_iter();
         let record = DevClusterRecord {
-            mds: mds_addrs,
-            chunkservers: chunkserver_addrs,
-            mds_metrics,
-            chunkserver_metrics,
+            mds: free.by_ref().take(mds).collect(),
+            chunkservers: free.by_ref().take(chunkservers).collect(),
+            mds_metrics: free.by_ref().take(mds).collect(),
+            chunkserver_metrics: free.collect(),
             tls: args.tls,
         };
         record.save(root)?;
         return Ok(record);
     };
-    if let Some(mds) = mds_wanted
-        && mds != record.mds.len()
-    {
-        return Err(fail::conflict(format!(
-            "it has {} MDS nodes, which cannot be changed; leave --mds out",
-            record.mds.len()
-        )));
+    let nodes = record.mds.len();
+    if mds_wanted.is_some_and(|wanted| wanted != nodes) {
+        let text = format!("it has {nodes} MDS nodes, which cannot be changed; leave --mds out");
+        return Err(fail::conflict(text));
     }
     if args.tls && !record.tls {
         let text = "it was made without TLS, which cannot be changed here; leave --tls out";

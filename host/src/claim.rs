@@ -30,12 +30,13 @@
 //! foreign files are never modified; the file stays while the volume may be attached, and is
 //! removed once the volume is detached and no guest is waiting.
 
-use crate::error::{CliError, ErrorKind, Result, failure};
-use crate::process;
+use crate::error::{CliError, Result};
+use crate::fail::{self, OnFile, OrError};
+use crate::{beside, folder_of, lock_file, process};
 use ogee_common::id::VolumeId;
-use ogee_common::{file_lock, rng};
+use ogee_common::rng;
 use rustix::fs::OFlags;
-use std::fs::{self, File, TryLockError};
+use std::fs::{self, File};
 use std::io::{Read, Seek, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -87,7 +88,7 @@ struct ClaimContents {
 }
 
 impl Claim {
-    /// Claims `socket` for a daemon that will attach `volume`. Fails with [`ErrorKind::Conflict`]
+    /// Claims `socket` for a daemon that will attach `volume`. Fails with `ErrorKind::Conflict`
     /// if another process holds the claim or the file is not a claim file.
     pub fn take(socket: &Path, volume: &str) -> Result<Self> {
         let path = beside(socket, ENDING);
@@ -108,7 +109,7 @@ impl Claim {
         Ok(claim)
     }
 
-    /// Records the id of the volume that this daemon will serve. Fails with [`ErrorKind::Conflict`]
+    /// Records the id of the volume that this daemon will serve. Fails with `ErrorKind::Conflict`
     /// if the predecessor served a different volume under this name, and a guest without an
     /// identity may still be waiting for it.
     pub fn identify(&mut self, volume_id: VolumeId) -> Result<Follows> {
@@ -124,10 +125,9 @@ impl Claim {
             Some(before) => {
                 let (volume, now, was, path) =
                     (&contents.volume, volume_id.0, before.0, self.path.display());
-                let text = format!(
+                return Err(fail::conflict(format!(
                     "{volume} is another volume now ({now}, was {was}), and a client of the one that was served may wait here: end it, then remove {path}"
-                );
-                return Err(CliError::new(ErrorKind::Conflict, text));
+                )));
             }
         };
         (contents.volume_id, contents.attaches, contents.guest) = (Some(volume_id), None, None);
@@ -202,7 +202,7 @@ impl Claim {
 
     /// Duplicates the locked file's descriptor for a hand-over.
     pub fn file(&self) -> Result<File> {
-        self.file.try_clone().map_err(failure("duplicate the claim"))
+        self.file.try_clone().or_failure("duplicate the claim")
     }
 
     /// The recorded volume id, if any. Until [`Claim::identify`], this is the predecessor's.
@@ -239,27 +239,24 @@ impl Claim {
     }
 
     fn lock(path: &Path, socket: &Path) -> Result<File> {
-        let in_use = || {
-            let text = format!("{}: another process serves this socket", socket.display());
-            CliError::new(ErrorKind::Conflict, text)
-        };
+        let in_use = format!("{}: another process serves this socket", socket.display());
         if !folder_of(path).is_dir() {
             let text = format!("listen on {}: there is no such directory", socket.display());
-            return Err(CliError::new(ErrorKind::NotFound, text));
+            return Err(fail::not_found(text));
         }
         let flags = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or_default();
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600).custom_flags(flags);
         for _ in 0..ATTEMPTS {
-            let file = options.open(path).map_err(|e| CliError::file("open", path, e))?;
-            lock_file(&file, path, in_use)?;
-            let ours = file.metadata().map_err(|e| CliError::file("look at", path, e))?;
+            let file = options.open(path).on_file("open", path)?;
+            lock_file(&file, path, &in_use)?;
+            let ours = file.metadata().on_file("look at", path)?;
             let is_ours = |now: fs::Metadata| (now.dev(), now.ino()) == (ours.dev(), ours.ino());
             if fs::symlink_metadata(path).is_ok_and(is_ours) {
                 return Ok(file);
             }
         }
-        Err(in_use())
+        Err(fail::conflict(in_use))
     }
 
     /// Parses the file. Returns `None` if it is empty or ends before the client id.
@@ -276,7 +273,7 @@ impl Claim {
         if lines.next() != Some(MAGIC) {
             let path = path.display();
             let text = format!("{path}: not a file of ogee; remove it, or use another socket path");
-            return Err(CliError::new(ErrorKind::Conflict, text));
+            return Err(fail::conflict(text));
         }
         let hex = |text| u64::from_str_radix(text, 16).ok();
         let (volume, client) = (lines.next(), lines.next().and_then(hex).filter(|id| *id != 0));
@@ -308,29 +305,10 @@ impl Claim {
     }
 }
 
-/// Locks the open file at `path`. `in_use` makes the error if another process holds the lock.
-pub(crate) fn lock_file(file: &File, path: &Path, in_use: impl FnOnce() -> CliError) -> Result<()> {
-    file_lock::take(file, file_lock::BRIEF).map_err(|error| match error {
-        TryLockError::WouldBlock => in_use(),
-        TryLockError::Error(e) => CliError::file("lock", path, e),
-    })
-}
-
-/// `path` with `ending` appended to its name.
-pub(crate) fn beside(path: &Path, ending: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(ending);
-    name.into()
-}
-
-/// The folder that holds `path`, which may be relative.
-pub(crate) fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     #[test]
     fn a_dead_daemon_is_followed_as_the_same_client_and_a_live_one_is_not() {

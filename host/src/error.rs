@@ -6,31 +6,30 @@
 
 use ogee_proto::unix_socket::SocketError;
 use std::error::Error;
-use std::fmt;
 
 pub(crate) type Result<T, E = CliError> = std::result::Result<T, E>;
 
 /// Not `Sync`, because the errors of the vhost-user crates are not.
 type Source = Box<dyn Error + Send>;
 
-/// The class of an error, for scripts to act on.
+/// The class of an error, for scripts to act on. Its number is the exit code.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
     /// Anything without a code of its own: a file that cannot be read, damaged data, a bug.
-    Failure,
+    Failure = 1,
     /// The command line, a name, a size or an input format is wrong.
-    Usage,
+    Usage = 2,
     /// A volume, snapshot, pool or file that was named does not exist.
-    NotFound,
+    NotFound = 3,
     /// The object already exists, is attached, is in use, or belongs to another owner.
-    Conflict,
+    Conflict = 4,
     /// The cluster did not answer in time or has no leader.
-    Unavailable,
+    Unavailable = 5,
     /// A limit was reached, or no space is left.
-    NoSpace,
+    NoSpace = 6,
     /// An upgrade was refused. The running daemon keeps serving, and automatic retries would only
     /// disturb it.
-    NotTakenOver,
+    NotTakenOver = 7,
 }
 
 impl ErrorKind {
@@ -48,15 +47,7 @@ impl ErrorKind {
     /// The exit code; also in the table of `ogee --help`.
     #[must_use]
     pub const fn exit_code(self) -> u8 {
-        match self {
-            Self::Failure => 1,
-            Self::Usage => 2,
-            Self::NotFound => 3,
-            Self::Conflict => 4,
-            Self::Unavailable => 5,
-            Self::NoSpace => 6,
-            Self::NotTakenOver => 7,
-        }
+        self as u8
     }
 
     /// Maps an exit code back to its kind. Unknown codes map to [`ErrorKind::Failure`].
@@ -92,7 +83,8 @@ impl ErrorKind {
 }
 
 /// The error of a failed command.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{context}")]
 pub struct CliError {
     kind: ErrorKind,
     reason: Option<&'static str>,
@@ -189,25 +181,8 @@ impl CliError {
     }
 }
 
-/// For `map_err`: an [`ErrorKind::Failure`] of the operation `doing`.
-pub(crate) fn failure<E: Error + Send + 'static>(doing: &str) -> impl FnOnce(E) -> CliError {
-    move |source| CliError::caused(ErrorKind::Failure, doing, source)
-}
-
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.context)
-    }
-}
-
-impl Error for CliError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.source.as_deref().map(|s| s as &(dyn Error + 'static))
-    }
 }
 
 #[cfg(test)]

@@ -23,9 +23,11 @@ pub mod volume_metrics;
 pub mod work;
 
 use error::CliError;
-use std::fs::File;
+use fail::OnFile;
+use ogee_common::file_lock;
+use std::fs::{File, TryLockError};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Replaces a file atomically.
 pub fn replace_file(path: &Path, text: &str) -> Result<(), CliError> {
@@ -34,17 +36,39 @@ pub fn replace_file(path: &Path, text: &str) -> Result<(), CliError> {
         file.write_all(text.as_bytes())?;
         file.sync_all()
     });
-    written.map_err(|e| CliError::file("write", &temporary, e))?;
-    std::fs::rename(&temporary, path).map_err(|e| CliError::file("write", path, e))
+    written.on_file("write", &temporary)?;
+    std::fs::rename(&temporary, path).on_file("write", path)
 }
 
 /// Opens a file for appending, and creates it if it is missing.
 pub fn open_to_append(path: &Path) -> Result<File, CliError> {
-    File::options()
-        .create(true)
-        .append(true)
-        .open(path)
-        .map_err(|e| CliError::file("open", path, e))
+    File::options().create(true).append(true).open(path).on_file("open", path)
+}
+
+/// Locks the open file at `path`. `in_use` describes the conflict if another process has the lock.
+pub fn lock_file(file: &File, path: &Path, in_use: &str) -> Result<(), CliError> {
+    file_lock::take(file, file_lock::BRIEF).map_err(|error| match error {
+        TryLockError::WouldBlock => fail::conflict(in_use),
+        TryLockError::Error(e) => CliError::file("lock", path, e),
+    })
+}
+
+/// `path` with `ending` appended to its name.
+pub fn beside(path: &Path, ending: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(ending);
+    name.into()
+}
+
+/// The folder that holds `path`, which may be relative.
+fn folder_of(path: &Path) -> &Path {
+    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// Makes a rename to `path` durable.
+pub fn sync_folder_of(path: &Path) -> Result<(), CliError> {
+    let folder = folder_of(path);
+    File::open(folder).and_then(|folder| folder.sync_all()).on_file("sync", folder)
 }
 
 /// Joins `words` into a shell command line, with quotes where needed.

@@ -1,6 +1,7 @@
 //! Opening and closing volumes for a command.
 
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, Doing, OrError};
 use crate::sdk_error::call_failed;
 use ogee_client::{
     BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
@@ -20,9 +21,8 @@ const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here 
 
 /// Looks up a volume by name. For a snapshot, returns its volume.
 pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume> {
-    let found =
-        cluster.mds().stat_volume(mds::StatVolumeRequest { path: name.path.to_string() }).await;
-    found.map_err(|e| call_failed(&format!("open {name}"), &e))
+    let request = mds::StatVolumeRequest { path: name.path.to_string() };
+    cluster.mds().stat_volume(request).await.doing(format!("open {name}"))
 }
 
 /// Looks up a volume by id, even if it is no longer called `last_name`. Fails with
@@ -33,7 +33,7 @@ pub async fn look_up_known(
     volume_id: VolumeId,
 ) -> Result<mds::Volume> {
     let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
-    found.map_err(|e| call_failed(&format!("open volume {} ({last_name})", volume_id.0), &e))
+    found.doing(format!("open volume {} ({last_name})", volume_id.0))
 }
 
 /// Like [`look_up`], for a restarted daemon. If the name no longer exists, falls back to `before`,
@@ -84,9 +84,8 @@ pub async fn grow_volume(cluster: &Cluster, volume: &Volume, size_bytes: u64) ->
     let path = volume.attach_info().name.path.to_string();
     let doing = format!("grow {path}");
     let grown = cluster.mds().extend_volume(mds::ExtendVolumeRequest { path, size_bytes }).await;
-    grown.map_err(|e| call_failed(&doing, &e))?;
-    let known = volume.resized().wait_for(|size| *size >= size_bytes).await.map(drop);
-    known.map_err(|e| CliError::caused(ErrorKind::Failure, doing, e))
+    grown.doing(&doing)?;
+    volume.resized().wait_for(|size| *size >= size_bytes).await.map(drop).or_failure(doing)
 }
 
 /// Waits for IO in flight and detaches the volume. If the MDS does not answer or the IO times out,
@@ -104,7 +103,7 @@ pub async fn look_up_incoming(
 ) -> Result<IncomingVolume> {
     if name.snapshot.is_some() {
         let text = format!("{name} is a snapshot; --incoming is for volumes that are written");
-        return Err(CliError::new(ErrorKind::Usage, text));
+        return Err(fail::usage(text));
     }
     IncomingVolume::look_up(cluster, &name.path, serial).await.map_err(|error| match error {
         OpenError::Attach { source, .. } => call_failed(&format!("look up {name}"), &source),
@@ -132,7 +131,7 @@ async fn detached<T>(
     let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, detach).await else {
         let seconds = DETACH_TIMEOUT.as_secs();
         let text = format!("detach {name}: IO in flight has not ended within {seconds} s");
-        return Err(CliError::new(ErrorKind::Unavailable, text));
+        return Err(fail::unavailable(text));
     };
     done.map_err(|e| call_failed(&format!("detach {name}"), &e.0))
 }

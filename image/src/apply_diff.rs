@@ -247,23 +247,21 @@ fn read_all(
     sender: &mpsc::Sender<DiffChange>,
 ) -> Result<(), DiffError> {
     while let Some(range) = reader.next()? {
-        let (mut offset, len) = match range {
-            DiffRange::Data { offset, len } => (offset, len),
+        match range {
             DiffRange::Zeros { offset, len } => {
                 if sender.blocking_send(DiffChange::Zeros { offset, len }).is_err() {
                     return Ok(());
                 }
-                continue;
             }
-        };
-        let end = offset + len;
-        while offset < end {
-            let now = u32::try_from(end - offset).unwrap_or(u32::MAX).min(REQUEST_BYTES_MAX);
-            let data = Bytes::from(reader.data(now as usize)?);
-            if sender.blocking_send(DiffChange::Data { offset, data }).is_err() {
-                return Ok(());
+            DiffRange::Data { offset: start, len } => {
+                for offset in (start..start + len).step_by(REQUEST_BYTES_MAX as usize) {
+                    let left = u32::try_from(start + len - offset).unwrap_or(u32::MAX);
+                    let data = Bytes::from(reader.data(left.min(REQUEST_BYTES_MAX) as usize)?);
+                    if sender.blocking_send(DiffChange::Data { offset, data }).is_err() {
+                        return Ok(());
+                    }
+                }
             }
-            offset += u64::from(now);
         }
     }
     Ok(())

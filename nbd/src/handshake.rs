@@ -134,17 +134,21 @@ pub enum HandshakeError {
     },
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HandshakePhase {
-    Flags,
-    Options,
+/// The error reply to an option: its type and its message. The handshake continues.
+struct OptionRefusal(u32, &'static str);
+
+const fn invalid(message: &'static str) -> OptionRefusal {
+    OptionRefusal(option_reply::ERR_INVALID, message)
 }
+
+const UNKNOWN_EXPORT: OptionRefusal =
+    OptionRefusal(option_reply::ERR_UNKNOWN, "there is no export of this name");
 
 /// The server's side of one handshake.
 #[derive(Debug, Clone)]
 pub struct Handshake {
-    state: HandshakePhase,
-    no_zeroes: bool,
+    /// `None` until they arrive. Options follow them.
+    client_flags: Option<u32>,
     framing: Framing,
     /// The selected contexts and the export they belong to.
     chosen: Option<(usize, Contexts)>,
@@ -158,8 +162,7 @@ impl Handshake {
     /// Starts a handshake.
     pub fn new(tls: TlsOffer) -> Self {
         Self {
-            state: HandshakePhase::Flags,
-            no_zeroes: false,
+            client_flags: None,
             framing: Framing::Simple,
             chosen: None,
             options: 0,
@@ -190,13 +193,13 @@ impl Handshake {
         input: &mut BytesMut,
         out: &mut BytesMut,
     ) -> Result<Progress, HandshakeError> {
-        match self.state {
-            HandshakePhase::Flags => self.client_flags(input),
-            HandshakePhase::Options => self.option(exports, input, out),
+        match self.client_flags {
+            None => self.flags(input),
+            Some(_) => self.option(exports, input, out),
         }
     }
 
-    fn client_flags(&mut self, input: &mut BytesMut) -> Result<Progress, HandshakeError> {
+    fn flags(&mut self, input: &mut BytesMut) -> Result<Progress, HandshakeError> {
         let Some(flags) = Fields(input).u32() else {
             return Ok(Progress::NeedBytes(4 - input.len()));
         };
@@ -205,8 +208,7 @@ impl Handshake {
             return Err(HandshakeError::ClientFlags { flags });
         }
         input.advance(4);
-        self.no_zeroes = flags & u32::from(handshake_flag::NO_ZEROES) != 0;
-        self.state = HandshakePhase::Options;
+        self.client_flags = Some(flags);
         Ok(Progress::Replied)
     }
 
@@ -236,81 +238,91 @@ impl Handshake {
         }
         let message = input.split_to(total);
         let data = &message[OPTION_HEAD_BYTES..];
-        match self.protection.judge(code, data) {
-            OptionVerdict::Answer => self.answer(exports, code, data, out),
-            OptionVerdict::Refuse(kind, message) => {
-                self.refused_in_clear |= kind == option_reply::ERR_TLS_REQD;
-                OptionReplies { option: code, out }.error(kind, message);
-                Ok(Progress::Replied)
+        let answered = match self.protection.judge(code, data) {
+            OptionVerdict::Answer if code == wire::option::EXPORT_NAME => {
+                return self.export_name(exports, data, out);
             }
-            OptionVerdict::Close => Err(HandshakeError::ExportNameWithoutTls),
-            OptionVerdict::StartTls if input.is_empty() => Ok(self.start_tls(out)),
+            OptionVerdict::Answer => self.answer(exports, data, OptionReplies { code, out }),
+            OptionVerdict::Refuse(kind, message) => Err(OptionRefusal(kind, message)),
+            OptionVerdict::Close => return Err(HandshakeError::ExportNameWithoutTls),
+            OptionVerdict::StartTls if input.is_empty() => Ok(self.start_tls()),
             OptionVerdict::StartTls => {
-                Err(HandshakeError::ClearBehindStartTls { bytes: input.len() })
+                return Err(HandshakeError::ClearBehindStartTls { bytes: input.len() });
             }
-        }
+        };
+        // The last reply to an option is an acknowledgement or an error.
+        let (progress, kind, message) = match answered {
+            Ok(progress) => (progress, option_reply::ACK, ""),
+            Err(OptionRefusal(kind, message)) => (Progress::Replied, kind, message),
+        };
+        self.refused_in_clear |= kind == option_reply::ERR_TLS_REQD;
+        OptionReplies { code, out }.send(kind, message.as_bytes());
+        Ok(progress)
     }
 
     /// Resets the negotiation. Keeps the client flags, which the client does not resend.
-    fn start_tls(&mut self, out: &mut BytesMut) -> Progress {
-        OptionReplies { option: wire::option::STARTTLS, out }.ack();
+    fn start_tls(&mut self) -> Progress {
         self.protection = Protection::Begun;
         (self.framing, self.chosen) = (Framing::Simple, None);
         Progress::StartTls
     }
 
+    /// Carries out an option, and sends all its replies except the last one.
     fn answer(
         &mut self,
         exports: &[ExportInfo],
-        code: u32,
         data: &[u8],
-        out: &mut BytesMut,
-    ) -> Result<Progress, HandshakeError> {
-        let mut reply = OptionReplies { option: code, out };
-        let has_data = !data.is_empty();
-        match code {
-            wire::option::EXPORT_NAME => return self.export_name(exports, data, out),
-            wire::option::ABORT => {
-                reply.ack();
-                return Ok(Progress::Aborted);
-            }
-            wire::option::INFO | wire::option::GO => {
-                let agreed = self.info(exports, data, &mut reply);
-                if let (Some(export), wire::option::GO) = (agreed, code) {
+        mut reply: OptionReplies<'_>,
+    ) -> Result<Progress, OptionRefusal> {
+        use wire::option::{
+            ABORT, EXTENDED_HEADERS, GO, INFO, LIST, LIST_META_CONTEXT, SET_META_CONTEXT,
+            STRUCTURED_REPLY,
+        };
+        const EXTENDED_ALREADY: &str = "extended headers are agreed on already";
+        let is_extended = self.framing == Framing::Extended;
+        match reply.code {
+            ABORT => return Ok(Progress::Aborted),
+            INFO | GO => {
+                let misfit = "name and list of information requests do not fit the option's length";
+                let wanted = option::InfoRequest::parse(data).ok_or(invalid(misfit))?;
+                let export = find(exports, wanted.name).ok_or(UNKNOWN_EXPORT)?;
+                for payload in option::export_infos(&exports[export], self.framing, &wanted) {
+                    reply.send(option_reply::INFO, &payload);
+                }
+                if reply.code == GO {
                     return Ok(Progress::Transmission(self.agreement(exports, export)));
                 }
             }
-            wire::option::LIST
-            | wire::option::STRUCTURED_REPLY
-            | wire::option::EXTENDED_HEADERS
-                if has_data =>
-            {
-                reply.invalid("this option takes no data");
+            LIST | STRUCTURED_REPLY | EXTENDED_HEADERS if !data.is_empty() => {
+                return Err(invalid("this option takes no data"));
             }
-            wire::option::LIST => {
-                exports.iter().for_each(|export| reply.server(export));
-                reply.ack();
+            LIST => exports.iter().for_each(|export| reply.server(export)),
+            STRUCTURED_REPLY if is_extended => {
+                return Err(OptionRefusal(option_reply::ERR_EXT_HEADER_REQD, EXTENDED_ALREADY));
             }
-            wire::option::STRUCTURED_REPLY if self.framing == Framing::Extended => {
-                reply.error(
-                    option_reply::ERR_EXT_HEADER_REQD,
-                    "extended headers are agreed on already",
-                );
+            STRUCTURED_REPLY => self.framing = Framing::Structured,
+            EXTENDED_HEADERS if is_extended => return Err(invalid(EXTENDED_ALREADY)),
+            EXTENDED_HEADERS => self.framing = Framing::Extended,
+            LIST_META_CONTEXT => {
+                let (export, queries) = self.context_request(exports, data)?;
+                for (_, name) in context::listed(&exports[export], &queries) {
+                    reply.context(0, name);
+                }
             }
-            wire::option::STRUCTURED_REPLY => {
-                self.framing = Framing::Structured;
-                reply.ack();
+            SET_META_CONTEXT => {
+                self.chosen = None;
+                let (export, queries) = self.context_request(exports, data)?;
+                let mut contexts = Contexts::default();
+                for (context, name) in context::chosen(&exports[export], &queries) {
+                    contexts = contexts.with(context);
+                    reply.context(context::id(context), name);
+                }
+                self.chosen = Some((export, contexts));
             }
-            wire::option::EXTENDED_HEADERS if self.framing == Framing::Extended => {
-                reply.invalid("extended headers are agreed on already");
+            _ => {
+                let unknown = "this option is not known here";
+                return Err(OptionRefusal(option_reply::ERR_UNSUP, unknown));
             }
-            wire::option::EXTENDED_HEADERS => {
-                self.framing = Framing::Extended;
-                reply.ack();
-            }
-            wire::option::LIST_META_CONTEXT => self.list_contexts(exports, data, &mut reply),
-            wire::option::SET_META_CONTEXT => self.set_contexts(exports, data, &mut reply),
-            _ => reply.error(option_reply::ERR_UNSUP, "this option is not known here"),
         }
         Ok(Progress::Replied)
     }
@@ -330,7 +342,7 @@ impl Handshake {
             found.ok_or_else(|| HandshakeError::UnknownExport { name: name.into_owned() })?;
         out.put_u64(exports[export].size_bytes);
         out.put_u16(option::transmission_flags(&exports[export], self.framing));
-        if !self.no_zeroes {
+        if self.client_flags.unwrap_or(0) & u32::from(handshake_flag::NO_ZEROES) == 0 {
             out.put_bytes(0, 124);
         }
         Ok(Progress::Transmission(self.agreement(exports, export)))
@@ -343,70 +355,21 @@ impl Handshake {
         Agreement { export, framing: self.framing, contexts, size_bytes, read_only, sector_bytes }
     }
 
-    /// Answers INFO and GO. Returns the export's index on success.
-    fn info(
-        &self,
-        exports: &[ExportInfo],
-        data: &[u8],
-        reply: &mut OptionReplies<'_>,
-    ) -> Option<usize> {
-        let Some(wanted) = option::InfoRequest::parse(data) else {
-            reply.invalid("name and list of information requests do not fit the option's length");
-            return None;
-        };
-        let Some(export) = find(exports, wanted.name) else {
-            reply.error(option_reply::ERR_UNKNOWN, "there is no export of this name");
-            return None;
-        };
-        for payload in option::export_infos(&exports[export], self.framing, &wanted) {
-            reply.send(option_reply::INFO, &payload);
-        }
-        reply.ack();
-        Some(export)
-    }
-
-    fn list_contexts(&self, exports: &[ExportInfo], data: &[u8], reply: &mut OptionReplies<'_>) {
-        let Some((export, queries)) = self.context_request(exports, data, reply) else { return };
-        context::listed(&exports[export], &queries).for_each(|(_, name)| reply.context(0, name));
-        reply.ack();
-    }
-
-    fn set_contexts(&mut self, exports: &[ExportInfo], data: &[u8], reply: &mut OptionReplies<'_>) {
-        self.chosen = None;
-        let Some((export, queries)) = self.context_request(exports, data, reply) else { return };
-        let mut contexts = Contexts::default();
-        for (context, name) in context::chosen(&exports[export], &queries) {
-            contexts = contexts.with(context);
-            reply.context(context::id(context), name);
-        }
-        self.chosen = Some((export, contexts));
-        reply.ack();
-    }
-
-    /// Parses the export and queries of a metadata option. Returns `None` after an error reply.
+    /// Parses the export and queries of a metadata option.
     fn context_request<'a>(
         &self,
         exports: &[ExportInfo],
         data: &'a [u8],
-        reply: &mut OptionReplies<'_>,
-    ) -> Option<(usize, Vec<&'a str>)> {
+    ) -> Result<(usize, Vec<&'a str>), OptionRefusal> {
         if self.framing == Framing::Simple {
-            reply.invalid("contexts need structured replies or extended headers");
-            return None;
+            return Err(invalid("contexts need structured replies or extended headers"));
         }
-        let Some((name, queries)) = option::parse_context_queries(data) else {
-            reply.invalid("name and queries do not fit the option's length");
-            return None;
-        };
+        let (name, queries) = option::parse_context_queries(data)
+            .ok_or(invalid("name and queries do not fit the option's length"))?;
         if queries.iter().any(|query| !query.contains(':')) {
-            reply.invalid("a query has no namespace");
-            return None;
+            return Err(invalid("a query has no namespace"));
         }
-        let Some(export) = find(exports, name) else {
-            reply.error(option_reply::ERR_UNKNOWN, "there is no export of this name");
-            return None;
-        };
-        Some((export, queries))
+        Ok((find(exports, name).ok_or(UNKNOWN_EXPORT)?, queries))
     }
 }
 
@@ -419,29 +382,17 @@ fn find(exports: &[ExportInfo], name: &str) -> Option<usize> {
 }
 
 struct OptionReplies<'a> {
-    option: u32,
+    code: u32,
     out: &'a mut BytesMut,
 }
 
 impl OptionReplies<'_> {
     fn send(&mut self, kind: u32, data: &[u8]) {
         self.out.put_u64(OPTION_REPLY_MAGIC);
-        self.out.put_u32(self.option);
+        self.out.put_u32(self.code);
         self.out.put_u32(kind);
         self.out.put_u32(u32::try_from(data.len()).expect("replies are a few strings"));
         self.out.put_slice(data);
-    }
-
-    fn ack(&mut self) {
-        self.send(option_reply::ACK, &[]);
-    }
-
-    fn error(&mut self, kind: u32, message: &str) {
-        self.send(kind, message.as_bytes());
-    }
-
-    fn invalid(&mut self, message: &str) {
-        self.error(option_reply::ERR_INVALID, message);
     }
 
     fn server(&mut self, export: &ExportInfo) {

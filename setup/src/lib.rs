@@ -103,12 +103,10 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
 
 /// Checks that the address is local, so that the daemons can listen on it.
 fn check_address(address: IpAddr) -> Result<()> {
-    let text = format!("{address} is no address of this host; see: ip address");
-    let refused = || fail::usage(text.clone());
-    if address.is_unspecified() {
-        return Err(refused());
+    if address.is_unspecified() || TcpListener::bind((address, 0)).is_err() {
+        return Err(fail::usage(format!("{address} is no address of this host; see: ip address")));
     }
-    TcpListener::bind((address, 0)).map(|_| ()).map_err(|_| refused())
+    Ok(())
 }
 
 /// Validates a `--disk` argument, which must be a mount point.

@@ -19,7 +19,7 @@ use ogee_common::clock;
 use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use std::cmp::Reverse;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 /// The volume snapshot to back up.
 #[derive(Debug, Clone)]
@@ -52,12 +52,6 @@ pub struct ExportReport {
     pub read_bytes: u64,
     /// Bytes reused from the base without being read.
     pub kept_bytes: u64,
-}
-
-#[derive(Debug, Default)]
-struct ExportCounters {
-    read_bytes: AtomicU64,
-    kept_bytes: AtomicU64,
 }
 
 /// What the device's extents say about one block.
@@ -115,7 +109,7 @@ pub async fn export_guarded<D: BlockDevice>(
     };
     let bases: &[Index] = if source.full { &[] } else { &run.bases };
     let base = Base::choose(bases, &index.cluster, &source.moments);
-    let (mut merkle, done) = (Merkle::new(&repo.sealer), ExportCounters::default());
+    let (mut merkle, mut read_bytes, mut kept_bytes) = (Merkle::new(&repo.sealer), 0, 0);
     let leaves = index.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64);
     let mut walk = ExtentWalk::new(device, base.map(|base| base.moment));
     let too_large =
@@ -133,9 +127,15 @@ pub async fn export_guarded<D: BlockDevice>(
             Some(base) => base.leaf(repo, &index, leaf).await?,
             None => Vec::new(),
         };
-        let plan = plan(&held, &kept);
-        let blocks =
-            export_leaf(&run, device, (&index, leaf), plan, (throttle, &progress, &done)).await?;
+        let plan: Vec<_> = (first_block(leaf)..).zip(plan(&held, &kept)).collect();
+        for (i, known) in &plan {
+            match known {
+                None => read_bytes += u64::from(index.block_len(*i)),
+                Some(block) if block.is_zeros() => {}
+                Some(_) => kept_bytes += u64::from(index.block_len(*i)),
+            }
+        }
+        let blocks = export_leaf(&run, device, &index, plan, throttle, &progress).await?;
         index.data_bytes += data_bytes(&index, leaf, &blocks);
         merkle.leaf(&blocks);
         index.leaves.push(ref_text(run.store_leaf(&blocks, throttle).await?));
@@ -147,7 +147,6 @@ pub async fn export_guarded<D: BlockDevice>(
     index.made_unix_ms = clock::unix_ms();
     guard.publishes().await?;
     run.publish(&index).await?;
-    let (read_bytes, kept_bytes) = (done.read_bytes.into_inner(), done.kept_bytes.into_inner());
     Ok(ExportReport { index, new_blocks: run.added.blocks.load(Relaxed), read_bytes, kept_bytes })
 }
 
@@ -208,23 +207,19 @@ fn plan(held: &[BlockState], kept: &[BlockRef]) -> Vec<Option<BlockRef>> {
 async fn export_leaf<D: BlockDevice>(
     run: &Arc<Run>,
     device: &D,
-    (index, leaf): (&Index, usize),
-    plan: Vec<Option<BlockRef>>,
-    (throttle, progress, done): (&Throttle, &(impl Fn(u64) + Sync), &ExportCounters),
+    index: &Index,
+    plan: Vec<(u64, Option<BlockRef>)>,
+    throttle: &Throttle,
+    progress: &(impl Fn(u64) + Sync),
 ) -> Result<Vec<BlockRef>, TransferError> {
     let copy = |(i, known): (u64, Option<BlockRef>)| async move {
         let len = index.block_len(i);
         let block = match known {
-            Some(known) => {
-                let kept = if known.is_zeros() { 0 } else { u64::from(len) };
-                done.kept_bytes.fetch_add(kept, Relaxed);
-                known
-            }
+            Some(known) => known,
             None => {
                 let data = device.read(i * u64::from(index.block_bytes), len).await?;
-                done.read_bytes.fetch_add(u64::from(len), Relaxed);
                 match contiguous(&data) {
-                    Some(content) => run.store_sound(content, throttle).await?,
+                    Some(content) => run.store(content, throttle).await?,
                     None => BlockRef::ZEROS,
                 }
             }
@@ -232,8 +227,7 @@ async fn export_leaf<D: BlockDevice>(
         progress(u64::from(len));
         Ok::<_, TransferError>(block)
     };
-    let copies = stream::iter((first_block(leaf)..).zip(plan)).map(copy);
-    copies.buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await
+    stream::iter(plan).map(copy).buffered(BACKUP_BLOCKS_PARALLEL).try_collect().await
 }
 
 /// The bytes in one piece; `None` if they are known to be zeros.

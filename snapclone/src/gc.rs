@@ -55,8 +55,8 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     runs.extend(backend.list(RUNS, parse_run_record).await?);
     let (open, over) = open_or_over(repo, Vec::from_iter(runs)).await?;
     let protected: HashSet<u64> =
-        open.iter().flat_map(|(run, r)| r.adopted.iter().chain([run]).copied()).collect();
-    let bases: HashSet<&IndexKey> = open.iter().flat_map(|(_, r)| &r.bases).collect();
+        open.iter().flat_map(|r| r.adopted.iter().chain([&r.target.run]).copied()).collect();
+    let bases: HashSet<&IndexKey> = open.iter().flat_map(|r| &r.bases).collect();
     // 5. List indexes after runs: a run that is no longer open has published. List twice, because
     //    the blocks of an index that a listing misses would count as garbage.
     let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);

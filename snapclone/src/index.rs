@@ -41,7 +41,8 @@ pub(crate) struct IndexKey {
 }
 
 impl IndexKey {
-    fn tail(&self) -> String {
+    /// The key without its prefix.
+    pub(crate) fn tail(&self) -> String {
         format!("{}/{:016x}-{:016x}", self.volume, self.generation, self.run)
     }
 

@@ -111,7 +111,7 @@ fn is_of(index: &Index, parent: &BackupParent) -> bool {
 
 #[derive(Debug, Default)]
 struct LeafCache {
-    by_number: HashMap<usize, Arc<[BlockRef]>>,
+    by_number: HashMap<usize, Vec<BlockRef>>,
     /// Insertion order, for eviction.
     order: VecDeque<usize>,
 }
@@ -156,30 +156,27 @@ impl RepositoryBackup {
         }
         let _one_at_a_time = self.reading.lock().await;
         let outside = || damaged(RepoError::corrupt(&index.id, "the backup has no such block"));
-        let (number, within) = leaf_of(block);
-        if self.known_leaf(number).is_none() {
+        let (number, _) = leaf_of(block);
+        let is_cached = self.leaves.lock().by_number.contains_key(&number);
+        if !is_cached {
             let place = index.leaf_refs().nth(number).flatten().ok_or_else(outside)?;
             let read = repo.leaf(index, number, place).await;
-            self.keep_leaf(number, &self.judged(repo, read).await?.into());
+            self.keep_leaf(number, self.judged(repo, read).await?);
         }
-        self.known_leaf(number).and_then(|leaf| leaf.get(within).copied()).ok_or_else(outside)
+        self.known_place(block).ok_or_else(outside)
     }
 
     /// Returns a block's reference if its leaf is cached.
     fn known_place(&self, block: u64) -> Option<BlockRef> {
         let (number, within) = leaf_of(block);
-        self.known_leaf(number)?.get(within).copied()
+        self.leaves.lock().by_number.get(&number)?.get(within).copied()
     }
 
-    fn known_leaf(&self, number: usize) -> Option<Arc<[BlockRef]>> {
-        self.leaves.lock().by_number.get(&number).cloned()
-    }
-
-    fn keep_leaf(&self, number: usize, leaf: &Arc<[BlockRef]>) {
+    /// Caches a leaf that is not cached yet.
+    fn keep_leaf(&self, number: usize, leaf: Vec<BlockRef>) {
         let mut leaves = self.leaves.lock();
-        if leaves.by_number.insert(number, leaf.clone()).is_none() {
-            leaves.order.push_back(number);
-        }
+        leaves.by_number.insert(number, leaf);
+        leaves.order.push_back(number);
         if leaves.order.len() > LAZY_LEAVES_MAX
             && let Some(oldest) = leaves.order.pop_front()
         {

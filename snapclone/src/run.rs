@@ -55,15 +55,15 @@ pub(crate) async fn read_record(repo: &Repository, run: u64) -> Result<Option<Ru
     twice(read).await
 }
 
-/// Splits `runs` into the open ones, with their records, and the finished ones.
+/// Splits `runs` into the records of the open ones, and the finished ones.
 pub(crate) async fn open_or_over(
     repo: &Repository,
     runs: Vec<u64>,
-) -> Result<(Vec<(u64, RunRecord)>, Vec<u64>)> {
+) -> Result<(Vec<RunRecord>, Vec<u64>)> {
     let (mut open, mut over) = (Vec::new(), Vec::new());
     for run in runs {
         match read_record(repo, run).await? {
-            Some(record) => open.push((run, record)),
+            Some(record) => open.push(record),
             None => over.push(run),
         }
     }
@@ -100,13 +100,13 @@ impl Run {
         let (bases, newest) = choose_bases(repo, volume).await?;
         let runs = repo.backend.list(RUNS, parse_run_record).await?;
         let (mut same, _) = open_or_over(repo, runs).await?;
-        same.retain(|(_, record)| record.target.volume == volume);
-        let generation = same.iter().map(|(_, r)| r.target.generation).fold(newest, u64::max) + 1;
+        same.retain(|record| record.target.volume == volume);
+        let generation = same.iter().map(|r| r.target.generation).fold(newest, u64::max) + 1;
         same.truncate(BACKUP_ADOPTED_MAX);
         let record = RunRecord {
             target: IndexKey { volume: volume.to_owned(), generation, run },
             bases,
-            adopted: same.iter().map(|(run, _)| *run).collect(),
+            adopted: same.iter().map(|record| record.target.run).collect(),
             seen_unix_ms: clock::unix_ms(),
         };
         let mut this = Self {
@@ -120,8 +120,8 @@ impl Run {
         repo.backend.replace(&run_record(run), this.record_json()).await?;
         repo.backend.settle().await?;
         this.bases = this.learn_bases().await?;
-        for (run, record) in &same {
-            this.learn_adopted(*run, record).await?;
+        for record in &same {
+            this.learn_adopted(&record.target).await?;
         }
         Ok(this)
     }
@@ -168,12 +168,12 @@ impl Run {
     }
 
     /// Learns the blocks of an interrupted run, unless it has since published or been abandoned.
-    async fn learn_adopted(&self, run: u64, record: &RunRecord) -> Result<()> {
+    async fn learn_adopted(&self, target: &IndexKey) -> Result<()> {
         let backend = &self.repo.backend;
-        if backend.exists(&record.target.key()).await? {
+        if backend.exists(&target.key()).await? {
             return Ok(());
         }
-        let blocks = backend.list(&run_blocks(run), BlockRef::parse).await?;
+        let blocks = backend.list(&run_blocks(target.run), BlockRef::parse).await?;
         self.learn(blocks.into_iter());
         Ok(())
     }
@@ -184,22 +184,22 @@ impl Run {
         content: Bytes,
         throttle: &Throttle,
     ) -> Result<BlockRef> {
-        let this = self.clone();
-        let packed = compress::on_a_core(move || this.pack(&content)).await;
-        let packed = packed.map_err(|e| RepoError::thread("pack", "block", e))?;
-        let (block, len, object) = match packed {
-            PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
-            PackedBlock::Known(block, len) => {
-                // A dead run's blocks may be torn. Published blocks were flushed first.
-                let is_sound = !self.record.adopted.contains(&block.run)
-                    || self.repo.block(block, len).await.is_ok();
-                if is_sound {
-                    return Ok(block);
-                }
-                self.known.lock().remove(&block.address);
-                return Err(RepoError::corrupt(&block.key(), TORN));
+        let len = content.len();
+        let (block, object) = loop {
+            let (this, content) = (self.clone(), content.clone());
+            let packed = compress::on_a_core(move || this.pack(&content)).await;
+            let known = match packed.map_err(|e| RepoError::thread("pack", "block", e))? {
+                PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
+                PackedBlock::Known(block) => block,
+                PackedBlock::New(block, object) => break (block, object),
+            };
+            // A dead run's blocks may be torn. Published blocks were flushed first.
+            let is_adopted = self.record.adopted.contains(&known.run);
+            if !is_adopted || self.repo.block(known, len).await.is_ok() {
+                return Ok(known);
             }
-            PackedBlock::New(block, len, object) => (block, len, object),
+            // Only `start` learns adopted blocks, so the second round is the last.
+            self.known.lock().remove(&known.address);
         };
         let bytes = object.len() as u64;
         throttle.pass(bytes).await;
@@ -212,18 +212,6 @@ impl Run {
         Ok(block)
     }
 
-    /// Like [`Run::store`], but retries once if an adopted block turns out to be torn.
-    pub(crate) async fn store_sound(
-        self: &Arc<Self>,
-        content: Bytes,
-        throttle: &Throttle,
-    ) -> Result<BlockRef> {
-        match self.store(content.clone(), throttle).await {
-            Err(e) if e.why == TORN => self.store(content, throttle).await,
-            done => done,
-        }
-    }
-
     pub(crate) async fn store_leaf(
         self: &Arc<Self>,
         blocks: &[BlockRef],
@@ -232,7 +220,7 @@ impl Run {
         if blocks.iter().all(BlockRef::is_zeros) {
             return Ok(BlockRef::ZEROS);
         }
-        self.store_sound(Bytes::from(leaf_content(blocks)), throttle).await
+        self.store(Bytes::from(leaf_content(blocks)), throttle).await
     }
 
     fn pack(&self, content: &[u8]) -> PackedBlock {
@@ -241,10 +229,10 @@ impl Run {
         }
         let address = self.repo.sealer.address(&[content]);
         if let Some(run) = self.known.lock().get(&address) {
-            return PackedBlock::Known(BlockRef { run: *run, address }, content.len());
+            return PackedBlock::Known(BlockRef { run: *run, address });
         }
         let block = BlockRef { run: self.record.target.run, address };
-        PackedBlock::New(block, content.len(), self.repo.sealer.seal(&block.key(), content))
+        PackedBlock::New(block, self.repo.sealer.seal(&block.key(), content))
     }
 
     /// Writes a heartbeat to the run's record if one is due.
@@ -276,13 +264,10 @@ impl Run {
     }
 }
 
-/// Why a block of an adopted run is stored again.
-const TORN: &str = "an interrupted backup left it half-written";
-
 enum PackedBlock {
     Zeros,
-    Known(BlockRef, usize),
-    New(BlockRef, usize, Vec<u8>),
+    Known(BlockRef),
+    New(BlockRef, Vec<u8>),
 }
 
 /// Whether all bytes are zero; compares a page at a time, by `memcmp`.

@@ -31,6 +31,7 @@ use ogee_common::limits::{
     S3_RETRY_MAX, S3_RETRY_MIN,
 };
 use ogee_common::{clock, rng};
+use std::collections::HashMap;
 use std::env;
 use std::error::Error;
 use std::path::PathBuf;
@@ -421,21 +422,16 @@ fn credentials(options: &S3Options) -> Result<Credentials> {
 /// The keys of a profile in the text of a credentials file.
 fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
     let mut inside = false;
-    let (mut id, mut secret, mut token) = (None, None, None);
+    let mut keys = HashMap::new();
     for line in text.lines().map(str::trim).filter(|l| !l.starts_with(['#', ';'])) {
         if let Some(name) = line.strip_prefix('[').and_then(|l| l.strip_suffix(']')) {
             inside = name.trim() == profile;
         } else if let Some((key, value)) = line.split_once('=').filter(|_| inside) {
-            let value = Some(value.trim().to_owned());
-            match key.trim() {
-                "aws_access_key_id" => id = value,
-                "aws_secret_access_key" => secret = value,
-                "aws_session_token" => token = value,
-                _ => {}
-            }
+            keys.insert(key.trim(), value.trim().to_owned());
         }
     }
-    Some(Credentials::new(id?, secret?, token, None, "file"))
+    let (id, secret) = (keys.remove("aws_access_key_id")?, keys.remove("aws_secret_access_key")?);
+    Some(Credentials::new(id, secret, keys.remove("aws_session_token"), None, "file"))
 }
 
 /// Retries for one server, with a separate budget for each call. Clones share their state.
@@ -463,7 +459,7 @@ impl Patience {
     ) -> Result<T> {
         let until = clock::now() + S3_CALL_TIMEOUT;
         let mut attempts = 0;
-        let mut before = None;
+        let mut before: Option<Box<dyn Error + Send + Sync>> = None;
         loop {
             // Boxed because the future is large and many calls run concurrently.
             let error = match tokio::time::timeout_at(until, Box::pin(attempt())).await {
@@ -475,10 +471,7 @@ impl Patience {
                 Err(_) => {
                     let why = "the server takes too long, after all retries";
                     let error = RepoError::new(RepoErrorKind::Unavailable, verb, key, why);
-                    return Err(match before {
-                        Some(before) => error.because(before),
-                        None => error,
-                    });
+                    return Err(RepoError { source: before, ..error });
                 }
             };
             attempts += 1;
@@ -492,7 +485,7 @@ impl Patience {
                 let why: &dyn std::error::Error = &error;
                 tracing::warn!(target: "controlpath", error = why, "the storage of backups does not answer as it should; it is asked again");
             }
-            before = Some(error);
+            before = Some(Box::new(error));
             tokio::time::sleep(pause).await;
         }
     }

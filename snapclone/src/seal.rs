@@ -43,7 +43,7 @@ impl Sealer {
     /// Computes the content address of the concatenated `parts`.
     pub(crate) fn address(&self, parts: &[&[u8]]) -> Address {
         if let Some(key) = &self.key {
-            return key.address(parts);
+            return digest(&key.addresses, parts);
         }
         let mut context = Context::new(&SHA256);
         for part in parts {
@@ -75,12 +75,8 @@ impl Sealer {
         for part in salt.chunks_mut(8) {
             part.copy_from_slice(&rng::nonzero_u64().to_le_bytes());
         }
-        let mut body = body.to_vec();
-        let tag = cipher(key, &salt, name).seal_in_place_separate_tag(
-            nonce(),
-            Aad::from(&out[..HEAD]),
-            &mut body,
-        );
+        let (head, mut body) = (Aad::from(&out[..HEAD]), body.to_vec());
+        let tag = cipher(key, &salt, name).seal_in_place_separate_tag(nonce(), head, &mut body);
         let tag = tag.expect("an object is far below AES-GCM's 64 GiB");
         out.extend_from_slice(&salt);
         out.extend_from_slice(&body);
@@ -140,9 +136,9 @@ fn usize_at(head: &[u8], at: usize) -> usize {
     usize::try_from(u32::from_le_bytes(bytes)).unwrap_or(usize::MAX)
 }
 
-/// The cipher of one object. Its key is used for one message only.
+/// The cipher of one object. Its key is derived from the salt and name, and used for one message.
 fn cipher(key: &KeyFile, salt: &[u8], name: &str) -> LessSafeKey {
-    let key = UnboundKey::new(&AES_256_GCM, &key.object_key(salt, name.as_bytes()));
+    let key = UnboundKey::new(&AES_256_GCM, &digest(&key.objects, &[salt, name.as_bytes()]));
     LessSafeKey::new(key.expect("an AES-256 key has 32 bytes"))
 }
 
@@ -195,16 +191,6 @@ impl KeyFile {
     /// The check value that the repository stores to tell a wrong key from corruption.
     pub(crate) fn check(&self) -> String {
         hex(&self.check)
-    }
-
-    /// Computes the keyed content address.
-    pub(crate) fn address(&self, parts: &[&[u8]]) -> Address {
-        digest(&self.addresses, parts)
-    }
-
-    /// Derives an object's AES-256 key from its salt and name.
-    pub(crate) fn object_key(&self, salt: &[u8], name: &[u8]) -> Address {
-        digest(&self.objects, &[salt, name])
     }
 }
 

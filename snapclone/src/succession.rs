@@ -11,7 +11,7 @@
 
 use crate::error::{Result, TransferError};
 use crate::index::{Index, IndexKey, seal_index};
-use crate::layout::{INDEXES, run_record};
+use crate::layout::run_record;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
 
@@ -35,8 +35,7 @@ impl TryFrom<String> for RunName {
 
 impl From<RunName> for String {
     fn from(name: RunName) -> Self {
-        let key = name.0.key();
-        key.strip_prefix(INDEXES).unwrap_or(&key).to_owned()
+        name.0.tail()
     }
 }
 

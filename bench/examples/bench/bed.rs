@@ -27,12 +27,15 @@ pub(crate) struct Bed {
     pub(crate) cluster: Option<Cluster>,
     /// Counts the volumes and snapshots that need a new name in each run.
     pub(crate) named: u32,
+    /// Sets of volumes that runs have filled in this cluster, by their number of volumes.
+    pub(crate) filled: Vec<usize>,
 }
 
 impl Bed {
     /// Starts a new cluster, with more arguments for `ogee dev up`.
     pub(crate) fn start(&mut self, chunkservers: u32, options: &[&str]) -> Result<()> {
         self.end()?;
+        self.filled.clear();
         self.cluster = Some(Cluster::start_with("bench-scale", chunkservers, 1, options)?);
         Ok(())
     }
@@ -105,6 +108,8 @@ impl Bed {
         volumes: &[String],
     ) -> Result<Run> {
         let mut target = volumes.to_vec();
+        // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
+        // wrote.
         target.extend(["--dir".to_owned(), self.folder()?]);
         let subject = Subject { processes: &self.processes()?, replicas: REPLICAS };
         settings.ogee_bench(load, seed, &target, &subject)

@@ -11,8 +11,13 @@ use ogee_vm_tests::process::tied;
 use serde_json::Value;
 use std::process::Stdio;
 
-/// The arguments of a load, without those of the engine. `seed` draws the blocks.
-pub(crate) fn arguments(settings: &Settings, load: &Load, seed: u64) -> Vec<String> {
+/// The arguments of a load, and then those of the engine. `seed` draws the blocks.
+pub(crate) fn arguments(
+    settings: &Settings,
+    load: &Load,
+    seed: u64,
+    engine: &[&str],
+) -> Vec<String> {
     let mut all = vec![
         format!("--name={}", load.name),
         format!("--rw={}", load.pattern.rw()),
@@ -25,7 +30,7 @@ pub(crate) fn arguments(settings: &Settings, load: &Load, seed: u64) -> Vec<Stri
     ];
     let always = "--time_based --norandommap --lat_percentiles=1 --clat_percentiles=0 \
         --percentile_list=50:99:99.9 --output-format=json --group_reporting";
-    all.extend(always.split(' ').map(str::to_owned));
+    all.extend(always.split(' ').chain(engine.iter().copied()).map(str::to_owned));
     all
 }
 
@@ -112,7 +117,8 @@ mod tests {
         let (ogee, folder) = Default::default();
         let settings =
             Settings { size: 1 << 30, ramp: 1, runtime: 8, realtime: false, ogee, folder };
-        let line = arguments(&settings, &RANDWRITE_D32, 3).join(" ");
+        let engine = crate::raw::engine(&RANDWRITE_D32);
+        let line = arguments(&settings, &RANDWRITE_D32, 3, engine).join(" ");
         for part in [
             "--rw=randwrite",
             "--bs=4096",
@@ -120,6 +126,7 @@ mod tests {
             "--size=1073741824",
             "--randseed=3",
             "--time_based",
+            "--direct=1",
         ] {
             assert!(line.contains(part), "{part} in {line}");
         }

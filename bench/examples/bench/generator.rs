@@ -115,7 +115,7 @@ impl Settings {
         env: &[(&str, String)],
     ) -> Result<Run> {
         let configure = |command: &mut Command| {
-            command.args(fio::arguments(self, load, seed)).args(engine).envs(env.iter().cloned());
+            command.args(fio::arguments(self, load, seed, engine)).envs(env.iter().cloned());
         };
         let (answer, used) = self.run(Path::new("fio"), configure, subject)?;
         Ok(self.complete(fio::parse(&answer, load)?, load, &used, subject))
@@ -192,16 +192,6 @@ impl Settings {
         }
         run
     }
-}
-
-/// The target of `ogee bench` for a vhost-user socket: a queue for each job.
-pub(crate) fn vhost_target(socket: &Path, load: &Load) -> Vec<String> {
-    let (socket, queues) = (socket.display().to_string(), load.jobs.to_string());
-    vec!["--vhost-socket".to_owned(), socket, "--num-queues".to_owned(), queues]
-}
-
-pub(crate) fn nbd_target(socket: &Path) -> Vec<String> {
-    vec!["--nbd-socket".to_owned(), socket.display().to_string()]
 }
 
 /// Options of `ogee bench` that name a socket in place of a volume.

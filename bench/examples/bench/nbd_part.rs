@@ -1,7 +1,7 @@
 //! The part of `BENCHMARKS.md` about NBD. It has marks of its own, so that it can be measured
 //! without the rest.
 
-use crate::bars::judge_nbd;
+use crate::bars::{Figure::ServerEfficiency, judge_nbd};
 use crate::load::{Load, NBD_LARGE, NBD_SMALL};
 use crate::machine::Environment;
 use crate::markdown::{
@@ -50,7 +50,6 @@ pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
 fn load_table(rows: &[&Row]) -> String {
     let extreme =
         |row: &Row, pick: fn(f64, f64) -> f64| row.server_cpu_runs().iter().copied().reduce(pick);
-    let efficiency = |row: &Row| row.server_cpu().filter(|us| *us > 0.0).map(|us| 1e6 / us);
     let columns: &[Column<'_, &Row>] = &[
         ("system", &|r| r.system.clone()),
         ("IOPS", &|r| thousands(r.iops)),
@@ -63,7 +62,7 @@ fn load_table(rows: &[&Row]) -> String {
         ("server us/IO", &|r| fixed(r.server_cpu(), 2)),
         ("min", &|r| fixed(extreme(r, f64::min), 2)),
         ("max", &|r| fixed(extreme(r, f64::max), 2)),
-        ("IOPS/CPU s of server", &|r| efficiency(r).map_or_else(dash, thousands)),
+        ("IOPS/CPU s of server", &|r| ServerEfficiency.of(r).map_or_else(dash, thousands)),
         ("all daemons us/IO", &|r| fixed(r.daemon_cpu(), 2)),
         ("client us/IO", &|r| fixed(r.cpu_us_per_io_by_process.get(CLIENT).copied(), 2)),
         ("foreign", &|r| percent(r.foreign_cpu)),

@@ -6,10 +6,11 @@
 //! while its own loads do.
 
 use crate::bed::{Bed, REPLICAS};
-use crate::generator::{Settings, Subject, nbd_target, vhost_target};
+use crate::generator::{Settings, Subject};
 use crate::load::{DISK_LOADS, NBD_LARGE, NBD_SMALL};
 use crate::quiet::wait_quiet;
 use crate::row::{NBD_SERVER, Run, VHOST_SERVER};
+use crate::server::Protocol;
 use crate::system::{Group, Point, points};
 use crate::usage::Process;
 use anyhow::{Result, bail};
@@ -93,24 +94,6 @@ impl Ogee {
     fn end_front_end(&mut self) -> Result<()> {
         self.front_end.take().map_or(Ok(()), |front_end| front_end.daemon.stop())
     }
-
-    /// Starts or ends the daemon that the point needs; gives the target for `ogee bench`.
-    fn target(&mut self, settings: &Settings, point: &Point) -> Result<Vec<String>> {
-        if self.front_end.as_ref().is_some_and(|front_end| front_end.system != point.system) {
-            self.end_front_end()?;
-        }
-        if [OGEE, BASELINE].contains(&point.system) {
-            // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
-            // wrote.
-            return Ok(vec![VOLUME.to_owned(), "--dir".to_owned(), self.bed.folder()?]);
-        }
-        let socket = match &self.front_end {
-            Some(front_end) => front_end.socket.clone(),
-            None => self.serve(settings, point.system)?,
-        };
-        let is_nbd = point.system == OGEE_NBD;
-        Ok(if is_nbd { nbd_target(&socket) } else { vhost_target(&socket, &point.load) })
-    }
 }
 
 impl Group for Ogee {
@@ -146,10 +129,21 @@ impl Group for Ogee {
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let target = self.target(settings, point)?;
+        if self.front_end.as_ref().is_some_and(|front_end| front_end.system != point.system) {
+            self.end_front_end()?;
+        }
+        if [OGEE, BASELINE].contains(&point.system) {
+            let ogee = self.bed.cluster()?.program().to_owned();
+            let settings = Settings { ogee, ..settings.clone() };
+            return self.bed.bench(&settings, &point.load, seed, &[VOLUME.to_owned()]);
+        }
+        let socket = match &self.front_end {
+            Some(front_end) => front_end.socket.clone(),
+            None => self.serve(settings, point.system)?,
+        };
+        let protocol = if point.system == OGEE_NBD { Protocol::Nbd } else { Protocol::Vhost };
         let subject = Subject { processes: &self.processes()?, replicas: REPLICAS };
-        let ogee = self.bed.cluster()?.program().to_owned();
-        Settings { ogee, ..settings.clone() }.ogee_bench(&point.load, seed, &target, &subject)
+        settings.ogee_bench(&point.load, seed, &protocol.target(&socket, &point.load), &subject)
     }
 
     fn stop(&mut self) -> Result<()> {

@@ -5,7 +5,7 @@
 
 use crate::fio::fill;
 use crate::generator::{Settings, Subject};
-use crate::load::DISK_LOADS;
+use crate::load::{DISK_LOADS, Load};
 use crate::row::Run;
 use crate::system::{Group, Point, points};
 use anyhow::Result;
@@ -28,6 +28,15 @@ pub(crate) fn ensure_file(settings: &Settings) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// How fio does the IO of a load.
+pub(crate) fn engine(load: &Load) -> &'static [&'static str] {
+    match load.depth {
+        1 if load.pattern.writes() => &["--ioengine=psync", "--direct=1", "--fdatasync=1"],
+        1 => &["--ioengine=psync", "--direct=1"],
+        _ => &["--ioengine=libaio", "--direct=1"],
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Raw;
 
@@ -45,14 +54,9 @@ impl Group for Raw {
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let load = &point.load;
         let name = format!("--filename={}", file(settings).display());
-        let how = if load.depth == 1 { "--ioengine=psync" } else { "--ioengine=libaio" };
-        let mut engine = vec![name.as_str(), how, "--direct=1"];
-        if load.depth == 1 && load.pattern.writes() {
-            engine.push("--fdatasync=1");
-        }
-        settings.fio(load, seed, &engine, &Subject { processes: &[], replicas: 1 }, &[])
+        let engine = [&[name.as_str()][..], engine(&point.load)].concat();
+        settings.fio(&point.load, seed, &engine, &Subject { processes: &[], replicas: 1 }, &[])
     }
 
     fn stop(&mut self) -> Result<()> {

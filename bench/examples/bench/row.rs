@@ -8,7 +8,7 @@ use crate::load::Load;
 use crate::system::Point;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// One run. Latencies in microseconds.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -158,6 +158,15 @@ fn median_of_known(values: impl Iterator<Item = Option<f64>>) -> Option<f64> {
     (!known.is_empty()).then(|| median(known))
 }
 
+/// For each name, its values in the order of the runs that have one.
+fn by_name(runs: &[Run], of: fn(&Run) -> &BTreeMap<String, f64>) -> BTreeMap<String, Vec<f64>> {
+    let mut all = BTreeMap::<String, Vec<f64>>::new();
+    for (name, value) in runs.iter().flat_map(of) {
+        all.entry(name.clone()).or_default().push(*value);
+    }
+    all
+}
+
 pub(crate) fn find<'a>(rows: &'a [Row], system: &str, load: &Load) -> Option<&'a Row> {
     rows.iter().find(|row| row.system == system && row.load == load.name)
 }
@@ -169,17 +178,14 @@ pub(crate) const FOREIGN_MAX: f64 = 0.25;
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a median of memory sizes
 pub(crate) fn row(&Point { system, load }: &Point, runs: &[Run], date: &str) -> Row {
     let of = |f: fn(&Run) -> f64| median(runs.iter().map(f));
-    let processes: BTreeSet<&String> = runs.iter().flat_map(|r| r.cpu_us_per_io.keys()).collect();
-    let by_process = || processes.iter().filter(|name| **name != TOTAL);
-    let cpu = |name: &str| median_of_known(runs.iter().map(|r| r.cpu_us_per_io.get(name).copied()));
-    let cpu_runs = |name: &str| {
-        runs.iter().filter_map(|r| r.cpu_us_per_io.get(name).copied()).collect::<Vec<f64>>()
+    let medians = |all: BTreeMap<String, Vec<f64>>| -> BTreeMap<String, f64> {
+        all.into_iter().map(|(name, values)| (name, median(values))).collect()
     };
+    let mut cpu_by_process = by_name(runs, |r| &r.cpu_us_per_io);
+    let cpu_total = cpu_by_process.remove(TOTAL);
     let disk =
         |f: fn(&DiskCount) -> f64| median_of_known(runs.iter().map(|r| r.disk.as_ref().map(f)));
     let (flushes, bytes) = (disk(|d| d.flushes_per_1000), disk(|d| d.write_amplification));
-    let named: BTreeSet<&String> = runs.iter().flat_map(|r| r.figures.keys()).collect();
-    let figure = |name: &&String| median(runs.iter().filter_map(|r| r.figures.get(*name).copied()));
     let rss = median_of_known(runs.iter().map(|r| r.rss_bytes.map(|b| b as f64)));
     Row {
         system: system.to_owned(),
@@ -195,15 +201,13 @@ pub(crate) fn row(&Point { system, load }: &Point, runs: &[Run], date: &str) -> 
         p99_us: of(|r| r.p99_us),
         p999_us: of(|r| r.p999_us),
         max_us: runs.iter().map(|r| r.max_us).fold(0.0, f64::max),
-        cpu_us_per_io: cpu(TOTAL),
-        cpu_us_per_io_by_process: by_process()
-            .filter_map(|name| Some(((*name).clone(), cpu(name)?)))
-            .collect(),
-        cpu_us_per_io_runs: by_process().map(|name| ((*name).clone(), cpu_runs(name))).collect(),
+        cpu_us_per_io: cpu_total.map(median),
+        cpu_us_per_io_by_process: medians(cpu_by_process.clone()),
+        cpu_us_per_io_runs: cpu_by_process,
         flushes_per_1000: median_of_known(runs.iter().map(|r| r.flushes_per_1000)),
         write_amplification: median_of_known(runs.iter().map(|r| r.write_amplification)),
         parts: runs.last().map(|r| r.parts.clone()).unwrap_or_default(),
-        figures: named.iter().map(|name| ((*name).clone(), figure(name))).collect(),
+        figures: medians(by_name(runs, |r| &r.figures)),
         disk: flushes
             .zip(bytes)
             .map(|(f, b)| DiskCount { flushes_per_1000: f, write_amplification: b }),

@@ -1,7 +1,7 @@
 //! [`Server`]: one process behind one socket, without a cluster. `vhost.rs` and `nbd.rs` have the
 //! programs.
 
-use crate::generator::{Settings, Subject, nbd_target, vhost_target};
+use crate::generator::{Settings, Subject};
 use crate::load::Load;
 use crate::row::{NBD_SERVER, Run};
 use crate::system::{Group, Point, points};
@@ -14,6 +14,17 @@ use std::path::{Path, PathBuf};
 pub(crate) enum Protocol {
     Vhost,
     Nbd,
+}
+
+impl Protocol {
+    /// The target of `ogee bench` for a socket. On a vhost-user socket each job has a queue.
+    pub(crate) fn target(self, socket: &Path, load: &Load) -> Vec<String> {
+        let (socket, jobs) = (socket.display().to_string(), load.jobs.to_string());
+        match self {
+            Self::Vhost => vec!["--vhost-socket".into(), socket, "--num-queues".into(), jobs],
+            Self::Nbd => vec!["--nbd-socket".into(), socket],
+        }
+    }
 }
 
 /// A program and what is measured of it.
@@ -67,10 +78,7 @@ impl Group for Server {
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let target = match self.program.protocol {
-            Protocol::Vhost => vhost_target(&self.socket(settings), &point.load),
-            Protocol::Nbd => nbd_target(&self.socket(settings)),
-        };
+        let target = self.program.protocol.target(&self.socket(settings), &point.load);
         let subject = Subject { processes: &self.processes(), replicas: self.program.replicas };
         settings.ogee_bench(&point.load, seed, &target, &subject)
     }

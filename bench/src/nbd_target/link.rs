@@ -76,16 +76,10 @@ enum RequestProgress {
 #[derive(Debug)]
 struct RequestSlot {
     request: Request,
+    head: [u8; REQUEST_BYTES],
     progress: RequestProgress,
     data: Vec<u8>,
     waker: Option<Waker>,
-}
-
-/// A request that is not yet fully sent.
-#[derive(Debug)]
-struct Outgoing {
-    place: usize,
-    head: [u8; REQUEST_BYTES],
 }
 
 /// The partly received data of a reply.
@@ -101,7 +95,8 @@ struct Body {
 pub(super) struct Link {
     places: Vec<RequestSlot>,
     free: Vec<usize>,
-    outgoing: VecDeque<Outgoing>,
+    /// Slots whose requests are not yet fully sent.
+    outgoing: VecDeque<usize>,
     /// Bytes already sent of the first outgoing request.
     sent: usize,
     input: Vec<u8>,
@@ -121,18 +116,14 @@ impl Link {
         let carries = matches!(request.kind, command::READ | command::WRITE);
         let fits = data.len() >= request.len as usize;
         assert!(!carries || fits, "a request came with too little memory");
-        let place = RequestSlot { request, progress: RequestProgress::Queued, data, waker: None };
-        let number = match self.free.pop() {
-            Some(number) => {
-                self.places[number] = place;
-                number
-            }
-            None => {
-                self.places.push(place);
-                self.places.len() - 1
-            }
-        };
-        self.outgoing.push_back(Outgoing { place: number, head: request.head(number as u64) });
+        let number = self.free.pop().unwrap_or(self.places.len());
+        let (head, progress) = (request.head(number as u64), RequestProgress::Queued);
+        let place = RequestSlot { request, head, progress, data, waker: None };
+        match self.places.get_mut(number) {
+            Some(free) => *free = place,
+            None => self.places.push(place),
+        }
+        self.outgoing.push_back(number);
         number
     }
 
@@ -144,16 +135,16 @@ impl Link {
         self.free.len() == self.places.len()
     }
 
-    fn payload(&self, outgoing: &Outgoing) -> &[u8] {
-        let RequestSlot { request, data, .. } = &self.places[outgoing.place];
+    fn payload(&self, place: usize) -> &[u8] {
+        let RequestSlot { request, data, .. } = &self.places[place];
         if request.kind == command::WRITE { &data[..request.len as usize] } else { &[] }
     }
 
     pub(super) fn output(&self) -> SmallVec<[IoSlice<'_>; SLICES_MAX]> {
         let mut skipped = self.sent;
         let mut slices = SmallVec::new();
-        for outgoing in self.outgoing.iter().take(SLICES_MAX / 2) {
-            for part in [&outgoing.head[..], self.payload(outgoing)] {
+        for &place in self.outgoing.iter().take(SLICES_MAX / 2) {
+            for part in [&self.places[place].head[..], self.payload(place)] {
                 let from = skipped.min(part.len());
                 skipped -= from;
                 if from < part.len() {
@@ -167,8 +158,8 @@ impl Link {
     /// Records that `bytes` bytes of the output were sent.
     pub(super) fn sent(&mut self, bytes: usize) {
         self.sent += bytes;
-        while let Some(first) = self.outgoing.front() {
-            let (place, whole) = (first.place, REQUEST_BYTES + self.payload(first).len());
+        while let Some(&place) = self.outgoing.front() {
+            let whole = REQUEST_BYTES + self.payload(place).len();
             if self.sent < whole {
                 return;
             }

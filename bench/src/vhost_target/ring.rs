@@ -169,7 +169,7 @@ pub(crate) enum RingError {
 #[derive(Debug)]
 pub(super) struct Ring {
     memory: Arc<SharedMemory>,
-    shape: QueueShape,
+    pub(super) shape: QueueShape,
     base: u64,
     /// The device's doorbell.
     pub(super) kick: EventFd,
@@ -213,15 +213,6 @@ impl Ring {
             avail_ring_addr: user + self.shape.avail(),
             log_addr: None,
         }
-    }
-
-    /// Requests that this queue can have in flight.
-    pub(super) const fn slots(&self) -> u16 {
-        self.shape.slots
-    }
-
-    pub(super) const fn data_bytes(&self) -> u64 {
-        self.shape.data_bytes
     }
 
     /// The shared memory and the offset of a slot's data in it.

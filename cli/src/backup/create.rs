@@ -118,15 +118,12 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     let repository = args.repo.name()?;
     for source in &args.sources {
         let volume = source.path.to_string();
-        let list =
-            cluster.mds().list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
-        let list = list.doing("look for the volume")?;
-        if let Some(name) =
-            source.snapshot.as_ref().filter(|name| list.snapshots.iter().all(|s| s.name != **name))
-        {
-            return Err(fail::not_found(format!(
-                "there is no snapshot {name:?} of volume {volume:?}"
-            )));
+        let request = m::ListSnapshotsRequest { path: volume.clone() };
+        let list = cluster.mds().list_snapshots(request).await.doing("look for the volume")?;
+        let is_missing = |name: &&String| list.snapshots.iter().all(|s| s.name != **name);
+        if let Some(name) = source.snapshot.as_ref().filter(is_missing) {
+            let text = format!("there is no snapshot {name:?} of volume {volume:?}");
+            return Err(fail::not_found(text));
         }
     }
     let (throttle, full) = (args.throttle.unwrap_or(0), args.full);

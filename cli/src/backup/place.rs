@@ -7,6 +7,7 @@ use crate::{Context, Result};
 use clap::Args;
 use ogee_common::name::check_name;
 use ogee_host::fail::{self, Doing};
+use ogee_host::shell_words;
 use ogee_snapclone::{
     Index, Place, RepoError, RepoErrorKind, Repositories, Repository, TransferError,
 };
@@ -78,7 +79,7 @@ impl RepoArgs {
         ];
         let given = options
             .into_iter()
-            .filter_map(|(name, value)| Some(format!(" --{name} {}", quoted(&value?))));
+            .filter_map(|(name, value)| Some(format!(" --{name} {}", quoted(value?))));
         let hosts = if self.virtual_hosts { " --virtual-hosts" } else { "" };
         format!("{}{hosts}", given.collect::<String>())
     }
@@ -124,13 +125,8 @@ pub(crate) async fn open_configured(
 }
 
 /// Quotes a word for the shell if needed.
-fn quoted(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/:._-=@%+,".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
+fn quoted(word: String) -> String {
+    if word.is_empty() { "''".to_owned() } else { shell_words(&[word]) }
 }
 
 pub(crate) fn repo_failed(error: RepoError) -> CliError {

@@ -4,7 +4,7 @@
 use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
 use crate::Result;
-use crate::connect::{Context, GlobalArgs};
+use crate::connect::{Context, cluster_arguments};
 use crate::error::CliError;
 use crate::output::{joined, or_dash, table};
 use clap::Args;
@@ -17,7 +17,6 @@ use ogee_host::nbd::map::{
 use ogee_host::process::DETACH_VARIABLE;
 use ogee_host::work::blocking;
 use ogee_proto::mds::StatVolumeRequest;
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 pub(crate) const MAP_EXAMPLES: &str = "\
@@ -112,20 +111,6 @@ fn plan(context: &Context, dir: &DirArgs, entry: NbdtabEntry) -> MappingPlan {
     let (volume, options) = (entry.volume, entry.options.into());
     let place = MappingFiles::of(&dir.socket_dir, &volume.to_string());
     MappingPlan { volume, options, place, cluster: cluster_arguments(&context.global) }
-}
-
-/// The options that point a child process at the same cluster.
-fn cluster_arguments(global: &GlobalArgs) -> Vec<OsString> {
-    let mut words: Vec<OsString> = vec![];
-    if !global.mds.is_empty() {
-        words.extend([OsString::from("--mds"), global.mds.join(",").into()]);
-    }
-    let GlobalArgs { dir, tls_dir, repo_config, .. } = global;
-    for (name, dir) in [("--dir", dir), ("--tls-dir", tls_dir), ("--repo-config", repo_config)] {
-        words.extend(dir.iter().flat_map(|dir| [OsString::from(name), dir.into()]));
-    }
-    words.extend(global.tls_loopback.then(|| OsString::from("--tls-loopback")));
-    words
 }
 
 /// Maps the table's entries in order. Existing mappings stay as they are.
@@ -243,24 +228,5 @@ mod tests {
         let refused = check_same(device, 7, 8).expect_err("another one");
         assert_eq!(refused.kind(), ErrorKind::Conflict);
         assert!(refused.chain().contains("/dev/nbd3 is volume 7"), "{}", refused.chain());
-    }
-
-    #[test]
-    fn the_cluster_is_handed_on() {
-        let global = GlobalArgs {
-            mds: vec!["a:1".to_owned(), "b:2".to_owned()],
-            dir: None,
-            tls_dir: Some("/etc/ogee/tls".into()),
-            tls_loopback: true,
-            repo_config: Some("/etc/ogee/snapclone.toml".into()),
-            json: false,
-        };
-        let repositories = ["--repo-config", "/etc/ogee/snapclone.toml"];
-        let tls = ["--tls-dir", "/etc/ogee/tls"];
-        assert_eq!(
-            cluster_arguments(&global),
-            [&["--mds", "a:1,b:2"][..], &tls, &repositories, &["--tls-loopback"]].concat()
-        );
-        assert!(cluster_arguments(&GlobalArgs::default()).is_empty());
     }
 }

@@ -8,13 +8,14 @@
 use super::file_device::FileDevice;
 use crate::claim::Claim;
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, Doing, OnFile, OrError};
 use crate::logging;
+use crate::lookup::moment_of;
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
-use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::volume_metrics::{self, serve_figures};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
-use ogee_common::id::{LayerId, VolumeId, VolumeSeq};
+use ogee_common::id::VolumeId;
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_metrics::{Figures, MetricsServer, Page};
@@ -148,8 +149,7 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
 
 /// Serves until a signal, and detaches the volumes.
 pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
-    let doing = format!("serve {} over NBD", config.subject());
-    serve(launcher, config).await.map_err(|e| e.within(doing))
+    serve(launcher, config).await.doing(format!("serve {} over NBD", config.subject()))
 }
 
 async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
@@ -170,7 +170,7 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
     };
     let closed = tokio::select! {
         closed = close_all(&volumes) => closed,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "second signal: the volumes stay attached")),
+        () = signals.wait() => Err(fail::failure("second signal: the volumes stay attached")),
     };
     match claim {
         Some(claim) if !was_opened => claim.not_attached(),
@@ -276,11 +276,10 @@ async fn attach_all(
     }
     if let [first, second, ..] = in_use[..] {
         let (first, second) = (looked[first].name, looked[second].name);
-        let text = format!(
+        return Err(fail::conflict(format!(
             "running clients have {first} and {second}, and --steal takes only one volume; stop \
              those clients first (ogee volume info {first})"
-        );
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        )));
     }
     if let Some(index) = in_use.pop() {
         let CheckedVolume { name, volume_id, .. } = looked[index];
@@ -309,13 +308,11 @@ async fn look<'a>(
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
     }
     let list = cluster.mds().list_snapshots(ListSnapshotsRequest { path: path.clone() }).await;
-    let snapshots =
-        list.map_err(|e| call_failed(&format!("list snapshots of {path}"), &e))?.snapshots;
+    let snapshots = list.doing(format!("list snapshots of {path}"))?.snapshots;
     if let Some(wanted) = &name.snapshot
         && !snapshots.iter().any(|snapshot| snapshot.name == *wanted)
     {
-        let text = format!("open {name}: there is no such snapshot");
-        return Err(CliError::new(ErrorKind::NotFound, text));
+        return Err(fail::not_found(format!("open {name}: there is no such snapshot")));
     }
     let (volume_id, takes) = (VolumeId(found.id), found.attached && writes);
     Ok(CheckedVolume { name, volume_id, takes, snapshots })
@@ -336,15 +333,12 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
     let served = volume.attach_info().name.snapshot.as_deref();
     let others = list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served);
-    let moments = others.map(|snapshot| {
-        let moment = Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) };
-        (format!("ogee:changed:{}", snapshot.name), moment)
-    });
+    let moments = others.map(|s| (format!("ogee:changed:{}", s.name), moment_of(s)));
     moments.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 
 fn file_export(path: &Path) -> Result<Export<FileDevice>> {
-    let device = FileDevice::open(path).map_err(|e| CliError::file("open", path, e))?;
+    let device = FileDevice::open(path).on_file("open", path)?;
     let (name, description) = ("file".to_owned(), "A file, for measurements".to_owned());
     Ok(Export { name, description, device, changed_since: vec![] })
 }
@@ -379,7 +373,7 @@ async fn serve_open<D: BlockDevice>(
     tokio::select! {
         ended = &mut running => ended.map_err(serve_failed),
         () = signals.wait() => {
-            Err(CliError::new(ErrorKind::Failure, "second signal: requests in flight are left unanswered"))
+            Err(fail::failure("second signal: requests in flight are left unanswered"))
         }
     }
 }
@@ -508,10 +502,9 @@ impl TlsOptions {
     /// Loads and validates the certificates.
     fn load(&self) -> Result<NbdTls> {
         let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
-        let certificates = ServerTls::load(&self.dir, proof).map_err(|e| {
-            CliError::caused(ErrorKind::Usage, "set TLS up", e)
-                .with_advice("ogee tls daemon makes a certificate")
-        })?;
+        let certificates = ServerTls::load(&self.dir, proof).or_usage("set TLS up");
+        let certificates =
+            certificates.map_err(|e| e.with_advice("ogee tls daemon makes a certificate"))?;
         Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
     }
 }

@@ -24,6 +24,7 @@ use super::running::{Disk, ServedVolume, ServerThread, reserve};
 use super::spec::Spec;
 use super::state::SavedAttachment;
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail;
 use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
 use crate::shell_words;
 use crate::volume_metrics::KINDS;
@@ -337,8 +338,7 @@ impl Attachment {
         let name = self.name();
         let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
-            let text = format!("{name} was renamed just now");
-            return Err(CliError::new(ErrorKind::Unavailable, text));
+            return Err(fail::unavailable(format!("{name} was renamed just now")));
         }
         Ok(volume)
     }
@@ -371,7 +371,7 @@ impl Attachment {
             let text = format!(
                 "{name} was attached by another client, or rolled back, since it was served here"
             );
-            return Err(self.guest_ends_first(site, CliError::new(ErrorKind::Conflict, text)));
+            return Err(self.guest_ends_first(site, fail::conflict(text)));
         };
         // Save this before the attach. Otherwise, after a crash right after the attach, the next
         // daemon would consider the range unbroken.
@@ -410,7 +410,7 @@ impl Attachment {
             return error;
         }
         let text = format!("{} (volume {}) was deleted", self.name(), known.volume_id.0);
-        self.guest_ends_first(site, CliError::new(ErrorKind::NotFound, text))
+        self.guest_ends_first(site, fail::not_found(text))
     }
 
     /// Adds advice for a volume that must no longer be served. The user must stop the guest first,

@@ -11,6 +11,7 @@
 use super::daemon::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::OnFile;
 use ogee_common::limits::{
     VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
     VHOST_CONTROL_LINE_BYTES_MAX,
@@ -48,14 +49,13 @@ impl ControlSocket {
         let (socket, listener) = BoundSocket::bind(path, Some(0o600))
             .map_err(|e| CliError::caused(ErrorKind::of_socket(&e), "control socket", e))?;
         if group.is_some() {
-            lchown(path, None, group).map_err(|e| CliError::file("set the group of", path, e))?;
+            lchown(path, None, group).on_file("set the group of", path)?;
             let mode = Permissions::from_mode(0o660);
-            std::fs::set_permissions(path, mode)
-                .map_err(|e| CliError::file("set the mode of", path, e))?;
+            std::fs::set_permissions(path, mode).on_file("set the mode of", path)?;
         }
         let listener =
             listener.set_nonblocking(true).and_then(|()| UnixListener::from_std(listener));
-        let listener = listener.map_err(|e| CliError::file("listen on", path, e))?;
+        let listener = listener.on_file("listen on", path)?;
         Ok(Self { listener, _socket: socket })
     }
 

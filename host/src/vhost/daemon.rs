@@ -15,6 +15,7 @@ use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment};
 use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail;
 use crate::open::{look_up, look_up_known};
 use crate::volume_metrics::fill_by_volume;
 use ogee_client::Cluster;
@@ -221,7 +222,7 @@ impl Daemon {
 
     /// Starts an added attachment and waits for its first attempt. Removes it on failure.
     async fn start(&self, attachment: &Arc<Attachment>, begin: StartReason) -> Result<()> {
-        let ending = |_| Err(CliError::new(ErrorKind::Unavailable, "the daemon is ending"));
+        let ending = |_| Err(fail::unavailable("the daemon is ending"));
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {
             // Let the task release whatever it opened first.

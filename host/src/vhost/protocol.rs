@@ -15,6 +15,7 @@
 
 use super::spec::Spec;
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, OrError};
 use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
@@ -256,9 +257,7 @@ pub fn parse_request(line: &[u8]) -> Result<Request, ControlRefusal> {
 /// not UTF-8.
 pub fn request_line(request: Request) -> Result<String> {
     let asked = RequestEnvelope { version: VERSION, request };
-    let line = serde_json::to_string(&asked);
-    line.map(|line| line + "\n")
-        .map_err(|e| CliError::caused(ErrorKind::Usage, "write the request as JSON", e))
+    Ok(serde_json::to_string(&asked).or_usage("write the request as JSON")? + "\n")
 }
 
 /// Encodes a reply as a line, including the newline.
@@ -271,17 +270,15 @@ pub fn reply_line(reply: Reply) -> String {
 /// Parses a reply line. Fails with the daemon's own error, or with [`ErrorKind::Failure`] for a
 /// malformed line or another version.
 pub fn parse_reply(line: &[u8]) -> Result<Reply> {
-    let wrong = |e| CliError::caused(ErrorKind::Failure, "read the daemon's answer", e);
-    let answered: ReplyEnvelope = serde_json::from_slice(line).map_err(wrong)?;
-    match (answered.version, answered.reply) {
+    let ReplyEnvelope { version, reply } =
+        serde_json::from_slice(line).or_failure("read the daemon's answer")?;
+    match (version, reply) {
         (VERSION, Reply::Error(refusal)) => Err(refusal.into()),
         (VERSION, reply) => Ok(reply),
-        (version, _) => {
-            let text = format!(
-                "the daemon speaks version {version} on its control socket, this command version {VERSION}"
-            );
-            Err(CliError::new(ErrorKind::Failure, text))
-        }
+        (version, _) => Err(fail::failure(format!(
+            "the daemon speaks version {version} on its control socket, this command version \
+             {VERSION}"
+        ))),
     }
 }
 

@@ -7,7 +7,8 @@
 
 use super::daemon::{DaemonContext, DaemonMode};
 use super::spec::Spec;
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, OrError};
 use crate::logging;
 use crate::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
@@ -51,7 +52,7 @@ pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBl
         }
         VhostBlkSocket::reserve(config)
     });
-    reserve.await.map_err(failure("make the socket"))?.map_err(serve_failed)
+    reserve.await.or_failure("make the socket")?.map_err(serve_failed)
 }
 
 /// The device behind a socket.
@@ -155,7 +156,7 @@ impl ServerThread {
             let _until_the_end = (span.entered(), running);
             server.run()
         });
-        let thread = thread.map_err(failure("start the server's thread"))?;
+        let thread = thread.or_failure("start the server's thread")?;
         Ok(Self { stats, stop, runs, thread })
     }
 
@@ -175,7 +176,7 @@ impl ServerThread {
         self.stop.stop();
         self.ended().await;
         let why = "the server's thread panicked; see the daemon's log";
-        let ended = self.thread.join().map_err(|_| CliError::new(ErrorKind::Failure, why))?;
+        let ended = self.thread.join().map_err(|_| fail::failure(why))?;
         ended.map_err(serve_failed)
     }
 }

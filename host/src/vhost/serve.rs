@@ -12,7 +12,8 @@ use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind, Result};
+use crate::error::Result;
+use crate::fail;
 use crate::logging;
 use crate::signals::StopSignals;
 use crate::volume_metrics::serve_figures;
@@ -77,7 +78,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let _ = accepting.await;
     let ended = tokio::select! {
         ended = daemon.end() => ended,
-        () = signals.wait() => Err(CliError::new(ErrorKind::Failure, "second signal: volumes stay attached")),
+        () = signals.wait() => Err(fail::failure("second signal: volumes stay attached")),
     };
     // If a volume may still be attached, keep the client id for the next daemon.
     if let Ok(true) = ended {

@@ -15,6 +15,7 @@ use super::state::{PersistentTable, SavedAttachment, TableStore};
 use super::{Launcher, take_over};
 use crate::claim::{Claim, Follows};
 use crate::error::{CliError, ErrorKind, Result};
+use crate::fail;
 use crate::open::{look_up_known, look_up_served};
 use crate::signals::StopSignals;
 use crate::volume_metrics::serve_figures;
@@ -129,7 +130,9 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     attachment.end(ResumeWhen::NextDaemon);
     let ended = tokio::select! {
         ended = attachment.wait_ended() => ended,
-        () = signals.wait() => return Err(CliError::new(ErrorKind::Failure, "second signal: the volume stays attached")),
+        () = signals.wait() => {
+            return Err(fail::failure("second signal: the volume stays attached"));
+        }
     };
     match ended {
         AttachmentEnd::GivenBack => {
@@ -175,14 +178,11 @@ async fn meant(
     match look_up_known(cluster, name, before).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(named),
         // Never take a volume from another client unless the user named that volume.
-        Ok(found) if takes => {
-            let text = format!(
-                "the guest of this socket still runs, and its volume is called {} now; to serve it \
-                 on, leave out --steal and --incoming; for the new {name}, use another socket",
-                found.path
-            );
-            Err(CliError::new(ErrorKind::Conflict, text))
-        }
+        Ok(found) if takes => Err(fail::conflict(format!(
+            "the guest of this socket still runs, and its volume is called {} now; to serve it \
+             on, leave out --steal and --incoming; for the new {name}, use another socket",
+            found.path
+        ))),
         found => found.map(|_| before),
     }
 }

@@ -18,8 +18,9 @@ use super::protocol::ControlRefusal;
 use super::single::SingleVolumeState;
 use super::spec::Spec;
 use super::table::AttachmentTable;
-use crate::claim::{beside, folder_of, lock_file};
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, OnFile, OrError};
+use crate::{beside, lock_file, sync_folder_of};
 use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
@@ -87,9 +88,8 @@ impl StateFile {
     pub(crate) fn open(path: &Path) -> Result<(Self, Vec<SavedAttachment>)> {
         let lock_path = beside(path, ".lock");
         let lock = File::options().create(true).append(true).mode(0o600).open(&lock_path);
-        let lock = lock.map_err(|e| CliError::file("open", &lock_path, e))?;
-        let text = format!("{}: another daemon uses it", path.display());
-        lock_file(&lock, &lock_path, || CliError::new(ErrorKind::Conflict, text))?;
+        let lock = lock.on_file("open", &lock_path)?;
+        lock_file(&lock, &lock_path, &format!("{}: another daemon uses it", path.display()))?;
         let volumes = match File::open(path) {
             Ok(file) => read(file, path)?,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => vec![],
@@ -109,27 +109,24 @@ impl StateFile {
             file.write_all(text.as_bytes())?;
             file.sync_all()
         });
-        written.map_err(|e| CliError::file("write", &new, e))?;
-        std::fs::rename(&new, &self.path).map_err(|e| CliError::file("replace", &self.path, e))?;
-        let folder = folder_of(&self.path);
-        let synced = File::open(folder).and_then(|folder| folder.sync_all());
-        synced.map_err(|e| CliError::file("sync", folder, e))
+        written.on_file("write", &new)?;
+        std::fs::rename(&new, &self.path).on_file("replace", &self.path)?;
+        sync_folder_of(&self.path)
     }
 }
 
 fn text_of(volumes: Vec<SavedAttachment>) -> Result<String> {
     let contents = StateFileContents { format: FORMAT.to_owned(), version: VERSION, volumes };
-    let text = serde_json::to_string_pretty(&contents);
-    text.map(|text| text + "\n").map_err(failure("write the state as JSON"))
+    Ok(serde_json::to_string_pretty(&contents).or_failure("write the state as JSON")? + "\n")
 }
 
 fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>> {
     let mut text = vec![];
     let limit = u64::try_from(VHOST_STATE_BYTES_MAX).unwrap_or(u64::MAX);
-    file.take(limit + 1).read_to_end(&mut text).map_err(|e| CliError::file("read", path, e))?;
+    file.take(limit + 1).read_to_end(&mut text).on_file("read", path)?;
     parse(&text).map_err(|why| {
-        let text = format!("{}: not a state that can be started with: {why}; mend it, or move it away to start with nothing attached", path.display());
-        CliError::new(ErrorKind::Failure, text)
+        let text = format!("{}: not a state that can be started with: {why}", path.display());
+        fail::failure(text + "; mend it, or move it away to start with nothing attached")
     })
 }
 

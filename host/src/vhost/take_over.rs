@@ -10,10 +10,12 @@ use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
 use super::single::ClaimedSocket;
 use super::spec::Spec;
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, ErrorKind, Result};
+use crate::fail;
 use crate::open::{look_up_incoming, look_up_known, open_same};
 use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
+use crate::work::blocking;
 use ogee_client::{BlockDevice, OpenError, OpenMode, StandbyVolume};
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -22,6 +24,8 @@ use ogee_vhost_blk::{
     WireError,
 };
 use std::num::NonZeroU64;
+
+const TAKING: &str = "take over";
 
 /// The string that both daemons must agree on. Do not change it: older builds compare it verbatim.
 pub(super) fn subject(spec: &Spec) -> String {
@@ -34,7 +38,8 @@ pub(super) fn subject(spec: &Spec) -> String {
 /// Asks the daemon on the socket for a hand-over. Returns `None` if there is no daemon.
 pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>> {
     let (config, terms) = (spec.config(), subject(spec));
-    or_stopped(signals, blocking(move || Upgrade::begin(&config, &terms).map_err(failed))).await
+    let begin = move || Upgrade::begin(&config, &terms).map_err(failed);
+    or_stopped(signals, blocking(TAKING, begin)).await
 }
 
 /// Cancels `work` on a signal. Only for steps that take nothing from the running daemon.
@@ -85,7 +90,7 @@ pub(super) async fn run(
             attached = standby.attach() => attached.map_err(|e| not_attached(name, e))?,
             () = signals.wait() => {
                 let text = format!("attach {name}: stopped before the MDS answered");
-                return Err(CliError::new(ErrorKind::Unavailable, text));
+                return Err(fail::unavailable(text));
             }
         };
         taken.run(Disk::Attached(volume), name)?
@@ -138,7 +143,7 @@ async fn take<D: BlockDevice>(
     let stops = stop.clone();
     let take =
         move || upgrade.prepare(device, config, stops).map_err(failed)?.take().map_err(failed);
-    let mut taking = std::pin::pin!(blocking(take));
+    let mut taking = std::pin::pin!(blocking(TAKING, take));
     let taken = tokio::select! {
         taken = &mut taking => taken,
         () = signals.wait() => {
@@ -147,15 +152,9 @@ async fn take<D: BlockDevice>(
         }
     };
     let TakenOver { server, claim } = taken?;
-    let lost = || CliError::new(ErrorKind::Failure, "the running daemon handed no claim over");
+    let lost = || fail::failure("the running daemon handed no claim over");
     let claim = Claim::handed_over(&spec.socket, &spec.volume, claim.ok_or_else(lost)?, client)?;
     Ok(TakenServer { server, stop, claim })
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(failure("take over"))?
 }
 
 fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {

@@ -16,14 +16,6 @@ use tokio::process::Command;
 
 const EXPORT: &str = "disk";
 
-/// Output settings for qemu-img.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Conversion {
-    /// qemu-img's name for the format.
-    pub format: &'static str,
-    pub options: &'static [&'static str],
-}
-
 /// Checks up front that qemu-img is installed. The error names the package to install.
 pub(super) async fn check() -> Result<()> {
     match Command::new("qemu-img").arg("--version").stdin(Stdio::null()).output().await {
@@ -41,23 +33,22 @@ pub(super) async fn check() -> Result<()> {
 }
 
 /// Writes the image to the new file `path` and returns the number of data bytes read. A failure may
-/// leave a partial image.
-pub(super) async fn convert(volume: &Volume, path: &Path, conversion: Conversion) -> Result<u64> {
+/// leave a partial image. `output` is qemu-img's arguments for the format.
+pub(super) async fn convert(volume: &Volume, path: &Path, output: &[&str]) -> Result<u64> {
     let folder = ScratchFolder::make("export")?;
     let (socket, doing) = (folder.0.join("nbd"), "serve the disk to qemu-img");
     let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
-    serve_during(bind(volume, EXPORT, listen, doing)?, doing, run(&socket, path, conversion))
-        .await?;
+    serve_during(bind(volume, EXPORT, listen, doing)?, doing, run(&socket, path, output)).await?;
     Ok(volume.stats().read.bytes)
 }
 
-async fn run(socket: &Path, path: &Path, conversion: Conversion) -> Result<()> {
+async fn run(socket: &Path, path: &Path, output: &[&str]) -> Result<()> {
     // JSON keeps qemu-img from interpreting special characters in the path.
     let server = serde_json::json!({"type": "unix", "path": socket.display().to_string()});
     let disk = serde_json::json!({"driver": "nbd", "server": server, "export": EXPORT});
     let source = serde_json::json!({"driver": "raw", "file": disk});
     let mut command = Command::new("qemu-img");
-    command.args(["convert", "-O", conversion.format]).args(conversion.options);
+    command.arg("convert").args(output);
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     command.arg(format!("json:{source}")).arg(path);
     // A separate process group keeps Ctrl-C away from qemu-img; this process stops it.

@@ -15,7 +15,7 @@ use ogee_common::size::ByteLen;
 use ogee_host::fail::OnFile;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
-use std::io::{self, Seek, SeekFrom};
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -65,19 +65,14 @@ impl DeviceSink {
     }
 
     fn sync(&self) -> Result<()> {
-        self.file.sync_all().map_err(|e| self.failed(e))
+        self.file.sync_all().on_file("write to", &self.path)
     }
 
-    fn failed(&self, error: io::Error) -> CliError {
-        CliError::file("write to", &self.path, error)
-    }
-
-    fn write(&mut self, offset: u64, data: &ReadData) -> Result<()> {
-        let mut at = offset;
+    fn write(&mut self, mut at: u64, data: &ReadData) -> Result<()> {
         for piece in &data.pieces {
             match piece {
                 ReadPiece::Data(bytes) => {
-                    self.file.write_all_at(bytes, at).map_err(|e| self.failed(e))?;
+                    self.file.write_all_at(bytes, at).on_file("write to", &self.path)?;
                     self.data_bytes += bytes.len() as u64;
                 }
                 ReadPiece::Zeros(len) => self.write_zeros(at, u64::from(*len))?,
@@ -96,7 +91,7 @@ impl DeviceSink {
         }
         let mut at = offset;
         for zeros in zero_pieces(len) {
-            self.file.write_all_at(zeros, at).map_err(|e| self.failed(e))?;
+            self.file.write_all_at(zeros, at).on_file("write to", &self.path)?;
             at += zeros.len() as u64;
         }
         Ok(())

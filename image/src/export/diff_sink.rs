@@ -33,30 +33,23 @@ impl DiffSink {
     fn failed(&self, error: io::Error) -> CliError {
         super::stream_sink::failed(&self.name, error)
     }
+}
 
-    fn write(&mut self, offset: u64, data: &ReadData) -> io::Result<()> {
-        let mut at = offset;
+impl Sink for DiffSink {
+    fn put(&mut self, mut offset: u64, data: &ReadData) -> Result<()> {
         for piece in &data.pieces {
             let len = piece.len() as u64;
             match piece {
                 ReadPiece::Data(bytes) => {
-                    write_range(&mut self.out, DiffRange::Data { offset: at, len })?;
-                    self.out.write_all(bytes)?;
+                    let head = write_range(&mut self.out, DiffRange::Data { offset, len });
+                    head.and_then(|()| self.out.write_all(bytes)).map_err(|e| self.failed(e))?;
                     self.data_bytes += len;
                 }
-                ReadPiece::Zeros(_) => {
-                    write_range(&mut self.out, DiffRange::Zeros { offset: at, len })?;
-                }
+                ReadPiece::Zeros(_) => self.zeros(offset, len)?,
             }
-            at += len;
+            offset += len;
         }
         Ok(())
-    }
-}
-
-impl Sink for DiffSink {
-    fn put(&mut self, offset: u64, data: &ReadData) -> Result<()> {
-        self.write(offset, data).map_err(|e| self.failed(e))
     }
 
     fn zeros(&mut self, offset: u64, len: u64) -> Result<()> {

@@ -7,11 +7,11 @@
 use crate::Result;
 use crate::error::CliError;
 use crate::import::claim_for_writing;
-use ogee_common::file_lock;
 use ogee_host::fail::{self, OnFile};
+use ogee_host::{beside, lock_file, sync_folder_of};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -46,20 +46,12 @@ impl PartialFile {
         if let Some(old) = &old {
             claim_for_writing(old, target)?;
         }
-        let mut name = target.as_os_str().to_owned();
-        name.push(".partial");
-        let partial = PathBuf::from(name);
+        let partial = beside(target, ".partial");
         let open =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&partial);
         let file = open.on_file("create", &partial)?;
-        match file_lock::take(&file, file_lock::BRIEF) {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let text = format!("{} is being written by another process", partial.display());
-                return Err(fail::conflict(text));
-            }
-            Err(TryLockError::Error(e)) => return Err(CliError::file("lock", &partial, e)),
-        }
+        let in_use = format!("{} is being written by another process", partial.display());
+        lock_file(&file, &partial, &in_use)?;
         let target = target.to_owned();
         let this =
             Self { file, partial, target, replace, _old: old, workshop: None, committed: false };
@@ -107,9 +99,7 @@ impl PartialFile {
             _ => CliError::file("rename to", &self.target, e),
         })?;
         self.committed = true;
-        let parent = self.target.parent().filter(|p| !p.as_os_str().is_empty());
-        let parent = parent.unwrap_or(Path::new("."));
-        File::open(parent).and_then(|d| d.sync_all()).on_file("sync", parent)
+        sync_folder_of(&self.target)
     }
 }
 

@@ -80,14 +80,13 @@ impl Sink for StreamSink {
 
 /// Converts a write error on a file or pipe.
 pub(super) fn failed(name: &str, error: io::Error) -> CliError {
+    let doing = format!("write to {name}");
     match error.kind() {
         io::ErrorKind::BrokenPipe => {
-            fail::failure(format!("write to {name}: its reader ended before the disk did"))
+            fail::failure(format!("{doing}: its reader ended before the disk did"))
         }
-        io::ErrorKind::StorageFull => {
-            CliError::caused(ErrorKind::NoSpace, format!("write to {name}"), error)
-        }
-        _ => CliError::caused(ErrorKind::Failure, format!("write to {name}"), error),
+        io::ErrorKind::StorageFull => CliError::caused(ErrorKind::NoSpace, doing, error),
+        _ => CliError::caused(ErrorKind::Failure, doing, error),
     }
 }
 

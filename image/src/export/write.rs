@@ -1,6 +1,6 @@
 //! Chooses the sink for a target and a format, and copies the volume into it.
 
-use super::convert::{self, Conversion, convert};
+use super::convert::{self, convert};
 use super::device_sink::{DeviceSink, open_device};
 use super::diff_sink::DiffSink;
 use super::image_sink::ImageSink;
@@ -54,16 +54,17 @@ pub struct ExportRequest {
 }
 
 impl ExportRequest {
-    /// The qemu-img settings, if the format needs qemu-img.
-    fn conversion(&self) -> Option<Conversion> {
-        let (format, options): (_, &[&str]) = match (self.format, self.compress) {
-            (ExportFormat::Qcow2, true) => ("qcow2", &["-c"]),
-            (ExportFormat::Vmdk, true) => ("vmdk", &["-c", "-o", "subformat=streamOptimized"]),
-            (ExportFormat::Vmdk, false) => ("vmdk", &[]),
-            (ExportFormat::Vhdx, _) => ("vhdx", &[]),
-            (ExportFormat::Raw | ExportFormat::Qcow2 | ExportFormat::RbdDiff, _) => return None,
-        };
-        Some(Conversion { format, options })
+    /// The output arguments of qemu-img, if the format needs qemu-img.
+    fn conversion(&self) -> Option<&'static [&'static str]> {
+        match (self.format, self.compress) {
+            (ExportFormat::Qcow2, true) => Some(&["-O", "qcow2", "-c"]),
+            (ExportFormat::Vmdk, true) => {
+                Some(&["-O", "vmdk", "-c", "-o", "subformat=streamOptimized"])
+            }
+            (ExportFormat::Vmdk, false) => Some(&["-O", "vmdk"]),
+            (ExportFormat::Vhdx, _) => Some(&["-O", "vhdx"]),
+            (ExportFormat::Raw | ExportFormat::Qcow2 | ExportFormat::RbdDiff, _) => None,
+        }
     }
 
     /// Rejects invalid combinations, and a format that needs qemu-img if that is missing.

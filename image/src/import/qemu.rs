@@ -175,13 +175,15 @@ impl QemuImage {
 
     /// Runs a short `qemu-img` command with a timeout.
     async fn ask(&self, args: &[&str]) -> Result<Output> {
-        let child = self.start(args)?;
-        let Ok(ended) = tokio::time::timeout(LOOK_TIMEOUT, child.wait_with_output()).await else {
-            let text =
-                format!("qemu-img does not finish reading the header of {}", self.path.display());
-            return Err(fail::failure(text));
-        };
-        let output = ended.or_failure("run qemu-img")?;
+        let ended = tokio::time::timeout(LOOK_TIMEOUT, self.finish(self.start(args)?)).await;
+        let path = self.path.display();
+        let hangs = || format!("qemu-img does not finish reading the header of {path}");
+        ended.map_err(|_| fail::failure(hangs()))?
+    }
+
+    /// Waits for `qemu-img` to exit, and fails unless it succeeded.
+    async fn finish(&self, child: Child) -> Result<Output> {
+        let output = child.wait_with_output().await.or_failure("run qemu-img")?;
         if output.status.success() { Ok(output) } else { Err(self.refused(&output.stderr)) }
     }
 
@@ -258,17 +260,9 @@ impl QemuImage {
         // The volume is new, so zeros need not be written.
         let options = ["convert", "-p", "-n", "--target-is-zero", "-W", "-m", "16", "-O", "raw"];
         let mut child = self.start(&[&options[..], &[&self.node, to]].concat())?;
-        let (stdout, mut stderr) = (child.stdout.take(), child.stderr.take());
-        let mut said = vec![];
-        let listen = async {
-            if let Some(stderr) = &mut stderr {
-                // Best effort: stderr is only used in the error message.
-                let _ = stderr.read_to_end(&mut said).await;
-            }
-        };
-        tokio::join!(follow(stdout, self.size_bytes, progress), listen);
-        let status = child.wait().await.or_failure("run qemu-img")?;
-        if status.success() { Ok(()) } else { Err(self.refused(&said)) }
+        let following = follow(child.stdout.take(), self.size_bytes, progress);
+        let ((), ended) = tokio::join!(following, self.finish(child));
+        ended.map(drop)
     }
 }
 

@@ -6,6 +6,7 @@
 
 use super::source::ImageSource;
 use crate::Result;
+use crate::error::CliError;
 use crate::sdk_error::io_failed;
 use crate::sparse::nonzero_runs;
 use bytes::Bytes;
@@ -14,7 +15,6 @@ use ogee_client::BlockDevice;
 use ogee_common::limits::{PAGE_BYTES, REQUEST_BYTES_MAX};
 use ogee_host::progress::Progress;
 use ogee_host::work::blocking;
-use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,9 +60,7 @@ pub(crate) async fn upload<D: BlockDevice>(
             Ok(())
         }
     };
-    blocks(Arc::clone(source), progress.clone())
-        .try_for_each_concurrent(BLOCKS_IN_FLIGHT, copy)
-        .await?;
+    blocks(source, progress).try_for_each_concurrent(BLOCKS_IN_FLIGHT, copy).await?;
     device.flush().await.map_err(io_failed)?;
     let (read_bytes, written_bytes) = (read.into_inner(), written.into_inner());
     Ok(UploadStats { image_bytes: source.size_bytes, read_bytes, written_bytes })
@@ -87,32 +85,24 @@ async fn copy_block<D: BlockDevice>(
     Ok(written)
 }
 
-struct UploadPlan {
-    source: Arc<ImageSource>,
-    progress: Progress,
-    /// Everything before this byte is planned or a hole.
-    position: u64,
-    ready: VecDeque<Range<u64>>,
-}
-
 /// The blocks of the image that may hold data, in order. Skipped holes count as progress.
-fn blocks(source: Arc<ImageSource>, progress: Progress) -> impl Stream<Item = Result<Range<u64>>> {
-    let plan = UploadPlan { source, progress, position: 0, ready: VecDeque::new() };
-    stream::try_unfold(plan, |mut plan| async move {
-        if plan.ready.is_empty() {
-            let (source, from) = (Arc::clone(&plan.source), plan.position);
-            let found = blocking(READING, move || source.next_data(from, PLAN_BYTES)).await?;
-            let Some(found) = found else {
-                plan.progress.advance(plan.source.size_bytes.saturating_sub(plan.position));
-                return Ok(None);
-            };
-            let pages = page_aligned(&found, plan.position);
-            plan.progress.advance(pages.start - plan.position);
-            plan.position = pages.end;
-            plan.ready = cut(pages).collect();
-        }
-        Ok(plan.ready.pop_front().map(|block| (block, plan)))
-    })
+fn blocks(
+    source: &Arc<ImageSource>,
+    progress: &Progress,
+) -> impl Stream<Item = Result<Range<u64>>> {
+    // Everything before `position` is planned or a hole.
+    let ranges = stream::try_unfold(0, move |position: u64| async move {
+        let image = Arc::clone(source);
+        let found = blocking(READING, move || image.next_data(position, PLAN_BYTES)).await?;
+        let Some(found) = found else {
+            progress.advance(source.size_bytes.saturating_sub(position));
+            return Ok::<_, CliError>(None);
+        };
+        let pages = page_aligned(&found, position);
+        progress.advance(pages.start - position);
+        Ok((!pages.is_empty()).then_some((pages.clone(), pages.end)))
+    });
+    ranges.map_ok(|pages| stream::iter(cut(pages).map(Ok::<_, CliError>))).try_flatten()
 }
 
 /// Widens a range to whole pages, but not below `floor`, the page-aligned end of the plan so far.

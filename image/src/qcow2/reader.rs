@@ -193,11 +193,9 @@ impl Reader {
         let size = usize::try_from(self.header.cluster_bytes()).unwrap_or(usize::MAX);
         let mut whole = vec![0; size];
         let mut stream = Decompress::new(false);
-        let done = stream.decompress(&packed, &mut whole, FlushDecompress::Finish);
-        match done {
+        match stream.decompress(&packed, &mut whole, FlushDecompress::Finish) {
             Ok(_) if stream.total_out() == self.header.cluster_bytes() => Ok(whole),
-            Ok(_) => Err(Qcow2Error::Inflate { offset: host, source: None }),
-            Err(source) => Err(Qcow2Error::Inflate { offset: host, source: Some(source) }),
+            done => Err(Qcow2Error::Inflate { offset: host, source: done.err() }),
         }
     }
 

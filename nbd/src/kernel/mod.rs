@@ -116,7 +116,8 @@ pub enum KernelError {
 type Result<T, E = KernelError> = std::result::Result<T, E>;
 
 impl KernelError {
-    fn is_errno(&self, errno: i32) -> bool {
+    /// Whether the kernel refused with this error number.
+    pub fn is_errno(&self, errno: i32) -> bool {
         matches!(self, Self::Refused { source, .. } if source.raw_os_error() == Some(errno))
     }
 }

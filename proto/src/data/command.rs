@@ -82,28 +82,20 @@ impl Command {
     /// Encodes the command for the Raft log. A received Write or Paste needs no encoding, because
     /// its frame body already has this format.
     pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::new();
         match self {
-            Self::Write(head, data) => {
-                b.put_slice(&head.encode());
-                b.put_slice(data);
-            }
-            Self::Zero(head) => b.put_slice(&head.encode()),
-            Self::OpenLayer(head) => b.put_slice(&head.encode()),
-            Self::Seal(s) => put_u64s(&mut b, Opcode::Seal, &[s.layer.0, s.seq.0]),
-            Self::DropLayer(layer) => put_u64s(&mut b, Opcode::DropLayer, &[layer.0]),
+            Self::Write(head, data) => [&head.encode()[..], &data[..]].concat().into(),
+            Self::Zero(head) => head.encode(),
+            Self::OpenLayer(head) => head.encode(),
+            Self::Seal(s) => encode_u64s(Opcode::Seal, &[s.layer.0, s.seq.0]),
+            Self::DropLayer(layer) => encode_u64s(Opcode::DropLayer, &[layer.0]),
             Self::DropVersion(d) => {
-                put_u64s(&mut b, Opcode::DropVersion, &[d.layer.0, d.after.0, d.seq.0, d.next.0]);
+                encode_u64s(Opcode::DropVersion, &[d.layer.0, d.after.0, d.seq.0, d.next.0])
             }
-            Self::Flatten(head) => b.put_slice(&head.encode()),
-            Self::Merge(head) => b.put_slice(&head.encode()),
-            Self::Reclaim(head) => b.put_slice(&head.encode()),
-            Self::Paste(head, data) => {
-                b.put_slice(&head.encode());
-                b.put_slice(data);
-            }
+            Self::Flatten(head) => head.encode(),
+            Self::Merge(head) => head.encode(),
+            Self::Reclaim(head) => head.encode(),
+            Self::Paste(head, data) => [&head.encode()[..], &data[..]].concat().into(),
         }
-        b.freeze()
     }
 
     /// Decodes a command. The data of a Write or Paste is a slice of `bytes`, and its checksums are
@@ -140,9 +132,8 @@ impl Command {
     }
 }
 
-fn put_u64s(b: &mut BytesMut, opcode: Opcode, fields: &[u64]) {
-    b.put_u8(opcode as u8);
-    fields.iter().for_each(|f| b.put_u64_le(*f));
+fn encode_u64s(opcode: Opcode, fields: &[u64]) -> Bytes {
+    std::iter::once(opcode as u8).chain(fields.iter().flat_map(|f| f.to_le_bytes())).collect()
 }
 
 /// Copy pages of one row from a layer's ancestors into its base version. In the Raft log only.

@@ -38,12 +38,12 @@ pub struct TlsRefused<IO> {
 
 /// A server's certificates, reloaded when their files change.
 #[derive(Debug)]
-pub struct ServerTls(Watched<Arc<ServerConfig>>);
+pub struct ServerTls(Watched<ServerConfig>);
 
 impl ServerTls {
     /// Reads and checks `ca.pem`, `cert.pem` and `key.pem` in `dir`.
     pub fn load(dir: &Path, proof: ClientProof) -> Result<Self, TlsError> {
-        let read: fn(&Path) -> Result<Arc<ServerConfig>, TlsError> = match proof {
+        let read: fn(&Path) -> Result<ServerConfig, TlsError> = match proof {
             ClientProof::Certificate => |dir| server(dir, ClientProof::Certificate),
             ClientProof::Nothing => |dir| server(dir, ClientProof::Nothing),
         };
@@ -58,13 +58,12 @@ impl ServerTls {
     where
         IO: AsyncRead + AsyncWrite + Unpin,
     {
-        let config = Arc::clone(&*self.0.current());
-        let accepted = TlsAcceptor::from(config).accept(io).into_fallible().await;
+        let accepted = TlsAcceptor::from(self.0.current()).accept(io).into_fallible().await;
         accepted.map_err(|(error, io)| TlsRefused { error: explain(error), io })
     }
 }
 
-fn server(dir: &Path, proof: ClientProof) -> Result<Arc<ServerConfig>, TlsError> {
+fn server(dir: &Path, proof: ClientProof) -> Result<ServerConfig, TlsError> {
     let own = Identity::read(dir)?;
     if is_for_clients_alone(&own) {
         return Err(TlsError::ForClients { dir: dir.to_owned() });
@@ -84,7 +83,7 @@ fn server(dir: &Path, proof: ClientProof) -> Result<Arc<ServerConfig>, TlsError>
         builder.with_single_cert(own.chain, own.key).map_err(|e| TlsError::unusable(dir, e))?;
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// Whether verifying the certificate against our own authorities shows that its key usage excludes

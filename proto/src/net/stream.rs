@@ -6,7 +6,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio_rustls::TlsStream;
 
 /// How the other end of a connection has authenticated.
@@ -76,61 +75,36 @@ impl Stream {
         match self.kind {
             StreamKind::Plain(stream) => {
                 let (read, write) = stream.into_split();
-                (ReadHalf::Plain(read), WriteHalf::Plain(write))
+                (Box::new(read), Box::new(write))
             }
-            StreamKind::Tls(stream, _) => {
-                let (read, write) = tokio::io::split(stream);
-                (ReadHalf::Tls(read), WriteHalf::Tls(write))
-            }
-            StreamKind::Wire(pipe) => {
-                let (read, write) = tokio::io::split(pipe);
-                (ReadHalf::Wire(read), WriteHalf::Wire(write))
-            }
+            StreamKind::Tls(stream, _) => split(stream),
+            StreamKind::Wire(pipe) => split(pipe),
         }
+    }
+
+    fn transport(self: Pin<&mut Self>) -> Pin<&mut dyn Transport> {
+        let transport: &mut dyn Transport = match &mut self.get_mut().kind {
+            StreamKind::Plain(stream) => stream,
+            StreamKind::Tls(stream, _) => stream,
+            StreamKind::Wire(pipe) => pipe,
+        };
+        Pin::new(transport)
     }
 }
 
 /// The receiving direction of a [`Stream`].
-#[derive(Debug)]
-pub enum ReadHalf {
-    /// Plain TCP.
-    Plain(OwnedReadHalf),
-    /// TLS.
-    Tls(tokio::io::ReadHalf<Box<TlsStream<TcpStream>>>),
-    /// Simulated.
-    Wire(tokio::io::ReadHalf<Box<dyn Pipe>>),
-}
+pub type ReadHalf = Box<dyn AsyncRead + Send + Unpin>;
 
 /// The sending direction of a [`Stream`]; dropping it ends that direction.
-#[derive(Debug)]
-pub enum WriteHalf {
-    /// Plain TCP.
-    Plain(OwnedWriteHalf),
-    /// TLS.
-    Tls(tokio::io::WriteHalf<Box<TlsStream<TcpStream>>>),
-    /// Simulated.
-    Wire(tokio::io::WriteHalf<Box<dyn Pipe>>),
-}
+pub type WriteHalf = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// Forwards a poll call to the stream inside `$this`, which is an enum of type `$kind`.
-macro_rules! inside {
-    ($kind:ident, $this:expr, $trait:ident :: $call:ident ( $($arg:expr),* )) => {
-        match $this {
-            $kind::Plain(stream) => $trait::$call(Pin::new(stream), $($arg),*),
-            $kind::Tls(stream, ..) => $trait::$call(Pin::new(stream), $($arg),*),
-            $kind::Wire(stream) => $trait::$call(Pin::new(stream), $($arg),*),
-        }
-    };
-}
+/// What every [`StreamKind`] can do.
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
-impl AsyncRead for ReadHalf {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        inside!(ReadHalf, self.get_mut(), AsyncRead::poll_read(cx, buf))
-    }
+fn split(transport: impl Transport + 'static) -> (ReadHalf, WriteHalf) {
+    let (read, write) = tokio::io::split(transport);
+    (Box::new(read), Box::new(write))
 }
 
 impl AsyncRead for Stream {
@@ -139,51 +113,40 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        inside!(StreamKind, &mut self.get_mut().kind, AsyncRead::poll_read(cx, buf))
+        self.transport().poll_read(cx, buf)
     }
 }
 
-macro_rules! write_through {
-    ($type:ty, $kind:ident, $this:ident => $inner:expr) => {
-        impl AsyncWrite for $type {
-            fn poll_write(
-                self: Pin<&mut Self>,
-                cx: &mut Context<'_>,
-                buf: &[u8],
-            ) -> Poll<io::Result<usize>> {
-                let $this = self.get_mut();
-                inside!($kind, $inner, AsyncWrite::poll_write(cx, buf))
-            }
+impl AsyncWrite for Stream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.transport().poll_write(cx, buf)
+    }
 
-            fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-                let $this = self.get_mut();
-                inside!($kind, $inner, AsyncWrite::poll_flush(cx))
-            }
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.transport().poll_flush(cx)
+    }
 
-            fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-                let $this = self.get_mut();
-                inside!($kind, $inner, AsyncWrite::poll_shutdown(cx))
-            }
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.transport().poll_shutdown(cx)
+    }
 
-            fn poll_write_vectored(
-                self: Pin<&mut Self>,
-                cx: &mut Context<'_>,
-                bufs: &[IoSlice<'_>],
-            ) -> Poll<io::Result<usize>> {
-                let $this = self.get_mut();
-                inside!($kind, $inner, AsyncWrite::poll_write_vectored(cx, bufs))
-            }
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.transport().poll_write_vectored(cx, bufs)
+    }
 
-            // Both TCP and TLS support vectored writes.
-            fn is_write_vectored(&self) -> bool {
-                true
-            }
-        }
-    };
+    // Both TCP and TLS support vectored writes.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
 }
-
-write_through!(WriteHalf, WriteHalf, this => this);
-write_through!(Stream, StreamKind, this => &mut this.kind);
 
 impl tonic::transport::server::Connected for Stream {
     type ConnectInfo = Peer;

@@ -21,11 +21,10 @@ use crate::log::GroupLog;
 use crate::machine::{MdsMachine, SharedRows};
 use crate::metrics::{self, Metrics};
 use crate::nodes::book::{NodeBook, link_identity};
-use crate::nodes::{self, founding};
+use crate::nodes::{self, founding, replica};
 use crate::service::rpc::MdsService;
 use crate::service::{Core, Trash};
 use futures_util::future::{BoxFuture, FutureExt as _};
-use ogee_common::id::ReplicaId;
 use ogee_common::{clock, sim};
 use ogee_disk::{DataDir, MetaStore};
 use ogee_proto::data::Role;
@@ -191,13 +190,12 @@ impl Node {
         let raft = RaftProcess::new(own, wal.clone(), nodes.clone(), tuning);
         let shared = SharedRows::new(store);
         let machine = MdsMachine::new(shared.clone());
-        let group = raft.open_group(GROUP, ReplicaId(number.into()), machine, shared.clone()).await;
+        let group = raft.open_group(GROUP, replica(number), machine, shared.clone()).await;
         let group = group.map_err(MdsError::at(Stage::Join))?;
         let known = nodes.known();
         // A node that joins gets its log, and with it the members, from the leader.
         if known.founding {
-            let members: Members =
-                known.nodes.keys().map(|n| (ReplicaId((*n).into()), *n)).collect();
+            let members: Members = known.nodes.keys().map(|n| (replica(*n), *n)).collect();
             group.initialize(members).await.map_err(MdsError::at(Stage::Join))?;
         }
         Ok(Self { raft, group, wal, shared, network, nodes, _dir: dir })

@@ -12,7 +12,7 @@ use ogee_raft::{RaftGroup, Wal, WalOptions};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use support::{Book, initialize, start};
+use support::{Book, initialize, runtime, start};
 
 fn cpu() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").expect("procfs");
@@ -62,11 +62,9 @@ fn main() {
     let dir = args.next().expect("a directory");
     let span = Duration::from_secs(args.next().map_or(3, |s| s.parse().expect("seconds")));
     for groups in [1, 16] {
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime");
         let place = Path::new(&dir).join(format!("groups-{groups}"));
         std::fs::create_dir_all(&place).expect("create directory");
-        runtime.block_on(async {
+        runtime().block_on(async {
             let book = Arc::new(Book::default());
             let mut wals = Vec::new();
             let mut first = Vec::new();

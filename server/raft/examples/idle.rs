@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use support::{Book, initialize, start};
+use support::{Book, initialize, runtime, start};
 use tokio::sync::oneshot;
 
 /// Frames that all processes have received.
@@ -48,10 +48,7 @@ impl Process {
         let (ready_tx, ready) = mpsc::sync_channel(1);
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("runtime");
+            let runtime = runtime();
             let handle = runtime.handle().clone();
             let place =
                 Path::new("/proc").join(std::fs::read_link("/proc/thread-self").expect("procfs"));
@@ -69,15 +66,13 @@ impl Process {
     }
 
     fn initialize(&self) {
-        let (done_tx, done) = mpsc::sync_channel(1);
         let groups = self.groups.clone();
-        self.handle.spawn(async move {
+        let done = self.handle.spawn(async move {
             for group in &groups {
                 initialize(group).await;
             }
-            done_tx.send(()).expect("the benchmark waits");
         });
-        done.recv().expect("initialized");
+        self.handle.block_on(done).expect("initialized");
     }
 
     fn leads(&self) -> usize {

@@ -126,9 +126,6 @@ pub enum ConfigProblem {
     #[error("repository {0:?}: {text}", text = chain(.1))]
     Place(String, RepoError),
     /// A relative path.
-    #[error("tls.dir = {0:?}: give an absolute path")]
-    RelativeTlsDir(PathBuf),
-    /// A relative path.
     #[error("{0} = {1:?}: give an absolute path")]
     RelativePath(&'static str, PathBuf),
     /// The REST API would be open to the network without tokens.
@@ -182,7 +179,7 @@ impl SnapcloneConfig {
         }
         problems.extend(self.repository_problems());
         if let Some(tls) = self.tls.as_ref().filter(|tls| !tls.dir.is_absolute()) {
-            problems.push(ConfigProblem::RelativeTlsDir(tls.dir.clone()));
+            problems.push(ConfigProblem::RelativePath("tls.dir", tls.dir.clone()));
         }
         self.check_listeners(&mut problems);
         if problems.is_empty() { Ok(()) } else { Err(ConfigError::Invalid(problems)) }

@@ -13,7 +13,7 @@
 //! one thread and lease renewals on others, so work never delays a renewal.
 
 use super::api::{self, Api, Tokens, TokensError};
-use super::config::SnapcloneConfig;
+use super::config::{ApiConfig, CurveConfig, SnapcloneConfig};
 use super::failure::{Result, TaskFailure, chain};
 use super::lease::{Lease, LeaseState};
 use super::listen::{HttpListener, ListenError};
@@ -66,14 +66,23 @@ pub async fn run(
     config: SnapcloneConfig,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
-    let doors = Doors::open(&config)?;
+    // All listeners are opened before any of them serves, so a bad setup fails at startup.
+    let api_door = config.api.as_ref().map(open_api).transpose()?;
+    let curve_door = config.curve.as_ref().map(open_curve).transpose()?;
     let (limit, metrics) = (config.tasks, config.metrics);
     let daemon = Rc::new(Daemon::new(config)?);
     let _metrics = metrics.and_then(|addr| daemon.figures.serve(addr));
-    let watching = watch_repositories(daemon.places.clone(), daemon.figures.clone());
-    let _watch = AbortOnDrop(tokio::spawn(watching));
+    let (mds, places, figures) = (daemon.cluster.mds(), &daemon.places, &daemon.figures);
+    let _watch = AbortOnDrop(tokio::spawn(watch_repositories(places.clone(), figures.clone())));
     let stop = watch::Sender::new(false);
-    let mut serving = doors.serve(&daemon, &stop);
+    let mut serving = JoinSet::new();
+    if let Some((door, tokens)) = api_door {
+        let api = Api::new(mds.clone(), places.clone(), tokens, figures.clone());
+        serving.spawn(door.serve(api::router(Arc::new(api)), stop.subscribe()));
+    }
+    if let Some(door) = curve_door {
+        serving.spawn(door.serve(curve::router(mds.clone(), figures.clone()), stop.subscribe()));
+    }
     tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.places.len(), "snapclone serves");
     notify_ready();
     let shutdown = async {
@@ -280,12 +289,11 @@ impl Job<'_> {
             match self.once().await {
                 Ok(result) => return TaskOutcome::Done(result),
                 Err(TaskFailure::Lost) => return TaskOutcome::Lost,
-                Err(TaskFailure::Final(why)) => return TaskOutcome::Failed(why),
-                Err(TaskFailure::Passing(why)) if attempt == SERVICE_TASK_ATTEMPTS => {
-                    return TaskOutcome::Failed(why);
-                }
-                Err(TaskFailure::Passing(why)) => {
+                Err(TaskFailure::Passing(why)) if attempt < SERVICE_TASK_ATTEMPTS => {
                     tracing::warn!(target: "controlpath", task = self.lease.task(), why, attempt, "the task is tried again");
+                }
+                Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) => {
+                    return TaskOutcome::Failed(why);
                 }
             }
             attempt += 1;
@@ -386,53 +394,23 @@ pub enum DoorError {
     },
 }
 
-/// An instance's configured API listeners.
-///
-/// Invariant: all listeners are opened before any of them serves, so a bad setup fails at startup.
-struct Doors {
-    api: Option<(HttpListener, Option<Tokens>)>,
-    curve: Option<HttpListener>,
+fn open_api(api: &ApiConfig) -> Result<(HttpListener, Option<Tokens>), DoorError> {
+    let load = |path: &PathBuf| {
+        Tokens::load(path).map_err(|source| DoorError::Tokens { path: path.clone(), source })
+    };
+    let tokens = api.tokens.as_ref().map(load).transpose()?;
+    let door = HttpListener::open(&api.listen, api.tls_dir.as_deref());
+    let door = door.map_err(|source| DoorError::Listen { api: "the REST API", source })?;
+    if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
+        tracing::warn!(target: "controlpath", listen = %api.listen, "tokens travel in the clear: set api.tls_dir");
+    }
+    tracing::info!(target: "controlpath", listen = %api.listen, "the REST API is served");
+    Ok((door, tokens))
 }
 
-impl Doors {
-    /// Opens the configured listeners. Must be called within a Tokio runtime.
-    fn open(config: &SnapcloneConfig) -> Result<Self, DoorError> {
-        let mut doors = Self { api: None, curve: None };
-        if let Some(api) = &config.api {
-            let load = |path: &PathBuf| {
-                Tokens::load(path)
-                    .map_err(|source| DoorError::Tokens { path: path.clone(), source })
-            };
-            let tokens = api.tokens.as_ref().map(load).transpose()?;
-            let door = HttpListener::open(&api.listen, api.tls_dir.as_deref());
-            let door = door.map_err(|source| DoorError::Listen { api: "the REST API", source })?;
-            if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
-                tracing::warn!(target: "controlpath", listen = %api.listen, "tokens travel in the clear: set api.tls_dir");
-            }
-            tracing::info!(target: "controlpath", listen = %api.listen, "the REST API is served");
-            doors.api = Some((door, tokens));
-        }
-        if let Some(curve) = &config.curve {
-            let door = HttpListener::open(&curve.listen, None);
-            doors.curve =
-                Some(door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?);
-            tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");
-        }
-        Ok(doors)
-    }
-
-    /// Serves until `stop` is set. The caller joins the returned tasks.
-    fn serve(self, daemon: &Daemon, stop: &watch::Sender<bool>) -> JoinSet<()> {
-        let (mds, figures) = (daemon.cluster.mds(), &daemon.figures);
-        let mut serving = JoinSet::new();
-        if let Some((door, tokens)) = self.api {
-            let api = Api::new(mds.clone(), daemon.places.clone(), tokens, figures.clone());
-            serving.spawn(door.serve(api::router(Arc::new(api)), stop.subscribe()));
-        }
-        if let Some(door) = self.curve {
-            let router = curve::router(mds.clone(), figures.clone());
-            serving.spawn(door.serve(router, stop.subscribe()));
-        }
-        serving
-    }
+fn open_curve(curve: &CurveConfig) -> Result<HttpListener, DoorError> {
+    let door = HttpListener::open(&curve.listen, None);
+    let door = door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?;
+    tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");
+    Ok(door)
 }

@@ -176,12 +176,6 @@ enum PassError {
     Failed(TaskFailure),
 }
 
-impl From<TaskFailure> for PassError {
-    fn from(failure: TaskFailure) -> Self {
-        Self::Failed(failure)
-    }
-}
-
 impl From<IoError> for PassError {
     fn from(error: IoError) -> Self {
         match error.kind {
@@ -249,9 +243,10 @@ impl Hydrator<'_> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
         let under_way = self.pace.begin().await;
-        let read = patiently(|| self.source.block(block));
+        let read =
+            self.pace.timed(LatencySource::Repository, patiently(|| self.source.block(block)));
         // The block should hold data. If it is all zeros anyway, there is nothing to paste.
-        if let Some(content) = self.pace.timed(LatencySource::Repository, read).await? {
+        if let Some(content) = read.await.map_err(PassError::Failed)? {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
             self.pace.timed(LatencySource::Chunkservers, self.layer.paste(block, &content)).await?;
         }

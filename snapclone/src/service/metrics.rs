@@ -22,7 +22,8 @@ use std::time::Duration;
 pub(super) struct ServiceFigures {
     running: Mutex<BTreeMap<&'static str, u64>>,
     ended: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
-    requests: Mutex<BTreeMap<(String, u16), u64>>,
+    /// By route and status.
+    requests: Mutex<BTreeMap<[String; 2], u64>>,
     usable: Mutex<BTreeMap<String, bool>>,
 }
 
@@ -54,7 +55,7 @@ impl ServiceFigures {
 
     /// Counts a response. `route` must not come from the client.
     pub(super) fn answered(&self, route: &str, status: u16) {
-        *self.requests.lock().entry((route.to_owned(), status)).or_default() += 1;
+        *self.requests.lock().entry([route.to_owned(), status.to_string()]).or_default() += 1;
     }
 
     /// Records whether a repository can accept backups.
@@ -64,13 +65,11 @@ impl ServiceFigures {
 
     /// Starts the metrics server. A failure is logged but does not stop the service.
     pub(super) fn serve(self: &Arc<Self>, addr: SocketAddr) -> Option<MetricsServer> {
-        match MetricsServer::start(addr, self.clone()) {
-            Ok(server) => Some(server),
-            Err(error) => {
-                tracing::error!(target: "controlpath", error = &error as &dyn std::error::Error, %addr, "there are no metrics");
-                None
-            }
+        let started = MetricsServer::start(addr, self.clone());
+        if let Err(error) = &started {
+            tracing::error!(target: "controlpath", error = error as &dyn std::error::Error, %addr, "there are no metrics");
         }
+        started.ok()
     }
 }
 
@@ -90,14 +89,9 @@ impl Figures for ServiceFigures {
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));
         let help = "Whether backups can go to it: 1 or 0";
         page.gauges("snapclone_repository_usable", help, "repository", usable)?;
-        let requests: Vec<(String, String, u64)> = self
-            .requests
-            .lock()
-            .iter()
-            .map(|((route, status), n)| (route.clone(), status.to_string(), *n))
-            .collect();
+        let requests = self.requests.lock().clone();
         let requests =
-            requests.iter().map(|(route, status, n)| ([route.as_str(), status.as_str()], *n));
+            requests.iter().map(|(labels, n)| (labels.each_ref().map(String::as_str), *n));
         let help = "Requests to the API that were answered";
         page.counters_by("snapclone_requests", help, ["route", "status"], requests)
     }

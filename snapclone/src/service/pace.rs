@@ -59,7 +59,7 @@ impl LatencyStats {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct PaceState {
     /// Blocks allowed in flight.
     window: f64,
@@ -120,12 +120,8 @@ impl Drop for UnderWay<'_> {
 impl Pace {
     /// Starts with the largest window.
     pub(super) fn new() -> Self {
-        let window = HYDRATE_BLOCKS_PARALLEL as f64;
-        let (repository, chunkservers, halved) = Default::default();
-        Self {
-            state: Mutex::new(PaceState { window, under_way: 0, repository, chunkservers, halved }),
-            ended: Notify::new(),
-        }
+        let state = PaceState { window: HYDRATE_BLOCKS_PARALLEL as f64, ..PaceState::default() };
+        Self { state: Mutex::new(state), ended: Notify::new() }
     }
 
     /// Waits until the window has room for another block.

@@ -61,11 +61,8 @@ pub(crate) fn give<D: BlockDevice>(
     connection: Option<&Connection<D>>,
 ) -> bool {
     let began = clock::now();
-    let given = match connection {
-        Some(connection) => stand_still(connection, device)
-            .and_then(|()| offer(doorman, successor, listener, Some(connection))),
-        None => offer::<D>(doorman, successor, listener, None),
-    };
+    let still = connection.map_or(Ok(()), |connection| stand_still(connection, device));
+    let given = still.and_then(|()| offer(doorman, successor, listener, connection));
     if let Err(error) = given {
         tracing::warn!(target: "controlpath", %error, source = ?std::error::Error::source(&error), stood = ?began.elapsed(),
             "no hand-over: this daemon goes on");

@@ -28,7 +28,7 @@ use ogee_common::limits::VHOST_STOP_DRAIN;
 use ogee_proto::unix_socket::{SOCKET_PATH_BYTES_MAX, SocketError};
 use std::fs::File;
 use std::io::{ErrorKind, Write};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use vhost::vhost_user::BackendReqHandler;
@@ -175,8 +175,11 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         let terms =
             HandOverTerms { subject: self.upgrade.subject.clone(), client, volume, claim: again };
         // Do all fallible work now, while the old daemon can still resume.
-        let server = self.server(listener, upgrades, terms, taken)?;
-        if let Err(error) = self.check_stop().and_then(|()| agree(&stream)) {
+        let (device, config, stop) = (self.device.clone(), self.config.clone(), self.stop.clone());
+        let mut server = VhostBlkServer::with_listener(device, config, stop, listener)?;
+        let adopted = server.adopt(Arc::clone(&self.stats), upgrades, terms, taken);
+        let ready = adopted.map_err(HandOverError::Serve).and_then(|()| self.check_stop());
+        if let Err(error) = ready.and_then(|()| agree(&stream)) {
             server.leave();
             return Err(error);
         }
@@ -189,26 +192,6 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
     /// A stopped daemon must not take over, because that would leave the guest unserved.
     fn check_stop(&self) -> Result<(), HandOverError> {
         if self.stop.is_stopped() { Err(HandOverError::Stopped) } else { Ok(()) }
-    }
-
-    fn server(
-        &self,
-        listener: UnixListener,
-        upgrades: UnixListener,
-        terms: HandOverTerms,
-        taken: Option<TakenConnection<D>>,
-    ) -> Result<VhostBlkServer<D>, HandOverError> {
-        let mut server = VhostBlkServer::with_listener(
-            self.device.clone(),
-            self.config.clone(),
-            self.stop.clone(),
-            listener,
-        )?;
-        if let Err(error) = server.adopt(Arc::clone(&self.stats), upgrades, terms, taken) {
-            server.leave();
-            return Err(error.into());
-        }
-        Ok(server)
     }
 
     /// Rebuilds the connection from `state` without touching the guest.

@@ -6,7 +6,7 @@ use crate::row::Run;
 use crate::system::{Group, Point};
 use anyhow::Result;
 
-type StartFn = fn(&mut Bed, &Settings) -> Result<()>;
+type StartFn = Box<dyn Fn(&mut Bed, &Settings) -> Result<()>>;
 type RunFn = fn(&mut Bed, &Settings, &Point, u64) -> Result<Run>;
 
 /// [`Group`] explains the fields.
@@ -20,8 +20,13 @@ pub(super) struct Experiment {
 }
 
 impl Experiment {
-    pub(super) fn new(what: &'static str, points: Vec<Point>, start: StartFn, run: RunFn) -> Self {
-        Self { what, points, turns: u32::MAX, start, run, bed: Bed::default() }
+    pub(super) fn new(
+        what: &'static str,
+        points: Vec<Point>,
+        start: impl Fn(&mut Bed, &Settings) -> Result<()> + 'static,
+        run: RunFn,
+    ) -> Self {
+        Self { what, points, turns: u32::MAX, start: Box::new(start), run, bed: Bed::default() }
     }
 
     /// Takes part in the first repetition only.

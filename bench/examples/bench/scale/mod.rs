@@ -8,7 +8,7 @@
 //! | `tail.rs`, `rebuild.rs` | writes beside a slow disk, checkpoints and a rebuild |
 //! | `copies.rs` | first writes on a clone; the pause of a snapshot |
 //! | `stalls.rs` | the pause when a chunkserver dies or hangs |
-//! | `experiment.rs` | what all but the shapes share |
+//! | `experiment.rs` | what all of them share |
 //! | `limits.rs`, `part.rs` | what bounds a table; the section of `BENCHMARKS.md` |
 //!
 //! All names of systems begin with `scale-`, so `--only scale` is all of this, and
@@ -41,15 +41,10 @@ pub(crate) fn has(row: &Row) -> bool {
 }
 
 pub(crate) fn groups() -> Vec<Box<dyn Group>> {
-    let mut all: Vec<Box<dyn Group>> =
-        shapes::all().into_iter().map(|shape| Box::new(shape) as Box<dyn Group>).collect();
-    all.push(Box::new(tail::experiment()));
-    all.push(Box::new(rebuild::experiment()));
-    all.push(Box::new(copies::experiment()));
-    all.push(Box::new(stalls::experiment()));
-    all.push(Box::new(idle::experiment()));
-    all.push(Box::new(memory::experiment()));
-    all
+    let mut all = shapes::all();
+    all.extend([tail::experiment(), rebuild::experiment(), copies::experiment()]);
+    all.extend([stalls::experiment(), idle::experiment(), memory::experiment()]);
+    all.into_iter().map(|experiment| Box::new(experiment) as Box<dyn Group>).collect()
 }
 
 /// The bars. Where the issue names no aim it is what there would be without the trouble.

@@ -30,20 +30,21 @@ chunkservers than cores and one disk for all, the tables say what the number of 
 struct Dimension {
     title: &'static str,
     column: &'static str,
-    /// Name, system, write, read.
-    steps: Vec<(String, &'static str, Load, Load)>,
+    /// Name, system, and a load for each of [`KINDS`].
+    steps: Vec<(String, &'static str, [Load; 2])>,
 }
+
+const KINDS: [&str; 2] = ["writes", "reads"];
 
 fn dimensions() -> [Dimension; 4] {
     let depths = WRITES_BY_DEPTH.into_iter().zip(READS_BY_DEPTH);
+    let depths =
+        depths.map(|(write, read)| (write.depth.to_string(), shapes::DEPTH, [write, read]));
+    let volumes = shapes::VOLUMES
+        .map(|(system, count, at)| (count.to_string(), system, shapes::volume_loads(at)));
     let deep = |(system, count): (&'static str, u32)| {
-        (count.to_string(), system, RANDWRITE_D32, RANDREAD_D32)
+        (count.to_string(), system, [RANDWRITE_D32, RANDREAD_D32])
     };
-    let depths = depths.map(|(write, read)| (write.depth.to_string(), shapes::DEPTH, write, read));
-    let volumes = shapes::VOLUMES.map(|(system, count, at)| {
-        let [write, read] = shapes::volume_loads(at);
-        (count.to_string(), system, write, read)
-    });
     let (copysets, servers) = (shapes::COPYSETS.map(deep), shapes::CHUNKSERVERS.map(deep));
     [
         ("Queue depth", "depth", depths.collect()),
@@ -59,23 +60,17 @@ const WRITES: &str = "writes/s | min | max | p50 us | p99 | CPU us/write";
 const READS: &str = "reads/s | min | max | p50 us | p99 | CPU us/read";
 
 impl Dimension {
-    fn writes<'a>(&self, rows: &'a [Row]) -> Vec<(String, &'a Row)> {
-        self.steps
-            .iter()
-            .filter_map(|(name, system, write, _)| Some((name.clone(), find(rows, system, write)?)))
-            .collect()
-    }
-
-    fn reads<'a>(&self, rows: &'a [Row]) -> Vec<(String, &'a Row)> {
-        self.steps
-            .iter()
-            .filter_map(|(name, system, _, read)| Some((name.clone(), find(rows, system, read)?)))
-            .collect()
+    /// The rows of one of [`KINDS`], with the names of their steps.
+    fn measured<'a>(&self, rows: &'a [Row], kind: usize) -> Vec<(String, &'a Row)> {
+        let row = |(name, system, loads): &(String, &'static str, [Load; 2])| {
+            Some((name.clone(), find(rows, system, &loads[kind])?))
+        };
+        self.steps.iter().filter_map(row).collect()
     }
 
     fn text(&self, rows: &[Row], cores: f64) -> String {
         let head = format!("{} | {WRITES} | flushes/1000 | {READS} | foreign | runs", self.column);
-        let cells = |(name, system, write, read): &(String, &'static str, Load, Load)| {
+        let cells = |(name, system, [write, read]): &(String, &'static str, [Load; 2])| {
             let (write, read) = (find(rows, system, write), find(rows, system, read));
             let foreign =
                 [write, read].into_iter().flatten().map(|row| row.foreign_cpu).fold(0.0, f64::max);
@@ -87,10 +82,8 @@ impl Dimension {
             cells.extend([percent(foreign), runs.to_string()]);
             Some(cells)
         };
-        let limit = |rows: &[(String, &Row)]| {
-            limits::of_fastest(rows, cores).unwrap_or_else(|| "not measured".to_owned())
-        };
-        let (writes, reads) = (limit(&self.writes(rows)), limit(&self.reads(rows)));
+        let limits = [0, 1].map(|kind| limits::of_fastest(&self.measured(rows, kind), cores));
+        let [writes, reads] = limits.map(|text| text.unwrap_or_else(|| "not measured".to_owned()));
         let sentence = format!("Writes: {writes}. Reads: {reads}.");
         cases(self.title, &head, self.steps.iter().map(cells), &sentence)
     }
@@ -220,14 +213,13 @@ pub(crate) fn generated(environment: &Environment, rows: &[Row], cores: f64) -> 
 
 /// Draws writes and reads of each table, below each other.
 pub(crate) fn plot(folder: &Path, rows: &[Row]) -> Result<()> {
-    let all = dimensions();
-    let panel = |what: &str, dimension: &Dimension, bars| Panel {
-        title: format!("{what} by {}", dimension.column),
-        bars,
-    };
-    let mut panels: Vec<Panel<'_>> =
-        all.iter().map(|d| panel("writes", d, d.writes(rows))).collect();
-    panels.extend(all.iter().map(|d| panel("reads", d, d.reads(rows))));
+    let mut panels = vec![];
+    for (kind, what) in KINDS.into_iter().enumerate() {
+        for dimension in dimensions() {
+            let title = format!("{what} by {}", dimension.column);
+            panels.push(Panel { title, bars: dimension.measured(rows, kind) });
+        }
+    }
     plots::write_scale(folder, &panels)
 }
 

@@ -1,15 +1,16 @@
-//! [`Shape`]: 4 KiB random writes and reads against queue depth, number of volumes, number of
-//! copysets and number of chunkservers.
+//! 4 KiB random writes and reads against queue depth, number of volumes, number of copysets and
+//! number of chunkservers.
 //!
 //! What is not varied is as in a cluster of `ogee dev up`: one volume, depth 32, 16 copysets, three
 //! chunkservers. Of several volumes each has its share of the working set and of the depth, so that
 //! only their number differs.
 
+use super::experiment::Experiment;
 use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::{Load, RANDREAD_D32, RANDWRITE_D32, READS_BY_DEPTH, WRITES_BY_DEPTH};
 use crate::row::Run;
-use crate::system::{Group, Point, points};
+use crate::system::{Point, points};
 use anyhow::{Context, Result};
 
 /// Against queue depth.
@@ -36,26 +37,18 @@ pub(super) const CHUNKSERVERS: [(&str, u32); 3] =
 /// Bytes of a volume: of the largest working set, 64 chunks.
 const VOLUME_BYTES: u64 = 1 << 30;
 
-#[derive(Debug)]
-pub(super) struct Shape {
-    what: &'static str,
-    chunkservers: u32,
-    copysets: Option<u32>,
-    points: Vec<Point>,
-    bed: Bed,
-    /// Volumes that are filled, by the number of those they are used with.
-    filled: Vec<usize>,
+fn shape(what: &'static str, servers: u32, copysets: Option<u32>, all: Vec<Point>) -> Experiment {
+    let start = move |bed: &mut Bed, settings: &Settings| -> Result<()> {
+        match copysets {
+            Some(count) => bed.start(servers, &["--copysets", &count.to_string()])?,
+            None => bed.start(servers, &[])?,
+        }
+        bed.settle(settings)
+    };
+    Experiment::new(what, all, start, run)
 }
 
-pub(super) fn all() -> Vec<Shape> {
-    let shape = |what, chunkservers, copysets, points| Shape {
-        what,
-        chunkservers,
-        copysets,
-        points,
-        bed: Bed::default(),
-        filled: vec![],
-    };
+pub(super) fn all() -> Vec<Experiment> {
     let both = |system| points(system, &[RANDWRITE_D32, RANDREAD_D32]);
     let mut plain = points(DEPTH, &WRITES_BY_DEPTH);
     plain.extend(points(DEPTH, &READS_BY_DEPTH));
@@ -71,39 +64,16 @@ fn names(count: usize) -> Vec<String> {
     (1..=count).map(|n| format!("v{count}-{n}")).collect()
 }
 
-impl Group for Shape {
-    fn what(&self) -> &'static str {
-        self.what
+fn run(bed: &mut Bed, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
+    let volumes = VOLUMES.into_iter().find(|(system, ..)| *system == point.system);
+    let count = volumes.map_or(1, |(_, count, _)| count);
+    let share = settings.size.min(VOLUME_BYTES) / u64::try_from(count).context("volumes")?;
+    if !bed.filled.contains(&count) {
+        bed.fill(&names(count), VOLUME_BYTES, share)?;
+        bed.filled.push(count);
+        bed.settle(settings)?;
     }
-
-    fn points(&self) -> Vec<Point> {
-        self.points.clone()
-    }
-
-    fn start(&mut self, settings: &Settings) -> Result<()> {
-        self.filled.clear();
-        let copysets = self.copysets.map(|n| n.to_string());
-        let options = copysets.iter().flat_map(|n| ["--copysets", n.as_str()]).collect::<Vec<_>>();
-        self.bed.start(self.chunkservers, &options)?;
-        self.bed.settle(settings)
-    }
-
-    fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        let volumes = VOLUMES.into_iter().find(|(system, ..)| *system == point.system);
-        let count = volumes.map_or(1, |(_, count, _)| count);
-        let share = settings.size.min(VOLUME_BYTES) / u64::try_from(count).context("volumes")?;
-        if !self.filled.contains(&count) {
-            self.bed.fill(&names(count), VOLUME_BYTES, share)?;
-            self.filled.push(count);
-            self.bed.settle(settings)?;
-        }
-        let settings = Settings { size: share, ..settings.clone() };
-        self.bed.bench(&settings, &point.load, seed, &names(count))
-    }
-
-    fn stop(&mut self) -> Result<()> {
-        self.bed.end()
-    }
+    bed.bench(&Settings { size: share, ..settings.clone() }, &point.load, seed, &names(count))
 }
 
 /// The load with 64 in flight on all volumes together, in [`VOLUMES`].

@@ -7,7 +7,8 @@
 //! outlives its parent.
 
 use super::place::MappingFiles;
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, OrError};
 use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
@@ -67,12 +68,10 @@ pub(crate) fn start(
     };
     let failed = |e| CliError::caused(ErrorKind::Failure, "start a process of ogee", e);
     let mut child = command.spawn().map_err(failed)?;
-    let no_pipe = || CliError::new(ErrorKind::Failure, "no pipe to the new process");
-    let mut stdout = child.stdout.take().ok_or_else(no_pipe)?;
+    let mut stdout = child.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;
     match first_line(&mut stdout, stop).map_err(failed)? {
         Some(line) => {
-            let line =
-                serde_json::from_str(&line).map_err(failure("read what the new process says"))?;
+            let line = serde_json::from_str(&line).or_failure("read what the new process says")?;
             Ok(Some(ReadyChild { child, _stdout: stdout, line }))
         }
         None if stop.is_some_and(|stop| is_readable(stop, Duration::ZERO) == Ok(true)) => {

@@ -5,7 +5,8 @@
 //! It misses a use that starts after the check, so `unmap` also opens the device exclusively, which
 //! excludes mounts and swap.
 
-use crate::error::{CliError, Result};
+use crate::error::Result;
+use crate::fail::OnFile;
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
@@ -93,8 +94,7 @@ impl System {
         let parts = self.parts(index);
         let numbers: BTreeSet<&str> = parts.iter().map(|(_, number)| number.as_str()).collect();
         let mounts = self.proc.join("self/mountinfo");
-        let text =
-            std::fs::read_to_string(&mounts).map_err(|e| CliError::file("read", &mounts, e))?;
+        let text = std::fs::read_to_string(&mounts).on_file("read", &mounts)?;
         for line in text.lines() {
             let mut fields = line.split(' ');
             if fields.nth(2).is_some_and(|number| numbers.contains(number)) {

@@ -23,7 +23,8 @@
 use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, ErrorKind, Result};
+use crate::fail::{self, OrError};
 use crate::logging;
 use crate::process::ProcessHandle;
 use ogee_common::name::VolumeRef;
@@ -149,16 +150,15 @@ pub(crate) fn keep(
 impl Keeper<'_> {
     /// Starts the server and attaches a device. Returns its index and size, or `None` if stopped.
     fn attach(&mut self) -> Result<Option<(u32, u64)>> {
-        if self.plan.options.steal {
+        let MappingOptions { steal, device, .. } = self.plan.options;
+        if steal {
             // Check first, so that we do not steal the volume and then fail to get a device.
-            if let Some(index) =
-                self.plan.options.device.filter(|index| self.system.is_attached(*index))
-            {
+            if let Some(index) = device.filter(|index| self.system.is_attached(*index)) {
                 return Err(kernel_failed(KernelError::InUse { index }));
             }
             self.kernel.check_permission().map_err(kernel_failed)?;
         }
-        let Some(server) = self.start_server(self.plan.options.steal)? else { return Ok(None) };
+        let Some(server) = self.start_server(steal)? else { return Ok(None) };
         self.server = Some(server);
         let attached = self.attach_to_server();
         if attached.is_err() {
@@ -187,7 +187,7 @@ impl Keeper<'_> {
     fn connect(&self) -> Result<(UnixStream, Negotiated)> {
         let name = self.plan.volume.to_string();
         let connected = client::connect(&self.plan.place.socket(), &name, HANDSHAKE_LIMIT);
-        connected.map_err(failure("connect the kernel"))
+        connected.or_failure("connect the kernel")
     }
 
     /// `has` is the block size of an attached device. It overrides the options, because a file
@@ -231,9 +231,9 @@ impl Keeper<'_> {
                     }
                 }
             } else if self.missing() > 0 {
-                match self.mend(index) {
-                    Ok(Mended::Detached) => return Ok(KeeperExit::Detached),
-                    Ok(Mended::Tried(size)) => size_bytes = size.unwrap_or(size_bytes),
+                match self.mend(index, size_bytes) {
+                    Ok(None) => return Ok(KeeperExit::Detached),
+                    Ok(Some(now)) => size_bytes = now,
                     Err(error) => tracing::warn!(target: "controlpath", "{}", error.chain()),
                 }
                 (self.missing() > 0).then_some(MEND_PAUSE)
@@ -253,30 +253,26 @@ impl Keeper<'_> {
         usize::from(self.plan.options.connections) - self.live.len()
     }
 
-    /// Replaces as many dead sockets as the kernel currently accepts.
-    fn mend(&mut self, index: u32) -> Result<Mended> {
-        let (backend, mut size) = (self.plan.backend(), None);
-        let has = self.system.block_bytes(index);
+    /// Replaces as many dead sockets as the kernel currently accepts. Returns the device's size,
+    /// which a new socket updates, or `None` if there is no such device any more.
+    fn mend(&mut self, index: u32, mut size_bytes: u64) -> Result<Option<u64>> {
+        let (backend, has) = (self.plan.backend(), self.system.block_bytes(index));
         while self.missing() > 0 {
             let (socket, negotiated) = self.connect()?;
             let options = self.attach_options(negotiated, has, &backend);
             match self.kernel.reconnect(index, &options, socket.as_fd()) {
-                Ok(()) => size = Some(negotiated.size_bytes),
-                Err(KernelError::Refused { source, .. })
-                    if source.raw_os_error() == Some(EINVAL) =>
-                {
-                    return Ok(Mended::Detached);
-                }
+                Ok(()) => size_bytes = negotiated.size_bytes,
+                Err(error) if error.is_errno(EINVAL) => return Ok(None),
                 Err(error) => return Err(kernel_failed(error)),
             }
-            if !is_taken(&socket).map_err(failure("look at a connection"))? {
+            if !is_taken(&socket).or_failure("look at a connection")? {
                 // The kernel has not noticed yet that the old one is dead.
                 break;
             }
             tracing::info!(target: "controlpath", live = self.live.len() + 1, "the kernel has a new connection");
             self.live.push(socket);
         }
-        Ok(Mended::Tried(size))
+        Ok(Some(size_bytes))
     }
 
     /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died. Says
@@ -313,11 +309,9 @@ impl Keeper<'_> {
 
     fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>> {
         let MappingPlan { volume, options, place, cluster } = self.plan;
-        let socket = place.socket();
-        let connections = SERVER_CONNECTIONS.to_string();
-        let mut arguments: Vec<OsString> =
-            vec!["nbd".into(), "serve".into(), volume.to_string().into()];
-        arguments.extend([OsString::from("--socket"), socket.into_os_string()]);
+        let (volume, connections) = (volume.to_string(), SERVER_CONNECTIONS.to_string());
+        let mut arguments = Vec::from(["nbd", "serve", &volume, "--socket"].map(OsString::from));
+        arguments.push(place.socket().into());
         arguments
             .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));
         arguments.extend(options.read_only.then(|| OsString::from("--read-only")));
@@ -360,19 +354,9 @@ impl Keeper<'_> {
     }
 }
 
-/// The result of replacing dead sockets.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mended {
-    /// The export size, if the kernel was given a new socket.
-    Tried(Option<u64>),
-    /// There is no such device any more.
-    Detached,
-}
-
 /// The error for a volume that is mapped on another device than the wanted one.
 pub(crate) fn mapped_already(index: u32) -> CliError {
-    let text = format!("it is mapped already, on {}", device_path(index).display());
-    CliError::new(ErrorKind::Conflict, text)
+    fail::conflict(format!("it is mapped already, on {}", device_path(index).display()))
 }
 
 /// Converts a kernel error and adds advice.

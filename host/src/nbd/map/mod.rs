@@ -24,7 +24,8 @@ pub use place::{
 };
 pub use unmap::{Unmapped, find_device, unmap};
 
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::Result;
+use crate::fail::{self, OrError};
 use crate::process::detach_if_asked;
 use crate::signals::StopSignals;
 use child::ChildSession;
@@ -78,8 +79,8 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped> {
     arguments.extend([OsString::from("--socket-dir"), plan.place.dir().into()]);
     arguments.extend(plan.cluster.iter().cloned());
     let ready = child::start(&plan.place, &arguments, ChildSession::Own, None)?;
-    let ready = ready.ok_or_else(|| CliError::new(ErrorKind::Failure, "the keeper was stopped"))?;
-    serde_json::from_value(ready.line).map_err(failure("read what the keeper says"))
+    let ready = ready.ok_or_else(|| fail::failure("the keeper was stopped"))?;
+    serde_json::from_value(ready.line).or_failure("read what the keeper says")
 }
 
 /// Runs the keeper in this process. Calls `ready` once with the mapping.
@@ -90,7 +91,7 @@ pub async fn keep(
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.place.make_dir()?;
-    let (stop, stopped) = UnixStream::pair().map_err(failure("make a pair of sockets"))?;
+    let (stop, stopped) = UnixStream::pair().or_failure("make a pair of sockets")?;
     let mut keeping = tokio::task::spawn_blocking(move || {
         keeper::keep(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
     });
@@ -101,5 +102,5 @@ pub async fn keep(
             keeping.await
         }
     };
-    ended.map_err(failure("keep the mapping"))?
+    ended.or_failure("keep the mapping")?
 }

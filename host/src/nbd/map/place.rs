@@ -15,8 +15,10 @@
 use super::child;
 use super::device::{System, device_path};
 use super::keeper::backend;
-use crate::claim::lock_file;
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, Result};
+use crate::fail::{OnFile, OrError};
+use crate::lock_file;
+use crate::text::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -62,12 +64,18 @@ pub struct MappingRecord {
     pub server_pid: Option<u32>,
 }
 
+impl MappingRecord {
+    /// Whether the device still belongs to this mapping.
+    pub(super) fn is_attached(&self) -> bool {
+        System::default().is_attached_to(self.index, &backend(&self.volume))
+    }
+}
+
 impl MappingFiles {
     /// The files of a volume's mapping.
     #[must_use]
     pub fn of(dir: &Path, volume: &str) -> Self {
-        let digest = Sha256::digest(volume.as_bytes());
-        let hex: String = digest.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex(&Sha256::digest(volume.as_bytes())[..8]);
         let readable: String = volume.replace('/', "-").chars().take(READABLE_BYTES_MAX).collect();
         // Use an absolute path, which does not depend on the caller's working directory.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
@@ -93,8 +101,7 @@ impl MappingFiles {
     }
 
     pub(crate) fn make_dir(&self) -> Result<()> {
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        made.map_err(|e| CliError::file("create", &self.dir, e))
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).on_file("create", &self.dir)
     }
 
     /// Opens the log for appending.
@@ -102,18 +109,17 @@ impl MappingFiles {
         let path = self.log();
         let file = crate::open_to_append(&path)?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
-            file.set_len(0).map_err(|e| CliError::file("shorten", &path, e))?;
+            file.set_len(0).on_file("shorten", &path)?;
         }
         Ok(file)
     }
 
     /// Makes this process the only keeper while the returned file is open. Fails with
-    /// [`ErrorKind::Conflict`] if there is another one.
+    /// `ErrorKind::Conflict` if there is another one.
     pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
         let file = crate::open_to_append(&path)?;
-        let in_use = || CliError::new(ErrorKind::Conflict, "another process keeps this mapping");
-        lock_file(&file, &path, in_use).map(|()| file)
+        lock_file(&file, &path, "another process keeps this mapping").map(|()| file)
     }
 
     /// The record, if there is a readable one.
@@ -123,8 +129,7 @@ impl MappingFiles {
 
     /// Writes the record atomically.
     pub(crate) fn save(&self, record: &MappingRecord) -> Result<()> {
-        let text =
-            serde_json::to_string(record).map_err(failure("write the record of a mapping"))?;
+        let text = serde_json::to_string(record).or_failure("write the record of a mapping")?;
         crate::replace_file(&self.file("json"), &text)
     }
 
@@ -218,12 +223,11 @@ pub struct MappingRow {
 
 /// The mappings recorded in `dir`, sorted by device.
 pub fn list(dir: &Path) -> Result<Vec<MappingRow>> {
-    let system = System::default();
-    Ok(records(dir)?.into_iter().map(|record| line(&system, record)).collect())
+    Ok(records(dir)?.into_iter().map(line).collect())
 }
 
-fn line(system: &System, record: MappingRecord) -> MappingRow {
-    let is_attached = system.is_attached_to(record.index, &backend(&record.volume));
+fn line(record: MappingRecord) -> MappingRow {
+    let is_attached = record.is_attached();
     let keeper = child::find_keeper(record.keeper_pid, &record.volume);
     let state = MappingState::of(&record, is_attached, keeper.is_some());
     MappingRow {
@@ -242,6 +246,7 @@ fn line(system: &System, record: MappingRecord) -> MappingRow {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::error::ErrorKind;
 
     fn record(volume: &str, index: u32) -> MappingRecord {
         MappingRecord {

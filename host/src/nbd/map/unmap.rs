@@ -8,9 +8,10 @@
 
 use super::child::{self, END_LIMIT};
 use super::device::{System, device_path};
-use super::keeper::{backend, kernel_failed};
+use super::keeper::kernel_failed;
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind, Result, failure};
+use crate::error::{CliError, Result};
+use crate::fail::{self, OrError};
 use ogee_nbd::kernel::KernelNbd;
 use rustix::fs::OFlags;
 use serde::Serialize;
@@ -33,9 +34,7 @@ pub struct Unmapped {
 
 /// The position of the record of `/dev/nbd<index>`.
 pub fn find_device(mapped: &[MappingRecord], index: u32) -> Option<usize> {
-    let is_attached =
-        |r: &MappingRecord| System::default().is_attached_to(r.index, &backend(&r.volume));
-    record_of_device(mapped, index, is_attached)
+    record_of_device(mapped, index, MappingRecord::is_attached)
 }
 
 /// The position of a device's record. Stale records may name the same device, so this prefers the
@@ -60,15 +59,13 @@ pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unm
         take_down(&place, &record, force)?;
         Ok(Unmapped { unmapped: device, volume: record.volume })
     });
-    let done = work.await.map_err(failure("unmap"))?;
-    done.map_err(|e: CliError| e.within(within))
+    work.await.or_failure("unmap")?.map_err(|e: CliError| e.within(within))
 }
 
 fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
-    let system = System::default();
     // Another mapping may own the device by now.
-    let is_ours = system.is_attached_to(record.index, &backend(&record.volume));
-    let held = if is_ours && !force { Some(flushed(place, &system, record)?) } else { None };
+    let is_ours = record.is_attached();
+    let held = if is_ours && !force { Some(flushed(place, record)?) } else { None };
     if let Some(keeper) = child::find_keeper(record.keeper_pid, &record.volume) {
         keeper.end(END_LIMIT)?;
     }
@@ -84,12 +81,10 @@ fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
 }
 
 /// Opens the device exclusively and flushes it.
-fn flushed(place: &MappingFiles, system: &System, record: &MappingRecord) -> Result<File> {
-    let in_use = |how: &str| {
-        CliError::new(ErrorKind::Conflict, format!("it is {how}; stop that first, or --force"))
-    };
+fn flushed(place: &MappingFiles, record: &MappingRecord) -> Result<File> {
+    let in_use = |how: &str| fail::conflict(format!("it is {how}; stop that first, or --force"));
     let mut looks = 0;
-    while let Some(user) = system.user(record.index)? {
+    while let Some(user) = System::default().user(record.index)? {
         looks += 1;
         if looks >= LOOKS || !user.starts_with("opened") {
             return Err(in_use(&user));
@@ -97,11 +92,10 @@ fn flushed(place: &MappingFiles, system: &System, record: &MappingRecord) -> Res
         std::thread::sleep(LOOK_PAUSE);
     }
     if child::find_server(place).is_none() {
-        let text = format!(
+        return Err(fail::conflict(format!(
             "its server does not run; ogee nbd map {} starts it, --force loses what is not written",
             record.volume
-        );
-        return Err(CliError::new(ErrorKind::Conflict, text));
+        )));
     }
     let path = device_path(record.index);
     let flags = i32::try_from(OFlags::EXCL.bits()).unwrap_or_default();

@@ -276,13 +276,11 @@ impl CopysetStore {
         // Files may now get ahead of rows. Evict the cached rows to clear their `touched` bits.
         let mut state = self.state();
         assert!(!state.is_dirty(), "an install begins from a checkpoint");
-        let keys: Vec<_> = state.all_versions().map(|(key, v)| (key, v.record.rows)).collect();
         state.cleaned += 1;
-        self.process.with_rows(|cache| {
-            for (key, rows) in keys {
-                rows_of(rows).for_each(|row| cache.remove(&(self.id, key.row(row))));
-            }
-        });
+        let rows = state
+            .all_versions()
+            .flat_map(|(key, v)| rows_of(v.record.rows).map(move |row| key.row(row)));
+        self.evict_rows(rows);
         Ok(())
     }
 
@@ -409,17 +407,15 @@ impl CopysetStore {
             self.clean_file(&mut state, *key);
         }
         state.cleaned += 1;
-        self.process.with_rows(|cache| {
-            let replaced = change.dropped_rows.iter().chain(draft.rows.iter().map(|(key, _)| key));
-            replaced.for_each(|key| cache.remove(&(self.id, *key)));
-        });
+        let fetched = draft.rows.iter().map(|(key, _)| key);
+        self.evict_rows(change.dropped_rows.iter().chain(fetched).copied());
         self.recount(&mut state);
     }
 
     /// Moves a file that needs no more flush from the dirty ones to the cache.
     fn clean_file(&self, state: &mut CopysetState, key: VersionKey) {
         if let Some(dirty) = state.dirty_files.remove(&key) {
-            self.process.with_files(|files| files.insert((self.id, key), dirty.file));
+            self.process.files.lock().insert((self.id, key), dirty.file);
         }
     }
 

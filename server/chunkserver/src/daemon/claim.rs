@@ -308,10 +308,6 @@ impl Identity {
         }
     }
 
-    pub(super) const fn incarnation(&self) -> u64 {
-        self.claim.request.incarnation
-    }
-
     /// The promise count to report. It stays at the startup value until the MDS has validated that
     /// value. If the MDS remembered a higher one, it would mistake the disk for an older copy.
     pub(super) fn promised(&self) -> u64 {

@@ -40,12 +40,12 @@ pub struct ChunkserverConfig {
     #[serde(default)]
     pub reserve_bytes: Option<u64>,
     /// MiB of page metadata kept in memory (default 256). Each written TiB has 1 GiB of metadata.
-    #[serde(default = "default_metadata_cache_mib")]
+    #[serde(default = "number::<256>")]
     pub metadata_cache_mib: u32,
     /// Writes of at least this many KiB go straight to the data file and the log keeps only a
     /// reference, so the data is written once (default 256, docs/adr/0017-large-writes-once.md).
     /// With 0, everything goes through the log.
-    #[serde(default = "default_large_write_kib")]
+    #[serde(default = "number::<LARGE_WRITE_KIB>")]
     pub large_write_kib: u32,
     /// The `ip:port` that serves `GET /metrics` for Prometheus (default: off). The endpoint has no
     /// authentication and shows no volume names.
@@ -55,18 +55,18 @@ pub struct ChunkserverConfig {
     #[serde(default = "default_rebuild_mib_per_second")]
     pub rebuild_mib_per_second: u32,
     /// Hours between the starts of two full scrubs (default 168, a week); 0: only on request.
-    #[serde(default = "default_scrub_interval_hours")]
+    #[serde(default = "number::<168>")]
     pub scrub_interval_hours: u32,
     /// Hours between the starts of two comparisons of this disk's records with the other replicas
     /// (default 24); 0: only as part of a scrub.
-    #[serde(default = "default_compare_interval_hours")]
+    #[serde(default = "number::<24>")]
     pub compare_interval_hours: u32,
     /// MiB per second that a scrub reads (default 32); 0: no limit.
-    #[serde(default = "default_scrub_mib_per_second")]
+    #[serde(default = "number::<32>")]
     pub scrub_mib_per_second: u32,
     /// MiB per second that the copysets led here copy to flatten clones or merge versions (default
     /// 32); 0: no limit.
-    #[serde(default = "default_flatten_mib_per_second")]
+    #[serde(default = "number::<32>")]
     pub flatten_mib_per_second: u32,
     /// TLS with other hosts, for both planes; by default none. See [`TlsConfig`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -81,32 +81,13 @@ fn default_rebuild_mib_per_second() -> u32 {
     u32::try_from(ogee_common::limits::INSTALL_BYTES_PER_SECOND >> 20).unwrap_or(u32::MAX)
 }
 
-fn default_scrub_interval_hours() -> u32 {
-    7 * 24
-}
-
-fn default_compare_interval_hours() -> u32 {
-    24
-}
-
-fn default_scrub_mib_per_second() -> u32 {
-    32
-}
-
-fn default_flatten_mib_per_second() -> u32 {
-    32
+/// A fixed default, as the function that serde needs.
+const fn number<const N: u32>() -> u32 {
+    N
 }
 
 /// The default of `large_write_kib`.
 pub const LARGE_WRITE_KIB: u32 = 256;
-
-fn default_large_write_kib() -> u32 {
-    LARGE_WRITE_KIB
-}
-
-fn default_metadata_cache_mib() -> u32 {
-    256
-}
 
 /// Why a configuration was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

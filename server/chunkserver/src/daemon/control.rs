@@ -13,11 +13,11 @@ use super::metadata_keeper::MetadataKeeper;
 use super::moves::Moves;
 use super::scrub::Scrub;
 use super::space::Space;
-use crate::store::{ChunkStore, SpaceState};
+use crate::store::{ChunkStore, FlattenOrder, SpaceState};
 use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeSeq};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_disk::DataDir;
-use ogee_proto::data::{Command, PROTOCOL_MAX, PROTOCOL_MIN, SealHead};
+use ogee_proto::data::{Command, DropVersionHead, PROTOCOL_MAX, PROTOCOL_MIN, SealHead};
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use ogee_raft::AddressBook;
@@ -62,11 +62,18 @@ pub(super) struct LayerTasks {
     done: Vec<mds::TaskDone>,
 }
 
+/// What a layer task does in each of its copysets.
+#[derive(Clone)]
+enum LayerWork {
+    Flatten(FlattenOrder),
+    Merge(DropVersionHead),
+    /// A single encoded command.
+    Propose(bytes::Bytes),
+}
+
 pub(super) struct Control {
     pub(super) own: u32,
-    pub(super) uuid: [u8; 16],
     pub(super) identity: Arc<Identity>,
-    pub(super) addr: SocketAddr,
     pub(super) capacity_bytes: Option<u64>,
     pub(super) dir: DataDir,
     pub(super) mds: Arc<MdsChannel>,
@@ -91,18 +98,15 @@ impl Control {
     pub(super) async fn run(self: Arc<Self>) {
         let mut silent = false;
         loop {
-            match self.beat().await {
-                Ok(()) if silent => {
-                    silent = false;
-                    tracing::info!("the MDS answers again");
-                }
-                Ok(()) => {}
+            let beat = self.beat().await;
+            match &beat {
+                Ok(()) if silent => tracing::info!("the MDS answers again"),
                 Err(status) if !silent => {
-                    silent = true;
                     tracing::warn!(%status, "no heartbeat reached the MDS; IO goes on");
                 }
-                Err(_) => {}
+                _ => {}
             }
+            silent = beat.is_err();
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 () = self.wake.notified() => {}
@@ -206,10 +210,11 @@ impl Control {
             (_, n) if n > 0 => format!("{n} copyset replicas stopped"),
             _ => String::new(),
         };
+        let registered = self.identity.request();
         mds::HeartbeatRequest {
             chunkserver: self.own,
-            uuid: bytes::Bytes::copy_from_slice(&self.uuid),
-            addr: self.addr.to_string(),
+            uuid: registered.uuid,
+            addr: registered.addr,
             capacity_bytes: capacity,
             free_bytes: free.min(capacity),
             copysets: self.copysets.reports(),
@@ -223,8 +228,8 @@ impl Control {
             full: self.refresh_space() == SpaceState::Full,
             seen: self.keeper.seen(),
             copy: self.keeper.copy(),
-            cluster: self.identity.request().cluster,
-            incarnation: self.identity.incarnation(),
+            cluster: registered.cluster,
+            incarnation: registered.incarnation,
             promised: self.identity.promised(),
             space: self.space.report(),
             version: BUILD_VERSION.to_owned(),
@@ -234,74 +239,47 @@ impl Control {
         }
     }
 
-    /// Starts a task in every copyset that is led here.
+    /// Starts a task in every copyset that is led here and has not started it yet.
     fn start(self: &Arc<Self>, task: &mds::LayerTask) {
-        if let Some(order) = order_of(task) {
-            let order = Arc::new(order);
-            for (hosted, done) in self.to_start(task) {
-                let (control, order) = (self.clone(), order.clone());
-                tokio::spawn(async move {
-                    control.ended(control.copying.flatten(&hosted, done.task, &order).await, done)
-                });
-            }
-            return;
-        }
-        if let Some(order) = merge_of(task) {
-            for (hosted, done) in self.to_start(task) {
-                let control = self.clone();
-                tokio::spawn(async move {
-                    control.ended(control.copying.merge(&hosted, done.task, &order).await, done)
-                });
-            }
-            return;
-        }
-        let Some(command) = command_of(task) else {
+        let work = order_of(task)
+            .map(LayerWork::Flatten)
+            .or_else(|| merge_of(task).map(LayerWork::Merge))
+            .or_else(|| command_of(task).map(|command| LayerWork::Propose(command.encode())));
+        let Some(work) = work else {
             tracing::error!(
                 task = task.id,
                 "a layer task of an unknown kind; this version is too old"
             );
             return;
         };
-        let encoded = command.encode();
-        for (hosted, done) in self.to_start(task) {
-            tokio::spawn(self.clone().carry_out(hosted, encoded.clone(), done));
-        }
-    }
-
-    /// Returns the task's copysets that are led here and not yet started, and marks them started.
-    fn to_start(&self, task: &mds::LayerTask) -> Vec<(HostedReplica, mds::TaskDone)> {
-        let mut found = vec![];
-        for copyset in &task.copysets {
-            let Some(hosted) = self.copysets.get(CopysetId(*copyset)) else { continue };
-            if hosted.group.is_leader() && self.tasks.lock().known.insert((task.id, *copyset)) {
-                found.push((hosted, mds::TaskDone { task: task.id, copyset: *copyset }));
+        for &copyset in &task.copysets {
+            let Some(hosted) = self.copysets.get(CopysetId(copyset)) else { continue };
+            if hosted.group.is_leader() && self.tasks.lock().known.insert((task.id, copyset)) {
+                tokio::spawn(self.clone().carry_out(hosted, task.id, work.clone()));
             }
         }
-        found
     }
 
-    fn ended(&self, ended: CopyOutcome, done: mds::TaskDone) {
-        match ended {
+    async fn carry_out(self: Arc<Self>, hosted: HostedReplica, task: u64, work: LayerWork) {
+        let outcome = match work {
+            LayerWork::Flatten(order) => self.copying.flatten(&hosted, task, &order).await,
+            LayerWork::Merge(order) => self.copying.merge(&hosted, task, &order).await,
+            LayerWork::Propose(command) => match hosted.group.propose(command, None).await {
+                Ok(_) => CopyOutcome::Done,
+                Err(error) => {
+                    tracing::debug!(copyset = %hosted.copyset, %error,
+                        "layer task is tried again with the next heartbeat");
+                    CopyOutcome::Broken
+                }
+            },
+        };
+        let copyset = hosted.copyset.0;
+        match outcome {
             CopyOutcome::Done => {
-                self.tasks.lock().done.push(done);
+                self.tasks.lock().done.push(mds::TaskDone { task, copyset });
                 self.wake.notify_one();
             }
-            CopyOutcome::Broken => drop(self.tasks.lock().known.remove(&(done.task, done.copyset))),
-        }
-    }
-
-    async fn carry_out(
-        self: Arc<Self>,
-        hosted: HostedReplica,
-        command: bytes::Bytes,
-        done: mds::TaskDone,
-    ) {
-        match hosted.group.propose(command, None).await {
-            Ok(_) => self.ended(CopyOutcome::Done, done),
-            Err(error) => {
-                tracing::debug!(copyset = %hosted.copyset, %error, "layer task is tried again with the next heartbeat");
-                self.ended(CopyOutcome::Broken, done);
-            }
+            CopyOutcome::Broken => drop(self.tasks.lock().known.remove(&(task, copyset))),
         }
     }
 
@@ -328,7 +306,6 @@ fn command_of(task: &mds::LayerTask) -> Option<Command> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ogee_proto::data::DropVersionHead;
 
     #[test]
     fn every_kind_of_task_has_its_command() {

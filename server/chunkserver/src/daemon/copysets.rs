@@ -13,6 +13,7 @@
 use super::error::{Cause, DaemonError, DaemonErrorKind, Result};
 use super::older_copy::{self, TABLE_ASIDE};
 use crate::copyset::{CopysetFetch, CopysetMachine};
+use crate::store::error::with_causes;
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault};
 use ogee_common::id::{CopysetId, ReplicaId};
 use ogee_common::{clock, sim};
@@ -194,7 +195,7 @@ impl Copysets {
         if self.store.damage().borrow().is_some() || !is_damage(&error) {
             return Err(error);
         }
-        let why = chain(&error);
+        let why = with_causes(&error);
         tracing::error!(%copyset, %replica, why, "a replica cannot be opened; the others go on");
         self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
         Ok(())
@@ -428,11 +429,6 @@ fn is_damage(error: &DaemonError) -> bool {
         let log = e.downcast_ref().map(WalError::kind) == Some(WalErrorKind::Corrupt);
         store || log || e.downcast_ref().is_some_and(OpenError::is_gap)
     })
-}
-
-fn chain(error: &DaemonError) -> String {
-    let all = std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
-    all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -23,7 +23,7 @@ pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonErr
 }
 
 /// Waits until the store reports metadata damage or a disk failure, and returns the message.
-pub(super) async fn found(damaged: &mut watch::Receiver<Option<Arc<str>>>) -> Arc<str> {
+pub(super) async fn found(mut damaged: watch::Receiver<Option<Arc<str>>>) -> Arc<str> {
     // Drop the channel's guard before the next await.
     let why = damaged.wait_for(Option::is_some).await.map(|why| why.clone().unwrap_or_default());
     match why {

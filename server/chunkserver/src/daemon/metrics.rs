@@ -3,12 +3,12 @@
 //! Invariant: a scrape holds locks only to copy the replica list or count sessions, so it does not
 //! stall the daemon's event loop.
 
-use super::copysets::Copysets;
+use super::control::Control;
 use super::scrub::Scrub;
 use super::sessions::Sessions;
-use crate::store::{ChunkStore, SpaceState};
+use crate::store::SpaceState;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
-use ogee_disk::{DataDir, MetaStore};
+use ogee_disk::MetaStore;
 use ogee_metrics::{Figures, MetricsServer, Page};
 use ogee_raft::Wal;
 use std::fmt;
@@ -17,14 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 pub(super) struct Metrics {
-    pub(super) own: u32,
+    pub(super) control: Arc<Control>,
     pub(super) wal: Wal,
-    pub(super) dir: DataDir,
     pub(super) meta: Arc<dyn MetaStore>,
-    pub(super) store: Arc<ChunkStore>,
-    pub(super) copysets: Arc<Copysets>,
     pub(super) sessions: Arc<Sessions>,
-    pub(super) scrub: Arc<Scrub>,
     pub(super) compare: Arc<Scrub>,
 }
 
@@ -38,7 +34,7 @@ pub(super) fn serve(addr: SocketAddr, metrics: Metrics) -> Option<MetricsServer>
 
 impl fmt::Debug for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Metrics").field("own", &self.own).finish_non_exhaustive()
+        f.debug_struct("Metrics").field("own", &self.control.own).finish_non_exhaustive()
     }
 }
 
@@ -52,7 +48,7 @@ fn count(n: usize) -> u64 {
 
 impl Figures for Metrics {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
-        page.gauge("chunkserver_id", "Number of this chunkserver", self.own.into())?;
+        page.gauge("chunkserver_id", "Number of this chunkserver", self.control.own.into())?;
         self.log(page)?;
         self.disk(page)?;
         self.chunks(page)?;
@@ -83,7 +79,7 @@ impl Metrics {
     }
 
     fn disk(&self, page: &mut Page<'_>) -> fmt::Result {
-        let data = self.dir.data_counters();
+        let data = self.control.dir.data_counters();
         let meaning = "Bytes written to data files";
         page.counter("data_written_bytes", meaning, get(&data.written_bytes))?;
         page.counter("data_syncs", "fdatasync calls on data files", get(&data.syncs))?;
@@ -94,7 +90,7 @@ impl Metrics {
     }
 
     fn chunks(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (store, c) = (&self.store, &self.store.counters);
+        let (store, c) = (&self.control.store, &self.control.store.counters);
         let gauge = |n: &AtomicUsize| count(n.load(Ordering::Relaxed));
         let meaning = "Checkpoints of copysets that wrote something";
         page.counter("store_checkpoints", meaning, get(&c.checkpoints))?;
@@ -126,7 +122,7 @@ impl Metrics {
     }
 
     fn scrubs(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (c, now) = (&self.store.counters, self.scrub.report());
+        let (c, now) = (&self.control.store.counters, self.control.scrub.report());
         let meaning = "Pages that scrubs have read and verified";
         page.counter("scrub_pages", meaning, get(&c.scrubbed_pages))?;
         let meaning = "Pages that scrubs found not to match their checksum";
@@ -148,13 +144,13 @@ impl Metrics {
         page.gauge("scrub_total_rows", "Rows that there were when it began", now.total_rows)?;
         let meaning = "Unix time at which a scrub last came to its end; 0: never";
         page.gauge("scrub_finished_seconds", meaning, now.finished_unix_ms / 1000)?;
-        let damaged = count(self.copysets.damaged().len());
+        let damaged = count(self.control.copysets.damaged().len());
         let meaning = "Replicas that are damaged or missing here and are to be rebuilt";
         page.gauge("raft_groups_damaged", meaning, damaged)
     }
 
     fn groups(&self, page: &mut Page<'_>) -> fmt::Result {
-        let all = self.copysets.all();
+        let all = self.control.copysets.all();
         let led = all.iter().filter(|hosted| hosted.group.state().borrow().is_leader).count();
         let failed = all.iter().filter(|hosted| hosted.has_failed()).count();
         let applied = all.iter().map(|hosted| hosted.group.applied_index()).sum();

@@ -5,7 +5,7 @@
 //! overlaps with a merge in this process, which could move pages into the versions being examined.
 //! An interrupted chunk is queued again.
 
-use super::copying::Copying;
+use super::copying::{Copying, proposed};
 use super::copysets::{Copysets, HostedReplica};
 use crate::store::ChunkKey;
 use std::sync::Arc;
@@ -60,10 +60,7 @@ async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
     let is_busy = !entries.is_empty();
     for entry in entries {
         // Time out, or a copyset without a majority would block the merges of all others.
-        if !matches!(
-            tokio::time::timeout(PATIENCE, super::copying::proposed(hosted, entry)).await,
-            Ok(true)
-        ) {
+        if tokio::time::timeout(PATIENCE, proposed(hosted, entry)).await != Ok(true) {
             return false;
         }
     }

@@ -18,7 +18,6 @@ use super::metadata_keeper::MetadataKeeper;
 use super::metrics::{self, Metrics};
 use super::older_copy::Promises;
 use super::scrub::{Depth, Scrub};
-use super::sessions::Sessions;
 use super::superblock::Superblock;
 use super::upkeep::{Upkeep, checkpoint, load_book};
 use super::{damage, mender, reclaiming};
@@ -76,24 +75,14 @@ fn run_process(
 }
 
 struct Process {
-    own: u32,
     path: std::path::PathBuf,
-    dir: DataDir,
     listener: net::Listener,
     network: Network,
     server: Arc<DataServer>,
-    copysets: Arc<Copysets>,
     control: Arc<Control>,
     upkeep: Upkeep,
-    scrub: Arc<Scrub>,
     compare: Arc<Scrub>,
-    verify: Arc<Scrub>,
     wal: Wal,
-    identity: Arc<DiskIdentity>,
-    /// Set when the metadata store is damaged.
-    damaged: watch::Receiver<Option<Arc<str>>>,
-    /// Set when the disk has failed.
-    failed: watch::Receiver<Option<Arc<str>>>,
     _metrics: Option<MetricsServer>,
 }
 
@@ -124,46 +113,31 @@ impl Process {
         store.write_for_older(!keeper.is_finalised());
         let copysets =
             Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
-        let (damaged, failed) = (store.damage(), store.failure());
         tokio::select! {
-            opened = open_replicas(&copysets, &damaged, &dir, &path) => opened?,
+            opened = open_replicas(&copysets, &store, &dir, &path) => opened?,
             never = identity.show_life() => match never {},
         }
-        let sessions = Arc::new(Sessions::default());
         let scrub_of = |depth| Scrub::of_config(depth, config, copysets.clone(), meta.clone());
         let [scrub, compare, verify] = [Depth::Deep, Depth::Light, Depth::Volume].map(scrub_of);
-        let metrics = Metrics {
-            own,
-            wal: wal.clone(),
-            dir: dir.clone(),
-            meta: meta.clone(),
-            store: store.clone(),
-            copysets: copysets.clone(),
-            sessions: sessions.clone(),
-            scrub: scrub.clone(),
-            compare: compare.clone(),
-        };
-        let server = DataServer {
+        let server = Arc::new(DataServer {
             own,
             cluster,
             process: raft.clone(),
             copysets: copysets.clone(),
-            sessions,
-        };
+            sessions: Arc::default(),
+        });
         let control = Arc::new(Control {
             own,
-            uuid: superblock.uuid,
-            identity: identity.clone(),
-            addr: config.listen,
+            identity,
             capacity_bytes: config.capacity_bytes,
-            dir: dir.clone(),
+            dir,
             mds,
-            copysets: copysets.clone(),
+            copysets,
             store,
-            book: book.clone(),
+            book,
             keeper,
-            scrub: scrub.clone(),
-            verify: verify.clone(),
+            scrub,
+            verify,
             copying: Arc::new(Copying::of_config(config)),
             load: LoadMeter::new(wal.clone()),
             wake: Arc::default(),
@@ -172,65 +146,47 @@ impl Process {
             moves: Arc::default(),
             tasks: Default::default(),
         });
-        let upkeep = {
-            let (copysets, control, wal) = (copysets.clone(), control.clone(), wal.clone());
-            Upkeep { copysets, control, book, meta, wal, raft }
+        let metrics = Metrics {
+            control: control.clone(),
+            wal: wal.clone(),
+            meta: meta.clone(),
+            sessions: server.sessions.clone(),
+            compare: compare.clone(),
         };
+        let upkeep = Upkeep { control: control.clone(), meta, wal: wal.clone(), raft };
         tracing::info!(chunkserver = %superblock.id, listen = %config.listen, zone = config.zone, "chunkserver serves");
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, metrics));
-        Ok(Self {
-            own,
-            path,
-            dir,
-            listener,
-            network,
-            server: Arc::new(server),
-            copysets,
-            control,
-            upkeep,
-            scrub,
-            compare,
-            verify,
-            wal,
-            identity,
-            damaged,
-            failed,
-            _metrics,
-        })
+        Ok(Self { path, listener, network, server, control, upkeep, compare, wal, _metrics })
     }
 
     async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), DaemonError> {
+        let (control, path) = (&self.control, &self.path);
+        let Control { dir, store, copysets, copying, .. } = &**control;
         let mut tasks = JoinSet::new();
-        tasks.spawn(reclaiming::run(self.copysets.clone(), self.control.copying.clone()));
-        tasks.spawn(self.control.space.clone().run(
-            self.dir.clone(),
-            self.copysets.clone(),
-            self.control.copying.clone(),
-        ));
-        tasks.spawn(self.control.load.clone().run());
-        tasks.spawn(self.control.run());
+        tasks.spawn(reclaiming::run(copysets.clone(), copying.clone()));
+        tasks.spawn(control.space.clone().run(dir.clone(), copysets.clone(), copying.clone()));
+        tasks.spawn(control.load.clone().run());
+        tasks.spawn(control.clone().run());
         tasks.spawn(self.upkeep.run());
-        tasks.spawn(self.scrub.run());
+        tasks.spawn(control.scrub.clone().run());
         tasks.spawn(self.compare.run());
-        tasks.spawn(self.verify.run());
-        tasks.spawn(mender::run(self.copysets.clone()));
-        tasks.spawn(accept_all(self.listener, self.network, self.server, self.own));
-        let mut ended = self.wal.ended();
-        let (mut damaged, mut failed, path) = (self.damaged, self.failed, &self.path);
+        tasks.spawn(control.verify.clone().run());
+        tasks.spawn(mender::run(copysets.clone()));
+        tasks.spawn(accept_all(self.listener, self.network, self.server));
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
-            () = directory_gone(&self.dir) => {
+            () = directory_gone(dir) => {
                 Err(Kind::Disk.error("go on in", path, DaemonErrorReason::DirectoryGone))
             }
-            why = self.identity.lost() => Err(why),
-            why = damage::found(&mut damaged) => Err(damage::condemn(&self.dir, path, &why)),
-            why = damage::found(&mut failed) => {
+            why = control.identity.lost() => Err(why),
+            why = damage::found(store.damage()) => Err(damage::condemn(dir, path, &why)),
+            why = damage::found(store.failure()) => {
                 Err(Kind::Disk.error("go on with the disk of", path, &*why))
             }
-            why = log_end(&mut ended) => Err(Kind::Disk.error("write log in", path, why)),
+            why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
         };
         tasks.shutdown().await;
-        for hosted in self.copysets.all() {
+        for hosted in copysets.all() {
             if outcome.is_ok() {
                 checkpoint(&hosted).await;
             }
@@ -246,12 +202,12 @@ impl Process {
 /// Opens every replica. Marks the disk as damaged if the metadata store is corrupt.
 async fn open_replicas(
     copysets: &Copysets,
-    damaged: &watch::Receiver<Option<Arc<str>>>,
+    store: &ChunkStore,
     dir: &DataDir,
     path: &std::path::Path,
 ) -> Result<(), DaemonError> {
     copysets.open_all().await.map_err(|error| {
-        let found = damaged.borrow().clone();
+        let found = store.damage().borrow().clone();
         found.map_or(error, |why| damage::condemn(dir, path, &why))
     })
 }
@@ -330,20 +286,18 @@ async fn directory_gone(dir: &DataDir) {
 }
 
 /// Waits until the log stops and returns the cause.
-async fn log_end(ended: &mut watch::Receiver<Option<WalError>>) -> Cause {
-    match ended.wait_for(Option::is_some).await {
-        Ok(why) => why.clone().map_or_else(|| DaemonErrorReason::LogPoisoned.into(), Into::into),
-        Err(_) => DaemonErrorReason::LogPoisoned.into(),
-    }
+async fn log_end(mut ended: watch::Receiver<Option<WalError>>) -> Cause {
+    let why = ended.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+    why.map_or_else(|| DaemonErrorReason::LogPoisoned.into(), Into::into)
 }
 
-async fn accept_all(listener: net::Listener, network: Network, server: Arc<DataServer>, own: u32) {
+async fn accept_all(listener: net::Listener, network: Network, server: Arc<DataServer>) {
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         match net::accept(&listener).await {
             Ok(accepted) => {
-                connections.spawn(serve_one(accepted, network.clone(), server.clone(), own));
+                connections.spawn(serve_one(accepted, network.clone(), server.clone()));
             }
             Err(error) => {
                 tracing::warn!(%error, "accept a connection");
@@ -353,7 +307,7 @@ async fn accept_all(listener: net::Listener, network: Network, server: Arc<DataS
     }
 }
 
-async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataServer>, own: u32) {
+async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataServer>) {
     let peer = accepted.addr();
     let stream = match network.admit(accepted).await {
         Ok(stream) => stream,
@@ -362,7 +316,7 @@ async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataSe
             return;
         }
     };
-    if let Err(error) = serve(stream, own, |hello| server.accept(hello)).await {
+    if let Err(error) = serve(stream, server.own, |hello| server.accept(hello)).await {
         tracing::debug!(target: "datapath", %peer, %error, "connection ended");
     }
 }

@@ -4,8 +4,8 @@
 //! Invariant: one copyset is checkpointed at a time, to avoid bursts of flushes.
 //! [`super::schedule`] decides which are due.
 
-use super::control::{Control, PeerBook};
-use super::copysets::{Copysets, HostedReplica};
+use super::control::Control;
+use super::copysets::HostedReplica;
 use super::schedule::{CheckpointCandidate, LogBudget, Schedule};
 use crate::store::SpaceState;
 use ogee_common::clock;
@@ -30,9 +30,7 @@ const TABLE_BOOK: Table = Table::new(33, "address_book");
 const BOOK_KEY: &[u8] = b"book";
 
 pub(super) struct Upkeep {
-    pub(super) copysets: Arc<Copysets>,
     pub(super) control: Arc<Control>,
-    pub(super) book: Arc<PeerBook>,
     pub(super) meta: Arc<dyn MetaStore>,
     pub(super) wal: Wal,
     pub(super) raft: Arc<RaftProcess>,
@@ -42,7 +40,7 @@ impl Upkeep {
     /// Runs until dropped.
     pub(super) async fn run(self) {
         let mut schedule = Schedule::default();
-        let mut saved = self.book.all();
+        let mut saved = self.control.book.all();
         let mut budget =
             LogBudget::new(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
         let (mut written, mut quiet) = (0, 0u32);
@@ -56,7 +54,7 @@ impl Upkeep {
             if quiet > QUIET_TURNS && !quiet.is_multiple_of(QUIET_TURNS) {
                 continue;
             }
-            for hosted in self.copysets.all() {
+            for hosted in self.control.copysets.all() {
                 hosted.end_if_failed().await;
             }
             let part = match space {
@@ -68,10 +66,10 @@ impl Upkeep {
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Roomy);
             let log_bytes = budget.keep_bytes(&self.wal.pressure(), space);
             for copyset in self.due(&mut schedule, log_bytes).await {
-                let Some(hosted) = self.copysets.get(copyset) else { continue };
+                let Some(hosted) = self.control.copysets.get(copyset) else { continue };
                 checkpoint(&hosted).await;
             }
-            let now = self.book.all();
+            let now = self.control.book.all();
             if now != saved {
                 save_book(&*self.meta, &now);
                 saved = now;
@@ -82,7 +80,7 @@ impl Upkeep {
     /// Frees 1/`n` of the spare planes that are due. A file system that sends discards to the disk
     /// stalls all flushes meanwhile.
     async fn free_planes(&self, n: usize) {
-        let all = self.copysets.all();
+        let all = self.control.copysets.all();
         let due: usize = all.iter().map(|hosted| hosted.store.planes_due()).sum();
         let mut most = due.div_ceil(n).min(PLANES_AT_ONCE);
         for hosted in all {
@@ -106,7 +104,7 @@ impl Upkeep {
                 || hosted.store.should_unlink(),
             holds: held.contains(&u64::from(hosted.copyset.0)),
         };
-        let copysets: Vec<CheckpointCandidate> = self.copysets.all().iter().map(now).collect();
+        let copysets: Vec<_> = self.control.copysets.all().iter().map(now).collect();
         let log = self.wal.stats();
         // Placed bytes count as log bytes, because only a checkpoint makes their slots reusable.
         schedule.turn(clock::now(), log.bytes + log.placed_bytes, &copysets)

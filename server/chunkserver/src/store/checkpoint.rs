@@ -226,19 +226,19 @@ impl CopysetStore {
     fn clean(&self, _gate: &GateGuard<'_>, state: &mut CopysetState, work: &CheckpointWork) {
         state.checkpointed = work.applied.clone();
         state.cleaned += 1;
-        self.process.with_rows(|cache| {
-            for (key, row) in &work.rows {
-                let Some(now) = state.dirty_rows.get_mut(key) else { continue };
-                // Rows are copy-on-write, so a changed row has a new pointer.
-                let is_same = Arc::ptr_eq(now, row);
-                if !row.turned().is_empty() {
-                    *now = Arc::new(now.settled(row));
-                }
-                if is_same && let Some(clean) = state.dirty_rows.remove(key) {
-                    cache.insert((self.id, *key), clean);
-                }
+        let mut cache = self.process.rows.lock();
+        for (key, row) in &work.rows {
+            let Some(now) = state.dirty_rows.get_mut(key) else { continue };
+            // Rows are copy-on-write, so a changed row has a new pointer.
+            let is_same = Arc::ptr_eq(now, row);
+            if !row.turned().is_empty() {
+                *now = Arc::new(now.settled(row));
             }
-        });
+            if is_same && let Some(clean) = state.dirty_rows.remove(key) {
+                cache.insert((self.id, *key), clean);
+            }
+        }
+        drop(cache);
         // These files now have records and durable names, so they are no longer orphans. A file
         // whose version was removed meanwhile must still be unlinked.
         let mut orphans = std::mem::take(&mut state.orphans);
@@ -246,17 +246,17 @@ impl CopysetStore {
             state.version(*orphan).is_none() || !work.files.iter().any(|(key, ..)| key == orphan)
         });
         state.orphans = orphans;
-        self.process.with_files(|cache| {
-            for (key, written, file) in &work.files {
-                let dirty = state.dirty_files.get_mut(key);
-                let Some(dirty) = dirty.filter(|d| Arc::ptr_eq(&d.file, file)) else { continue };
-                dirty.created = false;
-                if dirty.written == *written {
-                    state.dirty_files.remove(key);
-                    cache.insert((self.id, *key), Arc::clone(file));
-                }
+        let mut cache = self.process.files.lock();
+        for (key, written, file) in &work.files {
+            let dirty = state.dirty_files.get_mut(key);
+            let Some(dirty) = dirty.filter(|d| Arc::ptr_eq(&d.file, file)) else { continue };
+            dirty.created = false;
+            if dirty.written == *written {
+                state.dirty_files.remove(key);
+                cache.insert((self.id, *key), Arc::clone(file));
             }
-        });
+        }
+        drop(cache);
         self.recount(state);
     }
 

@@ -16,7 +16,7 @@ use super::pace::Pace;
 use super::process::{ChunkStore, SpaceState, count};
 use super::record::{RecoveryRecord, VersionRecord, decode_applied};
 use super::row::Row;
-use super::state::{CopysetState, RowStamp};
+use super::state::{CopysetState, RowStamp, rows_of};
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
 use ogee_disk::meta::KeyValue;
@@ -126,8 +126,8 @@ impl Drop for CopysetStore {
         self.process.dirty_files.fetch_sub(files, Ordering::Relaxed);
         self.process.copysets.fetch_sub(1, Ordering::Relaxed);
         let own = self.id;
-        self.process.with_rows(|cache| cache.retain(|(copyset, _)| *copyset != own));
-        self.process.with_files(|cache| cache.retain(|(copyset, _)| *copyset != own));
+        self.process.rows.lock().retain(|(copyset, _)| *copyset != own);
+        self.process.files.lock().retain(|(copyset, _)| *copyset != own);
     }
 }
 
@@ -355,9 +355,8 @@ impl CopysetStore {
         {
             return RowLookup::Row(Arc::clone(row));
         }
-        self.process
-            .with_rows(|rows| rows.get(&(self.id, key)))
-            .map_or(RowLookup::Unknown, RowLookup::Row)
+        let cached = self.process.rows.lock().get(&(self.id, key));
+        cached.map_or(RowLookup::Unknown, RowLookup::Row)
     }
 
     /// The row, if the version has it. The caller must have loaded it.
@@ -408,7 +407,7 @@ impl CopysetStore {
             }
             let missing = || ChunkStoreError::Record { what: "metadata row" };
             let row = Arc::new(row.ok_or_else(missing).inspect_err(|e| self.note(e))?);
-            self.process.with_rows(|rows| rows.insert((self.id, key), Arc::clone(&row)));
+            self.process.rows.lock().insert((self.id, key), Arc::clone(&row));
             loaded.insert(key, (stamp, row));
         }
         Ok(())
@@ -430,12 +429,14 @@ impl CopysetStore {
     ) {
         let rows = state.version(key).map_or(0, |v| v.record.rows);
         state.remove_version(key);
-        self.process.with_rows(|cache| {
-            for row in super::state::rows_of(rows) {
-                cache.remove(&(self.id, key.row(row)));
-            }
-        });
-        self.process.with_files(|files| files.remove(&(self.id, key)));
+        self.evict_rows(rows_of(rows).map(|row| key.row(row)));
+        self.process.files.lock().remove(&(self.id, key));
+    }
+
+    /// Removes rows from the cache of clean rows.
+    pub(crate) fn evict_rows(&self, keys: impl Iterator<Item = RowKey>) {
+        let mut cache = self.process.rows.lock();
+        keys.for_each(|key| cache.remove(&(self.id, key)));
     }
 
     /// Updates the process-wide counts of dirty rows and files.

@@ -99,6 +99,12 @@ impl ChunkStoreError {
     }
 }
 
+/// The messages of an error and of all its causes, in one line.
+pub(crate) fn with_causes(error: &(dyn std::error::Error + 'static)) -> String {
+    let all = std::iter::successors(Some(error), |&error| error.source());
+    all.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
 /// Runs `work` on the blocking pool: for flushes, cold reads and anything else that may wait for
 /// the device.
 pub(crate) async fn blocking<T: Send + 'static>(

@@ -178,7 +178,7 @@ impl CopysetStore {
             }
             state.version(version)?.born
         };
-        if let Some(file) = self.process.with_files(|files| files.get(&(self.id, version))) {
+        if let Some(file) = self.process.files.lock().get(&(self.id, version)) {
             return Some(file);
         }
         match self.process.dir.open_data(&version.file_name(self.id)) {
@@ -187,8 +187,7 @@ impl CopysetStore {
                 // Cache the handle only if the version was not removed or recreated meanwhile.
                 let state = self.state();
                 if state.version(version).is_some_and(|v| v.born == born) {
-                    self.process
-                        .with_files(|files| files.insert((self.id, version), Arc::clone(&file)));
+                    self.process.files.lock().insert((self.id, version), Arc::clone(&file));
                 }
                 Some(file)
             }
@@ -209,7 +208,7 @@ impl CopysetStore {
         if let Some(file) = self.state().dirty_file_to_write(version) {
             return Ok(file);
         }
-        let cached = self.process.with_files(|files| files.get(&(self.id, version)));
+        let cached = self.process.files.lock().get(&(self.id, version));
         let (file, created) = match cached {
             Some(file) => (file, false),
             None => {
@@ -222,7 +221,7 @@ impl CopysetStore {
         // its name durable.
         let created = created || state.is_placing(version) || state.orphans.contains(&version);
         state.add_dirty_file(version, Arc::clone(&file), created);
-        self.process.with_files(|files| files.remove(&(self.id, version)));
+        self.process.files.lock().remove(&(self.id, version));
         self.recount(&mut state);
         Ok(file)
     }

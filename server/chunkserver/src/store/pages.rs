@@ -102,21 +102,14 @@ impl PageSet {
     /// Four little-endian words; bit 0 of the first is page 0.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::BYTES] {
-        let mut out = [0; Self::BYTES];
-        for (to, word) in out.chunks_exact_mut(8).zip(self.0) {
-            to.copy_from_slice(&word.to_le_bytes());
-        }
-        out
+        std::array::from_fn(|byte| self.0[byte / 8].to_le_bytes()[byte % 8])
     }
 
     /// Inverse of [`PageSet::encode`].
     #[must_use]
     pub fn decode(bytes: &[u8; Self::BYTES]) -> Self {
-        let mut words = [0; WORDS];
-        for (word, from) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-            *word = from.iter().rev().fold(0, |w, b| w << 8 | u64::from(*b));
-        }
-        Self(words)
+        let (words, _) = bytes.as_chunks::<8>();
+        Self(std::array::from_fn(|i| u64::from_le_bytes(words[i])))
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::cache::ClockCache;
 use super::copyset_store::CopysetStore;
-use super::error::{ChunkStoreError, Result};
+use super::error::{ChunkStoreError, Result, with_causes};
 use super::key::{
     RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, directory,
 };
@@ -136,8 +136,8 @@ pub struct ChunkStore {
     pub(crate) meta: Arc<dyn MetaStore>,
     pub(crate) cold_reads: ColdReads,
     pub(crate) tuning: StoreTuning,
-    rows: Mutex<ClockCache<(CopysetId, RowKey), Arc<Row>>>,
-    files: Mutex<ClockCache<(CopysetId, VersionKey), Arc<DataFile>>>,
+    pub(crate) rows: Mutex<ClockCache<(CopysetId, RowKey), Arc<Row>>>,
+    pub(crate) files: Mutex<ClockCache<(CopysetId, VersionKey), Arc<DataFile>>>,
     pub(crate) dirty_rows: AtomicUsize,
     pub(crate) dirty_files: AtomicUsize,
     /// Copysets that are open.
@@ -282,29 +282,13 @@ impl ChunkStore {
     pub fn cached_files(&self) -> usize {
         self.files.lock().len()
     }
-
-    pub(crate) fn with_rows<T>(
-        &self,
-        f: impl FnOnce(&mut ClockCache<(CopysetId, RowKey), Arc<Row>>) -> T,
-    ) -> T {
-        f(&mut self.rows.lock())
-    }
-
-    pub(crate) fn with_files<T>(
-        &self,
-        f: impl FnOnce(&mut ClockCache<(CopysetId, VersionKey), Arc<DataFile>>) -> T,
-    ) -> T {
-        f(&mut self.files.lock())
-    }
 }
 
 fn note_first(place: &watch::Sender<Option<Arc<str>>>, error: &ChunkStoreError) {
     place.send_if_modified(|known| {
         let first = known.is_none();
         if first {
-            let chain =
-                std::iter::successors(Some(error as &dyn std::error::Error), |e| e.source());
-            *known = Some(chain.map(ToString::to_string).collect::<Vec<_>>().join(": ").into());
+            *known = Some(with_causes(error).into());
         }
         first
     });

@@ -312,7 +312,7 @@ impl CopysetStore {
             let (row, page) = row_of(*page);
             let key = target.row(row);
             if !state.dirty_rows.contains_key(&key) {
-                self.process.with_rows(|rows| rows.remove(&(self.id, key)));
+                self.process.rows.lock().remove(&(self.id, key));
             }
             let clean = || loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default();
             let row = state.row_mut(key, index, clean);

@@ -7,7 +7,6 @@
 
 use super::attach::WantedSegment;
 use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
-use super::moves::NewMove;
 use super::namespace::NewVolume;
 use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow, VolumeOptionsRow};
 use super::snapshots::NewSnapshot;
@@ -145,7 +144,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             moves::set_out(tx, *chunkserver, *reason, now_unix_ms)
         }
         &Command::StartMove { copyset, conf_epoch, removed, to } => {
-            moves::start(tx, &NewMove { copyset, conf_epoch, removed, to, now_unix_ms })
+            moves::start(tx, copyset, conf_epoch, removed, to, now_unix_ms)
         }
         Command::CancelMove { copyset, added } => moves::cancel(tx, *copyset, *added),
         Command::FinishMove { copyset, added } => moves::finish(tx, *copyset, *added),

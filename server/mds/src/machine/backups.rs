@@ -75,10 +75,6 @@ pub(crate) fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
     Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
 }
 
-pub(crate) fn is_any(tx: &Tx<'_>) -> Step<bool> {
-    Ok(!tx.scan::<BackupRow>(&(), None, 1)?.is_empty())
-}
-
 /// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
 pub(crate) fn complete(tx: &mut Tx<'_>, layer: LayerId) -> Step {
     tx.delete::<BackupRow>(&layer);

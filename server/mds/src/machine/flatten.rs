@@ -22,7 +22,7 @@ use super::row::{
     VolumeRow,
 };
 use super::{CommandOutcome, CommandRefusal, Step, Tx, backups, info, layers, namespace, tasks};
-use ogee_common::id::{LayerId, SegmentIndex, VolumeId, VolumeSeq};
+use ogee_common::id::{LayerId, SegmentIndex, VolumeId};
 use ogee_common::limits::FLATTEN_DEPTH;
 
 /// Maximum concurrent flattens. A heartbeat scans a bounded number of tasks per copyset, and other
@@ -73,8 +73,7 @@ fn start(tx: &mut Tx<'_>, id: LayerId, now_unix_ms: u64) -> Step<()> {
     }
     let copysets = layers::copysets(tx, id, &layer)?;
     let total = u32::try_from(copysets.len()).expect("copyset ids have 32 bits");
-    let oldest =
-        tx.scan_range::<LayerSnapshotRow>(&(id, VolumeSeq(0)), &(id, VolumeSeq(u64::MAX)), 1)?;
+    let oldest = tx.scan::<LayerSnapshotRow>(&id, None, 1)?;
     let needed = oldest.first().map_or(layer.seq, |((_, seq), _)| *seq);
     let kind = TaskKind::Flatten { needed };
     if let Some(task) = tasks::create(tx, id, kind, TaskEffect::Flattened, &copysets)? {

@@ -51,9 +51,6 @@ fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMemb
     let &GroupPart { volume, ref name, expected, hold } = part;
     let new = NewSnapshot { volume, name: Some(name), expected, hold, now_unix_ms };
     let PendingSnapshot { id, mut row, mut layer } = snapshots::begin(tx, &new)?;
-    if snapshots::needs_seal(hold, &layer) {
-        snapshots::seal_layer(tx, &mut layer, id, &mut row)?;
-    }
     let sealing = match row.state {
         SnapshotState::Sealing(task) => Some(task),
         SnapshotState::Confirming | SnapshotState::Ready => None,

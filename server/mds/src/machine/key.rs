@@ -35,9 +35,7 @@ macro_rules! integers {
             }
 
             fn take(input: &mut &[u8]) -> Option<Self> {
-                let (head, rest) = input.split_first_chunk()?;
-                *input = rest;
-                Some(Self::from_be_bytes(*head))
+                KeyPart::take(input).map(Self::from_be_bytes)
             }
         }
     )+};
@@ -70,7 +68,7 @@ impl KeyPart for () {
     }
 }
 
-impl KeyPart for [u8; 16] {
+impl<const N: usize> KeyPart for [u8; N] {
     fn put(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self);
     }

@@ -27,22 +27,7 @@ const PAGE_ROWS: usize = 512;
 
 /// The first layer of an empty volume.
 pub(crate) fn first(volume: VolumeId, pool: PoolId) -> LayerRow {
-    LayerRow {
-        volume,
-        pool,
-        seq: VolumeSeq(1),
-        parent: None,
-        depth: 0,
-        head: true,
-        snapshots: 0,
-        segments: 0,
-        inherited: 0,
-        unclean: false,
-        min_seq: VolumeSeq(0),
-        seals: 0,
-        confirming: 0,
-        dropping: false,
-    }
+    LayerRow { volume, pool, seq: VolumeSeq(1), head: true, ..LayerRow::default() }
 }
 
 /// The parents of a layer with the seqs to read them at, nearest first.
@@ -201,6 +186,11 @@ pub(crate) fn drop_unused(tx: &mut Tx<'_>, id: LayerId, mut layer: LayerRow) -> 
     parent.map_or(Ok(()), |parent| leave_parent(tx, id, layer.volume, parent))
 }
 
+/// The counter of `snapshot` that counts a child layer in `volume`.
+fn children_count(snapshot: &mut SnapshotRow, volume: VolumeId) -> &mut u32 {
+    if snapshot.volume == volume { &mut snapshot.rollbacks } else { &mut snapshot.clones }
+}
+
 /// Registers `child` with its parent snapshot.
 pub(crate) fn join_parent(
     tx: &mut Tx<'_>,
@@ -210,11 +200,7 @@ pub(crate) fn join_parent(
 ) -> Step<()> {
     let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
     let mut snapshot: SnapshotRow = tx.expect(&id)?;
-    if snapshot.volume == volume {
-        snapshot.rollbacks += 1;
-    } else {
-        snapshot.clones += 1;
-    }
+    *children_count(&mut snapshot, volume) += 1;
     tx.put(&(parent.layer, parent.seq, child), &ChildRow);
     snapshots::put(tx, id, &snapshot)
 }
@@ -229,11 +215,7 @@ pub(crate) fn leave_parent(
 ) -> Step<()> {
     let LayerSnapshotRow(id) = tx.expect(&(parent.layer, parent.seq))?;
     let mut snapshot: SnapshotRow = tx.expect(&id)?;
-    if snapshot.volume == volume {
-        snapshot.rollbacks -= 1;
-    } else {
-        snapshot.clones -= 1;
-    }
+    *children_count(&mut snapshot, volume) -= 1;
     tx.delete::<ChildRow>(&(parent.layer, parent.seq, child));
     tx.put(&id, &snapshot);
     if snapshots::is_unused(tx, id, &snapshot)? {
@@ -244,14 +226,8 @@ pub(crate) fn leave_parent(
 
 /// Removes every row of a layer whose chunks are gone.
 pub(crate) fn forget(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
-    loop {
-        let page = tx.scan::<SegmentRow>(&id, None, PAGE_ROWS)?;
-        if page.is_empty() {
-            break;
-        }
-        for (key, _) in page {
-            tx.delete::<SegmentRow>(&key);
-        }
+    for (key, _) in tx.under::<SegmentRow>(&id)? {
+        tx.delete::<SegmentRow>(&key);
     }
     tx.delete::<LayerRow>(&id);
     Ok(())

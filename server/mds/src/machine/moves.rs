@@ -65,43 +65,37 @@ pub(crate) fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct NewMove {
-    pub(crate) copyset: CopysetId,
-    /// The copyset's `conf_epoch` when the move was planned.
-    pub(crate) conf_epoch: u64,
-    /// The replica to replace.
-    pub(crate) removed: ReplicaId,
-    /// Host of the new replica.
-    pub(crate) to: ChunkserverId,
-    pub(crate) now_unix_ms: u64,
-}
-
-/// Begins a move. Fails with `Unavailable` when the copyset or the chunkservers changed meanwhile.
-pub(crate) fn start(tx: &mut Tx<'_>, new: &NewMove) -> Step {
-    let row: CopysetRow = tx.get(&new.copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
-    let target: ChunkserverRow =
-        tx.get(&new.to)?.ok_or(CommandRefusal::NoSuchChunkserver(new.to))?;
-    let busy = tx.has::<MoveRow>(&new.copyset)? || tx.has::<OutRow>(&new.to)?;
+/// Begins to replace the replica `removed` with a new one on `to`. `conf_epoch` is the copyset's
+/// when the move was planned. Fails with `Unavailable` when the copyset or the chunkservers changed
+/// meanwhile.
+pub(crate) fn start(
+    tx: &mut Tx<'_>,
+    copyset: CopysetId,
+    conf_epoch: u64,
+    removed: ReplicaId,
+    to: ChunkserverId,
+    started_unix_ms: u64,
+) -> Step {
+    let row: CopysetRow = tx.get(&copyset)?.ok_or(CommandRefusal::PlanOutdated)?;
+    let target: ChunkserverRow = tx.get(&to)?.ok_or(CommandRefusal::NoSuchChunkserver(to))?;
+    let busy = tx.has::<MoveRow>(&copyset)? || tx.has::<OutRow>(&to)?;
     let outdated =
-        row.conf_epoch != new.conf_epoch || row.replicas.iter().all(|r| r.replica != new.removed);
+        row.conf_epoch != conf_epoch || row.replicas.iter().all(|r| r.replica != removed);
     let mut zones = vec![target.zone];
-    for stays in row.replicas.iter().filter(|r| r.replica != new.removed) {
+    for stays in row.replicas.iter().filter(|r| r.replica != removed) {
         zones.push(tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone);
     }
     zones.sort_unstable();
     let together = zones.windows(2).any(|pair| pair[0] == pair[1]);
     // Rebuilding a replica in place is allowed.
-    let hosts_already =
-        row.replicas.iter().any(|r| r.chunkserver == new.to && r.replica != new.removed);
+    let hosts_already = row.replicas.iter().any(|r| r.chunkserver == to && r.replica != removed);
     if busy || outdated || together || hosts_already {
         return Err(CommandRefusal::PlanOutdated.into());
     }
     let replica = ReplicaId(tx.next_id(Counter::Replica)?);
-    let added = ReplicaRow { replica, chunkserver: new.to, created: false };
-    let (removed, started_unix_ms) = (new.removed, new.now_unix_ms);
-    tx.put(&new.copyset, &MoveRow { removed, added, state: MoveState::Adding, started_unix_ms });
-    tx.put(&(new.to, new.copyset), &HostedRow);
+    let added = ReplicaRow { replica, chunkserver: to, created: false };
+    tx.put(&copyset, &MoveRow { removed, added, state: MoveState::Adding, started_unix_ms });
+    tx.put(&(to, copyset), &HostedRow);
     Ok(CommandOutcome::Done)
 }
 

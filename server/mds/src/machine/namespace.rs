@@ -199,7 +199,7 @@ pub(crate) fn delete(tx: &mut Tx<'_>, path: &str, owner: &str) -> Step {
     if let Some(directory) = unless_refused(folder(tx, &parents))?
         && let Some(EntryRow::Directory(id)) = entry(tx, directory, name)?
     {
-        if !tx.scan::<EntryRow>(&id, None, 1)?.is_empty() {
+        if tx.has_under::<EntryRow>(&id)? {
             return Err(CommandRefusal::FolderNotEmpty { path: path.to_owned() }.into());
         }
         tx.delete::<EntryRow>(&(directory, name.to_owned()));

@@ -49,7 +49,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
     match command {
         RecoveryCommand::Stage { recovery, part, page } => {
             if *part == 0 {
-                forget_staged(tx)?;
+                tx.clear_table(StagedRow::TABLE)?;
             }
             tx.put(&(*recovery, *part), &StagedRow { page: page.clone() });
         }
@@ -64,17 +64,10 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
             install(tx, rows)?;
             tx.put(lead, &LeadRow { tag: *tag, version: *version });
             tx.put(&(), &VersionRow { lead: *lead, version: *version });
-            forget_staged(tx)?;
+            tx.clear_table(StagedRow::TABLE)?;
         }
     }
     Ok(CommandOutcome::Done)
-}
-
-fn forget_staged(tx: &mut Tx<'_>) -> Step<()> {
-    for (key, _) in tx.all::<StagedRow>()? {
-        tx.delete::<StagedRow>(&key);
-    }
-    Ok(())
 }
 
 fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {

@@ -206,7 +206,7 @@ pub(crate) struct ParentRef {
     pub(crate) seq: VolumeSeq,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LayerRow {
     /// The volume it was made for.
     pub(crate) volume: VolumeId,

@@ -131,17 +131,9 @@ pub(crate) fn create(
         kind: kind.to_owned(),
         repository: repository.to_owned(),
         arguments: arguments.to_owned(),
-        state: State::Queued,
-        owner: 0,
-        fence: 0,
-        note: String::new(),
-        result: String::new(),
-        done: 0,
-        total: 0,
         created_unix_ms: now_unix_ms,
-        started_unix_ms: 0,
-        ended_unix_ms: 0,
         key,
+        ..ServiceTaskRow::default()
     };
     tx.put(&task, &row);
     tx.put(&task, &OpenServiceTaskRow);

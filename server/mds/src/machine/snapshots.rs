@@ -39,7 +39,7 @@ pub(crate) struct NewSnapshot<'a> {
 pub(crate) struct PendingSnapshot {
     pub(crate) id: VolumeSnapshotId,
     pub(crate) row: SnapshotRow,
-    /// The snapshot's layer. The caller writes it after deciding whether to seal.
+    /// The snapshot's layer. The caller writes it.
     pub(crate) layer: LayerRow,
 }
 
@@ -47,9 +47,8 @@ pub(crate) struct PendingSnapshot {
 /// with `Unavailable` when the volume is not as the leader expected.
 pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
     let PendingSnapshot { id, mut row, mut layer } = begin(tx, new)?;
-    if needs_seal(new.hold, &layer) {
-        seal_layer(tx, &mut layer, id, &mut row)?;
-    } else if new.hold == Hold::Held {
+    // A seal has changed the hold to `Bypassed`, and needs no confirmation.
+    if row.hold == Hold::Held {
         row.state = SnapshotState::Confirming;
         layer.confirming += 1;
     }
@@ -57,12 +56,8 @@ pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
     finish(tx, id, &row)
 }
 
-/// Whether a client may still send writes with the snapshot's seq.
-pub(crate) const fn needs_seal(hold: Hold, layer: &LayerRow) -> bool {
-    matches!(hold, Hold::Bypassed) || layer.unclean || layer.seals > 0
-}
-
-/// Checks that the snapshot can be made, gives it its name and raises the layer's seq.
+/// Checks that the snapshot can be made, gives it its name and raises the layer's seq. Seals the
+/// layer if a client may still send writes with the snapshot's seq.
 ///
 /// # Errors
 /// As [`create`].
@@ -91,7 +86,7 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
         volume.snapshots += 1;
         tx.put(&new.volume, &volume);
     }
-    let row = SnapshotRow {
+    let mut row = SnapshotRow {
         volume: new.volume,
         name: name.clone(),
         layer: volume.layer,
@@ -107,11 +102,14 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
     };
     tx.put(&(new.volume, name), &SnapshotNameRow(id));
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
+    if new.hold == Hold::Bypassed || layer.unclean || layer.seals > 0 {
+        seal_layer(tx, &mut layer, id, &mut row)?;
+    }
     Ok(PendingSnapshot { id, row, layer })
 }
 
 /// Starts to seal every copyset of the layer at the seq after the snapshot.
-pub(crate) fn seal_layer(
+fn seal_layer(
     tx: &mut Tx<'_>,
     layer: &mut LayerRow,
     id: VolumeSnapshotId,

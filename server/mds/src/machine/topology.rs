@@ -40,7 +40,7 @@ pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) ->
     let old: Option<ChunkserverRow> = tx.get(&id)?;
     if let Some(old) = &old
         && (old.zone != new.zone || old.pool != new.pool)
-        && !tx.scan::<HostedRow>(&id, None, 1)?.is_empty()
+        && tx.has_under::<HostedRow>(&id)?
     {
         return Err(CommandRefusal::PlaceFixed(id).into());
     }

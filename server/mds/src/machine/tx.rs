@@ -50,8 +50,7 @@ type Scan<R> = Result<Vec<(<R as Row>::Key, R)>, RowError>;
 /// The rows as one command sees and changes them.
 pub(crate) struct Tx<'a> {
     store: &'a dyn MetaStore,
-    tables: BTreeMap<u8, Table>,
-    changes: BTreeMap<(u8, Vec<u8>), Option<Vec<u8>>>,
+    changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
 }
 
 pub(crate) fn encode_row<R: Row>(row: &R) -> Vec<u8> {
@@ -80,13 +79,13 @@ fn decode_rows<R: Row>(rows: Vec<KeyValue>) -> Scan<R> {
 
 impl<'a> Tx<'a> {
     pub(crate) fn new(store: &'a dyn MetaStore) -> Self {
-        Self { store, tables: BTreeMap::new(), changes: BTreeMap::new() }
+        Self { store, changes: BTreeMap::new() }
     }
 
     pub(crate) fn get<R: Row>(&self, key: &R::Key) -> Result<Option<R>, RowError> {
         let key = key.to_key();
         let stored;
-        let value = match self.changes.get(&(R::TABLE.number, key.clone())) {
+        let value = match self.changes.get(&(R::TABLE, key.clone())) {
             Some(change) => change.as_deref(),
             None => {
                 stored = self.store.get(R::TABLE, &key)?;
@@ -100,6 +99,11 @@ impl<'a> Tx<'a> {
         Ok(self.get::<R>(key)?.is_some())
     }
 
+    /// Whether the key of any row begins with `prefix`.
+    pub(crate) fn has_under<R: Row>(&self, prefix: &impl KeyPart) -> Result<bool, RowError> {
+        Ok(!self.scan::<R>(prefix, None, 1)?.is_empty())
+    }
+
     /// Gets a row that must exist because another row refers to it.
     pub(crate) fn expect<R: Row>(&self, key: &R::Key) -> Result<R, RowError> {
         self.get(key)?.ok_or(RowError::Missing { table: R::TABLE.name })
@@ -110,8 +114,7 @@ impl<'a> Tx<'a> {
     }
 
     pub(crate) fn delete<R: Row>(&mut self, key: &R::Key) {
-        self.tables.insert(R::TABLE.number, R::TABLE);
-        self.changes.insert((R::TABLE.number, key.to_key()), None);
+        self.changes.insert((R::TABLE, key.to_key()), None);
     }
 
     /// Removes a row only if it exists. Use this for tables that are scanned: every delete leaves a
@@ -125,14 +128,12 @@ impl<'a> Tx<'a> {
 
     /// Sets an already encoded row.
     pub(crate) fn put_bytes(&mut self, table: Table, key: Vec<u8>, value: Vec<u8>) {
-        self.tables.insert(table.number, table);
-        self.changes.insert((table.number, key), Some(value));
+        self.changes.insert((table, key), Some(value));
     }
 
     pub(crate) fn clear_table(&mut self, table: Table) -> Result<(), RowError> {
-        self.tables.insert(table.number, table);
         for (key, _) in self.scan_bytes(table, Bound::Included(&[]), None, usize::MAX)? {
-            self.changes.insert((table.number, key), None);
+            self.changes.insert((table, key), None);
         }
         Ok(())
     }
@@ -176,12 +177,10 @@ impl<'a> Tx<'a> {
         limit: usize,
     ) -> Result<Vec<KeyValue>, RowError> {
         let start = match from {
-            Bound::Included(key) => Bound::Included((table.number, key.to_vec())),
-            Bound::Excluded(key) => Bound::Excluded((table.number, key.to_vec())),
-            Bound::Unbounded => Bound::Included((table.number, vec![])),
+            Bound::Unbounded => Bound::Included((table, vec![])),
+            bounded => bounded.map(|key| (table, key.to_vec())),
         };
-        let inside =
-            |key: &(u8, Vec<u8>)| key.0 == table.number && to.is_none_or(|to| key.1[..] < *to);
+        let inside = |key: &(Table, Vec<u8>)| key.0 == table && to.is_none_or(|to| key.1[..] < *to);
         let changes: Vec<_> = self
             .changes
             .range((start, Bound::Unbounded))
@@ -228,8 +227,7 @@ impl<'a> Tx<'a> {
     /// The changes, to be written together.
     pub(crate) fn into_batch(self) -> Batch {
         let mut batch = Batch::new();
-        for ((number, key), change) in &self.changes {
-            let table = self.tables[number];
+        for (&(table, ref key), change) in &self.changes {
             match change {
                 Some(value) => batch.put(table, key, value),
                 None => batch.delete(table, key),

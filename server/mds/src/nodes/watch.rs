@@ -35,15 +35,19 @@ impl SeenNode {
     }
 }
 
+#[derive(Debug)]
+struct ProbeAnswer {
+    at: Instant,
+    /// Its durable roster and its build; `None` for an older build, which tells neither.
+    told: Option<(Roster, DaemonVersion)>,
+}
+
 #[derive(Debug, Default)]
 struct WatchState {
     term: Term,
     since: Option<Instant>,
-    answers: BTreeMap<u32, (Instant, Roster)>,
-    /// What they said about their builds.
-    builds: BTreeMap<u32, DaemonVersion>,
-    /// Nodes known to run older builds, and when each last answered.
-    older: BTreeMap<u32, Instant>,
+    /// The last answer of each node.
+    answers: BTreeMap<u32, ProbeAnswer>,
 }
 
 #[derive(Debug, Default)]
@@ -59,39 +63,34 @@ impl NodeWatch {
     }
 
     pub(crate) fn answered(&self, node: u32, knows: Roster, build: DaemonVersion) {
-        let mut state = self.0.lock();
-        state.older.remove(&node);
-        state.builds.insert(node, build);
-        state.answers.insert(node, (clock::now(), knows));
+        let answer = ProbeAnswer { at: clock::now(), told: Some((knows, build)) };
+        self.0.lock().answers.insert(node, answer);
     }
 
     /// Records that a node's build does not implement the probe.
     pub(crate) fn is_older(&self, node: u32) {
-        let mut state = self.0.lock();
-        // The node may have been downgraded.
-        state.answers.remove(&node);
-        state.builds.remove(&node);
-        state.older.insert(node, clock::now());
+        // The node may have been downgraded, so forget what it told before.
+        self.0.lock().answers.insert(node, ProbeAnswer { at: clock::now(), told: None });
     }
 
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {
-        self.0.lock().builds.get(&node).cloned()
+        self.0.lock().answers.get(&node)?.told.as_ref().map(|(_, build)| build.clone())
     }
 
     pub(crate) fn seen(&self, node: u32) -> SeenNode {
         let state = self.0.lock();
         let answer = state.answers.get(&node);
-        let last = answer.map(|(at, _)| *at).or(state.older.get(&node).copied()).or(state.since);
-        let silent = last.map_or(Duration::ZERO, |at| at.elapsed());
-        SeenNode { silent, knows: answer.map(|(_, knows)| knows.clone()) }
+        let last = answer.map(|answer| answer.at).or(state.since);
+        let knows = answer.and_then(|answer| answer.told.as_ref()).map(|(knows, _)| knows.clone());
+        SeenNode { silent: last.map_or(Duration::ZERO, |at| at.elapsed()), knows }
     }
 
     /// Whether each of these nodes can decode roster commands or is lost.
     pub(crate) fn may_seed(&self, nodes: &[u32]) -> bool {
-        let older = self.0.lock().older.clone();
-        let seen = nodes.iter().map(|node| self.seen(*node));
-        nodes.iter().all(|node| !older.contains_key(node))
-            && seen.into_iter().all(|s| s.knows.is_some() || s.is_lost())
+        nodes.iter().all(|node| {
+            let is_new = self.0.lock().answers.get(node).map(|answer| answer.told.is_some());
+            is_new.unwrap_or_else(|| self.seen(*node).is_lost())
+        })
     }
 }
 

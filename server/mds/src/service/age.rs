@@ -156,11 +156,10 @@ impl Core {
             let cluster = tx.get::<ClusterRow>(&())?.map(|row| row.cluster);
             let foreign = !witness.cluster.is_empty()
                 && cluster.is_some_and(|own| own[..] != *witness.cluster);
-            let unused = tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()
-                && tx.scan::<VolumeRow>(&(), None, 1)?.is_empty();
+            let is_used = tx.has_under::<ChunkserverRow>(&())? || tx.has_under::<VolumeRow>(&())?;
             // Empty metadata may come from a wiped MDS. Then it is outdated, and the chunkserver is
             // not in the wrong cluster.
-            if foreign && !unused && !tx.has::<OutdatedRow>(&())? {
+            if foreign && is_used && !tx.has::<OutdatedRow>(&())? {
                 return Err(CommandRefusal::WrongCluster.into());
             }
             Ok((!foreign && age::knows(tx, &witness.seen)?, foreign, cluster))

@@ -154,7 +154,6 @@ impl Core {
     pub(crate) async fn detach_volume(&self, r: mds::DetachVolumeRequest) -> Result<mds::Empty> {
         let volume = VolumeId(names::id("volume", r.volume)?);
         let epoch = AttachEpoch(names::id("epoch", r.epoch)?);
-        self.lead().await?;
         let unclean = Command::DetachUnclean { volume, epoch };
         let clean = Command::DetachVolume { volume, epoch };
         self.propose(if r.unclean { unclean } else { clean }).await?;
@@ -166,8 +165,8 @@ impl Core {
     /// wiped MDS, which must not tell a guest that its disk is gone.
     async fn lead_for_guest(&self) -> Result<()> {
         self.lead().await?;
-        let is_new = self.read(|tx| Ok(tx.scan::<ChunkserverRow>(&(), None, 1)?.is_empty()))?;
-        if is_new { Err(CallError::AgeUnknown) } else { Ok(()) }
+        let is_used = self.read(|tx| Ok(tx.has_under::<ChunkserverRow>(&())?))?;
+        if is_used { Ok(()) } else { Err(CallError::AgeUnknown) }
     }
 
     pub(crate) async fn watch_attach(&self, r: mds::WatchAttachRequest) -> Result<EventStream> {

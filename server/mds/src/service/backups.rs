@@ -4,10 +4,8 @@ use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::info::page;
-use crate::machine::namespace;
-use crate::machine::row::{
-    BackupRow, ChunkserverRow, ClusterRow, CopysetRow, PoolNameRow, VolumeRow,
-};
+use crate::machine::row::{BackupRow, ClusterRow, CopysetRow, PoolRow, VolumeRow};
+use crate::machine::{namespace, topology};
 use crate::refusal::CommandRefusal;
 use crate::segments;
 use ogee_common::id::{ChunkserverId, LayerId, PoolId};
@@ -108,16 +106,12 @@ impl Core {
             let of_pool = copysets.into_iter().filter(|(_, row)| row.pool == pool);
             let hosts: BTreeSet<ChunkserverId> =
                 of_pool.flat_map(|(_, row)| row.replicas).map(|r| r.chunkserver).collect();
-            let mut members = vec![];
-            for (id, row) in tx.all::<ChunkserverRow>()? {
-                if tx.get::<PoolNameRow>(&row.pool)?.is_some_and(|PoolNameRow(id)| id == pool) {
-                    members.push(id);
-                }
-            }
-            Ok((hosts, members))
+            let name = tx.expect::<PoolRow>(&pool)?.name;
+            Ok((hosts, topology::chunkservers_of(tx, &name)?))
         })?;
         let (mut old, mut unheard) = (vec![], vec![]);
-        for id in members.into_iter().chain(hosts.iter().copied()).collect::<BTreeSet<_>>() {
+        let members = members.into_iter().map(|(id, _)| id);
+        for id in members.chain(hosts.iter().copied()).collect::<BTreeSet<_>>() {
             match self.live.vitals(id).0.map(|v| v.protocol) {
                 Some(version) if version >= u32::from(PASTE_SINCE) => {}
                 _ if !hosts.contains(&id) && !self.live.is_up(id) => {}

@@ -8,15 +8,9 @@ use super::{Core, Result};
 use crate::machine::command::Command;
 use crate::machine::flatten;
 use crate::machine::row::LayerRow;
-use ogee_common::id::LayerId;
-use parking_lot::Mutex;
 
 /// Layers scanned per call. With 100,000 snapshots a full pass takes a few minutes.
 const LAYERS_PER_TURN: usize = 512;
-
-/// The position of the scan over all layers.
-#[derive(Debug, Default)]
-pub(crate) struct Chains(Mutex<Option<LayerId>>);
 
 impl Core {
     /// Scans the next layers and flattens those that are due. After an error, the next pass
@@ -25,7 +19,7 @@ impl Core {
         if self.level()? == 0 {
             return Ok(());
         }
-        let after = *self.chains.0.lock();
+        let after = *self.chain_scan.lock();
         let (last, due) = self.read(|tx| {
             let page = tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_TURN)?;
             let mut due = vec![];
@@ -37,7 +31,7 @@ impl Core {
             let is_full = page.len() == LAYERS_PER_TURN;
             Ok((page.last().map(|(id, _)| *id).filter(|_| is_full), due))
         })?;
-        *self.chains.0.lock() = last;
+        *self.chain_scan.lock() = last;
         for layer in due {
             self.propose(Command::FlattenLayer { layer }).await?;
             tracing::info!(target: "controlpath", %layer, "a long chain of layers is cut: this one is flattened");

@@ -40,7 +40,6 @@ mod upgrades;
 pub(crate) mod volumes;
 
 use self::age::AgeWatch;
-use self::chains::Chains;
 use self::copies::Copies;
 use self::leases::Leases;
 use self::ops::VolumeOps;
@@ -63,8 +62,9 @@ use crate::nodes::book::NodeBook;
 use crate::nodes::watch::NodeWatch;
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
-use ogee_common::id::VolumeId;
+use ogee_common::id::{LayerId, VolumeId};
 use ogee_raft::{AddressBook as _, RaftError};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
@@ -102,7 +102,7 @@ pub(crate) struct Core {
     pub(crate) recovery: Recovery,
     pub(crate) trash: Trash,
     /// Position of the scan for long layer chains.
-    chains: Chains,
+    chain_scan: Mutex<Option<LayerId>>,
     /// Disk usage reports from chunkservers.
     pub(crate) spaces: Spaces,
     /// Reported replica locations, used while the metadata is outdated.
@@ -137,7 +137,7 @@ impl Core {
             move_limit: AtomicU64::new(0),
             spaces: Spaces::default(),
             trash,
-            chains: Chains::default(),
+            chain_scan: Mutex::new(None),
             rebuild_after,
             copysets_max,
             age: AgeWatch::default(),
@@ -195,7 +195,8 @@ impl Core {
         Ok(self.shared.read(|tx| tx.all())?)
     }
 
-    /// Proposes a command and waits until it is applied.
+    /// Proposes a command and waits until it is applied. For a client's command, this calls
+    /// [`Core::lead`] first.
     ///
     /// # Errors
     /// The state machine's refusal; `NotFinalised`; `NotLeader`; `Unavailable`, after which the

@@ -12,11 +12,11 @@ use crate::balance::{self, LedCopyset};
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, standing};
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    BackupRow, ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
     RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
 };
 use crate::machine::tx::Tx;
-use crate::machine::{Step, backups, level};
+use crate::machine::{Step, level};
 use crate::rebalance::{DiskRoom, Transfer};
 use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
@@ -41,7 +41,7 @@ impl Core {
                 copysets_max: self.copysets_max,
                 ..ClusterScene::default()
             };
-            let has_pastes = backups::is_any(tx)?;
+            let has_pastes = tx.has_under::<BackupRow>(&())?;
             let steady = self.live.steady(STEADY_FOR);
             // Do not rebalance until the upgrade is finalised.
             scene.rebalance_paused = level::of(tx)? == 0 || tx.has::<RebalancePausedRow>(&())?;
@@ -148,28 +148,6 @@ impl Core {
         }
         self.live.ask_hand_overs(orders);
         Ok(())
-    }
-
-    /// The new replicas of moves that this heartbeat reports for the first time.
-    pub(super) fn joined(
-        &self,
-        id: ChunkserverId,
-        hosted: &[(CopysetId, CopysetRow)],
-        reported: &HashMap<u32, u64>,
-    ) -> Result<Vec<(CopysetId, ReplicaId)>> {
-        self.read(|tx| {
-            let mut joined = vec![];
-            for (copyset, _) in hosted {
-                if let Some(row) = tx.get::<MoveRow>(copyset)?
-                    && row.added.chunkserver == id
-                    && !row.added.created
-                    && reported.get(&copyset.0) == Some(&row.added.replica.0)
-                {
-                    joined.push((*copyset, row.added.replica));
-                }
-            }
-            Ok(joined)
-        })
     }
 
     /// Ends the moves whose copyset leader reports the final membership. Cancels a rebuild in place

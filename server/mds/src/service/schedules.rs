@@ -126,7 +126,6 @@ impl Core {
 
     pub(crate) async fn delete_schedule(&self, r: mds::DeleteScheduleRequest) -> Result<Empty> {
         let name = names::path("name", &r.name)?;
-        self.lead().await?;
         self.propose(Command::Schedule(ScheduleCommand::Delete { name })).await?;
         Ok(Empty {})
     }

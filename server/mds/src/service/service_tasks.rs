@@ -85,7 +85,6 @@ impl Core {
         let (kind, repository) =
             (names::name("kind", &r.kind)?, names::name("repository", &r.repository)?);
         let arguments = text("arguments", r.arguments)?;
-        self.lead().await?;
         let command = ServiceTaskCommand::Create { kind, repository, arguments, key };
         Ok(self.shown(self.change(command).await?))
     }
@@ -126,7 +125,6 @@ impl Core {
         r: mds::ServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
         let task = task_id(r.id)?;
-        self.lead().await?;
         Ok(self.shown(self.change(ServiceTaskCommand::Cancel { task }).await?))
     }
 
@@ -179,7 +177,6 @@ impl Core {
         r: mds::NoteServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
         let (holder, note) = (holder(r.holder)?, text("note", r.note)?);
-        self.lead().await?;
         let command = ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total };
         let task = self.change(command).await?;
         self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
@@ -201,7 +198,6 @@ impl Core {
                 return Err(CallError::Argument { what: "end", wanted });
             }
         };
-        self.lead().await?;
         let task = self.change(ServiceTaskCommand::End { holder, end, result }).await?;
         tracing::info!(target: "controlpath", task = holder.task.0, owner = holder.owner, end = r.end, "task ended");
         Ok(self.shown(task))

@@ -7,7 +7,8 @@ use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::machine::command::Command;
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, OutRow, PoolNameRow, PoolRow, TaskKind, TaskRow, TaskTodoRow,
+    ChunkserverRow, CopysetRow, MoveRow, OutRow, PoolNameRow, PoolRow, TaskKind, TaskRow,
+    TaskTodoRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{Step, layers, level, tasks, topology};
@@ -121,14 +122,18 @@ impl Core {
         let hosted = self.read(|tx| topology::hosted(tx, id))?;
         let reported: HashMap<u32, u64> =
             r.copysets.iter().map(|c| (c.copyset, c.replica)).collect();
-        let replicas: Vec<(CopysetId, ReplicaId)> = hosted
-            .iter()
-            .flat_map(|(copyset, row)| row.replicas.iter().map(|replica| (*copyset, replica)))
-            .filter(|(_, replica)| replica.chunkserver == id && !replica.created)
-            .filter(|(copyset, replica)| reported.get(&copyset.0) == Some(&replica.replica.0))
-            .map(|(copyset, replica)| (copyset, replica.replica))
-            .chain(self.joined(id, &hosted, &reported)?)
-            .collect();
+        let replicas = self.read(|tx| {
+            let mut created = vec![];
+            for (copyset, row) in &hosted {
+                let joining = tx.get::<MoveRow>(copyset)?.map(|moving| moving.added);
+                for new in row.replicas.iter().chain(&joining).filter(|replica| !replica.created) {
+                    if new.chunkserver == id && reported.get(&copyset.0) == Some(&new.replica.0) {
+                        created.push((*copyset, new.replica));
+                    }
+                }
+            }
+            Ok(created)
+        })?;
         if !replicas.is_empty() {
             self.propose(Command::ReplicasCreated { replicas }).await?;
         }

@@ -78,7 +78,6 @@ impl Core {
     pub(crate) async fn set_trash_time(&self, r: mds::SetTrashTimeRequest) -> Result<mds::Volume> {
         names::require(r.hours != Some(0), "hours", "at least 1; to delete at once, give --now")?;
         let command = TrashCommand::SetTime { path: names::path("path", &r.path)?, hours: r.hours };
-        self.lead().await?;
         self.described(self.change_volume(None, Command::Trash(command)).await?)
     }
 

@@ -147,7 +147,6 @@ impl Core {
     pub(crate) async fn flatten_volume(&self, r: mds::FlattenVolumeRequest) -> Result<mds::Volume> {
         let command =
             Command::FlattenVolume { path: names::path("path", &r.path)?, cancels: r.cancel };
-        self.lead().await?;
         let info = self.change_volume(None, command).await?;
         self.read(|tx| with_progress(tx, info))
     }
@@ -179,7 +178,6 @@ impl Core {
 
     /// Changes a volume and sends the new state to its client.
     async fn change_and_tell(&self, id: RequestId, command: Command) -> Result<mds::Volume> {
-        self.lead().await?;
         let info = self.change_volume(id, command).await?;
         self.hub.refresh(info.id, || self.current(info.id));
         self.described(info)

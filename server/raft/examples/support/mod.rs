@@ -76,6 +76,11 @@ impl AddressBook for Book {
     }
 }
 
+/// A runtime on the calling thread.
+pub(crate) fn runtime() -> tokio::runtime::Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("runtime")
+}
+
 fn replica(group: u64, process: u32) -> ReplicaId {
     ReplicaId(group * 10 + u64::from(process))
 }

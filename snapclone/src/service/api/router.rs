@@ -59,18 +59,10 @@ pub(in crate::service) fn router(api: Arc<Api>) -> Router {
         .route("/v1/tasks/{task}/cancel", post(tasks::cancel))
         .route("/v1/schedules", get(schedules::list))
         .route("/v1/schedules/{volume}", put(schedules::put).delete(schedules::delete))
-        .method_not_allowed_fallback(no_method)
-        .fallback(no_route)
+        .method_not_allowed_fallback(Problem::new(ProblemKind::NoMethod, "see /openapi.json"))
+        .fallback(Problem::new(ProblemKind::NoRoute, "see /openapi.json"))
         .layer(from_fn_with_state(api.clone(), attend))
         .with_state(api)
-}
-
-async fn no_route() -> Problem {
-    Problem::new(ProblemKind::NoRoute, "see /openapi.json")
-}
-
-async fn no_method() -> Problem {
-    Problem::new(ProblemKind::NoMethod, "see /openapi.json")
 }
 
 async fn document() -> Response {

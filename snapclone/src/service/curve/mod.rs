@@ -26,6 +26,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use find::Paths;
+use futures_util::future::BoxFuture;
 use ogee_client::MdsClient;
 use ogee_common::limits::API_REQUEST_TIMEOUT;
 use ogee_common::rng;
@@ -44,19 +45,21 @@ pub(super) struct Curve {
     figures: Arc<ServiceFigures>,
 }
 
-const ACTIONS: [&str; 12] = [
-    "CreateSnapshot",
-    "DeleteSnapshot",
-    "CancelSnapshot",
-    "GetFileSnapshotInfo",
-    "GetFileSnapshotList",
-    "Clone",
-    "Recover",
-    "Flatten",
-    "GetCloneTasks",
-    "GetCloneTaskList",
-    "CleanCloneTask",
-    "GetCloneRefStatus",
+type Action = for<'a> fn(&'a Curve, &'a Params) -> BoxFuture<'a, Reply>;
+
+const ACTIONS: [(&str, Action); 12] = [
+    ("CreateSnapshot", |curve, params| Box::pin(curve.create_snapshot(params))),
+    ("DeleteSnapshot", |curve, params| Box::pin(curve.delete_snapshot(params))),
+    ("CancelSnapshot", |curve, params| Box::pin(curve.cancel_snapshot(params))),
+    ("GetFileSnapshotInfo", |curve, params| Box::pin(curve.snapshot_info(params))),
+    ("GetFileSnapshotList", |curve, params| Box::pin(curve.snapshot_list(params))),
+    ("Clone", |curve, params| Box::pin(curve.clone_file(params))),
+    ("Recover", |curve, params| Box::pin(curve.recover(params))),
+    ("Flatten", |curve, params| Box::pin(curve.flatten(params))),
+    ("GetCloneTasks", |curve, params| Box::pin(curve.tasks(params))),
+    ("GetCloneTaskList", |curve, params| Box::pin(curve.task_list(params))),
+    ("CleanCloneTask", |curve, params| Box::pin(curve.clean(params))),
+    ("GetCloneRefStatus", |curve, params| Box::pin(curve.ref_status(params))),
 ];
 
 pub(super) fn router(mds: MdsClient, figures: Arc<ServiceFigures>) -> Router {
@@ -70,40 +73,21 @@ pub(super) fn router(mds: MdsClient, figures: Arc<ServiceFigures>) -> Router {
 async fn serve(State(curve): State<Arc<Curve>>, request: Request) -> Response {
     let params = Query::<Vec<(String, String)>>::try_from_uri(request.uri())
         .map_or_else(|_| Params(vec![]), |query| Params(query.0));
-    let action = ACTIONS.into_iter().find(|action| params.get("Action") == Some(*action));
-    let done = match action.filter(|_| params.given("Version").is_some()) {
-        Some(action) => {
-            let act = Box::pin(curve.act(action, &params));
-            tokio::time::timeout(API_REQUEST_TIMEOUT, act).await.unwrap_or(Err(Code::Internal))
+    let found = ACTIONS.into_iter().find(|(name, _)| params.get("Action") == Some(*name));
+    let action = found.map_or("other", |(name, _)| name);
+    let done = match found {
+        Some((_, act)) if params.given("Version").is_some() => {
+            let acting = act(&curve, &params);
+            tokio::time::timeout(API_REQUEST_TIMEOUT, acting).await.unwrap_or(Err(Code::Internal))
         }
-        None => Err(Code::BadRequest),
+        _ => Err(Code::BadRequest),
     };
     if let Err(code) = done {
-        tracing::info!(target: "controlpath", action = action.unwrap_or("other"), code = code.number(), "a request of Curve's API was refused");
+        tracing::info!(target: "controlpath", action, code = code.number(), "a request of Curve's API was refused");
     }
     let status = done.as_ref().map_or_else(|code| code.status(), |_| 200);
-    curve.figures.answered(&format!("curve {}", action.unwrap_or("other")), status);
+    curve.figures.answered(&format!("curve {action}"), status);
     answer(status, done)
-}
-
-impl Curve {
-    async fn act(&self, action: &str, params: &Params) -> Reply {
-        match action {
-            "CreateSnapshot" => self.create_snapshot(params).await,
-            "DeleteSnapshot" => self.delete_snapshot(params).await,
-            "CancelSnapshot" => self.cancel_snapshot(params).await,
-            "GetFileSnapshotInfo" => self.snapshot_info(params).await,
-            "GetFileSnapshotList" => self.snapshot_list(params).await,
-            "Clone" => self.clone_file(params).await,
-            "Recover" => self.recover(params).await,
-            "Flatten" => self.flatten(params).await,
-            "GetCloneTasks" => self.tasks(params).await,
-            "GetCloneTaskList" => self.task_list(params).await,
-            "CleanCloneTask" => self.clean(params).await,
-            "GetCloneRefStatus" => self.ref_status(params).await,
-            _ => Err(Code::BadRequest),
-        }
-    }
 }
 
 /// Builds a response from the action's fields plus `Code`, `Message` and `RequestId`.

@@ -17,8 +17,9 @@ use serde::{Deserialize, Serialize};
 ///     │                              └─┘ Take by another, End(Released)
 ///     └─ Cancel, never taken ──> Cancelled
 /// ```
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ServiceTaskState {
+    #[default]
     Queued,
     /// Taken by an owner, which may have died since.
     Running,
@@ -49,7 +50,7 @@ impl ServiceTaskState {
 }
 
 /// A service task. Its strings are opaque to the MDS; the daemons interpret them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ServiceTaskRow {
     /// The type of task, as the daemons name it.
     pub(crate) kind: String,

@@ -261,6 +261,28 @@ fn came_back_beside(other: &str) {
     assert_eq!(left, [(2, true), (3, false)]);
 }
 
+#[test]
+fn a_volume_comes_back_from_the_trash_although_another_has_the_name_of_its_folder() {
+    let mut bench = Bench::with_pool(1);
+    let path = "team/dev/db";
+    bench.create(path, GIB).expect("a volume");
+    bench.attach(path, 7);
+    let layer = bench.row(path).1.layer;
+    let (path, owner) = (path.into(), String::new());
+    let discard = TrashCommand::DiscardVolume { path, owner, takes: true, until_unix_ms: 1100 };
+    bench.run(Command::Trash(discard)).expect("deleted");
+    bench.delete("team/dev").expect("an empty folder");
+    let other = bench.create("team/dev", GIB).expect("a volume in its place");
+    let known = Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(2), ..Layer::default() };
+    let found = corrected(&bench, &reports(&MEMBERS, &[known]));
+    assert_eq!((found.unknown, found.changes.len()), (vec![], 2), "{:?}", found.changes);
+    let (_, back) = bench.row("db-vol-1");
+    let epoch = back.attached.expect("the guest runs on").epoch;
+    assert_eq!((back.layer, epoch), (layer, AttachEpoch(2)));
+    assert_eq!(bench.row("team/dev").0, other.id);
+    assert!(bench.read(|tx| Ok(tx.all::<DeletedVolumeRow>()?)).is_empty());
+}
+
 /// The rows of another bench, as a recovery stages them.
 fn stage(bench: &mut Bench, from: &Bench, recovery: u64) -> u32 {
     let is_staged =
