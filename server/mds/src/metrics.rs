@@ -2,7 +2,9 @@
 //!
 //! Invariant: a scrape never blocks commands. Only the leader exports cluster health.
 
-use crate::machine::row::{ChunkserverRow, CopysetRow, SnapshotRow, TaskRow, VolumeRow};
+use crate::machine::row::{
+    ChunkserverRow, CopysetRow, DeletedVolumeRow, SnapshotRow, TaskRow, VolumeRow,
+};
 use crate::rebuild::{CandidateDisk, ClusterScene};
 use crate::service::Core;
 use crate::service::convert::count_of;
@@ -46,8 +48,11 @@ impl Figures for Metrics {
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_entries", "Raft entries in durable batches", log.entries)?;
         let shared = &self.core.shared;
+        let volumes = shared.count::<VolumeRow>().and_then(|all| {
+            shared.count::<DeletedVolumeRow>().map(|in_trash| all.saturating_sub(in_trash))
+        });
         let rows = [
-            ("mds_volumes", "Volumes", shared.count::<VolumeRow>()),
+            ("mds_volumes", "Volumes", volumes),
             ("mds_snapshots", "Volume snapshots", shared.count::<SnapshotRow>()),
             ("mds_copysets", "Copysets", shared.count::<CopysetRow>()),
             (

@@ -321,9 +321,7 @@ fn layer(
 /// would read zeros.
 fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     for (id, known) in known.iter().filter(|(_, known)| !known.merged.is_empty()) {
-        let (from, to) = ((*id, VolumeSeq(0)), (*id, VolumeSeq(u64::MAX)));
-        let all = tx.scan_range::<LayerSnapshotRow>(&from, &to, usize::MAX)?;
-        for ((_, seq), LayerSnapshotRow(snapshot)) in all {
+        for ((_, seq), LayerSnapshotRow(snapshot)) in tx.under::<LayerSnapshotRow>(id)? {
             if !known.is_merged(seq) {
                 continue;
             }
@@ -386,12 +384,7 @@ fn trash(
             // It was purged after the copy was made.
             Some(head) if head.gone => {}
             Some(head) if head.fence > volume.epoch => {
-                let mut path = deleted.path;
-                // A volume or a folder may have its name by now.
-                if unless_refused(namespace::name_again(tx, id, &path, true))?.is_none() {
-                    path = format!("{path}-{id}");
-                    namespace::name_again(tx, id, &path, true)?;
-                }
+                let path = give_path(tx, id, &deleted.path)?;
                 tx.delete::<DeletedVolumeRow>(&id);
                 found.changes.push(format!(
                     "{path}: it was brought back from the trash after the copy was made"
@@ -410,6 +403,21 @@ fn trash(
         tx.put(&id, &DeletedSnapshotRow { until_unix_ms, ..deleted });
     }
     Ok(())
+}
+
+/// Gives a volume from the trash a path, as close to its `old` one as possible, and returns it.
+fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
+    // A volume or a folder may have its name by now.
+    for path in [old.to_owned(), format!("{old}-{id}")] {
+        if unless_refused(namespace::name_again(tx, id, &path, true))?.is_some() {
+            return Ok(path);
+        }
+    }
+    // A volume has the name of one of its folders, so it goes into the root folder.
+    let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
+    let path = format!("{name}-{id}");
+    namespace::name_again(tx, id, &path, true)?;
+    Ok(path)
 }
 
 /// Recreates snapshots that the copy lacks under generated names, so that their data is neither
