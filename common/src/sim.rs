@@ -31,6 +31,8 @@ pub enum Canary {
     ClonedIdentity,
     /// A follower votes before its Raft core has seen all entries that it acknowledged.
     StaleVote,
+    /// A leader counts its own copy of an entry before it has flushed it.
+    UnflushedCopy,
 }
 
 /// Voters that [`Seen::Members`] has room for: two memberships of five.
@@ -47,6 +49,17 @@ pub enum Seen {
         term: u64,
         /// Its replica id.
         replica: u64,
+    },
+    /// A write-ahead log has flushed a group's entries up to this one.
+    Flushed {
+        /// The group.
+        group: u64,
+        /// The log's random id.
+        log: u64,
+        /// The entry's term.
+        term: u64,
+        /// The entry's index.
+        index: u64,
     },
     /// The replica applied an entry.
     Applied {

@@ -183,7 +183,8 @@ impl Node {
             opened.map_err(MdsError::at(Stage::Store))?.map_err(MdsError::at(Stage::Store))?;
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
         let wal = Wal::open(&dir, "wal", options).await.map_err(MdsError::at(Stage::Log))?;
-        let tuning = RaftTuning::default();
+        // Each blank entry would cost a write to the store, and commands are rare.
+        let tuning = RaftTuning { spare_vacancies: 0, ..RaftTuning::default() };
         let number = nodes.own.number;
         let cluster = link_identity(&config.cluster, &nodes.own.instance);
         let own = Identity { process: number, role: Role::Mds, cluster, network: network.clone() };

@@ -1,24 +1,27 @@
-//! Pipelined AppendEntries to one follower, for openraft's replication and heartbeat tasks
-//! ([`crate::network`]). Bounded by [`RAFT_PIPELINE_FRAMES_MAX`] and [`RAFT_PIPELINE_BYTES_MAX`].
+//! Sends a leader's entries to one follower, and counts its replies.
+//!
+//! openraft's replication task reads new entries from the log's cache and feeds them to this
+//! stream. [`RAFT_PIPELINE_FRAMES_MAX`] and [`RAFT_PIPELINE_BYTES_MAX`] bound what is in flight.
 //!
 //! Invariants: frames are sent in request order, and the follower passes them to its Raft in that
 //! order ([`crate::inbound`]). Replies are yielded in frame order. The first error ends the stream.
 //!
 //! A large request is split into several frames, each with its own reply. openraft allows this
 //! because a reply only says how far the logs match. Entries stored by reference first go through
-//! [`crate::recall`]. Each reply costs openraft's core a loop iteration, so a reply for entries
-//! that are already committed is held back in case the next one supersedes it. The follower
-//! then trails ([`crate::trailing`]).
+//! [`crate::recall`]. Each reply costs openraft's core a loop iteration. So a reply that the core
+//! does not need for a commit is held back, in case the next one supersedes it. A follower whose
+//! reply comes after the commit trails ([`crate::trailing`]).
 
 use crate::codec::{self, AppendFrame};
 use crate::links::LiveLink;
-use crate::network::{PeerClient, PeerRefused, unreachable};
+use crate::network::{GroupNetwork, PeerClient, PeerRefused, unreachable};
 use crate::recall;
 use crate::trailing::{ROUND, fills_round};
 use crate::types::{AppendRequest, AppendResponse, RpcError, TypeConfig};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream, StreamExt};
 use ogee_common::clock::{self, Instant};
+use ogee_common::id::Term;
 use ogee_common::limits::{RAFT_PIPELINE_BYTES_MAX, RAFT_PIPELINE_FRAMES_MAX};
 use ogee_proto::data::{Frame, Opcode};
 use ogee_proto::link::LinkError;
@@ -39,7 +42,7 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const COMMIT_HOLD: Duration = Duration::from_millis(20);
 
 /// How long to hold back a reply that no commit is waiting for.
-const ANSWER_HOLD: Duration = Duration::from_millis(20);
+const ANSWER_HOLD: Duration = Duration::from_millis(100);
 
 type Answer = BoxFuture<'static, Result<Frame, LinkError>>;
 type Item = Result<StreamAppendResult<TypeConfig>, RpcError>;
@@ -82,6 +85,11 @@ pub(crate) struct AppendStream<'a, S> {
     timer: Option<Timer>,
     /// The last answer, if no commit waits for it.
     spare: Option<Item>,
+    /// The frames and bytes that `spare` stands for.
+    spare_frames: usize,
+    spare_bytes: usize,
+    /// `spare` is released when this round ends early.
+    spare_round: u64,
     spare_timer: Option<Timer>,
     /// A reply that followed `spare` but does not supersede it.
     next: Option<Item>,
@@ -92,6 +100,17 @@ impl<'a, S> AppendStream<'a, S>
 where
     S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
 {
+    /// Sends entries that openraft's replication task has read from the log. `receive` in
+    /// `deferred.rs` takes them on the follower. `take_reply` passes its reply to `count_copy`.
+    fn send(&mut self, mut frame: AppendFrame) {
+        let payload = std::mem::take(&mut frame.payload);
+        let head = self.peer.head(std::mem::take(&mut frame.message));
+        let sent = clock::now();
+        let answer = Box::pin(self.live.call(Opcode::RaftAppend, &head, payload));
+        self.under_way_bytes += frame.payload_bytes;
+        self.under_way.push_back(InFlightFrame { answer, sent, frame });
+    }
+
     pub(crate) fn new(
         peer: &'a PeerClient,
         live: LiveLink,
@@ -117,6 +136,9 @@ where
             under_way_bytes: 0,
             timer: None,
             spare: None,
+            spare_frames: 0,
+            spare_bytes: 0,
+            spare_round: 0,
             spare_timer: None,
             next: None,
             failed: false,
@@ -126,15 +148,6 @@ where
     fn has_room(&self) -> bool {
         self.under_way.len() < RAFT_PIPELINE_FRAMES_MAX
             && (self.under_way.is_empty() || self.under_way_bytes < RAFT_PIPELINE_BYTES_MAX)
-    }
-
-    fn send(&mut self, mut frame: AppendFrame) {
-        let payload = std::mem::take(&mut frame.payload);
-        let head = self.peer.head(std::mem::take(&mut frame.message));
-        let sent = clock::now();
-        let answer = Box::pin(self.live.call(Opcode::RaftAppend, &head, payload));
-        self.under_way_bytes += frame.payload_bytes;
-        self.under_way.push_back(InFlightFrame { answer, sent, frame });
     }
 
     fn queue(&mut self, request: AppendRequest) {
@@ -155,7 +168,7 @@ where
     }
 
     /// Sends openraft's pending requests while the pipeline has room.
-    fn fill(&mut self, cx: &mut Context<'_>) {
+    fn pump(&mut self, cx: &mut Context<'_>) {
         while self.has_room() {
             if let Some((number, end)) = &mut self.round {
                 let ended = self.peer.net.trailing.poll_ended(*number, cx);
@@ -204,10 +217,7 @@ where
         poll_after(&mut self.hold_timer, COMMIT_HOLD, cx)
     }
 
-    fn finish(&mut self, result: Result<Frame, LinkError>) -> Item {
-        let done =
-            self.under_way.pop_front().expect("an answer belongs to the first frame under way");
-        self.under_way_bytes -= done.frame.payload_bytes;
+    fn finish(&self, done: &InFlightFrame, result: Result<Frame, LinkError>) -> Item {
         let frame = self.peer.answer(result)?;
         let reply = codec::decode_append_reply(frame.head(), done.frame.prev.as_ref())
             .map_err(|e| unreachable(&e))?;
@@ -239,12 +249,30 @@ where
         }
     }
 
-    /// Whether this reply can be held back because its entries are already committed.
-    fn is_spare(&self, item: &Item) -> bool {
+    /// Handles a reply, and decides whether the follower trails. Returns whether the reply is
+    /// spare: the core can do without it for now.
+    fn take_reply(&mut self, frame: &AppendFrame, item: &Item) -> bool {
+        let Ok(Ok(Some(matching))) = item else { return false };
+        let GroupNetwork { proposals, trailing, .. } = &self.peer.net;
+        let mut is_spare = self.peer.is_committed(matching);
+        if frame.has_entries {
+            self.is_trailing = is_spare || proposals.committed() >= matching.index;
+            // The next commit may need this follower too.
+            self.round.take_if(|_| !self.is_trailing);
+            let (term, first) = (Term(frame.term), frame.prev.map_or(0, |prev| prev.index + 1));
+            proposals.count_copy(self.peer.target, term, matching.index);
+            is_spare |=
+                proposals.commits_alone(term, &(first..=matching.index)) && !trailing.is_in_step();
+        }
+        if self.spare.is_none() {
+            (self.spare_frames, self.spare_bytes, self.spare_round) = (0, 0, trailing.current());
+        }
+        self.spare_frames += 1;
+        self.spare_bytes += frame.payload_bytes;
         // Never hold back the last reply of a stream.
         let goes_on =
             self.requests.is_some() || !self.under_way.is_empty() || !self.waiting.is_empty();
-        goes_on && matches!(item, Ok(Ok(Some(matching))) if self.peer.is_committed(matching))
+        is_spare && goes_on && !fills_round(self.spare_frames, self.spare_bytes)
     }
 
     /// Ready when `spare` is due. The timer is armed at most once per [`ANSWER_HOLD`].
@@ -252,7 +280,10 @@ where
         if self.spare.is_none() {
             return Poll::Pending;
         }
-        poll_after(&mut self.spare_timer, ANSWER_HOLD, cx).map(|()| self.spare.take())
+        if self.peer.net.trailing.poll_ended(self.spare_round, cx).is_pending() {
+            ready!(poll_after(&mut self.spare_timer, ANSWER_HOLD, cx));
+        }
+        Poll::Ready(self.spare.take())
     }
 
     fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<Item>> {
@@ -263,7 +294,7 @@ where
             return Poll::Ready(None);
         }
         loop {
-            self.fill(cx);
+            self.pump(cx);
             let Some(first) = self.under_way.front_mut() else {
                 return if self.requests.is_none() {
                     Poll::Ready(self.spare.take())
@@ -272,16 +303,11 @@ where
                 };
             };
             let Poll::Ready(result) = first.answer.as_mut().poll(cx) else { break };
-            let has_entries = first.frame.has_entries;
-            let item = self.finish(result);
+            let done = self.under_way.pop_front().expect("it has just been polled");
+            self.under_way_bytes -= done.frame.payload_bytes;
+            let item = self.finish(&done, result);
             self.failed = item.is_err();
-            let is_spare = self.is_spare(&item);
-            if has_entries {
-                self.is_trailing = is_spare;
-                // The next commit may need this follower too.
-                self.round.take_if(|_| !is_spare);
-            }
-            if is_spare {
+            if self.take_reply(&done.frame, &item) {
                 self.spare = Some(item);
                 continue;
             }
@@ -304,7 +330,8 @@ where
             target: self.peer.target,
             timeout: ANSWER_TIMEOUT,
         };
-        Poll::Ready(Some(Err(RpcError::Timeout(timeout))))
+        self.next = Some(Err(RpcError::Timeout(timeout)));
+        Poll::Ready(self.spare.take().or_else(|| self.next.take()))
     }
 }
 

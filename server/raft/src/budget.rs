@@ -1,6 +1,6 @@
-//! Limits the proposals in flight in one group. Used by [`crate::group`].
+//! Limits the proposals in flight in one group. Used by [`crate::proposals`].
 //!
-//! Invariant: a permit is released exactly once, when its proposal is answered or abandoned.
+//! Invariant: a permit is released exactly once, when its proposal is answered or given up.
 
 use ogee_common::limits::{RAFT_PROPOSAL_BYTES_MAX, RAFT_PROPOSALS_MAX};
 use std::sync::Arc;

@@ -1,5 +1,6 @@
 //! A follower's steady state: it logs and acknowledges entries itself, and delivers them to
-//! openraft's core later, in batches. The core then only commits and applies them.
+//! openraft's core later, in batches. The core then only commits and applies them. Each of the
+//! leader's frames arrives in `receive`.
 //!
 //! ```text
 //!  AppendEntries ──continues the log, same leader──> log ──durable──> reply
@@ -39,9 +40,10 @@ use std::time::Duration;
 
 /// A batch is delivered when it has this many entries. Applying more would delay other groups.
 const BATCH_ENTRIES: usize = 16;
-/// A batch of this age is delivered with the next request, when the process is awake anyway. The
-/// ticker does it at twice this age, which is still well within one heartbeat.
-const BATCH_AGE: Duration = Duration::from_millis(30);
+/// A batch of this age is delivered with the next request, when the process is awake anyway.
+const BATCH_AGE: Duration = Duration::from_millis(100);
+/// The ticker delivers a batch that has not grown for this long. A delivery delays elections.
+const BATCH_IDLE: Duration = Duration::from_millis(50);
 /// Larger requests go through the core. They gain little, and would hold their memory longer.
 const REQUEST_BYTES_MAX: usize = 128 << 10;
 /// A core that lags this many entries is busy, and the leader must notice.
@@ -53,6 +55,8 @@ struct DeferredState {
     newest: (u64, Option<LogId>),
     /// The deferred requests as one, and when the first arrived.
     batch: Option<(AppendRequest, Instant)>,
+    /// When the last request was deferred.
+    grown: Option<Instant>,
 }
 
 /// The entries that one replica has logged and its core has not seen.
@@ -64,17 +68,9 @@ pub(crate) struct DeferredAppends {
 }
 
 impl DeferredAppends {
-    /// `log` must be a clone of the store that `core` uses.
-    pub(crate) fn new(
-        core: Raft<TypeConfig, MachineAdapter>,
-        log: LogStore,
-        timer: Arc<ElectionTimer>,
-    ) -> Self {
-        Self { state: Mutex::default(), core, log, timer }
-    }
-
-    /// Takes a request, in arrival order. Either defers it and replies, or returns it; the caller
-    /// must then queue it for the core at once. `follows` checks rule 1 and promises the lease.
+    /// Takes a request, in arrival order. Either logs it and replies after the flush, or returns
+    /// it; the caller must then queue it for the core at once. `follows` says whether the sender
+    /// is certainly this replica's leader.
     pub(crate) fn receive(
         &self,
         request: AppendRequest,
@@ -86,15 +82,24 @@ impl DeferredAppends {
         let continues = state.newest == (term, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         state.newest = state.newest.max((term, last));
+        // Normally all three hold.
         if !(continues && self.fits(&request) && follows()) {
             self.queue(state.batch.take());
             return Some((request, responder));
         }
+        // The log's writer flushes the entries and then sends the reply, which the leader counts.
         self.log.append_deferred(&request.entries, acknowledge(responder));
+        self.collect(&mut state, request, now);
+        None
+    }
+
+    /// Adds a deferred request to the batch for the core, and delivers a batch that is due.
+    fn collect(&self, state: &mut DeferredState, request: AppendRequest, now: Instant) {
         // The earlier entries are usually durable by now, so the core need not wait for a flush.
         self.queue(state.batch.take_if(|(batch, since)| {
             batch.entries.len() >= BATCH_ENTRIES || now >= *since + BATCH_AGE
         }));
+        state.grown = Some(now);
         match &mut state.batch {
             Some((batch, _)) => {
                 batch.entries.extend(request.entries);
@@ -102,7 +107,15 @@ impl DeferredAppends {
             }
             None => state.batch = Some((request, now)),
         }
-        None
+    }
+
+    /// `log` must be a clone of the store that `core` uses.
+    pub(crate) fn new(
+        core: Raft<TypeConfig, MachineAdapter>,
+        log: LogStore,
+        timer: Arc<ElectionTimer>,
+    ) -> Self {
+        Self { state: Mutex::default(), core, log, timer }
     }
 
     /// Whether the request holds only small commands, and the log can take them now.
@@ -126,8 +139,8 @@ impl DeferredAppends {
 
     /// Delivers a batch that no later request has pushed on.
     pub(crate) fn tick(&self, now: Instant) {
-        if !sim::planted(Canary::StaleVote) {
-            self.queue(self.state.lock().batch.take_if(|(_, since)| now >= *since + 2 * BATCH_AGE));
+        if self.state.lock().grown.is_some_and(|at| now >= at + BATCH_IDLE) {
+            self.deliver();
         }
     }
 

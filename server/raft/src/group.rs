@@ -1,34 +1,22 @@
-//! [`RaftGroup`], the owner's handle to a replica: proposals, reads, checkpoints, administration.
-//!
-//! Invariants: proposals enter the log in the order of the [`RaftGroup::propose`] calls. An error
-//! other than `Unknown` and `Stopped` means that nothing was proposed.
+//! [`RaftGroup`], the owner's handle to a replica: reads, checkpoints and administration. Writes
+//! are in [`crate::proposals`].
 
-use crate::api::{LeaderHint, Members, Proposed, RaftError};
-use crate::budget::ProposalPermit;
-use crate::poll_once;
+use crate::api::{LeaderHint, Members, RaftError};
 use crate::replica::{LeaseRead, Replica};
 use crate::settled::TakenBack;
 use crate::snapshot::ReplicaSource;
 use crate::state::{GroupState, GroupStatus, InitializeError, MembershipError};
-use crate::types::{Command, Membership, PeerNode, TypeConfig, matching};
-use crate::wal::WalErrorKind;
-use bytes::Bytes;
+use crate::types::{Membership, PeerNode, TypeConfig, matching};
 use ogee_common::clock;
 use ogee_common::id::{ReplicaId, Term};
-use ogee_common::limits::RAFT_COMMAND_BYTES_MAX;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::RaftError::{APIError, Fatal};
 use openraft::errors::{ClientWriteError, InitializeError as NotInitialized};
-use openraft::impls::ProgressResponder;
-use openraft::raft::ClientWriteResult;
 use openraft::{ChangeMembers, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::{oneshot, watch};
-
-/// The answer to a queued proposal, and its share of the budget.
-type Queued = (oneshot::Receiver<ClientWriteResult<TypeConfig>>, ProposalPermit);
+use tokio::sync::watch;
 
 /// One replica of one group. Clones are the same replica.
 #[derive(Clone)]
@@ -67,54 +55,6 @@ impl RaftGroup {
             Ok(()) | Err(APIError(NotInitialized::NotAllowed(_))) => Ok(()),
             Err(APIError(NotInitialized::NotInMembers(_))) => Err(InitializeError::NotMember),
             Err(Fatal(_)) => Err(InitializeError::Stopped),
-        }
-    }
-
-    /// Proposes a command. The call itself queues it, not the first poll. The future resolves when
-    /// this replica has applied the command; dropping it does not cancel the command. With
-    /// `expected_term`, the command is proposed only if this replica leads in that term. Queued
-    /// commands stay pending while no majority is reachable, so the caller needs its own timeout.
-    /// After [`RaftError::Unknown`] the command may still be applied.
-    pub fn propose(
-        &self,
-        command: Bytes,
-        expected_term: Option<Term>,
-    ) -> impl Future<Output = Result<Proposed, RaftError>> + Send + 'static + use<> {
-        let queued = self.queue(command, expected_term);
-        let replica = self.0.clone();
-        async move {
-            let (answer, _spent) = queued?;
-            match replica.trailing.watch(answer).await {
-                Ok(result) => replica.proposed(result),
-                // The core stopped while the command was pending.
-                Err(_) => Err(RaftError::Unknown),
-            }
-        }
-    }
-
-    fn queue(&self, command: Bytes, expected_term: Option<Term>) -> Result<Queued, RaftError> {
-        if command.len() > RAFT_COMMAND_BYTES_MAX {
-            return Err(RaftError::TooLong);
-        }
-        match self.0.wal.admit(command.len()).map_err(|e| e.kind()) {
-            Ok(()) => {}
-            Err(WalErrorKind::NoSpace) => return Err(RaftError::NoSpace),
-            Err(_) => return Err(RaftError::Stopped),
-        }
-        let spent = self.0.budget.take(command.len()).ok_or(RaftError::Overloaded)?;
-        self.0.trailing.proposed(command.len());
-        let (responder, answer) = ProgressResponder::complete_only();
-        let mut request = self.0.raft.write(Command::from(command)).responder(responder);
-        if let Some(term) = expected_term {
-            request = request.with_leader(term.0);
-        }
-        // This poll queues it for openraft's core, which calls `LogStore::append`.
-        match poll_once::ready(request.into_future()) {
-            Some(Ok(())) => Ok((answer, spent)),
-            Some(Err(_)) => Err(RaftError::Stopped),
-            // The core's queue is full, or the core has stopped and openraft is awaiting its error.
-            None if !self.0.is_running() => Err(RaftError::Stopped),
-            None => Err(RaftError::Overloaded),
         }
     }
 
@@ -159,7 +99,7 @@ impl RaftGroup {
 
     /// Index of the last entry applied here; 0 if none.
     pub fn applied_index(&self) -> u64 {
-        self.0.metrics.borrow_watched().last_applied.map_or(0, |id| id.index)
+        self.0.machine.settled().index()
     }
 
     /// Index up to which the log was purged; 0 if never.
@@ -183,6 +123,14 @@ impl RaftGroup {
         let mut installing = replica.installing.subscribe();
         if *installing.borrow_and_update() {
             return Ok(());
+        }
+        if self.is_leader() {
+            // openraft purges only what its core has applied, and a leader's core lags.
+            let (goal, mut metrics) = (replica.proposals.hurry(), replica.metrics.clone());
+            let caught_up =
+                metrics.wait_until(|now| now.last_applied.is_some_and(|id| id.index >= goal));
+            // Without a majority this times out, and a later checkpoint purges the rest.
+            let _ = tokio::time::timeout(replica.tuning.heartbeat, caught_up).await;
         }
         let mut ended = replica.machine.checkpoints();
         let before = *ended.borrow_and_update();
@@ -230,7 +178,7 @@ impl RaftGroup {
         {
             // Give up the lease first: followers vote for the new leader despite it.
             self.0.handed_over.store(term, Ordering::Release);
-            self.0.trailing.end();
+            self.0.proposals.keep_in_step();
             // An error means that the replica has stopped, so it no longer leads anyway.
             let _ = self.0.raft.trigger().transfer_leader(to.0).await;
         }
@@ -295,7 +243,9 @@ impl RaftGroup {
     pub fn behind(&self, replica: ReplicaId) -> Option<u64> {
         let metrics = self.0.metrics.borrow_watched();
         let matching = matching(&metrics, replica.0)?;
-        Some(metrics.last_log_index.unwrap_or(0).saturating_sub(matching.index))
+        drop(metrics);
+        let last = self.0.wal.group(self.0.group).last.map_or(0, |last| last.index);
+        Some(last.saturating_sub(matching.index))
     }
 
     /// `Some` if this replica stopped because its group rolled back entries that it had applied.
@@ -391,6 +341,7 @@ impl RaftGroup {
     /// Stops the replica and keeps its log and state. [`crate::RaftProcess::close_group`] also
     /// unregisters it.
     pub async fn shutdown(&self) {
+        self.0.proposals.stop();
         // An error means that its task panicked; it has ended either way.
         let _ = self.0.raft.shutdown().await;
     }

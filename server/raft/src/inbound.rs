@@ -175,7 +175,7 @@ fn transfer(replica: &Arc<Replica>, message: &[u8], responder: Responder) {
 }
 
 fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
-    replica.trailing.keep_in_step();
+    replica.proposals.keep_in_step();
     replica.deferred.deliver();
     let replica = replica.clone();
     tokio::spawn(async move {

@@ -29,6 +29,7 @@ mod placing;
 mod poll_once;
 mod process;
 mod promise;
+mod proposals;
 mod recall;
 mod repair;
 mod replica;

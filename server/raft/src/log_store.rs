@@ -8,12 +8,18 @@
 //! The commit index is not stored. A state machine restarts from its checkpoint and serves only
 //! after it has caught up with a leader's commit index. For a placed command ([`crate::placing`]),
 //! the log may return a reference instead of the data.
+//!
+//! The log and the core's view of it may differ at the end. A follower's log may be longer
+//! ([`crate::deferred`]), a leader's shorter ([`crate::proposals`]).
 
 use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
 use crate::placing::{HeldEntry, Placing};
+use crate::proposals::{Proposals, Vacancies};
 use crate::settled::AppliedPrefix;
-use crate::types::{Command, Entry, LogId, Membership, TypeConfig, Vote};
+use crate::types::{
+    Command, CommandForm, Entry, LogId, Membership, TypeConfig, Vote, form_of, pos_of,
+};
 use crate::wal::{
     Completion, EntryKind, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalError, completion,
 };
@@ -40,12 +46,21 @@ pub struct LogStore {
     settled: Arc<AppliedPrefix>,
     /// Entries at the end of the log that openraft has not appended yet ([`crate::deferred`]).
     deferred: Arc<AtomicUsize>,
+    /// Fills the vacancies that openraft appends.
+    proposals: Option<Arc<Proposals>>,
 }
 
 /// openraft wants to change a log whose end it does not know. This is a bug of ours.
 #[derive(Debug, thiserror::Error)]
 #[error("raft wants to {0} and has not seen all logged entries")]
 struct StaleCore(&'static str);
+
+/// How the log keeps a batch of entries.
+pub(crate) enum Stored {
+    Whole,
+    /// The data of at least one entry is placed outside the log.
+    Placed,
+}
 
 fn log_id(point: LogPoint) -> LogId {
     LogId { leader_id: point.term.into(), index: point.index }
@@ -74,7 +89,7 @@ fn decode(entry: LogEntry) -> io::Result<Entry> {
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Command => EntryPayload::Normal(Command::from(entry.payload)),
         EntryKind::Placed => {
-            EntryPayload::Normal(Command { bytes: entry.payload, is_reference: true })
+            EntryPayload::Normal(Command { bytes: entry.payload, form: CommandForm::Reference })
         }
         EntryKind::Membership => {
             let members: Membership = postcard::from_bytes(&entry.payload)
@@ -83,6 +98,10 @@ fn decode(entry: LogEntry) -> io::Result<Entry> {
         }
     };
     Ok(Entry { log_id, payload })
+}
+
+fn is_vacancy(entry: &Entry) -> bool {
+    form_of(entry) == Some(CommandForm::Vacancy)
 }
 
 fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
@@ -101,7 +120,13 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
 
 impl LogStore {
     pub(crate) fn new(wal: Wal, group: u64) -> Self {
-        Self { wal, group, placing: None, settled: Arc::default(), deferred: Arc::default() }
+        let (settled, deferred) = Default::default();
+        Self { wal, group, placing: None, settled, deferred, proposals: None }
+    }
+
+    /// Hands vacancies to `proposals`. Call this before openraft uses the log.
+    pub(crate) fn fill_by(&mut self, proposals: Arc<Proposals>) {
+        self.proposals = Some(proposals);
     }
 
     /// Enables placing for large commands. Call this before using the log.
@@ -155,25 +180,62 @@ impl LogStore {
             let last = self.wal.group(self.group).last.map_or(0, |last| last.index);
             self.wal.when_durable(self.group, last, done)
         } else {
-            self.write(entries, done)
+            self.write(entries, done).map(drop)
         };
         if let Err(error) = written {
             tracing::debug!(target: "datapath", group = self.group, %error, "append entries");
         }
     }
 
-    /// Fails unless openraft knows the whole log.
-    fn check_known(&self, verb: &'static str) -> io::Result<()> {
+    /// Prepares for a vote or a truncation at index `from`. Fails unless the log is then exactly
+    /// what openraft believes.
+    fn step_down(&self, verb: &'static str, from: u64) -> io::Result<()> {
+        if let Some(proposals) = &self.proposals {
+            proposals.close()?;
+            proposals.step_down(from);
+        }
         if self.deferred_entries() == 0 || sim::planted(Canary::StaleVote) {
             return Ok(());
         }
         Err(io::Error::other(StaleCore(verb)))
     }
 
+    /// Appends entries for openraft. Either all of them are vacancies, or none is.
+    async fn append_alike(&self, entries: &[Entry], done: Completion) -> io::Result<()> {
+        if let Some(proposals) = &self.proposals {
+            proposals.close()?;
+            if let Some(first) = entries.first().filter(|entry| is_vacancy(entry)) {
+                self.wal.queue_room().await?;
+                let LogPos { term, index } = pos_of(&first.log_id);
+                let indexes = index..index + entries.len() as u64;
+                proposals.open(Vacancies { term, indexes, flushed: done });
+                return Ok(());
+            }
+        }
+        // Followers only: skip what `deferred.rs` has already logged.
+        let (logged, new) = entries.split_at(self.deferred_entries().min(entries.len()));
+        if let Some(last) = logged.last() {
+            if !self.wal.holds(self.group, point(&last.log_id)) {
+                return Err(io::Error::other(StaleCore("append")));
+            }
+            self.deferred.fetch_sub(logged.len(), Ordering::AcqRel);
+            if new.is_empty() {
+                return Ok(self.wal.when_durable(self.group, last.log_id.index, done)?);
+            }
+        }
+        self.wal.queue_room().await?;
+        self.write(new.iter().cloned().map(encode).collect::<Result<_, _>>()?, done)?;
+        Ok(())
+    }
+
     /// Appends entries to the log, and has the data of large ones placed.
-    fn write(&self, entries: Vec<LogEntry>, done: Completion) -> Result<(), WalError> {
+    pub(crate) fn write(
+        &self,
+        entries: Vec<LogEntry>,
+        done: Completion,
+    ) -> Result<Stored, WalError> {
         let Some(placing) = self.placing.as_ref().filter(|p| !p.catch_up.is_under_way()) else {
-            return self.wal.append(self.group, entries, done);
+            return self.wal.append(self.group, entries, done).map(|()| Stored::Whole);
         };
         let mut held = vec![];
         for entry in entries.iter().filter(|e| e.kind == EntryKind::Command) {
@@ -183,7 +245,7 @@ impl LogStore {
             }
         }
         if held.is_empty() {
-            return self.wal.append(self.group, entries, done);
+            return self.wal.append(self.group, entries, done).map(|()| Stored::Whole);
         }
         let indexes: Vec<u64> = held.iter().map(|h| h.pos.index).collect();
         let appended = self.wal.append_held(self.group, entries, &indexes, done);
@@ -192,13 +254,15 @@ impl LogStore {
             .for_each(|(held, stamp)| held.stamp = *stamp);
         // Submit even if the append failed, because the placer expects these entries.
         placing.submit(&self.wal, self.group, held);
-        appended.map(drop)
+        appended.map(|_| Stored::Placed)
     }
 
     /// The size of an entry on the wire.
     fn sent_bytes(&self, entry: &Entry) -> usize {
         match (&entry.payload, &self.placing) {
-            (EntryPayload::Normal(command), Some(placing)) if command.is_reference => {
+            (EntryPayload::Normal(command), Some(placing))
+                if command.form == CommandForm::Reference =>
+            {
                 placing.placer.command_bytes(&command.bytes)
             }
             (EntryPayload::Normal(command), _) => command.bytes.len(),
@@ -260,6 +324,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        if let Some(proposals) = &self.proposals {
+            proposals.until_filled(start).await;
+        }
         let mut entries = self.read(start..end, WAL_READ_BYTES_MAX).await?;
         // For placed entries from before a restart, the log counted only the reference's size.
         let mut bytes = 0;
@@ -285,7 +352,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        self.check_known("vote")?;
+        self.step_down("vote", u64::MAX)?;
         let (term, replica) = (vote.leader_id.term, vote.leader_id.voted_for);
         let saved = SavedVote { term, replica, committed: vote.committed };
         let (done, durable) = completion();
@@ -298,31 +365,24 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut entries: Vec<LogEntry> =
-            entries.into_iter().map(encode).collect::<Result<_, _>>()?;
+        let entries: Vec<Entry> = entries.into_iter().collect();
+        // openraft may have merged a request for vacancies with a change of the membership.
+        let mut runs = entries.chunk_by(|a, b| is_vacancy(a) == is_vacancy(b));
+        let last = runs.next_back().unwrap_or_default();
+        for run in runs {
+            self.append_alike(run, Box::new(drop)).await?;
+        }
         let done = Box::new(move |result: Result<(), WalError>| {
             callback.io_completed(result.map_err(io::Error::from))
         });
-        // Followers only: skip what `deferred.rs` has already logged.
-        let logged = self.deferred_entries().min(entries.len());
-        if let Some(last) = entries[..logged].last() {
-            if !self.wal.holds(self.group, last.point()) {
-                return Err(io::Error::other(StaleCore("append")));
-            }
-            self.deferred.fetch_sub(logged, Ordering::AcqRel);
-            if logged == entries.len() {
-                return Ok(self.wal.when_durable(self.group, last.index, done)?);
-            }
-            entries.drain(..logged);
-        }
-        self.wal.queue_room().await?;
-        Ok(self.write(entries, done)?)
+        self.append_alike(last, done).await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
-        self.check_known("truncate")?;
-        self.settled.check_cut(last_log_id.map_or(0, |id| id.index)).map_err(io::Error::other)?;
-        Ok(self.wal.truncate_from(self.group, last_log_id.map_or(0, |id| id.index + 1))?)
+        let from = last_log_id.map_or(0, |id| id.index + 1);
+        self.step_down("truncate", from)?;
+        self.settled.check_cut(from.saturating_sub(1)).map_err(io::Error::other)?;
+        Ok(self.wal.truncate_from(self.group, from)?)
     }
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {

@@ -1,22 +1,25 @@
-//! Shares the state machine between openraft, the network and snapshot installs.
+//! Shares the state machine between openraft, [`crate::proposals`], the network and snapshot
+//! installs.
 //!
 //! openraft's worker owns [`MachineAdapter`]. [`SharedMachine`] keeps the state behind a lock,
 //! taken for one batch or install at a time. Checkpoints and snapshots also hold the lock unless
 //! they can run in the background. Invariants:
 //! - After a load, each entry reaches the state machine once, in log order.
-//! - Entries at or below its position are skipped, because an installed snapshot may be ahead of
-//!   openraft ([`crate::snapshot`]).
-//! - `checkpoint` is the durable position. openraft never sees a later one, so it never purges the
-//!   log beyond it.
+//! - Entries at or below its position are skipped. A leader applies its own entries before openraft
+//!   does, and an installed snapshot may be ahead of openraft too ([`crate::snapshot`]).
+//! - `checkpoint` is never beyond the durable position, so openraft never purges what a restart
+//!   needs.
 
 use crate::api::{
-    Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, StateMachine, StateMachineError,
+    Applied, ApplyEntry, EntryKind, LogPos, Proposed, RaftSnapshot, StateMachine, StateMachineError,
 };
 use crate::codec::{self, CodecError};
+use crate::proposals::Proposals;
 use crate::settled::AppliedPrefix;
 use crate::snapshot::ReplicaSource;
 use crate::types::{
-    Entry, LogId, Membership, Reply, SnapshotMeta, StoredMembership, TypeConfig, log_id_at, pos_of,
+    CommandForm, Entry, LogId, Membership, SnapshotMeta, StoredMembership, TypeConfig, log_id_at,
+    pos_of,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -24,7 +27,7 @@ use futures_util::{Stream, StreamExt};
 use ogee_common::checksum::crc32c;
 use ogee_common::limits::RAFT_APPLY_ENTRIES_MAX;
 use ogee_common::sim;
-use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot};
 use std::io;
@@ -84,6 +87,8 @@ pub(crate) enum MachineFault {
     /// openraft confirmed a snapshot that was never installed.
     #[error("a snapshot that was not installed is to be confirmed")]
     NotInstalled,
+    #[error("the state machine has failed to apply an entry")]
+    Broken,
     #[error(transparent)]
     Machine(#[from] StateMachineError),
 }
@@ -107,10 +112,20 @@ struct MachineState {
     /// The state machine's position.
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The position that openraft knows. It lags `applied` between a snapshot's install and its
-    /// confirmation.
+    /// The position that openraft knows. It may lag `applied`.
     confirmed: Option<LogId>,
+    /// The position of the last installed snapshot.
+    installed: Option<LogId>,
     checkpoint: Option<SnapshotMeta>,
+    /// A batch failed halfway, so `applied` is wrong.
+    is_broken: bool,
+}
+
+impl MachineState {
+    /// A snapshot is installed, and openraft has not confirmed it yet.
+    fn awaits_confirmation(&self) -> bool {
+        self.confirmed < self.installed
+    }
 }
 
 pub(crate) struct SharedMachine {
@@ -119,7 +134,6 @@ pub(crate) struct SharedMachine {
     inner: Mutex<MachineState>,
     /// Counts finished checkpoints, so that callers can wait for one.
     checkpoints: watch::Sender<u64>,
-    /// Follows `confirmed`.
     settled: Arc<AppliedPrefix>,
 }
 
@@ -133,14 +147,71 @@ impl SharedMachine {
         let applied = loaded.pos.map(log_id_at);
         let checkpoint = applied.map(|id| meta(id, membership.clone()));
         let machine = Box::new(machine);
-        let state = MachineState { machine, applied, membership, confirmed: applied, checkpoint };
+        let state = MachineState {
+            machine,
+            applied,
+            membership,
+            confirmed: applied,
+            installed: None,
+            checkpoint,
+            is_broken: false,
+        };
         let (inner, settled) = (Mutex::new(state), Arc::new(AppliedPrefix::default()));
-        settled.raise(applied);
+        settled.confirm(applied);
         Ok(Arc::new(Self { name, inner, checkpoints: watch::Sender::new(0), settled }))
     }
 
     pub(crate) const fn settled(&self) -> &Arc<AppliedPrefix> {
         &self.settled
+    }
+
+    /// Applies committed entries, in log order and without gaps. Reports the replies to
+    /// `proposals`.
+    pub(crate) async fn apply(
+        &self,
+        mut batch: Vec<Entry>,
+        proposals: &Proposals,
+    ) -> Result<(), MachineFault> {
+        let mut inner = self.inner.lock().await;
+        if inner.is_broken {
+            return Err(MachineFault::Broken);
+        }
+        batch.retain(|entry| inner.applied.is_none_or(|at| entry.log_id.index > at.index));
+        let mut replies = vec![];
+        let positions: Vec<LogPos> = batch.iter().map(|entry| pos_of(&entry.log_id)).collect();
+        if let Some(last) = positions.last() {
+            inner.is_broken = true;
+            let entries = batch.into_iter().map(|entry| self.convert(&mut inner, entry)).collect();
+            replies = inner.machine.apply(entries).await?;
+            if replies.len() != positions.len() {
+                let (entries, replies) = (positions.len(), replies.len());
+                return Err(MachineFault::Replies { entries, replies });
+            }
+            (inner.applied, inner.is_broken) = (Some(log_id_at(*last)), false);
+            self.settled.raise(inner.applied);
+        }
+        let done = positions.into_iter().zip(replies).map(|(pos, reply)| Proposed { pos, reply });
+        proposals.applied(inner.applied.map_or(0, |at| at.index), &inner.membership, done);
+        Ok(())
+    }
+
+    /// An entry as the state machine gets it. Notes a new membership.
+    fn convert(&self, inner: &mut MachineState, entry: Entry) -> ApplyEntry {
+        let pos = pos_of(&entry.log_id);
+        let kind = match entry.payload {
+            EntryPayload::Blank => EntryKind::Blank,
+            EntryPayload::Normal(command) if command.form == CommandForm::Reference => {
+                EntryKind::Placed(command.bytes)
+            }
+            EntryPayload::Normal(command) => EntryKind::Command(command.bytes),
+            EntryPayload::Membership(members) => {
+                self.observe_members(pos, &members);
+                inner.membership = StoredMembership::new(Some(entry.log_id), members);
+                EntryKind::Membership(codec::encode_stored_membership(&inner.membership))
+            }
+        };
+        self.observe(pos, &kind);
+        ApplyEntry { pos, kind }
     }
 
     /// Reports an applied entry to the simulation.
@@ -199,11 +270,16 @@ impl SharedMachine {
             return Ok(InstallOutcome::Already);
         };
         if inner.applied >= Some(target) {
+            if inner.confirmed < Some(target) {
+                // openraft will adopt the snapshot and purge the log up to it.
+                inner.machine.checkpoint().await?;
+                inner.checkpoint = Some(meta(target, inner.membership.clone()));
+            }
             return Ok(InstallOutcome::Already);
         }
         let membership = codec::decode_stored_membership(&snapshot.applied.membership)?;
         inner.machine.install(snapshot, source).await?;
-        inner.applied = Some(target);
+        (inner.applied, inner.installed) = (Some(target), Some(target));
         inner.membership = membership.clone();
         inner.checkpoint = Some(meta(target, membership));
         Ok(InstallOutcome::Now)
@@ -223,9 +299,10 @@ impl SharedMachine {
         let mut inner = self.inner.lock().await;
         // A snapshot was installed since openraft asked. If openraft first saw an equally new
         // checkpoint, it would ignore the snapshot's confirmation as stale.
-        if inner.applied != inner.confirmed {
+        if inner.awaits_confirmation() || inner.is_broken {
             return Ok(SnapshotMeta::default());
         }
+        let confirmed = inner.confirmed;
         let done = match inner.machine.checkpoint_aside() {
             None => inner.machine.checkpoint().await?,
             Some(aside) => {
@@ -236,8 +313,9 @@ impl SharedMachine {
             }
         };
         let membership = codec::decode_stored_membership(&done.membership)?;
-        let checkpoint =
-            SnapshotMeta { last_log_id: done.pos.map(log_id_at), last_membership: membership };
+        // openraft must not see a checkpoint beyond its applied index.
+        let last_log_id = done.pos.map(log_id_at).min(confirmed);
+        let checkpoint = SnapshotMeta { last_log_id, last_membership: membership };
         // An install may have recorded a newer checkpoint while the lock was released.
         if inner.checkpoint.as_ref().is_none_or(|known| known.last_log_id <= checkpoint.last_log_id)
         {
@@ -258,65 +336,7 @@ pub(crate) struct SnapshotMarker;
 pub(crate) type MarkerSnapshot = SnapshotOf<TypeConfig, SnapshotMarker>;
 
 /// The state machine that openraft owns.
-pub(crate) struct MachineAdapter(pub(crate) Arc<SharedMachine>);
-
-type PendingEntry = (Entry, Option<ApplyResponder<TypeConfig>>);
-
-impl MachineAdapter {
-    async fn apply_batch(&self, batch: Vec<io::Result<PendingEntry>>) -> io::Result<()> {
-        let mut inner = self.0.inner.lock().await;
-        let mut entries = Vec::with_capacity(batch.len());
-        let mut responders = Vec::with_capacity(batch.len());
-        let mut membership = None;
-        let mut last = None;
-        for item in batch {
-            let (entry, responder) = item?;
-            last = Some(entry.log_id);
-            if inner.applied.is_some_and(|at| entry.log_id.index <= at.index) {
-                // An installed snapshot covers this entry. If this replica proposed it, it has lost
-                // leadership since.
-                drop(responder);
-                continue;
-            }
-            let pos = pos_of(&entry.log_id);
-            let kind = match entry.payload {
-                EntryPayload::Blank => EntryKind::Blank,
-                EntryPayload::Normal(command) if command.is_reference => {
-                    EntryKind::Placed(command.bytes)
-                }
-                EntryPayload::Normal(command) => EntryKind::Command(command.bytes),
-                EntryPayload::Membership(m) => {
-                    self.0.observe_members(pos, &m);
-                    let stored = StoredMembership::new(Some(entry.log_id), m);
-                    let encoded = codec::encode_stored_membership(&stored);
-                    membership = Some(stored);
-                    EntryKind::Membership(encoded)
-                }
-            };
-            self.0.observe(pos, &kind);
-            entries.push(ApplyEntry { pos, kind });
-            responders.push(responder);
-        }
-        if let Some(at) = entries.last().map(|e| e.pos) {
-            let expected = entries.len();
-            let replies = inner.machine.apply(entries).await.map_err(MachineFault::Machine)?;
-            if replies.len() != expected {
-                let fault = MachineFault::Replies { entries: expected, replies: replies.len() };
-                return Err(fault.into());
-            }
-            inner.applied = Some(log_id_at(at));
-            inner.membership = membership.unwrap_or_else(|| std::mem::take(&mut inner.membership));
-            for (responder, reply) in responders.into_iter().zip(replies) {
-                if let Some(responder) = responder {
-                    responder.send(Reply(reply));
-                }
-            }
-        }
-        inner.confirmed = inner.confirmed.max(last);
-        self.0.settled.raise(last);
-        Ok(())
-    }
-}
+pub(crate) struct MachineAdapter(pub(crate) Arc<SharedMachine>, pub(crate) Arc<Proposals>);
 
 impl RaftStateMachine<TypeConfig> for MachineAdapter {
     type SnapshotData = SnapshotMarker;
@@ -333,7 +353,14 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     {
         let mut batches = entries.ready_chunks(RAFT_APPLY_ENTRIES_MAX);
         while let Some(batch) = batches.next().await {
-            self.apply_batch(batch).await?;
+            let (entries, responders): (Vec<Entry>, Vec<_>) =
+                batch.into_iter().collect::<io::Result<_>>()?;
+            let last = entries.last().map(|entry| entry.log_id);
+            self.0.apply(entries, &self.1).await?;
+            let mut inner = self.0.inner.lock().await;
+            inner.confirmed = inner.confirmed.max(last);
+            self.0.settled.confirm(last);
+            responders.into_iter().flatten().for_each(|responder| responder.send(()));
         }
         Ok(())
     }
@@ -341,7 +368,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Checkpointer> {
         let inner = self.0.inner.lock().await;
         // openraft must not see a checkpoint beyond its applied index before the confirmation.
-        if !force && inner.applied != inner.confirmed {
+        if !force && inner.awaits_confirmation() {
             drop(inner);
             self.0.checkpoints.send_modify(|n| *n += 1);
             return None;
@@ -360,6 +387,7 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
         }
         inner.confirmed = inner.confirmed.max(meta.last_log_id);
         self.0.settled.install(meta.last_log_id);
+        self.1.applied(inner.applied.map_or(0, |at| at.index), &inner.membership, []);
         Ok(())
     }
 
@@ -433,7 +461,10 @@ mod tests {
             machine.checkpoint().await.expect("checkpoint").last_log_id.map(|at| at.index),
             Some(5)
         );
-        machine.inner.lock().await.confirmed = None;
+        {
+            let mut inner = machine.inner.lock().await;
+            (inner.installed, inner.confirmed) = (inner.applied, None);
+        }
         assert_eq!(machine.checkpoint().await.expect("checkpoint").last_log_id, None);
     }
 }

@@ -12,6 +12,7 @@ use crate::codec::{self, CodecError, SnapshotHead};
 use crate::lease::LeaseClock;
 use crate::links::{Links, LiveLink};
 use crate::machine::{MarkerSnapshot, SharedMachine, SnapshotMarker};
+use crate::proposals::Proposals;
 use crate::short_logs::ShortLogs;
 use crate::ticker::ElectionTimer;
 use crate::trailing::TrailingRounds;
@@ -86,6 +87,7 @@ pub(crate) struct GroupNetwork {
     pub(crate) short: Arc<ShortLogs>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) trailing: Arc<TrailingRounds>,
+    pub(crate) proposals: Arc<Proposals>,
     /// Reads back commands that the log stores by reference.
     pub(crate) placer: Option<Arc<dyn Placer>>,
 }
@@ -121,7 +123,7 @@ impl PeerClient {
         RaftHead { group: self.net.group, target: self.target, message }.encode()
     }
 
-    /// Whether the core reports `at` as committed.
+    /// Whether the core knows that `at` is committed.
     pub(crate) fn is_committed(&self, at: &LogId) -> bool {
         self.net.published.get().is_some_and(|core| {
             core.borrow_watched().cluster_committed.is_some_and(|upto| upto >= *at)
@@ -249,6 +251,7 @@ impl PeerClient {
     /// the receiver, because nothing can be applied then. The receiver may need a second snapshot.
     async fn wait_until_applied(&self) {
         let Some(mut core) = self.net.published.get().cloned() else { return };
+        self.net.proposals.hurry();
         let last = core.borrow_watched().last_log_index;
         let begun = clock::now();
         loop {

@@ -17,10 +17,12 @@ use crate::log_store::LogStore;
 use crate::machine::{MachineAdapter, SharedMachine};
 use crate::network::{CoreMetrics, GroupNetwork};
 use crate::poll_once;
+use crate::proposals::Proposals;
 use crate::repair::{self, RepairError};
 use crate::replica::Replica;
 use crate::state::{FailureCause, GroupState, GroupStatus};
 use crate::ticker::{self, ElectionTimer, ReplicaStart};
+use crate::trailing::TrailingRounds;
 use crate::tuning::{RaftTuning, TuningError};
 use crate::types::{MetricsWatch, TypeConfig};
 use crate::wal::{Wal, WalError, WalErrorKind};
@@ -150,6 +152,7 @@ impl RaftProcess {
             .await
             .map_err(|e| OpenError::load(group, e))?;
         let opened = Arc::new(self.start(group, replica, log, machine, fetch).await?);
+        Proposals::start(&opened);
         place.fill(opened.clone());
         Ok(RaftGroup(opened))
     }
@@ -171,6 +174,12 @@ impl RaftProcess {
         let promise = if promised { self.tuning.lease() } else { std::time::Duration::ZERO };
         let config = self.tuning.openraft().validate().map_err(|e| OpenError::Config(e.into()))?;
         let published = CoreMetrics::default();
+        let (catch_up, trailing) =
+            (CatchUp::new(published.clone()), Arc::<TrailingRounds>::default());
+        log.whole_during(catch_up.clone());
+        let proposals =
+            Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), trailing.clone()));
+        log.fill_by(proposals.clone());
         let net = GroupNetwork {
             links: self.links.clone(),
             group,
@@ -180,18 +189,18 @@ impl RaftProcess {
             lease: Arc::default(),
             // Tolerate one lost or late beat before all groups fall back to their own heartbeats.
             fresh: self.tuning.heartbeat * 3,
-            catch_up: CatchUp::new(published.clone()),
+            catch_up,
             published,
             gone: Arc::default(),
             short: Arc::default(),
-            trailing: Arc::default(),
+            trailing,
+            proposals: proposals.clone(),
             placer: log.placer(),
         };
-        log.whole_during(net.catch_up.clone());
-        let raft =
-            Raft::new(id.0, Arc::new(config), net.clone(), log.clone(), MachineAdapter(machine))
-                .await
-                .map_err(|e| OpenError::load(group, e))?;
+        let adapter = MachineAdapter(machine, proposals);
+        let raft = Raft::new(id.0, Arc::new(config), net.clone(), log.clone(), adapter)
+            .await
+            .map_err(|e| OpenError::load(group, e))?;
         // Cannot fail: nothing else sets it.
         let _ = net.published.set(raft.metrics());
         let now = clock::now();
@@ -221,7 +230,7 @@ impl RaftProcess {
             votes_from: now + promise,
             installing: watch::Sender::new(false),
             handed_over: AtomicU64::new(u64::MAX),
-            budget: Arc::default(),
+            proposals: net.proposals,
             checkpointing: tokio::sync::Mutex::new(()),
         })
     }

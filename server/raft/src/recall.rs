@@ -8,13 +8,13 @@
 use crate::append_stream::ANSWER_TIMEOUT;
 use crate::codec::{self, AppendFrame};
 use crate::network::PeerClient;
-use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId};
+use crate::types::{AppendRequest, AppendResponse, Command, CommandForm, Entry, LogId, form_of};
 use ogee_proto::data::Opcode;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
 
 fn is_reference(entry: &Entry) -> bool {
-    matches!(&entry.payload, EntryPayload::Normal(command) if command.is_reference)
+    form_of(entry) == Some(CommandForm::Reference)
 }
 
 /// Whether a request must go through [`whole`].
@@ -34,7 +34,7 @@ pub(crate) async fn whole(peer: &PeerClient, mut request: AppendRequest) -> Appe
         else {
             continue;
         };
-        if command.is_reference
+        if command.form == CommandForm::Reference
             && let Some(found) = placer.recall(command.bytes.clone()).await
         {
             *command = Command::from(found);

@@ -1,12 +1,10 @@
-//! The crate-internal state of one replica: its timers, its lease and its replies.
+//! The crate-internal state of one replica: its timers and its lease.
 //!
 //! Invariants: a read is granted only within the lease and after the term's first entry is applied
-//! here. It is never granted after a leadership transfer or a possible vote for another replica. A
-//! queued proposal is reported as "not proposed" only if openraft says so.
+//! here. It is never granted after a leadership transfer or a possible vote for another replica.
 
-use crate::api::{FetchHandler, LeaderHint, Proposed, RaftError};
+use crate::api::{FetchHandler, LeaderHint, RaftError};
 use crate::beat_count::BeatCount;
-use crate::budget::ProposalBudget;
 use crate::codec::Beat;
 use crate::deferred::DeferredAppends;
 use crate::lease::LeaseClock;
@@ -14,12 +12,13 @@ use crate::links::Links;
 use crate::machine::{MachineAdapter, SharedMachine};
 use crate::poll_once;
 use crate::promise::{Arrival, Doubt, Promise};
+use crate::proposals::Proposals;
 use crate::short_logs::ShortLogs;
 use crate::state::{FailureCause, GroupFailure, GroupState, GroupStatus};
 use crate::ticker::{ElectionTimer, Tick};
 use crate::trailing::TrailingRounds;
 use crate::tuning::RaftTuning;
-use crate::types::{LogId, MetricsWatch, TypeConfig, Vote, pos_of};
+use crate::types::{LogId, MetricsWatch, TypeConfig, Vote};
 use crate::wal::Wal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ReplicaId, Term};
@@ -27,8 +26,7 @@ use ogee_common::sim::{self, Canary};
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::errors::LinearizableReadError as ReadRefusal;
 use openraft::errors::RaftError::{APIError, Fatal};
-use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader};
-use openraft::raft::ClientWriteResult;
+use openraft::errors::{ForwardReason, ForwardToLeader};
 use openraft::{Raft, ServerState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,7 +63,7 @@ pub(crate) struct Replica {
     pub(crate) installing: watch::Sender<bool>,
     /// The last term in which this replica began a leadership transfer, which voids its read lease.
     pub(crate) handed_over: AtomicU64,
-    pub(crate) budget: Arc<ProposalBudget>,
+    pub(crate) proposals: Arc<Proposals>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
 }
 
@@ -73,6 +71,7 @@ impl Replica {
     /// Stops permanently after a failure that openraft did not see.
     pub(crate) async fn fail(&self, why: FailureCause) {
         self.state.send_if_modified(|known| known.stop(GroupStatus::Failed(GroupFailure(why))));
+        self.proposals.stop();
         // An error means that its task panicked; it has ended either way.
         let _ = self.raft.shutdown().await;
     }
@@ -251,22 +250,6 @@ impl Replica {
                 let process = forward.leader_node.map_or(0, |node| node.process);
                 RaftError::NotLeader(LeaderHint { process, ..self.leader() })
             }
-        }
-    }
-
-    pub(crate) fn proposed(
-        &self,
-        result: ClientWriteResult<TypeConfig>,
-    ) -> Result<Proposed, RaftError> {
-        match result {
-            Ok(done) => Ok(Proposed { pos: pos_of(&done.log_id), reply: done.data.0 }),
-            Err(ClientWriteError::ForwardToLeader(forward)) => Err(self.refused(&forward)),
-            Err(ClientWriteError::LogEntryDiscarded(_)) => Err(RaftError::Unknown),
-            // Only membership changes return these errors.
-            Err(
-                ClientWriteError::ChangeMembershipError(_)
-                | ClientWriteError::PreconditionFailed(_),
-            ) => Err(RaftError::Unknown),
         }
     }
 

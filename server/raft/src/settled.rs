@@ -14,6 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(crate) struct AppliedPrefix {
     applied: AtomicU64,
+    /// The last index that openraft knows to be applied. A leader's `applied` may be higher.
+    confirmed: AtomicU64,
     /// Index of the last installed snapshot. Log entries up to it may be stale and prove nothing.
     installed: AtomicU64,
     taken_back: OnceLock<TakenBack>,
@@ -24,9 +26,19 @@ impl AppliedPrefix {
         self.applied.fetch_max(applied.map_or(0, |at| at.index), Ordering::Release);
     }
 
+    pub(crate) fn confirm(&self, applied: Option<LogId>) {
+        self.confirmed.fetch_max(applied.map_or(0, |at| at.index), Ordering::Release);
+        self.raise(applied);
+    }
+
+    /// The last applied index; 0 if none.
+    pub(crate) fn index(&self) -> u64 {
+        self.applied.load(Ordering::Acquire)
+    }
+
     pub(crate) fn install(&self, last: Option<LogId>) {
         self.installed.fetch_max(last.map_or(0, |at| at.index), Ordering::Release);
-        self.raise(last);
+        self.confirm(last);
     }
 
     /// `Some` if the group tried to roll back applied entries.
@@ -34,9 +46,10 @@ impl AppliedPrefix {
         self.taken_back.get().copied()
     }
 
-    /// Fails if truncating the log after `kept` would remove applied entries.
+    /// Fails if truncating the log after `kept` would remove applied entries. When a snapshot
+    /// replaces the log, openraft truncates after its own commit index, which is harmless.
     pub(crate) fn check_cut(&self, kept: u64) -> Result<(), TakenBack> {
-        let applied = self.applied.load(Ordering::Acquire);
+        let applied = self.confirmed.load(Ordering::Acquire);
         if kept >= applied {
             return Ok(());
         }
@@ -87,4 +100,18 @@ pub struct TakenBack {
     pub kept: u64,
     /// Last index that is applied here.
     pub applied: u64,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_former_leader_may_truncate_what_its_core_never_applied() {
+        let (prefix, at) = (AppliedPrefix::default(), |index| Some(LogId::new(1.into(), index)));
+        prefix.confirm(at(10));
+        prefix.raise(at(15));
+        assert_eq!((prefix.check_cut(10), prefix.index()), (Ok(()), 15));
+        assert_eq!(prefix.check_cut(9), Err(TakenBack { kept: 9, applied: 10 }));
+    }
 }

@@ -11,9 +11,9 @@ use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
 use crate::codec::{self, SnapshotHead};
 use crate::links::Links;
 use crate::machine::{InstallOutcome, MachineFault, SnapshotMarker};
+use crate::proposals::Proposals;
 use crate::replica::Replica;
 use crate::state::{GroupState, GroupStatus};
-use crate::trailing::TrailingRounds;
 use crate::types::{SnapshotMeta, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
@@ -31,7 +31,7 @@ pub struct ReplicaSource {
     process: u32,
     group: u64,
     replica: u64,
-    trailing: Arc<TrailingRounds>,
+    proposals: Arc<Proposals>,
     /// For a snapshot: the sending leader's term, and a watch to detect a later term.
     reign: Option<(Term, watch::Receiver<GroupState>)>,
 }
@@ -43,7 +43,7 @@ impl ReplicaSource {
             process,
             group: own.group,
             replica: replica.0,
-            trailing: own.trailing.clone(),
+            proposals: own.proposals.clone(),
             reign: None,
         }
     }
@@ -97,7 +97,7 @@ impl SnapshotSource for ReplicaSource {
         if request.len() > RAFT_FETCH_REQUEST_BYTES_MAX {
             return Err(failed(FetchError::TooLong(request.len())));
         }
-        self.trailing.keep_in_step();
+        self.proposals.keep_in_step();
         let live = self.links.acquire(self.process).await.map_err(failed)?;
         let head = RaftHead { group: self.group, target: self.replica, message: request }.encode();
         let call = live.long_call(Opcode::FetchPages, &head, SmallVec::new());
@@ -187,8 +187,9 @@ async fn install(
     snapshot: RaftSnapshot,
 ) -> Result<Bytes, InstallError> {
     let last = snapshot.applied.pos.map(log_id_at).ok_or(InstallError::Empty)?;
-    // openraft would treat this as an internal bug and panic.
-    if replica.committed().is_some_and(|at| last > at && last.index <= at.index) {
+    // It would replace committed entries. A former leader may be ahead of its core.
+    let known = [replica.committed(), replica.machine.applied().await];
+    if known.into_iter().flatten().any(|at| last > at && last.index <= at.index) {
         return Err(InstallError::Contradiction);
     }
     let fault = |e: codec::CodecError| InstallError::Machine(e.into());

@@ -1,6 +1,7 @@
 //! The public state of a replica, and the errors of administrative operations.
 
 use crate::api::LeaderHint;
+use crate::machine::MachineFault;
 use crate::settled::TakenBack;
 use crate::types::TypeConfig;
 use crate::wal::WalError;
@@ -8,6 +9,7 @@ use ogee_common::id::Term;
 use openraft::ServerState;
 use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
+use std::sync::Arc;
 
 /// Why a replica failed. The chain of sources says what went wrong.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -31,6 +33,9 @@ pub(crate) enum FailureCause {
     /// The shared log failed, possibly while serving another group.
     #[error(transparent)]
     Log(WalError),
+    /// The state machine failed on an entry that the leader applied itself.
+    #[error(transparent)]
+    Machine(Arc<MachineFault>),
     /// The group rolled back entries that this replica has applied.
     #[error(transparent)]
     TakenBack(TakenBack),

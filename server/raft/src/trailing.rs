@@ -56,6 +56,11 @@ impl TrailingRounds {
         state.number
     }
 
+    /// The number of the current round.
+    pub(crate) fn current(&self) -> u64 {
+        self.0.lock().number
+    }
+
     /// Ready once round `number` has ended early.
     pub(crate) fn poll_ended(&self, number: u64, cx: &Context<'_>) -> Poll<()> {
         let mut state = self.0.lock();
@@ -68,7 +73,7 @@ impl TrailingRounds {
         Poll::Pending
     }
 
-    /// Sends all delayed entries now.
+    /// Sends all delayed entries now, and releases the replies that were held back.
     pub(crate) fn end(&self) {
         let mut state = self.0.lock();
         (state.number, state.entries, state.bytes) = (state.number + 1, 0, 0);

@@ -31,6 +31,9 @@ pub struct RaftTuning {
     /// needs no snapshot. This bounds memory (100 bytes each); [`crate::RaftProcess::trim_log`]
     /// bounds disk space. Default 65,536, or 64 in a simulation to provoke snapshots.
     pub tail_entries: u64,
+    /// The most log positions that a busy leader reserves beyond those it needs (ADR 0022). Unused
+    /// ones become blank entries. Default 31.
+    pub spare_vacancies: u32,
 }
 
 impl Default for RaftTuning {
@@ -42,6 +45,7 @@ impl Default for RaftTuning {
             tick: Duration::from_millis(25),
             election_step: Duration::from_millis(60),
             tail_entries: if sim::running() { 64 } else { 65_536 },
+            spare_vacancies: 31,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The openraft type configuration, shared by the MDS and the chunkservers, with aliases of
 //! openraft's generic types and conversions to ours.
 //!
-//! Commands and replies are opaque, reference-counted bytes. A [`PeerNode`] holds only a process
+//! Commands are opaque, reference-counted bytes. A [`PeerNode`] holds only a process
 //! id, which the address book resolves.
 //!
 //! Invariants: a node id is a replica id and is never reused. Each term has at most one leader
@@ -10,8 +10,8 @@
 use crate::api::LogPos;
 use bytes::Bytes;
 use ogee_common::id::Term;
-use openraft::RaftMetrics;
 use openraft::type_config::alias;
+use openraft::{EntryPayload, RaftMetrics};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
@@ -20,24 +20,37 @@ use std::fmt;
 pub struct Command {
     /// The command, or a reference to it.
     pub bytes: Bytes,
-    /// Whether `bytes` is a reference from a [`crate::api::Placer`]. References come only from the
-    /// local log and are never sent.
-    pub is_reference: bool,
+    /// What `bytes` is.
+    pub form: CommandForm,
+}
+
+/// What a [`Command`] holds. Replicas send each other only whole commands.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub enum CommandForm {
+    /// The command itself.
+    #[default]
+    Whole,
+    /// A reference from a [`crate::api::Placer`], read from the local log.
+    Reference,
+    /// Nothing yet: the leader reserves the position (`proposals.rs`).
+    Vacancy,
+}
+
+impl Command {
+    pub(crate) const VACANCY: Self = Self { bytes: Bytes::new(), form: CommandForm::Vacancy };
 }
 
 impl From<Bytes> for Command {
     fn from(bytes: Bytes) -> Self {
-        Self { bytes, is_reference: false }
+        Self { bytes, form: CommandForm::Whole }
     }
 }
 
-/// The state machine's reply to a command.
-#[derive(Clone, PartialEq, Eq, Default)]
-pub struct Reply(pub Bytes);
-
-impl From<Bytes> for Reply {
-    fn from(bytes: Bytes) -> Self {
-        Self(bytes)
+/// The form of an entry's command, if it has one.
+pub(crate) const fn form_of(entry: &Entry) -> Option<CommandForm> {
+    match &entry.payload {
+        EntryPayload::Normal(command) => Some(command.form),
+        EntryPayload::Blank | EntryPayload::Membership(_) => None,
     }
 }
 
@@ -60,7 +73,7 @@ openraft::declare_raft_types!(
     /// The types openraft is instantiated with.
     pub TypeConfig:
         D = Command,
-        R = Reply,
+        R = (),
         NodeId = u64,
         Node = PeerNode,
         Term = u64,
@@ -101,36 +114,29 @@ pub(crate) fn matching(metrics: &RaftMetrics<TypeConfig>, replica: u64) -> Optio
     *metrics.replication.as_ref()?.get(&replica)?
 }
 
-macro_rules! opaque_bytes {
-    ($name:ident, $bytes:tt, $word:literal) => {
-        impl fmt::Debug for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!($word, "({} bytes)"), self.$bytes.len())
-            }
-        }
-
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Debug::fmt(self, f)
-            }
-        }
-
-        impl Serialize for $name {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                serializer.serialize_bytes(&self.$bytes)
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                Vec::<u8>::deserialize(deserializer).map(|bytes| Self::from(Bytes::from(bytes)))
-            }
-        }
-    };
+impl fmt::Debug for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "command({} bytes)", self.bytes.len())
+    }
 }
 
-opaque_bytes!(Command, bytes, "command");
-opaque_bytes!(Reply, 0, "reply");
+impl fmt::Display for Command {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+impl Serialize for Command {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(&self.bytes)
+    }
+}
+
+impl<'de> Deserialize<'de> for Command {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Vec::<u8>::deserialize(deserializer).map(|bytes| Self::from(Bytes::from(bytes)))
+    }
+}
 
 #[cfg(test)]
 mod tests {

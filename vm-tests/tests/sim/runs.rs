@@ -22,12 +22,13 @@ const GATE_SEEDS: u64 = 60;
 /// Worlds with disasters in CI; each takes five seconds.
 const DISASTERS: u64 = 12;
 /// The canaries: name, and the profile in which they are looked for.
-const CANARIES: [(&str, Canary, Profile); 9] = [
+const CANARIES: [(&str, Canary, Profile); 10] = [
     ("ack-before-flush", Canary::AckBeforeFlush, Profile::Faults),
     ("skip-fence", Canary::SkipFence, Profile::Faults),
     ("forget-row", Canary::ForgetRow, Profile::Faults),
     ("ignore-lease", Canary::IgnoreLease, Profile::Faults),
     ("stale-vote", Canary::StaleVote, Profile::Faults),
+    ("unflushed-copy", Canary::UnflushedCopy, Profile::Faults),
     ("early-hold", Canary::EarlyHold, Profile::Faults),
     ("number-from-the-future", Canary::NumberFromTheFuture, Profile::Disasters),
     ("empty-voter", Canary::EmptyVoter, Profile::Disasters),

@@ -2,7 +2,7 @@
 //! after every write.
 
 use super::*;
-use crate::types::{LogId, Reply, StoredMembership};
+use crate::types::{LogId, StoredMembership};
 use crate::wal::WalOptions;
 use ogee_disk::DataDir;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
@@ -59,7 +59,7 @@ impl RaftStateMachine<TypeConfig> for Shared {
                 m.membership = StoredMembership::new(Some(entry.log_id), members);
             }
             if let Some(responder) = responder {
-                responder.send(Reply::default());
+                responder.send(());
             }
         }
         Ok(())

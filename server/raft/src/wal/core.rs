@@ -19,6 +19,7 @@ use super::replay::note_logged;
 use super::{Completion, LogEntry};
 use bytes::Bytes;
 use ogee_common::limits::{WAL_BATCH_BYTES_MAX, WAL_GROUPS_MAX};
+use ogee_common::sim;
 use ogee_disk::{ALIGN, AlignedBuf, LogFile};
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -421,7 +422,20 @@ impl WalCore {
         }
         self.free_segments();
         self.cache.trim(&mut self.groups, self.durable_stamp);
+        self.observe();
         flight.done
+    }
+
+    /// Reports each group's last durable entry to the simulation.
+    pub(super) fn observe(&self) {
+        for (&group, entries) in self.groups.iter().take_while(|_| sim::running()) {
+            let mut indexes = entries.base.unwrap_or(0)..entries.next().unwrap_or(0);
+            let last = indexes.rfind(|index| self.is_durable(group, *index));
+            if let Some((index, slot)) = last.and_then(|index| Some((index, entries.slot(index)?)))
+            {
+                sim::saw(|| sim::Seen::Flushed { group, log: self.log, term: slot.term, index });
+            }
+        }
     }
 
     /// Frees the oldest segments without live entries and without readers. Never the tail.

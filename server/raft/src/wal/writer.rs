@@ -1,5 +1,7 @@
 //! The writer task: writes one batch at a time, runs the callbacks and prepares the next segment.
 //!
+//! All Raft groups of a process append records to one queue in memory, each with a callback, and
+//! wake this task. `write_batch` writes all that is queued with one flush.
 //! ```text
 //!  wait ──work──> (roll if it does not fit) ──> encode ──> write ──ok──> complete, housekeeping ──> wait
 //!    │closing                │ disk full: wait for space     │error
@@ -32,29 +34,8 @@ use tokio::task::JoinHandle;
 /// Initial size of the batch buffer, which grows as needed.
 const BUFFER_BYTES: usize = 256 << 10;
 
-fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal> {
-    let new_core =
-        |log| WalCore::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
-    let mut recovered = recovery::recover(&segments.dir, &segments.sub, new_core)?;
-    if recovered.empty.take_if(|f| f.bytes() != options.segment_bytes).is_some() {
-        // Prepared under another configuration; nothing was written to it.
-        segments.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
-    }
-    if recovered.empty.is_none() {
-        let made = segments.prepare(recovered.next_number, options.segment_bytes, None);
-        recovered.empty = Some(made.map_err(|e| WalError::disk("create segment", e))?);
-    }
-    Ok(recovered)
-}
-
 /// Why the log ends, and the batch that was in flight.
 type Failure = Box<(WalError, Option<InFlightBatch>)>;
-
-/// The result of a job on the blocking pool.
-enum JobResult {
-    Prepared { file: Result<Arc<LogFile>, DiskError>, reused: bool },
-    Removed(Result<(), DiskError>),
-}
 
 pub(super) struct WalWriter {
     /// Set by `run`.
@@ -75,6 +56,38 @@ pub(super) struct WalWriter {
 }
 
 impl WalWriter {
+    /// Writes as many queued records as fit in one batch.
+    async fn write_batch(&mut self, shared: &WalShared) -> Result<(), Failure> {
+        let encoded = shared.lock().encode(&mut self.buf);
+        let Some((file, offset, flight)) = encoded else { return Ok(()) };
+        // A batch without records at the start of a segment is the mark of the segment before.
+        self.mark_at = (flight.records > 0).then(|| clock::now() + WAL_MARK_AFTER);
+        shared.drained.notify_waiters();
+        let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
+        let bytes = buf.len() as u64;
+        let began = clock::now();
+        // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `tell` then runs the callbacks.
+        let (result, buf) = self.io.write(&file, offset, buf).await;
+        WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
+        self.buf = buf;
+        drop(file);
+        let result = match result {
+            // Does nothing, except after the first batch of a new log.
+            Ok(()) => self.mark_used().await,
+            Err(e) => Err(WalError::disk("write batch", e)),
+        };
+        if let Err(e) = result {
+            return Err(Box::new((e, Some(flight))));
+        }
+        WalCounters::add(&shared.counters.flushes, 1);
+        WalCounters::add(&shared.counters.bytes, bytes);
+        WalCounters::add(&shared.counters.records, flight.records);
+        WalCounters::add(&shared.counters.entries, flight.entries);
+        let done = shared.lock().completed(flight);
+        tell(done, &Ok(()));
+        self.housekeeping(shared).map_err(alone)
+    }
+
     /// Recovers the log and prepares its next segment. The writer does not run yet.
     pub(super) async fn prepare(
         segments: SegmentDir,
@@ -88,6 +101,7 @@ impl WalWriter {
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
         let RecoveredWal { mut core, identity, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
+        core.observe();
         let buf = AlignedBuf::with_capacity(BUFFER_BYTES);
         // The recovered log may lack a mark if the previous process was killed while busy.
         let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
@@ -149,37 +163,6 @@ impl WalWriter {
         }
         self.write_batch(shared).await?;
         Ok(true)
-    }
-
-    /// Writes as many queued records as fit in one batch.
-    async fn write_batch(&mut self, shared: &WalShared) -> Result<(), Failure> {
-        let encoded = shared.lock().encode(&mut self.buf);
-        let Some((file, offset, flight)) = encoded else { return Ok(()) };
-        // A batch without records at the start of a segment is the mark of the segment before.
-        self.mark_at = (flight.records > 0).then(|| clock::now() + WAL_MARK_AFTER);
-        shared.drained.notify_waiters();
-        let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
-        let bytes = buf.len() as u64;
-        let began = clock::now();
-        // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `tell` then runs the callbacks.
-        let (result, buf) = self.io.write(&file, offset, buf).await;
-        WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
-        self.buf = buf;
-        drop(file);
-        let result = match result {
-            Ok(()) => self.mark_used().await,
-            Err(e) => Err(WalError::disk("write batch", e)),
-        };
-        if let Err(e) = result {
-            return Err(Box::new((e, Some(flight))));
-        }
-        WalCounters::add(&shared.counters.flushes, 1);
-        WalCounters::add(&shared.counters.bytes, bytes);
-        WalCounters::add(&shared.counters.records, flight.records);
-        WalCounters::add(&shared.counters.entries, flight.entries);
-        let done = shared.lock().completed(flight);
-        tell(done, &Ok(()));
-        self.housekeeping(shared).map_err(alone)
     }
 
     /// Writes a mark after the last batch. If the tail is full or this process has not written yet,
@@ -356,6 +339,27 @@ impl Drop for WalWriter {
             end(&shared, WalError::new(WalErrorKind::Closed, "stop log writer"), None);
         }
     }
+}
+
+fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<RecoveredWal> {
+    let new_core =
+        |log| WalCore::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
+    let mut recovered = recovery::recover(&segments.dir, &segments.sub, new_core)?;
+    if recovered.empty.take_if(|f| f.bytes() != options.segment_bytes).is_some() {
+        // Prepared under another configuration; nothing was written to it.
+        segments.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
+    }
+    if recovered.empty.is_none() {
+        let made = segments.prepare(recovered.next_number, options.segment_bytes, None);
+        recovered.empty = Some(made.map_err(|e| WalError::disk("create segment", e))?);
+    }
+    Ok(recovered)
+}
+
+/// The result of a job on the blocking pool.
+enum JobResult {
+    Prepared { file: Result<Arc<LogFile>, DiskError>, reused: bool },
+    Removed(Result<(), DiskError>),
 }
 
 fn alone(e: WalError) -> Failure {

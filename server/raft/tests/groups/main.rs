@@ -9,3 +9,4 @@ mod placing;
 mod reads;
 mod recovery;
 mod replication;
+mod vacancies;

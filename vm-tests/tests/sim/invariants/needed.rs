@@ -29,7 +29,7 @@ impl Needed {
                     "no needed replica is deleted: replica {replica} votes in group {group}"
                 );
             }
-            Seen::Leads { .. } | Seen::Applied { .. } => {}
+            Seen::Leads { .. } | Seen::Flushed { .. } | Seen::Applied { .. } => {}
         }
         Ok(())
     }

@@ -1,0 +1,65 @@
+//! An entry is applied only after a majority has flushed it (Ongaro 2014, 3.5). A crash at the one
+//! moment that would lose such an entry is rare, so the logs report their flushes instead.
+
+use anyhow::{Result, ensure};
+use ogee_common::sim::Seen;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What is known of one group.
+#[derive(Debug, Default)]
+struct GroupCopies {
+    /// For each log and term, the last index that the log has flushed.
+    flushed: BTreeMap<(u64, u64), u64>,
+    /// The newest applied membership has at least three voters.
+    needs_two: bool,
+    applied: u64,
+}
+
+/// By group.
+#[derive(Debug, Default)]
+pub(crate) struct Flushed(BTreeMap<u64, GroupCopies>);
+
+impl Flushed {
+    /// Looks at an event.
+    ///
+    /// # Errors
+    /// An entry that was applied with one flushed copy or none.
+    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
+        match seen {
+            Seen::Flushed { group, log, term, index } => {
+                let last = self.0.entry(group).or_default().flushed.entry((log, term)).or_default();
+                *last = index.max(*last);
+            }
+            Seen::Members { group, index, voters } => {
+                let copies = self.0.entry(group).or_default();
+                if index >= copies.applied {
+                    copies.needs_two = voters.iter().filter(|voter| **voter != 0).count() >= 3;
+                }
+            }
+            Seen::Applied { group, index, term, replica, .. } => {
+                let copies = self.0.entry(group).or_default();
+                if index > copies.applied {
+                    copies.applied = index;
+                    let enough = copies.flushed.iter().filter(|(_, last)| **last >= index);
+                    let logs: BTreeSet<u64> = enough
+                        .filter(|((_, of), _)| *of >= term)
+                        .map(|((log, _), _)| *log)
+                        .collect();
+                    ensure!(
+                        logs.len() >= 2 || !copies.needs_two,
+                        "a majority flushes first: replica {replica} applied entry {index} of group {group}, which {} logs had flushed",
+                        logs.len()
+                    );
+                }
+            }
+            Seen::Leads { .. } | Seen::Deleted { .. } => {}
+        }
+        Ok(())
+    }
+
+    /// See [`super::Invariants::forget`].
+    pub(crate) fn forget(&mut self, group: u64) {
+        let copies = self.0.entry(group).or_default();
+        (copies.needs_two, copies.applied) = (false, 0);
+    }
+}
