@@ -1,115 +1,42 @@
-//! An open volume: attach, IO through handles, detach.
+//! An open volume: IO through handles, and detach. `volume/open.rs` attaches it.
 //!
-//! A write from a front end passes through [`Volume`] (limits, checks, ticket, order, statistics)
-//! -> `path/io.rs` (split by chunk, placement) -> `path/attempt.rs` (fence, leader, retries) ->
-//! `path/session.rs` (connection). Invariants: no IO is sent after the detach request. All handles
-//! of a volume share its lifecycle, seq and statistics, but each has its own connections.
+//! `write` checks a write, lets it wait its turn and hands it to `path/io.rs`. Invariants: no IO is
+//! sent after the detach request. All handles of a volume share its lifecycle, seq and statistics,
+//! but each has its own connections.
+
+mod open;
+
+pub(crate) use open::OpenResult;
+pub use open::{OpenError, OpenMode};
 
 use crate::attachment::{AttachInfo, Attachment};
-use crate::backed::attach as backup_attach;
 use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
 use crate::backed::profile::{PageRun, ProfileRecorder};
-use crate::backed::source::UnknownRepository;
 use crate::block_device::{
     BlockDevice, DeviceInfo, Extent, IoErrorKind, IoResult, Moment, ReadData,
 };
-use crate::cluster::Cluster;
 use crate::limits::token_bucket::Lane;
 use crate::mds_client::MdsCallError;
 use crate::path::attempt::{DataPath, IoFailure};
 use crate::path::extents::extents;
 use crate::path::io::{self, LEN_MAX, check_range};
-use crate::path::layout::{LayoutCache, LiveVolume};
 use crate::path::session::ClientSession;
 use crate::path::space::VolumeSpace;
 use crate::renew;
 use crate::stats::{OpTimer, Verb, VolumeStats};
 use crate::watch as control;
 use bytes::Bytes;
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
-use ogee_common::limits::{ANCESTRY_DEPTH_MAX, PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
-use ogee_common::name::{VolumePath, VolumeRef};
+use ogee_common::id::VolumeId;
 use ogee_common::qos::VolumeLimits;
-use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
-use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, DetachVolumeRequest};
-use ogee_proto::{MdsErrorKind, volume_limits};
+use ogee_proto::MdsErrorKind;
+use ogee_proto::mds::DetachVolumeRequest;
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Maximum number of copysets to connect to before the first IO. This many leaders cover nearly
 /// every chunkserver of a cluster.
 const WARM_COPYSETS_MAX: usize = 1024;
-
-/// How to open a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OpenMode {
-    /// Read and write; raises the fence against every earlier writer.
-    ReadWrite {
-        /// Take it from another client that has it attached.
-        steal: bool,
-    },
-    /// Read and write, continuing this client's attach. The MDS refuses (`attached`, `fenced`)
-    /// unless this client currently has the volume.
-    Resume,
-    /// Read a snapshot, or the live volume while others may write it.
-    ReadOnly,
-}
-
-/// Why a volume could not be opened.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// The MDS refused; the source says why (`not-found`, `attached`, ...).
-    #[error("attach {volume}")]
-    Attach {
-        /// The requested name.
-        volume: String,
-        /// The refusal.
-        source: MdsCallError,
-    },
-    /// A snapshot cannot be written.
-    #[error("{volume} is a snapshot; open it read-only or clone it")]
-    SnapshotIsReadOnly {
-        /// The requested name.
-        volume: String,
-    },
-    /// The volume needs a backup in a repository that this process cannot access. The volume was
-    /// not attached, or has been detached again.
-    #[error("{volume} stands on a backup that this process cannot read")]
-    NoRepository {
-        /// The requested name.
-        volume: String,
-        /// The repository.
-        source: UnknownRepository,
-    },
-    /// An older MDS attached by name, but the name now belongs to another volume. That volume has
-    /// been detached again.
-    #[error("{volume} is {granted} now, not {wanted}")]
-    OtherVolume {
-        /// The requested name.
-        volume: String,
-        /// The requested volume.
-        wanted: VolumeId,
-        /// The volume that now has the name.
-        granted: VolumeId,
-    },
-    /// The MDS returned an invalid grant. No IO was sent.
-    #[error("the MDS granted an attach of {volume} with a bad {field}")]
-    BadGrant {
-        /// The requested name.
-        volume: String,
-        /// The invalid field.
-        field: &'static str,
-    },
-}
-
-pub(crate) type OpenResult<T> = Result<T, OpenError>;
-
-/// `name` with the volume's current path from the grant.
-fn called_now(name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
-    let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
-    VolumeRef { path: path.unwrap_or_else(|| name.path.clone()), snapshot: name.snapshot.clone() }
-}
 
 /// Why a volume could not be detached.
 #[derive(Debug, thiserror::Error)]
@@ -129,129 +56,114 @@ pub struct Volume {
     serial: Option<Arc<str>>,
 }
 
+impl BlockDevice for Volume {
+    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
+        let len = data.len() as u64;
+        let io = async {
+            self.check_write(offset, len, LEN_MAX)?;
+            // Waits while a snapshot holds writes. Flush, hold and detach wait for the ticket.
+            let ticket = self.at.gate.enter_write().await?;
+            // Waits for earlier overlapping writes, so that their retries cannot undo this one.
+            let queued = self.at.order.enter(offset..offset + len);
+            queued.turn().await;
+            // Only a volume in a lazy restore is backed.
+            match self.backed() {
+                None => io::write(&self.path(), &ticket, offset, data).await,
+                Some(backed) => Box::pin(io::write(&backed, &ticket, offset, data)).await,
+            }
+        };
+        // Waits for the volume's rate limits, then runs `io`.
+        self.timed(Verb::Write, offset, len, io).await
+    }
+
+    fn info(&self) -> DeviceInfo {
+        let own = || serial(self.at.info.volume);
+        DeviceInfo {
+            size_bytes: self.size(),
+            read_only: self.at.is_read_only(),
+            sector_bytes: self.at.info.sector_bytes,
+            serial: self.serial.as_deref().map_or_else(own, str::to_owned),
+        }
+    }
+
+    fn for_thread(&self) -> Self {
+        Self { session: self.session.another(), ..self.clone() }
+    }
+
+    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
+        let io = async {
+            self.check(offset, u64::from(len), LEN_MAX)?;
+            if let Some(recorder) = self.at.recorder.get() {
+                recorder.touch(offset, len);
+            }
+            let _ticket = self.at.gate.enter_read()?;
+            match self.backed() {
+                None => io::read(&self.path(), offset, len).await,
+                Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
+            }
+        };
+        self.timed(Verb::Read, offset, u64::from(len), io).await
+    }
+
+    /// A write is durable when it completes, so there is nothing to send. Waits for the writes of
+    /// all handles that started before, as `docs/internals/invariants.md` promises.
+    async fn flush(&self) -> IoResult<()> {
+        let io = async { self.at.gate.settle().await.map_err(IoFailure::from) };
+        self.timed(Verb::Flush, 0, 0, io).await
+    }
+
+    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
+        self.zero(Verb::Discard, offset, len).await
+    }
+
+    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
+        self.zero(Verb::WriteZeroes, offset, len).await
+    }
+
+    /// Extents have page granularity. The result ends soon after the second extent starts, or after
+    /// 1 GiB of placed chunks. `since` must be one of [`Volume::moments`] or earlier in the same
+    /// layer. Otherwise (say, if a rollback discarded it) everything counts as changed, as it does
+    /// on older chunkservers. Sends one query per placed chunk (16 MiB). Not counted as an IO.
+    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
+        let io = async {
+            self.check(offset, len, u64::MAX)?;
+            let _ticket = self.at.gate.enter_read()?;
+            match self.backed() {
+                None => extents(&self.path(), offset, len, since).await,
+                Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
+            }
+        };
+        self.at.in_time(io).await.map_err(|failure| failure.during("extents", offset, len))
+    }
+
+    /// Finds the leaders of the copysets that the layout names and connects to them.
+    async fn warm_up(&self) {
+        for copyset in self.at.layout.copysets(WARM_COPYSETS_MAX) {
+            // The first IO retries an unreachable leader.
+            let _ = self.path().connection(copyset).await;
+        }
+    }
+
+    /// Applies only to a live volume that is open read-only.
+    async fn renewed(&self) -> Option<Self> {
+        if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
+            return None;
+        }
+        let now = Box::pin(renew::renewed(self)).await?;
+        Some(Self { serial: self.serial.clone(), ..now })
+    }
+
+    fn leave(&self) {
+        self.at.end(false);
+        self.at.stop_tasks();
+    }
+
+    fn resized(&self) -> watch::Receiver<u64> {
+        self.at.size.subscribe()
+    }
+}
+
 impl Volume {
-    /// Attaches a volume or snapshot. Connects to chunkservers on demand. A second `open` for
-    /// writing through the same [`Cluster`] fences the first even without `steal`, because the MDS
-    /// sees the same client.
-    pub async fn open(cluster: &Cluster, volume: &VolumeRef, mode: OpenMode) -> OpenResult<Self> {
-        Self::open_as(cluster, None, volume, mode).await
-    }
-
-    /// Like [`Volume::open`], but identifies the volume by id; `last_name` is its last known name.
-    /// This keeps a rename from making the caller open, or steal, the wrong volume.
-    pub async fn open_known(
-        cluster: &Cluster,
-        volume: VolumeId,
-        last_name: &VolumeRef,
-        mode: OpenMode,
-    ) -> OpenResult<Self> {
-        Self::open_as(cluster, Some(volume), last_name, mode).await
-    }
-
-    async fn open_as(
-        cluster: &Cluster,
-        number: Option<VolumeId>,
-        volume: &VolumeRef,
-        mode: OpenMode,
-    ) -> OpenResult<Self> {
-        let name = volume.to_string();
-        if volume.snapshot.is_some() && mode != OpenMode::ReadOnly {
-            return Err(OpenError::SnapshotIsReadOnly { volume: name });
-        }
-        let request = AttachVolumeRequest {
-            path: volume.path.to_string(),
-            snapshot: volume.snapshot.clone().unwrap_or_default(),
-            read_only: mode == OpenMode::ReadOnly,
-            steal: mode == OpenMode::ReadWrite { steal: true },
-            resume: mode == OpenMode::Resume,
-            client: cluster.0.client,
-            description: cluster.0.config.description.clone(),
-            reads_backups: cluster.0.config.backups.is_some(),
-            volume: number.map_or(0, |number| number.0),
-        };
-        if mode != OpenMode::ReadOnly {
-            Box::pin(backup_attach::look_first(cluster, number, volume)).await?;
-        }
-        let attach = cluster.mds().attach_volume(request);
-        let grant =
-            attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
-        let granted = VolumeId(grant.volume.as_ref().map_or(0, |volume| volume.id));
-        if let Some(wanted) = number.filter(|wanted| *wanted != granted) {
-            // An older MDS ignores the id and attaches by path.
-            backup_attach::give_back(cluster, &grant).await;
-            return Err(OpenError::OtherVolume { volume: name, wanted, granted });
-        }
-        let volume = &called_now(volume, &grant);
-        let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
-        let below = backup_attach::of(cluster, &grant, &name);
-        if matches!(below, Err(OpenError::NoRepository { .. })) {
-            backup_attach::give_back(cluster, &grant).await;
-        }
-        let below = below?;
-        let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;
-        if let Some(below) = below {
-            volume.backup = Some(below.lazy.clone());
-            below.start(&volume.at, &volume.session);
-        }
-        volume.at.limit(volume_limits(grant.volume.as_ref().and_then(|v| v.limits.as_ref())));
-        if !volume.at.is_read_only() {
-            control::start(&volume.at, volume.backup.as_ref());
-        }
-        // With the whole layout, a later MDS outage does not affect IO.
-        volume.at.spawn(control::load_layout(Arc::downgrade(&volume.at)));
-        Ok(volume)
-    }
-
-    /// Checks a grant; the error names the field that is wrong.
-    fn with_grant(
-        cluster: &Cluster,
-        name: &VolumeRef,
-        mode: OpenMode,
-        grant: &AttachGrant,
-    ) -> Result<Self, &'static str> {
-        let volume = grant.volume.as_ref().filter(|v| v.id != 0).ok_or("volume")?;
-        let writes = mode != OpenMode::ReadOnly;
-        let page = u64::from(PAGE_BYTES);
-        let sector_bytes =
-            if volume.sector_bytes == 0 { SECTOR_BYTES } else { volume.sector_bytes };
-        let identity: [u8; 16] = grant.cluster.as_ref().try_into().map_err(|_| "cluster")?;
-        let bad = [
-            (grant.layer == 0, "layer"),
-            (grant.seq == 0, "seq"),
-            ((grant.epoch != 0) != writes, "epoch"),
-            (grant.size_bytes > VOLUME_BYTES_MAX || !grant.size_bytes.is_multiple_of(page), "size"),
-            (![SECTOR_BYTES, PAGE_BYTES].contains(&sector_bytes), "sector size"),
-            (grant.ancestry.len() > ANCESTRY_DEPTH_MAX, "ancestry"),
-            (grant.ancestry.iter().any(|a| a.layer == 0), "ancestry"),
-        ];
-        if let Some((_, field)) = bad.into_iter().find(|(is_bad, _)| *is_bad) {
-            return Err(field);
-        }
-        let live_reader = !writes && name.snapshot.is_none();
-        let seq = if live_reader { LIVE_READ_SEQ } else { VolumeSeq(grant.seq) };
-        let layer = LayerId(grant.layer);
-        let parent = |a: &ogee_proto::mds::Ancestor| Ancestor {
-            layer: LayerId(a.layer),
-            seq: VolumeSeq(a.seq),
-        };
-        let live = LiveVolume {
-            volume: VolumeId(volume.id),
-            absent_ttl: cluster.0.config.timing.live_layout_ttl,
-        };
-        let info = AttachInfo {
-            name: name.clone(),
-            volume: VolumeId(volume.id),
-            layer,
-            epoch: AttachEpoch(grant.epoch),
-            sector_bytes,
-        };
-        let chain = grant.ancestry.iter().map(parent).collect();
-        let layout = LayoutCache::new(layer, live_reader.then_some(live));
-        let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
-        let session = ClientSession::new(identity, cluster.0.config.network.clone());
-        Ok(Self { at, backup: None, session, serial: None })
-    }
-
     /// The identity of this attach.
     pub fn attach_info(&self) -> &AttachInfo {
         &self.at.info
@@ -364,8 +276,8 @@ impl Volume {
         DataPath { at: &self.at, session: &self.session }
     }
 
-    /// The device on top of [`Self::path`], while the volume needs its backup. Its IO is boxed, so
-    /// that the futures of plain volumes stay small.
+    /// The device on top of [`Self::path`] during a lazy restore; normally `None`. Its IO is boxed,
+    /// so that the futures of plain volumes stay small.
     fn backed(&self) -> Option<BackedDevice<'_>> {
         let backup = self.backup.as_deref().filter(|backup| !backup.is_complete())?;
         Some(BackedDevice { plain: self.path(), backup })
@@ -388,7 +300,6 @@ impl Volume {
         let io = async {
             self.check_write(offset, len, u64::MAX)?;
             let ticket = self.at.gate.enter_write().await?;
-            // Take the ticket first, so that flush, hold and detach wait for writes queued here.
             let queued = self.at.order.enter(offset..offset + len);
             queued.turn().await;
             match self.backed() {
@@ -434,108 +345,4 @@ impl Volume {
 /// The default serial number that guests see for a volume.
 pub fn serial(volume: VolumeId) -> String {
     format!("ogee{:016x}", volume.0)
-}
-
-impl BlockDevice for Volume {
-    fn info(&self) -> DeviceInfo {
-        let own = || serial(self.at.info.volume);
-        DeviceInfo {
-            size_bytes: self.size(),
-            read_only: self.at.is_read_only(),
-            sector_bytes: self.at.info.sector_bytes,
-            serial: self.serial.as_deref().map_or_else(own, str::to_owned),
-        }
-    }
-
-    fn for_thread(&self) -> Self {
-        Self { session: self.session.another(), ..self.clone() }
-    }
-
-    async fn read(&self, offset: u64, len: u32) -> IoResult<ReadData> {
-        let io = async {
-            self.check(offset, u64::from(len), LEN_MAX)?;
-            if let Some(recorder) = self.at.recorder.get() {
-                recorder.touch(offset, len);
-            }
-            let _ticket = self.at.gate.enter_read()?;
-            match self.backed() {
-                None => io::read(&self.path(), offset, len).await,
-                Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
-            }
-        };
-        self.timed(Verb::Read, offset, u64::from(len), io).await
-    }
-
-    async fn write(&self, offset: u64, data: Bytes) -> IoResult<()> {
-        let len = data.len() as u64;
-        let io = async {
-            self.check_write(offset, len, LEN_MAX)?;
-            let ticket = self.at.gate.enter_write().await?;
-            // Take the ticket first, so that flush, hold and detach wait for writes queued here.
-            let queued = self.at.order.enter(offset..offset + len);
-            queued.turn().await;
-            match self.backed() {
-                None => io::write(&self.path(), &ticket, offset, data).await,
-                Some(backed) => Box::pin(io::write(&backed, &ticket, offset, data)).await,
-            }
-        };
-        self.timed(Verb::Write, offset, len, io).await
-    }
-
-    /// A write is durable when it completes, so there is nothing to send. Waits for the writes of
-    /// all handles that started before, as `docs/internals/invariants.md` promises.
-    async fn flush(&self) -> IoResult<()> {
-        let io = async { self.at.gate.settle().await.map_err(IoFailure::from) };
-        self.timed(Verb::Flush, 0, 0, io).await
-    }
-
-    async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.zero(Verb::Discard, offset, len).await
-    }
-
-    async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.zero(Verb::WriteZeroes, offset, len).await
-    }
-
-    /// Extents have page granularity. The result ends soon after the second extent starts, or after
-    /// 1 GiB of placed chunks. `since` must be one of [`Volume::moments`] or earlier in the same
-    /// layer. Otherwise (say, if a rollback discarded it) everything counts as changed, as it does
-    /// on older chunkservers. Sends one query per placed chunk (16 MiB). Not counted as an IO.
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
-        let io = async {
-            self.check(offset, len, u64::MAX)?;
-            let _ticket = self.at.gate.enter_read()?;
-            match self.backed() {
-                None => extents(&self.path(), offset, len, since).await,
-                Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
-            }
-        };
-        self.at.in_time(io).await.map_err(|failure| failure.during("extents", offset, len))
-    }
-
-    /// Finds the leaders of the copysets that the layout names and connects to them.
-    async fn warm_up(&self) {
-        for copyset in self.at.layout.copysets(WARM_COPYSETS_MAX) {
-            // The first IO retries an unreachable leader.
-            let _ = self.path().connection(copyset).await;
-        }
-    }
-
-    /// Applies only to a live volume that is open read-only.
-    async fn renewed(&self) -> Option<Self> {
-        if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
-            return None;
-        }
-        let now = Box::pin(renew::renewed(self)).await?;
-        Some(Self { serial: self.serial.clone(), ..now })
-    }
-
-    fn leave(&self) {
-        self.at.end(false);
-        self.at.stop_tasks();
-    }
-
-    fn resized(&self) -> watch::Receiver<u64> {
-        self.at.size.subscribe()
-    }
 }

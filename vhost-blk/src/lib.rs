@@ -19,7 +19,7 @@
 //! | `request.rs` | parser of descriptor chains (fuzzed) |
 //! | `dirty_log.rs` | live migration: which pages of guest memory were written |
 //! | `guest_buffer.rs` | copies from and to guest memory |
-//! | `execute.rs` | runs one request against the device |
+//! | `reply.rs` | the reply to one request |
 //! | `config_space.rs` | features and configuration space |
 //! | `stats.rs` | counters |
 //! | `hypervisor.rs`, `libvirt.rs` | QEMU arguments and libvirt XML |
@@ -38,7 +38,6 @@ mod channel;
 mod config_space;
 mod connection;
 mod dirty_log;
-mod execute;
 mod guest_buffer;
 mod handler;
 mod handover;
@@ -50,6 +49,7 @@ mod parking;
 mod queue_loop;
 mod queue_phase;
 mod queue_thread;
+mod reply;
 mod request;
 mod resubmit;
 mod server;

@@ -3,7 +3,8 @@
 //! The queue's thread runs the loop from the start of the ring until it stops. One tokio runtime
 //! polls the kick, the requests in flight and the device's sockets. So a request stays on the
 //! thread that received it, and connections are serviced even while the guest is idle. One
-//! iteration of the loop is a *turn*.
+//! iteration of the loop is a *turn*: `take` pops descriptor chains from the ring, `begin` parses
+//! each, [`execute`] runs it, and `answer` completes it. The rest serves restarts and migration.
 //!
 //! Invariants:
 //! - The kick eventfd is edge-triggered and never read. A dead back end may have consumed a kick or
@@ -14,20 +15,21 @@
 //! - Resubmitted requests start in their original order, before new ones are taken. One that
 //!   overlaps an earlier one waits for it.
 //! - The ring's lock is held to take or answer a batch, never across an await or a payload copy.
+//! - A failed IO only sets the status byte. The guest never sees a read of the wrong length.
 //! - Each chain taken is answered exactly once, unless the phase forbids writing guest memory.
 //! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
 //! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
 //!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. Their payload is limited to
 //!   [`VHOST_QUEUE_BYTES_MAX`] plus one request. The rest waits in the ring.
 
-use crate::execute::{FinishedRequest, execute};
 use crate::inflight::QueueRecord;
 use crate::queue_phase::{LoopPhase, QueuePhase, TurnLog};
-use crate::request::{Parsed, Request, RequestRefusal, parse};
+use crate::reply::{FinishedRequest, ReplyData, id_bytes};
+use crate::request::{ByteRange, Operation, Parsed, Request, RequestRefusal, Status, parse};
 use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use ogee_client::BlockDevice;
+use ogee_client::{BlockDevice, IoError};
 use ogee_common::limits::{VHOST_QUEUE_BYTES_MAX, VHOST_QUEUE_REQUESTS_MAX};
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -35,7 +37,7 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::Poll;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::futures::Notified;
@@ -95,24 +97,6 @@ pub(crate) struct QueueLoop<'a, D> {
     pub(crate) turn: RefCell<TurnLog>,
 }
 
-/// The kick of a ring that is started and enabled.
-pub(crate) fn started_kick(vring: &Vring) -> std::io::Result<Option<EventConsumer>> {
-    let ring = vring.get_ref();
-    match ring.get_kick() {
-        Some(kick) if ring.get_queue().ready() && ring.is_enabled() => kick.try_clone().map(Some),
-        _ => Ok(None),
-    }
-}
-
-/// Watches the edges of a kick.
-#[expect(
-    deprecated,
-    reason = "the successor wants `AsFd`, which `EventConsumer` lacks; it owns its descriptor, so the call is sound"
-)]
-fn watch(kick: EventConsumer) -> std::io::Result<AsyncFd<EventConsumer>> {
-    AsyncFd::with_interest(kick, Interest::READABLE)
-}
-
 impl<D: BlockDevice> QueueLoop<'_, D> {
     /// Runs until the ring stops and nothing is in flight. Resubmits `again` before new chains.
     /// Fails, before it takes any chain, if the kick cannot be watched.
@@ -132,18 +116,12 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let mut overlaps = Overlaps::default();
         loop {
             let phase = self.phase.begin_turn(&mut self.turn.borrow_mut());
-            // Normally `again` is empty and the phase is `Running`.
+            // 1. Take chains. Normally `again` is empty and the phase is `Running`.
             let all_resubmitted = again.is_empty();
             match phase {
                 LoopPhase::Abandoning => return Ok(()),
                 LoopPhase::Holding => {
-                    poll_fn(|cx| {
-                        Self::poll_held(cx, changed.as_mut(), &mut in_flight, &mut finished)
-                    })
-                    .await;
-                    if changed.as_mut().enable() {
-                        changed.set(self.phase.changed());
-                    }
+                    self.wait(None, changed.as_mut(), &mut in_flight, &mut finished).await;
                     continue;
                 }
                 LoopPhase::Discarding => {
@@ -159,73 +137,119 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             if in_flight.is_empty() {
                 overlaps.clear();
             }
+            // 2. Start their requests. `overlaps` orders only those that a dead daemon left.
             while payload_bytes < VHOST_QUEUE_BYTES_MAX {
-                let next = match again.front() {
-                    Some((chain, _)) if overlaps.must_wait(chain) => None,
-                    Some(_) => again.pop_front(),
-                    None => waiting.pop_front(),
-                };
-                let Some((chain, memory)) = next else { break };
+                let Some((chain, memory)) = overlaps.next(&mut again, &mut waiting) else { break };
+                // `begin` parses the chain, and copies a write's data out of guest memory.
                 match self.begin(chain, &memory) {
                     ChainAction::Run(head, request) => {
                         payload_bytes += request.operation.payload_bytes();
+                        // For a write, this calls `write` in `client-sdk/src/volume.rs`.
                         in_flight.push(execute(self.device, self.stats, head, request, memory));
                     }
                     ChainAction::Answer(refused) => finished.push(refused),
                 }
             }
             let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
-            // If the last resubmitted request just started, check the ring before waiting.
+            // 3. Wait. But if the last resubmitted request just started, check the ring first.
             if finished.is_empty() && (all_resubmitted || !again.is_empty()) {
                 if stopped && in_flight.is_empty() && waiting.is_empty() && again.is_empty() {
                     return Ok(());
                 }
-                poll_fn(|cx| {
-                    Self::poll_turn(cx, &kick, changed.as_mut(), &mut in_flight, &mut finished)
-                })
-                .await;
-                if changed.as_mut().enable() {
-                    changed.set(self.phase.changed());
-                }
+                self.wait(Some(&kick), changed.as_mut(), &mut in_flight, &mut finished).await;
             }
+            // 4. Answer what has finished.
             payload_bytes -=
                 finished.iter().map(|done: &FinishedRequest| done.payload_bytes).sum::<usize>();
             self.answer(&mut finished);
         }
     }
 
-    /// Waits for a completion, a kick or a phase change, and collects all completions.
-    fn poll_turn(
-        cx: &mut Context<'_>,
-        kick: &AsyncFd<EventConsumer>,
-        changed: Pin<&mut Notified<'_>>,
-        in_flight: &mut FuturesUnordered<impl Future<Output = FinishedRequest>>,
-        finished: &mut Vec<FinishedRequest>,
-    ) -> Poll<()> {
-        let mut woken = changed.poll(cx).is_ready();
-        while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
-            finished.push(done);
+    /// Parses a chain. For a write, `parse` copies the data out of guest memory. This is the only
+    /// copy on the host, and the guest cannot change it any more.
+    fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> ChainAction {
+        let head = chain.head_index();
+        let refuse = |reply, status| {
+            ChainAction::Answer(FinishedRequest::refused(head, Arc::clone(memory), reply, status))
+        };
+        match parse(chain) {
+            Parsed::Request(request) => ChainAction::Run(head, request),
+            Parsed::Refused { reply, refusal } => {
+                self.count_refusal(&refusal);
+                refuse(reply, refusal.status())
+            }
+            Parsed::Unanswerable(refusal) => {
+                self.count_refusal(&refusal);
+                ChainAction::Answer(FinishedRequest::unanswerable(head, Arc::clone(memory)))
+            }
         }
-        woken |= !finished.is_empty();
-        // Clear the edge before reading the ring, so that a later kick is not lost.
-        if let Poll::Ready(Ok(mut guard)) = kick.poll_read_ready(cx) {
-            guard.clear_ready();
-            woken = true;
-        }
-        if woken { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Waits for a phase change while driving the requests in flight.
-    fn poll_held(
-        cx: &mut Context<'_>,
-        changed: Pin<&mut Notified<'_>>,
+    /// Answers a batch: replies first, then the used ring under its lock, then at most one
+    /// interrupt.
+    fn answer(&self, finished: &mut Vec<FinishedRequest>) {
+        let phase = self.phase.get();
+        // Answering in `Holding` is safe: `hold` waits until this turn is over.
+        if finished.is_empty()
+            || !matches!(phase, LoopPhase::Running | LoopPhase::Draining | LoopPhase::Holding)
+        {
+            finished.clear();
+            return;
+        }
+        let turn = self.turn.borrow();
+        let log = turn.log.as_ref();
+        let used: Vec<(u16, u32)> =
+            finished.drain(..).map(|done| (done.head, done.write_reply(log))).collect();
+        let mut ring = self.vring.get_mut();
+        let mut record = self.record.borrow_mut();
+        for (head, len) in used {
+            if let Some(record) = record.as_mut() {
+                record.answering(head);
+            }
+            if let Err(error) = ring.add_used(head, len) {
+                tracing::debug!(target: "datapath", queue = self.index, head, %error, "used ring refused an entry");
+            }
+            if let Some(record) = record.as_mut() {
+                record.answered(head, ring.get_queue().next_used());
+            }
+        }
+        if let Some(log) = log {
+            log.mark_used(ring.get_queue().size());
+        }
+        // A spurious interrupt is harmless, but a missing one hangs the guest.
+        if ring.needs_notification().unwrap_or(true)
+            && let Err(error) = ring.signal_used_queue()
+        {
+            tracing::debug!(target: "datapath", queue = self.index, %error, "interrupt not sent");
+        }
+    }
+
+    /// Drives the requests in flight and collects their completions, until the phase changes. With
+    /// a `kick`, that and a completion end the wait too.
+    async fn wait<'a>(
+        &'a self,
+        kick: Option<&AsyncFd<EventConsumer>>,
+        mut changed: Pin<&mut Notified<'a>>,
         in_flight: &mut FuturesUnordered<impl Future<Output = FinishedRequest>>,
         finished: &mut Vec<FinishedRequest>,
-    ) -> Poll<()> {
-        while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
-            finished.push(done);
+    ) {
+        poll_fn(|cx| {
+            let mut woken = changed.as_mut().poll(cx).is_ready();
+            while let Poll::Ready(Some(done)) = in_flight.poll_next_unpin(cx) {
+                finished.push(done);
+            }
+            woken |= kick.is_some() && !finished.is_empty();
+            // Clear the edge before reading the ring, so that a later kick is not lost.
+            if let Some(Poll::Ready(Ok(mut guard))) = kick.map(|kick| kick.poll_read_ready(cx)) {
+                guard.clear_ready();
+                woken = true;
+            }
+            if woken { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        if changed.as_mut().enable() {
+            changed.set(self.phase.changed());
         }
-        changed.poll(cx)
     }
 
     /// Takes chains from the ring as long as there is room.
@@ -284,66 +308,9 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         }
     }
 
-    fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> ChainAction {
-        let head = chain.head_index();
-        let refuse = |reply, status| {
-            ChainAction::Answer(FinishedRequest::refused(head, Arc::clone(memory), reply, status))
-        };
-        match parse(chain) {
-            Parsed::Request(request) => ChainAction::Run(head, request),
-            Parsed::Refused { reply, refusal } => {
-                self.count_refusal(&refusal);
-                refuse(reply, refusal.status())
-            }
-            Parsed::Unanswerable(refusal) => {
-                self.count_refusal(&refusal);
-                ChainAction::Answer(FinishedRequest::unanswerable(head, Arc::clone(memory)))
-            }
-        }
-    }
-
     fn count_refusal(&self, refusal: &RequestRefusal) {
         self.stats.count_error(RequestKind::Malformed);
         tracing::debug!(target: "datapath", queue = self.index, %refusal, "chain refused");
-    }
-
-    /// Answers a batch: replies first, then the used ring under its lock, then at most one
-    /// interrupt.
-    fn answer(&self, finished: &mut Vec<FinishedRequest>) {
-        let phase = self.phase.get();
-        // Answering in `Holding` is safe: `hold` waits until this turn is over.
-        if finished.is_empty()
-            || !matches!(phase, LoopPhase::Running | LoopPhase::Draining | LoopPhase::Holding)
-        {
-            finished.clear();
-            return;
-        }
-        let turn = self.turn.borrow();
-        let log = turn.log.as_ref();
-        let used: Vec<(u16, u32)> =
-            finished.drain(..).map(|done| (done.head, done.write_reply(log))).collect();
-        let mut ring = self.vring.get_mut();
-        let mut record = self.record.borrow_mut();
-        for (head, len) in used {
-            if let Some(record) = record.as_mut() {
-                record.answering(head);
-            }
-            if let Err(error) = ring.add_used(head, len) {
-                tracing::debug!(target: "datapath", queue = self.index, head, %error, "used ring refused an entry");
-            }
-            if let Some(record) = record.as_mut() {
-                record.answered(head, ring.get_queue().next_used());
-            }
-        }
-        if let Some(log) = log {
-            log.mark_used(ring.get_queue().size());
-        }
-        // A spurious interrupt is harmless, but a missing one hangs the guest.
-        if ring.needs_notification().unwrap_or(true)
-            && let Err(error) = ring.signal_used_queue()
-        {
-            tracing::debug!(target: "datapath", queue = self.index, %error, "interrupt not sent");
-        }
     }
 
     /// Marks the used ring in the dirty log, if there is one.
@@ -359,4 +326,104 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             tracing::debug!(target: "datapath", queue = self.index, %error, "interrupt not sent");
         }
     }
+}
+
+/// Runs a request against the device and counts it.
+async fn execute<D: BlockDevice>(
+    device: &D,
+    stats: &VhostBlkStats,
+    head: u16,
+    request: Request,
+    memory: Arc<GuestMemoryMmap>,
+) -> FinishedRequest {
+    let payload_bytes = request.operation.payload_bytes();
+    let kind = kind_of(&request.operation);
+    let (status, data) = match call(device, request.operation).await {
+        Ok((bytes, data)) => {
+            stats.count_success(kind, bytes);
+            (Status::Ok, data)
+        }
+        Err(error) => {
+            stats.count_error(kind);
+            tracing::debug!(target: "datapath", error = %error, "request failed");
+            (Status::IoError, ReplyData::None)
+        }
+    };
+    FinishedRequest { head, payload_bytes, reply: Some((request.reply, status, data)), memory }
+}
+
+/// Calls the device, normally a `Volume` (`client-sdk/src/volume.rs`).
+/// Returns the number of bytes covered and the reply data.
+async fn call<D: BlockDevice>(
+    device: &D,
+    operation: Operation,
+) -> Result<(u64, ReplyData), CallError> {
+    match operation {
+        Operation::Write { offset, data } => {
+            let len = data.len() as u64;
+            device.write(offset, data).await?;
+            Ok((len, ReplyData::None))
+        }
+        Operation::Read { offset, len } => {
+            let data = device.read(offset, len).await?;
+            if data.len() != len as usize {
+                return Err(CallError::ReadLen { got: data.len(), want: len });
+            }
+            Ok((u64::from(len), ReplyData::Read(data)))
+        }
+        Operation::Flush => {
+            device.flush().await?;
+            Ok((0, ReplyData::None))
+        }
+        Operation::GetId => Ok((0, ReplyData::Id(id_bytes(&device.info().serial)))),
+        Operation::Discard(ranges) => {
+            for ByteRange { offset, len } in ranges.iter().filter(|range| range.len > 0) {
+                device.discard(*offset, *len).await?;
+            }
+            Ok((ranges.iter().map(|range| range.len).sum(), ReplyData::None))
+        }
+        Operation::WriteZeroes(ranges) => {
+            for ByteRange { offset, len } in ranges.iter().filter(|range| range.len > 0) {
+                device.write_zeroes(*offset, *len).await?;
+            }
+            Ok((ranges.iter().map(|range| range.len).sum(), ReplyData::None))
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error(transparent)]
+    Io(#[from] IoError),
+    #[error("read returned {got} bytes of {want}")]
+    ReadLen { got: usize, want: u32 },
+}
+
+fn kind_of(operation: &Operation) -> RequestKind {
+    match operation {
+        Operation::Read { .. } => RequestKind::Read,
+        Operation::Write { .. } => RequestKind::Write,
+        Operation::Flush => RequestKind::Flush,
+        Operation::GetId => RequestKind::GetId,
+        Operation::Discard(_) => RequestKind::Discard,
+        Operation::WriteZeroes(_) => RequestKind::WriteZeroes,
+    }
+}
+
+/// The kick of a ring that is started and enabled.
+pub(crate) fn started_kick(vring: &Vring) -> std::io::Result<Option<EventConsumer>> {
+    let ring = vring.get_ref();
+    match ring.get_kick() {
+        Some(kick) if ring.get_queue().ready() && ring.is_enabled() => kick.try_clone().map(Some),
+        _ => Ok(None),
+    }
+}
+
+/// Watches the edges of a kick.
+#[expect(
+    deprecated,
+    reason = "the successor wants `AsFd`, which `EventConsumer` lacks; it owns its descriptor, so the call is sound"
+)]
+fn watch(kick: EventConsumer) -> std::io::Result<AsyncFd<EventConsumer>> {
+    AsyncFd::with_interest(kick, Interest::READABLE)
 }

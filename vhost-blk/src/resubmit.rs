@@ -111,8 +111,21 @@ impl Overlaps {
         self.running.clear();
     }
 
+    /// The next chain to start: resubmitted ones come first, and may hold up all others.
+    pub(crate) fn next(
+        &mut self,
+        again: &mut VecDeque<TakenChain>,
+        waiting: &mut VecDeque<TakenChain>,
+    ) -> Option<TakenChain> {
+        match again.front() {
+            Some((chain, _)) if self.must_wait(chain) => None,
+            Some(_) => again.pop_front(),
+            None => waiting.pop_front(),
+        }
+    }
+
     /// Whether the request must wait for an earlier one. If not, records it as running.
-    pub(crate) fn must_wait(&mut self, chain: &Chain) -> bool {
+    fn must_wait(&mut self, chain: &Chain) -> bool {
         let touched = touched(chain);
         let collides = |new: &TouchedRange| {
             let with = |old: &TouchedRange| {

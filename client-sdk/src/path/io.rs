@@ -1,6 +1,7 @@
 //! Splits one IO at chunk boundaries and runs the parts concurrently on a [`ChunkDevice`].
 //!
-//! Called by `volume.rs`. The plain device hands each part to `attempt.rs`. Invariants:
+//! Called by `volume.rs`. `write` looks up each part's copyset in the cached layout. The plain
+//! device's `write_span` then hands the part to `run` in `attempt.rs`. Invariants:
 //! - A request's payload is a slice of the caller's buffer, never a copy.
 //! - An IO with a single part is a plain future, without a `FuturesUnordered`.
 //! - All parts of a write finish even if one fails, so none is still running when the call returns.
@@ -10,9 +11,10 @@ use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, Moment, ReadData, ReadPiece};
 use crate::cluster::NoSpacePolicy;
 use crate::mds_client::MdsCallError;
-use crate::path::attempt::{CopysetAction, DataPath, IoFailure, Request, Result};
+use crate::path::attempt::{DataPath, IoFailure, Result};
 use crate::path::gate::WriteTicket;
 use crate::path::layout::LayoutLookup;
+use crate::path::request::{CopysetAction, Request};
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -28,6 +30,83 @@ use ogee_proto::data::PageMapReply;
 use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
 use std::time::Duration;
+
+/// Writes to a validated range.
+pub(crate) async fn write(
+    device: &impl ChunkDevice,
+    ticket: &WriteTicket<'_>,
+    offset: u64,
+    data: Bytes,
+) -> Result<()> {
+    let part = |span: ChunkSpan, data: Bytes| async move {
+        let copyset = device.plain().copyset_to_change(span.chunk).await?;
+        // Adds checksums, and calls `run` in `attempt.rs`.
+        device.write_span(ticket, copyset, span, data).await
+    };
+    let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
+    let Some(first) = spans.next() else { return Ok(()) };
+    if first.len as usize == data.len() {
+        return part(first, data).await;
+    }
+    let mut parts: FuturesUnordered<_> = std::iter::once(first)
+        .chain(spans)
+        .map(|span| {
+            let start =
+                usize::try_from(span.buffer_offset).expect("an IO is bounded by IO_BYTES_MAX");
+            part(span, data.slice(start..start + span.len as usize))
+        })
+        .collect();
+    let mut result = Ok(());
+    while let Some(part) = parts.next().await {
+        result = result.and(part);
+    }
+    result
+}
+
+impl ChunkDevice for DataPath<'_> {
+    async fn write_span(
+        &self,
+        ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
+        span: ChunkSpan,
+        data: Bytes,
+    ) -> Result<()> {
+        let _in_flight = self.session.admit(span.len).await;
+        // This computes a checksum for each page.
+        let mut request =
+            Request { copyset, span, action: CopysetAction::write(span.offset, data) };
+        self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
+    }
+
+    fn plain(&self) -> DataPath<'_> {
+        *self
+    }
+
+    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
+        let _in_flight = self.session.admit(span.len).await;
+        let mut request = Request { copyset, span, action: CopysetAction::Read };
+        Ok(self.run(&mut request, None).await?.into_piece(span.len))
+    }
+
+    async fn zero_span(
+        &self,
+        ticket: &WriteTicket<'_>,
+        copyset: CopysetId,
+        span: ChunkSpan,
+    ) -> Result<()> {
+        self.send_zero(ticket, copyset, span, false).await
+    }
+
+    async fn page_map(
+        &self,
+        copyset: CopysetId,
+        chunk: ChunkIndex,
+        since: Option<Moment>,
+    ) -> Result<PageMapReply> {
+        let map = self.ask_pages(copyset, chunk, CopysetAction::PageMap(since)).await?;
+        Ok(map.unwrap_or_else(PageMapReply::unknown))
+    }
+}
 
 /// Checks that an IO is sector-aligned, inside the device and at most `len_max` bytes long.
 pub(crate) fn check_range(
@@ -118,37 +197,6 @@ pub(crate) async fn read(device: &impl ChunkDevice, offset: u64, len: u32) -> Re
     Ok(ReadData { pieces })
 }
 
-/// Writes to a validated range.
-pub(crate) async fn write(
-    device: &impl ChunkDevice,
-    ticket: &WriteTicket<'_>,
-    offset: u64,
-    data: Bytes,
-) -> Result<()> {
-    let part = |span: ChunkSpan, data: Bytes| async move {
-        let copyset = device.plain().copyset_to_change(span.chunk).await?;
-        device.write_span(ticket, copyset, span, data).await
-    };
-    let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
-    let Some(first) = spans.next() else { return Ok(()) };
-    if first.len as usize == data.len() {
-        return part(first, data).await;
-    }
-    let mut parts: FuturesUnordered<_> = std::iter::once(first)
-        .chain(spans)
-        .map(|span| {
-            let start =
-                usize::try_from(span.buffer_offset).expect("an IO is bounded by IO_BYTES_MAX");
-            part(span, data.slice(start..start + span.len as usize))
-        })
-        .collect();
-    let mut result = Ok(());
-    while let Some(part) = parts.next().await {
-        result = result.and(part);
-    }
-    result
-}
-
 /// Zeroes a validated range. Unplaced segments already read as zeros and need no request. The MDS
 /// is still asked about them, so that a fenced client cannot succeed here (ADR 0014).
 pub(crate) async fn zero(
@@ -196,50 +244,6 @@ pub(crate) async fn zero(
 /// The chunk that holds a byte of a volume.
 pub(crate) fn chunk_at(offset: u64) -> ChunkIndex {
     ChunkIndex(u32::try_from(offset / u64::from(CHUNK_BYTES)).expect("volumes are bounded"))
-}
-
-impl ChunkDevice for DataPath<'_> {
-    fn plain(&self) -> DataPath<'_> {
-        *self
-    }
-
-    async fn read_span(&self, copyset: CopysetId, span: ChunkSpan) -> Result<ReadPiece> {
-        let _in_flight = self.session.admit(span.len).await;
-        let mut request = Request { copyset, span, action: CopysetAction::Read };
-        Ok(self.run(&mut request, None).await?.into_piece(span.len))
-    }
-
-    async fn write_span(
-        &self,
-        ticket: &WriteTicket<'_>,
-        copyset: CopysetId,
-        span: ChunkSpan,
-        data: Bytes,
-    ) -> Result<()> {
-        let _in_flight = self.session.admit(span.len).await;
-        let mut request =
-            Request { copyset, span, action: CopysetAction::write(span.offset, data) };
-        self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
-    }
-
-    async fn zero_span(
-        &self,
-        ticket: &WriteTicket<'_>,
-        copyset: CopysetId,
-        span: ChunkSpan,
-    ) -> Result<()> {
-        self.send_zero(ticket, copyset, span, false).await
-    }
-
-    async fn page_map(
-        &self,
-        copyset: CopysetId,
-        chunk: ChunkIndex,
-        since: Option<Moment>,
-    ) -> Result<PageMapReply> {
-        let map = self.ask_pages(copyset, chunk, CopysetAction::PageMap(since)).await?;
-        Ok(map.unwrap_or_else(PageMapReply::unknown))
-    }
 }
 
 impl DataPath<'_> {

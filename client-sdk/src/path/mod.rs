@@ -3,7 +3,7 @@
 //! ```text
 //!  gate ──> write_order ──> io ──────────> attempt ────────────> session
 //!  holds    overlaps        splits it      sends and retries     connections
-//!                           └ layout       ├ fence, verdict
+//!                           └ layout       ├ request, verdict, fence
 //!                                          └ routing, resolve
 //! ```
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
@@ -15,6 +15,7 @@ pub(crate) mod gate;
 pub(crate) mod io;
 pub(crate) mod layout;
 pub(crate) mod pages;
+pub(crate) mod request;
 pub(crate) mod resolve;
 pub(crate) mod routing;
 pub(crate) mod session;

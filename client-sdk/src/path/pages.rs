@@ -5,9 +5,10 @@
 //! only missing pages and changes nothing else, so it needs no fence, no seq and no write ticket.
 
 use crate::block_device::ReadPiece;
-use crate::path::attempt::{CopysetAction, DataPath, Request, RequestOutcome, Result};
+use crate::path::attempt::{DataPath, Result};
 use crate::path::gate::WriteTicket;
 use crate::path::io::chunk_at;
+use crate::path::request::{CopysetAction, Request, RequestOutcome};
 use bytes::{Bytes, BytesMut};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId};

@@ -43,6 +43,88 @@ impl CopysetMachine {
         Self { store, writeback: None, failed: false }
     }
 
+    /// Only a large write has `placed`: where its data lies already, and whether an earlier process
+    /// put it there.
+    async fn apply_command(
+        &mut self,
+        pos: LogPos,
+        command: Command,
+        placed: Option<(&Placement, bool)>,
+    ) -> Result<Bytes> {
+        let in_place = match &command {
+            Command::Write(head, _) if placed.is_none() => Some(&head.at),
+            Command::Zero(head) => Some(&head.at),
+            _ => None,
+        };
+        // Rare: a replay would still need the data of a large write that this one overwrites.
+        if in_place.is_some_and(|at| self.store.must_settle(at)) {
+            self.store.checkpoint().await?;
+        }
+        // Checks the fence.
+        if let Err(refusal) = self.admit(&command, pos) {
+            if let Some((placement, _)) = placed {
+                let refused = PlacementClaim::Refused(Arc::new(placement.clone()));
+                self.store.state().claims.insert((pos.index, pos.term.0), refused);
+            }
+            return Ok(refusal.reply().into());
+        }
+        if matches!(command, Command::Write(..) | Command::Zero(_)) {
+            self.store.process().guests.served();
+        }
+        match command {
+            Command::Write(head, data) => match placed {
+                Some((placement, replayed)) => {
+                    self.store.turn(pos.index, placement, replayed).await?
+                }
+                // Into the chunk's file, without a flush: until a checkpoint the log has the data.
+                None => self.store.write(pos.index, &head, &data).await?,
+            },
+            Command::Zero(head) => self.store.zero(pos.index, &head).await?,
+            Command::Paste(head, data) => self.store.paste(pos.index, &head, &data).await?,
+            Command::DropLayer(layer) => self.store.drop_layer(layer).await,
+            Command::DropVersion(order) => self.store.drop_version(pos.index, &order).await?,
+            Command::Flatten(head) => self.store.flatten(pos.index, &head).await?,
+            Command::Merge(head) => self.store.merge_part(pos.index, &head).await?,
+            Command::Reclaim(head) => self.store.reclaim(pos.index, &head).await?,
+            Command::OpenLayer(_) | Command::Seal(_) => {}
+        }
+        Ok(Bytes::copy_from_slice(&Status::Ok.code().to_le_bytes()))
+    }
+
+    /// Checks a command against the layer table and updates the table. A write is refused if its
+    /// attach epoch is below the fence, its seq is sealed, or it names another term. The
+    /// entry then stays in the log and changes nothing.
+    fn admit(&self, command: &Command, pos: LogPos) -> Result<(), LayerRefusal> {
+        let mut state = self.store.state();
+        let own = |copyset: CopysetId| {
+            if copyset == self.store.id() { Ok(()) } else { Err(LayerRefusal::BadRequest) }
+        };
+        match command {
+            Command::Write(WriteHead { at, .. }, _) | Command::Zero(ZeroHead { at, .. }) => {
+                own(at.copyset).and_then(|()| state.layers.admit_write(at, pos.term))
+            }
+            Command::OpenLayer(head) => {
+                own(head.copyset).and_then(|()| state.layers.open(head, pos.term))
+            }
+            Command::Seal(head) => state.layers.seal(head),
+            Command::Flatten(head) => state.layers.flatten(head.layer, &head.chain),
+            Command::Paste(head, _) => {
+                own(head.copyset).and_then(|()| state.layers.check_not_gone(head.layer))
+            }
+            Command::DropLayer(layer) => {
+                state.layers.drop_layer(*layer);
+                Ok(())
+            }
+            Command::Reclaim(head) => state.layers.check_not_gone(head.layer),
+            Command::DropVersion(order) | Command::Merge(MergeHead { order, .. }) => {
+                if state.layers.merge(order)? {
+                    state.sweep_layer(order.layer);
+                }
+                Ok(())
+            }
+        }
+    }
+
     async fn apply_entry(&mut self, entry: ApplyEntry) -> Result<Bytes> {
         self.extend_horizon(entry.pos.index).await?;
         let reply = match entry.kind {
@@ -77,82 +159,6 @@ impl CopysetMachine {
         }
         self.start_writeback().await?;
         Ok(reply)
-    }
-
-    /// `placed` is the Write's placement, and whether an earlier process made it.
-    async fn apply_command(
-        &mut self,
-        pos: LogPos,
-        command: Command,
-        placed: Option<(&Placement, bool)>,
-    ) -> Result<Bytes> {
-        let in_place = match &command {
-            Command::Write(head, _) if placed.is_none() => Some(&head.at),
-            Command::Zero(head) => Some(&head.at),
-            _ => None,
-        };
-        if in_place.is_some_and(|at| self.store.must_settle(at)) {
-            self.store.checkpoint().await?;
-        }
-        if let Err(refusal) = self.admit(&command, pos) {
-            if let Some((placement, _)) = placed {
-                let refused = PlacementClaim::Refused(Arc::new(placement.clone()));
-                self.store.state().claims.insert((pos.index, pos.term.0), refused);
-            }
-            return Ok(refusal.reply().into());
-        }
-        if matches!(command, Command::Write(..) | Command::Zero(_)) {
-            self.store.process().guests.served();
-        }
-        match command {
-            Command::Write(head, data) => match placed {
-                Some((placement, replayed)) => {
-                    self.store.turn(pos.index, placement, replayed).await?
-                }
-                None => self.store.write(pos.index, &head, &data).await?,
-            },
-            Command::Zero(head) => self.store.zero(pos.index, &head).await?,
-            Command::Paste(head, data) => self.store.paste(pos.index, &head, &data).await?,
-            Command::DropLayer(layer) => self.store.drop_layer(layer).await,
-            Command::DropVersion(order) => self.store.drop_version(pos.index, &order).await?,
-            Command::Flatten(head) => self.store.flatten(pos.index, &head).await?,
-            Command::Merge(head) => self.store.merge_part(pos.index, &head).await?,
-            Command::Reclaim(head) => self.store.reclaim(pos.index, &head).await?,
-            Command::OpenLayer(_) | Command::Seal(_) => {}
-        }
-        Ok(Bytes::copy_from_slice(&Status::Ok.code().to_le_bytes()))
-    }
-
-    /// Checks a command against the layer table and updates the table.
-    fn admit(&self, command: &Command, pos: LogPos) -> Result<(), LayerRefusal> {
-        let mut state = self.store.state();
-        let own = |copyset: CopysetId| {
-            if copyset == self.store.id() { Ok(()) } else { Err(LayerRefusal::BadRequest) }
-        };
-        match command {
-            Command::Write(WriteHead { at, .. }, _) | Command::Zero(ZeroHead { at, .. }) => {
-                own(at.copyset).and_then(|()| state.layers.admit_write(at, pos.term))
-            }
-            Command::OpenLayer(head) => {
-                own(head.copyset).and_then(|()| state.layers.open(head, pos.term))
-            }
-            Command::Seal(head) => state.layers.seal(head),
-            Command::Flatten(head) => state.layers.flatten(head.layer, &head.chain),
-            Command::Paste(head, _) => {
-                own(head.copyset).and_then(|()| state.layers.check_not_gone(head.layer))
-            }
-            Command::DropLayer(layer) => {
-                state.layers.drop_layer(*layer);
-                Ok(())
-            }
-            Command::Reclaim(head) => state.layers.check_not_gone(head.layer),
-            Command::DropVersion(order) | Command::Merge(MergeHead { order, .. }) => {
-                if state.layers.merge(order)? {
-                    state.sweep_layer(order.layer);
-                }
-                Ok(())
-            }
-        }
     }
 
     /// Makes sure that the recovery horizon lies at or above an entry before it is applied.

@@ -30,25 +30,6 @@ pub(super) struct DataServer {
     pub(super) sessions: Arc<Sessions>,
 }
 
-impl DataServer {
-    /// Validates a hello and returns the connection's handler.
-    pub(super) fn accept(self: &Arc<Self>, hello: &HelloHead) -> Result<Connection, Status> {
-        let wrong_target = hello.target != 0 && hello.target != self.own;
-        if hello.cluster != self.cluster || wrong_target {
-            return Err(Status::WrongTarget);
-        }
-        let session = match hello.role {
-            Role::Client => {
-                let session = self.sessions.hello(hello.session, hello.generation);
-                Some(session.ok_or(Status::OldGeneration)?)
-            }
-            Role::Chunkserver => None,
-            Role::Mds => return Err(Status::WrongTarget),
-        };
-        Ok(Connection { server: self.clone(), session })
-    }
-}
-
 /// One connection.
 pub(super) struct Connection {
     server: Arc<DataServer>,
@@ -81,25 +62,41 @@ impl Handler for Connection {
     }
 }
 
-fn redirect(hint: LeaderHint) -> Bytes {
-    Redirect { leader: hint.process, term: hint.term }.encode()
-}
-
-fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
-    match error {
-        RaftError::NotLeader(hint) => {
-            responder.send(Status::NotLeader, &redirect(hint), Bytes::new())
-        }
-        RaftError::Unknown => responder.send(Status::NotLeader, &redirect(hint), Bytes::new()),
-        RaftError::NoQuorum => responder.status(Status::NotReady),
-        RaftError::TooLong => responder.bad_request(&error),
-        RaftError::NoSpace => responder.status(Status::NoSpace),
-        RaftError::Overloaded => responder.status(Status::Overloaded),
-        RaftError::Stopped => responder.status(Status::DiskFailed),
-    }
-}
-
 impl Connection {
+    fn write(&self, frame: &Frame, responder: Responder) {
+        let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
+        else {
+            return;
+        };
+        let Command::Write(head, data) = command else {
+            return responder.bad_request(&"the body is not a write");
+        };
+        let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
+        if !fragment_crcs(head.at.offset, &data).eq(head.crcs.iter().copied()) {
+            return responder.status(Status::PayloadChecksum);
+        }
+        if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&head.at) {
+            return responder.status(Status::NoSpace);
+        }
+        let counters = &hosted.store.process().counters;
+        counters.writes.fetch_add(1, Relaxed);
+        counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
+        // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
+        Self::propose(&hosted, frame.body.clone(), Some(head.at.term), responder);
+    }
+
+    /// Queues the proposal now (`server/raft/src/proposals.rs`) and answers when it is applied.
+    fn propose(hosted: &HostedReplica, command: Bytes, term: Option<Term>, responder: Responder) {
+        let proposal = hosted.group.propose(command, term);
+        let group = hosted.group.clone();
+        tokio::spawn(async move {
+            match proposal.await {
+                Ok(Proposed { reply, .. }) => answer_applied(&reply, responder),
+                Err(error) => answer_error(error, group.leader(), responder),
+            }
+        });
+    }
+
     fn hosted(
         &self,
         copyset: CopysetId,
@@ -124,27 +121,6 @@ impl Connection {
         }
     }
 
-    fn write(&self, frame: &Frame, responder: Responder) {
-        let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
-        else {
-            return;
-        };
-        let Command::Write(head, data) = command else {
-            return responder.bad_request(&"the body is not a write");
-        };
-        let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
-        if !fragment_crcs(head.at.offset, &data).eq(head.crcs.iter().copied()) {
-            return responder.status(Status::PayloadChecksum);
-        }
-        if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&head.at) {
-            return responder.status(Status::NoSpace);
-        }
-        let counters = &hosted.store.process().counters;
-        counters.writes.fetch_add(1, Relaxed);
-        counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
-        Self::propose(&hosted, frame.body.clone(), Some(head.at.term), responder);
-    }
-
     fn zero(&self, frame: &Frame, responder: Responder) {
         let Some((head, responder)) = Self::decoded(ZeroHead::decode(frame.head()), responder)
         else {
@@ -166,18 +142,6 @@ impl Connection {
         };
         let Some((hosted, responder)) = self.hosted(head.copyset, responder) else { return };
         Self::propose(&hosted, frame.body.slice(..frame.head().len()), Some(head.term), responder);
-    }
-
-    /// Queues the proposal now and answers when it is applied.
-    fn propose(hosted: &HostedReplica, command: Bytes, term: Option<Term>, responder: Responder) {
-        let proposal = hosted.group.propose(command, term);
-        let group = hosted.group.clone();
-        tokio::spawn(async move {
-            match proposal.await {
-                Ok(Proposed { reply, .. }) => answer_applied(&reply, responder),
-                Err(error) => answer_error(error, group.leader(), responder),
-            }
-        });
     }
 
     fn read(&self, frame: &Frame, responder: Responder) {
@@ -237,6 +201,43 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
             responder.send(Status::parse(u16::from_le_bytes(*status)), head, Bytes::new());
         }
         None => responder.status(Status::Unknown),
+    }
+}
+
+impl DataServer {
+    /// Validates a hello and returns the connection's handler.
+    pub(super) fn accept(self: &Arc<Self>, hello: &HelloHead) -> Result<Connection, Status> {
+        let wrong_target = hello.target != 0 && hello.target != self.own;
+        if hello.cluster != self.cluster || wrong_target {
+            return Err(Status::WrongTarget);
+        }
+        let session = match hello.role {
+            Role::Client => {
+                let session = self.sessions.hello(hello.session, hello.generation);
+                Some(session.ok_or(Status::OldGeneration)?)
+            }
+            Role::Chunkserver => None,
+            Role::Mds => return Err(Status::WrongTarget),
+        };
+        Ok(Connection { server: self.clone(), session })
+    }
+}
+
+fn redirect(hint: LeaderHint) -> Bytes {
+    Redirect { leader: hint.process, term: hint.term }.encode()
+}
+
+fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
+    match error {
+        RaftError::NotLeader(hint) => {
+            responder.send(Status::NotLeader, &redirect(hint), Bytes::new())
+        }
+        RaftError::Unknown => responder.send(Status::NotLeader, &redirect(hint), Bytes::new()),
+        RaftError::NoQuorum => responder.status(Status::NotReady),
+        RaftError::TooLong => responder.bad_request(&error),
+        RaftError::NoSpace => responder.status(Status::NoSpace),
+        RaftError::Overloaded => responder.status(Status::Overloaded),
+        RaftError::Stopped => responder.status(Status::DiskFailed),
     }
 }
 

@@ -1,0 +1,160 @@
+//! What the client asks of a copyset, and how requests and replies look on the wire.
+//!
+//! Invariant: the data of a reply is returned only if it matches its checksums.
+
+use crate::attachment::Attachment;
+use crate::block_device::{Moment, ReadPiece};
+use crate::path::routing::LeaderTarget;
+use bytes::Bytes;
+use ogee_common::checksum::fragment_crcs;
+use ogee_common::geometry::{ChunkSpan, page_fragments};
+use ogee_common::id::{CopysetId, LayerId, VolumeSeq};
+use ogee_proto::data::{
+    Ancestor, Frame, LayerHead, Opcode, OpenLayerHead, PAGE_MAP_SINCE, PASTE_SINCE, PROTOCOL_MIN,
+    PageMapHead, PageMapReply, PasteHead, PastePages, ReadHead, ReadReply, ThinReply, WriteHead,
+    ZeroHead,
+};
+use smallvec::SmallVec;
+
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) copyset: CopysetId,
+    pub(crate) span: ChunkSpan,
+    pub(crate) action: CopysetAction,
+}
+
+#[derive(Debug)]
+pub(crate) enum CopysetAction {
+    /// Raise the fence.
+    Open,
+    /// Read the span.
+    Read,
+    /// Get the chunk's page map, optionally with the pages that may have changed since a moment.
+    PageMap(Option<Moment>),
+    /// Read the span and report its missing pages.
+    ReadThin,
+    /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
+    Paste { layer: LayerId, pages: Box<PastePages>, data: Bytes },
+    /// Like `PageMap(None)`, but waits for a chunkserver that supports paste instead of assuming
+    /// "all data" for an older one.
+    Present,
+    /// Zero the span. `masks` is set if a backup may lie below.
+    Zero { masks: bool },
+    /// Write the span. `crcs` has one checksum per page fragment.
+    Write { data: Bytes, crcs: Vec<u32> },
+}
+
+impl CopysetAction {
+    /// The first version of the protocol that has this action.
+    pub(super) const fn version_min(&self) -> u16 {
+        match self {
+            Self::ReadThin | Self::Present | Self::Paste { .. } | Self::Zero { masks: true } => {
+                PASTE_SINCE
+            }
+            Self::PageMap(_) => PAGE_MAP_SINCE,
+            Self::Open | Self::Read | Self::Write { .. } | Self::Zero { masks: false } => {
+                PROTOCOL_MIN
+            }
+        }
+    }
+
+    /// A write of `data` at byte `offset` of its chunk.
+    pub(crate) fn write(offset: u32, data: Bytes) -> Self {
+        let crcs = fragment_crcs(offset, &data).collect();
+        Self::Write { data, crcs }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) enum RequestOutcome {
+    Done,
+    Read(ReadPiece),
+    /// The data, and for each page whether it is missing.
+    Thin(ReadPiece, Vec<bool>),
+    PageMap(Box<PageMapReply>),
+}
+
+impl RequestOutcome {
+    /// The data that was read, or `len` zeros if the request was not a read.
+    pub(crate) fn into_piece(self, len: u32) -> ReadPiece {
+        match self {
+            Self::Read(piece) | Self::Thin(piece, _) => piece,
+            Self::Done | Self::PageMap(_) => ReadPiece::Zeros(len),
+        }
+    }
+}
+
+impl Request {
+    /// The opcode, head and payload of one attempt.
+    pub(super) fn encode(
+        &self,
+        attach: &Attachment,
+        target: &LeaderTarget,
+        seq: VolumeSeq,
+    ) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
+        let Request { copyset, span: ChunkSpan { chunk, offset, len, .. }, .. } = *self;
+        let (layer, epoch, term) = (attach.info.layer, attach.info.epoch, target.term);
+        let at = LayerHead { copyset, chunk, layer, seq, epoch, term, offset, len };
+        let none = SmallVec::new();
+        let chain = || if attach.is_read_only() { attach.chain.clone() } else { Vec::new() };
+        match &self.action {
+            CopysetAction::Read | CopysetAction::ReadThin => {
+                let tells_missing = matches!(self.action, CopysetAction::ReadThin);
+                (Opcode::Read, ReadHead { at, tells_missing, chain: chain() }.encode(), none)
+            }
+            CopysetAction::Paste { layer, pages, data } => {
+                let head = PasteHead { copyset, layer: *layer, chunk, pages: (**pages).clone() };
+                (Opcode::Paste, head.encode(), smallvec::smallvec![data.clone()])
+            }
+            CopysetAction::Present => {
+                (Opcode::PageMap, PageMapHead { at, since: None, chain: chain() }.encode(), none)
+            }
+            CopysetAction::PageMap(since) => {
+                let since = since.map(|moment| Ancestor { layer: moment.layer, seq: moment.seq });
+                (Opcode::PageMap, PageMapHead { at, since, chain: chain() }.encode(), none)
+            }
+            CopysetAction::Zero { masks } => {
+                (Opcode::Zero, ZeroHead { at, masks: *masks }.encode(), none)
+            }
+            CopysetAction::Write { data, crcs } => {
+                let head = WriteHead { at, crcs: crcs.clone() };
+                (Opcode::Write, head.encode(), smallvec::smallvec![data.clone()])
+            }
+            CopysetAction::Open => {
+                let chain = attach.chain.clone();
+                let head = OpenLayerHead { copyset, layer, epoch, seq, term, chain };
+                (Opcode::OpenLayer, head.encode(), none)
+            }
+        }
+    }
+}
+
+/// Decodes a successful reply. Returns `None` if it is malformed or fails its checksums.
+pub(super) fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcome> {
+    match request.action {
+        CopysetAction::Read => {
+            read_data(request, frame, &ReadReply::decode(frame.head()).ok()?.crcs)
+                .map(RequestOutcome::Read)
+        }
+        CopysetAction::ReadThin => {
+            let ThinReply { read, missing } = ThinReply::decode(frame.head()).ok()?;
+            let pages = page_fragments(request.span.offset, request.span.len as usize).count();
+            let piece = read_data(request, frame, &read.crcs).filter(|_| missing.len() == pages)?;
+            Some(RequestOutcome::Thin(piece, missing))
+        }
+        CopysetAction::PageMap(_) | CopysetAction::Present => PageMapReply::decode(frame.head())
+            .ok()
+            .map(|map| RequestOutcome::PageMap(Box::new(map))),
+        _ => Some(RequestOutcome::Done),
+    }
+}
+
+fn read_data(request: &Request, frame: &Frame, crcs: &[u32]) -> Option<ReadPiece> {
+    let data = frame.payload();
+    if crcs.is_empty() && data.is_empty() {
+        return Some(ReadPiece::Zeros(request.span.len));
+    }
+    let matches = data.len() == request.span.len as usize
+        && fragment_crcs(request.span.offset, &data).eq(crcs.iter().copied());
+    matches.then_some(ReadPiece::Data(data))
+}
