@@ -2,7 +2,7 @@
 //! moment that would lose such an entry is rare, so the logs report their flushes instead.
 
 use anyhow::{Result, ensure};
-use ogee_common::sim::Seen;
+use ogee_common::sim::{Seen, VOTERS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is known of one group.
@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 struct GroupCopies {
     /// For each log and term, the last index that the log has flushed.
     flushed: BTreeMap<(u64, u64), u64>,
-    /// The newest applied membership has at least three voters.
+    /// Those of the newest applied membership.
+    voters: [u64; VOTERS_MAX],
+    /// There are at least three, and the next membership cannot have only one.
     needs_two: bool,
     applied: u64,
 }
@@ -32,8 +34,11 @@ impl Flushed {
             }
             Seen::Members { group, index, voters } => {
                 let copies = self.0.entry(group).or_default();
-                if index >= copies.applied {
-                    copies.needs_two = voters.iter().filter(|voter| **voter != 0).count() >= 3;
+                if index > copies.applied || copies.voters[0] == 0 {
+                    // A joint membership on the way from three voters to one has the same three.
+                    // What follows it may be committed by that one alone (disasters, seed 23).
+                    copies.needs_two = voters[2] != 0 && voters != copies.voters;
+                    copies.voters = voters;
                 }
             }
             Seen::Applied { group, index, term, replica, .. } => {
