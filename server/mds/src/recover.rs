@@ -31,6 +31,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// How many 32-bit ids to skip. Few, because operators type them.
 const SHORT_IDS_SKIPPED: u64 = 10;
+/// Generated names that are tried for a volume whose own is taken.
+const NAMES_TRIED: u32 = 1000;
 /// Maximum snapshots recreated per layer. More are not expected between two copies.
 const LOST_SNAPSHOTS_MAX: u64 = 64;
 
@@ -407,15 +409,16 @@ fn trash(
 
 /// Gives a volume from the trash a path, as close to its `old` one as possible, and returns it.
 fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
-    // A volume or a folder may have its name by now.
-    for path in [old.to_owned(), format!("{old}-{id}")] {
+    // A volume or a folder may have its name by now. If a volume has the name of one of its
+    // folders, it goes into the root folder. The last names are short, so only use refuses them.
+    let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
+    let close = [old.to_owned(), format!("{old}-{id}"), format!("{name}-{id}")];
+    for path in close.into_iter().chain((1..NAMES_TRIED).map(|n| format!("recovered-{id}-{n}"))) {
         if unless_refused(namespace::name_again(tx, id, &path, true))?.is_some() {
             return Ok(path);
         }
     }
-    // A volume has the name of one of its folders, so it goes into the root folder.
-    let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
-    let path = format!("{name}-{id}");
+    let path = format!("recovered-{id}-{NAMES_TRIED}");
     namespace::name_again(tx, id, &path, true)?;
     Ok(path)
 }

@@ -263,9 +263,15 @@ fn came_back_beside(other: &str) {
 
 #[test]
 fn a_volume_comes_back_from_the_trash_although_another_has_the_name_of_its_folder() {
+    came_back_as("db-vol-1", &[]);
+    came_back_as("recovered-vol-1-2", &["db-vol-1", "recovered-vol-1-1"]);
+}
+
+fn came_back_as(name: &str, taken: &[&str]) {
     let mut bench = Bench::with_pool(1);
     let path = "team/dev/db";
     bench.create(path, GIB).expect("a volume");
+    taken.iter().for_each(|name| drop(bench.create(name, GIB).expect("another volume")));
     bench.attach(path, 7);
     let layer = bench.row(path).1.layer;
     let (path, owner) = (path.into(), String::new());
@@ -276,7 +282,7 @@ fn a_volume_comes_back_from_the_trash_although_another_has_the_name_of_its_folde
     let known = Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(2), ..Layer::default() };
     let found = corrected(&bench, &reports(&MEMBERS, &[known]));
     assert_eq!((found.unknown, found.changes.len()), (vec![], 2), "{:?}", found.changes);
-    let (_, back) = bench.row("db-vol-1");
+    let (_, back) = bench.row(name);
     let epoch = back.attached.expect("the guest runs on").epoch;
     assert_eq!((back.layer, epoch), (layer, AttachEpoch(2)));
     assert_eq!(bench.row("team/dev").0, other.id);
