@@ -39,7 +39,7 @@ use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Why a replica was not opened.
 #[derive(Debug, thiserror::Error)]
@@ -91,6 +91,8 @@ pub struct RaftProcess {
     tuning: RaftTuning,
     /// `None` while a group is being opened.
     groups: RwLock<HashMap<u64, Option<Arc<Replica>>>>,
+    /// An attempt to open a group has ended.
+    open_ended: Notify,
     /// A peer disconnected, so the ticker must check all election timers.
     hurry: AtomicBool,
     /// AppendEntries requests that have arrived.
@@ -121,6 +123,7 @@ impl RaftProcess {
                 links,
                 tuning: tuning.clone(),
                 groups: RwLock::default(),
+                open_ended: Notify::new(),
                 hurry: AtomicBool::new(false),
                 appends: AtomicU64::new(0),
             }
@@ -336,9 +339,19 @@ impl RaftProcess {
         &self.wal
     }
 
-    /// Stops and unregisters a replica. Its log stays until [`Wal::remove_group`].
+    /// Stops and unregisters a replica. Waits if it is being opened. Its log stays until
+    /// [`Wal::remove_group`].
     pub async fn close_group(&self, group: u64) {
-        let replica = self.groups.write().remove(&group).flatten();
+        let replica = loop {
+            let ended = self.open_ended.notified();
+            {
+                let mut groups = self.groups.write();
+                if !matches!(groups.get(&group), Some(None)) {
+                    break groups.remove(&group).flatten();
+                }
+            }
+            ended.await;
+        };
         if let Some(replica) = replica {
             RaftGroup(replica).shutdown().await;
         }
@@ -409,6 +422,7 @@ impl Drop for GroupReservation {
         if !self.filled {
             self.process.groups.write().remove(&self.group);
         }
+        self.process.open_ended.notify_waiters();
     }
 }
 

@@ -74,3 +74,19 @@ fn idle_groups_cost_little() {
     // one for each group and follower would be ten times that.
     assert!(rate < 100.0, "heartbeats share frames: {rate:.0} frames/s");
 }
+
+#[test]
+fn a_group_that_is_closed_while_it_opens_ends_up_closed() {
+    use crate::cluster::machine::{Machine, Parts, Watched};
+    let cluster = Cluster::start(Setup::default());
+    let (node, watched) = (cluster.node(1), std::sync::Arc::new(Watched::default()));
+    let (raft, parts) = (node.raft.clone(), std::sync::Arc::new(Parts(watched.clone())));
+    let machine = Machine { watched, file: cluster.dirs[0].path().join("second"), shelf: None };
+    let is_open = node.run(async move {
+        let opening = raft.open_group(2, crate::cluster::replica(2, 1), machine, parts);
+        let (opened, ()) = tokio::join!(biased; opening, raft.close_group(2));
+        opened.expect("it opens first");
+        raft.group(2).is_some()
+    });
+    assert!(!is_open);
+}

@@ -153,6 +153,8 @@ impl StateMachine for Machine {
     }
 
     async fn load(&mut self) -> Result<Applied, StateMachineError> {
+        // A real one waits for its disk.
+        tokio::task::yield_now().await;
         if let Ok(bytes) = std::fs::read(&self.file) {
             let mut from = &bytes[..];
             let applied = Applied {
