@@ -38,7 +38,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, oneshot, watch};
 
 /// Vacancies are closed at this age. It bounds how far the core and the followers lag.
-const VACANCY_LIFE: Duration = Duration::from_millis(200);
+const VACANCY_LIFE: Duration = Duration::from_millis(400);
 
 type Outcome = Result<Proposed, RaftError>;
 
@@ -565,7 +565,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_busy_group_gets_spare_vacancies() {
-        for (recent, millis, spare) in [(1, 150, 0), (1, 1, 2), (10, 100, 10), (500, 200, 250)] {
+        for (recent, millis, spare) in [(1, 300, 0), (1, 1, 2), (10, 200, 10), (500, 400, 250)] {
             let since = clock::now();
             tokio::time::advance(Duration::from_millis(millis)).await;
             assert_eq!(spare_vacancies(recent, since), spare, "{recent} in {millis} ms");

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 /// The longest delay. Rounds end together in all groups, so that they share a frame and a flush.
-pub(crate) const ROUND: Duration = Duration::from_millis(20);
+pub(crate) const ROUND: Duration = Duration::from_millis(40);
 /// A round ends at this many entries or bytes, because larger batches save little more.
 const ROUND_ENTRIES: usize = 32;
 const ROUND_BYTES: usize = 128 << 10;
