@@ -502,6 +502,9 @@ fn bench(cluster: &Cluster) {
         assert!(logged >= writes * 4096.0 && moved("ogee_wal_flushes_total") > 0, "{after}");
         assert!(moved("ogee_raft_applied_entries_total") > 0, "{after}");
     }
+    let direct: u64 = after.iter().map(|page| metric(page, "ogee_data_direct_bytes_total")).sum();
+    let kind = rustix::fs::statfs(cluster.folder.path()).expect("the file system").f_type;
+    assert!(direct > 0 || kind != 0xEF53, "on ext4, followers place large writes with direct IO");
     let led: u64 = after.iter().map(|page| metric(page, "ogee_raft_groups_led")).sum();
     assert_eq!(led, metric(&page, "ogee_mds_copysets"), "every copyset has one leader");
     let info = cluster.json(&["volume", "info", "bench"]);

@@ -15,12 +15,16 @@ use ogee_common::checksum::crc32c;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Normal read size: enough for many small frames.
-const READ_BYTES: usize = 128 << 10;
+/// Normal read size, and the size of a buffer: enough for many small frames.
+const READ_BYTES: usize = 64 << 10;
+/// A buffer is used until less than this is free.
+const ROOM_BYTES_MIN: usize = 8 << 10;
 /// Read size after a large frame. If the next frame is large too, at most this much is copied.
 const READ_BYTES_BEHIND_LARGE: usize = 4 << 10;
 /// Bodies of at least this length get their own buffer.
 const LARGE_BYTES: usize = 32 << 10;
+
+const _: () = assert!(HEADER_BYTES + LARGE_BYTES + ROOM_BYTES_MIN <= READ_BYTES);
 
 /// A large frame that is being received.
 #[derive(Debug)]
@@ -87,9 +91,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                 ParseStep::Large(large) => self.large = Some(large),
                 ParseStep::Missing(missing) => {
                     let wanted = self.read_bytes.max(missing);
-                    // Use a nearly full buffer for one more read, because replacing it means
-                    // copying its remaining bytes.
-                    self.buffer.reserve(missing.max(wanted / 4));
+                    self.make_room(missing);
                     if self.stream.read_buf(&mut (&mut self.buffer).limit(wanted)).await? == 0 {
                         return if self.buffer.is_empty() {
                             Ok(None)
@@ -99,6 +101,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
                     }
                 }
             }
+        }
+    }
+
+    /// Makes room for at least `missing` bytes. A frame keeps its whole buffer alive, and a log
+    /// keeps frames for long. So later frames fill the same buffer, even if each comes alone.
+    fn make_room(&mut self, missing: usize) {
+        let begun = self.buffer.len();
+        // Without living frames, start again at the front, which is in the CPU cache.
+        if !(self.buffer.try_reclaim(READ_BYTES - begun)
+            || self.buffer.capacity() - begun >= missing.max(ROOM_BYTES_MIN))
+        {
+            let full = std::mem::replace(&mut self.buffer, BytesMut::with_capacity(READ_BYTES));
+            self.buffer.extend_from_slice(&full);
         }
     }
 

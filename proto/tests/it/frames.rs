@@ -488,6 +488,22 @@ async fn frames_are_the_same_however_their_bytes_arrive() {
     }
 }
 
+/// A log keeps its entries, and each entry keeps the buffer that it was received in.
+#[tokio::test]
+async fn small_frames_that_come_alone_share_buffers_and_large_ones_end_at_a_page() {
+    let (mut near, far) = tokio::io::duplex(2 << 20);
+    let (mut reader, mut kept) = (FrameReader::new(far), vec![]);
+    for len in [4096; 100].into_iter().chain([256 << 10, 1 << 20]) {
+        let frame = OutFrame::request(Opcode::Write, 1, &[1; 9], Bytes::from(vec![3; len]));
+        near.write_all(&wire(&frame)).await.expect("send");
+        kept.push(reader.next().await.expect("a frame").expect("open").payload());
+    }
+    let starts: Vec<usize> = kept.iter().map(|payload| payload.as_ptr().addr()).collect();
+    let gaps = starts[..100].windows(2).filter(|two| two[1] != two[0] + 4096 + 9 + HEADER_BYTES);
+    assert!(gaps.count() < 10);
+    assert_eq!([starts[100] % 4096, starts[101] % 4096], [0, 0]);
+}
+
 #[tokio::test]
 async fn a_large_frame_that_ends_early_is_an_error() {
     let whole = wire(&OutFrame::request(Opcode::Write, 1, &[1; 9], Bytes::from(vec![3; 100_000])));

@@ -4,12 +4,14 @@
 //! caller must keep the log entries that replay them. Every function except
 //! [`DataFile::append_nowait`] may block. Locking and checksums are up to the chunk store.
 
+use crate::aligned::ALIGN;
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use bytes::BytesMut;
+use rustix::fs::{FsWord, OFlags, fcntl_getfl, fcntl_setfl, fstatfs};
 use std::fs::File;
 use std::io;
-use std::io::ErrorKind::{Unsupported, WouldBlock};
+use std::io::ErrorKind::{InvalidInput, Unsupported, WouldBlock};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
@@ -24,8 +26,10 @@ const WRITE_STEP: u64 = 64 << 10;
 /// Monotonic IO counters for the data files of a directory since it was opened.
 #[derive(Debug, Default)]
 pub struct DataCounters {
-    /// Bytes written to the page cache.
+    /// Bytes written, durable or not.
     pub written_bytes: AtomicU64,
+    /// Those of them that were written with direct IO.
+    pub direct_bytes: AtomicU64,
     /// Calls that made a file durable.
     pub syncs: AtomicU64,
 }
@@ -88,6 +92,48 @@ impl DataFile {
     /// Writes `buf` at `offset` to the page cache. Fails with `NoSpace` or `Io`. A part of `buf`
     /// may then have been written.
     pub fn write_at(&self, buf: &[u8], offset: u64) -> Result<()> {
+        self.write_with(buf, offset, || self.write_cached(buf, offset))
+    }
+
+    /// Like [`DataFile::write_at`], but with direct IO if `buf` is page-aligned and the file system
+    /// is ext4 or XFS. That saves the CPU time for the page cache. The data still needs a flush. The
+    /// kernel blocks all other writes to the file until the device has answered.
+    pub fn write_direct(&mut self, buf: &[u8], offset: u64) -> Result<()> {
+        let is_aligned = (buf.as_ptr().addr() | buf.len()).is_multiple_of(ALIGN)
+            && offset.is_multiple_of(ALIGN as u64);
+        self.write_with(buf, offset, || {
+            // The flag belongs to this handle, which nobody else uses meanwhile.
+            let flags = fcntl_getfl(&self.file)?;
+            if is_aligned
+                && self.mixes_direct_io()
+                && fcntl_setfl(&self.file, flags | OFlags::DIRECT).is_ok()
+            {
+                let written = self.file.write_all_at(buf, offset);
+                fcntl_setfl(&self.file, flags)?;
+                // The device or the file system may have blocks larger than a page.
+                if !written.as_ref().is_err_and(|e| e.kind() == InvalidInput) {
+                    self.counters.direct_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
+                    return written;
+                }
+            }
+            self.write_cached(buf, offset)
+        })
+    }
+
+    /// Whether the file system is known to keep its page cache right beside direct writes: it locks
+    /// out other writers meanwhile, and then drops the cached range.
+    fn mixes_direct_io(&self) -> bool {
+        const EXT4_AND_XFS: [FsWord; 2] = [0xEF53, 0x5846_5342];
+        fstatfs(&self.file).is_ok_and(|found| EXT4_AND_XFS.contains(&found.f_type))
+    }
+
+    /// Runs `write`, unless the fault plan says otherwise, and counts its bytes.
+    fn write_with(
+        &self,
+        buf: &[u8],
+        offset: u64,
+        write: impl FnOnce() -> io::Result<()>,
+    ) -> Result<()> {
         let op = "write data file";
         fault::before_change(&self.faults, &self.file, &self.path, offset, buf.len() as u64)
             .map_err(self.fail(op))?;
@@ -95,14 +141,19 @@ impl DataFile {
             self.file.write_all_at(&buf[..torn.min(buf.len())], offset).map_err(self.fail(op))?;
             return Err(fault::short_write(op, &self.path));
         }
+        write().map_err(self.fail(op))?;
+        self.counters.written_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn write_cached(&self, buf: &[u8], offset: u64) -> io::Result<()> {
         let (mut rest, mut at) = (buf, offset);
         while !rest.is_empty() {
             let room = usize::try_from(WRITE_STEP - at % WRITE_STEP).unwrap_or(usize::MAX);
             let (step, behind) = rest.split_at(rest.len().min(room));
-            self.file.write_all_at(step, at).map_err(self.fail(op))?;
+            self.file.write_all_at(step, at)?;
             (rest, at) = (behind, at + step.len() as u64);
         }
-        self.counters.written_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 
@@ -211,6 +262,24 @@ mod tests {
         f.read_at(&mut found, 60 << 10).expect("read");
         assert!(found == content);
         assert_eq!(f.size().expect("size"), 260 << 10);
+    }
+
+    #[test]
+    fn a_direct_write_replaces_what_is_cached_and_takes_any_buffer() {
+        let (_temp, mut f) = file(None);
+        let mut content = crate::AlignedBuf::with_capacity(5 * 4096);
+        content.extend(&(0..5 * 4096u32).map(|i| (i % 251) as u8).collect::<Vec<_>>());
+        for (skip, len, at) in [(0, 16384, 4096), (1, 16384, 4096), (0, 100, 4096), (0, 4096, 7)] {
+            let mut wanted = vec![1; 64 << 10];
+            f.write_at(&wanted, 0).expect("dirty pages around it");
+            f.write_direct(&content[skip..][..len], at as u64).expect("write");
+            wanted[at..][..len].copy_from_slice(&content[skip..][..len]);
+            let mut found = vec![0; wanted.len() - 1];
+            f.read_at(&mut found, 1).expect("the handle takes unaligned IO again");
+            assert!(found == wanted[1..], "{len} bytes from {skip} to {at}");
+        }
+        let direct = f.counters.direct_bytes.load(std::sync::atomic::Ordering::Relaxed);
+        assert_eq!(direct, if f.mixes_direct_io() { 16384 } else { 0 });
     }
 
     #[test]

@@ -200,6 +200,7 @@ impl CopysetStore {
         applied: u64,
     ) -> Result<()> {
         let gate = self.gate.lock().await;
+        self.after_direct_writes(&gate, version).await;
         let first = first_page(theirs.row);
         let pages = pages_of_row(theirs.row);
         let loaded = self.rows_to_change(version, pages.clone()).await?;

@@ -74,6 +74,8 @@ impl Metrics {
         let meaning = "Zeros written to new segments of the log, before their use";
         page.counter("wal_filled_bytes", meaning, filled)?;
         page.gauge("wal_bytes", "Bytes of the log that are still needed", pressure.bytes)?;
+        let meaning = "Payload bytes of log entries in memory";
+        page.gauge("wal_cached_bytes", meaning, count(pressure.cached_bytes))?;
         let meaning = "Payload bytes that wait for the log's writer";
         page.gauge("wal_queued_bytes", meaning, count(pressure.queued_bytes))
     }
@@ -82,6 +84,7 @@ impl Metrics {
         let data = self.control.dir.data_counters();
         let meaning = "Bytes written to data files";
         page.counter("data_written_bytes", meaning, get(&data.written_bytes))?;
+        page.counter("data_direct_bytes", "Those that used direct IO", get(&data.direct_bytes))?;
         page.counter("data_syncs", "fdatasync calls on data files", get(&data.syncs))?;
         let Some(meta) = self.meta.counters() else { return Ok(()) };
         page.counter("meta_batches", "Batches applied to the metadata store", get(&meta.batches))?;

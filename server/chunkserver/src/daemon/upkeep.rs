@@ -21,6 +21,8 @@ const TURN: Duration = Duration::from_millis(250);
 /// After this many turns without log writes, copysets are checked only once per this many turns.
 /// Checking a thousand idle copysets costs 0.5 % of a core.
 const QUIET_TURNS: u32 = 8;
+/// Frame buffers that were not used for this many turns are freed.
+const BUFFER_TURNS: u64 = 4;
 /// Each turn frees one in this many of the planes that are due.
 const PLANES_SPREAD: usize = 32;
 /// Maximum planes freed per turn, even on a full disk: freeing delays checkpoints and space checks.
@@ -44,8 +46,11 @@ impl Upkeep {
         let mut budget =
             LogBudget::new(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
         let (mut written, mut quiet) = (0, 0u32);
-        loop {
+        for turn in 0u64.. {
             tokio::time::sleep(TURN).await;
+            if turn.is_multiple_of(BUFFER_TURNS) {
+                ogee_proto::data::free_idle_buffers();
+            }
             let space = self.control.refresh_space();
             let records = self.wal.stats().records;
             let is_quiet =

@@ -299,6 +299,7 @@ impl CopysetStore {
         loaded: &LoadedRows,
         pieces: &[(u32, &[u8])],
     ) -> Result<()> {
+        self.after_direct_writes(gate, version).await;
         let pieces = self.at_places(version, loaded, pieces);
         self.retry_when_full(|| async { self.write_at(gate, version, &pieces) }).await?;
         let written: u64 = pieces.iter().map(|(_, bytes)| bytes.len() as u64).sum();
@@ -320,6 +321,7 @@ impl CopysetStore {
     ) -> Result<()> {
         let offset = offset_of(pages.start, second);
         let len = offset_of(pages.end, second) - offset;
+        self.after_direct_writes(gate, version).await;
         self.retry_when_full(|| async move {
             let file = self.file_to_write(gate, version)?;
             let punch = move || Ok(file.punch_hole(offset, len)?);

@@ -84,6 +84,8 @@ struct PlacementJob {
     pos: LogPos,
     placement: Arc<Placement>,
     data: Bytes,
+    /// Whether the data goes through the page cache and stays there.
+    is_cached: bool,
 }
 
 /// The files that one call of the placer writes. These handles are private: the kernel reports a
@@ -96,12 +98,12 @@ struct PlacementFiles {
 }
 
 impl PlacementFiles {
-    fn of(&self, placement: &Placement) -> &DataFile {
-        let found = self.open.iter().find(|(known, _)| *known == placement.version());
-        &found.expect("opened with the claim").1
+    fn of(&mut self, placement: &Placement) -> &mut DataFile {
+        let found = self.open.iter_mut().find(|(known, _)| *known == placement.version());
+        &mut found.expect("opened with the claim").1
     }
 
-    fn drop_cached(&self, placement: &Placement) {
+    fn drop_cached(&mut self, placement: &Placement) {
         for (run, second) in placement.runs() {
             self.of(placement).drop_cached(offset_of(run.start, second), (run.len() * PAGE) as u64);
         }
@@ -275,7 +277,7 @@ impl Placer for CopysetPlacer {
 }
 
 impl CopysetStore {
-    /// See [`Placer::place`]. The data stays in the page cache only if a guest is likely to read
+    /// See [`Placer::place`]. The data goes through the page cache only if a guest is likely to read
     /// it here: on a leader, and not during a bulk write ([`super::unread`]).
     async fn place(
         self: &Arc<Self>,
@@ -318,18 +320,20 @@ impl CopysetStore {
                     }
                 }
             }
+            for PlacementJob { placement, is_cached, .. } in &mut jobs {
+                let at = &placement.head.at;
+                *is_cached = is_leader && self.process.unread.placed(at.layer, at.len);
+            }
+            self.state().places_directly = jobs.iter().any(|job| !job.is_cached);
         }
         if !jobs.is_empty() {
             let (store, jobs) = (Arc::clone(self), Arc::new(jobs));
             let work = Arc::clone(&jobs);
             let written = blocking(move || {
-                store.write_placed(&work, &files)?;
-                for job in work.iter() {
-                    let at = &job.placement.head.at;
-                    if !(is_leader && store.process.unread.placed(at.layer, at.len)) {
-                        files.drop_cached(&job.placement);
-                    }
-                }
+                store.write_placed(&work, &mut files)?;
+                // Direct IO is not always possible.
+                let uncached = work.iter().filter(|job| !job.is_cached);
+                uncached.for_each(|job| files.drop_cached(&job.placement));
                 Ok(())
             })
             .await
@@ -398,7 +402,7 @@ impl CopysetStore {
         let claim = PlacementClaim::Writing(Arc::clone(&placement));
         state.claims.insert((pos.index, pos.term.0), claim);
         state.spare_planes.insert(version, clock::now());
-        Ok(Some(PlacementJob { nth, pos, placement, data }))
+        Ok(Some(PlacementJob { nth, pos, placement, data, is_cached: true }))
     }
 
     /// Opens a version's file and extends it to both planes. No other task creates files meanwhile.
@@ -424,7 +428,7 @@ impl CopysetStore {
     }
 
     /// Writes the data of claims to their files and flushes those. Blocks.
-    fn write_placed(&self, jobs: &[PlacementJob], files: &PlacementFiles) -> Result<()> {
+    fn write_placed(&self, jobs: &[PlacementJob], files: &mut PlacementFiles) -> Result<()> {
         // Flush names first, so that they are durable even if a write fails.
         if files.is_new {
             self.flush_names()?;
@@ -434,7 +438,9 @@ impl CopysetStore {
             let first = pages_of(&job.placement.head.at).start;
             for (run, second) in job.placement.runs() {
                 let at = (run.start - first) as usize * PAGE;
-                file.write_at(&job.data[at..at + run.len() * PAGE], offset_of(run.start, second))?;
+                let (data, to) =
+                    (&job.data[at..][..run.len() * PAGE], offset_of(run.start, second));
+                if job.is_cached { file.write_at(data, to)? } else { file.write_direct(data, to)? }
             }
         }
         for (_, file) in &files.open {
@@ -467,6 +473,22 @@ impl CopysetStore {
                     return Some(Arc::clone(placement));
                 }
                 Some(PlacementClaim::Expected | PlacementClaim::Writing(_)) => {}
+            }
+            news.await;
+        }
+    }
+
+    /// Waits until no direct write to a version's file is in flight. Another write to that file
+    /// would block the thread, and so all copysets. The gate keeps new placements out.
+    pub(crate) async fn after_direct_writes(&self, _gate: &GateGuard<'_>, version: VersionKey) {
+        loop {
+            let news = self.placed.notified();
+            let is_busy = {
+                let state = self.state();
+                state.places_directly && state.is_placing(version)
+            };
+            if !is_busy {
+                return;
             }
             news.await;
         }

@@ -82,6 +82,8 @@ pub(crate) struct CopysetState {
     pub(crate) unsubmitted: u64,
     /// Pending and completed placements, by index and term, until the applied index passes them.
     pub(crate) claims: BTreeMap<(u64, u64), PlacementClaim>,
+    /// The latest placement uses direct IO.
+    pub(crate) places_directly: bool,
     /// Where the log ended when the replica was opened; `None` before.
     pub(crate) log_end: Option<u64>,
     /// When the first page was turned since the last checkpoint started.

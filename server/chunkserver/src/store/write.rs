@@ -308,24 +308,26 @@ impl CopysetStore {
         loaded: &LoadedRows,
     ) {
         let mut state = self.state();
-        for (page, new) in pages {
-            let (row, page) = row_of(*page);
-            let key = target.row(row);
+        for in_row in pages.chunk_by(|(a, _), (b, _)| row_of(*a).0 == row_of(*b).0) {
+            let key = target.row(row_of(in_row[0].0).0);
             if !state.dirty_rows.contains_key(&key) {
                 self.process.rows.lock().remove(&(self.id, key));
             }
             let clean = || loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default();
             let row = state.row_mut(key, index, clean);
-            match new {
-                NewPage::Data(crc) => row.set_data(page, *crc),
-                NewPage::Zero => row.set_zero(page),
-                NewPage::Damaged => row.set_damaged(page),
-                NewPage::Released => row.release(page),
-                NewPage::Placed { crc, second, replayed } => {
-                    row.set_placed(page, *crc, *second, *replayed)
+            for (page, new) in in_row {
+                let page = row_of(*page).1;
+                match new {
+                    NewPage::Data(crc) => row.set_data(page, *crc),
+                    NewPage::Zero => row.set_zero(page),
+                    NewPage::Damaged => row.set_damaged(page),
+                    NewPage::Released => row.release(page),
+                    NewPage::Placed { crc, second, replayed } => {
+                        row.set_placed(page, *crc, *second, *replayed)
+                    }
                 }
             }
-            if matches!(new, NewPage::Damaged) {
+            if in_row.iter().any(|(_, new)| matches!(new, NewPage::Damaged)) {
                 state.find(key);
             }
         }

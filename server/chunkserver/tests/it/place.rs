@@ -3,7 +3,7 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::{SpaceState, StoreTuning};
+use ogee_chunkserver::store::{CopysetPlacer, SpaceState, StoreTuning};
 use ogee_common::id::{Term, VolumeSeq};
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, DropVersionHead, Status};
@@ -319,6 +319,29 @@ fn a_full_disk_gets_the_spare_planes_of_earlier_processes_back() {
 /// Of data files and their directories.
 fn flushes(times: u64, fault: Fault) -> FaultRule {
     FaultRule { op: DiskOp::Sync, path_contains: "chunks/".to_owned(), skip: 0, times, fault }
+}
+
+/// The kernel would block the small write, and with it the thread of all copysets.
+#[test]
+fn a_small_write_waits_for_a_direct_write_to_its_file() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        replica.apply(&open()).await;
+        let placer = CopysetPlacer::new(replica.store());
+        placer.leads(false);
+        let at = LogPos { term: Term(1), index: replica.next_index() as u64 + 1 };
+        let large = write(1, 0, content(1)).encode();
+        assert!(placer.expect(at, &large));
+        replica.faults.add(flushes(1, Fault::Delay(Duration::from_millis(200))));
+        let store = replica.store();
+        let small = async {
+            replica.apply(&write(1, MIB, vec![2; 4096])).await;
+            store.process().counters.placed_pages.load(std::sync::atomic::Ordering::Relaxed)
+        };
+        let (placed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), small);
+        assert!(placed[0].is_some());
+        assert_eq!(pages, 256, "placed before the small write was done");
+    });
 }
 
 /// The version came to be without its file, and what was left behind was looked at before the file

@@ -12,7 +12,9 @@ use super::reader::{
     CodecError, Reader, Result, decode_membership, encode_membership, put_len, put_option_log_id,
     put_vote, whole,
 };
-use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode};
+use crate::types::{
+    AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode, is_large_entry,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_APPEND_ENTRIES_MAX};
@@ -39,7 +41,7 @@ pub(crate) struct AppendFrame {
     pub(crate) asks_for: Option<u64>,
 }
 
-/// Encodes a request as one frame, or as several in log order if its entries exceed one.
+/// Encodes a request as one frame, or as several in log order if its entries are many or large.
 pub(crate) fn encode_append(request: AppendRequest) -> SmallVec<[AppendFrame; 1]> {
     let mut frames = SmallVec::new();
     let mut prev = request.prev_log_id;
@@ -51,8 +53,12 @@ pub(crate) fn encode_append(request: AppendRequest) -> SmallVec<[AppendFrame; 1]
             if !part.admits(bytes.len()) {
                 break;
             }
+            let is_large = is_large_entry(bytes.len());
             part.push(entry.log_id, kind, bytes);
             rest.next();
+            if is_large {
+                break;
+            }
         }
         let last = part.last.or(prev);
         let mut message = BytesMut::with_capacity(FIXED_BYTES + part.headers.len());
@@ -94,7 +100,8 @@ impl FrameEntries {
     /// proposed.
     fn admits(&self, bytes: usize) -> bool {
         self.headers.is_empty()
-            || (self.bytes + bytes <= RAFT_APPEND_BYTES_MAX
+            || (!is_large_entry(bytes)
+                && self.bytes + bytes <= RAFT_APPEND_BYTES_MAX
                 && self.headers.len() < RAFT_APPEND_ENTRIES_MAX * ENTRY_BYTES)
     }
 

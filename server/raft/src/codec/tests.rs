@@ -158,11 +158,18 @@ fn append_survives_the_way_without_copies() {
 
 #[test]
 fn what_exceeds_a_frame_becomes_several_that_follow_each_other() {
-    let big = Bytes::from(vec![1; RAFT_COMMAND_BYTES_MAX]);
-    let entries: Vec<Entry> = (10..17)
-        .map(|i| Entry {
+    assert_eq!(frames_for(&[RAFT_COMMAND_BYTES_MAX; 7]), 7);
+    assert_eq!(frames_for(&[128 << 10; 70]), 2);
+    assert_eq!(frames_for(&[1, 1, 256 << 10, 1, 1]), 3, "a large entry travels alone");
+}
+
+/// Encodes and decodes commands of these lengths. Returns the number of frames.
+fn frames_for(lens: &[usize]) -> usize {
+    let entries: Vec<Entry> = (10..)
+        .zip(lens)
+        .map(|(i, len)| Entry {
             log_id: id(3, i),
-            payload: EntryPayload::Normal(Command::from(big.clone())),
+            payload: EntryPayload::Normal(Command::from(Bytes::from(vec![1; *len]))),
         })
         .collect();
     let request = AppendRequest {
@@ -172,7 +179,7 @@ fn what_exceeds_a_frame_becomes_several_that_follow_each_other() {
         entries: entries.clone(),
     };
     let frames = encode_append(request);
-    assert!(frames.len() > 1);
+    let count = frames.len();
     let (mut prev, mut back) = (Some(id(2, 9)), Vec::new());
     for frame in frames {
         assert!(frame.payload_bytes <= RAFT_APPEND_BYTES_MAX);
@@ -183,6 +190,7 @@ fn what_exceeds_a_frame_becomes_several_that_follow_each_other() {
         back.extend(part.entries);
     }
     assert_eq!(back, entries);
+    count
 }
 
 #[test]

@@ -5,13 +5,14 @@
 //! equals what the slots hold. Stale items in `order` are swept once they are the majority.
 
 use super::group::GroupLog;
+use crate::types::is_large_entry;
 use std::collections::{HashMap, VecDeque};
 
 /// This many stale items in `order` are not worth a sweep.
 const SWEEP_MIN: usize = 1024;
 /// Entries that are applied and sent get one part in this many of the limit. Only a change of
 /// leader needs them; the rest of the limit is for followers that lag.
-const CONSUMED_SHARE: usize = 8;
+const CONSUMED_SHARE: usize = 32;
 
 #[derive(Default)]
 pub(super) struct PayloadCache {
@@ -46,6 +47,17 @@ impl PayloadCache {
     /// Accounts for removed slots that held `bytes` of payload.
     pub(super) fn removed(&mut self, bytes: usize) {
         self.bytes -= bytes;
+    }
+
+    /// Notes that a group's entries up to `index` are applied and sent, and drops the large ones.
+    pub(super) fn consumed(&mut self, log: &mut GroupLog, index: u64, durable_stamp: u64) {
+        let first = log.consumed.replace(index).map_or(0, |last| last + 1);
+        for index in first.max(log.base.unwrap_or(u64::MAX))..=index {
+            let Some(slot) = log.slot_mut(index) else { break };
+            if is_large_entry(slot.len) && slot.location.is_some() && slot.stamp <= durable_stamp {
+                self.bytes -= slot.cached.take().map_or(0, |b| b.len());
+            }
+        }
     }
 
     /// Drops the oldest durable payloads until the limit holds.
@@ -133,6 +145,21 @@ mod tests {
             cache.trim(&mut groups, 6);
             assert_eq!(cache.bytes(), bytes, "{consumed:?}");
         }
+    }
+
+    #[test]
+    fn large_payloads_leave_as_soon_as_they_are_consumed_and_durable() {
+        let (mut cache, mut groups) = (PayloadCache::new(1 << 30), HashMap::new());
+        for i in 0..5 {
+            push(&mut cache, &mut groups, 1, i, i + 1);
+        }
+        let log = groups.get_mut(&1).expect("group");
+        log.slots.iter_mut().skip(1).for_each(|slot| slot.len = 1 << 20);
+        cache.consumed(log, 1, 3);
+        assert_eq!(cache.bytes(), 400);
+        cache.consumed(log, 3, 3);
+        let held: Vec<bool> = log.slots.iter().map(|s| s.cached.is_some()).collect();
+        assert_eq!(held, [true, false, false, true, true], "small, ..., not durable, needed");
     }
 
     #[test]

@@ -314,8 +314,9 @@ impl Wal {
     /// Says that nobody is expected to read the group's entries up to `index` again. They leave the
     /// cache earlier, and stay readable.
     pub(crate) fn set_consumed(&self, group: u64, index: u64) {
-        if let Some(log) = self.shared().lock().groups.get_mut(&group) {
-            log.consumed = Some(index);
+        let core = &mut *self.shared().lock();
+        if let Some(log) = core.groups.get_mut(&group) {
+            core.cache.consumed(log, index, core.durable_stamp);
         }
     }
 

@@ -167,7 +167,17 @@ impl Replica {
         if !placer.expect(pos, command) {
             return None;
         }
-        placer.place(vec![(pos, command.clone())]).await.pop().expect("one answer for each")
+        // Every other time as on a follower: direct IO from a buffer that ends at a page.
+        placer.leads(pos.index.is_multiple_of(2));
+        let mut buffer = ogee_disk::AlignedBuf::with_capacity(command.len());
+        let start = buffer.capacity() - command.len();
+        buffer.set_len(start);
+        buffer.extend(command);
+        placer
+            .place(vec![(pos, Bytes::from_owner(buffer).slice(start..))])
+            .await
+            .pop()
+            .expect("one answer for each")
     }
 
     /// Entries whose data were placed so far.
