@@ -113,7 +113,12 @@ impl Context {
         let (mds, network) = (self.mds_addrs()?, self.network()?);
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
         let io_timeout = Some(COMMAND_IO_TIMEOUT);
-        Ok(ClusterConfig { mds, network, description, io_timeout, backups, ..Default::default() })
+        let mut config =
+            ClusterConfig { mds, network, description, io_timeout, backups, ..Default::default() };
+        if std::env::var_os("OGEE_POLL").is_some_and(|value| value == "0") {
+            config.timing.poll_window = Duration::ZERO;
+        }
+        Ok(config)
     }
 
     /// Loads the repositories available to this process; `None` if no file is configured.

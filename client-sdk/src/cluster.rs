@@ -45,6 +45,8 @@ pub enum LimitsPolicy {
 pub struct Timing {
     /// Timeout for one attempt of a data request.
     pub attempt_timeout: Duration,
+    /// How long a lone read may poll for its reply before the thread sleeps. Zero never polls.
+    pub poll_window: Duration,
     /// Timeout for asking a replica who the leader is.
     pub status_timeout: Duration,
     /// Pause before the first retry.
@@ -65,6 +67,7 @@ impl Default for Timing {
     fn default() -> Self {
         Self {
             attempt_timeout: l::ATTEMPT_TIMEOUT,
+            poll_window: l::POLL_WINDOW,
             status_timeout: l::STATUS_TIMEOUT,
             backoff_min: l::RETRY_BACKOFF_MIN,
             backoff_max: l::RETRY_BACKOFF_MAX,

@@ -36,7 +36,7 @@ pub const ZERO_BYTES_MAX: u32 = CHUNK_BYTES;
 /// of that size.
 pub const FRAME_BODY_BYTES_MAX: u32 = 8 << 20;
 /// Size of a process's buffer pool for large frames: enough for a few deep queues of 128 KiB
-/// requests, or two frames of the maximum size.
+/// requests. A chunkserver keeps twice as much, but frees what it has not used for two seconds.
 pub const FRAME_MEMORY_KEPT_BYTES: usize = 16 << 20;
 /// Bytes of one IO given to the SDK: 64 MiB. Larger ones are refused, not split without bound.
 pub const IO_BYTES_MAX: u32 = 64 << 20;
@@ -71,6 +71,8 @@ pub const CONNECTION_REQUESTS_MAX: usize = 2048;
 
 /// Timeout for one attempt of a data request. The SDK then retries, possibly on another replica.
 pub const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a lone read polls for its reply: a cached read from a nearby chunkserver.
+pub const POLL_WINDOW: Duration = Duration::from_micros(150);
 /// Pause before the first retry.
 pub const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
 /// Longest pause between retries.

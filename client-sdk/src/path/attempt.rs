@@ -33,6 +33,7 @@ use ogee_proto::data::{Frame, Opcode, PageMapReply, Status};
 use ogee_proto::mds::RequestTimes;
 use std::error::Error;
 use std::ops::Range;
+use std::pin::pin;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -119,9 +120,11 @@ impl<'a> DataPath<'a> {
         let (opcode, head, payload) = request.encode(self.at, target, seq);
         let reply = connection.link.call(opcode, &head, payload);
         let (at, session, chunkserver) = (self.at, self.session, target.chunkserver);
-        let limit = at.cluster.config.timing.attempt_timeout;
+        let (timing, is_read) = (&at.cluster.config.timing, opcode == Opcode::Read);
         async move {
-            match tokio::time::timeout(limit, reply).await {
+            let reply = pin!(tokio::time::timeout(timing.attempt_timeout, reply));
+            let window = if is_read { timing.poll_window } else { Duration::ZERO };
+            match session.polling.wait(window, || session.has_lone_request(), reply).await {
                 Ok(Ok(frame)) => return Some(frame),
                 Ok(Err(error)) => {
                     tracing::debug!(target: "datapath", %chunkserver, %error, "attempt")

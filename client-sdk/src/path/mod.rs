@@ -15,6 +15,7 @@ pub(crate) mod gate;
 pub(crate) mod io;
 pub(crate) mod layout;
 pub(crate) mod pages;
+pub(crate) mod polling;
 pub(crate) mod request;
 pub(crate) mod resolve;
 pub(crate) mod routing;

@@ -31,6 +31,7 @@
 //! of an abandoned write (IO timeout, dropped future) stays unknown forever; `gate.rs` explains the
 //! effect on snapshots.
 
+use crate::path::polling::Polling;
 use crate::path::routing::{LeaderTarget, ReplicaAddr};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
@@ -133,6 +134,7 @@ pub(crate) struct ClientSession {
     requests: Semaphore,
     bytes: Semaphore,
     metronome: Arc<Metronome>,
+    pub(crate) polling: Polling,
 }
 
 #[derive(Debug, Clone)]
@@ -160,6 +162,7 @@ impl ClientSession {
             requests: Semaphore::new(INFLIGHT_REQUESTS_MAX),
             bytes: Semaphore::new(INFLIGHT_BYTES_MAX / PERMIT_BYTES),
             metronome: Arc::default(),
+            polling: Polling::default(),
         })
     }
 
@@ -177,6 +180,11 @@ impl ClientSession {
             _request: self.requests.acquire().await.expect("the semaphore is never closed"),
             _bytes: self.bytes.acquire_many(units).await.expect("the semaphore is never closed"),
         }
+    }
+
+    /// Whether exactly one request is in flight.
+    pub(crate) fn has_lone_request(&self) -> bool {
+        self.requests.available_permits() + 1 == INFLIGHT_REQUESTS_MAX
     }
 
     /// The lock for a copyset's leader discovery.

@@ -227,7 +227,7 @@ async fn a_refused_acknowledgement_lets_go() {
 #[tokio::test]
 async fn an_abandoned_write_is_not_acknowledged_away() {
     for io_timeout_ms in [100, 600] {
-        abandoned_write(Duration::from_millis(io_timeout_ms)).await;
+        Box::pin(abandoned_write(Duration::from_millis(io_timeout_ms))).await;
     }
 }
 
@@ -246,7 +246,7 @@ async fn abandoned_write(io_timeout: Duration) {
         eventually("the attempt", || f.data.arrived(Opcode::Write) > before).await;
         f.data.depose_leaders();
     };
-    let (result, ()) = within(async { tokio::join!(write, depose) }).await;
+    let (result, ()) = within(Box::pin(async { tokio::join!(write, depose) })).await;
     assert_eq!(result.expect_err("it times out").kind, IoErrorKind::TimedOut);
     f.mds.send(Event::Hold(5));
     eventually("the hold", || v.stats().holds == 1).await;

@@ -235,7 +235,7 @@ async fn what_cannot_be_served_is_said_at_once_or_in_time() {
             }
         }
     };
-    assert_eq!(within(refused).await, Err(IoErrorKind::Fenced), "deleted meanwhile");
+    assert_eq!(within(Box::pin(refused)).await, Err(IoErrorKind::Fenced), "deleted meanwhile");
     f.mds.inner().volumes.get_mut("vol").expect("there").volume.size_bytes = 1000;
     let error =
         IncomingVolume::look_up(&f.cluster, &VolumePath::parse("vol").expect("valid"), None)

@@ -27,6 +27,7 @@ use std::time::Duration;
 fn timing() -> Timing {
     let ms = Duration::from_millis;
     Timing {
+        poll_window: ogee_common::limits::POLL_WINDOW,
         attempt_timeout: ms(60_000),
         status_timeout: ms(60_000),
         backoff_min: ms(1),
