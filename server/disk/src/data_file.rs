@@ -96,8 +96,8 @@ impl DataFile {
     }
 
     /// Like [`DataFile::write_at`], but with direct IO if `buf` is page-aligned and the file system
-    /// is ext4 or XFS. That saves the CPU time for the page cache. The data still needs a flush. The
-    /// kernel blocks all other writes to the file until the device has answered.
+    /// is ext4 or XFS. That saves the CPU time for the page cache. The data still needs a flush.
+    /// The kernel blocks all other writes to the file until the device has answered.
     pub fn write_direct(&mut self, buf: &[u8], offset: u64) -> Result<()> {
         let is_aligned = (buf.as_ptr().addr() | buf.len()).is_multiple_of(ALIGN)
             && offset.is_multiple_of(ALIGN as u64);

@@ -277,8 +277,8 @@ impl Placer for CopysetPlacer {
 }
 
 impl CopysetStore {
-    /// See [`Placer::place`]. The data goes through the page cache only if a guest is likely to read
-    /// it here: on a leader, and not during a bulk write ([`super::unread`]).
+    /// See [`Placer::place`]. The data goes through the page cache only if a guest is likely to
+    /// read it here: on a leader, and not during a bulk write ([`super::unread`]).
     async fn place(
         self: &Arc<Self>,
         commands: Vec<(LogPos, Bytes)>,
