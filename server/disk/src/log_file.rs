@@ -17,7 +17,7 @@ use ogee_common::sim::{self, Canary};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,10 +49,8 @@ impl LogFile {
         let path = dir.path(name);
         let op = "create log file";
         fault::check(dir.faults(), DiskOp::Create, op, &path)?;
-        let file = OpenOptions::new().write(true).create_new(true).open(&path);
-        let file = file.map_err(|e| DiskError::new(op, &path, e))?;
-        if let Err(e) = write_zeros(&file, bytes) {
-            drop(file);
+        File::create_new(&path).map_err(|e| DiskError::new(op, &path, e))?;
+        if let Err(e) = open_direct(&path).and_then(|(file, _)| write_zeros(&file, bytes)) {
             // Best effort: report the first error. A leftover file still has its temporary name, so
             // it is not mistaken for a log file.
             let _ = std::fs::remove_file(&path);
@@ -67,16 +65,7 @@ impl LogFile {
         let path = dir.path(name);
         let op = "open log file";
         let fail = |e| DiskError::new(op, &path, e);
-        let mut options = OpenOptions::new();
-        options.read(true).write(true);
-        let direct = options.clone().custom_flags(libc::O_DIRECT).open(&path);
-        let (file, direct) = match direct {
-            Ok(file) => (file, true),
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => {
-                (options.open(&path).map_err(fail)?, false)
-            }
-            Err(e) => return Err(fail(e)),
-        };
+        let (file, direct) = open_direct(&path).map_err(fail)?;
         data_dir::take(&file, LOCK_LIMIT, op, &path)?;
         let bytes = file.metadata().map_err(fail)?.len();
         Ok(Self { file, direct, bytes, path, faults: dir.faults().clone() })
@@ -135,19 +124,25 @@ impl LogFile {
     }
 }
 
+/// Opens a file for direct IO if its file system has that, and says whether it has.
+fn open_direct(path: &Path) -> io::Result<(File, bool)> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true);
+    match options.clone().custom_flags(libc::O_DIRECT).open(path) {
+        Ok(file) => Ok((file, true)),
+        Err(e) if e.kind() == io::ErrorKind::InvalidInput => Ok((options.open(path)?, false)),
+        Err(e) => Err(e),
+    }
+}
+
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0u8; ZERO_STEP];
-    let mut at = 0;
-    while at < bytes {
+    let mut zeros = AlignedBuf::with_capacity(ZERO_STEP);
+    zeros.set_len(ZERO_STEP);
+    for at in (0..bytes).step_by(ZERO_STEP) {
         let step = usize::try_from(bytes - at).unwrap_or(ZERO_STEP).min(ZERO_STEP);
         file.write_all_at(&zeros[..step], at)?;
-        crate::io::write_back(file, at, step as u64)?;
-        at += step as u64;
     }
-    file.sync_all()?;
-    // The log uses direct IO, so these pages would only displace useful ones.
-    crate::io::drop_cached(file, 0, bytes);
-    Ok(())
+    file.sync_all()
 }
 
 /// How log writes reach the disk.

@@ -256,7 +256,8 @@ impl Wal {
     }
 
     /// Lets large writes use fewer segments. The log is then trimmed in steps of eight segments'
-    /// worth, and later small writes may grow it.
+    /// worth, and later small writes may grow it. So it also keeps twice as many freed segments:
+    /// a new one must be filled with zeros first.
     pub fn set_plenty_of_space(&self, has_plenty: bool) {
         self.shared().lock().has_plenty_of_space = has_plenty;
     }

@@ -265,6 +265,29 @@ async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_a
     assert!((22..47).contains(&outside[0].1), "{outside:?}");
 }
 
+#[tokio::test]
+async fn with_plenty_of_space_a_log_that_has_shrunk_keeps_more_segments() {
+    let temp = temp();
+    let options = WalOptions { spare_segments: 6, ..small() };
+    let wal = open_with(temp.path(), options, None).await.expect("open log");
+    wal.set_plenty_of_space(true);
+    let mut indexes = 0..;
+    while wal.pressure().segments < 12 {
+        put_durably(&wal, 1, vec![entry(indexes.next().expect("endless"), 1, 20_000)]).await;
+    }
+    // Each flush may start to delete one segment.
+    let mut files_after_flushes = async || {
+        for index in indexes.by_ref().take(100) {
+            put_durably(&wal, 1, vec![entry(index, 1, 10)]).await;
+            wal.purge(1, LogPoint { term: 1, index }).expect("purge");
+        }
+        segment_files(temp.path()).len()
+    };
+    assert!(files_after_flushes().await >= 11, "one may be missed while it is renamed");
+    wal.set_plenty_of_space(false);
+    assert!(files_after_flushes().await <= 10);
+}
+
 /// Else a gigabyte of log would stand for more data than the disk has.
 #[tokio::test]
 async fn a_segment_answers_for_what_its_references_name() {

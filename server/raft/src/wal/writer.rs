@@ -259,14 +259,15 @@ impl WalWriter {
         if self.job.is_some() {
             return Ok(());
         }
-        let (freed, late) = {
+        let (freed, late, kept) = {
             let core = shared.lock();
             let late = core.tail.as_ref().is_some_and(|t| t.covers(t.file.bytes() / 2));
-            (core.freed.len(), late)
+            let kept = self.options.spare_segments << u32::from(core.has_plenty_of_space);
+            (core.freed.len(), late, kept)
         };
         if self.ready.is_none() && (freed > 0 || (late && self.retry_at.is_none())) {
             self.start_prepare(shared);
-        } else if freed > self.options.spare_segments {
+        } else if freed > kept {
             let oldest = shared.lock().freed.pop_front();
             if let Some((number, file)) = oldest {
                 let segments = self.segments.clone();
