@@ -112,8 +112,9 @@ impl DataFile {
                 fcntl_setfl(&self.file, flags)?;
                 // The device or the file system may have blocks larger than a page.
                 if !written.as_ref().is_err_and(|e| e.kind() == InvalidInput) {
+                    written?;
                     self.counters.direct_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
-                    return written;
+                    return Ok(());
                 }
             }
             self.write_cached(buf, offset)
