@@ -3,13 +3,14 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::{CopysetStore, ReadError, ReadOutcome, VersionKey};
-use ogee_common::id::{ChunkIndex, VolumeSeq};
+use ogee_chunkserver::store::{CopysetPlacer, CopysetStore, ReadError, ReadOutcome, VersionKey};
+use ogee_common::id::{ChunkIndex, Term, VolumeSeq};
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, ReadHead};
-use ogee_raft::api::{SnapshotSource, StateMachine, StateMachineError};
+use ogee_raft::api::{LogPos, Placer as _, SnapshotSource, StateMachine, StateMachineError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use support::ops::{LAYER, at, is_corrupt, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
@@ -406,5 +407,29 @@ fn repairs_race_with_entries_and_checkpoints() {
             mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("mended once more")
                 == expected
         );
+    });
+}
+
+/// The kernel would block the repair's write, and with it the thread of all copysets.
+#[test]
+fn a_repair_waits_for_a_direct_write_to_its_file() {
+    run(async {
+        let (own, other) = pair().await;
+        own.rot(1, 100);
+        let (store, placer) = (own.store(), CopysetPlacer::new(own.store()));
+        placer.leads(false);
+        let at = LogPos { term: Term(1), index: own.next_index() as u64 };
+        let large = write(1, 1 << 20, vec![1; 1 << 20]).encode();
+        assert!(placer.expect(at, &large));
+        let (op, fault) = (DiskOp::Sync, Fault::Delay(Duration::from_millis(200)));
+        own.faults.add(FaultRule { op, path_contains: "chunks/".into(), skip: 0, times: 1, fault });
+        let repair = async {
+            let read = mending_read(&own, &[Other(Some(other.store()))], 1, 0, 4096).await;
+            assert_eq!(read.expect("mended"), [7; 4096]);
+            store.process().counters.placed_pages.load(Ordering::Relaxed)
+        };
+        let (placed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), repair);
+        assert!(placed[0].is_some());
+        assert_eq!(pages, 256, "placed before the repair was done");
     });
 }

@@ -1,13 +1,16 @@
 //! Frames as a stranger might send them: to a replica that is not here any more, or was never.
 
 use crate::cluster::{CLUSTER, Cluster, Setup, replica};
+use crate::vacancies::get_busy;
 use bytes::{BufMut, Bytes, BytesMut};
+use ogee_common::checksum::crc32c;
 use ogee_common::id::{ConnectionGeneration, SessionId};
 use ogee_proto::data::{Frame, HelloHead, Opcode, RaftHead, Role, Status};
 use ogee_proto::link::Link;
 use ogee_proto::net::Network;
 use ogee_raft::AddressBook as _;
-use smallvec::SmallVec;
+use smallvec::smallvec;
+use std::sync::atomic::Ordering;
 
 /// A vote that the leader itself would have authorized, so that no lease stands in its way, from an
 /// address that has everything (`docs/internals/formats/raft.md`).
@@ -33,6 +36,10 @@ fn ask(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: By
 }
 
 fn call(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Frame {
+    send(cluster, process, opcode, RaftHead { group: 1, target, message }, Bytes::new())
+}
+
+fn send(cluster: &Cluster, process: u32, opcode: Opcode, head: RaftHead, payload: Bytes) -> Frame {
     let addr = cluster.net.addr(process).expect("it runs");
     let hello = HelloHead {
         version_min: 1,
@@ -44,10 +51,9 @@ fn call(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: B
         generation: ConnectionGeneration(0),
         cluster: CLUSTER,
     };
-    let head = RaftHead { group: 1, target, message }.encode();
     cluster.node(process).run(async move {
         let link = Link::connect(&Network::default(), addr, &hello).await.expect("connect");
-        link.call(opcode, &head, SmallVec::new()).await.expect("an answer")
+        link.call(opcode, &head.encode(), smallvec![payload]).await.expect("an answer")
     })
 }
 
@@ -97,4 +103,40 @@ fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowled
         assert_eq!(Status::parse(reply.header.status), Status::Ok);
         assert_eq!(reply.head()[GRANTED_AT], 0, "round {round}");
     }
+}
+
+/// Offers `process` an empty state at `index` of `term`, from a leader of that term.
+fn offer_snapshot(cluster: &Cluster, process: u32, term: u64, index: u64) -> Status {
+    let sender = process % 3 + 1;
+    let no_parts = Bytes::from_static(&[0; 8]);
+    let mut message = BytesMut::new();
+    message.put_u64_le(term);
+    message.put_u64_le(replica(1, sender).0);
+    message.put_u8(1);
+    message.put_u32_le(sender);
+    message.put_u64_le(replica(1, sender).0);
+    message.put_u64_le(term);
+    message.put_u64_le(index);
+    message.put_u32_le(crc32c(&no_parts));
+    message.put_slice(&cluster.node(process).watched[&1].state().applied.membership);
+    let head = RaftHead { group: 1, target: replica(1, process).0, message: message.freeze() };
+    Status::parse(send(cluster, process, Opcode::RaftSnapshot, head, no_parts).header.status)
+}
+
+/// A busy leader has usually applied entries that its core does not know to be committed.
+#[test]
+fn a_leader_refuses_a_snapshot_that_would_replace_what_it_has_applied() {
+    let cluster = Cluster::start(Setup::default());
+    let leader = cluster.leader(1);
+    let (node, mut commands) = (cluster.node(leader), get_busy(&cluster, leader));
+    for round in 0..20 {
+        commands.push(Bytes::from(vec![round]));
+        let pos = node.propose(1, &[round], None).expect("committed").pos;
+        assert_eq!(offer_snapshot(&cluster, leader, pos.term.0 + 1, pos.index), Status::NotReady);
+        assert!(node.commands(1) == commands, "round {round}");
+    }
+    // The same offer is taken if it lies ahead: it was refused for its position alone.
+    let term = node.read(1).expect("still leads");
+    assert_eq!(offer_snapshot(&cluster, leader, term.0 + 1, 1_000_000), Status::Ok);
+    assert_eq!(node.watched[&1].installs.load(Ordering::Relaxed), 1);
 }
