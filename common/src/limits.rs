@@ -395,7 +395,7 @@ pub const WAL_CACHE_BYTES: usize = 64 << 20;
 pub const WAL_READ_BYTES_MAX: usize = 4 << 20;
 /// Raft groups per log. Every segment starts with their states, 104 bytes each.
 pub const WAL_GROUPS_MAX: usize = 4096;
-/// Freed segments that are kept for reuse; more are deleted.
+/// Freed segments that are kept for reuse; twice as many with plenty of space.
 pub const WAL_SPARE_SEGMENTS: usize = 16;
 /// Pause before the log retries on a full disk.
 pub const WAL_NO_SPACE_RETRY: Duration = Duration::from_millis(500);

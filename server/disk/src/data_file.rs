@@ -196,7 +196,7 @@ impl DataFile {
         Ok(())
     }
 
-    /// Frees the page cache of a flushed range, as far as the kernel agrees.
+    /// Frees the clean cached pages of a range, as far as the kernel agrees. Dirty ones stay.
     pub fn drop_cached(&self, offset: u64, len: u64) {
         crate::io::drop_cached(&self.file, offset, len);
     }

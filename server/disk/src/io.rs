@@ -28,7 +28,16 @@ pub(crate) fn punch_hole(file: &File, offset: u64, len: u64) -> io::Result<()> {
 
 /// Starts writeback of the dirty pages in a range. Does not wait or make them durable.
 pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    let flags = libc::SYNC_FILE_RANGE_WRITE;
+    sync_range(file, offset, len, libc::SYNC_FILE_RANGE_WRITE)
+}
+
+/// Like [`start_writeback`], but waits for the device. An error that this returns is not reported
+/// again by the next flush of `file`.
+pub(crate) fn write_back(file: &File, offset: u64, len: u64) -> io::Result<()> {
+    sync_range(file, offset, len, libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER)
+}
+
+fn sync_range(file: &File, offset: u64, len: u64, flags: libc::c_uint) -> io::Result<()> {
     // SAFETY: sync_file_range takes no pointers; the descriptor is open for the life of `file`.
     let rc = unsafe {
         libc::sync_file_range(file.as_raw_fd(), offset_of(offset)?, offset_of(len)?, flags)

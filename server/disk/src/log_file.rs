@@ -141,8 +141,12 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     for at in (0..bytes).step_by(ZERO_STEP) {
         let step = usize::try_from(bytes - at).unwrap_or(ZERO_STEP).min(ZERO_STEP);
         file.write_all_at(&zeros[..step], at)?;
+        // This and the last step matter only if the file system has buffered the write.
+        crate::io::write_back(file, at, step as u64)?;
     }
-    file.sync_all()
+    file.sync_all()?;
+    crate::io::drop_cached(file, 0, bytes);
+    Ok(())
 }
 
 /// How log writes reach the disk.

@@ -440,7 +440,7 @@ impl CopysetStore {
                 let at = (run.start - first) as usize * PAGE;
                 let (data, to) =
                     (&job.data[at..][..run.len() * PAGE], offset_of(run.start, second));
-                // Nobody will read the other plane's copy again. Its memory can take the new one.
+                // The other plane's copy is about to be replaced. Its memory can take the new one.
                 file.drop_cached(offset_of(run.start, !second), data.len() as u64);
                 if job.is_cached { file.write_at(data, to)? } else { file.write_direct(data, to)? }
             }

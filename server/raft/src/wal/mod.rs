@@ -78,6 +78,8 @@ struct WalShared {
     work: Notify,
     /// Tells appends that the queue became shorter.
     drained: Notify,
+    /// Tells the writer that space is no longer plenty.
+    less_space: Notify,
     /// Why the log has ended, if it has.
     ended: watch::Sender<Option<WalError>>,
     counters: stats::WalCounters,
@@ -144,6 +146,7 @@ impl Wal {
             core: Mutex::new(core),
             work: Notify::new(),
             drained: Notify::new(),
+            less_space: Notify::new(),
             ended: watch::Sender::new(None),
             counters: stats::WalCounters::default(),
             segment_bytes,
@@ -259,7 +262,10 @@ impl Wal {
     /// worth, and later small writes may grow it. So it also keeps twice as many freed segments:
     /// a new one must be filled with zeros first.
     pub fn set_plenty_of_space(&self, has_plenty: bool) {
-        self.shared().lock().has_plenty_of_space = has_plenty;
+        let had = std::mem::replace(&mut self.shared().lock().has_plenty_of_space, has_plenty);
+        if had && !has_plenty {
+            self.shared().less_space.notify_one();
+        }
     }
 
     /// Waits until the queue has room for more appends. Fails with `Poisoned` or `Closed`.

@@ -268,24 +268,21 @@ async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_a
 #[tokio::test]
 async fn with_plenty_of_space_a_log_that_has_shrunk_keeps_more_segments() {
     let temp = temp();
-    let options = WalOptions { spare_segments: 6, ..small() };
+    let options = WalOptions { spare_segments: 4, ..small() };
     let wal = open_with(temp.path(), options, None).await.expect("open log");
     wal.set_plenty_of_space(true);
     let mut indexes = 0..;
-    while wal.pressure().segments < 12 {
+    while wal.pressure().segments < 14 {
         put_durably(&wal, 1, vec![entry(indexes.next().expect("endless"), 1, 20_000)]).await;
     }
-    // Each flush may start to delete one segment.
-    let mut files_after_flushes = async || {
-        for index in indexes.by_ref().take(100) {
-            put_durably(&wal, 1, vec![entry(index, 1, 10)]).await;
-            wal.purge(1, LogPoint { term: 1, index }).expect("purge");
-        }
-        segment_files(temp.path()).len()
-    };
-    assert!(files_after_flushes().await >= 11, "one may be missed while it is renamed");
+    for index in indexes.take(100) {
+        wal.purge(1, LogPoint { term: 1, index: index - 1 }).expect("purge");
+        put_durably(&wal, 1, vec![entry(index, 1, 10)]).await;
+    }
+    // Besides the spare ones there are the tail and the next.
+    until("eight spare segments", || segment_files(temp.path()).len() == 2 + 8).await;
     wal.set_plenty_of_space(false);
-    assert!(files_after_flushes().await <= 10);
+    until("four, although the log is idle", || segment_files(temp.path()).len() == 2 + 4).await;
 }
 
 /// Else a gigabyte of log would stand for more data than the disk has.

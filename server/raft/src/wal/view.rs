@@ -13,7 +13,7 @@ pub struct WalOptions {
     pub segment_bytes: u64,
     /// Payload bytes of recent entries kept in memory.
     pub cache_bytes: usize,
-    /// Freed segments kept for reuse.
+    /// Freed segments kept for reuse; twice as many with plenty of space.
     pub spare_segments: usize,
     /// How writes reach the disk.
     pub engine: LogEngine,

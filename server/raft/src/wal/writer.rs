@@ -218,6 +218,7 @@ impl WalWriter {
                 self.housekeeping(shared)
             }
             () = until(self.mark_at) => Ok(()),
+            () = shared.less_space.notified() => self.housekeeping(shared),
         }
     }
 
