@@ -36,8 +36,11 @@ pub const ZERO_BYTES_MAX: u32 = CHUNK_BYTES;
 /// of that size.
 pub const FRAME_BODY_BYTES_MAX: u32 = 8 << 20;
 /// Size of a process's buffer pool for large frames: enough for a few deep queues of 128 KiB
-/// requests. A chunkserver keeps twice as much, but frees what it has not used for two seconds.
+/// requests.
 pub const FRAME_MEMORY_KEPT_BYTES: usize = 16 << 20;
+/// Size of that pool in a chunkserver, which frees what it has not used for two seconds. Its log
+/// holds up to [`WAL_CACHE_BYTES`] of frames for a slow follower, and releases them in bursts.
+pub const FRAME_MEMORY_TENDED_BYTES: usize = WAL_CACHE_BYTES;
 /// Bytes of one IO given to the SDK: 64 MiB. Larger ones are refused, not split without bound.
 pub const IO_BYTES_MAX: u32 = 64 << 20;
 /// Longest ancestry of a layer. Clones beyond this depth are refused until the cluster has

@@ -1,4 +1,4 @@
-//! A pool of buffers for large frames, limited to [`FRAME_MEMORY_KEPT_BYTES`].
+//! A pool of buffers for large frames, by default up to [`FRAME_MEMORY_KEPT_BYTES`].
 //!
 //! The allocator would return buffers this large to the kernel and fault them in again, zeroed,
 //! page by page. The pool is LIFO, because a recently used buffer is still in the CPU cache. It is
@@ -8,7 +8,7 @@
 //! data are aligned for direct IO.
 
 use ogee_common::checksum::PAGE;
-use ogee_common::limits::FRAME_MEMORY_KEPT_BYTES;
+use ogee_common::limits::{FRAME_MEMORY_KEPT_BYTES, FRAME_MEMORY_TENDED_BYTES};
 use parking_lot::Mutex;
 use std::ops::{Deref, DerefMut, Range};
 
@@ -25,19 +25,21 @@ struct BufferPool {
     bytes: usize,
     /// Oldest first.
     memory: Vec<Box<[u8]>>,
-    /// So many of the oldest were not used since the last [`free_idle_buffers`].
+    /// So many of the oldest were not used since the last [`take_idle_buffers`].
     idle: usize,
     /// Somebody calls that function.
     is_tended: bool,
 }
 
-/// Frees the pooled buffers of large frames that were not used since the last call. A process
-/// that calls this regularly may keep twice as many.
-pub fn free_idle_buffers() {
+/// Removes the pooled buffers of large frames that were not used since the last call. Once a
+/// process calls this, its pool grows up to [`FRAME_MEMORY_TENDED_BYTES`].
+pub fn take_idle_buffers() -> Vec<Box<[u8]>> {
     let mut kept = KEPT.lock();
     let BufferPool { bytes, memory, idle, is_tended } = &mut *kept;
-    *bytes -= memory.drain(..*idle).map(|memory| memory.len()).sum::<usize>();
+    let taken: Vec<_> = memory.drain(..*idle).collect();
+    *bytes -= taken.iter().map(|memory| memory.len()).sum::<usize>();
     (*idle, *is_tended) = (memory.len(), true);
+    taken
 }
 
 /// A fixed-length buffer with arbitrary initial content. Returns to the pool on drop.
@@ -67,7 +69,9 @@ impl Drop for Buffer {
     fn drop(&mut self) {
         let memory = std::mem::take(&mut self.memory);
         let mut kept = KEPT.lock();
-        if kept.bytes + memory.len() <= FRAME_MEMORY_KEPT_BYTES << u32::from(kept.is_tended) {
+        let limit =
+            if kept.is_tended { FRAME_MEMORY_TENDED_BYTES } else { FRAME_MEMORY_KEPT_BYTES };
+        if kept.bytes + memory.len() <= limit {
             kept.bytes += memory.len();
             kept.memory.push(memory);
         }

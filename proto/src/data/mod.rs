@@ -15,7 +15,7 @@ mod paste;
 mod reader;
 mod reply;
 
-pub use buffers::free_idle_buffers;
+pub use buffers::take_idle_buffers;
 pub use codec::DecodeError;
 pub use command::{
     Command, DropVersionHead, FlattenHead, MergeHead, NOBODY_READS, ReclaimHead, ReclaimPages,

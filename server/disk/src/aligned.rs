@@ -9,8 +9,13 @@ use std::ops::{Deref, DerefMut};
 /// sectors accept it.
 pub const ALIGN: usize = 4096;
 
-/// A page-aligned byte buffer of fixed capacity. Dereferences to its filled part.
-#[derive(Debug)]
+/// A larger buffer returns its pages to the kernel when it is dropped. Recovery reads whole
+/// segments, and the allocator would keep that much for the life of the process.
+const KEPT_BYTES_MAX: usize = 8 << 20;
+
+/// A page-aligned byte buffer of fixed capacity. Dereferences to its filled part. The default has
+/// no capacity and allocates nothing.
+#[derive(Debug, Default)]
 pub struct AlignedBuf {
     raw: Vec<u8>,
     start: usize,
@@ -65,6 +70,14 @@ impl AlignedBuf {
     pub fn set_len(&mut self, len: usize) {
         assert!(len <= self.capacity, "aligned buffer overflow");
         self.len = len;
+    }
+}
+
+impl Drop for AlignedBuf {
+    fn drop(&mut self) {
+        if self.capacity > KEPT_BYTES_MAX {
+            crate::io::release_pages(&mut self.raw);
+        }
     }
 }
 

@@ -53,6 +53,21 @@ pub(crate) fn drop_cached(file: &File, offset: u64, len: u64) {
     }
 }
 
+/// Returns the whole pages inside `memory` to the kernel. Their content is unspecified afterwards.
+/// Call it before you free a large buffer: the allocator may keep it resident for good.
+pub fn release_pages(memory: &mut [u8]) {
+    // SAFETY: sysconf takes no pointers.
+    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    let Ok(page @ 1..) = usize::try_from(page) else { return };
+    let before = memory.as_ptr().addr().wrapping_neg() % page;
+    let Some(rest) = memory.get_mut(before..) else { return };
+    // SAFETY: the range is whole pages inside `memory`, which is borrowed exclusively. They stay
+    // mapped, so the call is like a write of other bytes.
+    unsafe {
+        libc::madvise(rest.as_mut_ptr().cast(), rest.len() / page * page, libc::MADV_DONTNEED)
+    };
+}
+
 /// Appends up to `len` bytes from the page cache and returns their number. Fails with `WouldBlock`
 /// if the first byte is not cached.
 pub(crate) fn append_nowait(
@@ -139,17 +154,17 @@ impl LogRing {
             Ok(()) => self.completion().await,
             // The kernel may have taken the entry, so the ring keeps the buffer. The caller poisons
             // the log.
-            Err(e) => return (Err(e), AlignedBuf::with_capacity(0)),
+            Err(e) => return (Err(e), AlignedBuf::default()),
         };
         match (result, self.in_flight.take()) {
             (Ok(rc), Some(buf)) if rc >= 0 => (Ok(usize::try_from(rc).unwrap_or(0)), buf),
             (Ok(rc), Some(buf)) => (Err(io::Error::from_raw_os_error(-rc)), buf),
             (Err(e), buf) => {
                 self.in_flight = buf;
-                (Err(e), AlignedBuf::with_capacity(0))
+                (Err(e), AlignedBuf::default())
             }
             (Ok(_), None) => {
-                (Err(io::Error::other("completion without a write")), AlignedBuf::with_capacity(0))
+                (Err(io::Error::other("completion without a write")), AlignedBuf::default())
             }
         }
     }
@@ -189,6 +204,20 @@ mod tests {
     use super::*;
     use std::os::unix::fs::FileExt as _;
     use std::os::unix::fs::OpenOptionsExt as _;
+
+    #[test]
+    fn only_whole_pages_inside_the_memory_are_released() {
+        let mut memory = vec![1u8; 1 << 20];
+        let start = memory.as_ptr().align_offset(1 << 16) + 1;
+        for len in [0, 1, 4095, 4096] {
+            release_pages(&mut memory[start..][..len]);
+        }
+        assert!(!memory.contains(&0));
+        let end = start + (512 << 10) - 2;
+        release_pages(&mut memory[start..end]);
+        assert!(!memory[..=start].contains(&0) && !memory[end - 1..].contains(&0));
+        assert_eq!(memory[start + (256 << 10)], 0);
+    }
 
     fn direct_file(pages: usize) -> (tempfile::TempDir, File) {
         let temp = tempfile::tempdir().expect("temp dir");

@@ -26,6 +26,7 @@ pub use data_dir::{DataDir, DiskUsage};
 pub use data_file::{DataCounters, DataFile};
 pub use error::{DiskError, DiskErrorKind};
 pub use fault::{DiskOp, Fault, FaultPlan, FaultRule};
+pub use io::release_pages;
 pub use log_file::{LogEngine, LogFile, LogWriter};
 pub use meta::{
     Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, RocksStore, Row, RowSink,

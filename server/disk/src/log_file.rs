@@ -264,6 +264,6 @@ async fn on_pool(
     let task = sim::spawn_blocking(move || (write(&owned, &buf), buf));
     match task.await {
         Ok((result, buf)) => (result.map_err(|e| file.write_error(e)), buf),
-        Err(e) => (Err(file.write_error(io::Error::other(e))), AlignedBuf::with_capacity(0)),
+        Err(e) => (Err(file.write_error(io::Error::other(e))), AlignedBuf::default()),
     }
 }

@@ -49,7 +49,9 @@ impl Upkeep {
         for turn in 0u64.. {
             tokio::time::sleep(TURN).await;
             if turn.is_multiple_of(BUFFER_TURNS) {
-                ogee_proto::data::free_idle_buffers();
+                for mut buffer in ogee_proto::data::take_idle_buffers() {
+                    ogee_disk::release_pages(&mut buffer);
+                }
             }
             let space = self.control.refresh_space();
             let records = self.wal.stats().records;

@@ -2,10 +2,10 @@
 //! them.
 
 use crate::support;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use ogee_chunkserver::store::{CopysetPlacer, SpaceState, StoreTuning};
 use ogee_common::id::{Term, VolumeSeq};
-use ogee_disk::{DiskOp, Fault, FaultRule};
+use ogee_disk::{DataDir, DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, DropVersionHead, Status};
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, Placer, StateMachine as _};
 use std::os::unix::fs::MetadataExt as _;
@@ -224,6 +224,24 @@ fn a_reference_gives_the_whole_command_until_its_pages_are_written_over() {
         assert_eq!(replica.parts().placer.recall(reference.clone()).await, Some(command.encode()));
         replica.apply(&write(1, 300 * 4096 + 512, vec![7; 512])).await;
         assert_eq!(replica.parts().placer.recall(reference).await, None);
+    });
+}
+
+#[test]
+fn a_large_write_frees_the_cached_pages_that_it_replaces() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        replica.apply(&open()).await;
+        replica.apply(&write(1, 0, content(1))).await;
+        replica.checkpoint().await;
+        replica.append_and_apply(&write(1, 0, content(2))).await.expect("placed");
+        let chunks = replica.root().join("chunks/00000007");
+        let file = std::fs::read_dir(&chunks).expect("list").next().expect("a file").expect("list");
+        let name = file.file_name().into_string().expect("a name");
+        let file = DataDir::open(&chunks).expect("open").open_data(&name).expect("open");
+        let is_cached = file.append_nowait(&mut BytesMut::new(), MIB as usize, 0).expect("read");
+        assert!(!is_cached);
+        assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(2));
     });
 }
 

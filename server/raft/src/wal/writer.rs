@@ -63,7 +63,7 @@ impl WalWriter {
         // A batch without records at the start of a segment is the mark of the segment before.
         self.mark_at = (flight.records > 0).then(|| clock::now() + WAL_MARK_AFTER);
         shared.drained.notify_waiters();
-        let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
+        let buf = std::mem::take(&mut self.buf);
         let bytes = buf.len() as u64;
         let began = clock::now();
         // Durable when this returns (`RWF_DSYNC`, or `fdatasync`). `tell` then runs the callbacks.
@@ -178,7 +178,7 @@ impl WalWriter {
             }
             return Ok(());
         };
-        let buf = std::mem::replace(&mut self.buf, AlignedBuf::with_capacity(0));
+        let buf = std::mem::take(&mut self.buf);
         let (result, buf) = self.io.write_unflushed(&file, offset, buf).await;
         self.buf = buf;
         WalCounters::add(&shared.counters.marks, 1);
