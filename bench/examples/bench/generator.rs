@@ -32,6 +32,9 @@ pub(crate) struct Settings {
 
 /// The priority of measured processes, as `chrt` wants it.
 const REALTIME: [&str; 2] = ["-r", "1"];
+/// Their IO priority stays the normal one, as `ionice` wants it. It would otherwise become
+/// real-time too, and starve the IO that kernel threads do to complete their own flushes.
+const NORMAL_IO: [&str; 4] = ["-c", "2", "-n", "4"];
 
 pub(crate) fn realtime_is_permitted() -> bool {
     let tried = Command::new("chrt").args(REALTIME).arg("true").stderr(Stdio::null()).status();
@@ -49,8 +52,16 @@ impl Settings {
     /// Gives running processes real-time priority, if that is wanted.
     pub(crate) fn raise(&self, processes: &[Process]) -> Result<()> {
         for process in processes.iter().filter(|_| self.realtime) {
-            // -a: all of its threads; those it starts later have it from them.
+            // Threads that start later inherit both priorities.
             let pid = process.pid.to_string();
+            let threads = std::fs::read_dir(format!("/proc/{pid}/task")).context("list threads")?;
+            for thread in threads {
+                let thread = thread?.file_name();
+                let said = Command::new("ionice").args(NORMAL_IO).arg("-p").arg(&thread).output();
+                let is_set = said.context("run ionice")?.status.success();
+                let has_ended = !Path::new("/proc").join(thread).exists();
+                ensure!(is_set || has_ended, "IO priority for {} refused", process.name);
+            }
             let status = Command::new("chrt").args(["-a", "-p"]).args(REALTIME).arg(pid).status();
             let status = status.context("run chrt")?;
             ensure!(status.success(), "real-time priority for {} refused", process.name);
@@ -63,7 +74,7 @@ impl Settings {
             return tied(program);
         }
         let mut command = tied("chrt");
-        command.args(REALTIME).arg(program);
+        command.args(REALTIME).arg("ionice").args(NORMAL_IO).arg(program);
         command
     }
 

@@ -81,7 +81,8 @@ impl Environment {
         let run =
             format!("{runtime} s after {ramp} s of ramp; {repetitions} interleaved repetitions");
         fact("one run", run);
-        let priority = if settings.realtime { "SCHED_RR 1" } else { "as every other process" };
+        let priority =
+            if settings.realtime { "SCHED_RR 1, normal for IO" } else { "as every other process" };
         fact("priority of measured processes", priority.to_owned());
         Self { facts: facts.into_iter().filter(|(_, value)| !value.is_empty()).collect() }
     }
