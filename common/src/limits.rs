@@ -333,8 +333,10 @@ pub const OPEN_DATA_FILES_MAX: usize = 4_096;
 /// Bytes written to data files of a copyset before their write-back is started: few enough that a
 /// checkpoint is short.
 pub const WRITEBACK_BYTES: u64 = 8 << 20;
-/// Times [`WRITEBACK_BYTES`] that a copyset may write while its last write-back is still being
-/// handed to the device; then the next entry waits. This caps the dirty bytes of data files.
+/// Bytes that a write-back queues before it waits for the disk: 32 random pages.
+pub const WRITEBACK_STEP_BYTES: u64 = 128 << 10;
+/// Times [`WRITEBACK_BYTES`] that a copyset may write while its last write-back has not ended;
+/// then the next entry waits. This caps the dirty bytes of data files.
 pub const WRITEBACK_LAG_MAX: u64 = 8;
 /// Free bytes below which a chunkserver takes no write that would allocate: room for logs,
 /// checkpoints and entries that were already proposed (1 GiB).

@@ -206,6 +206,14 @@ impl DataFile {
         crate::io::start_writeback(&self.file, offset, len)
             .map_err(self.fail("write back data file"))
     }
+
+    /// Waits for the writeback that was started. This makes nothing durable, and the next
+    /// [`DataFile::sync_data`] still reports its errors. Does not wait for a removed file.
+    pub fn wait_for_writeback(&self) -> Result<()> {
+        // The kernel reports an error once per handle, so this needs a handle of its own.
+        let Ok(own) = File::open(&self.path) else { return Ok(()) };
+        crate::io::wait_for_writeback(&own).map_err(self.fail("write back data file"))
+    }
 }
 
 #[cfg(test)]

@@ -10,14 +10,14 @@
 //! A command's reply is the status (u16, little-endian), then the head ([`LayerRefusal::reply`]).
 
 use super::install::InstallError;
-use crate::store::error::{ChunkStoreError, Result, blocking};
+use crate::store::error::{ChunkStoreError, Result};
 use crate::store::place::{CopysetPlacer, Placement, PlacementClaim};
 use crate::store::record::RecoveryRecord;
 use crate::store::{CopysetStore, LayerRefusal};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
-use ogee_common::limits::{CHUNK_BYTES, WRITEBACK_LAG_MAX};
+use ogee_common::limits::WRITEBACK_LAG_MAX;
 use ogee_proto::data::{Command, MergeHead, Status, WriteHead, ZeroHead};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
@@ -175,26 +175,17 @@ impl CopysetMachine {
 
     async fn start_writeback(&mut self) -> Result<()> {
         let is_busy = self.writeback.as_ref().is_some_and(|task| !task.is_finished());
-        let cap = self.store.process().tuning.writeback_bytes.saturating_mul(WRITEBACK_LAG_MAX);
-        if is_busy && self.store.state().unsubmitted < cap {
+        let due = self.store.process().tuning.writeback_bytes;
+        let limit = if is_busy { due.saturating_mul(WRITEBACK_LAG_MAX) } else { due };
+        if self.store.state().unsubmitted < limit {
             return Ok(());
         }
-        let Some(files) = self.store.writeback() else { return Ok(()) };
-        self.join_writeback().await?;
-        self.writeback = Some(tokio::spawn(blocking(move || {
-            for file in files {
-                file.start_writeback(0, 2 * u64::from(CHUNK_BYTES))?;
-            }
-            Ok(())
-        })));
-        Ok(())
-    }
-
-    async fn join_writeback(&mut self) -> Result<()> {
-        match self.writeback.take() {
-            Some(task) => task.await.map_err(|_| ChunkStoreError::Stopped)?,
-            None => Ok(()),
+        if let Some(task) = self.writeback.take() {
+            let _hurry = self.store.process().writeback.hurry();
+            task.await.map_err(|_| ChunkStoreError::Stopped)??;
         }
+        self.writeback = Some(tokio::spawn(self.store.write_back()));
+        Ok(())
     }
 
     /// Converts an error and marks the machine as failed, so that later calls are refused.
@@ -238,8 +229,7 @@ impl StateMachine for CopysetMachine {
     async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
         let verb = "checkpoint a copyset";
         self.check(verb)?;
-        let joined = self.join_writeback().await;
-        self.judge(verb, joined)?;
+        // A write-back may still wait for its turn. The flush covers its pages and its errors.
         let result = self.store.checkpoint().await;
         self.judge(verb, result)
     }

@@ -185,6 +185,7 @@ impl Process {
             }
             why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
         };
+        let _hurry = store.writeback.hurry();
         tasks.shutdown().await;
         for hosted in copysets.all() {
             if outcome.is_ok() {

@@ -22,6 +22,7 @@ use super::process::count;
 use super::record::{RecoveryRecord, VersionRecord, encode_applied};
 use super::row::Row;
 use super::state::{CopysetState, rows_of};
+use super::writeback::Writeback;
 use ogee_common::id::LayerId;
 use ogee_common::sim::{self, Canary};
 use ogee_disk::{Batch, DataFile, DiskError};
@@ -38,6 +39,7 @@ struct CheckpointWork {
     /// Each file with the stamp of the last write that the flush is sure to cover.
     files: Vec<(VersionKey, u64, Arc<DataFile>)>,
     created: bool,
+    writeback: Writeback,
     rows: Vec<(RowKey, Arc<Row>)>,
     versions: Vec<(VersionKey, VersionRecord)>,
     layers: Vec<(LayerId, LayerInfo)>,
@@ -77,6 +79,7 @@ impl CopysetStore {
     /// Makes all applied entries durable and returns the position. Waits if the disk is full. The
     /// caller must not apply entries meanwhile.
     pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied> {
+        let _hurry = self.process.writeback.hurry();
         let turn = Arc::clone(&self.checkpointing).lock_owned().await;
         let gate = self.gate.lock().await;
         let begun = self.gather(&gate, turn);
@@ -97,8 +100,9 @@ impl CopysetStore {
         _gate: &GateGuard<'_>,
         turn: OwnedMutexGuard<()>,
     ) -> PendingCheckpoint {
+        let writeback = self.take_writeback();
         let mut state = self.state();
-        let work = state.is_dirty().then(|| Arc::new(CheckpointWork::take(&mut state)));
+        let work = state.is_dirty().then(|| Arc::new(CheckpointWork::take(&mut state, writeback)));
         let applied = state.applied.clone();
         PendingCheckpoint { store: Arc::clone(self), applied, work, _turn: turn }
     }
@@ -149,6 +153,7 @@ impl CopysetStore {
         if self.checkpoint_failed.load(Ordering::SeqCst) {
             return Err(ChunkStoreError::CheckpointFailed);
         }
+        work.writeback.run()?;
         self.flush_files(work.files.iter().map(|(_, _, file)| file), work.created)
     }
 
@@ -294,15 +299,16 @@ impl CopysetStore {
 
 impl CheckpointWork {
     /// Collects everything dirty. Sets that could not be told apart from later changes are drained.
-    fn take(state: &mut CopysetState) -> Self {
+    fn take(state: &mut CopysetState, writeback: Writeback) -> Self {
         let versions = std::mem::take(&mut state.dirty_versions).into_iter();
         let layers = state.layers.take_dirty().into_iter();
         let files = state.dirty_files.iter();
-        (state.unsubmitted, state.turned_since) = (0, None);
+        state.turned_since = None;
         Self {
             applied: state.applied.clone(),
             files: files.map(|(key, d)| (*key, d.written, Arc::clone(&d.file))).collect(),
             created: state.dirty_files.values().any(|d| d.created),
+            writeback,
             rows: state.dirty_rows.iter().map(|(key, row)| (*key, Arc::clone(row))).collect(),
             versions: versions.filter_map(|key| Some((key, state.version(key)?.record))).collect(),
             layers: layers.filter_map(|id| Some((id, state.layers.get(id)?.clone()))).collect(),

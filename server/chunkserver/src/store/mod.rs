@@ -93,6 +93,7 @@ mod space;
 pub(crate) mod state;
 mod unread;
 pub(crate) mod write;
+mod writeback;
 
 pub use crate::copyset::serving::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};
 pub use copyset_store::{CopysetStore, ReplicaFault};

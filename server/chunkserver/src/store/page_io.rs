@@ -355,18 +355,6 @@ impl CopysetStore {
             tokio::time::sleep(self.process.tuning.no_space_pause).await;
         }
     }
-
-    /// Returns the files due for write-back, once enough was written since the last time. The
-    /// caller starts write-back on the blocking pool. This makes nothing durable.
-    pub(crate) fn writeback(&self) -> Option<Vec<Arc<DataFile>>> {
-        let mut state = self.state();
-        if state.unsubmitted < self.process.tuning.writeback_bytes {
-            return None;
-        }
-        state.unsubmitted = 0;
-        let written = state.dirty_files.values_mut().filter(|d| d.unsubmitted > 0);
-        Some(written.map(|d| (std::mem::take(&mut d.unsubmitted), Arc::clone(&d.file)).1).collect())
-    }
 }
 
 impl PagesRead {

@@ -15,6 +15,7 @@ use super::merged::MergedSeqs;
 use super::pace::{GuestActivity, Pace};
 use super::row::Row;
 use super::unread::UnreadBytes;
+use super::writeback::WritebackTurns;
 use ogee_common::id::CopysetId;
 use ogee_common::{limits, sim};
 use ogee_disk::{Batch, ColdReads, DataDir, DataFile, Durability, MetaStore};
@@ -152,6 +153,7 @@ pub struct ChunkStore {
     /// The guest activity that both throttles yield to.
     pub(crate) guests: GuestActivity,
     pub(crate) unread: UnreadBytes,
+    pub(crate) writeback: Arc<WritebackTurns>,
     /// Set once the metadata store itself was found damaged.
     damage: watch::Sender<Option<Arc<str>>>,
     /// Set on the first fatal disk error.
@@ -177,6 +179,7 @@ impl ChunkStore {
             meta,
             cold_reads: ColdReads::default(),
             unread: UnreadBytes::default(),
+            writeback: Arc::default(),
             tuning,
             rows,
             files,

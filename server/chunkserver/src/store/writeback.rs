@@ -1,0 +1,144 @@
+//! Hands the dirty pages of data files to the disk in small steps.
+//!
+//! A log write or a guest's read waits behind everything that the disk has queued. So write-back
+//! queues about [`WRITEBACK_STEP_BYTES`], then waits for the disk. The copysets of a process take
+//! turns. Write-back does not wait if it has fallen behind, if the disk is full, or while anybody
+//! waits for it ([`Hurry`]). Invariant: this makes nothing durable, and hides no error from a later
+//! flush.
+
+use super::copyset_store::CopysetStore;
+use super::error::{Result, blocking};
+use super::process::SpaceState;
+use ogee_common::limits::{CHUNK_BYTES, WRITEBACK_STEP_BYTES};
+use ogee_disk::DataFile;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A chunk is split into at most this many steps.
+const STEPS_MAX: u64 = 32;
+/// A copyset is behind if it has this many times the bytes at which its write-back became due.
+const BEHIND_FACTOR: u64 = 2;
+const PLANE_BYTES: u64 = CHUNK_BYTES as u64;
+
+/// What the write-backs of one process share.
+#[derive(Debug, Default)]
+pub(crate) struct WritebackTurns {
+    turn: tokio::sync::Mutex<()>,
+    hurries: AtomicUsize,
+}
+
+impl WritebackTurns {
+    pub(crate) fn hurry(self: &Arc<Self>) -> Hurry {
+        self.hurries.fetch_add(1, Ordering::Relaxed);
+        Hurry(Arc::clone(self))
+    }
+}
+
+/// While this lives, no write-back of the process waits for the disk.
+pub(crate) struct Hurry(Arc<WritebackTurns>);
+
+impl Drop for Hurry {
+    fn drop(&mut self) {
+        self.0.hurries.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The pages of a copyset that are to be written back.
+pub(super) struct Writeback {
+    /// Each with the bytes written to it since its last write-back.
+    files: Vec<(Arc<DataFile>, u64)>,
+    is_urgent: bool,
+    turns: Arc<WritebackTurns>,
+}
+
+impl Writeback {
+    /// Blocks until the disk has queued all.
+    pub(super) fn run(&self) -> Result<()> {
+        for step in steps(self.files.iter().map(|(_, bytes)| *bytes)) {
+            let file = &self.files[step.nth_file].0;
+            file.start_writeback(step.offset, step.len)?;
+            file.start_writeback(PLANE_BYTES + step.offset, step.len)?;
+            if step.waits && !self.is_urgent && self.turns.hurries.load(Ordering::Relaxed) == 0 {
+                file.wait_for_writeback()?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A byte range of a chunk, to be written back in both planes.
+struct WritebackStep {
+    nth_file: usize,
+    offset: u64,
+    len: u64,
+    /// The disk has enough to do after this step.
+    waits: bool,
+}
+
+/// Splits files with so many dirty bytes. Assumes that those are spread evenly in each file.
+fn steps(dirty_bytes: impl Iterator<Item = u64>) -> Vec<WritebackStep> {
+    let (mut steps, mut queued) = (vec![], 0);
+    for (nth_file, bytes) in dirty_bytes.enumerate() {
+        let count = (bytes / WRITEBACK_STEP_BYTES).min(STEPS_MAX).next_power_of_two();
+        let len = PLANE_BYTES / count;
+        for nth in 0..count {
+            queued += bytes / count;
+            let waits = queued >= WRITEBACK_STEP_BYTES;
+            queued = if waits { 0 } else { queued };
+            steps.push(WritebackStep { nth_file, offset: nth * len, len, waits });
+        }
+    }
+    steps
+}
+
+impl CopysetStore {
+    /// Takes what was written since the last write-back.
+    pub(super) fn take_writeback(&self) -> Writeback {
+        let behind = self.process.tuning.writeback_bytes.saturating_mul(BEHIND_FACTOR);
+        let is_full = self.process.space_state() == SpaceState::Full;
+        let mut state = self.state();
+        let is_urgent = std::mem::take(&mut state.unsubmitted) >= behind || is_full;
+        let written = state.dirty_files.values_mut().filter(|d| d.unsubmitted > 0);
+        let files = written.map(|d| (Arc::clone(&d.file), std::mem::take(&mut d.unsubmitted)));
+        Writeback { files: files.collect(), is_urgent, turns: Arc::clone(&self.process.writeback) }
+    }
+
+    /// Waits for this copyset's turn and writes back what is dirty by then. The future does not
+    /// keep the store open.
+    pub(crate) fn write_back(self: &Arc<Self>) -> impl Future<Output = Result<()>> + use<> {
+        let (store, turns) = (Arc::downgrade(self), Arc::clone(&self.process.writeback));
+        async move {
+            let _turn = turns.turn.lock().await;
+            let Some(work) = store.upgrade().map(|s| s.take_writeback()) else { return Ok(()) };
+            let written = blocking(move || work.run()).await;
+            if let (Err(error), Some(store)) = (&written, store.upgrade()) {
+                store.note(error);
+            }
+            written
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steps_cover_each_chunk_once_in_whole_pages() {
+        for bytes in [1, 4096, WRITEBACK_STEP_BYTES, 3 * WRITEBACK_STEP_BYTES + 1, 1 << 40] {
+            let end = steps([bytes].into_iter()).iter().fold(0, |at, step| {
+                assert!(step.offset == at && step.len.is_multiple_of(4096), "{bytes} bytes");
+                at + step.len
+            });
+            assert_eq!(end, PLANE_BYTES, "{bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn waits_depend_on_the_bytes_and_not_on_the_number_of_files() {
+        for files in [1, 4, 16, 512] {
+            let each = std::iter::repeat_n(16 * WRITEBACK_STEP_BYTES / files as u64, files);
+            assert_eq!(steps(each).iter().filter(|step| step.waits).count(), 16, "{files} files");
+        }
+    }
+}
