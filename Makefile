@@ -14,7 +14,7 @@ UNIT_FILES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(basename $(wildcard $(dir
 UNIT_TREES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(patsubst %/main.rs,%,$(wildcard $(dir)*/main.rs))))
 UNIT_TESTS := $(addprefix --test ,$(sort $(UNIT_FILES) $(UNIT_TREES)))
 
-.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host test-commands lane-1 lane-2 lane-3 browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
+.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host test-commands lane-1 lane-2 lane-3 browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-baseline bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
 
 help: ## what there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -177,12 +177,17 @@ bench: dist old-build ## measure Ogee beside its earlier build, Ceph, qemu-stora
 	cargo build $(CARGO_FLAGS) --examples
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" "$(CARGO_TARGET_DIR)/release/examples/bench" $(BENCH_ARGS)
 
-bench-quick: dist old-build ## Ogee, its earlier build and the raw disk alone, in about five minutes
+bench-quick: dist ## Ogee and the raw disk alone, in about five minutes
 	scripts/bench/install-deps.sh --quick
 	cargo build $(CARGO_FLAGS) --examples
 	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" "$(CARGO_TARGET_DIR)/release/examples/bench" --quick $(BENCH_ARGS)
 
 # BENCH_ARGS takes the place of these arguments as a whole.
+BENCH_BASELINE_ARGS := --only baseline --keep --reps 6 --seconds 3
+bench-baseline: dist old-build ## Ogee beside its earlier build in 12 pairs of runs, in about 20 minutes: its part of BENCHMARKS.md
+	cargo build $(CARGO_FLAGS) --examples
+	OGEE_BIN="$(CARGO_TARGET_DIR)/dist/ogee" "$(CARGO_TARGET_DIR)/release/examples/bench" $(or $(BENCH_ARGS),$(BENCH_BASELINE_ARGS))
+
 BENCH_NBD_ARGS := --only nbd --keep --reps 5 --seconds 3 --size-mib 1024
 bench-nbd: dist ## `ogee nbd serve` beside `ogee vhost-blk` and qemu-nbd alone, in about seven minutes: its part of BENCHMARKS.md
 	scripts/bench/install-deps.sh --nbd

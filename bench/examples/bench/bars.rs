@@ -6,7 +6,7 @@ use crate::load::{
     SEQREAD, SEQWRITE,
 };
 use crate::nbd::{OGEE_NBD_FILE, QEMU_NBD_DIRECT, QEMU_NBD_FILE};
-use crate::ogee::{BASELINE, OGEE, OGEE_NBD, OGEE_VHOST};
+use crate::ogee::{OGEE, OGEE_NBD, OGEE_VHOST};
 use crate::raw::RAW;
 use crate::row::{Row, find};
 use crate::vhost::{OGEE_NULL, QSD_NULL};
@@ -41,7 +41,7 @@ pub(crate) enum Figure {
 }
 
 impl Figure {
-    const fn more_is_better(self) -> bool {
+    pub(crate) const fn more_is_better(self) -> bool {
         matches!(self, Self::Iops | Self::DaemonEfficiency | Self::ServerEfficiency)
     }
 
@@ -130,27 +130,7 @@ fn all() -> Vec<Bar> {
     for load in NULL_LOADS {
         bars.push(compared(null, (OGEE_NULL, QSD_NULL), load, DaemonEfficiency, (1.0, 1.5)));
     }
-    bars.extend(beside_baseline());
     bars
-}
-
-/// Writes at twice the speed and half the cost of the build of 2026-12-23.
-fn beside_baseline() -> [Bar; 11] {
-    use Figure::{Cpu, Iops, Memory, P99};
-    [
-        ("IOPS", RANDWRITE_D1, Iops, 1.8),
-        ("CPU per IO", RANDWRITE_D1, Cpu, 0.5),
-        ("p99", RANDWRITE_D1, P99, 0.5),
-        ("IOPS", RANDWRITE_D32, Iops, 1.8),
-        ("CPU per IO", RANDWRITE_D32, Cpu, 0.55),
-        ("p99", RANDWRITE_D32, P99, 0.6),
-        ("IOPS", SEQWRITE, Iops, 1.2),
-        ("CPU per IO", SEQWRITE, Cpu, 0.5),
-        ("IOPS", RANDREAD_D1, Iops, 1.3),
-        ("CPU per IO", RANDREAD_D1, Cpu, 0.8),
-        ("memory", SEQREAD, Memory, 0.35),
-    ]
-    .map(|(what, load, figure, bar)| compared(what, (OGEE, BASELINE), load, figure, (bar, bar)))
 }
 
 /// NBD within 1.2 times of vhost-blk for large requests, and as good as qemu-nbd for small ones.

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_vm_tests::cluster::Cluster;
+use ogee_vm_tests::deadline::Deadline;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -18,6 +19,9 @@ use tokio::runtime::{Builder, Runtime};
 pub(crate) const REPLICAS: u32 = 3;
 /// Volumes that are filled at the same time: each has 16 MiB in flight.
 const FILL_TOGETHER: usize = 16;
+/// A log that has written this much reuses its segments: half as much again as it keeps.
+const GROWN_LOG_BYTES: u64 = 3 << 29;
+const GROWTH_LIMIT: Duration = Duration::from_secs(10 * 60);
 /// For one page of metrics.
 const METRICS_LIMIT: Duration = Duration::from_secs(10);
 
@@ -87,6 +91,19 @@ impl Bed {
             arguments.extend(["--prefill", "--size", &filled, "--rw", "randread"]);
             arguments.extend(["--runtime", "1", "--ramp", "0", "--json"]);
             cluster.ok(&arguments)?;
+        }
+        Ok(())
+    }
+
+    /// Writes to a volume until the logs have reached their full size. A growing log fills each new
+    /// segment with zeros first, which a cluster in use seldom does.
+    pub(crate) fn grow_logs(&self, volume: &str) -> Result<()> {
+        let cluster = self.cluster()?;
+        let deadline = Deadline::after(GROWTH_LIMIT);
+        while self.metric("ogee_wal_written_bytes_total")? < GROWN_LOG_BYTES * u64::from(REPLICAS) {
+            ensure!(!deadline.passed(), "the logs did not reach their size in {GROWTH_LIMIT:?}");
+            let load = ["--rw", "write", "--bs", "32KiB", "--iodepth", "32", "--runtime", "2"];
+            cluster.ok(&[&["bench", volume, "--ramp", "0", "--json"][..], &load].concat())?;
         }
         Ok(())
     }

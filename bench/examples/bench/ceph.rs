@@ -87,6 +87,10 @@ impl Group for Ceph {
         [points(CEPH_NOCACHE, &DISK_LOADS), points(CEPH_DEFAULT, &DISK_LOADS)].concat()
     }
 
+    fn caches_reads(&self) -> bool {
+        true
+    }
+
     fn start(&mut self, settings: &Settings) -> Result<()> {
         self.folder = settings.folder.join("ceph");
         self.up()?;

@@ -2,11 +2,11 @@
 //!
 //! Invariants: the counters are read just before the generator starts and just after it has ended,
 //! for every system alike; what it used is divided by all IOs, those of the ramp included, which
-//! are taken to be as many per second as the measured ones.
+//! are taken to be as many per second as the measured ones. Only `baseline.rs` counts its writes.
 
 use crate::fio;
 use crate::load::Load;
-use crate::row::{CLIENT, DiskCount, Run, TOTAL};
+use crate::row::{CLIENT, DiskCount, FROM_DISK, Run, TOTAL};
 use crate::usage::{Moment, Process, Used, rss_bytes};
 use anyhow::{Context, Result, ensure};
 use ogee_vm_tests::process::tied;
@@ -179,9 +179,14 @@ impl Settings {
         Ok(run)
     }
 
+    /// The IOs of a run and its ramp, if the ramp was as fast as the run. At least 1.
+    pub(crate) fn assumed_ios(&self, run: &Run) -> f64 {
+        (run.iops * (run.seconds + f64::from(self.ramp))).max(1.0)
+    }
+
     /// Puts what was used into a run.
     fn complete(&self, mut run: Run, load: &Load, used: &Used, subject: &Subject<'_>) -> Run {
-        let ios = (run.iops * (run.seconds + f64::from(self.ramp))).max(1.0);
+        let ios = self.assumed_ios(&run);
         run.cpu_us_per_io =
             used.processes_us.iter().map(|(name, us)| (name.clone(), *us as f64 / ios)).collect();
         run.cpu_us_per_io.insert(CLIENT.to_owned(), used.client_us as f64 / ios);
@@ -189,6 +194,10 @@ impl Settings {
             .insert(TOTAL.to_owned(), (used.client_us + used.daemons_us()) as f64 / ios);
         run.foreign_cpu = used.foreign;
         run.rss_bytes = rss_bytes(subject.processes).filter(|bytes| *bytes > 0);
+        if let Some(disk) = used.disk.filter(|_| !load.pattern.writes() && subject.replicas > 0) {
+            let share = disk.read_bytes as f64 / (ios * f64::from(load.block_bytes));
+            run.figures.insert(FROM_DISK.to_owned(), share);
+        }
         if load.pattern.writes() && subject.replicas > 0 {
             let copies = ios * f64::from(subject.replicas);
             run.disk = used.disk.map(|disk| DiskCount {
@@ -270,7 +279,7 @@ mod tests {
             processes_us: [("cs-1".to_owned(), 8_000_000), ("cs-2".to_owned(), 1_000_000)].into(),
             client_us: 1_000_000,
             foreign: 0.1,
-            disk: Some(Disk { flushes: 30_000, written_bytes: 100_000 * 4096 * 6 }),
+            disk: Some(Disk { flushes: 30_000, written_bytes: 100_000 * 4096 * 6, read_bytes: 0 }),
         };
         let subject = Subject { processes: &[], replicas: 3 };
         let run =

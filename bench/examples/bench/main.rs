@@ -4,23 +4,26 @@
 //! | file | what |
 //! | --- | --- |
 //! | `load.rs`, `system.rs` | what is measured, and on what |
-//! | `raw.rs`, `ogee.rs`, `ceph.rs`, `vhost.rs`, `nbd.rs` | the systems |
+//! | `raw.rs`, `ogee.rs`, `baseline.rs`, `ceph.rs`, `vhost.rs`, `nbd.rs` | the systems |
 //! | `generator.rs`, `fio.rs` | load generators and their answers |
 //! | `usage.rs`, `quiet.rs` | CPU, memory and disk use from the kernel |
 //! | `row.rs`, `bars.rs` | medians; the bars and whether they hold |
 //! | `lists.rs`, `boots.rs`, `recovery.rs` | calls of the control plane, boots from a backup, lost metadata: `--lists`, `--boots` and `--recovery` measure these alone |
-//! | `markdown.rs`, `nbd_part.rs`, `lists_part.rs`, `plots.rs`, `machine.rs` | `BENCHMARKS.md`, `docs/bench`, what it ran on |
+//! | `markdown.rs`, `*_part.rs`, `plots.rs`, `machine.rs` | `BENCHMARKS.md`, `docs/bench`, what it ran on |
 //! | `scale` | `make bench-scale`: what is varied, what disturbs, and its part of `BENCHMARKS.md` |
 //!
 //! `--only nbd` measures all that compares `ogee nbd serve` with `ogee vhost-blk` and qemu-nbd (the
 //! loads have the word in their names) and leaves the rest of `BENCHMARKS.md` as it is.
-//! `--only scale` does the same for scaling and tail, which nothing else measures.
+//! `--only baseline` does the same for the comparison with the build that `OGEE_OLD_BIN` names, and
+//! `--only scale` for scaling and tail, which nothing else measures.
 //!
 //! Invariants: one group of systems is up at a time; the groups take turns, A B C, A B C; a run
 //! with failed IO or much foreign CPU is repeated, and if it stays so the row says it; nothing is
 //! left behind but `target/bench.json`, the plots and `BENCHMARKS.md`.
 
 mod bars;
+mod baseline;
+mod baseline_part;
 mod bed;
 mod boots;
 mod ceph;
@@ -48,6 +51,7 @@ mod vhost;
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use generator::{Settings, realtime_is_permitted};
+use load::SEQREAD;
 use machine::Environment;
 use ogee_common::clock;
 use ogee_vm_tests::{cluster, places};
@@ -58,8 +62,11 @@ use system::{Group, Point};
 
 const ROWS_FILE: &str = "target/bench.json";
 const ENVIRONMENT_FILE: &str = "target/bench-environment.json";
+const BASELINE_VARIABLE: &str = "OGEE_OLD_BIN";
 /// How often a disturbed run is made at most.
 const TRIES: u32 = 3;
+/// Each try of [`warm_up`] starts at the beginning, and may take longer than the last.
+const WARM_UP_SECONDS: [u32; 5] = [2, 3, 6, 12, 24];
 /// After this time `--quick` repeats nothing any more, so that it ends in time on a busy machine as
 /// well.
 const QUICK_REPEATS: Duration = Duration::from_secs(60);
@@ -160,6 +167,9 @@ fn main() -> Result<()> {
         std::fs::write(root().join(ENVIRONMENT_FILE), serde_json::to_string_pretty(&environment)?)?;
         Ok(rows)
     };
+    if !arguments.quick && std::env::var_os(BASELINE_VARIABLE).is_none() {
+        println!("no earlier build to compare with: {BASELINE_VARIABLE} names its `ogee` command");
+    }
     let mut plan = plan(&arguments);
     ensure!(
         !plan.is_empty(),
@@ -173,8 +183,9 @@ fn main() -> Result<()> {
         for entry in plan.iter_mut().filter(takes_part) {
             let (seconds, what) = (start.elapsed().as_secs(), entry.group.what());
             println!("[{seconds:>4} s] repetition {repetition} of {repetitions}: {what}");
-            let tries = if start.elapsed() > repeats_until { 1 } else { TRIES };
-            if let Err(error) = entry.take_turn(&settings, repetition.into(), tries) {
+            let repeats = start.elapsed() <= repeats_until && entry.group.repeats_disturbed_runs();
+            let tries = if repeats { TRIES } else { 1 };
+            if let Err(error) = entry.take_turn(&settings, repetition, tries) {
                 eprintln!("{what}: left out from here on: {error:#}");
                 entry.failure = Some(error);
             }
@@ -219,12 +230,17 @@ fn read_rows() -> Result<Vec<Row>> {
 fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
     let (of_scale, others): (Vec<Row>, Vec<Row>) = rows.iter().cloned().partition(scale::has);
     let (of_nbd, others): (Vec<Row>, Vec<Row>) = others.into_iter().partition(nbd_part::has);
+    let (paired, others): (Vec<Row>, Vec<Row>) = others.into_iter().partition(baseline_part::has);
     let path = root().join("BENCHMARKS.md");
     let mut text = std::fs::read_to_string(&path).ok();
     let mut put = |part, new: String| text = Some(markdown::file(text.as_deref(), part, &new));
-    if now.iter().any(|row| !nbd_part::has(row) && !scale::has(row)) {
+    if now.iter().any(|row| !nbd_part::has(row) && !scale::has(row) && !baseline_part::has(row)) {
         plots::write(&root().join("docs/bench"), &others)?;
         put(markdown::MAIN, markdown::generated(environment, &others));
+    }
+    if now.iter().any(baseline_part::has) {
+        put(markdown::BASELINE, baseline_part::generated(environment, &paired));
+        println!("{}", baseline_part::table(&paired));
     }
     if now.iter().any(nbd_part::has) {
         put(markdown::NBD, nbd_part::generated(environment, &of_nbd));
@@ -254,10 +270,10 @@ fn has_scale(only: &[String]) -> bool {
 /// All groups that this run measures.
 fn groups(quick: bool, only: &[String]) -> Vec<Box<dyn Group>> {
     let mut all: Vec<Box<dyn Group>> = vec![Box::new(raw::Raw), Box::new(ogee::Ogee::default())];
-    if let Some(baseline) = ogee::Ogee::of_baseline() {
-        all.push(Box::new(baseline));
-    }
     if !quick {
+        if let Some(program) = std::env::var_os(BASELINE_VARIABLE) {
+            all.push(Box::new(baseline::TwoBuilds::new(program.into())));
+        }
         all.push(Box::new(ceph::Ceph::default()));
         let devices = [vhost::QSD_OVER_A_FILE, vhost::OGEE_OVER_NOTHING, vhost::QSD_OVER_NOTHING];
         for program in devices.into_iter().chain([nbd::OGEE, nbd::QEMU, nbd::QEMU_UNCACHED]) {
@@ -296,17 +312,19 @@ fn plan(arguments: &Arguments) -> Vec<Entry> {
 }
 
 impl Entry {
-    /// Brings the group up, runs each of its loads once, and brings it down.
-    fn take_turn(&mut self, settings: &Settings, seed: u64, tries: u32) -> Result<()> {
-        let done = self.measure(settings, seed, tries);
+    /// Brings the group up, runs the loads of one turn, and brings it down.
+    fn take_turn(&mut self, settings: &Settings, repetition: u32, tries: u32) -> Result<()> {
+        let done = self.measure(settings, repetition, tries);
         // Also after a failure: nothing may run beside the next group.
         let stopped = self.group.stop().with_context(|| format!("stop {}", self.group.what()));
         done.and(stopped)
     }
 
-    fn measure(&mut self, settings: &Settings, seed: u64, tries: u32) -> Result<()> {
+    fn measure(&mut self, settings: &Settings, repetition: u32, tries: u32) -> Result<()> {
         self.group.start(settings).with_context(|| format!("start {}", self.group.what()))?;
-        for one in &mut self.series {
+        for point in self.group.turn(repetition) {
+            let Some(one) = self.series.iter_mut().find(|one| one.point == point) else { continue };
+            let seed = one.runs.len() as u64 + 1;
             let run = undisturbed(&mut *self.group, settings, &one.point, (seed, tries))?;
             println!("    {:<32} {}", one.point.name(), summary(&run));
             one.runs.push(run);
@@ -331,6 +349,10 @@ fn undisturbed(
 ) -> Result<Run> {
     let mut best: Option<Run> = None;
     for attempt in 0..tries {
+        if group.caches_reads() && !point.load.pattern.writes() {
+            warm_up(group, settings, point.system)
+                .with_context(|| format!("fill the cache for {}", point.name()))?;
+        }
         let run =
             group.run(settings, point, seed).with_context(|| format!("run {}", point.name()))?;
         let is_good = run.errors == 0 && run.foreign_cpu <= FOREIGN_MAX;
@@ -346,6 +368,20 @@ fn undisturbed(
         }
     }
     best.context("no run was made")
+}
+
+/// Reads the whole working set. Some machines evict idle pages within seconds, and Ceph's caches
+/// are empty after a restart. A load would then measure the disk by chance.
+fn warm_up(group: &mut dyn Group, settings: &Settings, system: &'static str) -> Result<()> {
+    for runtime in WARM_UP_SECONDS {
+        let settings = Settings { ramp: 0, runtime, ..settings.clone() };
+        let run = group.run(&settings, &Point { system, load: SEQREAD }, 0)?;
+        if run.iops * run.seconds * f64::from(SEQREAD.block_bytes) >= settings.size as f64 {
+            return Ok(());
+        }
+    }
+    eprintln!("    {system} did not read the whole working set: measured as it is");
+    Ok(())
 }
 
 fn summary(run: &Run) -> String {

@@ -7,7 +7,7 @@ use crate::load::{DISK_LOADS, Load, NULL_LOADS};
 use crate::machine::Environment;
 use crate::ogee::{OGEE, OGEE_VHOST};
 use crate::raw::RAW;
-use crate::row::{DiskCount, Row};
+use crate::row::{DiskCount, FROM_DISK, Row};
 
 /// A generated part, by the name in its marks.
 #[derive(Debug, Clone, Copy)]
@@ -15,6 +15,7 @@ pub(crate) struct Part(&'static str);
 
 /// All but the parts below.
 pub(crate) const MAIN: Part = Part("make bench");
+pub(crate) const BASELINE: Part = Part("make bench, baseline");
 pub(crate) const NBD: Part = Part("make bench, NBD");
 pub(crate) const BOOTS: Part = Part("make bench-boots");
 pub(crate) const LISTS: Part = Part("make bench-lists");
@@ -24,7 +25,7 @@ pub(crate) const SCALE: Part = Part("make bench, scaling");
 const INTRODUCTION: &str = "\
 # Benchmarks
 
-Written by `make bench` (nearly all of it), `make bench-quick` (Ogee and the raw disk alone), `make bench-nbd` (the part about NBD), `make bench-scale` (scaling
+Written by `make bench` (nearly all of it), `make bench-quick` (Ogee and the raw disk alone), `make bench-baseline` (the earlier build), `make bench-nbd` (the part about NBD), `make bench-scale` (scaling
 and tail), `make bench-lists` (the control plane), `make bench-recovery` (lost metadata) and `make bench-boots` (guests that boot from a backup). Compare ratios within one run, never absolute figures
 of two machines or two runs. All replicas and all peers share one disk and the same CPUs.
 
@@ -39,7 +40,6 @@ the worst run's share of the machine's CPU that others took; a run above 25 % is
 | --- | --- | --- |
 | ogee | durable on a majority of 3 replicas | `ogee bench`, SDK |
 | ogee-vhost | the same, through `ogee vhost-blk` and a virtqueue | `ogee bench --vhost-socket` |
-| baseline | the same, by the build of 2026-12-23 | its `ogee bench`, SDK |
 | ceph-nocache | durable on 3 replicas (`rbd_cache = false`) | fio, librbd |
 | ceph-default | possibly only in the client's memory until a flush (`rbd_cache` as installed) | fio, librbd |
 | qsd-file | durable in one file (`writethrough=on`, direct IO) | `ogee bench --vhost-socket` |
@@ -48,7 +48,8 @@ the worst run's share of the machine's CPU that others took; a run above 25 % is
 
 Ceph is Debian's, on files that were written in full, with the settings it gives itself on a solid-state disk (`scripts/bench/ceph.sh`).
 The working set fits into memory: Ogee reads through the kernel's page cache, Ceph through the caches of its OSDs (1.5 GiB each), raw-disk and qsd-file
-past all caches.
+past all caches. Ogee and Ceph read all of it before each load that reads; `from disk` is what the disk read during that load, as a share of its bytes.
+Ogee's logs have their full size: until then, they fill each new segment with zeros first.
 qsd-null is null-co with its default `read-zeroes=off`, which leaves the guest's memory alone; ogee-null writes zeros into it. On raw-disk at
 depth 1 a latency percentile is the sum of those of the write and of the fdatasync; the mean is exact.
 Flushes per 1,000 writes and bytes per byte are for each replica. Flushes are on `ogee` as its daemons count them, elsewhere as the disk does, which
@@ -144,6 +145,7 @@ fn load_table(rows: &[&Row]) -> String {
         ("flushes/1000", &|r| fixed(r.flushes_per_1000, 0)),
         ("bytes/byte", &|r| fixed(r.write_amplification, 2)),
         ("on disk", &|r| r.disk.map_or_else(dash, disk)),
+        ("from disk", &|r| r.figures.get(FROM_DISK).copied().map_or_else(dash, percent)),
         ("memory MB", &|r| r.rss_bytes.map_or_else(dash, |v| (v >> 20).to_string())),
         ("foreign", &|r| percent(r.foreign_cpu)),
         ("runs", &|r| marked_runs(r)),

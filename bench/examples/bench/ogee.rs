@@ -26,8 +26,6 @@ pub(crate) const OGEE: &str = "ogee";
 pub(crate) const OGEE_VHOST: &str = "ogee-vhost";
 /// Through an NBD connection.
 pub(crate) const OGEE_NBD: &str = "ogee-nbd";
-/// An earlier build, through the SDK.
-pub(crate) const BASELINE: &str = "baseline";
 const VOLUME: &str = "bench";
 
 /// A daemon that serves the volume.
@@ -42,20 +40,12 @@ struct FrontEnd {
 
 #[derive(Debug, Default)]
 pub(crate) struct Ogee {
-    /// The program of an earlier build, which is then its own load generator too.
-    baseline: Option<PathBuf>,
     front_end: Option<FrontEnd>,
     bed: Bed,
     up: bool,
 }
 
 impl Ogee {
-    /// The cluster of the earlier build that `OGEE_OLD_BIN` names, if there is one.
-    pub(crate) fn of_baseline() -> Option<Self> {
-        let baseline = Some(std::env::var_os("OGEE_OLD_BIN")?.into());
-        Some(Self { baseline, front_end: None, bed: Bed::default(), up: false })
-    }
-
     fn processes(&self) -> Result<Vec<Process>> {
         let mut all = self.bed.processes()?;
         all.extend(self.front_end.iter().map(|front_end| front_end.process.clone()));
@@ -98,13 +88,10 @@ impl Ogee {
 
 impl Group for Ogee {
     fn what(&self) -> &'static str {
-        if self.baseline.is_some() { "Ogee's earlier build" } else { "Ogee: 1 MDS, 3 chunkservers" }
+        "Ogee: 1 MDS, 3 chunkservers"
     }
 
     fn points(&self) -> Vec<Point> {
-        if self.baseline.is_some() {
-            return points(BASELINE, &DISK_LOADS);
-        }
         let mut all = [points(OGEE, &DISK_LOADS), points(OGEE_VHOST, &DISK_LOADS)].concat();
         // What is compared runs one after the other, and the reads come before the writes.
         for (large, small) in NBD_LARGE.into_iter().zip(NBD_SMALL) {
@@ -114,15 +101,17 @@ impl Group for Ogee {
         all
     }
 
+    fn caches_reads(&self) -> bool {
+        true
+    }
+
     fn start(&mut self, settings: &Settings) -> Result<()> {
         if let Some(cluster) = &mut self.bed.cluster {
             cluster.revive()?;
         } else {
-            self.bed.cluster = Some(match &self.baseline {
-                Some(program) => Cluster::start_of(program, "bench-baseline", 3, 1)?,
-                None => Cluster::start("bench", 3, 1)?,
-            });
+            self.bed.cluster = Some(Cluster::start("bench", 3, 1)?);
             self.bed.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
+            self.bed.grow_logs(VOLUME)?;
         }
         self.up = true;
         self.bed.settle(settings)
@@ -132,10 +121,8 @@ impl Group for Ogee {
         if self.front_end.as_ref().is_some_and(|front_end| front_end.system != point.system) {
             self.end_front_end()?;
         }
-        if [OGEE, BASELINE].contains(&point.system) {
-            let ogee = self.bed.cluster()?.program().to_owned();
-            let settings = Settings { ogee, ..settings.clone() };
-            return self.bed.bench(&settings, &point.load, seed, &[VOLUME.to_owned()]);
+        if point.system == OGEE {
+            return self.bed.bench(settings, &point.load, seed, &[VOLUME.to_owned()]);
         }
         let socket = match &self.front_end {
             Some(front_end) => front_end.socket.clone(),

@@ -57,6 +57,8 @@ impl Run {
     }
 }
 
+/// Name of a figure: bytes that the disk read for each byte that a load read.
+pub(crate) const FROM_DISK: &str = "from disk";
 /// Name of the sum in [`Run::cpu_us_per_io`].
 pub(crate) const TOTAL: &str = "total";
 /// Name of the load generator there.
@@ -109,6 +111,9 @@ pub(crate) struct Row {
     pub(crate) runs: usize,
     /// Their IOPS, in order.
     pub(crate) iops_runs: Vec<f64>,
+    /// A row for each run alone, in order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) each_run: Vec<Self>,
     /// When the last was done.
     pub(crate) date: String,
     /// What a reader must know.
@@ -175,8 +180,13 @@ pub(crate) fn find<'a>(rows: &'a [Row], system: &str, load: &Load) -> Option<&'a
 pub(crate) const FOREIGN_MAX: f64 = 0.25;
 
 /// The row of at least one run.
+pub(crate) fn row(point: &Point, runs: &[Run], date: &str) -> Row {
+    let each_run = runs.chunks(1).map(|run| medians_of(point, run, date)).collect();
+    Row { each_run, ..medians_of(point, runs, date) }
+}
+
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // a median of memory sizes
-pub(crate) fn row(&Point { system, load }: &Point, runs: &[Run], date: &str) -> Row {
+fn medians_of(&Point { system, load }: &Point, runs: &[Run], date: &str) -> Row {
     let of = |f: fn(&Run) -> f64| median(runs.iter().map(f));
     let medians = |all: BTreeMap<String, Vec<f64>>| -> BTreeMap<String, f64> {
         all.into_iter().map(|(name, values)| (name, median(values))).collect()
@@ -217,6 +227,7 @@ pub(crate) fn row(&Point { system, load }: &Point, runs: &[Run], date: &str) -> 
         seconds: of(|r| r.seconds),
         runs: runs.len(),
         iops_runs: runs.iter().map(|r| r.iops).collect(),
+        each_run: vec![],
         date: date.to_owned(),
         marks: marks(runs),
     }

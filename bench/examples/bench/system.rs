@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `raw.rs` | the disk through a file, with fio |
 //! | `ogee.rs` | an Ogee cluster, through the SDK, through a vhost-user socket and through an NBD connection |
+//! | `baseline.rs` | two Ogee clusters: of this build and of an earlier one |
 //! | `ceph.rs` | Ceph RBD, with and without its client's cache |
 //! | `vhost.rs` | qemu-storage-daemon over a file; null devices of both |
 //! | `nbd.rs` | NBD servers over a file: ours and qemu-nbd |
@@ -38,6 +39,21 @@ pub(crate) trait Group {
 
     /// What can be measured while it is up, in order.
     fn points(&self) -> Vec<Point>;
+
+    /// The runs of a repetition (from 1), in order. A point may be among them more than once.
+    fn turn(&self, _repetition: u32) -> Vec<Point> {
+        self.points()
+    }
+
+    /// `false` if its runs must follow each other directly. Disturbed ones are still marked.
+    fn repeats_disturbed_runs(&self) -> bool {
+        true
+    }
+
+    /// Whether reads are meant to come from a cache, which must then be filled before each.
+    fn caches_reads(&self) -> bool {
+        false
+    }
 
     /// In how many repetitions it takes part at most. Fewer than all are for what hardly varies and
     /// takes long.

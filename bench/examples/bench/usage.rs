@@ -49,6 +49,7 @@ impl Stat {
 pub(crate) struct Disk {
     pub(crate) flushes: u64,
     pub(crate) written_bytes: u64,
+    pub(crate) read_bytes: u64,
 }
 
 impl Disk {
@@ -56,7 +57,11 @@ impl Disk {
     fn parse(text: &str) -> Option<Self> {
         let fields: Vec<u64> =
             text.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
-        Some(Self { flushes: *fields.get(15)?, written_bytes: fields.get(6)? * SECTOR })
+        Some(Self {
+            flushes: *fields.get(15)?,
+            written_bytes: fields.get(6)? * SECTOR,
+            read_bytes: fields.get(2)? * SECTOR,
+        })
     }
 
     /// The disk under `path`, if it is on one.
@@ -146,6 +151,7 @@ impl Used {
         let disk = first.disk.zip(last.disk).map(|(a, b)| Disk {
             flushes: b.flushes.saturating_sub(a.flushes),
             written_bytes: b.written_bytes.saturating_sub(a.written_bytes),
+            read_bytes: b.read_bytes.saturating_sub(a.read_bytes),
         });
         let foreign = busy.saturating_sub(ours + kernel) as f64 / total.max(1) as f64;
         Self { processes_us, client_us, foreign, disk }
@@ -194,7 +200,10 @@ mod tests {
     #[test]
     fn a_disk_counts_flushes_and_sectors() {
         let text = " 100 1 2 3 200 5 16 7 0 9 10 11 12 13 14 42 16\n";
-        assert_eq!(Disk::parse(text), Some(Disk { flushes: 42, written_bytes: 8192 }));
+        assert_eq!(
+            Disk::parse(text),
+            Some(Disk { flushes: 42, written_bytes: 8192, read_bytes: 1024 })
+        );
         assert_eq!(Disk::parse("1 2 3"), None);
     }
 
@@ -205,7 +214,7 @@ mod tests {
             me: Stat { is_kernel: false, own_us: 0, children_us },
             kernel_us,
             machine: MachineCpu { busy_us, total_us },
-            disk: Some(Disk { flushes, written_bytes: 0 }),
+            disk: Some(Disk { flushes, ..Disk::default() }),
         };
         let used = Used::between(&moment(10, 0, 0, 0, 0, 5), &moment(110, 300, 100, 1000, 2000, 9));
         assert_eq!((used.daemons_us(), used.client_us), (200, 300));

@@ -1,0 +1,197 @@
+//! The part of `BENCHMARKS.md` that compares this build with an earlier one.
+//!
+//! Invariant: a ratio is taken within each pair of runs ([`crate::baseline`]), never between runs
+//! that are minutes apart.
+
+use crate::bars::Figure::{self, Cpu, Iops, Memory, P99, WriteAmplification};
+use crate::baseline::{BASELINE, CURRENT, PAIRS_PER_TURN};
+use crate::load::{DISK_LOADS, Load, RANDREAD_D1, RANDWRITE_D1, RANDWRITE_D32, SEQREAD, SEQWRITE};
+use crate::machine::Environment;
+use crate::markdown::{fixed, grid, marks, thousands};
+use crate::row::{Row, find};
+
+const HOW: &str = "\
+Both clusters are up together, and their logs have their full size. Each load runs on one directly
+after the other; a repetition has such a pair in each order. Reads come from a cache that was filled
+just before. CPU and bytes are divided by the writes that the daemons counted. Memory is that of all
+daemons at the end of the load.
+
+`now` and `before` are medians. The ratio is the geometric mean over the pairs, with its 95 % range
+over the repetitions. A bold bar is a target; the others allow 5 % for the worse. A verdict is
+*unsure* if the bar is inside the range.
+
+";
+
+/// Writes at twice the speed and half the cost of the build of 2026-12-23.
+const TARGETS: [(Load, Figure, f64); 11] = [
+    (RANDWRITE_D1, Iops, 1.8),
+    (RANDWRITE_D1, Cpu, 0.5),
+    (RANDWRITE_D1, P99, 0.5),
+    (RANDWRITE_D32, Iops, 1.8),
+    (RANDWRITE_D32, Cpu, 0.55),
+    (RANDWRITE_D32, P99, 0.6),
+    (SEQWRITE, Iops, 1.2),
+    (SEQWRITE, Cpu, 0.5),
+    (RANDREAD_D1, Iops, 1.3),
+    (RANDREAD_D1, Cpu, 0.8),
+    (SEQREAD, Memory, 0.35),
+];
+/// Every other figure may get worse by this share.
+const TOLERANCE: f64 = 0.05;
+
+/// Student's t for a two-sided 95 % range, by degrees of freedom from 1. Beyond the end, the last
+/// makes a range at most 12 % too wide.
+const STUDENT_T: [f64; 12] =
+    [12.71, 4.30, 3.18, 2.78, 2.57, 2.45, 2.36, 2.31, 2.26, 2.23, 2.20, 2.18];
+
+/// Each figure with its name, and how it is shown.
+type Shown = (Figure, &'static str, fn(f64) -> String);
+const FIGURES: [Shown; 5] = [
+    (Iops, "IOPS", thousands),
+    (Cpu, "CPU us/IO", |us| fixed(us, 1)),
+    (P99, "p99 us", thousands),
+    (WriteAmplification, "bytes/byte", |bytes| fixed(bytes, 2)),
+    (Memory, "memory MiB", |bytes| thousands(bytes / f64::from(1 << 20))),
+];
+
+pub(crate) fn has(row: &Row) -> bool {
+    [BASELINE, CURRENT].contains(&row.system.as_str())
+}
+
+/// This build's figure divided by the baseline's.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct PairedRatio {
+    mean: f64,
+    low: f64,
+    high: f64,
+    pairs: usize,
+}
+
+impl PairedRatio {
+    /// From the ratio of each pair, `None` where it has none. The pairs of a repetition share their
+    /// daemons, so they count as one sample. One sample says nothing about noise, and gives `None`.
+    fn of(ratios: &[Option<f64>]) -> Option<Self> {
+        let mean_log = |turn: &[Option<f64>]| -> Option<f64> {
+            turn.iter().map(|ratio| Some(ratio.as_ref()?.ln() / turn.len() as f64)).sum()
+        };
+        let logs: Vec<f64> = ratios.chunks_exact(PAIRS_PER_TURN).filter_map(mean_log).collect();
+        let t = STUDENT_T[logs.len().checked_sub(2)?.min(STUDENT_T.len() - 1)];
+        let count = logs.len() as f64;
+        let mean = logs.iter().sum::<f64>() / count;
+        let variance = logs.iter().map(|log| (log - mean).powi(2)).sum::<f64>() / (count - 1.0);
+        let margin = t * (variance / count).sqrt();
+        let (low, high) = ((mean - margin).exp(), (mean + margin).exp());
+        Some(Self { mean: mean.exp(), low, high, pairs: logs.len() * PAIRS_PER_TURN })
+    }
+
+    fn verdict(self, figure: Figure, bar: f64) -> &'static str {
+        let holds = |ratio| if figure.more_is_better() { ratio >= bar } else { ratio <= bar };
+        match (holds(self.mean), holds(self.low) == holds(self.high)) {
+            (true, true) => "holds",
+            (true, false) => "holds, unsure",
+            (false, false) => "**misses**, unsure",
+            (false, true) => "**misses**",
+        }
+    }
+}
+
+fn line(rows: &[Row], load: &Load, (figure, name, show): Shown) -> Option<Vec<String>> {
+    let (now, before) = (find(rows, CURRENT, load)?, find(rows, BASELINE, load)?);
+    // `--keep` may have left one of them from another run.
+    if now.date != before.date {
+        return None;
+    }
+    let of = |run: &Row| figure.of(run).filter(|_| run.errors == 0);
+    let pairs = now.each_run.iter().zip(&before.each_run);
+    let ratio = PairedRatio::of(&pairs.map(|(a, b)| Some(of(a)? / of(b)?)).collect::<Vec<_>>())?;
+    let target = TARGETS.iter().find(|target| (target.0, target.1) == (*load, figure));
+    let no_worse = if figure.more_is_better() { 1.0 - TOLERANCE } else { 1.0 + TOLERANCE };
+    let bar = target.map_or(no_worse, |target| target.2);
+    Some(vec![
+        format!("{}, {name}", load.name),
+        show(figure.of(now)?),
+        show(figure.of(before)?),
+        fixed(ratio.mean, 2),
+        format!("{:.2} to {:.2}", ratio.low, ratio.high),
+        ratio.pairs.to_string(),
+        if target.is_some() { format!("**{bar:.2}**") } else { fixed(bar, 2) },
+        ratio.verdict(figure, bar).to_owned(),
+    ])
+}
+
+/// Every figure with its bar. Targets are bold.
+pub(crate) fn table(rows: &[Row]) -> String {
+    let of_load = |load: Load| FIGURES.into_iter().filter_map(move |f| line(rows, &load, f));
+    let lines: Vec<_> = DISK_LOADS.into_iter().flat_map(of_load).collect();
+    if lines.is_empty() {
+        return "Nothing to compare: that takes two repetitions with both builds.\n".to_owned();
+    }
+    grid("what | now | before | ratio | range | pairs | bar | verdict", &lines)
+}
+
+pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
+    let is_ours = |fact: &str| !["Ceph", "qemu", "fio"].iter().any(|peer| fact.starts_with(peer));
+    environment.heading("Beside the build of 2026-12-23", is_ours)
+        + HOW
+        + &table(rows)
+        + &marks(rows)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::row::{Run, row};
+    use crate::system::Point;
+
+    fn iops(system: &'static str, load: Load, all: &[f64], date: &str) -> Row {
+        let runs: Vec<Run> = all.iter().map(|&iops| Run { iops, ..Run::default() }).collect();
+        row(&Point { system, load }, &runs, date)
+    }
+
+    fn judged(load: Load, now: &[f64], before: &[f64]) -> String {
+        let rows = [iops(CURRENT, load, now, ""), iops(BASELINE, load, before, "")];
+        line(&rows, &load, FIGURES[0]).expect("a line")[3..].join(" | ")
+    }
+
+    #[test]
+    fn a_drift_of_the_machine_cancels_within_each_pair() {
+        assert_eq!(
+            judged(RANDWRITE_D1, &[200.0, 800.0, 400.0, 600.0], &[100.0, 400.0, 200.0, 300.0]),
+            "2.00 | 2.00 to 2.00 | 4 | **1.80** | holds"
+        );
+    }
+
+    #[test]
+    fn a_verdict_is_unsure_if_noise_could_turn_it() {
+        assert_eq!(
+            judged(RANDWRITE_D1, &[100.0, 100.0, 100.0, 400.0, 400.0, 400.0], &[100.0; 6]),
+            "2.00 | 0.36 to 11.18 | 6 | **1.80** | holds, unsure"
+        );
+        let ratio = PairedRatio { mean: 0.6, low: 0.55, high: 0.65, pairs: 9 };
+        let verdicts = [0.5, 0.58, 0.62, 0.7].map(|bar| ratio.verdict(Cpu, bar));
+        assert_eq!(verdicts, ["**misses**", "**misses**, unsure", "holds, unsure", "holds"]);
+    }
+
+    #[test]
+    fn a_figure_without_a_target_must_not_get_worse() {
+        assert!(judged(SEQREAD, &[96.0; 4], &[100.0; 4]).ends_with("| 0.95 | holds"));
+        assert!(judged(SEQREAD, &[94.0; 4], &[100.0; 4]).ends_with("| 0.95 | **misses**"));
+    }
+
+    #[test]
+    fn runs_that_were_no_pairs_are_not_compared() {
+        let compared = |runs: &[f64], date| {
+            let rows = [iops(CURRENT, SEQREAD, runs, "Mon"), iops(BASELINE, SEQREAD, runs, date)];
+            line(&rows, &SEQREAD, FIGURES[0]).is_some()
+        };
+        assert!(compared(&[1.0; 4], "Mon"));
+        assert!(!compared(&[1.0; 4], "Tue") && !compared(&[1.0; 3], "Mon"));
+    }
+
+    #[test]
+    fn a_repetition_with_failed_io_does_not_count() {
+        let mut rows = [CURRENT, BASELINE].map(|system| iops(system, SEQREAD, &[1.0; 6], ""));
+        rows[1].each_run[3].errors = 1;
+        assert_eq!(line(&rows, &SEQREAD, FIGURES[0]).expect("a line")[5], "4", "pairs");
+    }
+}
