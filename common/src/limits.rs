@@ -330,14 +330,13 @@ pub const DIRTY_ROWS_MAX: usize = 131_072;
 pub const DIRTY_FILES_MAX: usize = 16_384;
 /// Clean data files that one chunkserver keeps open.
 pub const OPEN_DATA_FILES_MAX: usize = 4_096;
-/// Bytes written to data files of a copyset before their write-back is started: few enough that a
-/// checkpoint is short.
-pub const WRITEBACK_BYTES: u64 = 8 << 20;
-/// Bytes that a write-back queues before it waits for the disk: 32 random pages.
+/// Bytes written to data files of a copyset before their write-back starts without a checkpoint.
+pub const WRITEBACK_BYTES: u64 = 32 << 20;
+/// Bytes that a write-back normally queues before it waits for the disk: 32 random pages.
 pub const WRITEBACK_STEP_BYTES: u64 = 128 << 10;
 /// Times [`WRITEBACK_BYTES`] that a copyset may write while its last write-back has not ended;
 /// then the next entry waits. This caps the dirty bytes of data files.
-pub const WRITEBACK_LAG_MAX: u64 = 8;
+pub const WRITEBACK_LAG_MAX: u64 = 4;
 /// Free bytes below which a chunkserver takes no write that would allocate: room for logs,
 /// checkpoints and entries that were already proposed (1 GiB).
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;

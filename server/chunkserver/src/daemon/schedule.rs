@@ -1,9 +1,10 @@
 //! Decides when each copyset is checkpointed. Pure; driven by [`super::upkeep`].
 //!
-//! The schedule bounds two things:
-//! - Replay after a crash. No uncheckpointed entry is more than [`UNCHECKPOINTED_BYTES_MAX`] back
-//!   in the log. Under load, copysets become due at half of that, one per turn, which spreads the
-//!   flushes evenly.
+//! A checkpoint competes with the guests for the disk, so it waits for a calm moment if it can
+//! (ADR 0024). The schedule limits two things:
+//! - Replay after a crash. A copyset's *lag* is how far the log has grown since its oldest
+//!   uncheckpointed entry. From [`LAG_DUE`] on, one copyset per turn is due, and from [`LAG_LATE`]
+//!   on, all are. The greater the lag, the more of the disk a checkpoint takes.
 //! - Log size. The newest [`LOG_BYTES_MAX`] are kept for lagging followers, and the rest is purged.
 //!   A copyset whose last checkpoint is older than that gets a new one.
 //!
@@ -12,7 +13,7 @@
 use crate::store::SpaceState;
 use ogee_common::clock::Instant;
 use ogee_common::id::CopysetId;
-use ogee_common::limits::WAL_SEGMENT_BYTES;
+use ogee_common::limits::{WAL_SEGMENT_BYTES, WRITEBACK_STEP_BYTES};
 use ogee_common::sim;
 use ogee_raft::WalPressure;
 use std::collections::HashMap;
@@ -24,10 +25,16 @@ const CHECKPOINT_ENTRIES: u64 = 16_384;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval in simulations, which last only seconds.
 const CHECKPOINT_INTERVAL_SIMULATED: Duration = Duration::from_secs(1);
-/// A checkpoint is due immediately once the log has grown this much since the last one.
-const UNCHECKPOINTED_BYTES_MAX: u64 = 512 << 20;
-/// After this much log growth, a copyset is checkpointed when its turn comes.
-const UNCHECKPOINTED_BYTES: u64 = UNCHECKPOINTED_BYTES_MAX / 2;
+/// Bytes of lag from which a copyset is checkpointed in a calm moment.
+const LAG_WORTHWHILE: u64 = 32 << 20;
+/// From this lag on, a copyset is checkpointed when its turn comes.
+const LAG_DUE: u64 = 256 << 20;
+/// From this lag on, it does not wait for its turn.
+const LAG_LATE: u64 = 384 << 20;
+/// A write-back step doubles with this much lag. It has its normal size at [`LAG_LATE`].
+const LAG_PER_DOUBLING: u64 = 64 << 20;
+/// The log is calm if it grows by less than this in a turn.
+const CALM_BYTES: u64 = 128 << 10;
 /// Maximum size of the retained log.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 /// The same in a simulation.
@@ -85,55 +92,112 @@ pub(super) struct CheckpointCandidate {
     pub(super) holds: bool,
 }
 
+/// Why a checkpoint is due, the most pressing reason first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum CheckpointReason {
+    /// Memory, log space or large writes wait for it, or it is late.
+    Needed,
+    /// A replay would be long.
+    Lag,
+    /// It would disturb no writer now.
+    Calm,
+}
+
+/// A checkpoint for [`Schedule::begin`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DueCheckpoint {
+    reason: CheckpointReason,
+    /// The log's bytes when the copyset's lag began.
+    since_bytes: u64,
+    pub(super) copyset: CopysetId,
+}
+
+impl DueCheckpoint {
+    /// Whether it could be left to a later turn. Then so could all that follow it.
+    pub(super) fn can_wait(&self) -> bool {
+        self.reason != CheckpointReason::Needed
+    }
+
+    /// The bytes that its write-back should queue at a time, when the log has reached `log_bytes`.
+    pub(super) fn step_bytes(&self, log_bytes: u64) -> u64 {
+        let doublings = |lag: u64| (lag.saturating_sub(LAG_DUE) / LAG_PER_DOUBLING).min(7);
+        let smallest = WRITEBACK_STEP_BYTES >> doublings(LAG_LATE);
+        let by_lag = smallest << doublings(log_bytes - self.since_bytes);
+        match self.reason {
+            CheckpointReason::Lag => by_lag,
+            CheckpointReason::Needed | CheckpointReason::Calm => by_lag.max(WRITEBACK_STEP_BYTES),
+        }
+    }
+}
+
 struct LastCheckpoint {
     applied: u64,
-    /// Bytes that the process had written to its log.
+    /// The log's bytes when the copyset last had nothing to checkpoint.
     log_bytes: u64,
     at: Instant,
 }
 
+/// Everywhere here, `log_bytes` is the total written to the log since the process started.
 #[derive(Default)]
 pub(super) struct Schedule {
     last: HashMap<CopysetId, LastCheckpoint>,
+    /// `log_bytes` at the last turn.
+    turn_bytes: u64,
 }
 
 impl Schedule {
-    /// Returns the copysets that are due, and records them as checkpointed. `log_bytes` is the
-    /// total written to the log since the process started.
+    /// Returns the checkpoints that are due, in the order in which to make them.
     pub(super) fn turn(
         &mut self,
         now: Instant,
         log_bytes: u64,
         copysets: &[CheckpointCandidate],
-    ) -> Vec<CopysetId> {
-        let mut due = vec![];
-        let mut oldest: Option<(u64, CheckpointCandidate)> = None;
+    ) -> Vec<DueCheckpoint> {
+        let is_calm = log_bytes - self.turn_bytes < CALM_BYTES;
+        self.turn_bytes = log_bytes;
+        let interval =
+            if sim::running() { CHECKPOINT_INTERVAL_SIMULATED } else { CHECKPOINT_INTERVAL };
+        let (mut due, mut in_line) = (vec![], vec![]);
         for c in copysets {
             let fresh = LastCheckpoint { applied: c.applied, log_bytes, at: now };
             let last = self.last.entry(c.copyset).or_insert(fresh);
             let entries = c.applied.saturating_sub(last.applied);
-            let behind = log_bytes - last.log_bytes;
-            let interval =
-                if sim::running() { CHECKPOINT_INTERVAL_SIMULATED } else { CHECKPOINT_INTERVAL };
-            let aged = now.saturating_duration_since(last.at) >= interval
-                || behind >= UNCHECKPOINTED_BYTES_MAX;
-            if c.asks || c.holds || entries >= CHECKPOINT_ENTRIES || (entries > 0 && aged) {
-                due.push(c.copyset);
-                *last = LastCheckpoint { applied: c.applied, log_bytes, at: now };
-                continue;
+            if entries == 0 {
+                last.log_bytes = log_bytes;
             }
-            if entries > 0
-                && behind >= UNCHECKPOINTED_BYTES
-                && oldest.is_none_or(|(most, _)| behind > most)
-            {
-                oldest = Some((behind, *c));
+            let (since_bytes, lag) = (last.log_bytes, log_bytes - last.log_bytes);
+            let is_old = entries >= CHECKPOINT_ENTRIES
+                || (entries > 0 && now.saturating_duration_since(last.at) >= interval);
+            let because = |reason| DueCheckpoint { reason, since_bytes, copyset: c.copyset };
+            if c.asks || c.holds || lag >= LAG_LATE {
+                due.push(because(CheckpointReason::Needed));
+            } else if is_calm && (is_old || lag >= LAG_WORTHWHILE) {
+                due.push(because(CheckpointReason::Calm));
+            } else if is_old {
+                due.push(because(CheckpointReason::Lag));
+            } else if lag >= LAG_DUE {
+                in_line.push(because(CheckpointReason::Lag));
             }
         }
-        if let Some((_, c)) = oldest {
-            due.push(c.copyset);
-            self.last.insert(c.copyset, LastCheckpoint { applied: c.applied, log_bytes, at: now });
-        }
+        due.extend(in_line.into_iter().min());
+        due.sort_unstable();
         due
+    }
+
+    /// Records that a checkpoint at index `applied` begins. Returns `false` instead if it was meant
+    /// for a calm moment, and that is over.
+    pub(super) fn begin(
+        &mut self,
+        due: &DueCheckpoint,
+        now: Instant,
+        log_bytes: u64,
+        applied: u64,
+    ) -> bool {
+        if due.reason == CheckpointReason::Calm && log_bytes - self.turn_bytes >= CALM_BYTES {
+            return false;
+        }
+        self.last.insert(due.copyset, LastCheckpoint { applied, log_bytes, at: now });
+        true
     }
 }
 
@@ -170,11 +234,64 @@ mod tests {
         CheckpointCandidate { copyset: CopysetId(id), applied, asks: false, holds: false }
     }
 
+    impl Schedule {
+        /// A turn whose checkpoints take no time.
+        fn make_all(
+            &mut self,
+            now: Instant,
+            bytes: u64,
+            all: &[CheckpointCandidate],
+        ) -> Vec<CopysetId> {
+            let applied = |id| all.iter().find(|c| c.copyset == id).expect("a candidate").applied;
+            let mut due = self.turn(now, bytes, all);
+            due.retain(|due| self.begin(due, now, bytes, applied(due.copyset)));
+            due.iter().map(|due| due.copyset).collect()
+        }
+    }
+
+    #[test]
+    fn a_burst_is_checkpointed_when_it_is_over_until_the_next_begins() {
+        let (mut schedule, now) = (Schedule::default(), clock::now());
+        let (idle, busy) = ([copyset(1, 0), copyset(2, 0)], [copyset(1, 9), copyset(2, 9)]);
+        assert_eq!(schedule.turn(now, 0, &idle), []);
+        for mib in [31, 31, 100, 200] {
+            assert_eq!(schedule.turn(now, mib * MIB, &busy), [], "{mib} MiB");
+        }
+        let due = schedule.turn(now, 200 * MIB, &busy);
+        assert!(schedule.begin(&due[0], now, 200 * MIB, 9));
+        assert!(!schedule.begin(&due[1], now, 201 * MIB, 9));
+        assert_eq!(schedule.make_all(now, 202 * MIB, &busy), []);
+        assert_eq!(schedule.make_all(now, 202 * MIB, &busy), [CopysetId(2)], "not forgotten");
+    }
+
+    #[test]
+    fn a_copyset_does_not_lag_while_it_is_idle() {
+        let (mut schedule, now) = (Schedule::default(), clock::now());
+        for (mib, applied, due) in [(0, 0, 0), (1000, 0, 0), (1255, 1, 0), (1256, 1, 1)] {
+            assert_eq!(schedule.turn(now, mib * MIB, &[copyset(1, applied)]).len(), due, "{mib}");
+        }
+    }
+
+    #[test]
+    fn steps_grow_with_the_lag_and_a_needed_checkpoint_goes_first() {
+        let (mut schedule, now) = (Schedule::default(), clock::now());
+        schedule.turn(now, 0, &[copyset(1, 0), copyset(2, 0)]);
+        let asking = CheckpointCandidate { asks: true, ..copyset(2, 9) };
+        let due = schedule.turn(now, LAG_DUE, &[copyset(1, 9), asking]);
+        let kib =
+            |nth: usize| [256, 384, 512, 1 << 30].map(|mib| due[nth].step_bytes(mib * MIB) >> 10);
+        assert_eq!((kib(0), kib(1)), ([128, 128, 512, 4096], [32, 128, 512, 4096]));
+    }
+
     #[test]
     fn idle_copysets_rest_and_busy_ones_come_due_by_age_and_count() {
         let (mut schedule, start) = (Schedule::default(), clock::now());
         let mut turn = |seconds: u64, a, b| {
-            schedule.turn(start + Duration::from_secs(seconds), 0, &[copyset(1, a), copyset(2, b)])
+            schedule.make_all(
+                start + Duration::from_secs(seconds),
+                0,
+                &[copyset(1, a), copyset(2, b)],
+            )
         };
         assert_eq!(turn(0, 100, 100), []);
         assert_eq!(turn(59, 101, 100), []);
@@ -184,7 +301,7 @@ mod tests {
         assert_eq!(turn(1002, 101, 100 + CHECKPOINT_ENTRIES), []);
     }
 
-    /// 24 evenly loaded copysets write 10 MiB of log per turn. At most one is checkpointed per
+    /// 12 evenly loaded copysets write 10 MiB of log per turn. At most one is checkpointed per
     /// turn, and none falls far behind.
     #[test]
     fn under_load_checkpoints_are_spread_evenly() {
@@ -192,25 +309,25 @@ mod tests {
         let mut checkpointed = HashMap::from([(0, 0); 0]);
         let mut most = 0;
         for turn in 0..1000u64 {
-            let all: Vec<CheckpointCandidate> = (0..24).map(|id| copyset(id, turn * 10)).collect();
+            let all: Vec<CheckpointCandidate> = (0..12).map(|id| copyset(id, turn * 10)).collect();
             let due =
-                schedule.turn(start + Duration::from_millis(250 * turn), turn * 10 * MIB, &all);
+                schedule.make_all(start + Duration::from_millis(250 * turn), turn * 10 * MIB, &all);
             most = most.max(due.len());
             for c in due {
                 let behind = turn - checkpointed.insert(c.0, turn).unwrap_or(0);
-                assert!(behind * 10 * MIB <= UNCHECKPOINTED_BYTES_MAX, "{c} after {behind} turns");
+                assert!(behind * 10 * MIB <= LAG_LATE, "{c} after {behind} turns");
             }
         }
         assert_eq!(most, 1);
-        assert_eq!(checkpointed.len(), 24);
+        assert_eq!(checkpointed.len(), 12);
         assert!(checkpointed.values().all(|turn| *turn > 900));
     }
 
     #[test]
     fn a_fast_load_is_not_held_to_one_per_turn() {
         let (mut schedule, start) = (Schedule::default(), clock::now());
-        schedule.turn(start, 0, &[copyset(1, 0), copyset(2, 0)]);
-        let due = schedule.turn(start, 600 * MIB, &[copyset(1, 9), copyset(2, 9)]);
+        schedule.make_all(start, 0, &[copyset(1, 0), copyset(2, 0)]);
+        let due = schedule.make_all(start, 600 * MIB, &[copyset(1, 9), copyset(2, 9)]);
         assert_eq!(due, [CopysetId(1), CopysetId(2)]);
     }
 
@@ -218,7 +335,7 @@ mod tests {
     fn what_holds_a_long_log_is_checkpointed() {
         let (mut schedule, now) = (Schedule::default(), clock::now());
         let holding = CheckpointCandidate { holds: true, ..copyset(1, 5) };
-        assert_eq!(schedule.turn(now, 0, &[holding, copyset(2, 5)]), [CopysetId(1)]);
-        assert_eq!(schedule.turn(now, 0, &[copyset(1, 5)]), []);
+        assert_eq!(schedule.make_all(now, 0, &[holding, copyset(2, 5)]), [CopysetId(1)]);
+        assert_eq!(schedule.make_all(now, 0, &[copyset(1, 5)]), []);
     }
 }

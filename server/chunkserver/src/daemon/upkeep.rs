@@ -6,10 +6,9 @@
 
 use super::control::Control;
 use super::copysets::HostedReplica;
-use super::schedule::{CheckpointCandidate, LogBudget, Schedule};
+use super::schedule::{CheckpointCandidate, DueCheckpoint, LogBudget, Schedule};
 use crate::store::SpaceState;
 use ogee_common::clock;
-use ogee_common::id::CopysetId;
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use ogee_raft::{RaftProcess, Wal};
 use std::net::SocketAddr;
@@ -46,8 +45,11 @@ impl Upkeep {
         let mut budget =
             LogBudget::new(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
         let (mut written, mut quiet) = (0, 0u32);
+        let mut began = clock::now();
         for turn in 0u64.. {
-            tokio::time::sleep(TURN).await;
+            // Long checkpoints follow each other without a gap, which keeps the disk's load even.
+            tokio::time::sleep_until(began + TURN).await;
+            began = clock::now();
             if turn.is_multiple_of(BUFFER_TURNS) {
                 for mut buffer in ogee_proto::data::take_idle_buffers() {
                     ogee_disk::release_pages(&mut buffer);
@@ -61,9 +63,7 @@ impl Upkeep {
             if quiet > QUIET_TURNS && !quiet.is_multiple_of(QUIET_TURNS) {
                 continue;
             }
-            for hosted in self.control.copysets.all() {
-                hosted.end_if_failed().await;
-            }
+            self.end_failed_replicas().await;
             let part = match space {
                 SpaceState::Full => 1,
                 SpaceState::Roomy if quiet > QUIET_TURNS => PLANES_SPREAD / QUIET_TURNS as usize,
@@ -72,9 +72,17 @@ impl Upkeep {
             self.free_planes(part).await;
             self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Roomy);
             let log_bytes = budget.keep_bytes(&self.wal.pressure(), space);
-            for copyset in self.due(&mut schedule, log_bytes).await {
-                let Some(hosted) = self.control.copysets.get(copyset) else { continue };
-                checkpoint(&hosted).await;
+            for due in self.due(&mut schedule, log_bytes).await {
+                let Some(hosted) = self.control.copysets.get(due.copyset) else { continue };
+                let applied = hosted.group.applied_index();
+                if schedule.begin(&due, clock::now(), self.logged_bytes(), applied) {
+                    self.paced_checkpoint(&hosted, &due).await;
+                }
+                // Something more pressing may have come up. The next turn begins at once.
+                if due.can_wait() && began.elapsed() >= TURN {
+                    quiet = 0;
+                    break;
+                }
             }
             let now = self.control.book.all();
             if now != saved {
@@ -82,6 +90,40 @@ impl Upkeep {
                 saved = now;
             }
         }
+    }
+
+    async fn end_failed_replicas(&self) {
+        for hosted in self.control.copysets.all() {
+            hosted.end_if_failed().await;
+        }
+    }
+
+    /// Makes a checkpoint. That may take seconds. Meanwhile this adjusts its pace, and goes on
+    /// watching the free space and the replicas.
+    async fn paced_checkpoint(&self, hosted: &HostedReplica, due: &DueCheckpoint) {
+        let writeback = &self.control.store.writeback;
+        let watch = async {
+            loop {
+                let is_full = self.control.refresh_space() == SpaceState::Full;
+                let _hurry = is_full.then(|| writeback.hurry());
+                writeback.set_step(Some(due.step_bytes(self.logged_bytes())));
+                tokio::time::sleep(TURN).await;
+                self.end_failed_replicas().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = watch => {}
+            () = checkpoint(hosted) => {}
+        }
+        writeback.set_step(None);
+    }
+
+    /// Bytes written to the log since the process started. Placed bytes count too, because only a
+    /// checkpoint makes their slots reusable.
+    fn logged_bytes(&self) -> u64 {
+        let log = self.wal.stats();
+        log.bytes + log.placed_bytes
     }
 
     /// Frees 1/`n` of the spare planes that are due. A file system that sends discards to the disk
@@ -101,7 +143,7 @@ impl Upkeep {
     }
 
     /// The copysets that need a checkpoint now; the log is trimmed to `log_bytes`.
-    async fn due(&self, schedule: &mut Schedule, log_bytes: u64) -> Vec<CopysetId> {
+    async fn due(&self, schedule: &mut Schedule, log_bytes: u64) -> Vec<DueCheckpoint> {
         let held = self.raft.trim_log(log_bytes).await;
         let now = |hosted: &HostedReplica| CheckpointCandidate {
             copyset: hosted.copyset,
@@ -112,9 +154,7 @@ impl Upkeep {
             holds: held.contains(&u64::from(hosted.copyset.0)),
         };
         let copysets: Vec<_> = self.control.copysets.all().iter().map(now).collect();
-        let log = self.wal.stats();
-        // Placed bytes count as log bytes, because only a checkpoint makes their slots reusable.
-        schedule.turn(clock::now(), log.bytes + log.placed_bytes, &copysets)
+        schedule.turn(clock::now(), self.logged_bytes(), &copysets)
     }
 }
 

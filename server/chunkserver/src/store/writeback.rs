@@ -1,21 +1,22 @@
 //! Hands the dirty pages of data files to the disk in small steps.
 //!
 //! A log write or a guest's read waits behind everything that the disk has queued. So write-back
-//! queues about [`WRITEBACK_STEP_BYTES`], then waits for the disk. The copysets of a process take
-//! turns. Write-back does not wait if it has fallen behind, if the disk is full, or while anybody
-//! waits for it ([`Hurry`]). Invariant: this makes nothing durable, and hides no error from a later
-//! flush.
+//! queues one step, then waits for the disk. The checkpoint schedule sets the size of a step. The
+//! copysets of a process take turns. Write-back does not wait if it has fallen behind, if the disk
+//! is full, or while anybody waits for it ([`Hurry`]). Invariant: this makes nothing durable, and
+//! hides no error from a later flush.
 
 use super::copyset_store::CopysetStore;
 use super::error::{Result, blocking};
 use super::process::SpaceState;
-use ogee_common::limits::{CHUNK_BYTES, WRITEBACK_STEP_BYTES};
+use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, WRITEBACK_STEP_BYTES};
 use ogee_disk::DataFile;
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A chunk is split into at most this many steps.
-const STEPS_MAX: u64 = 32;
+const STEPS_MAX: u64 = 64;
 /// A copyset is behind if it has this many times the bytes at which its write-back became due.
 const BEHIND_FACTOR: u64 = 2;
 const PLANE_BYTES: u64 = CHUNK_BYTES as u64;
@@ -25,9 +26,15 @@ const PLANE_BYTES: u64 = CHUNK_BYTES as u64;
 pub(crate) struct WritebackTurns {
     turn: tokio::sync::Mutex<()>,
     hurries: AtomicUsize,
+    step_bytes: Mutex<Option<u64>>,
 }
 
 impl WritebackTurns {
+    /// Sets the bytes of a step, from the next file on. `None` means [`WRITEBACK_STEP_BYTES`].
+    pub(crate) fn set_step(&self, bytes: Option<u64>) {
+        *self.step_bytes.lock() = bytes;
+    }
+
     pub(crate) fn hurry(self: &Arc<Self>) -> Hurry {
         self.hurries.fetch_add(1, Ordering::Relaxed);
         Hurry(Arc::clone(self))
@@ -54,7 +61,8 @@ pub(super) struct Writeback {
 impl Writeback {
     /// Blocks until the disk has queued all.
     pub(super) fn run(&self) -> Result<()> {
-        for step in steps(self.files.iter().map(|(_, bytes)| *bytes)) {
+        let step_bytes = || self.turns.step_bytes.lock().unwrap_or(WRITEBACK_STEP_BYTES);
+        for step in steps(self.files.iter().map(|(_, bytes)| *bytes), step_bytes) {
             let file = &self.files[step.nth_file].0;
             file.start_writeback(step.offset, step.len)?;
             file.start_writeback(PLANE_BYTES + step.offset, step.len)?;
@@ -76,19 +84,23 @@ struct WritebackStep {
 }
 
 /// Splits files with so many dirty bytes. Assumes that those are spread evenly in each file.
-fn steps(dirty_bytes: impl Iterator<Item = u64>) -> Vec<WritebackStep> {
-    let (mut steps, mut queued) = (vec![], 0);
-    for (nth_file, bytes) in dirty_bytes.enumerate() {
-        let count = (bytes / WRITEBACK_STEP_BYTES).min(STEPS_MAX).next_power_of_two();
-        let len = PLANE_BYTES / count;
-        for nth in 0..count {
+fn steps(
+    dirty_bytes: impl Iterator<Item = u64>,
+    step_bytes: impl Fn() -> u64,
+) -> impl Iterator<Item = WritebackStep> {
+    let mut queued = 0;
+    dirty_bytes.enumerate().flat_map(move |(nth_file, bytes)| {
+        let step_bytes = step_bytes();
+        let count = (bytes / step_bytes).clamp(1, STEPS_MAX);
+        let start = |nth: u64| (PLANE_BYTES * nth / count).next_multiple_of(PAGE_BYTES.into());
+        let step = |nth| {
             queued += bytes / count;
-            let waits = queued >= WRITEBACK_STEP_BYTES;
+            let waits = queued >= step_bytes;
             queued = if waits { 0 } else { queued };
-            steps.push(WritebackStep { nth_file, offset: nth * len, len, waits });
-        }
-    }
-    steps
+            WritebackStep { nth_file, offset: start(nth), len: start(nth + 1) - start(nth), waits }
+        };
+        (0..count).map(step).collect::<Vec<_>>()
+    })
 }
 
 impl CopysetStore {
@@ -126,7 +138,7 @@ mod tests {
     #[test]
     fn steps_cover_each_chunk_once_in_whole_pages() {
         for bytes in [1, 4096, WRITEBACK_STEP_BYTES, 3 * WRITEBACK_STEP_BYTES + 1, 1 << 40] {
-            let end = steps([bytes].into_iter()).iter().fold(0, |at, step| {
+            let end = steps([bytes].into_iter(), || WRITEBACK_STEP_BYTES).fold(0, |at, step| {
                 assert!(step.offset == at && step.len.is_multiple_of(4096), "{bytes} bytes");
                 at + step.len
             });
@@ -138,7 +150,16 @@ mod tests {
     fn waits_depend_on_the_bytes_and_not_on_the_number_of_files() {
         for files in [1, 4, 16, 512] {
             let each = std::iter::repeat_n(16 * WRITEBACK_STEP_BYTES / files as u64, files);
-            assert_eq!(steps(each).iter().filter(|step| step.waits).count(), 16, "{files} files");
+            let waits = steps(each, || WRITEBACK_STEP_BYTES).filter(|step| step.waits);
+            assert_eq!(waits.count(), 16, "{files} files");
         }
+    }
+
+    #[test]
+    fn a_new_step_size_holds_from_the_next_file_on() {
+        let step_bytes = std::cell::Cell::new(256 << 10);
+        let steps = steps([1 << 20; 2].into_iter(), || step_bytes.get());
+        let files = steps.inspect(|_| step_bytes.set(512 << 10)).map(|step| step.nth_file);
+        assert_eq!(files.collect::<Vec<_>>(), [0, 0, 0, 0, 1, 1]);
     }
 }
