@@ -82,14 +82,17 @@ impl SendQueue {
     }
 
     async fn run(&self, mut stream: WriteHalf) -> io::Result<()> {
+        let mut batch = VecDeque::new();
         loop {
             self.wake.notified().await;
             loop {
-                let batch = std::mem::take(&mut *self.frames.lock());
+                std::mem::swap(&mut batch, &mut *self.frames.lock());
                 if batch.is_empty() {
                     break;
                 }
                 write_all_vectored(&mut stream, &batch).await?;
+                batch.clear();
+                batch.shrink_to(IOV_MAX);
             }
             if *self.closed.borrow() {
                 return Ok(());
@@ -100,7 +103,8 @@ impl SendQueue {
 
 async fn write_all_vectored(stream: &mut WriteHalf, batch: &VecDeque<OutFrame>) -> io::Result<()> {
     let buffers = batch.iter().flat_map(|f| std::iter::once(&f.prefix).chain(&f.payload));
-    let mut slices: Vec<_> = buffers.filter(|b| !b.is_empty()).map(|b| IoSlice::new(b)).collect();
+    let mut slices: SmallVec<[_; 16]> =
+        buffers.filter(|b| !b.is_empty()).map(|b| IoSlice::new(b)).collect();
     let mut left = &mut slices[..];
     while !left.is_empty() {
         match stream.write_vectored(&left[..left.len().min(IOV_MAX)]).await? {

@@ -61,6 +61,11 @@ impl<'a> Reader<'a> {
         Ok(u32::from_le_bytes(self.array(field)?))
     }
 
+    pub(super) fn u32s(&mut self, count: usize, field: &'static str) -> Result<Vec<u32>> {
+        let (words, _) = self.take(count.saturating_mul(4), field)?.as_chunks();
+        Ok(words.iter().copied().map(u32::from_le_bytes).collect())
+    }
+
     pub(super) fn u64(&mut self, field: &'static str) -> Result<u64> {
         Ok(u64::from_le_bytes(self.array(field)?))
     }

@@ -213,7 +213,7 @@ impl WriteHead {
         // A later version may define this byte, and a replica must not ignore it in a log entry.
         reject_if(modifier != 0, "modifier")?;
         reject_if(count != page_fragments(at.offset, at.len as usize).count(), "checksum count")?;
-        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_>>()?;
+        let crcs = r.u32s(count, "crc")?;
         Ok(Self { at, crcs })
     }
 

@@ -118,7 +118,7 @@ impl PasteHead {
         let both = data.iter().zip(&zero).any(|(d, z)| d & z != 0);
         let pages: usize = data.iter().map(|b| b.count_ones() as usize).sum();
         reject_if(both || pages != count, "pages")?;
-        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_>>()?;
+        let crcs = r.u32s(count, "crc")?;
         Ok(Self { copyset, layer, chunk, pages: PastePages { row, data, zero, crcs } })
     }
 }

@@ -143,7 +143,7 @@ impl ReadReply {
         let mut r = Reader(head);
         let count = usize::from(r.u16("count")?);
         reject_if(count > READ_PAGES_MAX, "checksum count")?;
-        let crcs = (0..count).map(|_| r.u32("crc")).collect::<Result<_>>()?;
+        let crcs = r.u32s(count, "crc")?;
         r.finish()?;
         Ok(Self { crcs })
     }

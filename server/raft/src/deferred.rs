@@ -39,8 +39,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// A batch is delivered when it has this many entries. Applying more would delay other groups.
-const BATCH_ENTRIES: usize = 16;
+const BATCH_ENTRIES: usize = 64;
 /// A batch of this age is delivered with the next request, when the process is awake anyway.
+/// Keep it below the heartbeat: a core that lags by more refuses beats.
 const BATCH_AGE: Duration = Duration::from_millis(100);
 /// The ticker delivers a batch that has not grown for this long. A delivery delays elections.
 const BATCH_IDLE: Duration = Duration::from_millis(50);

@@ -88,7 +88,7 @@ impl CopysetMachine {
             Command::Reclaim(head) => self.store.reclaim(pos.index, &head).await?,
             Command::OpenLayer(_) | Command::Seal(_) => {}
         }
-        Ok(Bytes::copy_from_slice(&Status::Ok.code().to_le_bytes()))
+        Ok(Bytes::from_static(&const { Status::Ok.code().to_le_bytes() }))
     }
 
     /// Checks a command against the layer table and updates the table. A write is refused if its

@@ -13,6 +13,7 @@ use bytes::BytesMut;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
 use ogee_disk::{DataFile, DiskError, DiskErrorKind, Part};
+use smallvec::SmallVec;
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
@@ -253,8 +254,8 @@ impl CopysetStore {
         version: VersionKey,
         loaded: &LoadedRows,
         pieces: &[(u32, &'a [u8])],
-    ) -> Vec<(u64, &'a [u8])> {
-        let mut placed = Vec::with_capacity(pieces.len());
+    ) -> SmallVec<[(u64, &'a [u8]); 3]> {
+        let mut placed = SmallVec::with_capacity(pieces.len());
         for (first, bytes) in pieces {
             let (mut page, mut rest) = (*first, *bytes);
             while !rest.is_empty() {

@@ -44,6 +44,7 @@ use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::geometry::{PageFragment, page_fragments};
 use ogee_common::limits::{PAGE_BYTES, PAGES_PER_ROW};
 use ogee_proto::data::{LayerHead, PasteHead, WriteHead, ZeroHead};
+use smallvec::SmallVec;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -118,7 +119,8 @@ impl CopysetStore {
         data: &[u8],
     ) -> Result<()> {
         let at = &head.at;
-        let fragments: Vec<PageFragment> = page_fragments(at.offset, data.len()).collect();
+        let fragments: SmallVec<[PageFragment; 4]> =
+            page_fragments(at.offset, data.len()).collect();
         let good = |(f, crc): (&PageFragment, &u32)| crc32c(&data[f.range.clone()]) == *crc;
         if fragments.len() != head.crcs.len() || !fragments.iter().zip(&head.crcs).all(good) {
             return Err(ChunkStoreError::Entry { index });
@@ -131,9 +133,9 @@ impl CopysetStore {
             patched.push(page.seal());
         }
         let whole = fragments.iter().zip(&head.crcs).filter(|(f, _)| f.is_whole_page());
-        let mut pages: Vec<(u32, NewPage)> =
+        let mut pages: SmallVec<[(u32, NewPage); 4]> =
             whole.map(|(f, crc)| (f.page, NewPage::Data(*crc))).collect();
-        let mut pieces: Vec<(u32, &[u8])> = vec![];
+        let mut pieces = SmallVec::<[(u32, &[u8]); 3]>::new();
         if let (Some((first, _)), Some(f)) =
             (pages.first(), fragments.iter().find(|f| f.is_whole_page()))
         {

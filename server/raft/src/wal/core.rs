@@ -66,7 +66,7 @@ pub(super) enum WalPhase {
 /// The work to finish once a batch is durable.
 #[derive(Default)]
 pub(super) struct InFlightBatch {
-    releases: Vec<Releases>,
+    releases: Releases,
     done: Vec<Completion>,
     stamp: u64,
     pub(super) records: u64,
@@ -353,12 +353,14 @@ impl WalCore {
             }
         }
         let mut flight = InFlightBatch { stamp: self.durable_stamp, ..InFlightBatch::default() };
-        for item in self.queue.drain(..count).collect::<Vec<_>>() {
+        flight.done.reserve(count);
+        for _ in 0..count {
+            let item = self.queue.pop_front().expect("it was counted");
             let at = batch.push(item.group, &item.record, &item.payload);
             self.queue_bytes -= item.payload.len();
             let location = Location { segment: number, offset: start + at as u64 };
             self.encoded(&item, location, &mut flight);
-            flight.releases.push(item.releases);
+            flight.releases.extend(item.releases);
             flight.done.extend(item.done);
         }
         batch.finish();
@@ -414,7 +416,7 @@ impl WalCore {
         self.durable_stamp = flight.stamp;
         // One write is in flight at a time, so it was the last batch that was encoded.
         self.durable_sequence = self.sequence;
-        for (number, count) in flight.releases.into_iter().flatten() {
+        for (number, count) in flight.releases {
             let segment = self.segments.iter_mut().find(|s| s.number == number);
             let segment = segment.expect("a segment stays while an entry in it is live");
             assert!(segment.live >= count, "an entry is released once");
