@@ -2,6 +2,7 @@
 
 use crate::limits::PAGE_BYTES;
 use crc_fast::{CrcAlgorithm, Digest, checksum};
+use std::sync::LazyLock;
 
 /// CRC32C of 4,096 zero bytes.
 pub const ZERO_PAGE_CRC: u32 = 0x98F9_4189;
@@ -18,6 +19,20 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
     let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, u64::from(!crc));
     digest.update(bytes);
     low(digest.finalize())
+}
+
+/// Like [`crc32c_append`] with a whole page, of which only the CRC32C is known.
+///
+/// A CRC is linear: `crc(a ++ page) == crc(a ++ zeros) ^ crc(zeros) ^ crc(page)`. The first two
+/// terms are a linear function of `crc(a)`, so a table for each of its bytes gives them.
+#[must_use]
+pub fn crc32c_append_page(crc: u32, page_crc: u32) -> u32 {
+    static TABLES: LazyLock<[Vec<u32>; 4]> = LazyLock::new(|| {
+        let shifted = |crc| crc32c_append(crc, &[0; PAGE]) ^ ZERO_PAGE_CRC;
+        [0, 8, 16, 24].map(|bits| (0..256).map(|byte| shifted(byte << bits)).collect())
+    });
+    let bytes = TABLES.iter().zip(crc.to_le_bytes());
+    bytes.fold(page_crc, |sum, (table, byte)| sum ^ table[usize::from(byte)])
 }
 
 /// The library returns a 32-bit CRC in a `u64`.
@@ -42,6 +57,16 @@ mod tests {
     #[test]
     fn zero_page_constant_is_right() {
         assert_eq!(crc32c(&[0; PAGE]), ZERO_PAGE_CRC);
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn the_checksum_of_a_page_stands_for_its_bytes(
+            before: u32,
+            page in proptest::collection::vec(proptest::num::u8::ANY, PAGE),
+        ) {
+            assert_eq!(crc32c_append_page(before, crc32c(&page)), crc32c_append(before, &page));
+        }
     }
 
     /// Bit by bit, as RFC 3720 defines it.

@@ -123,6 +123,20 @@ pub trait Placer: Send + Sync + 'static {
     /// Says before each [`Placer::place`] whether this replica leads, and so serves reads.
     fn leads(&self, _is_leader: bool) {}
 
+    /// Continues the CRC32C `before` with a command, computed from the checksums that the command
+    /// carries for its data. `None` if it carries none, or is too small to be placed.
+    ///
+    /// A leader then sends the command without reading its data. A follower refuses the command
+    /// unless its bytes have this checksum, so its placer need not verify them again.
+    fn checksum(&self, _before: u32, _command: &Bytes) -> Option<u32> {
+        None
+    }
+
+    /// A follower has refused a frame with this command for its checksum. The frame ends at log
+    /// index `index`. If the command is damaged, the owner must stop this replica: it would send
+    /// the command for ever, and its group could commit nothing.
+    fn refused(&self, _index: u64, _command: &Bytes) {}
+
     /// Bytes of the command that a reference stands for.
     fn command_bytes(&self, reference: &Bytes) -> usize;
 

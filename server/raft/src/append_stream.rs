@@ -23,7 +23,7 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_common::limits::{RAFT_PIPELINE_BYTES_MAX, RAFT_PIPELINE_FRAMES_MAX};
-use ogee_proto::data::{Frame, Opcode};
+use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::link::LinkError;
 use openraft::errors::Timeout;
 use openraft::raft::StreamAppendResult;
@@ -103,7 +103,7 @@ where
     /// Sends entries that openraft's replication task has read from the log. `receive` in
     /// `deferred.rs` takes them on the follower. `take_reply` passes its reply to `count_copy`.
     fn send(&mut self, mut frame: AppendFrame) {
-        let payload = std::mem::take(&mut frame.payload);
+        let payload = frame.payload.clone();
         let head = self.peer.head(std::mem::take(&mut frame.message));
         let sent = clock::now();
         let answer = Box::pin(self.live.call(Opcode::RaftAppend, &head, payload));
@@ -120,7 +120,7 @@ where
         let (recalled, waiting) = if recall::has_references(&first) {
             (Some(recall::whole(peer, first).boxed()), SmallVec::new())
         } else {
-            (None, recall::frames_of(first))
+            (None, recall::frames_of(peer, first))
         };
         Self {
             peer,
@@ -152,7 +152,7 @@ where
 
     fn queue(&mut self, request: AppendRequest) {
         let entries = request.entries.len();
-        self.waiting = recall::frames_of(request);
+        self.waiting = recall::frames_of(self.peer, request);
         let bytes = self.waiting.iter().map(|frame| frame.payload_bytes).sum();
         let is_small = entries > 0 && !fills_round(entries, bytes);
         if self.is_trailing && is_small && self.peer.net.trailing.may_trail() {
@@ -218,6 +218,11 @@ where
     }
 
     fn finish(&self, done: &InFlightFrame, result: Result<Frame, LinkError>) -> Item {
+        if result.as_ref().is_ok_and(|reply| reply.header.status == Status::PayloadChecksum.code())
+            && let (Some(placer), Some(last)) = (&self.peer.net.placer, done.frame.last)
+        {
+            done.frame.payload.iter().for_each(|command| placer.refused(last.index, command));
+        }
         let frame = self.peer.answer(result)?;
         let reply = codec::decode_append_reply(frame.head(), done.frame.prev.as_ref())
             .map_err(|e| unreachable(&e))?;

@@ -69,7 +69,7 @@ pub fn log_batch(data: &[u8]) {
 pub fn raft_messages(data: &[u8]) {
     let half = data.len() / 2;
     let (message, payload) = data.split_at(half);
-    let _ = codec::decode_append(message, &Bytes::copy_from_slice(payload));
+    let _ = codec::decode_append(message, &Bytes::copy_from_slice(payload), None);
     let _ = codec::decode_append_reply(data, None);
     let _ = codec::decode_transfer(data);
     let _ = codec::decode_stored_membership(data);

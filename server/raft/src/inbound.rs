@@ -33,14 +33,19 @@ pub(crate) fn dispatch(
     if head.target != replica.id.0 {
         return responder.status(Status::UnknownCopyset);
     }
+    let placer = replica.placer.as_deref();
     match opcode {
-        Opcode::RaftAppend => match codec::decode_append(&head.message, &payload) {
+        Opcode::RaftAppend => match codec::decode_append(&head.message, &payload, placer) {
             Ok(request) if !request.entries.is_empty() && has_no_room(replica, payload.len()) => {
                 replica.heard(&request.vote);
                 responder.status(Status::NoSpace);
             }
             Ok(request) => append(replica, request, responder),
-            Err(codec::CodecError::Checksum) => responder.status(Status::PayloadChecksum),
+            Err(codec::CodecError::Checksum) => {
+                let group = replica.group;
+                tracing::warn!(target: "datapath", group, "the leader's entries arrived damaged");
+                responder.status(Status::PayloadChecksum);
+            }
             Err(error) => refuse(replica, opcode, &error, responder),
         },
         Opcode::RaftVote => vote(replica, &head.message, Ballot::Binding, responder),

@@ -220,6 +220,7 @@ impl RaftProcess {
             raft,
             machine: net.machine,
             fetch,
+            placer: net.placer,
             links: net.links,
             wal: self.wal.clone(),
             timer: net.timer,

@@ -51,20 +51,24 @@ async fn has(peer: &PeerClient, request: &AppendRequest, entry: LogId) -> bool {
         entries: vec![],
         leader_commit: None,
     };
-    let message = codec::encode_append(question).remove(0).message;
+    let message = codec::encode_append(question, None).remove(0).message;
     let asked = tokio::time::timeout(ANSWER_TIMEOUT, peer.ask(Opcode::RaftAppend, message));
     let Ok(Ok(frame)) = asked.await else { return false };
     matches!(codec::decode_append_reply(frame.head(), Some(&entry)), Ok(AppendResponse::Success))
 }
 
 /// Encodes a request, omitting all entries up to and including the last reference.
-pub(crate) fn frames_of(mut request: AppendRequest) -> SmallVec<[AppendFrame; 1]> {
+pub(crate) fn frames_of(
+    peer: &PeerClient,
+    mut request: AppendRequest,
+) -> SmallVec<[AppendFrame; 1]> {
+    let placer = peer.net.placer.as_deref();
     let Some(last) = request.entries.iter().rposition(is_reference) else {
-        return codec::encode_append(request);
+        return codec::encode_append(request, placer);
     };
     let known = request.entries.drain(..=last).next_back().map(|entry| entry.log_id);
     request.prev_log_id = known;
-    let mut frames = codec::encode_append(request);
+    let mut frames = codec::encode_append(request, placer);
     (frames[0].asks_for, frames[0].has_entries) = (known.map(|id| id.index), true);
     frames
 }

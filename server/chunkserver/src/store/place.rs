@@ -39,7 +39,7 @@ use super::state::{CopysetState, rows_of};
 use super::write::{NewPage, pages_in_row, pages_of, rows_touched};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
-use ogee_common::checksum::{PAGE, crc32c};
+use ogee_common::checksum::{PAGE, crc32c, crc32c_append, crc32c_append_page, fragment_crcs};
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES};
 use ogee_disk::DataFile;
@@ -231,6 +231,16 @@ impl CopysetPlacer {
     pub const fn new(store: Arc<CopysetStore>) -> Self {
         Self { store, is_leader: AtomicBool::new(true) }
     }
+
+    /// The head of a large write of whole pages.
+    fn placeable(&self, command: &Bytes) -> Option<WriteHead> {
+        let is_large = command.len() >= self.store.process.tuning.placed_bytes_min? as usize;
+        if !is_large || command.first() != Some(&(Opcode::Write as u8)) {
+            return None;
+        }
+        let Ok(Command::Write(head, _)) = Command::decode(command) else { return None };
+        is_aligned(&head.at).then_some(head)
+    }
 }
 
 impl Placer for CopysetPlacer {
@@ -239,20 +249,14 @@ impl Placer for CopysetPlacer {
     }
 
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool {
-        let process = &self.store.process;
-        let is_large =
-            process.tuning.placed_bytes_min.is_some_and(|min| command.len() >= min as usize);
-        if !is_large
-            || command.first() != Some(&(Opcode::Write as u8))
-            || process.space_state() != SpaceState::Roomy
-        {
+        let Some(head) = self.placeable(command) else { return false };
+        if self.store.process.space_state() != SpaceState::Roomy {
             return false;
         }
-        let Ok(Command::Write(head, _)) = Command::decode(command) else { return false };
         let mut state = self.store.state();
         // The attach epoch is not checked until the entry is applied.
         let is_gone = state.layers.is_gone(head.at.layer);
-        if !is_aligned(&head.at) || is_gone || !state.may_place() {
+        if is_gone || !state.may_place() {
             return false;
         }
         state.claims.entry((pos.index, pos.term.0)).or_insert(PlacementClaim::Expected);
@@ -265,6 +269,16 @@ impl Placer for CopysetPlacer {
 
     fn leads(&self, is_leader: bool) {
         self.is_leader.store(is_leader, Ordering::Relaxed);
+    }
+
+    fn checksum(&self, before: u32, command: &Bytes) -> Option<u32> {
+        let head = self.placeable(command)?;
+        let with_head = crc32c_append(before, &command[..head.encoded_len()]);
+        Some(head.crcs.into_iter().fold(with_head, crc32c_append_page))
+    }
+
+    fn refused(&self, index: u64, command: &Bytes) {
+        self.store.fail_if_damaged(index, command);
     }
 
     fn command_bytes(&self, reference: &Bytes) -> usize {
@@ -311,6 +325,12 @@ impl CopysetStore {
                     references[nth] = Some(placement.encode());
                     continue;
                 }
+                // Every replica has verified the data on arrival; a follower by `Placer::checksum`.
+                // The leader acknowledges the write, so it looks once more.
+                if is_leader && self.fail_if_damaged(pos.index, &command) {
+                    self.state().claims.remove(&key);
+                    continue;
+                }
                 match self.claim(&gate, nth, pos, &command, &mut files).await {
                     Ok(Some(job)) => jobs.push(job),
                     Ok(None) => drop(self.state().claims.remove(&key)),
@@ -355,8 +375,18 @@ impl CopysetStore {
         references
     }
 
-    /// Claims the slots for an entry's pages. Returns `None` if a slot is taken or the data is
-    /// corrupt; applying the entry reports the latter.
+    /// Whether `command` is a write that does not match its checksums. If so, this marks the
+    /// replica as damaged, and the daemon soon stops it.
+    fn fail_if_damaged(&self, index: u64, command: &Bytes) -> bool {
+        let Ok(Command::Write(head, data)) = Command::decode(command) else { return false };
+        let is_damaged = !fragment_crcs(head.at.offset, &data).eq(head.crcs);
+        if is_damaged {
+            self.note(&ChunkStoreError::Entry { index });
+        }
+        is_damaged
+    }
+
+    /// Claims the slots for an entry's pages. Returns `None` if a slot is taken.
     async fn claim(
         self: &Arc<Self>,
         gate: &GateGuard<'_>,
@@ -366,9 +396,6 @@ impl CopysetStore {
         files: &mut PlacementFiles,
     ) -> Result<Option<PlacementJob>> {
         let Ok(Command::Write(head, data)) = Command::decode(command) else { return Ok(None) };
-        if data.len() != head.crcs.len() * PAGE || !matches_crcs(&data, &head.crcs) {
-            return Ok(None);
-        }
         let version = Self::target(&head.at);
         let loaded = self.rows_to_change(version, pages_of(&head.at)).await?;
         {

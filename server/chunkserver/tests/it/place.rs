@@ -3,7 +3,8 @@
 
 use crate::support;
 use bytes::{Bytes, BytesMut};
-use ogee_chunkserver::store::{CopysetPlacer, SpaceState, StoreTuning};
+use ogee_chunkserver::store::{CopysetPlacer, ReplicaFault, SpaceState, StoreTuning};
+use ogee_common::checksum::crc32c_append;
 use ogee_common::id::{Term, VolumeSeq};
 use ogee_disk::{DataDir, DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, DropVersionHead, Status};
@@ -56,6 +57,52 @@ impl Replica {
             std::fs::read_dir(self.root().join("chunks/00000007")).expect("chunk directory");
         files.map(|file| file.expect("a file").metadata().expect("stat").blocks() * 512).sum()
     }
+}
+
+#[test]
+fn the_checksum_of_a_large_write_follows_from_its_head() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        let placer = &replica.parts().placer;
+        let data: Vec<u8> = (0..251).cycle().take(MIB as usize).collect();
+        let intact = write(1, MIB, data.clone()).encode();
+        assert_eq!(placer.checksum(7, &intact), Some(crc32c_append(7, &intact)));
+        assert_eq!(placer.checksum(7, &damaged(&intact)), placer.checksum(7, &intact));
+        assert_eq!(placer.checksum(7, &write(1, 512, data).encode()), None, "never placed");
+    });
+}
+
+#[test]
+fn a_refused_frame_fails_the_leader_only_if_its_own_copy_is_damaged() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        let (parts, large) = (replica.parts(), write(1, 0, content(1)).encode());
+        for intact in [&large, &open().encode(), &write(1, 512, vec![1; 8192]).encode()] {
+            parts.placer.refused(1, intact);
+        }
+        assert_eq!(parts.store.fault(), None);
+        parts.placer.refused(1, &damaged(&large));
+        assert_eq!(parts.store.fault(), Some(ReplicaFault::Damaged));
+    });
+}
+
+fn damaged(command: &[u8]) -> Bytes {
+    let mut bytes = command.to_vec();
+    bytes[command.len() / 2] ^= 1;
+    bytes.into()
+}
+
+#[test]
+fn a_leader_fails_if_a_write_was_damaged_in_its_memory() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        replica.apply(&open()).await;
+        let pos = LogPos { term: Term(1), index: replica.next_index() as u64 };
+        let (parts, command) = (replica.parts(), damaged(&write(1, 0, content(1)).encode()));
+        assert!(parts.placer.expect(pos, &command));
+        assert_eq!(parts.placer.place(vec![(pos, command)]).await, [None]);
+        assert_eq!(parts.store.fault(), Some(ReplicaFault::Damaged));
+    });
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::reader::{
     CodecError, Reader, Result, decode_membership, encode_membership, put_len, put_option_log_id,
     put_vote, whole,
 };
+use crate::api::Placer;
 use crate::types::{
     AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode, is_large_entry,
 };
@@ -42,7 +43,11 @@ pub(crate) struct AppendFrame {
 }
 
 /// Encodes a request as one frame, or as several in log order if its entries are many or large.
-pub(crate) fn encode_append(request: AppendRequest) -> SmallVec<[AppendFrame; 1]> {
+/// `placer` may know the checksums of large commands.
+pub(crate) fn encode_append(
+    request: AppendRequest,
+    placer: Option<&dyn Placer>,
+) -> SmallVec<[AppendFrame; 1]> {
     let mut frames = SmallVec::new();
     let mut prev = request.prev_log_id;
     let mut rest = request.entries.into_iter().peekable();
@@ -54,6 +59,7 @@ pub(crate) fn encode_append(request: AppendRequest) -> SmallVec<[AppendFrame; 1]
                 break;
             }
             let is_large = is_large_entry(bytes.len());
+            part.crc = continue_crc(part.crc, entry, placer);
             part.push(entry.log_id, kind, bytes);
             rest.next();
             if is_large {
@@ -111,7 +117,6 @@ impl FrameEntries {
         put_len(&mut self.headers, bytes.len());
         self.last = Some(id);
         if !bytes.is_empty() {
-            self.crc = crc32c_append(self.crc, &bytes);
             self.bytes += bytes.len();
             self.payload.push(bytes);
         }
@@ -126,8 +131,25 @@ fn entry_bytes(entry: &Entry) -> (u8, Bytes) {
     }
 }
 
-/// Decodes a frame; commands are slices of `payload`.
-pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendRequest> {
+/// What `placer` says about an entry's checksum ([`Placer::checksum`]).
+fn carried_crc(before: u32, entry: &Entry, placer: Option<&dyn Placer>) -> Option<u32> {
+    let EntryPayload::Normal(command) = &entry.payload else { return None };
+    placer?.checksum(before, &command.bytes)
+}
+
+/// Continues a frame's checksum with an entry. Reads its data only if it carries no checksums.
+fn continue_crc(before: u32, entry: &Entry, placer: Option<&dyn Placer>) -> u32 {
+    carried_crc(before, entry, placer)
+        .unwrap_or_else(|| crc32c_append(before, &entry_bytes(entry).1))
+}
+
+/// Decodes a frame; commands are slices of `payload`. The payload must match the frame's checksum,
+/// and each command must match its own checksums, if `placer` knows them.
+pub(crate) fn decode_append(
+    message: &[u8],
+    payload: &Bytes,
+    placer: Option<&dyn Placer>,
+) -> Result<AppendRequest> {
     let mut r = Reader(message);
     if r.u8("version")? != VERSION {
         return Err(CodecError::OutOfRange("version"));
@@ -171,6 +193,12 @@ pub(crate) fn decode_append(message: &[u8], payload: &Bytes) -> Result<AppendReq
     if offset != payload.len() {
         return Err(CodecError::Trailing(payload.len() - offset));
     }
+    // An older leader computes the frame's checksum from the data, even if that is damaged.
+    if entries.iter().any(|entry| carried_crc(0, entry, placer).is_some())
+        && entries.iter().fold(0, |before, entry| continue_crc(before, entry, placer)) != crc
+    {
+        return Err(CodecError::Checksum);
+    }
     Ok(AppendRequest { vote, prev_log_id, entries, leader_commit })
 }
 
@@ -184,9 +212,9 @@ fn decode_payload(kind: u8, bytes: Bytes) -> Result<EntryPayload<Command, u64, P
 }
 
 pub(crate) fn encode_append_reply(reply: &AppendResponse) -> Bytes {
-    let mut out = BytesMut::with_capacity(18);
+    let mut out = BytesMut::new();
     match reply {
-        AppendResponse::Success => out.put_u8(0),
+        AppendResponse::Success => return Bytes::from_static(&[0]),
         AppendResponse::Conflict => out.put_u8(1),
         AppendResponse::HigherVote(vote) => {
             out.put_u8(2);

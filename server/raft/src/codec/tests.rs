@@ -1,13 +1,15 @@
 //! Golden bytes, round trips and garbage.
 
 use super::*;
-use crate::api::{Applied, LogPos, RaftSnapshot};
+use crate::api::{Applied, LogPos, Placer, RaftSnapshot};
 use crate::codec::reader::decode_membership;
 use crate::types::{
     AppendRequest, AppendResponse, Command, Entry, LogId, Membership, PeerNode, StoredMembership,
     TransferRequest, TransferResponse, Vote, VoteRequest, VoteResponse, log_id_at,
 };
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
+use ogee_common::checksum::crc32c_append;
 use ogee_common::id::Term;
 use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_COMMAND_BYTES_MAX};
 use openraft::EntryPayload;
@@ -71,10 +73,51 @@ fn beats_survive_the_way_and_garbage_does_not() {
 }
 
 fn one_frame(request: AppendRequest) -> (Bytes, Bytes) {
-    let frames = encode_append(request);
+    let frames = encode_append(request, None);
     assert_eq!(frames.len(), 1);
     let frame = frames.into_iter().next().expect("one");
     (frame.message, joined(&frame.payload))
+}
+
+/// Its commands carry their checksum in their first byte, which all other bytes must equal.
+struct UniformCommands;
+
+impl Placer for UniformCommands {
+    fn checksum(&self, before: u32, command: &Bytes) -> Option<u32> {
+        (command.len() > 5).then(|| crc32c_append(before, &vec![command[0]; command.len()]))
+    }
+
+    fn opened(&self, _: u64) {}
+
+    fn expect(&self, _: LogPos, _: &Bytes) -> bool {
+        false
+    }
+
+    fn place(&self, _: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
+        unreachable!("nothing is expected")
+    }
+
+    fn command_bytes(&self, _: &Bytes) -> usize {
+        unreachable!("nothing is placed")
+    }
+
+    fn recall(&self, _: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        unreachable!("nothing is placed")
+    }
+}
+
+#[test]
+fn a_command_damaged_in_the_leader_is_refused_if_either_side_knows_its_checksums() {
+    let knows = Some(&UniformCommands as &dyn Placer);
+    for (leader, follower) in [(knows, knows), (knows, None), (None, knows)] {
+        for (data, error) in [(b"aaaaaa", None), (b"aaabaa", Some(CodecError::Checksum))] {
+            let mut request = sample_append();
+            request.entries[2] = command(7, 44, data);
+            let frame = encode_append(request, leader).remove(0);
+            let decoded = decode_append(&frame.message, &joined(&frame.payload), follower);
+            assert_eq!(decoded.err(), error);
+        }
+    }
 }
 
 fn joined(pieces: &[Bytes]) -> Bytes {
@@ -144,7 +187,7 @@ fn golden_messages() {
 fn append_survives_the_way_without_copies() {
     let request = sample_append();
     let (message, payload) = one_frame(request.clone());
-    let back = decode_append(&message, &payload).expect("what was encoded");
+    let back = decode_append(&message, &payload, None).expect("what was encoded");
     assert!(same(&back, &request));
     let EntryPayload::Normal(Command { bytes: first, .. }) = &back.entries[1].payload else {
         panic!("a command")
@@ -153,7 +196,7 @@ fn append_survives_the_way_without_copies() {
     let heartbeat =
         AppendRequest { prev_log_id: None, leader_commit: None, entries: vec![], ..request };
     let (message, payload) = one_frame(heartbeat.clone());
-    assert!(same(&decode_append(&message, &payload).expect("a heartbeat"), &heartbeat));
+    assert!(same(&decode_append(&message, &payload, None).expect("a heartbeat"), &heartbeat));
 }
 
 #[test]
@@ -178,13 +221,14 @@ fn frames_for(lens: &[usize]) -> usize {
         leader_commit: Some(id(2, 9)),
         entries: entries.clone(),
     };
-    let frames = encode_append(request);
+    let frames = encode_append(request, None);
     let count = frames.len();
     let (mut prev, mut back) = (Some(id(2, 9)), Vec::new());
     for frame in frames {
         assert!(frame.payload_bytes <= RAFT_APPEND_BYTES_MAX);
         assert_eq!(frame.prev, prev);
-        let part = decode_append(&frame.message, &joined(&frame.payload)).expect("each is whole");
+        let part =
+            decode_append(&frame.message, &joined(&frame.payload), None).expect("each is whole");
         assert_eq!((part.prev_log_id, part.entries.last().map(|e| e.log_id)), (prev, frame.last));
         prev = frame.last;
         back.extend(part.entries);
@@ -200,7 +244,7 @@ fn damaged_payloads_are_noticed() {
         let mut damaged = payload.to_vec();
         damaged[at] ^= 1;
         assert_eq!(
-            decode_append(&message, &Bytes::from(damaged)).err(),
+            decode_append(&message, &Bytes::from(damaged), None).err(),
             Some(CodecError::Checksum)
         );
     }
@@ -224,7 +268,7 @@ fn what_no_leader_sends_is_refused() {
         let mut request = sample_append();
         change(&mut request);
         let (message, payload) = one_frame(request);
-        assert!(matches!(decode_append(&message, &payload), Err(CodecError::OutOfRange(_))));
+        assert!(matches!(decode_append(&message, &payload, None), Err(CodecError::OutOfRange(_))));
     };
     refused(|r| r.vote = Vote::new(7, 3));
     refused(|r| r.vote = Vote::new_committed(6, 3));
@@ -305,7 +349,7 @@ proptest! {
             entries,
         };
         let (message, payload) = one_frame(request.clone());
-        prop_assert!(same(&decode_append(&message, &payload).expect("what was encoded"), &request));
+        prop_assert!(same(&decode_append(&message, &payload, None).expect("what was encoded"), &request));
     }
 
     #[test]
@@ -365,14 +409,14 @@ proptest! {
         ];
         for source in sources {
             let bytes = mangled(source, cut, &flips, &tail);
-            if let Ok(request) = decode_append(&bytes, &payload) {
+            if let Ok(request) = decode_append(&bytes, &payload, None) {
                 let first = request.prev_log_id.map_or(0, |p| p.index + 1);
                 for (i, entry) in request.entries.iter().enumerate() {
                     prop_assert_eq!(entry.log_id.index, first + i as u64);
                     prop_assert!(entry.log_id.leader_id.term <= request.vote.leader_id.term);
                 }
             }
-            let _ = decode_append(&message, &Bytes::from(mangled(&payload, cut, &flips, &tail)));
+            let _ = decode_append(&message, &Bytes::from(mangled(&payload, cut, &flips, &tail)), None);
             let _ = decode_append_reply(&bytes, None);
             let _ = decode_vote(&bytes);
             let _ = decode_vote_reply(&bytes);

@@ -23,6 +23,18 @@ fn commands(range: std::ops::Range<u8>) -> Vec<Bytes> {
 }
 
 #[test]
+fn a_command_damaged_in_the_leader_reaches_no_follower_and_the_leader_hears_of_it() {
+    let mut cluster = Cluster::start(forgetful());
+    let old = cluster.leader(1);
+    propose_all(&cluster, old, &commands(0..3));
+    drop(cluster.node(old).group(1).propose(Bytes::from_static(b"damaged"), None));
+    wait("the refusal", || cluster.node(old).watched[&1].refused.load(Ordering::Relaxed) > 0);
+    cluster.kill(old);
+    propose_all(&cluster, cluster.leader(1), &commands(3..6));
+    cluster.converged(1, &commands(0..6));
+}
+
+#[test]
 fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
     let mut cluster = Cluster::start(forgetful());
     let leader = cluster.leader(1);

@@ -50,6 +50,8 @@ pub struct Watched {
     pub placed: AtomicU64,
     /// Commands that were read back to be sent.
     pub recalled: AtomicU64,
+    /// How often a follower refused the command `damaged`.
+    pub refused: AtomicU64,
     /// Makes placing wait while it is true.
     pub untidy: watch::Sender<bool>,
 }

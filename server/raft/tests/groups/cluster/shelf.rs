@@ -3,6 +3,7 @@
 use super::machine::Watched;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use ogee_common::checksum::crc32c_append;
 use ogee_raft::{LogPos, Placer};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,6 +48,14 @@ impl Placer for Shelf {
             };
             commands.into_iter().map(place).collect()
         })
+    }
+
+    fn checksum(&self, before: u32, command: &Bytes) -> Option<u32> {
+        (command == "damaged").then(|| crc32c_append(before, b"correct"))
+    }
+
+    fn refused(&self, _index: u64, command: &Bytes) {
+        self.watched.refused.fetch_add(u64::from(command == "damaged"), Ordering::Relaxed);
     }
 
     fn command_bytes(&self, reference: &Bytes) -> usize {
