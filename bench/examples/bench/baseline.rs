@@ -6,7 +6,7 @@
 
 use crate::bed::{Bed, REPLICAS};
 use crate::generator::Settings;
-use crate::load::{DISK_LOADS, Load};
+use crate::load::{DISK_LOADS, Load, SUSTAINED};
 use crate::quiet::wait_quiet;
 use crate::row::Run;
 use crate::system::{Group, Point};
@@ -21,6 +21,12 @@ pub(crate) const CURRENT: &str = "vs-baseline";
 /// Pairs of each load in one repetition: one in each order.
 pub(crate) const PAIRS_PER_TURN: usize = 2;
 const VOLUME: &str = "bench";
+/// Seconds of ramp, and the least seconds of measurement, of [`SUSTAINED`]. From 6,000 IOPS on, the
+/// ramp outlasts the 256 MiB of log for which checkpoints wait.
+const SUSTAINED_SECONDS: u32 = 12;
+
+/// The loads of a repetition. The long one is last, so that it leaves nothing to the others.
+pub(crate) const STAGES: [&[Load]; 2] = [&DISK_LOADS, &[SUSTAINED]];
 
 /// A cluster of each build.
 #[derive(Debug)]
@@ -37,10 +43,10 @@ impl TwoBuilds {
     }
 }
 
-/// Every load on both systems, in this order.
-fn round(systems: [&'static str; 2]) -> Vec<Point> {
+/// Each load on both systems, in this order.
+fn round(loads: &[Load], systems: [&'static str; 2]) -> Vec<Point> {
     let pair = |load: Load| systems.map(|system| Point { system, load });
-    DISK_LOADS.into_iter().flat_map(pair).collect()
+    loads.iter().copied().flat_map(pair).collect()
 }
 
 impl Group for TwoBuilds {
@@ -49,14 +55,14 @@ impl Group for TwoBuilds {
     }
 
     fn points(&self) -> Vec<Point> {
-        round([CURRENT, BASELINE])
+        STAGES.map(|loads| round(loads, [CURRENT, BASELINE])).concat()
     }
 
     fn turn(&self, repetition: u32) -> Vec<Point> {
         let mut rounds: [_; PAIRS_PER_TURN] = [[CURRENT, BASELINE], [BASELINE, CURRENT]];
         // The first load after a restart meets cold daemons.
         rounds.rotate_left(usize::from(repetition.is_multiple_of(2)));
-        rounds.map(round).concat()
+        STAGES.map(|loads| rounds.map(|systems| round(loads, systems)).concat()).concat()
     }
 
     fn repeats_disturbed_runs(&self) -> bool {
@@ -87,7 +93,12 @@ impl Group for TwoBuilds {
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         wait_quiet(&[self.current.processes()?, self.baseline.processes()?].concat());
         let bed = if point.system == BASELINE { &self.baseline } else { &self.current };
-        let settings = Settings { ogee: bed.cluster()?.program().to_owned(), ..settings.clone() };
+        let mut settings =
+            Settings { ogee: bed.cluster()?.program().to_owned(), ..settings.clone() };
+        if point.load == SUSTAINED {
+            settings.ramp = SUSTAINED_SECONDS;
+            settings.runtime = settings.runtime.max(SUSTAINED_SECONDS);
+        }
         let written = || bed.metric("ogee_data_written_bytes_total");
         let before = written()?;
         let mut run = bed.bench(&settings, &point.load, seed, &[VOLUME.to_owned()])?;

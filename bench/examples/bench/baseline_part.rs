@@ -4,8 +4,8 @@
 //! that are minutes apart.
 
 use crate::bars::Figure::{self, Cpu, Iops, Memory, P99, WriteAmplification};
-use crate::baseline::{BASELINE, CURRENT, PAIRS_PER_TURN};
-use crate::load::{DISK_LOADS, Load, RANDREAD_D1, RANDWRITE_D1, RANDWRITE_D32, SEQREAD, SEQWRITE};
+use crate::baseline::{BASELINE, CURRENT, PAIRS_PER_TURN, STAGES};
+use crate::load::{Load, RANDREAD_D1, RANDWRITE_D1, RANDWRITE_D32, SEQREAD, SEQWRITE};
 use crate::machine::Environment;
 use crate::markdown::{fixed, grid, marks, thousands};
 use crate::row::{Row, find};
@@ -15,6 +15,9 @@ Both clusters are up together, and their logs have their full size. Each load ru
 after the other; a repetition has such a pair in each order. Reads come from a cache that was filled
 just before. CPU and bytes are divided by the writes that the daemons counted. Memory is that of all
 daemons at the end of the load.
+
+Short runs of small writes are bursts: much of their write-back happens afterwards, and its time and
+CPU are not counted. The *sustained* load runs at least 12 s, after 12 s of ramp.
 
 `now` and `before` are medians. The ratio is the geometric mean over the pairs, with its 95 % range
 over the repetitions. A bold bar is a target; the others allow 5 % for the worse. A verdict is
@@ -122,7 +125,7 @@ fn line(rows: &[Row], load: &Load, (figure, name, show): Shown) -> Option<Vec<St
 /// Every figure with its bar. Targets are bold.
 pub(crate) fn table(rows: &[Row]) -> String {
     let of_load = |load: Load| FIGURES.into_iter().filter_map(move |f| line(rows, &load, f));
-    let lines: Vec<_> = DISK_LOADS.into_iter().flat_map(of_load).collect();
+    let lines: Vec<_> = STAGES.concat().into_iter().flat_map(of_load).collect();
     if lines.is_empty() {
         return "Nothing to compare: that takes two repetitions with both builds.\n".to_owned();
     }
