@@ -543,14 +543,15 @@ impl CopysetStore {
     }
 
     /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above
-    /// its `last_index`.
+    /// its `last_index`. A page that may be ahead is reported as damaged, which a repair ignores.
+    /// The other pages are sent, because a guest's read may be waiting for one of them.
     async fn row_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<RowsAnswer> {
         if u32::from(row) >= ROWS_PER_CHUNK {
             return Err(ChunkStoreError::Fetch { what: "request for a row" });
         }
         let applied = self.state().applied_index();
         let rows =
-            self.fetched_row(version, row, 0, AheadPolicy::Refused).await?.into_iter().collect();
+            self.fetched_row(version, row, 0, AheadPolicy::Damaged).await?.into_iter().collect();
         let gone = self.state().version(version).is_none();
         Ok(RowsAnswer { applied, gone, next_row: row + 1, rows, ..RowsAnswer::default() })
     }

@@ -220,6 +220,21 @@ fn a_page_with_another_checksum_is_not_taken() {
 }
 
 #[test]
+fn a_restarted_replica_helps_with_the_good_pages_of_a_row_that_has_a_bad_one() {
+    run(async {
+        let (own, mut other) = pair().await;
+        other.checkpoint().await;
+        other.kill().await;
+        own.rot(1, 100);
+        own.rot(1, 4096 + 100);
+        other.rot(1, 4096 + 200);
+        let others = [Other(Some(other.store()))];
+        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("mended"), [7; 4096]);
+        assert!(is_corrupt(&mending_read(&own, &others, 1, 4096, 4096).await, 1), "bad on both");
+    });
+}
+
+#[test]
 fn two_bad_copies_need_a_third() {
     run(async {
         let (own, other) = pair().await;
