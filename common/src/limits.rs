@@ -41,6 +41,11 @@ pub const FRAME_MEMORY_KEPT_BYTES: usize = 16 << 20;
 /// Size of that pool in a chunkserver, which frees what it has not used for two seconds. Its log
 /// holds up to [`WAL_CACHE_BYTES`] of frames for a slow follower, and releases them in bursts.
 pub const FRAME_MEMORY_TENDED_BYTES: usize = WAL_CACHE_BYTES;
+/// Size of a transparent huge page, on x86-64 and on arm64 with 4 KiB pages.
+pub const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// Size of a chunkserver's arena for large frames, which its log caches and queues. A huge page of
+/// it takes no memory once all of it has been free for two seconds.
+pub const FRAME_ARENA_BYTES: usize = WAL_CACHE_BYTES + WAL_QUEUE_BYTES_MAX;
 /// Bytes of one IO given to the SDK: 64 MiB. Larger ones are refused, not split without bound.
 pub const IO_BYTES_MAX: u32 = 64 << 20;
 /// Longest ancestry of a layer. Clones beyond this depth are refused until the cluster has

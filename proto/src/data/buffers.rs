@@ -1,4 +1,5 @@
-//! A pool of buffers for large frames, by default up to [`FRAME_MEMORY_KEPT_BYTES`].
+//! Buffers for large frames. The largest come from the process's [`FrameArena`], if it has one with
+//! room. The others come from a pool, which by default keeps up to [`FRAME_MEMORY_KEPT_BYTES`].
 //!
 //! The allocator would return buffers this large to the kernel and fault them in again, zeroed,
 //! page by page. The pool is LIFO, because a recently used buffer is still in the CPU cache. It is
@@ -7,6 +8,8 @@
 //! A buffer ends at a page boundary. The data of a write is last in its frame, so whole pages of
 //! data are aligned for direct IO.
 
+use super::arena::FrameArena;
+use bytes::BytesMut;
 use ogee_common::checksum::PAGE;
 use ogee_common::limits::{FRAME_MEMORY_KEPT_BYTES, FRAME_MEMORY_TENDED_BYTES};
 use parking_lot::Mutex;
@@ -16,50 +19,91 @@ use std::ops::{Deref, DerefMut, Range};
 const UNIT_BYTES: usize = 64 << 10;
 /// A pooled buffer is skipped if it is more than this many times larger than needed.
 const EXCESS_MAX: usize = 4;
+/// Shorter frames stay out of the arena. The log caches them for long, and each could pin a huge
+/// page. By default they are not written with direct IO either.
+const ARENA_BYTES_MIN: usize = 256 << 10;
 
-static KEPT: Mutex<BufferPool> =
-    Mutex::new(BufferPool { bytes: 0, memory: Vec::new(), idle: 0, is_tended: false });
+static KEPT: Mutex<BufferPool> = Mutex::new(BufferPool::EMPTY);
 
-#[derive(Debug)]
 struct BufferPool {
+    arena: Option<FrameArena>,
     bytes: usize,
     /// Oldest first.
-    memory: Vec<Box<[u8]>>,
-    /// So many of the oldest were not used since the last [`take_idle_buffers`].
+    memory: Vec<BytesMut>,
+    /// So many of the oldest were not used since the last [`release_idle_frames`].
     idle: usize,
-    /// Somebody calls that function.
-    is_tended: bool,
 }
 
-/// Removes the pooled buffers of large frames that were not used since the last call. Once a
-/// process calls this, its pool grows up to [`FRAME_MEMORY_TENDED_BYTES`].
-pub fn take_idle_buffers() -> Vec<Box<[u8]>> {
-    let mut kept = KEPT.lock();
-    let BufferPool { bytes, memory, idle, is_tended } = &mut *kept;
-    let taken: Vec<_> = memory.drain(..*idle).collect();
-    *bytes -= taken.iter().map(|memory| memory.len()).sum::<usize>();
-    (*idle, *is_tended) = (memory.len(), true);
-    taken
+impl BufferPool {
+    const EMPTY: Self = Self { arena: None, bytes: 0, memory: Vec::new(), idle: 0 };
+
+    /// Memory that can hold `len` bytes before a page boundary.
+    fn take(&mut self, len: usize) -> Option<BytesMut> {
+        let arena = self.arena.as_mut().filter(|_| len >= ARENA_BYTES_MIN);
+        arena.and_then(|arena| arena.take(len.next_multiple_of(PAGE))).or_else(|| {
+            let fits = pooled_size(len)..=pooled_size(len) * EXCESS_MAX;
+            let at = self.memory.iter().rposition(|memory| fits.contains(&memory.len()))?;
+            self.idle -= usize::from(at < self.idle);
+            self.bytes -= self.memory[at].len();
+            Some(self.memory.remove(at))
+        })
+    }
+
+    /// Keeps `memory`, or returns it to be freed outside the lock.
+    fn put(&mut self, memory: BytesMut) -> Option<BytesMut> {
+        let limit =
+            if self.arena.is_some() { FRAME_MEMORY_TENDED_BYTES } else { FRAME_MEMORY_KEPT_BYTES };
+        match &mut self.arena {
+            Some(arena) if arena.owns(&memory) => arena.put(memory),
+            _ if self.bytes + memory.len() > limit => return Some(memory),
+            _ => {
+                self.bytes += memory.len();
+                self.memory.push(memory);
+            }
+        }
+        None
+    }
+
+    /// Removes the pooled buffers that were not used since the last call.
+    fn take_idle(&mut self) -> Vec<BytesMut> {
+        let taken: Vec<_> = self.memory.drain(..self.idle).collect();
+        self.bytes -= taken.iter().map(BytesMut::len).sum::<usize>();
+        self.idle = self.memory.len();
+        taken
+    }
 }
 
-/// A fixed-length buffer with arbitrary initial content. Returns to the pool on drop.
+const fn pooled_size(len: usize) -> usize {
+    (len + PAGE).next_multiple_of(UNIT_BYTES)
+}
+
+/// Gives this process an arena for large frames, unless it has one. `memory` must return whole,
+/// aligned huge pages. The pool then grows up to [`FRAME_MEMORY_TENDED_BYTES`], so call
+/// [`release_idle_frames`] periodically.
+pub fn use_frame_arena(memory: impl FnOnce() -> BytesMut) {
+    KEPT.lock().arena.get_or_insert_with(|| FrameArena::new(memory()));
+}
+
+/// Calls `release` for the memory of arena and pool that was not used since the last call.
+pub fn release_idle_frames(mut release: impl FnMut(&mut [u8])) {
+    let idle = KEPT.lock().take_idle();
+    idle.into_iter().for_each(|mut memory| release(&mut memory));
+    if let Some(arena) = &mut KEPT.lock().arena {
+        arena.release_idle(release);
+    }
+}
+
+/// A fixed-length buffer with arbitrary initial content. Its memory is reused after the drop.
 #[derive(Debug)]
 pub(super) struct Buffer {
-    memory: Box<[u8]>,
+    memory: BytesMut,
     used: Range<usize>,
 }
 
 impl Buffer {
     pub(super) fn take(len: usize) -> Self {
-        let size = (len + PAGE).next_multiple_of(UNIT_BYTES);
-        let fits = size..=size * EXCESS_MAX;
-        let mut kept = KEPT.lock();
-        let found = kept.memory.iter().rposition(|memory| fits.contains(&memory.len()));
-        kept.idle -= usize::from(found.is_some_and(|at| at < kept.idle));
-        let found = found.map(|at| kept.memory.remove(at));
-        kept.bytes -= found.as_ref().map_or(0, |memory| memory.len());
-        drop(kept);
-        let memory = found.unwrap_or_else(|| vec![0; size].into_boxed_slice());
+        let found = KEPT.lock().take(len);
+        let memory = found.unwrap_or_else(|| BytesMut::zeroed(pooled_size(len)));
         let start = (memory.as_ptr().addr() + len).wrapping_neg() % PAGE;
         Self { memory, used: start..start + len }
     }
@@ -67,14 +111,7 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let memory = std::mem::take(&mut self.memory);
-        let mut kept = KEPT.lock();
-        let limit =
-            if kept.is_tended { FRAME_MEMORY_TENDED_BYTES } else { FRAME_MEMORY_KEPT_BYTES };
-        if kept.bytes + memory.len() <= limit {
-            kept.bytes += memory.len();
-            kept.memory.push(memory);
-        }
+        let _surplus = KEPT.lock().put(std::mem::take(&mut self.memory));
     }
 }
 
@@ -95,5 +132,27 @@ impl DerefMut for Buffer {
 impl AsRef<[u8]> for Buffer {
     fn as_ref(&self) -> &[u8] {
         self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_common::limits::HUGE_PAGE_BYTES;
+
+    #[test]
+    fn the_pool_stands_in_while_the_arena_is_full() {
+        let arena = Some(FrameArena::new(BytesMut::zeroed(HUGE_PAGE_BYTES)));
+        let (mut pool, len) = (BufferPool { arena, ..BufferPool::EMPTY }, HUGE_PAGE_BYTES / 2 + 1);
+        assert!(pool.put(BytesMut::zeroed(pooled_size(len))).is_none());
+        for _ in 0..2 {
+            let taken: Vec<_> = std::iter::from_fn(|| pool.take(len)).collect();
+            let sizes: Vec<_> = taken.iter().map(BytesMut::len).collect();
+            assert_eq!(sizes, [len.next_multiple_of(PAGE), pooled_size(len)]);
+            assert!(taken.into_iter().all(|memory| pool.put(memory).is_none()));
+        }
+        assert!(pool.put(BytesMut::zeroed(FRAME_MEMORY_TENDED_BYTES)).is_some(), "too much");
+        assert_eq!([pool.take_idle().len(), pool.take_idle().len(), pool.bytes], [0, 1, 0]);
+        assert!(pool.take(ARENA_BYTES_MIN - 1).is_none(), "too short for the arena");
     }
 }

@@ -5,6 +5,7 @@
 //! the fields of the operation, the payload raw data. Byte tables: `docs/internals/protocol.md`;
 //! golden files: `proto/tests/golden`.
 
+mod arena;
 mod buffers;
 mod codec;
 mod command;
@@ -15,7 +16,7 @@ mod paste;
 mod reader;
 mod reply;
 
-pub use buffers::take_idle_buffers;
+pub use buffers::{release_idle_frames, use_frame_arena};
 pub use codec::DecodeError;
 pub use command::{
     Command, DropVersionHead, FlattenHead, MergeHead, NOBODY_READS, ReclaimHead, ReclaimPages,

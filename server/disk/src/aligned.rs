@@ -1,8 +1,11 @@
 //! [`AlignedBuf`]: a buffer for direct IO, used to write and read the log.
 //!
 //! It is page-aligned and holds whole pages. It never moves or grows, so the kernel can read it
-//! while a write is in flight. A `Vec` with one page of slack backs it, which avoids unsafe code.
+//! while a write is in flight. It is cut from a larger allocation, which avoids unsafe code.
 
+use crate::io::{release_pages, want_huge_pages};
+use bytes::{Buf as _, BytesMut};
+use ogee_common::limits::HUGE_PAGE_BYTES;
 use std::ops::{Deref, DerefMut};
 
 /// Alignment and granularity of direct IO, bytes. A page: devices with 512-byte and with 4 KiB
@@ -13,30 +16,52 @@ pub const ALIGN: usize = 4096;
 /// segments, and the allocator would keep that much for the life of the process.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 
+/// At least `bytes` zeros, in one or more whole and aligned units.
+fn aligned_zeros(bytes: usize, unit: usize) -> BytesMut {
+    let bytes = bytes.max(1).next_multiple_of(unit);
+    let mut memory = BytesMut::zeroed(bytes + unit);
+    memory.advance(memory.as_ptr().addr().wrapping_neg() % unit);
+    memory.truncate(bytes);
+    memory
+}
+
+/// At least `bytes` of arbitrary content in whole huge pages, which take memory once they are used.
+/// A disk gets a direct write from them in one piece instead of page by page (ADR 0025). If the
+/// kernel has no huge pages, it uses small ones.
+#[must_use]
+pub fn huge_pages(bytes: usize) -> BytesMut {
+    let mut memory = aligned_zeros(bytes, HUGE_PAGE_BYTES);
+    want_huge_pages(&mut memory, true);
+    // The allocator may have used this memory before, in small pages.
+    release_pages(&mut memory);
+    memory
+}
+
 /// A page-aligned byte buffer of fixed capacity. Dereferences to its filled part. The default has
 /// no capacity and allocates nothing.
 #[derive(Debug, Default)]
 pub struct AlignedBuf {
-    raw: Vec<u8>,
-    start: usize,
-    capacity: usize,
+    raw: BytesMut,
     len: usize,
+    is_huge: bool,
 }
 
 impl AlignedBuf {
     /// A buffer of at least `capacity` bytes, rounded up to pages, empty and zeroed.
     #[must_use]
     pub fn with_capacity(capacity: usize) -> Self {
-        let capacity = capacity.next_multiple_of(ALIGN).max(ALIGN);
-        let raw = vec![0u8; capacity + ALIGN];
-        let start = raw.as_ptr().align_offset(ALIGN);
-        assert!(start < ALIGN, "one page of slack is enough to align a byte vector");
-        Self { raw, start, capacity, len: 0 }
+        Self { raw: aligned_zeros(capacity, ALIGN), len: 0, is_huge: false }
+    }
+
+    /// An empty buffer of at least `capacity` bytes in [`huge_pages`], for many writes.
+    #[must_use]
+    pub fn in_huge_pages(capacity: usize) -> Self {
+        Self { raw: huge_pages(capacity), len: 0, is_huge: true }
     }
 
     /// Capacity in bytes.
-    pub const fn capacity(&self) -> usize {
-        self.capacity
+    pub fn capacity(&self) -> usize {
+        self.raw.len()
     }
 
     /// Sets the length to 0 without zeroing the memory.
@@ -49,9 +74,8 @@ impl AlignedBuf {
     /// # Panics
     /// When they do not fit: the caller sizes the buffer before it fills it.
     pub fn extend(&mut self, bytes: &[u8]) {
-        assert!(bytes.len() <= self.capacity - self.len, "aligned buffer overflow");
-        let at = self.start + self.len;
-        self.raw[at..at + bytes.len()].copy_from_slice(bytes);
+        assert!(bytes.len() <= self.capacity() - self.len, "aligned buffer overflow");
+        self.raw[self.len..][..bytes.len()].copy_from_slice(bytes);
         self.len += bytes.len();
     }
 
@@ -59,7 +83,7 @@ impl AlignedBuf {
     pub fn pad_to(&mut self, granularity: usize) {
         debug_assert!(ALIGN.is_multiple_of(granularity));
         let end = self.len.next_multiple_of(granularity);
-        self.raw[self.start + self.len..self.start + end].fill(0);
+        self.raw[self.len..end].fill(0);
         self.len = end;
     }
 
@@ -68,15 +92,18 @@ impl AlignedBuf {
     /// # Panics
     /// If `len` exceeds the capacity.
     pub fn set_len(&mut self, len: usize) {
-        assert!(len <= self.capacity, "aligned buffer overflow");
+        assert!(len <= self.capacity(), "aligned buffer overflow");
         self.len = len;
     }
 }
 
 impl Drop for AlignedBuf {
     fn drop(&mut self) {
-        if self.capacity > KEPT_BYTES_MAX {
-            crate::io::release_pages(&mut self.raw);
+        if self.is_huge {
+            want_huge_pages(&mut self.raw, false);
+        }
+        if self.is_huge || self.capacity() > KEPT_BYTES_MAX {
+            release_pages(&mut self.raw);
         }
     }
 }
@@ -85,7 +112,7 @@ impl Deref for AlignedBuf {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        &self.raw[self.start..self.start + self.len]
+        &self.raw[..self.len]
     }
 }
 
@@ -97,13 +124,31 @@ impl AsRef<[u8]> for AlignedBuf {
 
 impl DerefMut for AlignedBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.raw[self.start..self.start + self.len]
+        &mut self.raw[..self.len]
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Whether the kernel was asked for huge pages at `address`.
+    fn is_advised(address: usize) -> bool {
+        let maps = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
+        let end =
+            |line: &str| usize::from_str_radix(line.split_once('-')?.1.split(' ').next()?, 16).ok();
+        let mut own = maps.lines().skip_while(|line| end(line).is_none_or(|end| end <= address));
+        own.find(|line| line.starts_with("VmFlags:")).expect("a mapping").contains(" hg")
+    }
+
+    #[test]
+    fn huge_pages_are_whole_and_asked_for() {
+        let buf = AlignedBuf::in_huge_pages(HUGE_PAGE_BYTES + 1);
+        let start = buf.as_ptr().addr();
+        assert_eq!((start % HUGE_PAGE_BYTES, buf.capacity()), (0, 2 * HUGE_PAGE_BYTES));
+        let is_supported = std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists();
+        assert_eq!([start, start + buf.capacity() - 1].map(is_advised), [is_supported; 2]);
+    }
 
     #[test]
     fn is_aligned_and_pads() {

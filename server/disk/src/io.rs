@@ -62,16 +62,24 @@ pub(crate) fn drop_cached(file: &File, offset: u64, len: u64) {
 /// Returns the whole pages inside `memory` to the kernel. Their content is unspecified afterwards.
 /// Call it before you free a large buffer: the allocator may keep it resident for good.
 pub fn release_pages(memory: &mut [u8]) {
+    advise(memory, libc::MADV_DONTNEED);
+}
+
+/// Asks the kernel to back `memory` with transparent huge pages, or no longer. It may refuse.
+pub(crate) fn want_huge_pages(memory: &mut [u8], is_wanted: bool) {
+    advise(memory, if is_wanted { libc::MADV_HUGEPAGE } else { libc::MADV_NOHUGEPAGE });
+}
+
+/// Calls madvise for the whole pages inside `memory`. `advice` must leave them accessible.
+fn advise(memory: &mut [u8], advice: libc::c_int) {
     // SAFETY: sysconf takes no pointers.
     let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     let Ok(page @ 1..) = usize::try_from(page) else { return };
     let before = memory.as_ptr().addr().wrapping_neg() % page;
     let Some(rest) = memory.get_mut(before..) else { return };
     // SAFETY: the range is whole pages inside `memory`, which is borrowed exclusively. They stay
-    // mapped, so the call is like a write of other bytes.
-    unsafe {
-        libc::madvise(rest.as_mut_ptr().cast(), rest.len() / page * page, libc::MADV_DONTNEED)
-    };
+    // mapped, so the call is at most like a write of other bytes.
+    unsafe { libc::madvise(rest.as_mut_ptr().cast(), rest.len() / page * page, advice) };
 }
 
 /// Appends up to `len` bytes from the page cache and returns their number. Fails with `WouldBlock`

@@ -20,7 +20,7 @@ pub mod meta;
 mod power;
 mod simulated;
 
-pub use aligned::{ALIGN, AlignedBuf};
+pub use aligned::{ALIGN, AlignedBuf, huge_pages};
 pub use cold_reads::{ColdReads, Part};
 pub use data_dir::{DataDir, DiskUsage};
 pub use data_file::{DataCounters, DataFile};

@@ -136,8 +136,9 @@ fn open_direct(path: &Path) -> io::Result<(File, bool)> {
 }
 
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
-    let mut zeros = AlignedBuf::with_capacity(ZERO_STEP);
+    let mut zeros = AlignedBuf::in_huge_pages(ZERO_STEP);
     zeros.set_len(ZERO_STEP);
+    zeros.fill(0);
     for at in (0..bytes).step_by(ZERO_STEP) {
         let step = usize::try_from(bytes - at).unwrap_or(ZERO_STEP).min(ZERO_STEP);
         file.write_all_at(&zeros[..step], at)?;

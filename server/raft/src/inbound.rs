@@ -193,7 +193,7 @@ fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
             Err(error) => {
                 let group = replica.group;
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(target: "controlpath", group, error, "cannot serve a part of a raft snapshot");
+                tracing::warn!(target: "controlpath", group, error, "cannot serve a fetch");
                 responder.status(Status::NotReady);
             }
         }

@@ -26,7 +26,7 @@ use futures_util::future::BoxFuture;
 use ogee_common::limits;
 use ogee_disk::DataDir;
 use ogee_metrics::MetricsServer;
-use ogee_proto::data::Role;
+use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
 use ogee_proto::net::{self, Network};
 use ogee_proto::service_manager::notify_ready;
@@ -88,6 +88,8 @@ struct Process {
 
 impl Process {
     async fn start(config: &ChunkserverConfig, options: StartOptions) -> Result<Self, DaemonError> {
+        // Before recovery frees large blocks: the allocator would reuse them, and zero the whole.
+        use_frame_arena(|| ogee_disk::huge_pages(limits::FRAME_ARENA_BYTES));
         let path = config.data_dir.clone();
         let network = Network::new(config.tls.as_ref())
             .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?;

@@ -10,6 +10,7 @@ use super::schedule::{CheckpointCandidate, DueCheckpoint, LogBudget, Schedule};
 use crate::store::SpaceState;
 use ogee_common::clock;
 use ogee_disk::{Batch, Durability, MetaStore, Table};
+use ogee_proto::data::release_idle_frames;
 use ogee_raft::{RaftProcess, Wal};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -51,9 +52,7 @@ impl Upkeep {
             tokio::time::sleep_until(began + TURN).await;
             began = clock::now();
             if turn.is_multiple_of(BUFFER_TURNS) {
-                for mut buffer in ogee_proto::data::take_idle_buffers() {
-                    ogee_disk::release_pages(&mut buffer);
-                }
+                release_idle_frames(ogee_disk::release_pages);
             }
             let space = self.control.refresh_space();
             let records = self.wal.stats().records;

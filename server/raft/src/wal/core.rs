@@ -342,7 +342,7 @@ impl WalCore {
             (bytes, count) = (with, count + 1);
         }
         if buf.capacity() < bytes.next_multiple_of(ALIGN) {
-            *buf = AlignedBuf::with_capacity(bytes.next_power_of_two());
+            *buf = AlignedBuf::in_huge_pages(bytes);
         }
         self.sequence += 1;
         let id = BatchId { log: self.log, segment: number, sequence: self.sequence };

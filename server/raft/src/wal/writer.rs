@@ -31,9 +31,6 @@ use ogee_disk::{ALIGN, AlignedBuf, DiskError, DiskErrorKind, LogFile, LogWriter}
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
-/// Initial size of the batch buffer, which grows as needed.
-const BUFFER_BYTES: usize = 256 << 10;
-
 /// Why the log ends, and the batch that was in flight.
 type Failure = Box<(WalError, Option<InFlightBatch>)>;
 
@@ -43,6 +40,7 @@ pub(super) struct WalWriter {
     segments: SegmentDir,
     options: WalOptions,
     io: LogWriter,
+    /// Holds one batch, and grows as needed.
     buf: AlignedBuf,
     identity: WalIdentity,
     /// Number of the segment that is prepared or will be.
@@ -102,7 +100,7 @@ impl WalWriter {
         let RecoveredWal { mut core, identity, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
         core.observe();
-        let buf = AlignedBuf::with_capacity(BUFFER_BYTES);
+        let buf = AlignedBuf::in_huge_pages(ALIGN);
         // The recovered log may lack a mark if the previous process was killed while busy.
         let mark_at = core.is_used().then(|| clock::now() + WAL_MARK_AFTER);
         let writer = Self {
@@ -170,7 +168,7 @@ impl WalWriter {
     async fn mark(&mut self, shared: &WalShared) -> Result<(), Failure> {
         self.mark_at = None;
         if self.buf.capacity() < ALIGN {
-            self.buf = AlignedBuf::with_capacity(BUFFER_BYTES);
+            self.buf = AlignedBuf::in_huge_pages(ALIGN);
         }
         let Some((file, offset)) = shared.lock().mark(&mut self.buf) else {
             if self.roll(shared).await.map_err(alone)? {
