@@ -14,6 +14,7 @@ use ogee_common::name::VolumeRef;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::io::{Read, Write};
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +22,12 @@ use std::time::Duration;
 
 /// Default number of requests in flight.
 pub const WORKERS: usize = 6;
-/// Maximum sectors per request, enough to cross page and chunk boundaries.
+/// Maximum sectors of a small request, enough to cross page and chunk boundaries.
 const SECTORS_MAX: u32 = 96;
+/// Pages of a large request: 256 KiB to 1 MiB. Only these reach a chunkserver's frame arena.
+const LARGE_PAGES: RangeInclusive<u32> = 64..=256;
+/// One request in so many is large. More would slow the checker, which follows every sector.
+const LARGE_ONE_IN: u32 = 64;
 /// Size in sectors of a hot spot, where requests collide.
 const HOT: u32 = 160;
 /// Sectors of a chunk.
@@ -194,7 +199,10 @@ impl TortureWorker {
     }
 
     fn place(&mut self) -> (u32, u32) {
+        // The simulation lowers the limit for large writes instead.
+        let is_large = !ogee_common::sim::running() && self.rng.random_ratio(1, LARGE_ONE_IN);
         let count = match self.rng.random_range(0..4) {
+            _ if is_large => 8 * self.rng.random_range(LARGE_PAGES),
             0 => self.rng.random_range(1..=SECTORS_MAX),
             1 => self.rng.random_range(1..=7),
             _ => 8,
@@ -207,7 +215,7 @@ impl TortureWorker {
         } else {
             self.rng.random_range(0..self.sectors)
         };
-        let first = if count == 8 { first - first % 8 } else { first };
+        let first = if count == 8 || is_large { first - first % 8 } else { first };
         (first.min(self.sectors - count), count)
     }
 
