@@ -20,7 +20,7 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_secs(10);
 /// The pause is at least this many times as long as the count took.
 const SHARE: u32 = 50;
-/// Clear the cache after this many counts: a discard can hide data without changing any file size.
+/// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
 const COUNTS_FROM_BOOK: u32 = 100;
 /// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
 const BEATS: u64 = 5;

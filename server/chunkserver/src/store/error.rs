@@ -66,8 +66,8 @@ pub enum ChunkStoreError {
     /// An earlier checkpoint failed, so nothing can be made durable any more.
     #[error("an earlier checkpoint failed")]
     CheckpointFailed,
-    /// The pages are being written.
-    #[error("pages are being written and the disk is full")]
+    /// The pages are changing, or a write to them waits for space. The caller can retry.
+    #[error("the pages are being changed; try again")]
     Busy,
     /// Another replica's reply is malformed or does not match the request.
     #[error("fetched {what} cannot be used")]

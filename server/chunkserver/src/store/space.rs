@@ -8,12 +8,13 @@
 //! | unread | hidden data that is freed soon ([`super::rearrange`]), and blocks that hold no page |
 //!
 //! Invariant: the three add up to exactly the files' allocated size. A chunk with one version costs
-//! one stat. The rows of other chunks are reread only when a file has grown or shrunk.
+//! one stat. The rows of other chunks are reread only when a [`CountedVersion`] differs.
 
 use super::copyset_store::CopysetStore;
 use super::error::{Result, blocking};
 use super::key::{ChunkKey, VersionKey};
 use super::layers::LayerInfo;
+use super::merged::MergedSeqs;
 use super::pace::Pace;
 use super::pages::{PageSet, each, page_count};
 use super::row::Row;
@@ -58,12 +59,22 @@ impl AddAssign for LayerSpace {
     }
 }
 
-/// The versions of a chunk, and the bytes of their files, oldest first.
-type VersionSizes = Vec<(VolumeSeq, u64)>;
+/// Everything about a version that its chunk's usage depends on. The file's size is not enough:
+/// placed data takes its blocks before its entry is applied, and zeros take none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct CountedVersion {
+    seq: VolumeSeq,
+    /// The allocated size of its file.
+    bytes: u64,
+    /// [`super::state::Version::reshaped`] before the rows were read; 0 if the version is gone.
+    reshaped: u64,
+    /// The first seq from `seq` on that is still readable.
+    read_at: VolumeSeq,
+}
 
-/// Cached usage of chunks with several versions.
+/// Cached usage of chunks with several versions. A book is valid for one [`CopysetStore`].
 #[derive(Debug, Default)]
-pub struct SpaceBook(HashMap<ChunkKey, (VersionSizes, LayerSpace)>);
+pub struct SpaceBook(HashMap<ChunkKey, (Vec<CountedVersion>, LayerSpace)>);
 
 fn pages(set: &[PageSet]) -> u64 {
     page_count(set) as u64 * u64::from(PAGE_BYTES)
@@ -112,12 +123,10 @@ impl CopysetStore {
                 part.iter().zip(sizes).collect::<Vec<_>>().chunk_by(|(a, _), (b, _)| a.at == b.at)
             {
                 let at = versions[0].0.at;
-                let files: VersionSizes =
-                    versions.iter().map(|(key, bytes)| (key.seq, *bytes)).collect();
+                let files: Vec<_> =
+                    versions.iter().map(|(key, bytes)| self.counted(**key, *bytes)).collect();
                 let space = match (&files[..], book.0.remove(&at)) {
-                    ([(_, bytes)], _) => {
-                        LayerSpace { newest_bytes: *bytes, ..LayerSpace::default() }
-                    }
+                    ([only], _) => LayerSpace { newest_bytes: only.bytes, ..LayerSpace::default() },
                     (_, Some((before, space))) if before == files => space,
                     _ => {
                         let portion = pace.work(&self.process.guests);
@@ -137,6 +146,13 @@ impl CopysetStore {
         Ok(layers)
     }
 
+    fn counted(&self, key: VersionKey, bytes: u64) -> CountedVersion {
+        let (state, none) = (self.state(), MergedSeqs::default());
+        let merged = state.layers.get(key.at.layer).map_or(&none, |info| &info.merged);
+        let reshaped = state.version(key).map_or(0, |version| version.reshaped);
+        CountedVersion { seq: key.seq, bytes, reshaped, read_at: merged.readable_from(key.seq) }
+    }
+
     /// The allocated size of each version's file; 0 if the file is gone.
     async fn file_sizes(self: &Arc<Self>, versions: Vec<VersionKey>) -> Result<Vec<u64>> {
         let store = self.clone();
@@ -148,14 +164,13 @@ impl CopysetStore {
         .await
     }
 
+    /// The usage of a chunk. `files` are its versions, oldest first.
     async fn space_of(
         self: &Arc<Self>,
         at: ChunkKey,
-        files: &[(VolumeSeq, u64)],
+        files: &[CountedVersion],
     ) -> Result<LayerSpace> {
-        let merged =
-            self.state().layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
-        let key = |(seq, _): &(VolumeSeq, u64)| VersionKey { at, seq: *seq };
+        let key = |file: &CountedVersion| VersionKey { at, seq: file.seq };
         let mut held = vec![];
         for file in files {
             held.push(self.pages_now(&[key(file)], Row::held).await?);
@@ -165,8 +180,7 @@ impl CopysetStore {
         let none = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
         let (mut space, mut over) = (LayerSpace::default(), none.clone());
         for (n, file) in files.iter().enumerate().rev() {
-            let read_at = merged.readable_from(file.0);
-            let hiding = files[n + 1..].partition_point(|(seq, _)| *seq <= read_at);
+            let hiding = files[n + 1..].partition_point(|newer| newer.seq <= file.read_at);
             let hidden = held[n + 1..][..hiding]
                 .iter()
                 .fold(none.clone(), |all, set| each(&all, set, PageSet::union));
@@ -174,9 +188,9 @@ impl CopysetStore {
             let newer = pages(&each(&data, &over, PageSet::intersection));
             let unread = pages(&each(&data, &hidden, PageSet::intersection));
             // A compressing file system may use fewer blocks than there are pages.
-            let newest_bytes = (pages(&data) - newer).min(file.1);
-            let older_bytes = (newer - unread).min(file.1 - newest_bytes);
-            let unread_bytes = file.1 - newest_bytes - older_bytes;
+            let newest_bytes = (pages(&data) - newer).min(file.bytes);
+            let older_bytes = (newer - unread).min(file.bytes - newest_bytes);
+            let unread_bytes = file.bytes - newest_bytes - older_bytes;
             space += LayerSpace { newest_bytes, older_bytes, unread_bytes };
             over = each(&over, &held[n], PageSet::union);
             tokio::task::yield_now().await;

@@ -33,6 +33,8 @@ pub(crate) struct Version {
     pub(crate) record: VersionRecord,
     /// Logical creation time. Distinguishes this version from a later one with the same key.
     pub(crate) born: u64,
+    /// Logical time of the last change to which pages hold data or zeros. Overwrites leave it.
+    pub(crate) reshaped: u64,
 }
 
 /// Detects whether a clean row may have changed since it was read.
@@ -129,7 +131,7 @@ impl CopysetState {
         let born = self.clock;
         let versions = self.chunks.entry(key.at).or_default();
         if let Err(i) = versions.binary_search_by_key(&key.seq, |v| v.seq) {
-            versions.insert(i, Version { seq: key.seq, record, born });
+            versions.insert(i, Version { seq: key.seq, record, born, reshaped: born });
         }
         if versions.len() > 1 {
             self.unswept.insert(key.at);
@@ -164,6 +166,16 @@ impl CopysetState {
         self.ensure_version(key, record);
         if let Some(version) = self.version_mut(key) {
             version.record = record;
+        }
+        self.note_reshaped(key);
+    }
+
+    /// Advances [`Version::reshaped`].
+    pub(crate) fn note_reshaped(&mut self, key: VersionKey) {
+        self.clock += 1;
+        let now = self.clock;
+        if let Some(version) = self.version_mut(key) {
+            version.reshaped = now;
         }
     }
 

@@ -317,6 +317,7 @@ impl CopysetStore {
             }
             let clean = || loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default();
             let row = state.row_mut(key, index, clean);
+            let shape = (row.data(), row.zero());
             for (page, new) in in_row {
                 let page = row_of(*page).1;
                 match new {
@@ -328,6 +329,9 @@ impl CopysetStore {
                         row.set_placed(page, *crc, *second, *replayed)
                     }
                 }
+            }
+            if (row.data(), row.zero()) != shape {
+                state.note_reshaped(target);
             }
             if in_row.iter().any(|(_, new)| matches!(new, NewPage::Damaged)) {
                 state.find(key);

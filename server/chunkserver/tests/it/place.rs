@@ -106,6 +106,25 @@ fn a_leader_fails_if_a_write_was_damaged_in_its_memory() {
 }
 
 #[test]
+fn the_count_of_space_follows_changes_that_leave_the_files_as_large_as_they_were() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        let older_mib =
+            async |replica: &Replica| replica.count_space().await[&LAYER].older_bytes >> 20;
+        for command in [open(), write(1, 0, content(1)), write(1, MIB, content(1))] {
+            replica.apply(&command).await;
+        }
+        replica.apply(&write(2, 2 * MIB, vec![2; 4096])).await;
+        assert!(replica.place_alone(2).await.is_some());
+        assert_eq!(older_mib(&replica).await, 0, "placed");
+        replica.apply(&write(2, 0, content(1))).await;
+        assert_eq!(older_mib(&replica).await, 1, "applied");
+        replica.apply(&zero(2, MIB, MIB)).await;
+        assert_eq!(older_mib(&replica).await, 2, "discarded");
+    });
+}
+
+#[test]
 fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
     run(async {
         let mut replica = Replica::new(tiny()).await;

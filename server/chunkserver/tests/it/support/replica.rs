@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_chunkserver::copyset::CopysetMachine;
 use ogee_chunkserver::store::{
-    ChunkKey, ChunkStore, ChunkView, CopysetPlacer, CopysetStore, Pace, ReadChain, ReadError,
-    ReadOutcome, ReadRange, SpaceBook, StoreTuning,
+    ChunkKey, ChunkStore, ChunkView, CopysetPlacer, CopysetStore, LayerSpace, Pace, ReadChain,
+    ReadError, ReadOutcome, ReadRange, SpaceBook, StoreTuning,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
@@ -63,6 +63,7 @@ pub struct Parts {
     pub store: Arc<CopysetStore>,
     pub process: Arc<ChunkStore>,
     pub loaded: Applied,
+    book: tokio::sync::Mutex<SpaceBook>,
 }
 
 /// A checkpoint that has begun and was not finished yet.
@@ -124,7 +125,8 @@ impl Replica {
         placer.opened(self.log.len.saturating_sub(1) as u64);
         self.log.recovered = self.log.references.keys().copied().collect();
         let loaded = machine.load().await.expect("load");
-        self.parts = Some(Parts { placer, machine, store, process, loaded });
+        let book = SpaceBook::default().into();
+        self.parts = Some(Parts { placer, machine, store, process, loaded, book });
     }
 
     pub fn parts(&mut self) -> &mut Parts {
@@ -317,6 +319,7 @@ impl Replica {
     pub async fn check(&self, world: &World) {
         self.check_page_maps(world).await;
         self.check_refusals(world);
+        self.count_space().await;
         for version in self.store().versions() {
             assert!(!world.layers[&version.at.layer.0].gone, "{version:?} of a deleted layer");
         }
@@ -378,16 +381,19 @@ impl Replica {
         }
     }
 
+    /// Counts with a book that knows all earlier counts. That must give the same as a fresh count.
+    pub async fn count_space(&self) -> BTreeMap<LayerId, LayerSpace> {
+        let (store, pace) = (self.store(), Pace::new(0));
+        let mut book = self.parts.as_ref().expect("running").book.lock().await;
+        let fresh = store.space(&mut SpaceBook::default(), &pace).await.expect("count");
+        assert_eq!(store.space(&mut book, &pace).await.expect("count"), fresh, "from the book");
+        fresh
+    }
+
     /// Every block of the files is counted, and what only older seqs read as such.
     async fn check_counted(&self, held: &HeldPages) {
         let store = self.store();
-        let mut book = SpaceBook::default();
-        let counted = store.space(&mut book, &Pace::new(0)).await.expect("count");
-        assert_eq!(
-            store.space(&mut book, &Pace::new(0)).await.expect("count"),
-            counted,
-            "from the book"
-        );
+        let counted = self.count_space().await;
         let files = |layer: &LayerId| -> u64 {
             let versions =
                 store.versions().into_iter().filter(|version| version.at.layer == *layer);
