@@ -7,7 +7,7 @@ use crate::console::Console;
 use crate::deadline::wait_for;
 use crate::process::{run, tied};
 use crate::vhost::{Readiness, VhostBackend};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -64,16 +64,9 @@ impl NbdServer {
 
     /// Fetches `/metrics`. The server must have been started with `--metrics`.
     pub fn metrics(&self) -> Result<String> {
-        use std::io::{Read as _, Write as _};
         let addr =
             self.ready["metrics"].as_str().context("the server was started without --metrics")?;
-        let mut stream =
-            std::net::TcpStream::connect(addr).with_context(|| format!("connect to {addr}"))?;
-        stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n")?;
-        let mut page = String::new();
-        stream.read_to_string(&mut page)?;
-        ensure!(page.starts_with("HTTP/1.1 200"), "{page}");
-        Ok(page)
+        crate::metrics::scrape(addr)
     }
 
     /// The server's output.

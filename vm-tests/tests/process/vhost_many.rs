@@ -8,12 +8,12 @@ use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_vm_tests::cluster::{Cluster, binary};
 use ogee_vm_tests::deadline::wait_for;
+use ogee_vm_tests::metrics::{figure, scrape};
 use ogee_vm_tests::vhost::{Readiness, VhostBackend};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -312,16 +312,7 @@ fn metrics(daemon: &VhostBackend) -> Result<String> {
         .nth(1)
         .and_then(|rest| rest.split('/').next())
         .context("the address of the metrics")?;
-    let mut stream = TcpStream::connect(addr)?;
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n")?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page)?;
-    Ok(page)
-}
-
-/// The value of one line of a metrics page.
-fn figure(page: &str, name: &str) -> Option<u64> {
-    page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+    scrape(addr)
 }
 
 /// A front end whose ring makes no sense.

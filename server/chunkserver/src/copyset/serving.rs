@@ -612,7 +612,7 @@ impl CopysetStore {
 
     /// Whether files may be newer than rows, because the log of an earlier process is still being
     /// replayed.
-    fn may_be_ahead(&self) -> bool {
+    pub(crate) fn may_be_ahead(&self) -> bool {
         let state = self.state();
         state.applied_index() < state.lenient_until
     }

@@ -161,6 +161,9 @@ impl Metrics {
         page.gauge("raft_groups_led", "Of these, those that lead", count(led))?;
         let meaning = "Of these, those that stopped because of an error";
         page.gauge("raft_groups_failed", meaning, count(failed))?;
+        let replaying = all.iter().filter(|hosted| hosted.store.may_be_ahead()).count();
+        let meaning = "Of these, those that have not caught up since a restart or a Raft snapshot";
+        page.gauge("raft_groups_replaying", meaning, count(replaying))?;
         let meaning = "Raft entries applied, all replicas, since they were made";
         page.counter("raft_applied_entries", meaning, applied)
     }

@@ -63,8 +63,10 @@
 //! `Corrupt` until the page is fully overwritten, zeroed or repaired from another replica. Pages of
 //! older versions and parents are always verified strictly.
 //!
-//! *Price.* Corruption between two runs goes unnoticed if one of the first entries after the
-//! restart partly writes that page. See [`StoreCounters::unverified_pages`]. *Status.* Accepted.
+//! The leniency ends when the replica has caught up ([`CopysetStore::caught_up`]).
+//!
+//! *Price.* A rotten page gets a valid checksum if an entry between the last checkpoint and that
+//! moment partly writes it. See [`StoreCounters::unverified_pages`]. *Status.* Accepted.
 //!
 //! # ADR: committed entries and a full disk
 //!

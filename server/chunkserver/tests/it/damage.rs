@@ -1,5 +1,5 @@
 //! Rot and failing disks: a page that is not what was written is never read as data and never gets
-//! a good checksum again; a disk that failed ends the replica.
+//! a good checksum again, except in a replay; a disk that failed ends the replica.
 
 use crate::support;
 use ogee_chunkserver::store::key::{
@@ -102,7 +102,7 @@ fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
 
 /// The rule of the recovery horizon, from both sides.
 #[test]
-fn replay_accepts_newer_files_and_only_them() {
+fn replay_accepts_newer_files_until_it_has_caught_up() {
     run(async {
         let mut replica = with_pages().await;
         replica.checkpoint().await;
@@ -125,6 +125,22 @@ fn replay_accepts_newer_files_and_only_them() {
         replica.apply(&write(1, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(1, 4096, 4096).await, 1));
         assert_eq!(unverified_pages(&mut replica), 1);
+    });
+}
+
+/// The price of that rule. Whoever closes this known gap turns the last assertion round.
+#[test]
+fn known_gap_a_replayed_partial_write_takes_rot_for_newer_data() {
+    run(async {
+        let mut replica = with_pages().await;
+        replica.checkpoint().await;
+        replica.rot(1, 100);
+        replica.apply(&write(1, 1024, vec![9; 512])).await;
+        assert!(is_corrupt(&replica.read_at(1, 0, 512).await, 0));
+        replica.kill().await;
+        replica.apply(&write(1, 1024, vec![9; 512])).await;
+        assert_eq!(unverified_pages(&mut replica), 1);
+        assert_ne!(replica.read_at(1, 0, 512).await.expect("taken for good"), [7; 512]);
     });
 }
 
