@@ -19,6 +19,7 @@ pub mod log_file;
 pub mod meta;
 mod power;
 mod simulated;
+mod watermark;
 
 pub use aligned::{ALIGN, AlignedBuf, huge_pages};
 pub use cold_reads::{ColdReads, Part};
@@ -33,3 +34,4 @@ pub use meta::{
     StoreError, StoreErrorKind, Table,
 };
 pub use simulated::{SimulatedDisk, open_meta, simulate};
+pub use watermark::{Watermark, WatermarkValue};

@@ -1,8 +1,9 @@
 //! Any single byte of the metadata store's files may flip while it is closed: it is refused, or a
 //! read fails, or every row is what was written. Rows that vanish or are older than they should be
-//! would be worst: nobody could tell.
+//! would be worst: nobody could tell. The same holds for files that lose their end. But what a power
+//! cut does to the unsynced end of a file is no damage.
 
-use ogee_disk::{Batch, Durability, MetaStore, RocksStore, StoreError, Table};
+use ogee_disk::{Batch, Durability, MetaStore, RocksStore, StoreError, StoreErrorKind, Table};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -107,4 +108,84 @@ fn a_flipped_byte_is_noticed_or_means_nothing() {
     }
     assert!(wrong.is_empty(), "{} flips changed what is read: {wrong:?}", wrong.len());
     assert!(noticed > 80, "{noticed} noticed, {dead} meant nothing");
+}
+
+/// The newest file of the store whose name contains `part`.
+fn newest(store: &Path, part: &str) -> PathBuf {
+    let files = std::fs::read_dir(store).expect("list").map(|file| file.expect("entry"));
+    let named = files.filter(|file| file.file_name().to_string_lossy().contains(part));
+    named.map(|file| file.path()).max().expect("such a file")
+}
+
+fn size(path: &Path) -> u64 {
+    path.metadata().expect("size").len()
+}
+
+/// Keeps the first `keep` bytes of a file, and fills it up with zeros to `size` bytes.
+fn cut(path: &Path, keep: u64, size: u64) {
+    let file = std::fs::File::options().write(true).open(path).expect("open");
+    file.set_len(keep).and_then(|()| file.set_len(size)).expect("cut");
+}
+
+#[test]
+fn a_log_whose_unsynced_end_turned_into_zeros_gives_a_prefix_of_its_batches() {
+    let tmp = tempfile::tempdir().expect("a temporary directory");
+    let origin = tmp.path().join("origin");
+    let store = RocksStore::open(&origin).expect("open");
+    let mut ends = vec![];
+    for i in 0..40 {
+        let mut batch = Batch::new();
+        batch.put(T, &key(i), &[1; 1000]);
+        let durability = if i == 2 { Durability::Synced } else { Durability::Deferred };
+        store.write(batch, durability).expect("write");
+        ends.push(size(&newest(&origin, ".log")));
+    }
+    drop(store);
+    for keep in (4096..ends[39]).step_by(4096) {
+        let torn = tmp.path().join(keep.to_string());
+        copy(&origin, &torn);
+        cut(&newest(&torn, ".log"), keep, ends[39]);
+        let whole = (0..).zip(&ends).filter(|(_, end)| **end <= keep);
+        let expected: Rows = whole.map(|(i, _)| (key(i), vec![1; 1000])).collect();
+        for _ in 0..2 {
+            assert_eq!(read(&torn).expect("a power cut is no damage"), expected);
+        }
+    }
+}
+
+#[test]
+fn a_manifest_whose_unsynced_record_ends_in_zeros_is_taken() {
+    let tmp = tempfile::tempdir().expect("a temporary directory");
+    let expected = fill(tmp.path());
+    let path = newest(tmp.path(), "MANIFEST");
+    let mut bytes = std::fs::read(&path).expect("read");
+    // The header of a whole record: checksum, a length of 1024, type.
+    bytes.extend([1, 2, 3, 4, 0, 4, 1]);
+    let end = bytes.len() + 1024;
+    bytes.resize(bytes.len().next_multiple_of(512), 7);
+    bytes.resize(end, 0);
+    std::fs::write(&path, bytes).expect("write");
+    assert_eq!(read(tmp.path()).expect("a power cut is no damage"), expected);
+}
+
+#[test]
+fn a_log_or_manifest_that_lost_synced_records_is_refused_every_time() {
+    let tmp = tempfile::tempdir().expect("a temporary directory");
+    let origin = tmp.path().join("origin");
+    fill(&origin);
+    for part in [".log", "MANIFEST"] {
+        let whole = size(&newest(&origin, part));
+        for keep in (0..whole - 16).step_by(37) {
+            for new_size in [keep, whole] {
+                let short = tmp.path().join("short");
+                copy(&origin, &short);
+                cut(&newest(&short, part), keep, new_size);
+                for _ in 0..2 {
+                    let rows = read(&short).map(|rows| rows.len()).map_err(|e| e.kind());
+                    assert_eq!(rows, Err(StoreErrorKind::Corrupt), "{part}: {keep} of {new_size}");
+                }
+                std::fs::remove_dir_all(short).expect("remove");
+            }
+        }
+    }
 }

@@ -2,7 +2,7 @@
 
 use crate::config::ConfigError;
 use std::error::Error;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// What a node was doing when it failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -85,6 +85,17 @@ pub enum MdsError {
         /// Its directory.
         dir: PathBuf,
     },
+    /// The log or the metadata store has lost something that this node acknowledged.
+    #[error(
+        "{} is damaged ({why}); if `ogee mds ls` answers, move it away and start this node with \
+         `bootstrap = true`: it joins as a new one; otherwise see: ogee mds recover --help", dir.display()
+    )]
+    Damaged {
+        /// Its directory.
+        dir: PathBuf,
+        /// What was found.
+        why: String,
+    },
     /// A lower layer failed.
     #[error("{stage}")]
     Failed {
@@ -97,6 +108,11 @@ pub enum MdsError {
 }
 
 impl MdsError {
+    pub(crate) fn damaged(dir: &Path, error: &dyn Error) -> Self {
+        let why = error.source().map_or_else(|| error.to_string(), |why| format!("{error}: {why}"));
+        Self::Damaged { dir: dir.to_owned(), why }
+    }
+
     /// Wraps an error from a lower layer.
     pub(crate) fn at<E: Into<Box<dyn Error + Send + Sync>>>(
         stage: MdsErrorStage,

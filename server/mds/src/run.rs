@@ -26,13 +26,14 @@ use crate::service::rpc::MdsService;
 use crate::service::{Core, Trash};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use ogee_common::{clock, sim};
-use ogee_disk::{DataDir, MetaStore};
+use ogee_disk::{DataDir, MetaStore, StoreErrorKind};
 use ogee_proto::data::Role;
 use ogee_proto::mds::mds_server::MdsServer;
 use ogee_proto::net::{self, Listener, Network, Stream};
 use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
-    GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalOptions,
+    GroupStatus, Identity, Members, RaftGroup, RaftProcess, RaftTuning, Wal, WalErrorKind,
+    WalOptions,
 };
 use std::io;
 use std::sync::Arc;
@@ -180,9 +181,15 @@ impl Node {
         let place = dir.path("meta");
         let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&place)).await;
         let store: Arc<dyn MetaStore> =
-            opened.map_err(MdsError::at(Stage::Store))?.map_err(MdsError::at(Stage::Store))?;
+            opened.map_err(MdsError::at(Stage::Store))?.map_err(|e| match e.kind() {
+                StoreErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
+                _ => MdsError::at(Stage::Store)(e),
+            })?;
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
-        let wal = Wal::open(&dir, "wal", options).await.map_err(MdsError::at(Stage::Log))?;
+        let wal = Wal::open(&dir, "wal", options).await.map_err(|e| match e.kind() {
+            WalErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
+            _ => MdsError::at(Stage::Log)(e),
+        })?;
         // Each blank entry would cost a write to the store, and commands are rare.
         let tuning = RaftTuning { spare_vacancies: 0, ..RaftTuning::default() };
         let number = nodes.own.number;

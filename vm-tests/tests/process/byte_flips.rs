@@ -242,10 +242,8 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     )?;
     let mut segments = vec![];
     files(&root.join("wal"), &mut segments)?;
-    let segment = segments
-        .iter()
-        .find(|p| p.display().to_string().contains("segment-"))
-        .context("a segment")?;
+    segments.retain(|p| p.display().to_string().contains("segment-"));
+    let segment = segments.first().context("a segment")?;
     refused_while_flipped(&mut cluster, 3, (segment, 8 + rng.random_range(0..16)), "Corrupt")?;
     // The last thing it had acknowledged: without the mark behind it this would be the torn tail of
     // a crash.

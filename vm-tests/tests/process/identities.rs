@@ -83,7 +83,13 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
     let folder = cluster.folder().join("clone");
     std::fs::create_dir_all(&folder)?;
+    // A real clone is of one instant. Ours takes time, and its logs must reach their watermarks.
+    let names = ["wal/watermark", "meta/watermark"];
+    let watermarks = names.map(|name| std::fs::read(data(cluster, 1).join(name)));
     copy(&data(cluster, 1), &folder.join("data"))?;
+    for (name, watermark) in names.iter().zip(watermarks) {
+        std::fs::write(folder.join("data").join(name), watermark?)?;
+    }
     let mut config: toml::Table = toml::from_str(&std::fs::read_to_string(config_of(cluster, 1))?)?;
     let free = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     config.insert("listen".to_owned(), free.to_string().into());

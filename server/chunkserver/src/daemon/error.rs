@@ -51,6 +51,21 @@ impl DaemonErrorKind {
     }
 }
 
+/// The log or the metadata store has lost something that this disk acknowledged.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it is damaged ({0}); if `ogee status` says that all guests are served, move the data directory \
+     away and start once with --new-disk"
+)]
+pub(super) struct DamagedDisk(String);
+
+impl DamagedDisk {
+    pub(super) fn by(error: &dyn std::error::Error) -> Cause {
+        let why = error.source().map_or_else(|| error.to_string(), |why| format!("{error}: {why}"));
+        Box::new(Self(why))
+    }
+}
+
 /// Error causes with a fixed message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DaemonErrorReason {

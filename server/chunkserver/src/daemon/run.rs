@@ -11,7 +11,7 @@ use super::control::{Control, PeerBook};
 use super::copying::Copying;
 use super::copysets::Copysets;
 use super::data_server::DataServer;
-use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason};
+use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, DamagedDisk};
 use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
 use super::metadata_keeper::MetadataKeeper;
@@ -24,13 +24,15 @@ use super::{damage, mender, reclaiming};
 use crate::store::{ChunkStore, StoreTuning};
 use futures_util::future::BoxFuture;
 use ogee_common::limits;
-use ogee_disk::DataDir;
+use ogee_disk::{DataDir, StoreErrorKind};
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
 use ogee_proto::net::{self, Network};
 use ogee_proto::service_manager::notify_ready;
-use ogee_raft::{AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalOptions};
+use ogee_raft::{
+    AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalErrorKind, WalOptions,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -98,9 +100,15 @@ impl Process {
             take_place(config, options, mds.clone()).await?;
         let (own, cluster) = (superblock.id.0, superblock.cluster);
         let meta = ogee_disk::open_meta(&dir.path("meta"))
+            .map_err(|e| {
+                if e.kind() == StoreErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() }
+            })
             .map_err(|e| Kind::DataDir.error("open metadata of", &path, e))?;
         let wal = Wal::open(&dir, "wal", WalOptions::default())
             .await
+            .map_err(
+                |e| if e.kind() == WalErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() },
+            )
             .map_err(|e| Kind::DataDir.error("open write-ahead log of", &path, e))?;
         let book = Arc::new(PeerBook::default());
         book.restore(load_book(&*meta));

@@ -134,7 +134,7 @@ pub enum Durability {
 /// The category of a [`StoreError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StoreErrorKind {
-    /// The disk is full; nothing of the batch was applied.
+    /// The disk is full. The batch is not durable; writing it again is safe.
     NoSpace,
     /// The store found damage in its files.
     Corrupt,

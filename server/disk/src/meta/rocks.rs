@@ -4,21 +4,36 @@
 //! below). The table number is the first byte of the key. The store is not tuned for throughput:
 //! checkpoints write about 1 KiB per MiB of data.
 //!
-//! Invariant: every batch goes to RocksDB's own log, and recovery tolerates only a torn tail. A
-//! crash therefore keeps a prefix of the batches, and other damage is an error, not silent loss.
+//! Invariant: a crash keeps a prefix of the batches that includes all synced ones. Damage to those
+//! is an error, not silent loss.
+//!
+//! # Recovery
+//!
+//! No recovery mode of RocksDB 11.8 gives that by itself. After a power cut, ext4 may show the
+//! unsynced end of a file as zeros, which begin in the middle of a record.
+//! `TolerateCorruptedTailRecords` refuses such a log. `PointInTime` takes it, but also drops synced
+//! batches after real damage. Both accept a log or manifest that was cut short.
+//!
+//! So each sync is followed by a [`Watermark`]: the sequence number, and the number and length of
+//! the manifest. Recovery stops at the first bad record, and fails if that is before the watermark.
 
 use super::{
     Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, StoreError, StoreErrorKind,
     Table,
 };
-use crate::error::DiskErrorKind;
+use crate::error::{DiskError, DiskErrorKind};
 use crate::fault::{self, DiskOp, Faults};
+use crate::watermark::{Watermark, WatermarkValue};
+use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind,
-    IteratorMode, Options, ReadOptions, WriteBatch, WriteOptions,
+    IteratorMode, Options, ReadOptions, WriteBatch,
 };
+use std::fs::{self, File};
+use std::io;
 use std::ops::Bound;
-use std::path::Path;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const BLOCK_CACHE_BYTES: usize = 32 << 20;
@@ -43,6 +58,9 @@ pub struct MetaCounters {
 #[derive(Debug)]
 pub struct RocksStore {
     db: DB,
+    watermark: Watermark,
+    /// What the watermark holds.
+    synced: Mutex<WatermarkValue>,
     counters: MetaCounters,
     faults: Faults,
 }
@@ -51,18 +69,136 @@ impl RocksStore {
     /// Opens a store, creating it if missing, and recovers it. Fails with `Locked` when another
     /// process has it open, or with `Corrupt`, `NoSpace` or `Io`.
     pub fn open(path: &Path) -> Result<Self> {
-        let db = DB::open(&options(), path).map_err(|e| error("open", e))?;
-        Ok(Self { db, counters: MetaCounters::default(), faults: crate::simulated::faults() })
+        let mut options = options();
+        // Without a watermark, the store is new or from an older build, and the strict mode stays.
+        if let Some(synced) = Watermark::read(path).map_err(|e| disk_error("open", e))? {
+            options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+            check_recovery(&options, path, synced)?;
+        }
+        let db = DB::open(&options, path).map_err(|e| error("open", e))?;
+        // Opening has flushed all recovered batches to a table file.
+        let manifest = Manifest::current(path)?;
+        manifest.flush()?;
+        let synced = [db.latest_sequence_number(), manifest.number, manifest.used_bytes];
+        Ok(Self {
+            watermark: Watermark::create(path, synced).map_err(|e| disk_error("open", e))?,
+            synced: Mutex::new(synced),
+            db,
+            counters: MetaCounters::default(),
+            faults: crate::simulated::faults(),
+        })
     }
 
     /// Consults the fault plan.
     fn check(&self, op: DiskOp, what: &'static str) -> Result<()> {
-        fault::check(&self.faults, op, what, self.db.path()).map_err(|e| {
-            let is_full = e.kind() == DiskErrorKind::NoSpace;
-            let kind = if is_full { StoreErrorKind::NoSpace } else { StoreErrorKind::Io };
-            StoreError::new(kind, what, Box::new(e))
-        })
+        fault::check(&self.faults, op, what, self.db.path()).map_err(|e| disk_error(what, e))
     }
+
+    /// Makes all batches durable, and then the watermark. Callers that wait here share one flush.
+    fn flush(&self) -> Result<()> {
+        self.counters.syncs.fetch_add(1, Ordering::Relaxed);
+        let needed = self.db.latest_sequence_number();
+        let mut synced = self.synced.lock();
+        let [synced_sequence, synced_manifest @ ..] = *synced;
+        if synced_sequence >= needed {
+            return Ok(());
+        }
+        let sequence = self.db.latest_sequence_number();
+        self.db.flush_wal(true).map_err(|e| error("sync", e))?;
+        let manifest = Manifest::current(self.db.path())?;
+        if [manifest.number, manifest.used_bytes] != synced_manifest {
+            manifest.flush()?;
+        }
+        let now = [sequence, manifest.number, manifest.used_bytes];
+        let raised = self.watermark.raise(now).and_then(|()| self.watermark.flush());
+        raised.map_err(|e| disk_error("sync", e))?;
+        *synced = now;
+        Ok(())
+    }
+}
+
+/// The file in which RocksDB logs which of its other files count.
+struct Manifest {
+    folder: PathBuf,
+    file: File,
+    number: u64,
+    bytes: u64,
+    /// Its length without zeros at the end, which RocksDB would skip in silence.
+    used_bytes: u64,
+}
+
+impl Manifest {
+    fn current(folder: &Path) -> Result<Self> {
+        let open = || {
+            let name = fs::read_to_string(folder.join("CURRENT"))?;
+            let name = name.trim_end();
+            let number = name.strip_prefix("MANIFEST-").and_then(|digits| digits.parse().ok());
+            let number = number.ok_or(io::ErrorKind::InvalidData)?;
+            let file = File::options().read(true).write(true).open(folder.join(name))?;
+            let bytes = file.metadata()?.len();
+            let mut used_bytes = bytes;
+            let mut last = [0];
+            while used_bytes > 0 && file.read_at(&mut last, used_bytes - 1)? == 1 && last == [0] {
+                used_bytes -= 1;
+            }
+            Ok(Self { folder: folder.to_owned(), file, number, bytes, used_bytes })
+        };
+        // RocksDB may replace the manifest between our two steps.
+        open().or_else(|_: io::Error| open()).map_err(|e| manifest_error(folder, e))
+    }
+
+    /// Makes its bytes and its name durable. RocksDB may be about to do so, too.
+    fn flush(&self) -> Result<()> {
+        let flushed = self.file.sync_data().and_then(|()| File::open(&self.folder)?.sync_all());
+        flushed.map_err(|e| manifest_error(&self.folder, e))
+    }
+}
+
+/// Fails unless recovery reaches the watermark. It tries read-only, because a real recovery would
+/// delete what follows the damage.
+fn check_recovery(options: &Options, path: &Path, synced: WatermarkValue) -> Result<()> {
+    let [sequence, manifest_number, manifest_bytes] = synced;
+    let lost = |what: String| StoreError::new(StoreErrorKind::Corrupt, "open", what.into());
+    let manifest = Manifest::current(path)?;
+    if (manifest.number, manifest.used_bytes) < (manifest_number, manifest_bytes) {
+        return Err(lost("the manifest has lost synced records".to_owned()));
+    }
+    let trial = match DB::open_for_read_only(options, path, false) {
+        Err(e) if e.kind() == ErrorKind::Corruption && e.as_ref().contains("MANIFEST") => {
+            // RocksDB has no recovery mode for a manifest, but takes a last record that is too
+            // short. So cut off unsynced sectors of zeros.
+            let keep = manifest.used_bytes.next_multiple_of(512).min(manifest.bytes);
+            manifest.file.set_len(keep).map_err(|e| manifest_error(path, e))?;
+            DB::open_for_read_only(options, path, false)
+        }
+        other => other,
+    };
+    let recovered = trial.map_err(|e| error("open", e))?.latest_sequence_number();
+    if recovered < sequence {
+        return Err(lost(format!(
+            "the log ends at change {recovered}, but {sequence} were synced"
+        )));
+    }
+    Ok(())
+}
+
+fn manifest_error(folder: &Path, e: io::Error) -> StoreError {
+    let op = "use manifest";
+    match e.kind() {
+        io::ErrorKind::NotFound | io::ErrorKind::InvalidData => {
+            StoreError::new(StoreErrorKind::Corrupt, op, Box::new(e))
+        }
+        _ => disk_error(op, DiskError::new(op, folder, e)),
+    }
+}
+
+fn disk_error(op: &'static str, e: DiskError) -> StoreError {
+    let kind = match e.kind() {
+        DiskErrorKind::NoSpace => StoreErrorKind::NoSpace,
+        DiskErrorKind::Corrupt => StoreErrorKind::Corrupt,
+        _ => StoreErrorKind::Io,
+    };
+    StoreError::new(kind, op, Box::new(e))
 }
 
 fn options() -> Options {
@@ -160,22 +296,17 @@ impl MetaStore for RocksStore {
             }
         }
         let bytes = out.size_in_bytes() as u64;
-        let mut write = WriteOptions::default();
         let is_synced = durability == Durability::Synced;
         self.check(if is_synced { DiskOp::Sync } else { DiskOp::Write }, "write")?;
-        write.set_sync(is_synced);
-        self.db.write_opt(out, &write).map_err(|e| error("write", e))?;
+        self.db.write(out).map_err(|e| error("write", e))?;
         self.counters.batches.fetch_add(1, Ordering::Relaxed);
         self.counters.batch_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.counters.syncs.fetch_add(u64::from(is_synced), Ordering::Relaxed);
-        Ok(())
+        if is_synced { self.flush() } else { Ok(()) }
     }
 
     fn sync(&self) -> Result<()> {
         self.check(DiskOp::Sync, "sync")?;
-        self.db.flush_wal(true).map_err(|e| error("sync", e))?;
-        self.counters.syncs.fetch_add(1, Ordering::Relaxed);
-        Ok(())
+        self.flush()
     }
 
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {

@@ -11,6 +11,8 @@
 //! - A mark (an empty batch that is not first in its segment) ends the replay and is not counted.
 //!   It was not flushed, so a power cut may lose it after a successor was started. The successor's
 //!   head reuses its sequence.
+//! - The log must reach its watermark: the last acknowledged batch, in a segment of the right size.
+//!   Otherwise a segment was truncated, deleted or partly lost, which no crash does.
 //! - Each group's live entries must be contiguous.
 //!
 //! Recovered records count as durable, but a killed process may not have flushed them, so recovery
@@ -22,13 +24,14 @@ use super::error::{Result, WalError, WalErrorKind};
 use super::format::{BATCH_HEADER, BATCH_MAGIC, BatchFault, decode_batch, u32_at};
 use super::group::Location;
 use super::segments::{IDENTITY_NAME, TEMP_NAME, WalIdentity, segment_name, segment_number};
-use ogee_disk::{ALIGN, DataDir, LogFile};
+use ogee_disk::{ALIGN, DataDir, LogFile, Watermark, WatermarkValue};
 use std::sync::Arc;
 
 /// What recovery found, besides the state in the [`WalCore`].
 pub(super) struct RecoveredWal {
     pub(super) core: WalCore,
     pub(super) identity: WalIdentity,
+    pub(super) watermark: Watermark,
     /// Number of the next segment to be written.
     pub(super) next_number: u64,
     /// An existing file with that number and no valid batch.
@@ -81,12 +84,15 @@ pub(super) fn recover(
     let mut core = new_core(identity.log);
     let used = found.iter().take_while(|f| f.head.is_some()).count();
     let empties = found.split_off(used);
-    for spare in empties.iter().skip(1).rev() {
-        dir.unlink(&path(&segment_name(spare.number))).map_err(disk)?;
-    }
     for (i, segment) in found.iter().enumerate() {
         let next_head = found.get(i + 1).and_then(|f| f.head);
         replay(&mut core, identity.log, segment, next_head)?;
+    }
+    let end = found.last().map_or([0; 3], |last| [core.sequence, last.number, last.file.bytes()]);
+    // The log of an older build has no watermark.
+    check_end(end, Watermark::read(&dir.path(sub)).map_err(disk)?.unwrap_or_default())?;
+    for spare in empties.iter().skip(1).rev() {
+        dir.unlink(&path(&segment_name(spare.number))).map_err(disk)?;
     }
     let next_number = found.last().map_or(1, |f| f.number + 1);
     if let Some(last) = found.last() {
@@ -101,7 +107,22 @@ pub(super) fn recover(
         corrupt("recover group", 0, 0)
     })?;
     let empty = empties.into_iter().next().map(|f| f.file);
-    Ok(RecoveredWal { core, identity, next_number, empty })
+    let watermark = Watermark::create(&dir.path(sub), end).map_err(disk)?;
+    Ok(RecoveredWal { core, identity, watermark, next_number, empty })
+}
+
+/// Compares the end of the recovered log with its watermark. Both are the sequence of a batch, and
+/// the number and size of its segment. After a power cut, only the last two are up to date.
+fn check_end(found: WatermarkValue, watermark: WatermarkValue) -> Result<()> {
+    let [found_sequence, found_segment, found_bytes] = found;
+    let [sequence, segment, bytes] = watermark;
+    if found_segment == segment && found_bytes < bytes {
+        return Err(corrupt("read truncated log", segment, found_bytes));
+    }
+    if found_sequence < sequence {
+        return Err(corrupt("find the last acknowledged batches", segment, 0));
+    }
+    Ok(())
 }
 
 /// Only the last segments may lack a head: a crash left them unused or tore their first batch.

@@ -6,7 +6,7 @@ mod flips;
 mod golden;
 
 use super::*;
-use ogee_disk::{DiskOp, Fault, FaultPlan, FaultRule, LogEngine};
+use ogee_disk::{DiskOp, Fault, FaultPlan, FaultRule, LogEngine, Watermark};
 use std::path::Path;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -616,6 +616,43 @@ async fn missing_files_are_refused() {
     }
 }
 
+/// Takes the watermark's sequence back, as a power cut may.
+fn lose_unflushed_watermark(path: &Path) {
+    let folder = path.join("wal");
+    let [_, segment, bytes] = Watermark::read(&folder).expect("intact").expect("a watermark");
+    let head = std::fs::read(folder.join(segments::segment_name(segment))).expect("read file");
+    Watermark::create(&folder, [format::u64_at(&head, 24), segment, bytes]).expect("written");
+}
+
+#[tokio::test]
+async fn a_newest_segment_that_is_truncated_or_missing_is_refused_also_after_a_power_cut() {
+    for keep in [None, Some(0), Some(100), Some(4096), Some(8192), Some(SEGMENT - 1)] {
+        let temp = temp();
+        three_segments(temp.path()).await;
+        lose_unflushed_watermark(temp.path());
+        let paths = segment_files(temp.path()).into_iter().map(|n| temp.path().join("wal").join(n));
+        for path in paths.skip(2) {
+            let file = std::fs::File::options().write(true).open(&path).expect("open");
+            keep.map_or_else(|| std::fs::remove_file(&path), |n| file.set_len(n)).expect("cut");
+        }
+        for _ in 0..2 {
+            let e = open_with(temp.path(), small(), None).await.expect_err("cut short");
+            assert_eq!(e.kind(), WalErrorKind::Corrupt, "{keep:?} bytes: {e}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn acknowledged_batches_that_turned_into_zeros_are_missed() {
+    let temp = temp();
+    three_segments(temp.path()).await;
+    let path = temp.path().join("wal").join(&segment_files(temp.path())[2]);
+    let file = std::fs::File::options().write(true).open(path).expect("open");
+    file.set_len(8192).and_then(|()| file.set_len(SEGMENT)).expect("zero the end");
+    let e = open_with(temp.path(), small(), None).await.expect_err("cut short");
+    assert_eq!(e.kind(), WalErrorKind::Corrupt, "{e}");
+}
+
 #[tokio::test]
 async fn a_torn_tail_is_cut_and_stays_cut() {
     let temp = temp();
@@ -636,6 +673,7 @@ async fn a_torn_tail_is_cut_and_stays_cut() {
         at += batch.bytes;
     }
     damage(temp.path(), 2, last + 200);
+    lose_unflushed_watermark(temp.path());
     for _ in 0..3 {
         let wal = open(temp.path()).await;
         assert_eq!(

@@ -8,10 +8,11 @@
 //!    v                       v closing                       v
 //!  ended: Closed          ended: Closed                   ended: the error, for ever (INV)
 //! ```
-//! When the log goes idle or closes, the writer adds a *mark*, which is an empty batch. Everything
-//! before an intact batch was durable, so recovery can tell damage in the last records from a torn
-//! tail. The exception is records written within [`WAL_MARK_AFTER`] before a crash. A mark need not
-//! be durable, and the next batch overwrites it.
+//! Recovery must tell damage in the last records from a torn tail. So the writer raises the log's
+//! [`Watermark`] before it acknowledges a batch. It flushes the watermark only once per segment, so
+//! after a power cut its sequence may be stale. For that case, the writer adds a *mark*, an empty
+//! batch, when the log closes or is idle for [`WAL_MARK_AFTER`]: everything before an intact batch
+//! was durable. A mark need not be durable, and the next batch overwrites it.
 //!
 //! Invariants: at most one write is in flight. A segment is written sequentially from its start,
 //! and only once its name is durable. However the task ends, it notifies all waiters. A full disk
@@ -27,7 +28,7 @@ use futures_util::FutureExt as _;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{WAL_MARK_AFTER, WAL_NO_SPACE_RETRY};
 use ogee_common::sim;
-use ogee_disk::{ALIGN, AlignedBuf, DiskError, DiskErrorKind, LogFile, LogWriter};
+use ogee_disk::{ALIGN, AlignedBuf, DiskError, DiskErrorKind, LogFile, LogWriter, Watermark};
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
@@ -43,6 +44,7 @@ pub(super) struct WalWriter {
     /// Holds one batch, and grows as needed.
     buf: AlignedBuf,
     identity: WalIdentity,
+    watermark: Arc<Watermark>,
     /// Number of the segment that is prepared or will be.
     next_number: u64,
     ready: Option<Arc<LogFile>>,
@@ -68,10 +70,11 @@ impl WalWriter {
         let (result, buf) = self.io.write(&file, offset, buf).await;
         WalCounters::add(&shared.counters.flush_micros, clock::micros(began.elapsed()));
         self.buf = buf;
+        let end = [shared.lock().sequence, self.next_number - 1, file.bytes()];
         drop(file);
-        let result = match result {
-            // Does nothing, except after the first batch of a new log.
-            Ok(()) => self.mark_used().await,
+        let result = match result.and_then(|()| self.watermark.raise(end)) {
+            Ok(()) if offset == 0 => self.record_new_segment().await,
+            Ok(()) => Ok(()),
             Err(e) => Err(WalError::disk("write batch", e)),
         };
         if let Err(e) = result {
@@ -97,7 +100,7 @@ impl WalWriter {
         });
         let (recovered, segments, options) =
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
-        let RecoveredWal { mut core, identity, next_number, empty } = recovered;
+        let RecoveredWal { mut core, identity, watermark, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
         core.observe();
         let buf = AlignedBuf::in_huge_pages(ALIGN);
@@ -110,6 +113,7 @@ impl WalWriter {
             io,
             buf,
             identity,
+            watermark: Arc::new(watermark),
             next_number,
             ready: empty,
             job: None,
@@ -316,19 +320,22 @@ impl WalWriter {
         }
     }
 
-    /// Durably sets the identity's `used` flag after the log's first batch.
-    async fn mark_used(&mut self) -> Result<()> {
-        if self.identity.used {
-            return Ok(());
-        }
-        self.identity.used = true;
-        let (identity, segments) = (self.identity, self.segments.clone());
+    /// After a segment's first batch, flushes the watermark. After the log's first batch, also sets
+    /// the identity's `used` flag.
+    async fn record_new_segment(&mut self) -> Result<()> {
+        let op = "record new segment";
+        let was_used = std::mem::replace(&mut self.identity.used, true);
+        let identity = self.identity;
+        let segments = self.segments.clone();
+        let watermark = Arc::clone(&self.watermark);
         let task = sim::spawn_blocking(move || {
-            identity.write(&segments.dir, &segments.path(IDENTITY_NAME))
+            if !was_used {
+                identity.write(&segments.dir, &segments.path(IDENTITY_NAME))?;
+            }
+            watermark.flush()
         });
-        let written =
-            task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "mark log used"))?;
-        written.map_err(|e| WalError::disk("mark log used", e))
+        let written = task.await.map_err(|_| WalError::new(WalErrorKind::Closed, op))?;
+        written.map_err(|e| WalError::disk(op, e))
     }
 }
 

@@ -111,13 +111,14 @@ async fn a_flipped_byte_of_a_closed_log_is_refused_or_means_nothing() {
 }
 
 #[tokio::test]
-async fn a_flipped_byte_of_an_idle_log_whose_process_is_killed_is_refused_or_means_nothing() {
+async fn a_flipped_byte_of_an_idle_log_that_loses_power_is_refused_or_means_nothing() {
     let tmp = temp();
     let wal = open(tmp.path()).await;
     let expected = fill(&wal).await;
     let marks = wal.stats().marks;
     super::until("the mark", || wal.stats().marks > marks).await;
     let killed = copy(tmp.path());
+    super::lose_unflushed_watermark(killed.path());
     let (refused, dead) = flip(killed.path(), &expected).await;
     assert!(refused > 300, "{refused} flips were refused, {dead} meant nothing");
     wal.close().await.expect("close");
@@ -135,8 +136,10 @@ async fn an_opened_log_marks_what_it_found() {
         .iter()
         .rfind(|n| used_bytes(&killed.path().join("wal").join(n)) > 0)
         .expect("a segment");
-    // Killed at once: its last batch is whatever a crash may have torn.
     let page = (used_bytes(&killed.path().join("wal").join(last)) - 1) / ALIGN * ALIGN;
+    assert!(is_refused_with(killed.path(), last, page).await, "the watermark outlives a process");
+    // After a power cut, its last batch is whatever that may have torn.
+    super::lose_unflushed_watermark(killed.path());
     assert!(!is_refused_with(killed.path(), last, page).await, "this is a torn tail");
     // Opened once and left idle, then killed again.
     let wal = open(killed.path()).await;
