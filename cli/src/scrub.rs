@@ -19,7 +19,7 @@ pub(crate) enum ScrubCommand {
     #[command(
         after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
         ogee scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
-        Exit code of --watch: 1 if anything bad was found that could not be mended, replicas differ, \
+        Exit code of --watch: 1 if anything bad was found that could not be mended, replicas differ or were not compared, \
         or a scrub did not finish."
     )]
     Start {
@@ -65,6 +65,7 @@ pub(crate) struct ScrubView {
     skipped_copysets: u64,
     compared_records: u64,
     different_records: u64,
+    uncompared_records: u64,
     started_unix_ms: u64,
     finished_unix_ms: u64,
 }
@@ -92,6 +93,7 @@ impl From<m::Scrub> for ScrubView {
             skipped_copysets: r.skipped,
             compared_records: r.compared,
             different_records: r.different,
+            uncompared_records: r.uncompared,
             started_unix_ms: r.started_unix_ms,
             finished_unix_ms: r.finished_unix_ms,
         }
@@ -121,6 +123,7 @@ pub(crate) fn text(list: &[ScrubView]) -> String {
         .column("BAD", |s| s.bad_pages)
         .column("MENDED", |s| s.mended_pages)
         .column("DIFFER", |s| s.different_records)
+        .column("UNCOMPARED", |s| s.uncompared_records)
         .column("SKIPPED", |s| s.skipped_copysets)
         .column("STARTED", |s| ago(s.started_unix_ms))
         .column("FINISHED", |s| ago(s.finished_unix_ms))
@@ -132,17 +135,21 @@ async fn list(mds: &Mds) -> Result<Vec<ScrubView>> {
     Ok(reply.scrubs.into_iter().map(ScrubView::from).collect())
 }
 
-/// Fails if there are unrepaired pages, mismatched records or skipped replicas.
+/// Fails unless everything was read, compared, and found or made good.
 pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<()> {
-    let left: u64 = views.iter().map(|s| s.bad_pages.saturating_sub(s.mended_pages)).sum();
-    let skipped: u64 = views.iter().map(|s| s.skipped_copysets).sum();
-    let different: u64 = views.iter().map(|s| s.different_records).sum();
-    if left + skipped + different == 0 {
+    let sum = |of: fn(&ScrubView) -> u64| views.iter().map(of).sum::<u64>();
+    let counts = [
+        (sum(|s| s.bad_pages.saturating_sub(s.mended_pages)), "bad pages could not be mended"),
+        (sum(|s| s.different_records), "records differ from another replica's"),
+        (sum(|s| s.uncompared_records), "records were not compared with all replicas"),
+        (sum(|s| s.skipped_copysets), "replicas were not in order"),
+    ];
+    let problems = counts.iter().filter(|(count, _)| *count > 0);
+    let problems = joined(problems.map(|(count, what)| format!("{count} {what}")), ", ");
+    if problems.is_empty() {
         return Ok(());
     }
-    Err(fail::failure(format!(
-        "{verb}: {left} bad pages could not be mended, {different} records differ from another replica's, {skipped} replicas were not in order"
-    )))
+    Err(fail::failure(format!("{verb}: {problems}")).with_advice("see: ogee status"))
 }
 
 /// Fails unless every chunkserver has finished a scrub since `before`. If a scrub is cancelled

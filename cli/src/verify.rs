@@ -28,7 +28,7 @@ pub(crate) enum VerifyCommand {
         ogee verify volume vm1 --cancel\n\n\
         It may be in use meanwhile. What is bad is mended from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
         when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later order takes the place of an earlier one.\n\
-        Exit code: 1 if anything bad was found that could not be mended, replicas differ, or a replica could not be looked at."
+        Exit code: 1 if anything bad was found that could not be mended, replicas differ, or a replica could not be read or compared."
     )]
     Volume {
         /// What to verify

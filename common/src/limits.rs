@@ -371,7 +371,7 @@ pub const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
 pub const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
 /// How long a read waits for a stalled write to the same pages before it fails with "not ready".
 pub const BUSY_READ_WAIT: Duration = Duration::from_secs(1);
-/// Rows that one client read may repair from other replicas before it fails with "corrupt".
+/// Rows that one client read may repair from other replicas before the client must retry.
 pub const READ_REPAIRS_MAX: usize = 16;
 /// Times that a repair asks every other replica.
 pub const READ_REPAIR_ROUNDS: usize = 5;
@@ -379,8 +379,8 @@ pub const READ_REPAIR_ROUNDS: usize = 5;
 pub const READ_REPAIR_PAUSE: Duration = Duration::from_millis(50);
 /// Row digests per reply when replicas are compared.
 pub const COMPARE_ROWS_MAX: usize = 512;
-/// Damaged rows queued for repair per copyset. Further ones are left to reads and the scrub.
-pub const FOUND_ROWS_MAX: usize = 1024;
+/// Rows queued for repair per copyset. Further ones are left to reads and the daily comparison.
+pub const FOUND_ROWS_MAX: usize = 65_536;
 /// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
 pub const MEND_ROWS: usize = 4;
 /// Attempts to fetch a column whose versions are deleted during the fetch. Then the install fails.

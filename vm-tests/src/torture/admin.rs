@@ -456,6 +456,7 @@ impl Admin {
                     bad == mended && skipped == 0,
                     "scrubbed, {bad} pages bad, {mended} mended, {skipped} copysets skipped"
                 );
+                ensure!(sum(|r| r.different + r.uncompared) == 0, "not all equal: {reports:?}");
                 return Ok(format!("scrubbed {pages} pages, {bad} bad"));
             }
             ensure!(clock::now() < patience, "the scrub has no end: {reports:?}");

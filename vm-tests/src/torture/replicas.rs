@@ -4,6 +4,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use ogee_chunkserver::copyset::fetch::{FetchRequest, FetchedRow, ListAnswer, RowsAnswer};
 use ogee_chunkserver::store::key::VersionKey;
+use ogee_chunkserver::store::row::PageState;
 use ogee_client::Cluster;
 use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, ConnectionGeneration, SessionId};
@@ -75,7 +76,8 @@ impl Peer {
         Ok(frame.payload())
     }
 
-    /// Fetches the applied index and all content. Returns `None` if the replica changed meanwhile.
+    /// Fetches the applied index and all content. Returns `None` if the replica changed meanwhile,
+    /// or has yet to confirm pages after a crash.
     async fn content(&self) -> Result<Option<(u64, Content)>> {
         let (mut content, mut from, mut applied) = (Content::new(), Some(ChunkIndex(0)), None);
         while let Some(begin) = from {
@@ -88,14 +90,19 @@ impl Peer {
             for (version, _) in list.columns.values().flat_map(|column| column.versions.iter()) {
                 let mut row = 0;
                 while u32::from(row) < ROWS_PER_CHUNK {
-                    let request = FetchRequest::Rows {
-                        version: *version,
-                        from_index: 0,
-                        from_row: row,
-                        takes_ahead: false,
-                    };
+                    let request =
+                        FetchRequest::Rows { version: *version, from_index: 0, from_row: row };
                     let rows = RowsAnswer::decode(&self.fetch(request).await?)?;
-                    if rows.gone || Some(rows.applied) != applied {
+                    let is_unverified = |row: &FetchedRow| {
+                        row.meta
+                            .data()
+                            .iter()
+                            .any(|page| matches!(row.meta.page(page), PageState::Unverified(_)))
+                    };
+                    if rows.gone
+                        || Some(rows.applied) != applied
+                        || rows.rows.iter().any(is_unverified)
+                    {
                         return Ok(None);
                     }
                     ensure!(
@@ -130,7 +137,10 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
                 Ok(Some(contents)) => break contents,
                 Ok(None) if clock::now() < patience => {}
                 Ok(None) => {
-                    bail!("the replicas of copyset {} do not come to the same entry", copyset.id)
+                    bail!(
+                        "the replicas of copyset {} do not come to the same entry, or keep unverified pages",
+                        copyset.id
+                    )
                 }
                 Err(_) if clock::now() < patience => {}
                 Err(error) => return Err(error.context(format!("copyset {}", copyset.id))),

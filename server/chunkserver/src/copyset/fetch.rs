@@ -4,7 +4,7 @@
 //!
 //! Invariants: every message starts with a format version and ends with a CRC32C over the rest.
 //! Decoders never panic and use bounded memory. Every page in a decoded reply matches its checksum,
-//! unless it is flagged as ahead.
+//! unless it is unverified and has none.
 
 use crate::store::ChunkKey;
 use crate::store::error::{ChunkStoreError, Result};
@@ -24,8 +24,6 @@ const DIGEST_BYTES: usize = 20 + 1 + 8 + 1 + 4;
 
 /// In a [`RowsAnswer`]: the version does not exist any more.
 const FLAG_GONE: u8 = 1;
-/// In a [`RowsAnswer`]: some pages are flagged as ahead.
-const FLAG_AHEAD: u8 = 2;
 
 /// A request for a part of the sender's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,9 +44,6 @@ pub enum FetchRequest {
         from_index: u64,
         /// First row.
         from_row: u8,
-        /// Whether the receiver accepts pages that may be newer than their row
-        /// ([`FetchedRow::ahead`]).
-        takes_ahead: bool,
     },
     /// One row of a version with its pages, to repair a page of ours (see [`super::repair`]).
     Row {
@@ -57,7 +52,7 @@ pub enum FetchRequest {
         /// The row.
         row: u8,
     },
-    /// Row digests, to compare replicas (see [`super::repair`]).
+    /// Row digests, to compare replicas (see [`super::compare`]).
     Digests {
         /// Exclusive lower bound; `None` starts at the first row.
         after: Option<RowKey>,
@@ -73,7 +68,7 @@ pub struct RowDigest {
     pub key: RowKey,
     /// Index of the last entry that changed it, or a higher one.
     pub last_index: u64,
-    /// CRC32C over the data and zero bitmaps and the page checksums; `None` if a page is damaged.
+    /// CRC32C over the data and zero bitmaps and the page checksums; `None` if a page has none.
     pub crc: Option<u32>,
 }
 
@@ -117,18 +112,14 @@ pub struct FetchedRow {
     pub meta: Row,
     /// Data pages that are not damaged, in order.
     pub data: Bytes,
-    /// Pages in `data` that fail their checksums because the sender has not replayed its log yet.
-    /// After replay they are the same on both sides.
-    pub ahead: PageSet,
 }
 
 /// Answer to [`FetchRequest::Rows`] and [`FetchRequest::Row`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RowsAnswer {
     /// The sender's applied index, taken after reading for `Rows` and before reading for `Row`.
+    /// For `Row` it is 0 if the sender must finish its replay before it can vouch for the row.
     pub applied: u64,
-    /// Entries up to this index may have written the pages that are ahead; 0 when there are none.
-    pub ahead_until: u64,
     /// The version does not exist any more.
     pub gone: bool,
     /// First row that did not fit; 16 when all did.
@@ -188,8 +179,8 @@ impl FetchRequest {
                 out.extend_from_slice(&from.0.to_le_bytes());
                 out.extend_from_slice(&to.0.to_le_bytes());
             }
-            Self::Rows { version, from_index, from_row, takes_ahead } => {
-                out.extend_from_slice(&[if *takes_ahead { 5 } else { 2 }, *from_row]);
+            Self::Rows { version, from_index, from_row } => {
+                out.extend_from_slice(&[2, *from_row]);
                 put_version(version, &mut out);
                 out.extend_from_slice(&from_index.to_le_bytes());
             }
@@ -213,9 +204,9 @@ impl FetchRequest {
     pub fn decode(message: &[u8]) -> Result<Self> {
         open("fetch request", message, |f| match f.u8()? {
             1 => Ok(Self::List { from: ChunkIndex(f.u32()?), to: ChunkIndex(f.u32()?) }),
-            kind @ (2 | 5) => {
+            2 => {
                 let (from_row, version, from_index) = (f.u8()?, take_version(f)?, f.u64()?);
-                Ok(Self::Rows { version, from_index, from_row, takes_ahead: kind == 5 })
+                Ok(Self::Rows { version, from_index, from_row })
             }
             3 => Ok(Self::Row { row: f.u8()?, version: take_version(f)? }),
             4 => Ok(Self::Digests { after: take_bound(f)?, to: take_bound(f)? }),
@@ -274,25 +265,18 @@ impl RowsAnswer {
     /// Encodes the answer.
     pub fn encode(&self) -> Bytes {
         let rows = u8::try_from(self.rows.len()).expect("a version has 16 rows");
-        let has_ahead = self.rows.iter().any(|row| !row.ahead.is_empty());
-        let flags = if self.gone { FLAG_GONE } else { 0 } | if has_ahead { FLAG_AHEAD } else { 0 };
+        let flags = if self.gone { FLAG_GONE } else { 0 };
         let mut out = vec![FORMAT, flags, self.next_row, rows];
         out.extend_from_slice(&self.applied.to_le_bytes());
-        if has_ahead {
-            out.extend_from_slice(&self.ahead_until.to_le_bytes());
-        }
         for row in &self.rows {
             out.push(row.row);
-            if has_ahead {
-                out.extend_from_slice(&row.ahead.encode());
-            }
             row.meta.put(&mut out);
             out.extend_from_slice(&row.data);
         }
         seal(&[], out).into()
     }
 
-    /// Decodes an answer and verifies every page in it that is not ahead.
+    /// Decodes an answer and verifies every page in it that has a checksum.
     pub fn decode(message: &Bytes) -> Result<Self> {
         open("rows of a version", message, |f| Self::take(f, message))
     }
@@ -300,35 +284,29 @@ impl RowsAnswer {
     fn take(f: &mut FieldReader<'_>, message: &Bytes) -> Result<Self> {
         let [flags, next_row, count] = f.array::<3>()?;
         let applied = f.u64()?;
-        let has_ahead = flags & FLAG_AHEAD != 0;
-        let ahead_until = if has_ahead { f.u64()? } else { 0 };
         let mut rows: Vec<FetchedRow> = vec![];
         for _ in 0..count {
             let row = f.u8()?;
-            let ahead = if has_ahead { PageSet::decode(&f.array()?) } else { PageSet::EMPTY };
             let meta = Row::take(f)?;
             let pages = pages_sent(&meta);
             let data = message.slice_ref(f.take(pages.len() * PAGE)?);
-            let crc_of = |page| match meta.page(page) {
-                PageState::Data { crc, .. } => Some(crc),
-                _ => None,
+            let is_good = |(page, bytes): (u32, &[u8])| match meta.page(page) {
+                PageState::Data { crc, .. } => crc == crc32c(bytes),
+                state => matches!(state, PageState::Unverified(_)),
             };
-            let is_good =
-                |(p, bytes): (u32, &[u8])| ahead.contains(p) || crc_of(p) == Some(crc32c(bytes));
-            let good = ahead.minus(pages).is_empty()
-                && pages.iter().zip(data.chunks_exact(PAGE)).all(is_good);
+            let good = pages.iter().zip(data.chunks_exact(PAGE)).all(is_good);
             if !good
                 || u32::from(row) >= ROWS_PER_CHUNK
                 || rows.last().is_some_and(|last| last.row >= row)
             {
                 return Err(f.error());
             }
-            rows.push(FetchedRow { row, meta, data, ahead });
+            rows.push(FetchedRow { row, meta, data });
         }
-        if u32::from(next_row) > ROWS_PER_CHUNK || flags & !(FLAG_GONE | FLAG_AHEAD) != 0 {
+        if u32::from(next_row) > ROWS_PER_CHUNK || flags & !FLAG_GONE != 0 {
             return Err(f.error());
         }
-        Ok(Self { applied, ahead_until, gone: flags & FLAG_GONE != 0, next_row, rows })
+        Ok(Self { applied, gone: flags & FLAG_GONE != 0, next_row, rows })
     }
 }
 

@@ -27,9 +27,8 @@
 //! it fetches all of that layer's rows in the column, however old.
 //!
 //! A restarted sender that needs the receiver for a majority cannot replay its log first, so its
-//! files are newer than its rows. It sends the pages as they are, with the highest index that may
-//! have written them. The receiver raises its recovery horizon to that index and replays the same
-//! log over the same files (module docs of `store`).
+//! files are newer than its rows. It sends such pages as they are, marked as unverified. The
+//! receiver replays the same log over the same bytes (module docs of `store`).
 //!
 //! # Crashes
 //!
@@ -200,14 +199,7 @@ impl<S: SnapshotSource> Install<'_, S> {
     ) -> Result<bool, InstallError> {
         let mut from_row = 0;
         while u32::from(from_row) < ROWS_PER_CHUNK {
-            let rows = |takes_ahead| {
-                self.ask(FetchRequest::Rows { version, from_index, from_row, takes_ahead })
-            };
-            let answer = match rows(true).await {
-                // Older builds do not support `takes_ahead`.
-                Err(InstallError::Source(_)) => rows(false).await?,
-                other => other?,
-            };
+            let answer = self.ask(FetchRequest::Rows { version, from_index, from_row }).await?;
             let answer = RowsAnswer::decode(&answer)?;
             if answer.gone {
                 return Ok(false);
@@ -217,15 +209,11 @@ impl<S: SnapshotSource> Install<'_, S> {
                 return Err(ChunkStoreError::Fetch { what: "rows of a version" }.into());
             }
             self.store.raise_install_high(answer.applied).await?;
-            self.store.raise_horizon(answer.ahead_until).await?;
             let _portion = self.store.process().pace.work(&self.store.process().guests);
             for row in answer.rows {
                 let second = self.store.write_fetched(version, &row).await?;
                 let key = version.row(row.row);
-                if !row.meta.damaged().is_empty() || !row.ahead.is_empty() {
-                    draft.doubtful.push(key);
-                }
-                draft.rows.push((key, row.meta.untouched().in_planes(second)));
+                draft.rows.push((key, row.meta.into_fetched().in_planes(second)));
             }
             from_row = answer.next_row;
         }
@@ -242,8 +230,6 @@ struct ColumnDraft {
     /// Versions with fetched rows. `true` means that the version has no other rows.
     fetched: BTreeMap<VersionKey, bool>,
     rows: Vec<(RowKey, Row)>,
-    /// Rows with pages that are damaged, or ahead and perhaps damaged.
-    doubtful: Vec<RowKey>,
 }
 
 /// The changes that commit a column, computed before anything is written.
@@ -300,22 +286,6 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Records durably that fetched pages may be ahead of their rows, by entries up to `index`.
-    async fn raise_horizon(self: &Arc<Self>, index: u64) -> Result<()> {
-        let known = {
-            let state = self.state();
-            state.recovery.horizon.min(state.lenient_until)
-        };
-        if index <= known {
-            return Ok(());
-        }
-        self.change_recovery(|now| RecoveryRecord { horizon: now.horizon.max(index), ..now })
-            .await?;
-        let mut state = self.state();
-        state.lenient_until = state.lenient_until.max(index);
-        Ok(())
-    }
-
     /// Writes the pages of a fetched row to the version's file. The row itself is written with the
     /// column. Returns the pages that live in the second plane on this replica.
     async fn write_fetched(
@@ -357,7 +327,7 @@ impl CopysetStore {
     fn column_change(&self, _gate: &GateGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
         let ours = self.column_versions(draft.chunk);
         let state = self.state();
-        let record = |key: &VersionKey| state.version(*key).map(|v| v.record);
+        let record = |key: &VersionKey| state.record_to_store(*key);
         let gone = ours.iter().filter(|key| !draft.versions.contains(key));
         let removed = gone.map(|key| (*key, record(key).map_or(0, |r| r.rows))).collect();
         let mut dropped_rows = vec![];
@@ -372,6 +342,7 @@ impl CopysetStore {
         for (key, row) in &draft.rows {
             let record = records.entry(key.version).or_default();
             record.rows |= 1 << key.row;
+            record.needs_repair |= row.needs_repair();
             record.last_index = record.last_index.max(row.last_index);
         }
         let dirty: Vec<_> =
@@ -400,8 +371,10 @@ impl CopysetStore {
             self.forget_version(gate, &mut state, *key);
             state.removed.remove(key);
         }
-        // Queue damaged pages for repair now: the sender may lose its disk before the next read.
-        draft.doubtful.iter().for_each(|key| state.find(*key));
+        // Queue bad pages for repair now: the sender may lose its disk before the next read.
+        for (key, _) in draft.rows.iter().filter(|(_, row)| row.needs_repair()) {
+            state.find(*key);
+        }
         for (key, record) in &change.records {
             state.set_record(*key, *record);
             self.clean_file(&mut state, *key);

@@ -5,6 +5,7 @@
 //! The daemon opens a Raft group with a [`CopysetMachine`] and reads through the shared
 //! [`crate::store::CopysetStore`]. This module knows nothing of the network, leases or leadership.
 
+pub mod compare;
 pub mod fetch;
 pub mod install;
 pub mod machine;

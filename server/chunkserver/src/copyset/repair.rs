@@ -1,15 +1,20 @@
-//! Repairs pages that fail their checksum, using other replicas.
+//! Repairs pages that fail their checksum or have none, using other replicas.
 //!
-//! The replica asks each peer for the *row* (256 pages of one version) that holds the page. It
-//! accepts only pages that provably equal its own lost content:
-//! - If we know the page's checksum, the peer's must be the same. The decoder has verified the
-//!   bytes against it.
-//! - A *damaged* page has no checksum, so both rows must result from the same entries. The peer
-//!   must have applied our row's last change before reading its row, and its row must hold nothing
-//!   later. Rows are a function of the log, so equal prefixes mean equal pages.
+//! The replica asks all peers for the *row* (256 pages of one version) that holds the page. If it
+//! knows the page's checksum, any copy that matches it will do.
 //!
-//! If the peer lags, is ahead or also has a bad page, the read returns `Corrupt` and the client
-//! retries.
+//! Damaged and unverified pages have no checksum. For them only peers count that are *in step*:
+//! each side has applied the other's last change to the row. Rows are a function of the log, so the
+//! pages must then be equal. A peer whose bytes equal our unverified ones counts as well, if it has
+//! got past our replay. Of these copies and our own, the repair takes:
+//! 1. one that matches its replica's checksum;
+//! 2. else an unverified one that two replicas made independently, each from its own disk;
+//! 3. else an unverified one that *all* replicas hold. Then there is nothing left to compare it
+//!    with: the pool has one replica, or the others were rebuilt from this one in the meantime.
+//!
+//! A read waits while a peer that could help is missing or out of step. It fails with `Corrupt`
+//! only when all peers have answered. Under constant writes a leader is always ahead of its peers,
+//! so for a waiting read it briefly holds back writes to that row.
 //!
 //! A repair can safely run alongside the apply task. It holds the gate and writes only bytes that
 //! the current row already describes, so replay still converges (module docs of `store`). It never
@@ -25,67 +30,147 @@
 //! the replica has replayed all that an earlier process may have applied. Until then the file may
 //! legitimately be newer than the row. Only a repair rewrites pages.
 //!
-//! Reads go through the page cache, so corruption under a cached page is found only after eviction.
-//!
-//! ## Comparing replicas
-//!
-//! A scrub also compares the replicas' bitmaps and checksums row by row, while entries are applied.
-//!
-//! A row is a function of the log, so replicas that applied the same entries to it must agree. Log
-//! indexes decide which rows are comparable. Each side reports its applied index *before* and
-//! *after* reading its rows: they include all entries up to the first and none above the second.
-//! For each row it also reports an upper bound on the index of the last change.
-//!
-//! - Both have the row. The rows must be equal if each side's *before* covers the other's last
-//!   change, because then neither lacks an entry.
-//! - Only we have the row. The peer must have it too if its *before* covers our last change and our
-//!   *before* covers its *after*, because then we would have applied any removal as well.
-//! - Only the peer has the row. We read after the peer, so its own comparison handles this case.
-//!
-//! Other rows wait for the next round. Rows with damaged pages are left to repair. An
-//! empty row counts as missing.
-//!
-//! If at least two peers form a majority of the group and agree with each other but not with us,
-//! our records are damaged and this replica must be rebuilt. Other differences are only reported.
+//! A scrub evicts a row from the page cache before it reads it, so that it checks the disk.
 
-use super::fetch::{DigestsAnswer, FetchRequest, FetchedRow, RowDigest, RowsAnswer, pages_sent};
+use super::fetch::{FetchRequest, FetchedRow, RowsAnswer, pages_sent};
 use super::serving::{ReadAnswer, ReadError};
 use crate::store::CopysetStore;
-use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
+use crate::store::error::{ChunkStoreErrorKind, Result, blocking};
 use crate::store::key::{RowKey, VersionKey, first_page, pages_of_row, row_of};
 use crate::store::lookup::{ChunkView, PageSource};
-use crate::store::row::{PageState, Row};
-use crate::store::write::NewPage;
-use bytes::Bytes;
-use ogee_common::checksum::PAGE;
+use crate::store::page_io::{PagesRead, offset_of};
+use crate::store::process::count;
+use crate::store::row::{PageOrigin, PageState};
+use crate::store::write::{NewPage, rows_touched};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use ogee_common::checksum::{PAGE, crc32c};
+use ogee_common::clock;
 use ogee_common::id::LayerId;
 use ogee_common::limits::{
-    COMPARE_ROWS_MAX, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS, READ_REPAIRS_MAX,
+    BUSY_READ_WAIT, PAGE_BYTES, PAGES_PER_ROW, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS,
+    READ_REPAIRS_MAX,
 };
-use ogee_proto::data::ReadHead;
+use ogee_proto::data::{LayerHead, ReadHead};
 use ogee_raft::api::SnapshotSource;
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::MutexGuard;
 
 /// Poll count and interval while our row catches up with a peer's.
 const CATCH_UP_LOOKS: usize = 50;
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(1);
+/// The longest time that one attempt of a read holds back writes to a row.
+const QUIESCE_MAX: Duration = Duration::from_secs(1);
 
-/// A page to write back.
-struct RepairedPage {
-    page: u32,
-    crc: u32,
-    bytes: Bytes,
-    /// It was marked as damaged, so the row changes as well.
-    was_damaged: bool,
+/// How the repair of a page ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RepairOutcome {
+    /// The page is good now, or nothing holds it any more.
+    Good,
+    /// A peer lags or is ahead. It may help later.
+    OutOfStep,
+    /// A peer is missing or still replays its log, or this replica cannot be written now.
+    Postponed,
+    /// All peers have answered, and no copy can be proved right.
+    Lost,
+}
+
+/// A peer's row, and its applied index from before it read the row.
+struct PeerRow {
+    row: FetchedRow,
+    applied: u64,
+}
+
+/// What one repair has heard from a peer.
+#[derive(Default)]
+struct Peer {
+    requests: usize,
+    /// `None` if the last request failed.
+    answer: Option<PeerRow>,
+}
+
+/// One replica's copy of a page.
+#[derive(Debug, Clone, Copy)]
+struct PageCopy<'a> {
+    bytes: &'a [u8],
+    state: PageState,
+}
+
+impl PeerRow {
+    /// `None` if the peer has no usable bytes of this page of the row.
+    fn copy(&self, page: u32) -> Option<PageCopy<'_>> {
+        let nth = pages_sent(&self.row.meta).iter().position(|sent| sent == page)?;
+        Some(PageCopy {
+            bytes: &self.row.data[nth * PAGE..][..PAGE],
+            state: self.row.meta.page(page),
+        })
+    }
+}
+
+/// Our row during a repair, and where it stands in the log.
+struct OwnRow {
+    read: PagesRead,
+    last_index: u64,
+    applied: u64,
+    /// No entry above this index made a page unverified.
+    replay_end: u64,
+}
+
+impl OwnRow {
+    fn is_in_step(&self, peer: &PeerRow) -> bool {
+        peer.applied >= self.last_index && self.applied >= peer.row.meta.last_index
+    }
+
+    fn copy(&self, page: u32) -> Option<PageCopy<'_>> {
+        let state = self.read.state(page as usize);
+        let bytes = &self.read.bytes[page as usize * PAGE..][..PAGE];
+        matches!(state, PageState::Unverified(_)).then_some(PageCopy { bytes, state })
+    }
+
+    /// The right content of a bad page of the row, if the rules in the module docs prove one.
+    fn proven<'a>(&'a self, page: u32, peers: &'a [Peer]) -> Option<&'a [u8]> {
+        let answers = peers.iter().filter_map(|peer| peer.answer.as_ref());
+        let offered = answers.filter_map(|peer| Some((peer, peer.copy(page)?)));
+        if let PageSource::Data { crc, .. } = self.read.sources[page as usize] {
+            return offered.map(|(_, copy)| copy.bytes).find(|bytes| crc32c(bytes) == crc);
+        }
+        let own = self.copy(page);
+        let counts = |(peer, copy): &(&PeerRow, PageCopy<'_>)| {
+            let is_equal = own.is_some_and(|own| own.bytes == copy.bytes);
+            self.is_in_step(peer) || (is_equal && peer.applied > self.replay_end)
+        };
+        let copies: Vec<_> = offered.filter(counts).map(|(_, copy)| copy).chain(own).collect();
+        let is_verified = |copy: &&PageCopy<'_>| matches!(copy.state, PageState::Data { .. });
+        let is_agreed = |copy: &&PageCopy<'_>| {
+            let equal = || copies.iter().filter(|other| other.bytes == copy.bytes);
+            let independent =
+                equal().filter(|c| c.state == PageState::Unverified(PageOrigin::Local));
+            independent.count() >= 2 || equal().count() == peers.len() + 1
+        };
+        let chosen = copies.iter().find(is_verified).or_else(|| copies.iter().find(is_agreed));
+        chosen.map(|copy| copy.bytes)
+    }
+
+    /// What it means if these peers prove nothing about a page.
+    fn outcome_without_proof(&self, peers: &[Peer]) -> RepairOutcome {
+        let ready = || peers.iter().filter_map(|p| p.answer.as_ref()).filter(|p| p.applied > 0);
+        if !ready().all(|peer| self.is_in_step(peer)) {
+            RepairOutcome::OutOfStep
+        } else if ready().count() < peers.len() {
+            RepairOutcome::Postponed
+        } else {
+            RepairOutcome::Lost
+        }
+    }
 }
 
 impl CopysetStore {
-    /// Like [`CopysetStore::read`], but repairs bad pages from other replicas. Returns
-    /// [`ReadError::Corrupt`] if no peer has a provably correct copy.
+    /// Like [`CopysetStore::read`], but repairs bad pages from `others`, which must be all other
+    /// voters. Returns [`ReadError::NotReady`] if a peer may still help later, and
+    /// [`ReadError::Corrupt`] if none has a provably correct copy.
     pub async fn read_or_repair(
         self: &Arc<Self>,
         head: &ReadHead,
@@ -94,184 +179,254 @@ impl CopysetStore {
         for _ in 0..READ_REPAIRS_MAX {
             let read = self.read(head).await;
             let Err(ReadError::Corrupt { page, version, .. }) = read else { return read };
-            if !self.repair(version, page, others).await.map_err(ReadError::Store)? {
-                return read;
+            // Clients retry. Without a limit, their reads would pile up behind a repair that waits.
+            let turn = tokio::time::timeout(BUSY_READ_WAIT, self.repairing.lock()).await;
+            let turn = turn.map_err(|_| ReadError::NotReady)?;
+            let mut outcome = self.repair_in_turn(&turn, version, page, others).await;
+            if matches!(outcome, Ok(RepairOutcome::OutOfStep)) {
+                let row = version.row(row_of(page).0);
+                self.state().quiesced = Some((row, clock::now() + QUIESCE_MAX));
+                outcome = self.repair_in_turn(&turn, version, page, others).await;
+                // If the peers are slow, the writes stay back for the client's next attempt.
+                if !matches!(outcome, Ok(RepairOutcome::OutOfStep)) {
+                    self.state().quiesced = None;
+                }
+            }
+            match outcome.map_err(ReadError::of_store)? {
+                RepairOutcome::Good => {}
+                RepairOutcome::Lost => return read,
+                RepairOutcome::OutOfStep | RepairOutcome::Postponed => {
+                    let copyset = self.id.0;
+                    tracing::warn!(
+                        copyset,
+                        ?version,
+                        page,
+                        "a read waits for another replica of a page"
+                    );
+                    break;
+                }
             }
         }
-        self.read(head).await
+        Err(ReadError::NotReady)
     }
 
-    /// Repairs the page, and other bad pages in its row, from the first peer that can help. Retries
-    /// for a while, because a peer that lags or is ahead may soon be in step. Runs one repair at a
-    /// time per copyset. Returns whether the page is good now. Errors are always local.
-    pub(crate) async fn repair(
+    /// Whether the leader must hold back a write or zero, because a read waits for a repair.
+    #[must_use]
+    pub fn is_quiesced(&self, at: &LayerHead) -> bool {
+        self.state().quiesced.is_some_and(|(key, until)| {
+            key.version == Self::target(at)
+                && rows_touched(at).any(|row| row == key.row)
+                && clock::now() < until
+        })
+    }
+
+    /// Repairs a page of a chunk version, and other bad pages in its row. `others` must be all
+    /// other voters, and this replica must have caught up ([`CopysetStore::caught_up`]). Runs one
+    /// repair at a time per copyset. Errors are always local.
+    pub async fn repair(
         self: &Arc<Self>,
         version: VersionKey,
         page: u32,
         others: &[impl SnapshotSource],
-    ) -> Result<bool> {
-        let _one_at_a_time = self.repairing.lock().await;
-        let row = row_of(page).0;
-        let is_good = async || -> Result<bool> {
-            Ok(self.bad_pages(version, row).await?.is_none_or(|bad| !bad.contains(&page)))
-        };
-        for round in 0..READ_REPAIR_ROUNDS {
-            for other in others {
-                if is_good().await? {
-                    return Ok(true);
-                }
-                if let Some((theirs, applied)) = self.ask(other, version, row).await {
-                    self.mend(version, &theirs, applied).await?;
-                    if self.gets_to(version, &theirs, applied).await? {
-                        self.mend(version, &theirs, applied).await?;
-                    }
-                }
-            }
-            if is_good().await? {
-                return Ok(true);
-            }
-            if round + 1 < READ_REPAIR_ROUNDS {
+    ) -> Result<RepairOutcome> {
+        self.repair_in_turn(&self.repairing.lock().await, version, page, others).await
+    }
+
+    /// Asks each peer several times, because one that lags or is ahead may soon be in step. A peer
+    /// that hangs does not delay the others.
+    async fn repair_in_turn(
+        self: &Arc<Self>,
+        _turn: &MutexGuard<'_, ()>,
+        version: VersionKey,
+        page: u32,
+        others: &[impl SnapshotSource],
+    ) -> Result<RepairOutcome> {
+        let ask = |nth: usize, is_repeat: bool| async move {
+            if is_repeat {
                 tokio::time::sleep(READ_REPAIR_PAUSE).await;
             }
-        }
-        Ok(false)
-    }
-
-    /// Waits briefly until our row reflects the same entries as theirs. Under constant writes, the
-    /// two rows match only for short moments.
-    async fn gets_to(
-        self: &Arc<Self>,
-        version: VersionKey,
-        theirs: &FetchedRow,
-        applied: u64,
-    ) -> Result<bool> {
-        for _ in 0..CATCH_UP_LOOKS {
-            match self.last_index(version, theirs.row).await? {
-                Some(ours) if ours < theirs.meta.last_index => {
-                    tokio::time::sleep(CATCH_UP_PAUSE).await
-                }
-                ours => return Ok(ours.is_some_and(|ours| ours <= applied)),
+            (nth, self.ask(&others[nth], version, row_of(page).0).await)
+        };
+        let mut requests: FuturesUnordered<_> =
+            (0..others.len()).map(|nth| ask(nth, false)).collect();
+        let mut peers: Vec<Peer> = others.iter().map(|_| Peer::default()).collect();
+        let mut outcome = self.mend(version, page, &peers).await?;
+        while outcome != RepairOutcome::Good
+            && let Some((nth, answer)) = requests.next().await
+        {
+            if let Some(theirs) = &answer {
+                self.wait_for_index(theirs.row.meta.last_index).await;
             }
+            peers[nth] = Peer { requests: peers[nth].requests + 1, answer };
+            outcome = self.mend(version, page, &peers).await?;
+            let is_exhausted = |peer: &Peer| peer.requests >= READ_REPAIR_ROUNDS;
+            let is_missing = |peer: &Peer| peer.requests > 0 && peer.answer.is_none();
+            if peers.iter().any(is_exhausted)
+                && peers.iter().all(|p| is_exhausted(p) || is_missing(p))
+            {
+                break;
+            }
+            requests.push(ask(nth, true));
         }
-        Ok(false)
+        Ok(outcome)
     }
 
-    /// Fetches a peer's row, and its applied index from before it read the row.
+    /// Waits briefly until this replica has applied an entry. Under constant writes, a follower's
+    /// row matches a peer's only for short moments.
+    async fn wait_for_index(&self, index: u64) {
+        for _ in 0..CATCH_UP_LOOKS {
+            if self.state().applied_index() >= index {
+                return;
+            }
+            tokio::time::sleep(CATCH_UP_PAUSE).await;
+        }
+    }
+
+    /// Fetches a peer's row. Without it a repair is postponed, and its caller reports that.
     async fn ask(
         &self,
         other: &impl SnapshotSource,
         version: VersionKey,
         row: u8,
-    ) -> Option<(FetchedRow, u64)> {
-        let request = FetchRequest::Row { version, row }.encode();
-        let answer = match other.fetch(request).await {
-            Ok(answer) => {
-                RowsAnswer::decode(&answer).map_err(|e| Box::new(e) as Box<dyn Error + Send + Sync>)
-            }
-            Err(error) => Err(error.into()),
+    ) -> Option<PeerRow> {
+        let fetch = async {
+            let answer = other.fetch(FetchRequest::Row { version, row }.encode()).await?;
+            Ok::<_, Box<dyn Error + Send + Sync>>(RowsAnswer::decode(&answer)?)
         };
-        match answer {
+        match fetch.await {
             Ok(mut answer) => {
-                let theirs = answer.rows.pop().filter(|theirs| theirs.row == row)?;
-                Some((theirs, answer.applied))
+                let row = answer.rows.pop().filter(|theirs| theirs.row == row)?;
+                Some(PeerRow { row, applied: answer.applied })
             }
             Err(error) => {
                 let error = &*error as &dyn Error;
-                tracing::warn!(copyset = self.id.0, ?version, row, error, "no help to repair");
+                tracing::debug!(copyset = self.id.0, ?version, row, error, "no help to repair");
                 None
             }
         }
     }
 
-    /// Pages of a row that do not match their checksums now; `None` when the version is gone.
-    async fn bad_pages(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<Option<Vec<u32>>> {
-        if self.state().version(version).is_none() {
-            return Ok(None);
-        }
-        let read = self.read_pages(&ChunkView::Version(version), pages_of_row(row)).await?;
-        Ok(Some(read.bad_pages(first_page(row)).map(|(page, _)| page).collect()))
-    }
-
-    /// Rewrites the bad pages for which the peer's row has a provably correct copy.
+    /// Rewrites all bad pages in the row of `page` whose content the peers prove. Returns the
+    /// outcome for `page`.
     async fn mend(
         self: &Arc<Self>,
         version: VersionKey,
-        theirs: &FetchedRow,
-        applied: u64,
-    ) -> Result<()> {
-        let gate = self.gate.lock().await;
+        page: u32,
+        peers: &[Peer],
+    ) -> Result<RepairOutcome> {
+        // An entry holds the gate for as long as it waits for space.
+        let Ok(gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
+            return Ok(RepairOutcome::Postponed);
+        };
         self.after_direct_writes(&gate, version).await;
-        let first = first_page(theirs.row);
-        let pages = pages_of_row(theirs.row);
-        let loaded = self.rows_to_change(version, pages.clone()).await?;
-        let Some(ours) = self.loaded_row(&loaded, version.row(theirs.row)) else { return Ok(()) };
-        let read = self.read_pages_gated(&gate, &ChunkView::Version(version), pages).await?;
-        let mended = provable(&ours, theirs, applied, &read.sources, &read.bad);
-        drop(ours);
-        {
+        let row = row_of(page).0;
+        let first = first_page(row);
+        let loaded = self.rows_to_change(version, pages_of_row(row)).await?;
+        let Some(last_index) = self.loaded_row(&loaded, version.row(row)).map(|r| r.last_index)
+        else {
+            return Ok(RepairOutcome::Good);
+        };
+        let read =
+            self.read_pages_gated(&gate, &ChunkView::Version(version), pages_of_row(row)).await?;
+        let own = {
             let state = self.state();
-            if mended.is_empty() || state.installing || !state.servable() {
-                return Ok(());
+            if !state.may_verify() {
+                return Ok(RepairOutcome::Postponed);
             }
+            OwnRow {
+                read,
+                last_index,
+                applied: state.applied_index(),
+                replay_end: state.lenient_until,
+            }
+        };
+        let mut outcome = RepairOutcome::Good;
+        let mut pieces = vec![];
+        let mut checksums = vec![];
+        let mut repaired = 0;
+        for (bad, source) in own.read.bad_pages(first) {
+            let Some(bytes) = own.proven(bad - first, peers) else {
+                if bad == page {
+                    outcome = own.outcome_without_proof(peers);
+                }
+                continue;
+            };
+            pieces.push((bad, bytes));
+            if !matches!(source, PageSource::Data { .. }) {
+                checksums.push((bad, NewPage::Data(crc32c(bytes))));
+            }
+            match own.copy(bad - first) {
+                Some(unverified) if unverified.bytes == bytes => continue,
+                // Only now is it known that this disk had wrong bytes.
+                Some(_) => count(&self.process.counters.corrupt_pages),
+                None => {}
+            }
+            repaired += 1;
         }
-        let pieces: Vec<(u32, &[u8])> =
-            mended.iter().map(|m| (first + m.page, m.bytes.as_ref())).collect();
-        let pieces = self.at_places(version, &loaded, &pieces);
+        if pieces.is_empty() {
+            return Ok(outcome);
+        }
         // Avoid `write_file`: it would wait for space under the gate and stall the copyset. A lost
         // file is recreated once there is space.
-        match self.write_at(&gate, version, &pieces) {
+        match self.write_at(&gate, version, &self.at_places(version, &loaded, &pieces)) {
             Ok(()) => {}
-            Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => return Ok(()),
+            Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
+                return Ok(RepairOutcome::Postponed);
+            }
             Err(e) => {
                 // Like a failed write of an entry, this stops the replica.
                 self.note(&e);
                 return Err(e);
             }
         }
-        let damaged = mended.iter().filter(|m| m.was_damaged);
-        let changed: Vec<_> = damaged.map(|m| (first + m.page, NewPage::Data(m.crc))).collect();
-        if !changed.is_empty() {
-            // Index 0: the row keeps the index of its last change.
-            self.set_pages(&gate, 0, version, &changed, &loaded);
+        // Index 0: the row keeps the index of its last change.
+        self.set_pages(&gate, 0, version, &checksums, &loaded);
+        if repaired > 0 {
+            self.process().counters.repaired_pages.fetch_add(repaired, Ordering::Relaxed);
+            tracing::warn!(copyset = self.id.0, ?version, row, pages = repaired, "pages repaired");
         }
-        self.process().counters.repaired_pages.fetch_add(mended.len() as u64, Ordering::Relaxed);
-        let (row, pages) = (theirs.row, mended.len());
-        tracing::warn!(copyset = self.id.0, ?version, row, pages, "pages repaired");
-        Ok(())
+        Ok(outcome)
     }
 
-    /// Whether any damaged pages await repair.
-    pub fn has_found_damage(&self) -> bool {
-        self.state().has_found()
+    /// The number of rows (1 MiB each) that are queued for repair.
+    pub fn rows_awaiting_repair(&self) -> usize {
+        self.state().found_count()
     }
 
-    /// Repairs some of the queued rows, and requeues those that are still bad. The replica must
-    /// have caught up ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
-    pub async fn mend_found(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<()> {
-        let found = {
-            let mut state = self.state();
-            if !state.may_verify() {
-                return Ok(());
-            }
-            state.take_found()
-        };
+    /// Repairs some of the queued rows from `others`, which must be all other voters. Returns how
+    /// many are good now. Does nothing until the replica has caught up
+    /// ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
+    pub async fn mend_found(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<u32> {
+        if !self.state().may_verify() {
+            return Ok(0);
+        }
+        let found = self.state().next_found();
+        let mut good = 0;
         for key in found {
-            let first_bad = match self.bad_pages(key.version, key.row).await {
-                Err(e) if e.kind() == ChunkStoreErrorKind::Busy => None,
-                other => other?.and_then(|bad| bad.first().copied()),
-            };
-            if let Some(page) = first_bad {
+            if let Some(page) = self.recheck(key).await? {
                 self.repair(key.version, page, others).await?;
+                if self.recheck(key).await?.is_some() {
+                    continue;
+                }
             }
-            let is_clean = match self.bad_pages(key.version, key.row).await {
-                Err(e) if e.kind() == ChunkStoreErrorKind::Busy => false,
-                other => other?.is_none_or(|bad| bad.is_empty()),
-            };
-            if !is_clean {
-                self.state().find(key);
-            }
+            good += 1;
         }
-        Ok(())
+        Ok(good)
+    }
+
+    /// The first page of a queued row that may be bad. If none is, takes the row off the queue.
+    async fn recheck(self: &Arc<Self>, key: RowKey) -> Result<Option<u32>> {
+        let pages = pages_of_row(key.row);
+        let Ok(gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
+            return Ok(Some(pages.start));
+        };
+        let read =
+            self.read_pages_gated(&gate, &ChunkView::Version(key.version), pages.clone()).await?;
+        let bad = read.bad_pages(pages.start).next().map(|(page, _)| page);
+        if bad.is_none() {
+            self.state().note_repaired(key);
+        }
+        Ok(bad)
     }
 
     /// Sets whether a Raft snapshot is being installed. Repairs change nothing during an install.
@@ -279,37 +434,6 @@ impl CopysetStore {
         let _gate = self.gate.lock().await;
         self.state().installing = installing;
     }
-}
-
-/// The bad pages of our row for which the peer has a provably correct copy.
-fn provable(
-    ours: &Row,
-    theirs: &FetchedRow,
-    applied: u64,
-    sources: &[PageSource],
-    bad: &[usize],
-) -> Vec<RepairedPage> {
-    let same_entries = applied >= ours.last_index && theirs.meta.last_index <= ours.last_index;
-    let mut mended = vec![];
-    for (nth, page) in pages_sent(&theirs.meta).iter().enumerate() {
-        let (index, PageState::Data { crc, .. }) = (page as usize, theirs.meta.page(page)) else {
-            continue;
-        };
-        if theirs.ahead.contains(page) {
-            continue;
-        }
-        let is_proven = match sources.get(index) {
-            Some(PageSource::Data { crc: known, .. }) => *known == crc,
-            Some(PageSource::Damaged { .. }) => same_entries,
-            _ => false,
-        };
-        if is_proven && bad.contains(&index) {
-            let was_damaged = matches!(sources[index], PageSource::Damaged { .. });
-            let bytes = theirs.data.slice(nth * PAGE..(nth + 1) * PAGE);
-            mended.push(RepairedPage { page, crc, bytes, was_damaged });
-        }
-    }
-    mended
 }
 
 /// The result of scrubbing a row.
@@ -321,17 +445,6 @@ pub struct RowScrubbed {
     pub bad: u32,
     /// Bad pages that were repaired.
     pub mended: u32,
-}
-
-/// The result of comparing a range of rows.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Comparison {
-    /// Pairs of rows that were compared.
-    pub judged: u64,
-    /// Rows in which this replica differs from another.
-    pub different: Vec<RowKey>,
-    /// The differing rows on which the peers agree, so this replica is wrong.
-    pub outvoted: Vec<RowKey>,
 }
 
 impl CopysetStore {
@@ -360,6 +473,7 @@ impl CopysetStore {
         if !self.state().may_verify() {
             return Ok(None);
         }
+        self.evict(key).await?;
         let read =
             match self.read_pages(&ChunkView::Version(key.version), pages_of_row(key.row)).await {
                 Err(e) if e.kind() == ChunkStoreErrorKind::Busy => return Ok(None),
@@ -370,7 +484,12 @@ impl CopysetStore {
         let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), mended: 0 };
         for (page, source) in read.bad_pages(first_page(key.row)) {
             self.report_damage(&source, key.version.at.chunk.0, page);
-            let mended = self.repair(key.version, page, others).await?;
+            let mended = self.repair(key.version, page, others).await? == RepairOutcome::Good;
+            if mended && matches!(source, PageSource::Unverified { .. }) {
+                // A trace of a crash. If its bytes were wrong, the repair has said so.
+                done.bad -= 1;
+                continue;
+            }
             done.mended += u32::from(mended);
             tracing::warn!(
                 target: "scrub",
@@ -395,101 +514,19 @@ impl CopysetStore {
         Ok(Some(done))
     }
 
-    pub(crate) async fn digests(
-        self: &Arc<Self>,
-        after: Option<RowKey>,
-        to: Option<RowKey>,
-    ) -> Result<DigestsAnswer> {
-        let before = self.state().applied_index();
-        let mut keys = self.rows_after(after, COMPARE_ROWS_MAX + 1);
-        let complete =
-            keys.len() <= COMPARE_ROWS_MAX || to.is_some_and(|to| keys[COMPARE_ROWS_MAX] > to);
-        keys.truncate(COMPARE_ROWS_MAX);
-        keys.retain(|key| to.is_none_or(|to| *key <= to));
-        self.with_loaded_rows(|known| {
-            let digest = |key: &RowKey| {
-                let row = known.get(*key).filter(|row| !row.held().is_empty())?;
-                Some(RowDigest { key: *key, last_index: row.last_index, crc: row.digest() })
-            };
-            let rows = keys.iter().filter_map(digest).collect();
-            DigestsAnswer { before, after: known.state.applied_index(), complete, rows }
+    /// Drops the clean pages of a row from the page cache.
+    async fn evict(&self, key: RowKey) -> Result<()> {
+        // A version of zeros has no file. The read that follows reports one that is lost.
+        let Ok(file) = self.process.dir.open_data(&key.version.file_name(self.id)) else {
+            return Ok(());
+        };
+        blocking(move || {
+            for second in [false, true] {
+                let offset = offset_of(first_page(key.row), second);
+                file.drop_cached(offset, u64::from(PAGES_PER_ROW * PAGE_BYTES));
+            }
+            Ok(())
         })
         .await
     }
-
-    /// Fails this replica because its peers outvoted it. It is then rebuilt from them.
-    pub fn give_up_outvoted(&self) {
-        self.note(&ChunkStoreError::Record { what: "a record that the other replicas agree on" });
-    }
-
-    /// Compares a range of at most [`COMPARE_ROWS_MAX`] local rows with the other replicas. Fails
-    /// only if a local row cannot be read.
-    pub async fn compare(
-        self: &Arc<Self>,
-        after: Option<RowKey>,
-        to: Option<RowKey>,
-        others: &[impl SnapshotSource],
-    ) -> Result<Comparison> {
-        let mut answers = vec![];
-        for other in others {
-            let answer = other.fetch(FetchRequest::Digests { after, to }.encode()).await;
-            let answer = answer
-                .map_err(|e| e.to_string())
-                .and_then(|a| DigestsAnswer::decode(&a).map_err(|e| e.to_string()));
-            match answer {
-                Ok(answer) => answers.push(answer),
-                Err(error) => {
-                    tracing::debug!(target: "scrub", copyset = self.id().0, error, "a replica is not compared")
-                }
-            }
-        }
-        let mut own = self.digests(after, to).await?;
-        let newest = answers.iter().map(|a| a.after).max().unwrap_or(0);
-        for _ in 0..READ_REPAIR_ROUNDS {
-            if own.before >= newest {
-                break;
-            }
-            tokio::time::sleep(READ_REPAIR_PAUSE).await;
-            own = self.digests(after, to).await?;
-        }
-        Ok(judge(&own, &answers, others.len() + 1))
-    }
-}
-
-/// Checks our rows against the peers that replied. `replicas` is the size of the group.
-fn judge(own: &DigestsAnswer, others: &[DigestsAnswer], replicas: usize) -> Comparison {
-    let rows: Vec<BTreeMap<RowKey, RowDigest>> =
-        others.iter().map(|o| o.rows.iter().map(|r| (r.key, *r)).collect()).collect();
-    let mut result = Comparison::default();
-    for ours in &own.rows {
-        let Some(crc) = ours.crc else { continue };
-        // The digest from each comparable peer; `Some(None)` if the peer lacks the row.
-        let said = others.iter().zip(&rows).filter_map(|(other, rows)| match rows.get(&ours.key) {
-            Some(theirs) if own.before >= theirs.last_index && other.before >= ours.last_index => {
-                theirs.crc.map(Some)
-            }
-            Some(_) => None,
-            None => {
-                let covered =
-                    other.complete || other.rows.last().is_some_and(|last| last.key > ours.key);
-                (covered && other.before >= ours.last_index && own.before >= other.after)
-                    .then_some(None)
-            }
-        });
-        let said: Vec<Option<u32>> = said.collect();
-        result.judged += said.len() as u64;
-        let against: Vec<&Option<u32>> = said.iter().filter(|s| **s != Some(crc)).collect();
-        if against.is_empty() {
-            continue;
-        }
-        result.different.push(ours.key);
-        if against.len() == said.len()
-            && against.len() >= 2
-            && against.len() * 2 > replicas
-            && against.windows(2).all(|w| w[0] == w[1])
-        {
-            result.outvoted.push(ours.key);
-        }
-    }
-    result
 }

@@ -43,16 +43,13 @@
 //! The sending side of a Raft snapshot install.
 //!
 //! It runs while entries are applied. Invariants: a page that fails its checksum is flagged as
-//! damaged or ahead. A reply carries the applied index from *after* it was gathered, and only pages
-//! flagged as ahead can be newer than that.
+//! damaged or unverified. A reply carries the applied index from *after* it was gathered, and only
+//! unverified pages can be newer than that.
 //!
 //! After a restart, files are newer than rows until the log is replayed, which needs a majority. If
 //! that majority needs a Raft snapshot from us, waiting for replay would deadlock. So we send such
-//! pages as they are, *ahead* of their rows, with the highest index that may have written them. The
-//! receiver replays the same log over the same files. A page sent as damaged would stay damaged
-//! until fully overwritten, and the sender's disk might hold its last copy.
-//!
-//! Older builds cannot accept such pages. We refuse them for [`PUT_OFF_MAX`], then report damage.
+//! pages as they are, as unverified, and the receiver replays the same log over them. Sending them
+//! as damaged would leave their last copy on our disk.
 
 use super::fetch::{Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, encode_manifest};
 use crate::store::copyset_store::RowReader;
@@ -61,12 +58,11 @@ use crate::store::key::{ChunkKey, VersionKey, first_page, pages_of_row};
 use crate::store::lookup::ChunkView;
 use crate::store::page_io::PagesRead;
 use crate::store::pages::PageSet;
-use crate::store::row::Row;
+use crate::store::row::{PageOrigin, PageState, Row};
 use crate::store::{CopysetStore, LayerRefusal, PageSource};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::{PAGE, ZERO_PAGE_CRC, crc32c};
-use ogee_common::clock;
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{FETCH_BYTES_MAX, PAGE_BYTES, PAGES_PER_ROW, ROWS_PER_CHUNK};
@@ -77,7 +73,6 @@ use ogee_raft::api::{FetchHandler, MANIFEST_BYTES_MAX, RaftSnapshot, StateMachin
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// The source of a read's ancestry.
 #[derive(Debug, Clone)]
@@ -157,7 +152,7 @@ pub enum ReadError {
     /// A fence or tombstone forbids the read.
     #[error("read refused")]
     Refused(#[source] LayerRefusal),
-    /// A page does not match its checksum, or its file is gone. Another replica may have it.
+    /// A page fails its checksum, has none, or its file is gone. Another replica may have it.
     #[error("page {page} of chunk {} does not match its checksum", .at.chunk)]
     Corrupt {
         /// The chunk that was read.
@@ -167,7 +162,8 @@ pub enum ReadError {
         /// The version that holds the page.
         version: VersionKey,
     },
-    /// The replica is starting, installing, or stalled by a full disk. Retry later.
+    /// The replica is starting, installing, stalled by a full disk, or waits for another replica
+    /// to repair a page. Retry later.
     #[error("the replica cannot be read now")]
     NotReady,
     /// The store failed.
@@ -390,21 +386,6 @@ impl CopysetStore {
 /// Bytes that one row may add to an answer.
 const ROW_ANSWER_BYTES_MAX: usize = PAGES_PER_ROW as usize * (PAGE + 4) + 128;
 
-/// How long we refuse receivers that cannot accept pages that are ahead. With a majority, replay
-/// finishes much sooner.
-const PUT_OFF_MAX: Duration = Duration::from_secs(5);
-
-/// How to send a page that may be newer than its row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AheadPolicy {
-    /// Refuse the request.
-    Refused,
-    /// Report the page as damaged.
-    Damaged,
-    /// Send the page as it is.
-    Sent,
-}
-
 /// Serves other replicas' fetch requests from a copyset's store.
 #[derive(Debug)]
 pub struct CopysetFetch {
@@ -445,11 +426,10 @@ impl CopysetStore {
     pub fn caught_up(&self) {
         let mut state = self.state();
         // Data from an install is still ahead of the applied position.
-        if state.recovery.installing {
+        if state.installing || !state.servable() {
             return;
         }
         state.lenient_until = state.lenient_until.min(state.applied_index());
-        state.put_off = None;
     }
 
     /// Serves another replica's fetch request. May run while entries are applied.
@@ -464,12 +444,11 @@ impl CopysetStore {
         }
         match request {
             FetchRequest::List { from, to } => Ok(self.list(from, to).encode()),
-            FetchRequest::Rows { version, from_index, from_row, takes_ahead } => {
+            FetchRequest::Rows { version, from_index, from_row } => {
                 let process = self.process();
                 process.serving.pass(0).await;
                 let _portion = process.serving.work(&process.guests);
-                let ahead = self.ahead(takes_ahead);
-                let rows = self.rows_since(version, from_row, from_index, ahead).await?.encode();
+                let rows = self.rows_since(version, from_row, from_index).await?.encode();
                 process.counters.copied_out_bytes.fetch_add(rows.len() as u64, Ordering::Relaxed);
                 Ok(rows)
             }
@@ -502,39 +481,24 @@ impl CopysetStore {
         ListAnswer { applied: state.applied_index(), next, columns }
     }
 
-    fn ahead(&self, takes_ahead: bool) -> AheadPolicy {
-        let is_stuck = self.state().put_off.is_some_and(|since| since.elapsed() > PUT_OFF_MAX);
-        match (takes_ahead, is_stuck) {
-            (true, _) => AheadPolicy::Sent,
-            (false, true) => AheadPolicy::Damaged,
-            (false, false) => AheadPolicy::Refused,
-        }
-    }
-
     async fn rows_since(
         self: &Arc<Self>,
         version: VersionKey,
         from_row: u8,
         from_index: u64,
-        ahead: AheadPolicy,
     ) -> Result<RowsAnswer> {
         let last = u8::try_from(ROWS_PER_CHUNK).expect("a chunk has few rows");
         let mut answer = RowsAnswer { next_row: last, ..RowsAnswer::default() };
-        // Read this before the rows, because it only decreases.
-        let ahead_until = self.state().lenient_until;
         let mut bytes = 0;
         for row in from_row..last {
             if bytes + ROW_ANSWER_BYTES_MAX > FETCH_BYTES_MAX {
                 answer.next_row = row;
                 break;
             }
-            if let Some(fetched) = self.fetched_row(version, row, from_index, ahead).await? {
+            if let Some(fetched) = self.fetched_row(version, row, from_index).await? {
                 bytes += ROW_ANSWER_BYTES_MAX.min(fetched.data.len() + 2048);
                 answer.rows.push(fetched);
             }
-        }
-        if answer.rows.iter().any(|row| !row.ahead.is_empty()) {
-            answer.ahead_until = ahead_until;
         }
         let state = self.state();
         answer.gone = state.version(version).is_none();
@@ -543,17 +507,20 @@ impl CopysetStore {
     }
 
     /// One row, for a repair. It holds the effects of all entries up to `applied` and of none above
-    /// its `last_index`. A page that may be ahead is reported as damaged, which a repair ignores.
-    /// The other pages are sent, because a guest's read may be waiting for one of them.
+    /// its `last_index`. During a replay that is not true of pages without a checksum, so `applied`
+    /// is then 0. The row is still sent: a peer that knows a page's checksum can use it.
     async fn row_now(self: &Arc<Self>, version: VersionKey, row: u8) -> Result<RowsAnswer> {
         if u32::from(row) >= ROWS_PER_CHUNK {
             return Err(ChunkStoreError::Fetch { what: "request for a row" });
         }
-        let applied = self.state().applied_index();
-        let rows =
-            self.fetched_row(version, row, 0, AheadPolicy::Damaged).await?.into_iter().collect();
+        let is_replaying = self.may_be_ahead();
+        let mut applied = self.state().applied_index();
+        let rows = Vec::from_iter(self.fetched_row(version, row, 0).await?);
+        if is_replaying && rows.iter().any(|row| row.meta.needs_repair()) {
+            applied = 0;
+        }
         let gone = self.state().version(version).is_none();
-        Ok(RowsAnswer { applied, gone, next_row: row + 1, rows, ..RowsAnswer::default() })
+        Ok(RowsAnswer { applied, gone, next_row: row + 1, rows })
     }
 
     /// Reads a row atomically, with verified pages; `None` if missing or older than `from_index`.
@@ -562,52 +529,47 @@ impl CopysetStore {
         version: VersionKey,
         row: u8,
         from_index: u64,
-        ahead: AheadPolicy,
     ) -> Result<Option<FetchedRow>> {
         let pages = pages_of_row(row);
         let Some(before) = self.last_index(version, row).await? else { return Ok(None) };
         if before < from_index {
             return Ok(None);
         }
+        let is_replaying = self.may_be_ahead();
         let read = self.read_pages(&ChunkView::Version(version), pages).await?;
         let mut meta = Row::default();
         // The row may have changed during the read. An index that is too high is harmless.
         meta.changed_by(before.max(self.last_index(version, row).await?.unwrap_or(0)));
         let mut data = Vec::with_capacity(read.bytes.len());
-        let mut sent_ahead = PageSet::EMPTY;
-        for (i, (source, bytes)) in
-            read.sources.iter().zip(read.bytes.chunks_exact(PAGE)).enumerate()
-        {
+        for (i, bytes) in read.bytes.chunks_exact(PAGE).enumerate() {
             let page = u32::try_from(i).expect("a row has 256 pages");
-            match source {
-                PageSource::Absent => {}
-                PageSource::Zero => meta.set_zero(page),
-                PageSource::Data { crc, .. } if !read.bad.contains(&i) => {
-                    meta.set_data(page, *crc);
+            let state = match is_replaying && read.may_be_newer(i) {
+                true => PageState::Unverified(PageOrigin::Local),
+                false => read.state(i),
+            };
+            match state {
+                PageState::Absent => {}
+                PageState::Zero => meta.set_zero(page),
+                PageState::Data { crc, .. } => {
+                    meta.set_data(page, crc);
                     data.extend_from_slice(bytes);
                 }
-                PageSource::Data { touched: false, crc, .. } if self.may_be_ahead() => {
-                    match ahead {
-                        // An unreadable page is damaged, not ahead.
-                        AheadPolicy::Sent if !read.unread.contains(&i) => {
-                            meta.set_data(page, *crc);
-                            data.extend_from_slice(bytes);
-                            sent_ahead.insert(page);
-                        }
-                        AheadPolicy::Sent | AheadPolicy::Damaged => meta.set_damaged(page),
-                        AheadPolicy::Refused => {
-                            self.state().put_off.get_or_insert_with(clock::now);
-                            return Err(ChunkStoreError::Busy);
-                        }
-                    }
+                PageState::Unverified(origin) => {
+                    self.state().find(version.row(row));
+                    meta.set_unverified(page, origin);
+                    data.extend_from_slice(bytes);
                 }
-                PageSource::Data { .. } | PageSource::Damaged { .. } => {
-                    self.report_damage(source, version.at.chunk.0, first_page(row) + page);
+                PageState::Damaged => {
+                    self.report_damage(
+                        &read.sources[i],
+                        version.at.chunk.0,
+                        first_page(row) + page,
+                    );
                     meta.set_damaged(page);
                 }
             }
         }
-        Ok(Some(FetchedRow { row, meta, data: data.into(), ahead: sent_ahead }))
+        Ok(Some(FetchedRow { row, meta, data: data.into() }))
     }
 
     /// Whether files may be newer than rows, because the log of an earlier process is still being

@@ -78,6 +78,9 @@ impl Connection {
         if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&head.at) {
             return responder.status(Status::NoSpace);
         }
+        if hosted.store.is_quiesced(&head.at) {
+            return responder.status(Status::Overloaded);
+        }
         let counters = &hosted.store.process().counters;
         counters.writes.fetch_add(1, Relaxed);
         counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
@@ -127,6 +130,9 @@ impl Connection {
             return;
         };
         let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
+        if hosted.store.is_quiesced(&head.at) {
+            return responder.status(Status::Overloaded);
+        }
         Self::propose(
             &hosted,
             frame.body.slice(..frame.head().len()),

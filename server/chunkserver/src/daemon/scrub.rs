@@ -1,5 +1,5 @@
 //! Scrubs this disk's replicas, both leaders and followers. Every scrub compares page records with
-//! the other replicas ([`crate::copyset::repair`]). A replica that two others outvote fails, and
+//! the other replicas ([`crate::copyset::compare`]). A replica that two others outvote fails, and
 //! the MDS rebuilds it.
 //! - A light scrub runs daily and reads no data.
 //! - A deep scrub also verifies every page and repairs bad ones. It runs weekly or on an MDS order.
@@ -11,17 +11,17 @@
 //! ```
 //! Invariants: a scrub proceeds by copyset and row, and saves its position in the metadata store to
 //! resume after a restart. It never exceeds the configured read rate. If a replica is not ready in
-//! time, the scrub skips and counts it. Scheduling uses the wall clock, so a clock jump only makes
-//! a scrub start early or late.
+//! time, the scrub skips and counts it. It also counts the rows that it could not compare.
+//! Scheduling uses the wall clock, so a clock jump only makes a scrub start early or late.
 
 use super::config::ChunkserverConfig;
 use super::copysets::{Copysets, HostedReplica};
 use crate::store::pace::Pace;
 use crate::store::row::ROW_MEMORY_BYTES;
-use crate::store::{RowKey, VersionKey};
+use crate::store::{ChunkStoreError, RowKey, VersionKey};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
-use ogee_common::limits::PAGE_BYTES;
+use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use ogee_proto::mds;
 use parking_lot::{Mutex, MutexGuard};
@@ -33,7 +33,7 @@ use tokio::sync::Notify;
 /// Key: [`Depth::key`]. Value: format version, then [`ScrubProgress`] as postcard. Read only at
 /// startup; an unreadable record is ignored.
 const TABLE_SCRUB: Table = Table::new(35, "scrub");
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 /// Rate limit of the light scrub: about 6,000 rows per second, which describe 6 GiB of data.
 const COMPARE_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Rows taken at a time.
@@ -42,6 +42,8 @@ const ROWS_AT_ONCE: usize = 64;
 const LOOK: Duration = Duration::from_millis(500);
 /// How long to wait for a replica that is not ready.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// How long to retry rows that could not be compared with every replica.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often progress is saved.
 const KEEP: Duration = Duration::from_secs(2);
 
@@ -66,6 +68,7 @@ struct ScrubProgress {
     skipped: u64,
     compared: u64,
     different: u64,
+    uncompared: u64,
     /// The layers of a volume scrub, ascending.
     layers: Vec<u64>,
 }
@@ -156,6 +159,7 @@ impl Scrub {
             skipped: p.skipped,
             compared: p.compared,
             different: p.different,
+            uncompared: p.uncompared,
         }
     }
 
@@ -278,9 +282,10 @@ impl Scrub {
             return (after, hosted.store.rows_after(after, ROWS_AT_ONCE));
         }
         let layers = self.progress.lock().layers.clone();
+        let last_row = u8::try_from(ROWS_PER_CHUNK - 1).expect("a chunk has few rows");
         for layer in layers {
             let front =
-                layer.checked_sub(1).map(|before| row_at((before, u32::MAX, u64::MAX, u8::MAX)));
+                layer.checked_sub(1).map(|before| row_at((before, u32::MAX, u64::MAX, last_row)));
             let behind = after.max(front);
             let mut rows = hosted.store.rows_after(behind, ROWS_AT_ONCE);
             rows.retain(|row| row.version.at.layer.0 == layer);
@@ -319,8 +324,14 @@ impl Scrub {
             (p.copyset, p.after) = (next(hosted.copyset), None);
             return if p.copyset == u32::MAX { ScrubStep::End } else { ScrubStep::Done };
         }
-        if !self.compare(&hosted, after, rows.last().copied()).await {
-            return ScrubStep::Done;
+        match self.compare(order, &hosted, after, rows.last().copied()).await {
+            Ok(true) => {}
+            Ok(false) => return ScrubStep::Done,
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::error!(target: "scrub", copyset = %hosted.copyset, error, "compare replicas");
+                return ScrubStep::Wait;
+            }
         }
         if self.depth == Depth::Light {
             self.pace.pass(rows.len() * ROW_MEMORY_BYTES).await;
@@ -360,16 +371,29 @@ impl Scrub {
     /// returns `false`.
     async fn compare(
         &self,
+        order: u64,
         hosted: &HostedReplica,
         after: Option<RowKey>,
         to: Option<RowKey>,
-    ) -> bool {
-        let found = match hosted.store.compare(after, to, &hosted.group.others()).await {
-            Ok(found) => found,
-            Err(error) => {
-                tracing::error!(target: "scrub", copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "compare replicas");
-                return true;
+    ) -> Result<bool, ChunkStoreError> {
+        let began = clock::now();
+        let found = loop {
+            let found = hosted.store.compare(after, to, &hosted.group.others()).await?;
+            // Once a scrub is incomplete it waits no more. A dead peer would cost it days.
+            let is_complete = self.progress_of(order).is_some_and(|p| p.uncompared == 0);
+            if found.uncompared.is_empty() || !found.different.is_empty() || !is_complete {
+                break found;
             }
+            if began.elapsed() >= COMPARE_TIMEOUT {
+                tracing::warn!(
+                    target: "scrub",
+                    copyset = %hosted.copyset,
+                    why = found.peer_error.as_deref().unwrap_or("a replica lags or needs repair"),
+                    "some records cannot be compared with all replicas"
+                );
+                break found;
+            }
+            tokio::time::sleep(LOOK).await;
         };
         for row in &found.different {
             let version = row.version;
@@ -385,15 +409,16 @@ impl Scrub {
                 "the replicas' records of some pages differ"
             );
         }
-        let mut p = self.progress.lock();
-        p.compared += found.judged;
-        p.different += found.different.len() as u64;
-        drop(p);
+        if let Some(mut p) = self.progress_of(order) {
+            p.compared += found.judged;
+            p.different += found.different.len() as u64;
+            p.uncompared += found.uncompared.len() as u64;
+        }
         let is_outvoted = !found.outvoted.is_empty();
         if is_outvoted {
             hosted.store.give_up_outvoted();
         }
-        !is_outvoted
+        Ok(!is_outvoted)
     }
 
     fn finish(&self) {
@@ -402,7 +427,7 @@ impl Scrub {
             return;
         }
         (p.running, p.finished_unix_ms) = (false, clock::unix_ms());
-        tracing::info!(target: "scrub", depth = ?self.depth, pages = p.pages, bad = p.bad, mended = p.mended, different = p.different, skipped = p.skipped, "scrub finished");
+        tracing::info!(target: "scrub", depth = ?self.depth, pages = p.pages, bad = p.bad, mended = p.mended, different = p.different, uncompared = p.uncompared, skipped = p.skipped, "scrub finished");
     }
 }
 

@@ -310,7 +310,7 @@ impl CheckpointWork {
             created: state.dirty_files.values().any(|d| d.created),
             writeback,
             rows: state.dirty_rows.iter().map(|(key, row)| (*key, Arc::clone(row))).collect(),
-            versions: versions.filter_map(|key| Some((key, state.version(key)?.record))).collect(),
+            versions: versions.filter_map(|key| Some((key, state.record_to_store(key)?))).collect(),
             layers: layers.filter_map(|id| Some((id, state.layers.get(id)?.clone()))).collect(),
             removed: std::mem::take(&mut state.removed).into_iter().collect(),
         }

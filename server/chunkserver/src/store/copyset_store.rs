@@ -287,7 +287,11 @@ impl CopysetStore {
         self.scan(TABLE_VERSION, |(key, record)| {
             let version =
                 VersionKey::decode(&key).ok_or(ChunkStoreError::Record { what: "version key" })?;
-            state.ensure_version(version, VersionRecord::decode(&key, &record)?);
+            let record = VersionRecord::decode(&key, &record)?;
+            state.ensure_version(version, record);
+            if record.needs_repair {
+                rows_of(record.rows).for_each(|row| state.find(version.row(row)));
+            }
             Ok(())
         })?;
         state.loaded = true;

@@ -5,7 +5,7 @@
 
 use super::key::{ChunkKey, VersionKey};
 use super::pages::PageSet;
-use super::row::{PageState, Row};
+use super::row::{PageOrigin, PageState, Row};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_proto::data::Ancestor;
 use std::sync::Arc;
@@ -35,6 +35,15 @@ pub enum PageSource {
         /// Whether the page is in the file's second plane.
         second: bool,
     },
+    /// A version holds it, but no checksum proves its data.
+    Unverified {
+        /// The version.
+        version: VersionKey,
+        /// Whether the page is in the file's second plane.
+        second: bool,
+        /// Where its bytes come from.
+        origin: PageOrigin,
+    },
 }
 
 impl PageSource {
@@ -46,9 +55,9 @@ impl PageSource {
     /// The version whose file holds the page, if any, and whether the page is in the second plane.
     pub const fn place(&self) -> Option<(VersionKey, bool)> {
         match self {
-            Self::Data { version, second, .. } | Self::Damaged { version, second } => {
-                Some((*version, *second))
-            }
+            Self::Data { version, second, .. }
+            | Self::Damaged { version, second }
+            | Self::Unverified { version, second, .. } => Some((*version, *second)),
             Self::Absent | Self::Zero => None,
         }
     }
@@ -103,6 +112,7 @@ pub fn resolve(
             PageState::Zero => PageSource::Zero,
             PageState::Data { crc, touched } => PageSource::Data { version, crc, touched, second },
             PageState::Damaged => PageSource::Damaged { version, second },
+            PageState::Unverified(origin) => PageSource::Unverified { version, second, origin },
             PageState::Absent => PageSource::Absent,
         };
     }

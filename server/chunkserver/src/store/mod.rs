@@ -57,16 +57,22 @@
 //! nothing. After a restart, the stored H bounds what the previous process can have applied. The
 //! end of the local log does not: a leader may apply entries that only its followers have flushed.
 //!
-//! A partial write accepts a checksum mismatch only if the entry is at or below that H, the page is
-//! in the version being written, this process has not changed it, and the disk read succeeded.
-//! Otherwise the page becomes *damaged*: the write is kept without a checksum, and reads return
-//! `Corrupt` until the page is fully overwritten, zeroed or repaired from another replica. Pages of
-//! older versions and parents are always verified strictly.
+//! A partial write that meets a checksum mismatch is kept, but the page gets no checksum.
+//! - It becomes *unverified* if the file may be newer than the row: the entry is at or below that
+//!   H, the replica has not caught up ([`CopysetStore::caught_up`]), the page is in the version
+//!   being written, this process has not changed it, and the disk read succeeded.
+//! - Otherwise it becomes *damaged*.
 //!
-//! The leniency ends when the replica has caught up ([`CopysetStore::caught_up`]).
+//! Both states are durable, and pass to every copy of the page. No client gets such a page until
+//! it is fully overwritten, zeroed or repaired. The difference is that the bytes of an unverified
+//! page count as evidence in a repair ([`crate::copyset::repair`]). They must: after a power cut
+//! of all hosts, no replica has a checksum for the page.
 //!
-//! *Price.* A rotten page gets a valid checksum if an entry between the last checkpoint and that
-//! moment partly writes it. See [`StoreCounters::unverified_pages`]. *Status.* Accepted.
+//! *Rejected.* Trusting the file gave rot a valid checksum. Saving the old page before each partial
+//! write would cost a flush. A checksum for each sector would take eight times the metadata.
+//!
+//! *Price.* After a crash, the first read of such a page waits for a second replica. See
+//! [`StoreCounters::unverified_pages`]. *Status.* Accepted.
 //!
 //! # ADR: committed entries and a full disk
 //!

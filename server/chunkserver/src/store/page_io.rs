@@ -9,6 +9,7 @@ use super::key::{RowKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
 use super::pages::PageSet;
 use super::process::count;
+use super::row::PageState;
 use bytes::BytesMut;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
@@ -140,8 +141,8 @@ impl CopysetStore {
             PageSource::Data { crc, .. } => {
                 is_unread(i) || crc32c(&bytes[i * PAGE..(i + 1) * PAGE]) != crc
             }
-            PageSource::Damaged { .. } => true,
-            _ => false,
+            PageSource::Damaged { .. } | PageSource::Unverified { .. } => true,
+            PageSource::Absent | PageSource::Zero => false,
         };
         let bad: Vec<usize> = (0..sources.len()).filter(is_bad).collect();
         let unread = bad.iter().copied().filter(is_unread).collect();
@@ -363,6 +364,30 @@ impl PagesRead {
     pub(crate) fn bad_pages(&self, first: u32) -> impl Iterator<Item = (u32, PageSource)> {
         let page = move |i| first + u32::try_from(i).expect("a chunk has few pages");
         self.bad.iter().copied().map(move |i| (page(i), self.sources[i]))
+    }
+
+    /// The state of the `i`th page as it was found: damaged if it failed its checksum or could not
+    /// be read.
+    pub(crate) fn state(&self, i: usize) -> PageState {
+        match self.sources[i] {
+            PageSource::Absent => PageState::Absent,
+            PageSource::Zero => PageState::Zero,
+            PageSource::Data { crc, touched, .. } if !self.bad.contains(&i) => {
+                PageState::Data { crc, touched }
+            }
+            PageSource::Unverified { origin, .. } if !self.unread.contains(&i) => {
+                PageState::Unverified(origin)
+            }
+            _ => PageState::Damaged,
+        }
+    }
+
+    /// Whether the `i`th page fails its checksum in the way that a page does whose file is newer
+    /// than its row. A page that cannot be read, or that this process wrote, does not.
+    pub(crate) fn may_be_newer(&self, i: usize) -> bool {
+        matches!(self.sources[i], PageSource::Data { touched: false, .. })
+            && self.bad.contains(&i)
+            && !self.unread.contains(&i)
     }
 
     /// Whether the result is final, so that rereading under the gate would not help.

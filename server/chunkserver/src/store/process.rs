@@ -99,8 +99,7 @@ pub struct StoreCounters {
     pub corrupt_pages: AtomicU64,
     /// Damaged pages repaired from another replica.
     pub repaired_pages: AtomicU64,
-    /// Checksum mismatches that partial writes below the recovery horizon accepted, assuming that
-    /// the page was newer than the checkpoint.
+    /// Pages that a replayed partial write left unverified, until a repair compares them.
     pub unverified_pages: AtomicU64,
     /// Pauses because a committed entry hit a full disk.
     pub no_space_pauses: AtomicU64,

@@ -95,7 +95,7 @@ use super::page_io::PagesRead;
 use super::pages::{ChunkSet, PageSet, each, page_count};
 use super::process::SpaceState;
 use super::record::VersionRecord;
-use super::row::Row;
+use super::row::{PageState, Row};
 use super::state::{CopysetState, rows_of};
 use super::write::NewPage;
 use ogee_common::checksum::PAGE;
@@ -263,20 +263,22 @@ impl CopysetStore {
         let read = self.read_pages_gated(gate, &ChunkView::Version(giver), run.clone()).await?;
         self.write_file(gate, taker, loaded, &[(run.start, &read.bytes)]).await?;
         debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
-        let mut pages = Vec::with_capacity(run.len());
-        for (i, page) in run.enumerate() {
-            let new = match read.sources[i] {
-                // Mark the copy as damaged: a fresh checksum would hide the corruption.
-                PageSource::Data { .. } if read.bad.contains(&i) => {
-                    self.report_damage(&read.sources[i], giver.at.chunk.0, page);
-                    NewPage::Damaged
-                }
-                PageSource::Data { crc, .. } => NewPage::Data(crc),
-                _ => NewPage::Damaged,
-            };
-            pages.push((page, new));
+        Ok(self.copies_of(&read, taker, run))
+    }
+
+    /// The new states of the pages in `run`, which were read to be copied into `target`. Queues bad
+    /// originals and their copies for repair.
+    fn copies_of(
+        &self,
+        read: &PagesRead,
+        target: VersionKey,
+        run: Range<u32>,
+    ) -> Vec<(u32, NewPage)> {
+        for (page, source) in read.bad_pages(run.start) {
+            self.report_damage(&source, target.at.chunk.0, page);
+            self.state().find(target.row(row_of(page).0));
         }
-        Ok(pages)
+        run.enumerate().filter_map(|(i, page)| Some((page, copy_of(read, i)?))).collect()
     }
 }
 
@@ -513,17 +515,12 @@ impl CopysetStore {
         let mut pages = vec![];
         for run in runs_of(head.row, PageSet::decode(&head.pages).minus(held)) {
             let read = self.read_pages_gated(&gate, &above, run.clone()).await?;
-            for (page, source) in read.bad_pages(run.start) {
-                self.report_damage(&source, head.chunk.0, page);
-            }
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {
                 self.state().ensure_version(target, VersionRecord::default());
                 self.write_file(&gate, target, &loaded, &pieces).await?;
             }
-            pages.extend(
-                run.zip(&read.sources).filter_map(|(page, source)| Some((page, copy_of(source)?))),
-            );
+            pages.extend(self.copies_of(&read, target, run));
         }
         if !pages.is_empty() {
             self.state().ensure_version(target, VersionRecord::default());
@@ -534,13 +531,15 @@ impl CopysetStore {
     }
 }
 
-/// The state of a page's copy; `None` if there is nothing to copy.
-const fn copy_of(source: &PageSource) -> Option<NewPage> {
-    match source {
-        PageSource::Absent => None,
-        PageSource::Zero => Some(NewPage::Zero),
-        PageSource::Data { crc, .. } => Some(NewPage::Data(*crc)),
-        PageSource::Damaged { .. } => Some(NewPage::Damaged),
+/// The state of a copy of the `i`th page; `None` if there is nothing to copy.
+fn copy_of(read: &PagesRead, i: usize) -> Option<NewPage> {
+    match (read.sources[i], read.state(i)) {
+        (PageSource::Absent, _) => None,
+        (PageSource::Zero, _) => Some(NewPage::Zero),
+        // A bad page keeps the checksum that it fails.
+        (PageSource::Data { crc, .. }, _) => Some(NewPage::Data(crc)),
+        (_, PageState::Unverified(origin)) => Some(NewPage::Unverified(origin)),
+        _ => Some(NewPage::Damaged),
     }
 }
 

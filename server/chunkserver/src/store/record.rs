@@ -164,13 +164,15 @@ pub struct VersionRecord {
     pub rows: u16,
     /// Largest `last_index` of its rows.
     pub last_index: u64,
+    /// A row awaited repair when the record was stored. The next process queues the rows again.
+    pub needs_repair: bool,
 }
 
 impl VersionRecord {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
-        let mut body = vec![FORMAT, 0];
+        let mut body = vec![FORMAT, u8::from(self.needs_repair)];
         body.extend_from_slice(&self.rows.to_le_bytes());
         body.extend_from_slice(&self.last_index.to_le_bytes());
         seal(key, body)
@@ -179,8 +181,8 @@ impl VersionRecord {
     /// Decodes the record.
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("version record", key, record, |fields| {
-            fields.u8()?;
-            Ok(Self { rows: fields.u16()?, last_index: fields.u64()? })
+            let needs_repair = fields.u8()? == 1;
+            Ok(Self { rows: fields.u16()?, last_index: fields.u64()?, needs_repair })
         })
     }
 }

@@ -1,19 +1,21 @@
 //! [`Row`]: the metadata of 256 pages of a chunk version. Pure.
 //!
-//! A page is in exactly one of four states. Only the row determines which, not the data file:
+//! A page is in exactly one [`PageState`]. Only the row determines which, not the data file. A
+//! write of the whole page leads to *data* from every state, and zeroing it leads to *zero*. A
+//! write to part of a page that fails its checksum leaves the page without one:
 //!
 //! ```text
-//! absent ── write ──> data(crc) ── zero ──> zero        damaged: the page was lost to silent corruption and then partly
-//!    │                  │   ^ └── rmw of bad data ─┐    overwritten, so no checksum can be right. It is never read as
-//!    └────── zero ──────┼───┼──> zero ── write ──┘ └──> data; a whole overwrite, a zero or a repair ends it.
+//!  data(crc) ─┬─ in a replay, when the file may be newer than the row ──> unverified ─┐
+//!      ^      └─ at any other time ─────────────────────────────────────> damaged ────┤
+//!      └────────────────────── repair, with the other replicas ───────────────────────┘
 //! ```
 //!
 //! A data file has two *planes*, each with a slot for every page. One bit per page selects the
 //! *active* plane, initially the first. Only a placed write flips, or *turns*, that bit
 //! ([`super::place`]). All other writes go to the active plane.
 //!
-//! Invariants: data and zero pages are disjoint, damaged pages are a subset of data pages, and
-//! `last_index` never decreases.
+//! Invariants: data and zero pages are disjoint, pages without a checksum are a subset of data
+//! pages, and `last_index` never decreases.
 
 use super::error::Result;
 use super::pages::PageSet;
@@ -24,8 +26,8 @@ use ogee_common::limits::PAGES_PER_ROW;
 /// Bytes of a row in memory, roughly; for sizing the cache.
 pub const ROW_MEMORY_BYTES: usize = std::mem::size_of::<Row>() + 64;
 
-/// Flag in the encoded row: a set of damaged pages follows.
-const FLAG_DAMAGED: u8 = 1;
+/// Flag in the encoded row: the set of pages without a checksum follows.
+const FLAG_NO_CHECKSUM: u8 = 1;
 /// Flag in the stored row: the set of pages in the second plane follows. Never sent to other
 /// replicas, because each replica chooses its own planes.
 const FLAG_PLANES: u8 = 2;
@@ -37,7 +39,8 @@ pub struct Row {
     pub last_index: u64,
     data: PageSet,
     zero: PageSet,
-    damaged: PageSet,
+    /// Damaged and unverified pages. Their slot in `crcs` holds 0 or a [`PageOrigin`].
+    no_checksum: PageSet,
     /// Pages changed since the process started; in memory only, see the recovery horizon.
     touched: PageSet,
     /// Pages whose active plane is the second, whether or not they hold data.
@@ -64,6 +67,17 @@ pub enum PageState {
     },
     /// The data is known to be wrong.
     Damaged,
+    /// The data is probably right, but no checksum proves it. No client gets it before a repair.
+    Unverified(PageOrigin),
+}
+
+/// Where the bytes of an unverified page come from. The numbers are stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageOrigin {
+    /// This replica's own disk. Rot on another disk cannot have changed them.
+    Local = 1,
+    /// Another replica, with a Raft snapshot. They share any rot of the original.
+    Fetched = 2,
 }
 
 impl Default for Row {
@@ -72,7 +86,7 @@ impl Default for Row {
             last_index: 0,
             data: PageSet::EMPTY,
             zero: PageSet::EMPTY,
-            damaged: PageSet::EMPTY,
+            no_checksum: PageSet::EMPTY,
             touched: PageSet::EMPTY,
             second: PageSet::EMPTY,
             turned: PageSet::EMPTY,
@@ -87,8 +101,12 @@ impl Row {
     pub fn page(&self, page: u32) -> PageState {
         if self.zero.contains(page) {
             PageState::Zero
-        } else if self.damaged.contains(page) {
-            PageState::Damaged
+        } else if self.no_checksum.contains(page) {
+            match self.crcs[page as usize] {
+                n if n == PageOrigin::Local as u32 => PageState::Unverified(PageOrigin::Local),
+                n if n == PageOrigin::Fetched as u32 => PageState::Unverified(PageOrigin::Fetched),
+                _ => PageState::Damaged,
+            }
         } else if self.data.contains(page) {
             PageState::Data { crc: self.crcs[page as usize], touched: self.touched.contains(page) }
         } else {
@@ -134,14 +152,23 @@ impl Row {
     }
 
     /// Pages whose data is known to be wrong.
-    pub const fn damaged(&self) -> PageSet {
-        self.damaged
+    pub fn damaged(&self) -> PageSet {
+        let mut damaged = PageSet::EMPTY;
+        for page in self.no_checksum.iter().filter(|page| self.page(*page) == PageState::Damaged) {
+            damaged.insert(page);
+        }
+        damaged
     }
 
-    /// CRC32C over the page states and checksums; `None` if a page is damaged, since damage is
+    /// Whether a page is damaged or unverified.
+    pub fn needs_repair(&self) -> bool {
+        !self.no_checksum.is_empty()
+    }
+
+    /// CRC32C over the page states and checksums; `None` if the row needs repair, since that is
     /// local to a replica. Excludes `last_index`, which may be higher in a fetched row.
     pub fn digest(&self) -> Option<u32> {
-        if !self.damaged.is_empty() {
+        if self.needs_repair() {
             return None;
         }
         let crcs: Vec<u8> =
@@ -149,9 +176,13 @@ impl Row {
         Some(crc32c(&[&self.data.encode()[..], &self.zero.encode()[..], &crcs].concat()))
     }
 
-    /// Marks all pages as unchanged by this process.
+    /// Turns another replica's row into ours: this process changed none of its pages, and its
+    /// unverified pages are copies.
     #[must_use]
-    pub fn untouched(self) -> Self {
+    pub fn into_fetched(mut self) -> Self {
+        for page in self.no_checksum.minus(self.damaged()).iter() {
+            self.set_unverified(page, PageOrigin::Fetched);
+        }
         Self { touched: PageSet::EMPTY, ..self }
     }
 
@@ -163,7 +194,7 @@ impl Row {
     /// Marks a page as holding data with this checksum.
     pub fn set_data(&mut self, page: u32, crc: u32) {
         self.zero.remove(page);
-        self.damaged.remove(page);
+        self.no_checksum.remove(page);
         self.data.insert(page);
         self.touched.insert(page);
         self.crcs[page as usize] = crc;
@@ -189,7 +220,7 @@ impl Row {
     /// Marks a page as zero.
     pub fn set_zero(&mut self, page: u32) {
         self.data.remove(page);
-        self.damaged.remove(page);
+        self.no_checksum.remove(page);
         self.zero.insert(page);
         self.touched.insert(page);
     }
@@ -198,9 +229,15 @@ impl Row {
     pub fn set_damaged(&mut self, page: u32) {
         self.zero.remove(page);
         self.data.insert(page);
-        self.damaged.insert(page);
+        self.no_checksum.insert(page);
         self.touched.insert(page);
         self.crcs[page as usize] = 0;
+    }
+
+    /// Marks a page as unverified.
+    pub fn set_unverified(&mut self, page: u32, origin: PageOrigin) {
+        self.set_damaged(page);
+        self.crcs[page as usize] = origin as u32;
     }
 
     /// Releases a hidden page's data. A zero mark remains, so that nothing refills the page. Its
@@ -219,13 +256,13 @@ impl Row {
 
     fn put_with(&self, second: PageSet, out: &mut Vec<u8>) {
         let flag = |set: PageSet, flag| if set.is_empty() { 0 } else { flag };
-        let flags = flag(self.damaged, FLAG_DAMAGED) | flag(second, FLAG_PLANES);
+        let flags = flag(self.no_checksum, FLAG_NO_CHECKSUM) | flag(second, FLAG_PLANES);
         out.extend_from_slice(&[flags, 0, 0]);
         out.extend_from_slice(&self.last_index.to_le_bytes());
         out.extend_from_slice(&self.data.encode());
         out.extend_from_slice(&self.zero.encode());
-        if flags & FLAG_DAMAGED != 0 {
-            out.extend_from_slice(&self.damaged.encode());
+        if flags & FLAG_NO_CHECKSUM != 0 {
+            out.extend_from_slice(&self.no_checksum.encode());
         }
         if flags & FLAG_PLANES != 0 {
             out.extend_from_slice(&second.encode());
@@ -240,15 +277,15 @@ impl Row {
         let mut row = Self { last_index: fields.u64()?, ..Self::default() };
         row.data = PageSet::decode(&fields.array()?);
         row.zero = PageSet::decode(&fields.array()?);
-        if flags & FLAG_DAMAGED != 0 {
-            row.damaged = PageSet::decode(&fields.array()?);
+        if flags & FLAG_NO_CHECKSUM != 0 {
+            row.no_checksum = PageSet::decode(&fields.array()?);
         }
         if flags & FLAG_PLANES != 0 {
             row.second = PageSet::decode(&fields.array()?);
         }
-        let sound =
-            row.data.intersection(row.zero).is_empty() && row.damaged.minus(row.data).is_empty();
-        if flags & !(FLAG_DAMAGED | FLAG_PLANES) != 0 || !sound {
+        let sound = row.data.intersection(row.zero).is_empty()
+            && row.no_checksum.minus(row.data).is_empty();
+        if flags & !(FLAG_NO_CHECKSUM | FLAG_PLANES) != 0 || !sound {
             return Err(fields.error());
         }
         for page in row.data.iter() {

@@ -21,10 +21,11 @@ use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{FOUND_ROWS_MAX, MEND_ROWS};
 use ogee_disk::DataFile;
 use ogee_raft::api::Applied;
+use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 /// A chunk version in memory.
 #[derive(Debug, Clone, Copy)]
@@ -56,12 +57,15 @@ pub(crate) struct DirtyFile {
     pub(crate) written: u64,
 }
 
+/// For some rows, their [`Row::digest`] after each entry that changed them, by the entry's index.
+pub(crate) type DigestHistory = BTreeMap<RowKey, BTreeMap<u64, Option<u32>>>;
+
 #[derive(Debug, Default)]
 pub(crate) struct CopysetState {
     pub(crate) loaded: bool,
     /// A Raft snapshot is being installed: nothing is repaired meanwhile.
     pub(crate) installing: bool,
-    /// Rows with damaged pages that await repair, at most [`FOUND_ROWS_MAX`].
+    /// Rows with bad pages that await repair, at most [`FOUND_ROWS_MAX`].
     found: BTreeSet<RowKey>,
     /// Round-robin cursor into `found`, so that unrepairable rows do not starve the others.
     taken: Option<RowKey>,
@@ -71,8 +75,11 @@ pub(crate) struct CopysetState {
     pub(crate) recovery: RecoveryRecord,
     /// Entries up to this index may have been applied by an earlier process.
     pub(crate) lenient_until: u64,
-    /// When a fetch was first refused because those entries were not replayed yet.
-    pub(crate) put_off: Option<Instant>,
+    /// The leader proposes no writes to this row until then, so that a repair finds the replicas in
+    /// step.
+    pub(crate) quiesced: Option<(RowKey, Instant)>,
+    /// One for each running comparison of replicas.
+    pub(crate) histories: Vec<Weak<Mutex<DigestHistory>>>,
     pub(crate) layers: LayerTable,
     chunks: BTreeMap<ChunkKey, SmallVec<[Version; 1]>>,
     pub(crate) dirty_rows: HashMap<RowKey, Arc<Row>>,
@@ -259,20 +266,43 @@ impl CopysetState {
         }
     }
 
-    /// Whether any row awaits repair.
-    pub(crate) fn has_found(&self) -> bool {
-        !self.found.is_empty()
+    /// Takes a row off the repair queue.
+    pub(crate) fn note_repaired(&mut self, key: RowKey) {
+        self.found.remove(&key);
     }
 
-    /// Takes up to [`MEND_ROWS`] damaged rows, round-robin.
-    pub(crate) fn take_found(&mut self) -> Vec<RowKey> {
+    /// The number of rows that await repair.
+    pub(crate) fn found_count(&self) -> usize {
+        self.found.len()
+    }
+
+    /// A version's record, with an up-to-date [`VersionRecord::needs_repair`].
+    pub(crate) fn record_to_store(&self, key: VersionKey) -> Option<VersionRecord> {
+        let needs_repair = self.found.range(key.row(0)..=key.row(u8::MAX)).next().is_some();
+        Some(VersionRecord { needs_repair, ..self.version(key)?.record })
+    }
+
+    /// Tells running comparisons that the entry at `index` has changed a row.
+    pub(crate) fn record_digest(&mut self, key: RowKey, index: u64) {
+        self.histories.retain(|history| {
+            let Some(history) = history.upgrade() else { return false };
+            if let Some(digests) = history.lock().get_mut(&key)
+                && let Some(row) = self.dirty_rows.get(&key).filter(|row| row.last_index == index)
+            {
+                digests.insert(index, row.digest());
+            }
+            true
+        });
+    }
+
+    /// Up to [`MEND_ROWS`] rows that await repair, round-robin. They stay queued.
+    pub(crate) fn next_found(&mut self) -> Vec<RowKey> {
         let behind = self.taken.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rows: Vec<RowKey> =
             self.found.range((behind, Bound::Unbounded)).take(MEND_ROWS).copied().collect();
         if rows.is_empty() {
             rows = self.found.iter().take(MEND_ROWS).copied().collect();
         }
-        self.found.retain(|key| !rows.contains(key));
         self.taken = rows.last().copied();
         rows
     }

@@ -40,6 +40,7 @@ use super::pages::PageSet;
 use super::process::count;
 use super::rearrange::BASE_SEQ;
 use super::record::VersionRecord;
+use super::row::{PageOrigin, PageState};
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::geometry::{PageFragment, page_fragments};
 use ogee_common::limits::{PAGE_BYTES, PAGES_PER_ROW};
@@ -53,19 +54,21 @@ use std::sync::atomic::Ordering;
 struct PatchedPage {
     page: u32,
     bytes: Vec<u8>,
-    /// `None` if the old page was damaged, so that no valid checksum exists.
-    crc: Option<u32>,
+    /// The state of the old page.
+    old: PageState,
 }
 
 impl PatchedPage {
+    /// Only a page made from verified bytes gets a checksum.
     fn new_page(&self) -> (u32, NewPage) {
-        (self.page, self.crc.map_or(NewPage::Damaged, NewPage::Data))
-    }
-
-    /// Computes the checksum of the finished page, unless it is damaged.
-    fn seal(mut self) -> Self {
-        self.crc = self.crc.map(|_| crc32c(&self.bytes));
-        self
+        let new = match self.old {
+            PageState::Damaged => NewPage::Damaged,
+            PageState::Unverified(origin) => NewPage::Unverified(origin),
+            PageState::Absent | PageState::Zero | PageState::Data { .. } => {
+                NewPage::Data(crc32c(&self.bytes))
+            }
+        };
+        (self.page, new)
     }
 }
 
@@ -75,6 +78,7 @@ pub(crate) enum NewPage {
     Data(u32),
     Zero,
     Damaged,
+    Unverified(PageOrigin),
     /// The data is hidden from all readers.
     Released,
     /// The data is already placed; by an earlier process if `replayed`.
@@ -130,7 +134,7 @@ impl CopysetStore {
         for f in fragments.iter().filter(|f| !f.is_whole_page()) {
             let mut page = self.old_page(&gate, index, at, f.page).await?.1;
             page.bytes[f.offset..f.offset + f.range.len()].copy_from_slice(&data[f.range.clone()]);
-            patched.push(page.seal());
+            patched.push(page);
         }
         let whole = fragments.iter().zip(&head.crcs).filter(|(f, _)| f.is_whole_page());
         let mut pages: SmallVec<[(u32, NewPage); 4]> =
@@ -169,7 +173,7 @@ impl CopysetStore {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
                 let end = (at.offset + at.len).min((page + 1) * PAGE_BYTES) - page * PAGE_BYTES;
                 old.bytes[start as usize..end as usize].fill(0);
-                patched.push(old.seal());
+                patched.push(old);
             }
         }
         let masks = !whole.is_empty() && (head.masks || self.must_mask(at, target));
@@ -241,24 +245,31 @@ impl CopysetStore {
     ) -> Result<(PageSource, PatchedPage)> {
         let read = self.read_pages_gated(gate, &self.write_view(at), page..page + 1).await?;
         let source = read.sources[0];
-        let mut crc = Some(0);
-        if !read.bad.is_empty() {
-            let own = matches!(source, PageSource::Data { version, touched: false, .. } if version == Self::target(at));
-            // A read error is damage, not newer content.
-            if own && read.unread.is_empty() && index <= self.state().lenient_until {
-                count(&self.process.counters.unverified_pages);
-            } else {
+        let is_replayed = read.may_be_newer(0)
+            && source.version() == Some(Self::target(at))
+            && index <= self.state().lenient_until;
+        let old = if is_replayed {
+            count(&self.process.counters.unverified_pages);
+            // An interrupted install may have written another replica's bytes here.
+            let is_fetched = self.state().recovery.installing;
+            PageState::Unverified(if is_fetched { PageOrigin::Fetched } else { PageOrigin::Local })
+        } else {
+            if !read.bad.is_empty() {
                 self.report_damage(&source, at.chunk.0, page);
-                crc = None;
             }
-        }
-        Ok((source, PatchedPage { page, bytes: read.bytes.to_vec(), crc }))
+            read.state(0)
+        };
+        Ok((source, PatchedPage { page, bytes: read.bytes.to_vec(), old }))
     }
 
-    /// Counts and logs a page that failed its checksum, and queues it for repair.
+    /// Queues a page that failed verification for repair. Counts and logs it, unless it is merely
+    /// unverified: that is normal after a crash.
     pub(crate) fn report_damage(&self, source: &PageSource, chunk: u32, page: u32) {
         if let Some(version) = source.version() {
             self.state().find(version.row(row_of(page).0));
+        }
+        if matches!(source, PageSource::Unverified { .. }) {
+            return;
         }
         count(&self.process.counters.corrupt_pages);
         let copyset = self.id.0;
@@ -324,18 +335,21 @@ impl CopysetStore {
                     NewPage::Data(crc) => row.set_data(page, *crc),
                     NewPage::Zero => row.set_zero(page),
                     NewPage::Damaged => row.set_damaged(page),
+                    NewPage::Unverified(origin) => row.set_unverified(page, *origin),
                     NewPage::Released => row.release(page),
                     NewPage::Placed { crc, second, replayed } => {
                         row.set_placed(page, *crc, *second, *replayed)
                     }
                 }
             }
+            let needs_repair = row.needs_repair();
             if (row.data(), row.zero()) != shape {
                 state.note_reshaped(target);
             }
-            if in_row.iter().any(|(_, new)| matches!(new, NewPage::Damaged)) {
+            if needs_repair {
                 state.find(key);
             }
+            state.record_digest(key, index);
         }
         self.recount(&mut state);
     }

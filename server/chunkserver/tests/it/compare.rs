@@ -4,28 +4,19 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::copyset::repair::Comparison;
+use ogee_chunkserver::copyset::compare::Comparison;
+use ogee_chunkserver::store::VersionKey;
 use ogee_chunkserver::store::key::TABLE_ROW;
 use ogee_chunkserver::store::row::Row;
-use ogee_chunkserver::store::{CopysetStore, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_disk::{Batch, Durability, MetaStore as _};
 use ogee_proto::data::Command;
 use ogee_raft::api::{SnapshotSource, StateMachineError};
-use std::sync::Arc;
-use support::ops::{LAYER, open, write, zero};
+use support::ops::{LAYER, Other, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
-
-struct Other(Arc<CopysetStore>);
-
-impl SnapshotSource for Other {
-    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
-        let answer = self.0.serve_fetch(&request).await;
-        answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
-    }
-}
+use tokio::sync::Mutex;
 
 async fn all(replicas: &mut [Replica], command: &Command) {
     for replica in replicas {
@@ -53,8 +44,10 @@ async fn three() -> Vec<Replica> {
 }
 
 async fn compare(replicas: &[Replica], own: usize) -> Comparison {
-    let others: Vec<Other> =
-        (0..replicas.len()).filter(|i| *i != own).map(|i| Other(replicas[i].store())).collect();
+    let others: Vec<Other> = (0..replicas.len())
+        .filter(|i| *i != own)
+        .map(|i| Other(Some(replicas[i].store())))
+        .collect();
     replicas[own].store().compare(None, None, &others).await.expect("compare")
 }
 
@@ -80,6 +73,7 @@ fn equal_replicas_do_not_differ() {
             let found = compare(&replicas, own).await;
             assert_eq!((found.different, found.outvoted), (vec![], vec![]));
             assert_eq!(found.judged, 8, "four rows, two others");
+            assert_eq!(found.uncompared, []);
         }
     });
 }
@@ -94,6 +88,7 @@ fn a_replica_that_lags_or_is_ahead_is_not_judged() {
         }
         let found = compare(&replicas, 0).await;
         assert_eq!(found.judged, 6, "the row that was changed is not judged, the others are");
+        assert_eq!(found.uncompared, [VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(2)).row(0)]);
     });
 }
 
@@ -146,4 +141,44 @@ fn a_row_that_another_lacks_is_a_difference() {
         assert_eq!(found.different.len(), 1);
         assert_eq!(found.outvoted, vec![], "the other one has it");
     });
+}
+
+#[test]
+fn rows_are_reported_as_not_compared_if_a_peer_gives_no_answer() {
+    run(async {
+        let replicas = three().await;
+        let others = [Other(Some(replicas[1].store())), Other(None)];
+        let found = replicas[0].store().compare(None, None, &others).await.expect("compare");
+        assert_eq!(found.uncompared.len(), 4);
+        assert_eq!(found.peer_error.as_deref(), Some("link down"));
+    });
+}
+
+/// A leader and its follower. The follower answers, and the leader is always one write ahead.
+struct Trailing(Mutex<Vec<Replica>>);
+
+impl SnapshotSource for Trailing {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let mut replicas = self.0.lock().await;
+        all(&mut replicas, &write(2, 0, vec![4; 4096])).await;
+        replicas[0].apply(&write(2, 0, vec![5; 4096])).await;
+        Other(Some(replicas[1].store())).fetch(request).await
+    }
+}
+
+#[test]
+fn a_row_under_constant_writes_is_compared() {
+    for differences in [0, 1] {
+        run(async {
+            let mut replicas = three().await;
+            replicas.truncate(2);
+            replicas[0].apply(&write(2, 8192, vec![1; 4096])).await;
+            replicas[1].apply(&write(2, 8192, vec![1 + differences; 4096])).await;
+            let leader = replicas[0].store();
+            let others = [Trailing(Mutex::new(replicas))];
+            let found = leader.compare(None, None, &others).await.expect("compare");
+            assert_eq!(found.uncompared, []);
+            assert_eq!(found.different.len(), usize::from(differences));
+        });
+    }
 }

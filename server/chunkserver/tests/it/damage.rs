@@ -1,5 +1,5 @@
 //! Rot and failing disks: a page that is not what was written is never read as data and never gets
-//! a good checksum again, except in a replay; a disk that failed ends the replica.
+//! a good checksum again; a disk that failed ends the replica.
 
 use crate::support;
 use ogee_chunkserver::store::key::{
@@ -9,10 +9,10 @@ use ogee_chunkserver::store::{ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore};
 use ogee_proto::data::{Command, DropVersionHead, Status};
-use ogee_raft::api::{SnapshotSource, StateMachine, StateMachineError};
+use ogee_raft::api::StateMachine;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use support::ops::{LAYER, is_corrupt, open, write, zero};
+use support::ops::{LAYER, Other, is_corrupt, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -102,7 +102,7 @@ fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
 
 /// The rule of the recovery horizon, from both sides.
 #[test]
-fn replay_accepts_newer_files_until_it_has_caught_up() {
+fn only_a_replay_leaves_pages_unverified() {
     run(async {
         let mut replica = with_pages().await;
         replica.checkpoint().await;
@@ -111,36 +111,21 @@ fn replay_accepts_newer_files_until_it_has_caught_up() {
         replica.kill().await;
         replica.apply(&write(1, 1024, vec![9; 512])).await;
         assert_eq!(unverified_pages(&mut replica), 1);
+        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0), "it has no checksum yet");
+        // A page rots after this process wrote it: strict, though the entry is below the horizon.
+        replica.apply(&write(1, 8192, vec![9; 4096])).await;
+        replica.rot(1, 8192);
+        replica.apply(&write(1, 8192 + 2048, vec![9; 512])).await;
+        replica.confirm_alone().await;
+        assert!(is_corrupt(&replica.read_at(1, 8192, 4096).await, 2));
         let mut expected = vec![7; 4096];
         expected[1024..1536].fill(9);
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("replayed"), expected);
-        // The same page rots after this process wrote it: strict, though the entry is below the
-        // horizon.
-        replica.rot(1, 0);
-        replica.apply(&write(1, 2048, vec![9; 512])).await;
-        assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
         // Once the replica has caught up, strict for every page.
-        replica.store().caught_up();
         replica.rot(1, 4096);
         replica.apply(&write(1, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(1, 4096, 4096).await, 1));
         assert_eq!(unverified_pages(&mut replica), 1);
-    });
-}
-
-/// The price of that rule. Whoever closes this known gap turns the last assertion round.
-#[test]
-fn known_gap_a_replayed_partial_write_takes_rot_for_newer_data() {
-    run(async {
-        let mut replica = with_pages().await;
-        replica.checkpoint().await;
-        replica.rot(1, 100);
-        replica.apply(&write(1, 1024, vec![9; 512])).await;
-        assert!(is_corrupt(&replica.read_at(1, 0, 512).await, 0));
-        replica.kill().await;
-        replica.apply(&write(1, 1024, vec![9; 512])).await;
-        assert_eq!(unverified_pages(&mut replica), 1);
-        assert_ne!(replica.read_at(1, 0, 512).await.expect("taken for good"), [7; 512]);
     });
 }
 
@@ -212,6 +197,7 @@ fn the_horizon_covers_whatever_was_applied() {
                 .await;
         }
         replica.apply(&last).await;
+        replica.confirm_alone().await;
         assert_eq!(replica.read_at(1, 512, 512).await.expect("replayed"), [9; 512]);
         assert_eq!(replica.read_at(1, 8192, 4096).await.expect("replayed"), [1; 4096]);
         assert_eq!(replica.read_at(1, 0, 512).await.expect("replayed"), [7; 512]);
@@ -229,6 +215,7 @@ fn above_the_horizon_every_page_is_verified() {
         }
         replica.rot(1, 0);
         replica.apply(&write(1, 512, vec![9; 512])).await;
+        replica.confirm_alone().await;
         assert!(is_corrupt(&replica.read_at(1, 0, 4096).await, 0));
     });
 }
@@ -352,15 +339,6 @@ fn an_entry_that_does_not_match_its_checksums_ends_the_replica() {
     });
 }
 
-struct Direct(Arc<ogee_chunkserver::store::CopysetStore>);
-
-impl SnapshotSource for Direct {
-    async fn fetch(&self, request: bytes::Bytes) -> Result<bytes::Bytes, StateMachineError> {
-        let answer = self.0.serve_fetch(&request).await;
-        answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
-    }
-}
-
 #[test]
 fn an_install_passes_damage_on_and_nothing_else() {
     run(async {
@@ -368,8 +346,11 @@ fn an_install_passes_damage_on_and_nothing_else() {
         sender.rot(1, 4096);
         let snapshot = sender.snapshot().await;
         let mut receiver = Replica::new(tiny()).await;
-        receiver.install(snapshot, &Direct(sender.store())).await.expect("install");
-        assert!(receiver.store().has_found_damage(), "it is mended before anybody reads it");
+        receiver.install(snapshot, &Other(Some(sender.store()))).await.expect("install");
+        assert!(
+            receiver.store().rows_awaiting_repair() > 0,
+            "it is mended before anybody reads it"
+        );
         assert!(is_corrupt(&receiver.read_at(1, 4096, 4096).await, 1));
         assert_eq!(receiver.read_at(1, 0, 4096).await.expect("page 0"), [7; 4096]);
         assert_eq!(receiver.read_at(1, 8192, 8192).await.expect("pages 2, 3"), [7; 8192]);

@@ -8,11 +8,10 @@ use ogee_chunkserver::copyset::fetch::{
     decode_manifest, encode_manifest,
 };
 use ogee_chunkserver::store::key::{KIND_APPLIED, KIND_RECOVERY, copyset_key, layer_key};
-use ogee_chunkserver::store::pages::PageSet;
 use ogee_chunkserver::store::record::{
     RecoveryRecord, VersionRecord, decode_applied, encode_applied,
 };
-use ogee_chunkserver::store::row::Row;
+use ogee_chunkserver::store::row::{PageOrigin, Row};
 use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey};
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
@@ -135,7 +134,7 @@ fn layers_with_merged_seqs() {
 #[test]
 fn versions() {
     let key = VERSION.encode(COPYSET);
-    let version = VersionRecord { rows: 0x8001, last_index: 0x0a0b };
+    let version = VersionRecord { rows: 0x8001, last_index: 0x0a0b, needs_repair: false };
     let record = version.encode(&key);
     golden(&key, &record, "01 00 0180 0b0a000000000000");
     assert_eq!(VersionRecord::decode(&key, &record).expect("decode"), version);
@@ -163,7 +162,7 @@ fn rows() {
         &record,
         &format!("01 00 0000 3412000000000000 {DATA_SET} {ZERO_SET} ddccbbaa 8941f998"),
     );
-    assert_eq!(Row::decode(&key, &record).expect("decode"), row().untouched());
+    assert_eq!(Row::decode(&key, &record).expect("decode"), row().into_fetched());
     is_guarded(&key, &record, Row::decode);
     let mut damaged = row();
     damaged.set_damaged(255);
@@ -174,7 +173,7 @@ fn rows() {
         &record,
         &format!("01 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {set} ddccbbaa 00000000"),
     );
-    assert_eq!(Row::decode(&key, &record).expect("decode"), damaged.untouched());
+    assert_eq!(Row::decode(&key, &record).expect("decode"), damaged.into_fetched());
 }
 
 #[test]
@@ -193,26 +192,13 @@ fn requests() {
     let list = FetchRequest::List { from: ChunkIndex(1), to: ChunkIndex(0xFFFF_FFFF) };
     golden(&[], &list.encode(), "01 01 01000000 ffffffff");
     assert_eq!(FetchRequest::decode(&list.encode()).expect("decode"), list);
-    let rows = FetchRequest::Rows {
-        version: VERSION,
-        from_index: 0x0c0d,
-        from_row: 3,
-        takes_ahead: false,
-    };
+    let rows = FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3 };
     golden(
         &[],
         &rows.encode(),
         "01 02 03 2211000000000000 33000000 4400000000000000 0d0c000000000000",
     );
     assert_eq!(FetchRequest::decode(&rows.encode()).expect("decode"), rows);
-    let ahead =
-        FetchRequest::Rows { version: VERSION, from_index: 0x0c0d, from_row: 3, takes_ahead: true };
-    golden(
-        &[],
-        &ahead.encode(),
-        "01 05 03 2211000000000000 33000000 4400000000000000 0d0c000000000000",
-    );
-    assert_eq!(FetchRequest::decode(&ahead.encode()).expect("decode"), ahead);
     let row = FetchRequest::Row { version: VERSION, row: 3 };
     golden(&[], &row.encode(), "01 03 03 2211000000000000 33000000 4400000000000000");
     assert_eq!(FetchRequest::decode(&row.encode()).expect("decode"), row);
@@ -241,15 +227,9 @@ fn answers() {
     meta.set_data(255, ZERO_PAGE_CRC);
     meta.set_zero(8);
     meta.set_damaged(255);
-    let meta = meta.untouched();
-    let fetched = FetchedRow { row: 7, meta, data: vec![0; 4096].into(), ahead: PageSet::EMPTY };
-    let rows = RowsAnswer {
-        applied: 0x2000,
-        ahead_until: 0,
-        gone: false,
-        next_row: 16,
-        rows: vec![fetched],
-    };
+    let meta = meta.into_fetched();
+    let fetched = FetchedRow { row: 7, meta, data: vec![0; 4096].into() };
+    let rows = RowsAnswer { applied: 0x2000, gone: false, next_row: 16, rows: vec![fetched] };
     let damaged = "00000000000000000000000000000000000000000000000000000000000000 80";
     let page = "00".repeat(4096);
     let row = format!(
@@ -257,19 +237,17 @@ fn answers() {
     );
     golden(&[], &rows.encode(), &format!("01 00 10 01 0020000000000000 {row}"));
     assert_eq!(RowsAnswer::decode(&rows.encode()).expect("decode"), rows);
-    let mut ahead = rows;
-    ahead.ahead_until = 0x3000;
-    ahead.rows[0].ahead = PageSet::range(0..1);
-    ahead.rows[0].data = vec![1; 4096].into();
-    let first = format!("01{}", "00".repeat(31));
+    let mut unverified = rows;
+    let fetched = &mut unverified.rows[0];
+    fetched.meta.set_unverified(255, PageOrigin::Local);
+    fetched.meta = fetched.meta.clone().into_fetched();
+    RowsAnswer::decode(&unverified.encode()).expect_err("unverified, and not sent");
+    unverified.rows[0].data = vec![0; 8192].into();
     let row = format!(
-        "07 {first} 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 00000000 {}",
-        "01".repeat(4096)
+        "07 01 0000 3412000000000000 {DATA_SET} {ZERO_SET} {damaged} 8941f998 02000000 {page}{page}"
     );
-    golden(&[], &ahead.encode(), &format!("01 02 10 01 0020000000000000 0030000000000000 {row}"));
-    assert_eq!(RowsAnswer::decode(&ahead.encode()).expect("decode"), ahead);
-    ahead.rows[0].ahead = PageSet::range(1..2);
-    RowsAnswer::decode(&ahead.encode()).expect_err("ahead, and not sent");
+    golden(&[], &unverified.encode(), &format!("01 00 10 01 0020000000000000 {row}"));
+    assert_eq!(RowsAnswer::decode(&unverified.encode()).expect("decode"), unverified);
 
     let digest = |row, crc| RowDigest { key: VERSION.row(row), last_index: 0x1234, crc };
     let digests = DigestsAnswer {

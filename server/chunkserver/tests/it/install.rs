@@ -229,8 +229,7 @@ fn a_damaged_answer_is_refused() {
             .next()
             .expect("a column")
             .versions[0];
-        let request =
-            FetchRequest::Rows { version, from_index: 0, from_row: 0, takes_ahead: false }.encode();
+        let request = FetchRequest::Rows { version, from_index: 0, from_row: 0 }.encode();
         let rows = sender.store().serve_fetch(&request).await.expect("rows");
         RowsAnswer::decode(&rows).expect("undamaged");
         let mut bad = rows.to_vec();
@@ -339,6 +338,7 @@ fn a_broken_install_is_followed_by_the_log_in_the_same_process() {
         let mut expected = vec![7; 8192];
         expected[1024..1536].fill(8);
         expected[4608..5632].fill(9);
+        receiver.confirm_alone().await;
         assert_eq!(receiver.read_at(1, 0, 8192).await.expect("read"), expected);
     });
 }

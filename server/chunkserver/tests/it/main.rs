@@ -13,3 +13,4 @@ mod readers;
 mod reclaim;
 mod repair;
 mod support;
+mod unverified;

@@ -3,7 +3,7 @@
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::{CopysetPlacer, CopysetStore, ReadError, ReadOutcome, VersionKey};
+use ogee_chunkserver::store::{CopysetPlacer, ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, Term, VolumeSeq};
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, ReadHead};
@@ -11,25 +11,10 @@ use ogee_raft::api::{LogPos, Placer as _, SnapshotSource, StateMachine, StateMac
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use support::ops::{LAYER, at, is_corrupt, open, write, zero};
+use support::ops::{LAYER, Other, at, is_corrupt, mending_read, must_wait, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
-
-/// Another replica, or one that cannot be reached.
-struct Other(Option<Arc<CopysetStore>>);
-
-impl SnapshotSource for Other {
-    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
-        let down = || StateMachineError {
-            verb: "fetch",
-            source: Box::new(std::io::Error::other("link down")),
-        };
-        let store = self.0.as_ref().ok_or_else(down)?;
-        let answer = store.serve_fetch(&request).await;
-        answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
-    }
-}
 
 /// Two replicas with the same four pages.
 async fn pair() -> (Replica, Replica) {
@@ -44,20 +29,6 @@ async fn pair() -> (Replica, Replica) {
 async fn both(own: &mut Replica, other: &mut Replica, command: &Command) {
     own.apply(command).await;
     other.apply(command).await;
-}
-
-async fn mending_read(
-    own: &Replica,
-    others: &[Other],
-    seq: u64,
-    offset: u32,
-    len: u32,
-) -> Result<Vec<u8>, ReadError> {
-    let head = ReadHead { at: at(seq, offset, len), tells_missing: false, chain: vec![] };
-    match own.store().read_or_repair(&head, others).await?.outcome {
-        ReadOutcome::AllZero => Ok(vec![0; len as usize]),
-        ReadOutcome::Data { bytes, .. } => Ok(bytes.to_vec()),
-    }
 }
 
 fn repaired(replica: &mut Replica) -> u64 {
@@ -109,7 +80,7 @@ fn a_page_that_a_partial_write_found_rotten_is_mended() {
 fn what_entries_found_unreadable_is_mended_in_the_background() {
     run(async {
         let (mut own, mut other) = pair().await;
-        assert!(!own.store().has_found_damage());
+        assert_eq!(own.store().rows_awaiting_repair(), 0);
         own.faults.add(FaultRule {
             op: DiskOp::Read,
             path_contains: String::new(),
@@ -120,11 +91,11 @@ fn what_entries_found_unreadable_is_mended_in_the_background() {
         both(&mut own, &mut other, &write(1, 512, vec![9; 512])).await;
         both(&mut own, &mut other, &write(2, 4096 + 512, vec![8; 512])).await;
         own.faults.clear();
-        assert!(own.store().has_found_damage());
+        assert!(own.store().rows_awaiting_repair() > 0);
         own.store().mend_found(&[Other(None)]).await.expect("nobody to ask");
-        assert!(own.store().has_found_damage(), "it stays to be mended");
+        assert!(own.store().rows_awaiting_repair() > 0, "it stays to be mended");
         own.store().mend_found(&[Other(Some(other.store()))]).await.expect("mended");
-        assert!(!own.store().has_found_damage(), "nothing is left");
+        assert_eq!(own.store().rows_awaiting_repair(), 0, "nothing is left");
         let mut expected = vec![7; 8192];
         expected[512..1024].fill(9);
         expected[4096 + 512..4096 + 1024].fill(8);
@@ -145,11 +116,12 @@ fn a_replica_that_lags_or_is_ahead_proves_nothing() {
         let others = [Other(Some(other.store()))];
         let first = write(1, 512, vec![9; 512]);
         own.apply(&first).await;
-        assert!(is_corrupt(&mending_read(&own, &others, 1, 0, 4096).await, 0), "it lags");
+        assert!(must_wait(&mending_read(&own, &others, 1, 0, 4096).await), "it lags");
+        assert!(!own.store().is_quiesced(&at(1, 1 << 20, 512)), "other rows take writes");
         other.apply(&first).await;
         let second = write(1, 2048, vec![3; 512]);
         other.apply(&second).await;
-        assert!(is_corrupt(&mending_read(&own, &others, 1, 0, 4096).await, 0), "it is ahead");
+        assert!(must_wait(&mending_read(&own, &others, 1, 0, 4096).await), "it is ahead");
         own.apply(&second).await;
         let mut expected = vec![7; 4096];
         expected[512..1024].fill(9);
@@ -195,7 +167,7 @@ fn a_damaged_page_is_mended_while_its_row_is_written() {
             store.mend_found(&others).await.expect("no fault");
         };
         tokio::join!(follow, mend);
-        assert!(!store.has_found_damage(), "mended");
+        assert_eq!(store.rows_awaiting_repair(), 0, "mended");
         let mut expected = vec![7; 4096];
         expected[512..1024].fill(9);
         assert_eq!(own.read_at(1, 0, 4096).await.expect("an ordinary page"), expected);
@@ -211,7 +183,7 @@ fn a_page_with_another_checksum_is_not_taken() {
         own.rot(1, 4096 + 7);
         let others = [Other(Some(other.store()))];
         assert!(
-            is_corrupt(&mending_read(&own, &others, 1, 4096, 4096).await, 1),
+            must_wait(&mending_read(&own, &others, 1, 4096, 4096).await),
             "the old page is not ours"
         );
         other.apply(&newer).await;
@@ -230,6 +202,8 @@ fn a_restarted_replica_helps_with_the_good_pages_of_a_row_that_has_a_bad_one() {
         other.rot(1, 4096 + 200);
         let others = [Other(Some(other.store()))];
         assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("mended"), [7; 4096]);
+        assert!(must_wait(&mending_read(&own, &others, 1, 4096, 4096).await), "it may yet replay");
+        other.store().caught_up();
         assert!(is_corrupt(&mending_read(&own, &others, 1, 4096, 4096).await, 1), "bad on both");
     });
 }
@@ -347,7 +321,7 @@ fn a_full_disk_does_not_hold_up_the_copyset() {
         let result = tokio::time::timeout(std::time::Duration::from_secs(20), read)
             .await
             .expect("no waiting for space");
-        assert!(is_corrupt(&result, 0));
+        assert!(must_wait(&result));
         own.apply(&zero(1, 4096, 4096)).await;
         own.faults.clear();
         assert_eq!(
@@ -380,7 +354,7 @@ fn repairs_race_with_entries_and_checkpoints() {
                         chain: vec![],
                     };
                     match store.read_or_repair(&head, &others).await {
-                        Ok(_) | Err(ReadError::Corrupt { .. } | ReadError::Refused(_)) => {}
+                        Ok(_) | Err(ReadError::NotReady | ReadError::Refused(_)) => {}
                         Err(other) => panic!("{other:?}"),
                     }
                 }

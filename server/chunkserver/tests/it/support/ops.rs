@@ -3,12 +3,17 @@
 use super::replica::{Replica, status_of};
 use super::world::COPYSET;
 use bytes::Bytes;
-use ogee_chunkserver::store::{ChunkKey, ReadChain, ReadError, ReadRange};
+use ogee_chunkserver::store::{
+    ChunkKey, CopysetStore, ReadChain, ReadError, ReadOutcome, ReadRange,
+};
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
-use ogee_proto::data::{Command, LayerHead, OpenLayerHead, Status, WriteHead, ZeroHead};
-use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, StateMachine, StateMachineError};
+use ogee_proto::data::{Command, LayerHead, OpenLayerHead, ReadHead, Status, WriteHead, ZeroHead};
+use ogee_raft::api::{
+    ApplyEntry, EntryKind, LogPos, SnapshotSource, StateMachine, StateMachineError,
+};
 use std::os::unix::fs::FileExt;
+use std::sync::Arc;
 
 pub const LAYER: LayerId = LayerId(1);
 
@@ -76,6 +81,13 @@ impl Replica {
             .await
     }
 
+    /// Ends a replay as the only replica of its copyset, which takes unverified pages as they are.
+    pub async fn confirm_alone(&self) {
+        let store = self.store();
+        store.caught_up();
+        while store.mend_found(&[] as &[Other]).await.expect("no fault") > 0 {}
+    }
+
     /// Flips a bit of the data file of a version of the chunk.
     pub fn rot(&self, seq: u64, offset: u64) {
         let path =
@@ -90,4 +102,38 @@ impl Replica {
 
 pub fn is_corrupt(result: &Result<Vec<u8>, ReadError>, page: u32) -> bool {
     matches!(result, Err(ReadError::Corrupt { page: p, .. }) if *p == page)
+}
+
+/// Another replica, or one that cannot be reached.
+pub struct Other(pub Option<Arc<CopysetStore>>);
+
+impl SnapshotSource for Other {
+    async fn fetch(&self, request: Bytes) -> Result<Bytes, StateMachineError> {
+        let down = || StateMachineError {
+            verb: "fetch",
+            source: Box::new(std::io::Error::other("link down")),
+        };
+        let store = self.0.as_ref().ok_or_else(down)?;
+        let answer = store.serve_fetch(&request).await;
+        answer.map_err(|e| StateMachineError { verb: "serve", source: Box::new(e) })
+    }
+}
+
+/// Reads as a client does, with repairs.
+pub async fn mending_read(
+    own: &Replica,
+    others: &[Other],
+    seq: u64,
+    offset: u32,
+    len: u32,
+) -> Result<Vec<u8>, ReadError> {
+    let head = ReadHead { at: at(seq, offset, len), tells_missing: false, chain: vec![] };
+    match own.store().read_or_repair(&head, others).await?.outcome {
+        ReadOutcome::AllZero => Ok(vec![0; len as usize]),
+        ReadOutcome::Data { bytes, .. } => Ok(bytes.to_vec()),
+    }
+}
+
+pub fn must_wait(result: &Result<Vec<u8>, ReadError>) -> bool {
+    matches!(result, Err(ReadError::NotReady))
 }

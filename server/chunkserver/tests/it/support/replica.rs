@@ -317,6 +317,7 @@ impl Replica {
 
     /// Reads every view of the world and compares it with the oracle; its page maps, too.
     pub async fn check(&self, world: &World) {
+        self.confirm_alone().await;
         self.check_page_maps(world).await;
         self.check_refusals(world);
         self.count_space().await;
@@ -383,16 +384,28 @@ impl Replica {
 
     /// Counts with a book that knows all earlier counts. That must give the same as a fresh count.
     pub async fn count_space(&self) -> BTreeMap<LayerId, LayerSpace> {
-        let (store, pace) = (self.store(), Pace::new(0));
+        let store = self.store();
+        let pace = Pace::new(0);
         let mut book = self.parts.as_ref().expect("running").book.lock().await;
         let fresh = store.space(&mut SpaceBook::default(), &pace).await.expect("count");
-        assert_eq!(store.space(&mut book, &pace).await.expect("count"), fresh, "from the book");
-        fresh
+        let cached = store.space(&mut book, &pace).await.expect("count");
+        // The unread bytes are the rest of the files, which may grow between the counts: ext4 adds
+        // blocks for their extent trees at write-back. `check_counted` checks them on flushed files.
+        let of_pages = |all: &BTreeMap<LayerId, LayerSpace>| -> Vec<_> {
+            all.iter()
+                .map(|(layer, space)| (*layer, space.newest_bytes, space.older_bytes))
+                .collect()
+        };
+        assert_eq!(of_pages(&cached), of_pages(&fresh), "from the book");
+        cached
     }
 
     /// Every block of the files is counted, and what only older seqs read as such.
     async fn check_counted(&self, held: &HeldPages) {
         let store = self.store();
+        for path in self.files() {
+            std::fs::File::open(path).and_then(|file| file.sync_data()).expect("flush");
+        }
         let counted = self.count_space().await;
         let files = |layer: &LayerId| -> u64 {
             let versions =
