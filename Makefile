@@ -14,7 +14,7 @@ UNIT_FILES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(basename $(wildcard $(dir
 UNIT_TREES := $(foreach dir,$(UNIT_FOLDERS),$(notdir $(patsubst %/main.rs,%,$(wildcard $(dir)*/main.rs))))
 UNIT_TESTS := $(addprefix --test ,$(sort $(UNIT_FILES) $(UNIT_TREES)))
 
-.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host test-commands lane-1 lane-2 lane-3 browser old-build compat torture operator sim stalls fuzz bench bench-quick bench-baseline bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
+.PHONY: help deps rocksdb moto build dist install install-units deb test-deb demo test lint test-unit test-sim test-process test-vm test-radosgw test-s3-servers test-postgres test-operations test-host test-commands lane-1 lane-2 lane-3 browser old-build compat power-cuts torture operator sim stalls fuzz bench bench-quick bench-baseline bench-nbd bench-scale bench-lists bench-recovery bench-boots bench-backups bench-balance
 
 help: ## what there is
 	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 16
@@ -108,8 +108,14 @@ test-process: build moto old-build ## real processes killed with kill -9 and sto
 test-commands: build moto ## every command of `ogee` on real clusters
 	cargo test --no-fail-fast $(CARGO_FLAGS) --test ogee -- --test-threads 3
 
-test-host: build ## mounts, small disks and a short torture (root)
+test-host: build ## mounts, small disks, a short torture and a few power cuts (root)
 	$(AS_ROOT) cargo test --no-fail-fast $(CARGO_FLAGS) --test host --test torture -- --nocapture --test-threads 2
+	$(AS_ROOT) cargo test $(CARGO_FLAGS) --test power_cuts
+
+# make power-cuts POWER_CUTS_ARGS='--cuts 20 --on xfs --seed 7'
+POWER_CUTS_ARGS ?= --cuts 150
+power-cuts: build ## all daemons on ext4 and XFS, on disks that lose unflushed writes, cut 300 times under load (root)
+	$(AS_ROOT) cargo test $(CARGO_FLAGS) --test power_cuts -- $(POWER_CUTS_ARGS)
 
 test-vm: build ## real QEMU guests
 	cargo test --no-fail-fast $(CARGO_FLAGS) --test vm -- --test-threads 2

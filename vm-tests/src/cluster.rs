@@ -7,11 +7,14 @@
 //! folder. The daemons' logs are copied to the log folder first.
 
 use crate::deadline::wait_for;
+use crate::logs::LogCheck;
 use crate::places;
 use crate::process::{is_alive, send, tied};
 use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
 use anyhow::{Context, Result, bail, ensure};
+use ogee_client::{ClusterConfig, OpenMode, Volume};
+use ogee_common::name::VolumeRef;
 use rustix::process::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
@@ -52,6 +55,7 @@ pub struct Cluster {
     size: [String; 2],
     mds: String,
     daemons: Vec<Daemon>,
+    logs: LogCheck,
     sockets: u32,
     over: bool,
     reaper: Option<Reaper>,
@@ -136,6 +140,7 @@ impl Cluster {
             size: [chunkservers.to_string(), mds.to_string()],
             mds: String::new(),
             daemons: Vec::new(),
+            logs: LogCheck::default(),
             sockets: 0,
             over: false,
             reaper,
@@ -199,6 +204,7 @@ impl Cluster {
         };
         if let Ok(state) = state {
             self.daemons = parse_daemons(&state)?;
+            self.daemons.iter().for_each(|daemon| self.logs.watch(&daemon.log));
             let addresses =
                 state["mds"].as_array().context("no \"mds\" in the answer of dev up")?;
             self.mds = addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",");
@@ -285,6 +291,7 @@ impl Cluster {
     ) -> Result<VhostBackend> {
         self.sockets += 1;
         let log = format!("{}-vhost-{}", self.name, self.sockets);
+        self.logs.watch(places::logs()?.join(format!("{log}.log")));
         VhostBackend::start(&log, &self.binary, socket, Readiness::Says, |command| {
             command
                 .env("OGEE_MDS", &self.mds)
@@ -296,6 +303,7 @@ impl Cluster {
 
     /// Kills a daemon with SIGKILL and waits until it is gone.
     pub fn kill(&self, daemon: &str) -> Result<()> {
+        self.logs.begin_faults()?;
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::KILL)?;
         wait_for(&format!("death of {daemon}"), DEATH_LIMIT, || Ok((!is_alive(pid)).then_some(())))
@@ -303,6 +311,7 @@ impl Cluster {
 
     /// Sends SIGTERM to a daemon, as a service manager does, and waits for it to exit.
     pub fn stop(&self, daemon: &str) -> Result<()> {
+        self.logs.begin_faults()?;
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::TERM)?;
         wait_for(&format!("end of {daemon}"), DEATH_LIMIT, || Ok((!is_alive(pid)).then_some(())))
@@ -310,6 +319,7 @@ impl Cluster {
 
     /// Kills every daemon with SIGKILL, all before waiting for any.
     pub fn kill_all(&self) -> Result<()> {
+        self.logs.begin_faults()?;
         for daemon in &self.daemons {
             send(daemon.pid, Signal::KILL).with_context(|| format!("kill {}", daemon.name))?;
         }
@@ -323,12 +333,31 @@ impl Cluster {
 
     /// Pauses a daemon (SIGSTOP). It keeps its connections but does not respond.
     pub fn pause(&self, daemon: &str) -> Result<()> {
+        self.logs.begin_faults()?;
         send(self.daemon(daemon)?.pid, Signal::STOP)
     }
 
     /// Resumes a paused daemon (SIGCONT).
     pub fn resume(&self, daemon: &str) -> Result<()> {
         send(self.daemon(daemon)?.pid, Signal::CONT)
+    }
+
+    /// The check of its logs. Killing, stopping or pausing a daemon counts as an injected fault.
+    #[must_use]
+    pub fn logs(&self) -> &LogCheck {
+        &self.logs
+    }
+
+    /// Attaches a volume for writing through a new client, and takes it from any other.
+    pub async fn attach(&self, volume: &str) -> Result<Volume> {
+        let config = ClusterConfig {
+            mds: self.mds(),
+            description: self.name.clone(),
+            ..ClusterConfig::default()
+        };
+        let client = ogee_client::Cluster::connect(config).await?;
+        Ok(Volume::open(&client, &VolumeRef::parse(volume)?, OpenMode::ReadWrite { steal: true })
+            .await?)
     }
 
     /// The daemon of that name.
@@ -351,8 +380,9 @@ impl Cluster {
         &self.folder
     }
 
-    /// Ends the cluster with `ogee dev down` and checks that no daemon survives.
+    /// Checks the logs, ends the cluster with `ogee dev down` and checks that no daemon survives.
     pub fn shut_down(mut self) -> Result<()> {
+        self.logs.check()?;
         self.ok(&["dev", "down", "--dir", &self.data()])?;
         if let Some(left) = self.daemons.iter().find(|daemon| is_alive(daemon.pid)) {
             bail!("{} (process {}) is alive after dev down", left.name, left.pid);

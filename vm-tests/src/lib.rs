@@ -14,6 +14,7 @@
 //! | [`load`] | verified load through the SDK |
 //! | [`cluster`] | a running Ogee cluster from the real binary: commands, kill, stop, restart |
 //! | [`libvirt`] | a private libvirtd and its guests |
+//! | [`logs`] | finds warnings and errors that a test did not expect |
 //! | [`metrics`] | reads a daemon's metrics |
 //! | [`migrate`] | live migration from one QEMU to another |
 //! | [`operator`] | all volume commands in random order, compared with a model |
@@ -42,6 +43,7 @@ pub mod history;
 pub mod image;
 pub mod libvirt;
 pub mod load;
+pub mod logs;
 pub mod metrics;
 pub mod migrate;
 pub mod nbd;

@@ -41,6 +41,7 @@ impl NbdServer {
                 command.args(["127.0.0.1:0", "--socket"]).arg(&socket).args(arguments);
             },
         )?;
+        cluster.logs().watch(crate::places::logs()?.join(format!("{name}.log")));
         let ready = first_line(process.output())?;
         Ok(Self { process, ready })
     }

@@ -11,6 +11,7 @@ use ogee_common::limits::BACKUP_BLOCK_BYTES_MIN;
 use ogee_common::name::VolumeRef;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
+use ogee_vm_tests::logs::LogCheck;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
@@ -88,6 +89,7 @@ fn signal(signal: &str, pids: &[u32]) {
 /// A cluster in a folder of its own, the repository beside it.
 struct Cluster {
     folder: tempfile::TempDir,
+    logs: LogCheck,
     place: Place,
 }
 
@@ -96,7 +98,7 @@ impl Cluster {
     fn up(place: Place) -> Self {
         let folder =
             tempfile::Builder::new().prefix("ogee-lazy-").tempdir_in("/var/tmp").expect("a folder");
-        let cluster = Self { folder, place };
+        let cluster = Self { folder, logs: LogCheck::default(), place };
         cluster.begin();
         cluster
     }
@@ -256,10 +258,12 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             eprintln!("---- snapclones:\n{}", self.log());
         }
-        let done = self.run(&["dev", "destroy", "--yes"]);
-        if !done.status.success() {
-            eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
-        }
+        self.logs.check_and_destroy(self.folder.path(), || {
+            let done = self.run(&["dev", "destroy", "--yes"]);
+            if !done.status.success() {
+                eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
+            }
+        });
     }
 }
 

@@ -5,9 +5,7 @@
 //! `OGEE_CRASH_ROUNDS` (default 15) and `OGEE_SEED` choose how long and which.
 
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::clock;
-use ogee_common::name::VolumeRef;
 use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::load::Load;
 use rand::rngs::StdRng;
@@ -30,16 +28,6 @@ fn variable(name: &str, default: u64) -> Result<u64> {
     }
 }
 
-async fn open(cluster: &Cluster) -> Result<Volume> {
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "crash test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    Ok(Volume::open(&sdk, &VolumeRef::parse("crash")?, OpenMode::ReadWrite { steal: true }).await?)
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_the_death_of_every_process() -> Result<()> {
     let rounds = variable("OGEE_CRASH_ROUNDS", 15)?;
@@ -49,7 +37,7 @@ async fn acknowledged_writes_survive_the_death_of_every_process() -> Result<()> 
     let mut cluster = Cluster::start("crash", 3, 1)?;
     cluster.ok(&["volume", "create", "crash", "--size", "64M"])?;
     let load = Load::new(SIZE, WORKERS, seed).with_large_writes();
-    let mut volume = open(&cluster).await?;
+    let mut volume = cluster.attach("crash").await?;
     let mut slowest = Duration::ZERO;
     for round in 0..rounds {
         let before = load.operations.load(Ordering::Relaxed);
@@ -71,7 +59,7 @@ async fn acknowledged_writes_survive_the_death_of_every_process() -> Result<()> 
             let start = clock::now();
             cluster.revive()?;
             slowest = slowest.max(start.elapsed());
-            volume = open(&cluster).await?;
+            volume = cluster.attach("crash").await?;
         } else {
             let start = clock::now();
             cluster.revive()?;

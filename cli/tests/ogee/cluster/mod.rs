@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each test uses its part")]
 
 use ogee_common::clock::now;
+use ogee_vm_tests::logs::LogCheck;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -17,6 +18,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 /// See the module's documentation.
 pub(crate) struct Cluster {
     folder: tempfile::TempDir,
+    pub(crate) logs: LogCheck,
     /// Addresses of the MDS nodes.
     pub(crate) mds: Vec<String>,
 }
@@ -26,7 +28,7 @@ impl Cluster {
     pub(crate) fn up(args: &[&str]) -> Self {
         let folder =
             tempfile::Builder::new().prefix("ogee-cli-").tempdir_in("/var/tmp").expect("a folder");
-        let mut cluster = Self { folder, mds: vec![] };
+        let mut cluster = Self { folder, logs: LogCheck::default(), mds: vec![] };
         let up = cluster.json(&[&["dev", "up"], args].concat());
         let addrs = up["mds"].as_array().expect("addresses");
         cluster.mds =
@@ -157,10 +159,12 @@ impl Drop for Cluster {
         if std::thread::panicking() {
             eprintln!("---- snapclones:\n{}", self.log());
         }
-        let done = self.run(&["dev", "destroy", "--yes"]);
-        if !done.status.success() {
-            eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
-        }
+        self.logs.check_and_destroy(self.folder.path(), || {
+            let done = self.run(&["dev", "destroy", "--yes"]);
+            if !done.status.success() {
+                eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
+            }
+        });
     }
 }
 

@@ -7,6 +7,7 @@
 #![allow(dead_code, reason = "each test uses its part")]
 
 use ogee_common::clock::now;
+use ogee_vm_tests::logs::LogCheck;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -20,6 +21,7 @@ pub(crate) const LIMIT: Duration = Duration::from_secs(120);
 /// A cluster in a folder of its own.
 pub(crate) struct Served {
     folder: tempfile::TempDir,
+    pub(crate) logs: LogCheck,
     mds: String,
 }
 
@@ -30,7 +32,7 @@ impl Served {
             .prefix("ogee-served-")
             .tempdir_in("/var/tmp")
             .expect("a folder");
-        let mut served = Self { folder, mds: String::new() };
+        let mut served = Self { folder, logs: LogCheck::default(), mds: String::new() };
         let up = served.json(&["dev", "up"]);
         up["mds"][0].as_str().expect("an address").clone_into(&mut served.mds);
         served.json(&[
@@ -107,10 +109,12 @@ impl Drop for Served {
         if std::thread::panicking() {
             eprintln!("---- snapclones:\n{}", self.log());
         }
-        let done = self.run(&["dev", "destroy", "--yes"]);
-        if !done.status.success() {
-            eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
-        }
+        self.logs.check_and_destroy(self.folder.path(), || {
+            let done = self.run(&["dev", "destroy", "--yes"]);
+            if !done.status.success() {
+                eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
+            }
+        });
     }
 }
 

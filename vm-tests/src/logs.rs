@@ -1,0 +1,125 @@
+//! Logs are evidence: on a healthy cluster, no daemon logs a warning or an error.
+//!
+//! A test names the complaints that it provokes. From its first injected fault on, any complaint is
+//! allowed. A panic never is.
+
+use anyhow::{Context, Result, ensure};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// True complaints about the machine: it is overloaded, lacks io_uring, or starts the daemons of a
+/// cluster one after the other.
+const ABOUT_THE_MACHINE: [&str; 8] = [
+    "a chunkserver is slow",
+    "peer does not answer, connecting anew",
+    "no heartbeat reached the MDS",
+    "the hold broke; sealing instead",
+    "io_uring refused",
+    "a new MDS node waits",
+    "not registered with the MDS now",
+    "most chunkservers are silent",
+];
+
+/// Checks the logs of one cluster.
+#[derive(Debug, Default)]
+pub struct LogCheck(Mutex<LogCheckState>);
+
+#[derive(Debug, Default)]
+struct LogCheckState {
+    files: Vec<PathBuf>,
+    expected: Vec<&'static str>,
+    has_faults: bool,
+}
+
+impl LogCheck {
+    fn state(&self) -> MutexGuard<'_, LogCheckState> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a log file to the check.
+    pub fn watch(&self, file: impl AsRef<Path>) {
+        let files = &mut self.state().files;
+        if !files.iter().any(|known| known == file.as_ref()) {
+            files.push(file.as_ref().to_owned());
+        }
+    }
+
+    /// For the `Drop` of a test's cluster. Checks the logs of the dev cluster in `folder/cluster`
+    /// and `folder/snapclone.log`, calls `destroy`, and then panics if the check has failed.
+    pub fn check_and_destroy(&self, folder: &Path, destroy: impl FnOnce()) {
+        let daemons = std::fs::read_dir(folder.join("cluster")).into_iter().flatten().flatten();
+        let files =
+            daemons.map(|daemon| daemon.path().join("log")).chain([folder.join("snapclone.log")]);
+        files.filter(|file| file.exists()).for_each(|file| self.watch(file));
+        let checked = self.check();
+        destroy();
+        if let Err(error) = checked
+            && !std::thread::panicking()
+        {
+            panic!("{error:#}");
+        }
+    }
+
+    /// Allows complaints that contain `text`.
+    pub fn expect(&self, text: &'static str) {
+        self.state().expected.push(text);
+    }
+
+    /// Checks the logs so far, and allows any complaint from now on.
+    pub fn begin_faults(&self) -> Result<()> {
+        if !self.state().has_faults {
+            self.check()?;
+        }
+        self.state().has_faults = true;
+        Ok(())
+    }
+
+    /// Fails with the first unexpected lines of each file, or if a file cannot be read.
+    pub fn check(&self) -> Result<()> {
+        let state = self.state();
+        let mut found = vec![];
+        for file in &state.files {
+            let text = std::fs::read(file).with_context(|| format!("read {}", file.display()))?;
+            let text = String::from_utf8_lossy(&text);
+            // A line that is still being written may lack the expected words.
+            let lines = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
+            let unexpected = lines.filter(|line| state.is_unexpected(line));
+            found.extend(unexpected.take(5).map(|line| format!("{}: {line}", file.display())));
+        }
+        ensure!(found.is_empty(), "unexpected complaints in the logs:\n{}", found.concat());
+        Ok(())
+    }
+}
+
+impl LogCheckState {
+    fn is_unexpected(&self, line: &str) -> bool {
+        let is_complaint = matches!(line.split_whitespace().nth(1), Some("WARN" | "ERROR"));
+        let mut allowed = ABOUT_THE_MACHINE.iter().chain(&self.expected);
+        let is_suspect = line.contains(" panicked at ") || (is_complaint && !self.has_faults);
+        is_suspect && !allowed.any(|text| line.contains(text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[test]
+    fn a_complaint_fails_the_check_unless_the_test_provoked_it() -> Result<()> {
+        let mut file = tempfile::NamedTempFile::new()?;
+        let logs = LogCheck::default();
+        logs.watch(&file);
+        writeln!(file, "2026-12-28T00:00:00Z  INFO scrub: no WARN here")?;
+        logs.check()?;
+        writeln!(file, "2026-12-28T00:00:01Z  WARN controlpath: cannot serve a fetch")?;
+        assert!(logs.begin_faults().unwrap_err().to_string().contains("cannot serve a fetch"));
+        logs.expect("cannot serve");
+        logs.begin_faults()?;
+        writeln!(file, "2026-12-28T00:00:02Z ERROR a replica has failed")?;
+        logs.check()?;
+        writeln!(file, "thread 'main' panicked at src/lib.rs:1:1:")?;
+        assert!(logs.check().is_err());
+        Ok(())
+    }
+}
