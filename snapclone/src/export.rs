@@ -261,7 +261,9 @@ impl<'a> Base<'a> {
             (moment.seq <= moments[depth].seq)
                 .then_some(((Reverse(depth), moment.seq), Self { index, moment }))
         });
-        ranked.max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
+        // Of two backups of one snapshot, the newer may have replaced damaged blocks. `bases` has
+        // it first, and `max_by_key` takes the last of equals.
+        ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
     }
 
     /// Returns the base's blocks in a leaf, up to the first whose length differs in the new backup.

@@ -193,12 +193,13 @@ impl Run {
                 PackedBlock::Known(block) => block,
                 PackedBlock::New(block, object) => break (block, object),
             };
-            // A dead run's blocks may be torn. Published blocks were flushed first.
-            let is_adopted = self.record.adopted.contains(&known.run);
-            if !is_adopted || self.repo.block(known, len).await.is_ok() {
+            // A dead run's block may be torn, and a base's may have rotted. We have the content, so
+            // we store it again if it cannot be read back, for whatever reason.
+            let is_own = known.run == self.record.target.run;
+            if is_own || self.repo.block(known, len).await.is_ok() {
                 return Ok(known);
             }
-            // Only `start` learns adopted blocks, so the second round is the last.
+            // Only `start` learns blocks of other runs, so the second round is the last.
             self.known.lock().remove(&known.address);
         };
         let bytes = object.len() as u64;

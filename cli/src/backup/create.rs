@@ -32,7 +32,8 @@ pub(crate) struct CreateArgs {
     /// Maximum bytes per second sent to the repository, e.g. 50MiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     throttle: Option<u64>,
-    /// Read all data, even if unchanged since the last backup
+    /// Read all data, even if unchanged since the last backup, and store again what is damaged in
+    /// the repository
     #[arg(long)]
     full: bool,
     /// Run in the background as a snapclone task; --repo names a repository in its configuration

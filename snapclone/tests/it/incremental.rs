@@ -295,6 +295,27 @@ async fn a_base_that_went_or_is_damaged_is_not_built_on() {
 }
 
 #[tokio::test]
+async fn a_full_backup_and_those_after_it_inherit_no_damaged_block() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let repo = repository(folder.path()).await;
+    let mut disk = Disk::new(8 * BLOCK);
+    (0..3 * BLOCK / PAGE).for_each(|page| disk.write(page, page as u64 + 1));
+    let snapshot = disk.snapshot();
+    back_up(&repo, &snapshot, |_| ()).await;
+    let mut blocks = files(&folder.path().join("blocks"));
+    blocks.retain(|(_, object)| object.len() > PAGE);
+    std::fs::write(&blocks[0].0, b"rotten").expect("damaged");
+    std::fs::remove_file(&blocks[1].0).expect("lost");
+
+    let full = back_up(&repo, &snapshot, |s| s.full = true).await;
+    assert!(restored(&repo, &full.index).await.expect("the full one") == disk.bytes);
+    assert_eq!(full.new_blocks, 2 + 1, "the two blocks and their leaf");
+    let next = back_up(&repo, &disk.snapshot(), |_| ()).await;
+    assert!(restored(&repo, &next.index).await.expect("the next one") == disk.bytes);
+    assert_eq!(next.read_bytes, 0);
+}
+
+#[tokio::test]
 async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
     let folder = tempfile::tempdir().expect("a folder");
     let repo = repository(folder.path()).await;
