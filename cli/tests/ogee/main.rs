@@ -1,6 +1,7 @@
 //! The command as a process, against clusters that it starts itself.
 
 mod backup;
+mod backup_faults;
 mod cluster;
 mod command;
 mod curve_api;

@@ -60,22 +60,18 @@ pub(super) async fn publish(job: &Job<'_>, task: &BackupTask, repo: &Repository)
     }
 }
 
-/// Undoes partial work. A failed backup leaves its blocks for the next one to adopt.
+/// Undoes partial work. A failed backup leaves its blocks for the next one to adopt. It stays
+/// failed even if its index exists: the flush of that index, or the retention, may be what failed.
 pub(super) async fn undo(
     job: &Job<'_>,
     task: &BackupTask,
     is_cancelled: bool,
 ) -> Result<Option<Value>> {
-    let runs = job.lease.noted().runs;
     let mut index = None;
-    if !runs.is_empty() {
+    if is_cancelled && !job.lease.noted().runs.is_empty() {
         let repo = job.open().await?;
         job.lease.check().await?;
-        index = if is_cancelled {
-            bury_and_forget(job, &repo).await?
-        } else {
-            published(&repo, &runs).await?
-        };
+        index = bury_and_forget(job, &repo).await?;
     }
     delete_snapshot(job, task).await?;
     Ok(index.as_ref().map(result))

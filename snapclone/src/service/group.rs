@@ -13,7 +13,7 @@
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
-use super::failure::{Result, tolerate};
+use super::failure::{Result, TaskFailure, tolerate};
 use super::retention::{CutPart, Keep};
 use super::step;
 use super::task::{BackupTask, GroupTask};
@@ -77,11 +77,12 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
         step("group-noted");
     }
     let all = backups(job, &repo).await?;
+    let done = result(task, &all, &cut)?;
     retain(job, task, &repo, &all).await?;
     step("group-retained");
     delete_snapshots(job, task, &cut).await?;
     step("group-tidied");
-    Ok(result(&all, &cut))
+    Ok(done)
 }
 
 /// Undoes partial work. A failed task keeps its finished backups and the current run's blocks.
@@ -92,16 +93,13 @@ pub(super) async fn undo(
 ) -> Result<Option<Value>> {
     let (cut, note) = (name_of(job, task), job.lease.noted());
     let mut done = None;
-    if note.made.is_some() || !note.runs.is_empty() {
+    if is_cancelled && (note.made.is_some() || !note.runs.is_empty()) {
         let repo = job.open().await?;
         job.lease.check().await?;
-        if is_cancelled {
-            bury_and_forget(job, &repo).await?;
-        }
+        bury_and_forget(job, &repo).await?;
         let all = backups(job, &repo).await?;
-        if made(job) >= task.volumes.len() {
-            done = Some(result(&all, &cut));
-        } else if is_cancelled {
+        done = result(task, &all, &cut).ok();
+        if done.is_none() {
             for index in all.iter().filter(|index| index.snapshot == cut) {
                 remove_old(job, &repo, index).await?;
             }
@@ -138,10 +136,15 @@ async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>> {
     Ok(all.filter(|index| index.cluster == cluster).collect())
 }
 
-fn result(all: &[Index], cut: &str) -> Value {
+/// Fails unless `all` has the whole cut.
+fn result(task: &GroupTask, all: &[Index], cut: &str) -> Result<Value> {
     let ids: Vec<&str> =
         all.iter().filter(|index| index.snapshot == cut).map(|index| index.id.as_str()).collect();
-    json!({"snapshot": cut, "backups": ids})
+    if ids.len() < task.volumes.len() {
+        let why = format!("a backup of {cut} was removed or cannot be read; see: ogee backup ls");
+        return Err(TaskFailure::Passing(why));
+    }
+    Ok(json!({"snapshot": cut, "backups": ids}))
 }
 
 /// Removes the group's expired cuts.
