@@ -93,6 +93,14 @@ impl Backend {
         }
     }
 
+    /// Drops an object from this host's page cache. A missing object is not an error.
+    pub(crate) async fn evict(&self, key: String) -> Result<()> {
+        match &self.0 {
+            BackendKind::Dir(dir) => dir.evict(key).await,
+            BackendKind::S3(_) => Ok(()),
+        }
+    }
+
     /// Reads an object of at most `max` bytes.
     pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
         match &self.0 {

@@ -12,11 +12,12 @@
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::layout::{BLOCKS, REPOSITORY};
 use ogee_common::{clock, rng};
+use rustix::fs::{Advice, fadvise, syncfs};
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Directory for files that are still being written.
@@ -30,13 +31,21 @@ pub(crate) struct DirBackend {
     root: Arc<PathBuf>,
     delay: Duration,
     mounts: Arc<MountTables>,
+    /// The root, open since the first flush, which a run makes before it stores blocks. syncfs(2)
+    /// on a newly opened file misses write errors that another process has already been told of.
+    flushed_root: Arc<OnceLock<File>>,
 }
 
 impl DirBackend {
     pub(crate) fn new(root: &Path) -> Self {
         let ms = std::env::var(DELAY).ok().and_then(|text| text.parse().ok());
         let delay = ms.map_or(Duration::ZERO, Duration::from_millis);
-        Self { root: Arc::new(root.to_owned()), delay, mounts: Arc::default() }
+        Self {
+            root: Arc::new(root.to_owned()),
+            delay,
+            mounts: Arc::default(),
+            flushed_root: Arc::default(),
+        }
     }
 
     pub(crate) fn place(&self) -> String {
@@ -94,10 +103,20 @@ impl DirBackend {
 
     pub(crate) async fn settle(&self) -> Result<()> {
         self.check_mounted()?;
-        self.work(|root| {
+        let flushed_root = self.flushed_root.clone();
+        self.work(move |root| {
             let failed = |e| RepoError::file("flush", root.display().to_string(), e);
             let dir = File::open(root).map_err(failed)?;
-            rustix::fs::syncfs(&dir).map_err(|e| failed(e.into()))
+            syncfs(flushed_root.get_or_init(|| dir)).map_err(|e| failed(e.into()))
+        })
+        .await
+    }
+
+    pub(crate) async fn evict(&self, key: String) -> Result<()> {
+        self.work(move |root| {
+            let evict = |file| Ok(fadvise(&file, 0, None, Advice::DontNeed)?);
+            let evicted = File::open(root.join(&key)).and_then(evict);
+            if_found(evicted.map_err(|e| RepoError::file("read", key, e))).map(drop)
         })
         .await
     }

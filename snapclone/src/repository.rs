@@ -208,6 +208,13 @@ impl Repository {
         twice(|| self.block_once(block, len)).await
     }
 
+    /// Checks that the storage has a block intact. Bypasses the page cache, which keeps data that
+    /// the disk failed to write.
+    pub(crate) async fn check_block(&self, block: BlockRef, len: usize) -> Result<()> {
+        self.backend.evict(block.key()).await?;
+        self.block(block, len).await.map(drop)
+    }
+
     async fn block_once(&self, block: BlockRef, len: usize) -> Result<Vec<u8>> {
         let name = block.key();
         let object = match self.backend.get(&name, len + BACKUP_OBJECT_OVERHEAD).await {

@@ -196,7 +196,7 @@ impl Run {
             // A dead run's block may be torn, and a base's may have rotted. We have the content, so
             // we store it again if it cannot be read back, for whatever reason.
             let is_own = known.run == self.record.target.run;
-            if is_own || self.repo.block(known, len).await.is_ok() {
+            if is_own || self.repo.check_block(known, len).await.is_ok() {
                 return Ok(known);
             }
             // Only `start` learns blocks of other runs, so the second round is the last.

@@ -57,6 +57,9 @@ pub async fn verify(
     let mut seen = HashSet::new();
     for (leaf, place) in index.leaf_refs().enumerate() {
         let place = place.unwrap_or(BlockRef::ZEROS);
+        if !place.is_zeros() {
+            repo.backend.evict(place.key()).await?;
+        }
         let blocks = match repo.leaf(index, leaf, place).await {
             Ok(blocks) => blocks,
             Err(e) => {
@@ -73,13 +76,13 @@ pub async fn verify(
             .filter(|(i, b)| i % sample == 0 && !b.is_zeros() && seen.insert(*b));
         let read = |(i, block): (u64, BlockRef)| async move {
             let len = index.block_len(i);
-            (len, repo.block(block, usize::try_from(len).unwrap_or(usize::MAX)).await)
+            (len, repo.check_block(block, usize::try_from(len).unwrap_or(usize::MAX)).await)
         };
         let mut reads = stream::iter(chosen).map(read).buffer_unordered(BACKUP_BLOCKS_PARALLEL);
         while let Some((len, result)) = reads.next().await {
             report.blocks += 1;
             match result {
-                Ok(_) => report.bytes += u64::from(len),
+                Ok(()) => report.bytes += u64::from(len),
                 Err(e) => report.note(e)?,
             }
         }

@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, LIMIT, Snapclone, noise};
 use ogee_common::clock::now;
 use serde_json::Value;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 /// A cluster with the volume `vm`.
@@ -59,4 +60,85 @@ fn a_group_that_lost_one_of_its_backups_is_not_done() {
     });
     let task = ended(&cluster, &task);
     assert!(task["state"] == "failed" && task["result"].to_string().contains("removed"), "{task}");
+}
+
+/// A thinly provisioned block device, linked as `device`. Only its first 8 MiB are allocated.
+struct ThinDisk<'a>(&'a Cluster);
+
+impl<'a> ThinDisk<'a> {
+    /// `None` if we are not root.
+    fn new(cluster: &'a Cluster) -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            eprintln!("skipped: only root can test block devices");
+            return None;
+        }
+        let disk = Self(cluster);
+        disk.must("mkdir pool repo; mount -t tmpfs -o size=128M pool pool");
+        disk.must(
+            "truncate -s 96M pool/disk; mkfs.ext4 -q -b 4096 -N 256 -O ^has_journal pool/disk",
+        );
+        disk.must("fallocate -l 8M pool/disk; ln -s $(losetup --find --show pool/disk) device");
+        Some(disk)
+    }
+
+    fn shell(&self, line: &str) -> Output {
+        Command::new("bash")
+            .args(["-ec", line])
+            .current_dir(self.0.path(""))
+            .output()
+            .expect("runs")
+    }
+
+    fn must(&self, line: &str) {
+        let done = self.shell(line);
+        assert!(done.status.success(), "{line}: {done:?}");
+    }
+
+    /// Makes writes to unallocated parts fail until `pool/filler` is deleted.
+    fn exhaust_pool(&self) {
+        self.must("! cat /dev/zero >pool/filler");
+    }
+}
+
+impl Drop for ThinDisk<'_> {
+    fn drop(&mut self) {
+        self.shell("set +e; umount -l repo; losetup --detach $(readlink device); umount -l pool");
+    }
+}
+
+#[test]
+fn no_backup_has_blocks_that_the_disk_failed_to_write() {
+    let cluster = cluster_with(16 << 20);
+    let Some(disk) = ThinDisk::new(&cluster) else { return };
+    disk.must("mount device repo");
+    in_repo(&cluster, &["backup", "init"]);
+    let task = cluster.leave(&["backup", "create", "vm"]);
+    let snapclone = with_fault_at(&cluster, "backup-stored", || {
+        disk.exhaust_pool();
+        // Another process is the first to hear of the error.
+        disk.must("sync -f repo || true; rm pool/filler");
+    });
+    // It fails, unless the kernel wrote the blocks early. The next one finds them in the cache.
+    ended(&cluster, &task);
+    drop(snapclone);
+    in_repo(&cluster, &["backup", "create", "vm"]);
+    disk.must("for block in repo/blocks/*/*; do dd if=$block iflag=nocache count=0; done");
+    for backup in cluster.backups() {
+        in_repo(&cluster, &["backup", "verify", backup["backup"].as_str().expect("an id")]);
+    }
+}
+
+#[test]
+fn an_export_fails_if_the_disk_behind_standard_output_does() {
+    let cluster = cluster_with(16 << 20);
+    let Some(disk) = ThinDisk::new(&cluster) else { return };
+    disk.exhaust_pool();
+    cluster.json(&["snapshot", "create", "vm@s"]);
+    for format in ["raw", "rbd-diff"] {
+        let device = std::fs::File::create(cluster.path("device")).expect("opened");
+        let mut export = cluster.command(&["export", "vm@s", "-", "--format", format]);
+        let done = export.stdout(device).output().expect("runs");
+        let said = String::from_utf8_lossy(&done.stderr);
+        assert!(!done.status.success() && said.contains("write to standard output"), "{said}");
+    }
 }

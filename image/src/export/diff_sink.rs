@@ -24,9 +24,10 @@ impl DiffSink {
         Ok(sink)
     }
 
-    /// Writes the end record and returns the number of data bytes in the diff.
+    /// Writes the end record, syncs, and returns the number of data bytes in the diff.
     pub(crate) fn finish(mut self) -> Result<u64> {
         write_end(&mut self.out).and_then(|()| self.out.flush()).map_err(|e| self.failed(e))?;
+        super::stream_sink::sync_if_stored(self.out.get_ref()).map_err(|e| self.failed(e))?;
         Ok(self.data_bytes)
     }
 

@@ -12,13 +12,13 @@ use ogee_host::fail;
 use rustix::fs::{OFlags, fcntl_getfl};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
+use std::os::unix::fs::FileTypeExt;
 
 #[derive(Debug)]
 pub(crate) struct StreamSink {
     file: File,
     /// For messages.
     name: String,
-    is_file: bool,
     makes_holes: bool,
     data_bytes: u64,
 }
@@ -29,13 +29,13 @@ impl StreamSink {
         let asked = file.metadata().and_then(|meta| {
             let appends = fcntl_getfl(&file)?.contains(OFlags::APPEND);
             let ends_here = meta.is_file() && meta.len() <= file.stream_position()?;
-            Ok((meta.is_file(), ends_here && !appends))
+            Ok(ends_here && !appends)
         });
-        let (is_file, makes_holes) = asked.map_err(|e| failed(&name, e))?;
-        Ok(Self { file, name, is_file, makes_holes, data_bytes: 0 })
+        let makes_holes = asked.map_err(|e| failed(&name, e))?;
+        Ok(Self { file, name, makes_holes, data_bytes: 0 })
     }
 
-    /// Extends and syncs a regular file. Returns the number of data bytes written.
+    /// Extends a regular file, and syncs. Returns the number of data bytes written.
     pub(crate) fn finish(mut self) -> Result<u64> {
         self.end().map_err(|e| failed(&self.name, e))?;
         Ok(self.data_bytes)
@@ -46,7 +46,7 @@ impl StreamSink {
             let end = self.file.stream_position()?;
             self.file.set_len(end)?;
         }
-        if self.is_file { self.file.sync_all() } else { Ok(()) }
+        sync_if_stored(&self.file)
     }
 
     fn write_zeros(&mut self, len: u64) -> io::Result<()> {
@@ -76,6 +76,12 @@ impl Sink for StreamSink {
     fn zeros(&mut self, _offset: u64, len: u64) -> Result<()> {
         self.write_zeros(len).map_err(|e| failed(&self.name, e))
     }
+}
+
+/// Syncs a regular file or a block device. Their write errors show only then.
+pub(super) fn sync_if_stored(file: &File) -> io::Result<()> {
+    let kind = file.metadata()?.file_type();
+    if kind.is_file() || kind.is_block_device() { file.sync_all() } else { Ok(()) }
 }
 
 /// Converts a write error on a file or pipe.
