@@ -9,7 +9,7 @@
 //! | `seal.rs`, `compress.rs` | object encoding: compression, encryption, content addresses |
 //! | `layout.rs`, `index.rs` | object keys; a backup's index, leaves and Merkle root |
 //! | `repository.rs` | creating, opening, listing and reading |
-//! | `removal.rs` | removing backups without racing lazy restores |
+//! | `removal.rs`, `claim.rs` | removing backups without racing lazy restores |
 //! | `run.rs` | a backup in progress: its record, deduplication, publishing |
 //! | `succession.rs` | publishing at most once when a backup changes owners |
 //! | `service/` | the daemon that runs tasks from the MDS |
@@ -22,6 +22,7 @@
 //! Placement is left to the MDS and policy to the caller. Only the service resolves volume names.
 
 mod backend;
+mod claim;
 mod compress;
 mod dir;
 mod error;
@@ -45,13 +46,14 @@ mod throttle;
 mod verify;
 
 pub use backend::{Backend, Place};
+pub use claim::BackupDependents;
 pub use error::{RepoError, RepoErrorKind, TransferError};
 pub use export::{ExportReport, Source, export, export_guarded};
 pub use gc::{GcReport, collect};
 pub use index::{BackupId, Index};
 pub use lazy::{Repositories, RepositoryBackup, parent_of};
 pub use profile::BootProfile;
-pub use removal::{Removal, standing_on};
+pub use removal::Removal;
 pub use repository::{NewRepository, Repository};
 pub use restore::{RestoreReport, restore};
 pub use s3::S3Options;

@@ -16,17 +16,14 @@
 //! - The record is deleted after the mark is written, and the mark after the index is deleted. A
 //!   reader that checks record, mark and index in this order cannot miss a removal.
 //!
-//! A repository does not know which clusters use it. The remover asks those it knows
-//! ([`standing_on`]).
+//! The remover cannot ask other clusters. It reads their claims instead (`claim.rs`).
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, IndexKey};
 use crate::layout::{REMOVALS, RemovalKey};
 use crate::repository::Repository;
-use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::limits::{BACKUP_RECORD_BYTES_MAX, REMOVAL_ASK_EVERY, REMOVAL_WAIT};
 use ogee_common::{clock, rng};
-use ogee_proto::mds::ListBackupParentsRequest;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::time::Duration;
@@ -152,27 +149,6 @@ impl Repository {
                 return Err(refused(RepoErrorKind::Abandoned, why));
             }
             tokio::time::sleep(REMOVAL_ASK_EVERY).await;
-        }
-    }
-}
-
-/// Describes the first volume, or layer without a volume, that depends on `backup`.
-pub async fn standing_on(
-    mds: &MdsClient,
-    backup: BackupId,
-) -> Result<Option<String>, MdsCallError> {
-    let mut after = 0;
-    loop {
-        let list = mds.list_backup_parents(ListBackupParentsRequest { after }).await?;
-        if let Some(parent) = list.parents.iter().find(|parent| parent.backup == backup.0) {
-            return Ok(Some(match parent.volume.as_str() {
-                "" => format!("layer {}", parent.layer),
-                path => format!("volume {path}"),
-            }));
-        }
-        match list.parents.last() {
-            Some(last) if list.more => after = last.layer,
-            _ => return Ok(None),
         }
     }
 }

@@ -9,7 +9,7 @@ use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_host::fail::{self, Doing};
 use ogee_snapclone::service::{BackupView, GcTask, OneTask, VerifyTask, Work};
-use ogee_snapclone::{BackupId, collect, standing_on};
+use ogee_snapclone::{BackupDependents, BackupId, Repository, collect};
 use std::time::Duration;
 
 /// A run sends a heartbeat every 30 s. After an hour without one it counts as dead.
@@ -129,7 +129,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
 
 /// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a
 /// volume depends on the backup. If no cluster is configured, as on a host that only holds the
-/// repository, removes the backup with a warning.
+/// repository, relies on the claims in the repository and warns.
 pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
@@ -145,9 +145,7 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     // Set up the connection first, so that bad settings fail before the removal starts.
     let cluster = if *force || !context.names_cluster() { None } else { Some(context.mds()?) };
     let removal = repo.begin_removal(id).await.map_err(repo_failed)?;
-    if let Some(mds) = &cluster
-        && let Err(refused) = refuse_needed(mds, id).await
-    {
+    if !*force && let Err(refused) = refuse_needed(&repo, cluster.as_deref(), id).await {
         if let Err(e) = removal.take_back().await {
             let doing = "take the removal back; ogee backup gc does it after an hour";
             context.out.warn(&repo_failed(e).within(doing).chain());
@@ -164,12 +162,16 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
 }
 
 /// Fails if a volume depends on the backup, or if the MDS cannot be asked.
-async fn refuse_needed(mds: &MdsClient, id: BackupId) -> Result<()> {
-    let found = standing_on(mds, id).await.doing("ask whether a volume stands on the backup");
+async fn refuse_needed(repo: &Repository, mds: Option<&MdsClient>, id: BackupId) -> Result<()> {
+    let own = match mds {
+        Some(mds) => BackupDependents::ask(mds).await,
+        None => Ok(BackupDependents::default()),
+    };
+    let own = own.doing("ask whether a volume stands on the backup");
     let advice = "nothing was removed; without asking: ogee backup rm --force";
-    let Some(what) = found.map_err(|e| e.with_advice(advice))? else { return Ok(()) };
-    let refused = fail::conflict(format!("{what} stands on backup {id}"));
-    Err(refused.with_advice("wait until its hydrate task is done: ogee task ls --open"))
+    let own = own.map_err(|e| e.with_advice(advice))?;
+    let why = repo.why_needed(id, &own).await.map_err(repo_failed)?;
+    why.map_or(Ok(()), |why| Err(fail::conflict(why)))
 }
 
 pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {

@@ -25,7 +25,7 @@ use ogee_host::lookup::whole;
 use ogee_host::work::unless_stopped;
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_snapclone::service::{RestoreTask, Work};
-use ogee_snapclone::{Index, Throttle, parent_of, restore};
+use ogee_snapclone::{BackupId, Index, RepoErrorKind, Repository, Throttle, parent_of, restore};
 use serde::Serialize;
 
 /// Suffix of the volume's name until the restore is complete.
@@ -231,9 +231,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     let wish = traits.spec(&args.volume, &index);
     let parent = parent_of(&index, &name).map_err(repo_failed)?;
     let (temporary, volume) = create_on(&cluster, &wish, parent).await?;
-    // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
-    // it left a record or a mark in the repository.
-    let kept = repo.refuse_removed(index.backup_id()).await.map_err(repo_failed);
+    let kept = keep_backup(context, &cluster, &repo, index.backup_id()).await;
     or_take_back(&cluster, &temporary, kept).await?;
     let named = name_it(&cluster, &temporary, &args).await;
     let replaced = or_take_back(&cluster, &temporary, named).await?;
@@ -251,6 +249,28 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
         let (size, before) = (ByteLen(r.size_bytes), and_replaced(r.replaced.as_ref()));
         format!("{} stands on backup {}: {size}; {who} fills it{before}", r.volume, r.backup)
     })
+}
+
+/// Protects the backup below a new volume from removal.
+async fn keep_backup(
+    context: &Context,
+    cluster: &Cluster,
+    repo: &Repository,
+    id: BackupId,
+) -> Result<()> {
+    use RepoErrorKind::{Denied, NoCreateIfAbsent, NoSpace};
+    let status = cluster.mds().cluster_status().await.doing("ask for the cluster")?;
+    match repo.claim(id, &status.cluster).await {
+        // After a disaster, a repository that can only be read must be enough.
+        Err(e) if matches!(e.kind, Denied | NoCreateIfAbsent | NoSpace) => {
+            let risk = format!("other clusters can remove backup {id} while the volume needs it");
+            context.out.warn(&repo_failed(e).within(risk).chain());
+        }
+        claimed => claimed.map_err(repo_failed)?,
+    }
+    // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
+    // it left a record or a mark in the repository.
+    repo.refuse_removed(id).await.map_err(repo_failed)
 }
 
 /// Submits the restore as a snapclone task.

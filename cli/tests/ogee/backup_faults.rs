@@ -142,3 +142,41 @@ fn an_export_fails_if_the_disk_behind_standard_output_does() {
         assert!(!done.status.success() && said.contains("write to standard output"), "{said}");
     }
 }
+
+#[test]
+fn a_backup_stays_while_a_volume_of_another_cluster_needs_it() {
+    let cluster = cluster_with(1 << 20);
+    in_repo(&cluster, &["backup", "init"]);
+    in_repo(&cluster, &["backup", "create", "vm"]);
+    let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
+    let volumes = ["one", "two"];
+    for volume in volumes {
+        cluster.json(&[&["restore", "vm", volume][..], &lazily].concat());
+    }
+    let other = Cluster::up(&[]);
+    std::os::unix::fs::symlink(cluster.path("repo"), other.path("repo")).expect("shared");
+    let _snapclones = [cluster.snapclone(""), other.snapclone("")];
+    other.json(&["task", "watch", &other.leave(&["backup", "gc"])]);
+    for volume in volumes {
+        let said = other.refused(&["backup", "rm", "vm", "--repo", &other.url()], 4);
+        assert!(said.contains("may still need it"), "{said}");
+        assert_eq!(ended(&other, &other.leave(&["backup", "rm", "vm"]))["state"], "failed");
+        let task = cluster.json(&["volume", "hydrate", volume])["task"].to_string();
+        cluster.json(&["task", "watch", &task]);
+    }
+    in_repo(&other, &["backup", "rm", "vm"]);
+}
+
+#[test]
+fn a_lazy_restore_from_a_read_only_repository_works_and_warns() {
+    let cluster = cluster_with(1 << 20);
+    let Some(disk) = ThinDisk::new(&cluster) else { return };
+    disk.must("mount device repo");
+    in_repo(&cluster, &["backup", "init"]);
+    in_repo(&cluster, &["backup", "create", "vm"]);
+    disk.must("mount -o remount,ro repo");
+    let lazily = ["--lazy", "--repo", "main", "--repo-config", "snapclone.toml"];
+    let done = cluster.run(&[&["restore", "vm", "back"][..], &lazily].concat());
+    let said = String::from_utf8_lossy(&done.stderr);
+    assert!(done.status.success() && said.contains("other clusters can remove"), "{said}");
+}

@@ -182,8 +182,8 @@ async fn retain(job: &Job<'_>, task: &BackupTask, repo: &Repository, made: &Inde
 pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) -> Result<()> {
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
-        Ok(Some(what)) => {
-            tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, what, "a backup stays: something stands on it");
+        Ok(Some(why)) => {
+            tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, why, "a backup stays: something stands on it");
             return Ok(());
         }
         // An operator or another retention pass has already removed it.

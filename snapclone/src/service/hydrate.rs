@@ -21,6 +21,7 @@ use super::failure::{Result, TaskFailure, chain};
 use super::pace::{LatencySource, Pace};
 use super::step;
 use super::task::HydrateTask;
+use super::upkeep::release_claims;
 use crate::export::first_block;
 use crate::layout::BlockRef;
 use crate::lazy::RepositoryBackup;
@@ -69,8 +70,15 @@ struct Hydrator<'a> {
     read_bytes: AtomicU64,
 }
 
-/// Fills the layer, unless it no longer depends on a backup.
+/// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
+    let done = Box::pin(fill_layer(job, task)).await?;
+    release_claims(job).await;
+    Ok(done)
+}
+
+/// Fills the layer, unless it no longer depends on a backup.
+async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     let Some((identity, parent)) = standing(job, task.layer).await? else {
         return Ok(result(task, 0));
     };

@@ -9,10 +9,10 @@ use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::step;
 use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
+use crate::claim::BackupDependents;
 use crate::error::RepoErrorKind;
 use crate::gc::collect;
 use crate::index::{BackupId, Index};
-use crate::removal::standing_on;
 use crate::repository::Repository;
 use crate::verify::verify;
 use ogee_common::clock;
@@ -33,8 +33,30 @@ pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Res
     Ok(index)
 }
 
-/// Removes a backup, or returns the volume or layer of this cluster that still depends on it. On
-/// failure the backup remains, unless the repository failed in the last step.
+async fn dependents(job: &Job<'_>) -> Result<BackupDependents> {
+    let asked = BackupDependents::ask(job.cluster.mds()).await;
+    asked.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))
+}
+
+/// Deletes this cluster's claims on backups that it no longer needs. A failure is only logged,
+/// because a claim that stays merely keeps a backup.
+pub(super) async fn release_claims(job: &Job<'_>) {
+    let release = async {
+        let repo = job.open().await?;
+        let claims = repo.claims().await?;
+        let own = dependents(job).await?;
+        for claim in claims.iter().filter(|claim| own.has_ended(claim)) {
+            repo.backend.delete(&claim.key).await?;
+        }
+        Ok::<_, TaskFailure>(())
+    };
+    if let Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) = Box::pin(release).await {
+        tracing::warn!(target: "controlpath", why, "claims on backups stay until the next gc task");
+    }
+}
+
+/// Removes a backup, or returns why it is still needed. On failure the backup remains, unless the
+/// repository failed in the last step.
 pub(super) async fn remove_unless_needed(
     job: &Job<'_>,
     repo: &Repository,
@@ -42,10 +64,11 @@ pub(super) async fn remove_unless_needed(
 ) -> Result<Option<String>> {
     let removal = repo.begin_removal(id).await?;
     step("remove-begun");
-    let asked = match standing_on(job.cluster.mds(), id).await {
-        Ok(None) => job.lease.check().await.map(|()| None),
-        asked => asked.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e)),
+    let ask = async {
+        let why = repo.why_needed(id, &dependents(job).await?).await?;
+        job.lease.check().await.map(|()| why)
     };
+    let asked = ask.await;
     if let Ok(None) = asked {
         return removal.carry_out().await.map(|()| None).map_err(TaskFailure::from);
     }
@@ -71,10 +94,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
     step("remove-noted");
     match remove_unless_needed(job, &repo, id).await {
         Ok(None) => {}
-        Ok(Some(what)) => {
-            let why = format!("{what} stands on backup {id}; wait until its hydrate task is done");
-            return Err(TaskFailure::Final(why));
-        }
+        Ok(Some(why)) => return Err(TaskFailure::Final(why)),
         // An earlier owner removed it.
         Err(_) if known.is_some() && repo.is_removed(id).await? => {}
         Err(e) => return Err(e),
@@ -132,6 +152,7 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;
     step("gc-collected");
+    release_claims(job).await;
     Ok(json!({
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
         "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,

@@ -1,0 +1,96 @@
+//! Claims tell other clusters that a lazily restored volume depends on a backup.
+//!
+//! A cluster's MDS knows its own dependent layers, so a cluster ignores its own claims. Invariant:
+//! a claim is written after its layer exists, under a key that is never used again. So a claim may
+//! be deleted if the MDS, asked after the claim was listed, has no layer on that backup.
+
+use crate::error::Result;
+use crate::index::BackupId;
+use crate::layout::{CLAIMS, hex, parse_run};
+use crate::repository::Repository;
+use ogee_client::{MdsCallError, MdsClient};
+use ogee_common::rng;
+use ogee_proto::mds::ListBackupParentsRequest;
+use std::collections::HashMap;
+
+/// A cluster's note in the repository that it needs a backup.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    pub key: String,
+    backup: BackupId,
+    cluster: String,
+}
+
+impl Claim {
+    fn parse(key: &str) -> Option<Self> {
+        let mut parts = key.strip_prefix(CLAIMS)?.split('-');
+        let backup = BackupId(parse_run(parts.next()?)?);
+        Some(Self { key: key.to_owned(), backup, cluster: parts.next()?.to_owned() })
+    }
+}
+
+/// The backups that one cluster's layers depend on. The default stands for no cluster.
+#[derive(Debug, Default)]
+pub struct BackupDependents {
+    cluster: String,
+    /// Describes the first volume, or layer without a volume, on each backup.
+    first: HashMap<BackupId, String>,
+}
+
+impl BackupDependents {
+    /// Asks the cluster. Fails if its MDS does not answer.
+    pub async fn ask(mds: &MdsClient) -> Result<Self, MdsCallError> {
+        let mut first = HashMap::new();
+        let mut after = 0;
+        loop {
+            let list = mds.list_backup_parents(ListBackupParentsRequest { after }).await?;
+            for parent in &list.parents {
+                first.entry(BackupId(parent.backup)).or_insert(match parent.volume.as_str() {
+                    "" => format!("layer {}", parent.layer),
+                    path => format!("volume {path}"),
+                });
+            }
+            match list.parents.last() {
+                Some(last) if list.more => after = last.layer,
+                _ => return Ok(Self { cluster: hex(&list.cluster), first }),
+            }
+        }
+    }
+
+    /// Whether `claim`, listed before the cluster was asked, is this cluster's and has ended.
+    pub(crate) fn has_ended(&self, claim: &Claim) -> bool {
+        claim.cluster == self.cluster && !self.first.contains_key(&claim.backup)
+    }
+}
+
+impl Repository {
+    /// Keeps other clusters from removing a backup. Call this after creating a volume on it, and
+    /// before [`Repository::refuse_removed`]. Fails if the repository cannot be written.
+    pub async fn claim(&self, backup: BackupId, cluster: &[u8]) -> Result<()> {
+        let key = format!("{CLAIMS}{backup}-{}-{:016x}", hex(cluster), rng::nonzero_u64());
+        self.backend.create(&key, b"claimed".to_vec()).await?;
+        self.backend.settle().await
+    }
+
+    pub(crate) async fn claims(&self) -> Result<Vec<Claim>> {
+        self.backend.list(CLAIMS, Claim::parse).await
+    }
+
+    /// Explains to the user why a backup must stay, if a volume of any cluster depends on it. `own`
+    /// must have been asked after [`Repository::begin_removal`]. Fails if the listing fails.
+    pub async fn why_needed(&self, id: BackupId, own: &BackupDependents) -> Result<Option<String>> {
+        if let Some(what) = own.first.get(&id) {
+            return Ok(Some(format!(
+                "{what} stands on backup {id}; wait until its hydrate task is done: \
+                 ogee task ls --open"
+            )));
+        }
+        let is_foreign = |claim: &Claim| claim.backup == id && claim.cluster != own.cluster;
+        Ok(self.claims().await?.into_iter().find(is_foreign).map(|Claim { cluster, .. }| {
+            format!(
+                "cluster {cluster} restored backup {id} lazily and may still need it; \
+                 in that cluster, run: ogee backup rm {id}"
+            )
+        }))
+    }
+}
