@@ -169,9 +169,40 @@ pub(super) fn gpt_sector_bytes(head: &[u8]) -> Option<u32> {
     }
 }
 
-/// The least size of the disk according to its partition table.
-pub(super) fn partitioned_bytes(head: &[u8]) -> Option<u64> {
-    gpt_disk_bytes(head).or_else(|| mbr_disk_bytes(head))
+/// The least size of the disk according to its partition table or, without one, its file system.
+pub(super) fn declared_bytes(head: &[u8]) -> Option<u64> {
+    let readers = [gpt_disk_bytes, mbr_disk_bytes, xfs_bytes, iso_bytes, ext_bytes];
+    readers.iter().find_map(|read| read(head))
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+/// `sb_dblocks` times `sb_blocksize` of an XFS superblock.
+fn xfs_bytes(head: &[u8]) -> Option<u64> {
+    let superblock = Some(head).filter(|s| s.starts_with(b"XFSB"))?;
+    let block_bytes = u32::from_be_bytes(field(superblock, 4)?);
+    u64::from_be_bytes(field(superblock, 8)?).checked_mul(block_bytes.into())
+}
+
+/// The size in the primary volume descriptor of ISO 9660 (ECMA-119, 8.4).
+fn iso_bytes(head: &[u8]) -> Option<u64> {
+    let descriptor = head.get(32_768..).filter(|d| d.starts_with(b"\x01CD001"))?;
+    let blocks = u32::from_le_bytes(field(descriptor, 80)?);
+    let block_bytes = u16::from_le_bytes(field(descriptor, 128)?);
+    Some(u64::from(blocks) * u64::from(block_bytes))
+}
+
+/// `s_blocks_count` times the block size of an ext2, ext3 or ext4 superblock.
+fn ext_bytes(head: &[u8]) -> Option<u64> {
+    const INCOMPAT_64BIT: u64 = 0x80;
+    let superblock = head.get(1024..).filter(|s| field(s, 0x38) == Some([0x53, 0xef]))?;
+    let number = |at| field(superblock, at).map(u32::from_le_bytes).map(u64::from);
+    // Two magic bytes may be chance. Real blocks have at most 64 KiB.
+    let block_bytes = 1024 << number(0x18).filter(|shift| *shift <= 6)?;
+    let high = if number(0x60)? & INCOMPAT_64BIT == 0 { 0 } else { number(0x150)? };
+    ((high << 32) | number(0x04)?).checked_mul(block_bytes)
 }
 
 /// The end of the last partition in an MBR, which does not reveal its sector size: we assume 512.
@@ -235,12 +266,12 @@ mod tests {
     #[test]
     fn an_mbr_says_where_its_last_partition_ends() {
         let mut head = with(510, b"\x55\xaa");
-        assert_eq!(partitioned_bytes(&head), None);
+        assert_eq!(declared_bytes(&head), None);
         head[446..462].copy_from_slice(&[0x80, 0, 0, 0, 0x83, 0, 0, 0, 8, 0, 0, 0, 0, 1, 0, 0]);
         head[462..478].copy_from_slice(&[0, 0, 0, 0, 0xee, 0, 0, 0, 1, 0, 0, 0, 9, 9, 9, 9]);
-        assert_eq!(partitioned_bytes(&head), Some(264 * 512));
+        assert_eq!(declared_bytes(&head), Some(264 * 512));
         head[478..485].copy_from_slice(b"BOOTMGR");
-        assert_eq!(partitioned_bytes(&head), None);
+        assert_eq!(declared_bytes(&head), None);
     }
 
     #[test]

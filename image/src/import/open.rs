@@ -7,7 +7,7 @@
 use super::checksum::{Algorithm, Checksum, WantedChecksum, find_in_list};
 use super::in_use::{FileStamp, open_exclusively};
 use super::input::Input;
-use super::kind::{Driver, FileKind, HEAD_BYTES, TAIL_BYTES, partitioned_bytes, recognise};
+use super::kind::{Driver, FileKind, HEAD_BYTES, TAIL_BYTES, declared_bytes, recognise};
 use super::qemu::{QemuImage, SafetyOverrides, refers_to};
 use super::source::{ImageSource, raw_size};
 use super::stream::{StreamedDisk, refuse_cut};
@@ -270,7 +270,7 @@ impl Image {
         };
         let image = Self { path, watched, disk };
         if wanted.format == ImageFormat::Auto {
-            let whole_bytes = partitioned_bytes(&image.head()?);
+            let whole_bytes = declared_bytes(&image.head()?);
             refuse_cut(whole_bytes, image.size_bytes(), &image.path, image.format_name())?;
         }
         Ok(image)

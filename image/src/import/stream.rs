@@ -2,10 +2,10 @@
 //!
 //! The size is certain only at the end, so the device grows on demand. Invariant: the copy succeeds
 //! only if the input is complete, matches its checksum, and is as long as its partition table
-//! requires.
+//! or file system requires.
 
 use super::input::{Input, not_read};
-use super::kind::{TAIL_BYTES, partitioned_bytes};
+use super::kind::{TAIL_BYTES, declared_bytes};
 use super::upload::{BLOCK_BYTES, BLOCKS_IN_FLIGHT, CELL_BYTES, UploadStats};
 use crate::Result;
 use crate::error::CliError;
@@ -32,7 +32,7 @@ pub(super) struct StreamedDisk {
     pub head: Vec<u8>,
     /// Lower bound for the disk's size.
     pub size_bytes: u64,
-    /// The size required by the partition table.
+    /// The size required by the partition table or file system.
     whole_bytes: Option<u64>,
     /// A VHD of a fixed size is a raw disk with a footer.
     may_be_vhd: bool,
@@ -45,14 +45,14 @@ struct PendingWrite {
 
 impl StreamedDisk {
     /// `disk` begins with `head`. `is_plain` means `--format raw`: take the bytes as they are.
-    /// Otherwise this fails if the input is shorter than its partition table requires.
+    /// Otherwise this fails if the input is shorter than `head` declares.
     pub(super) fn new(
         path: &Path,
         (head, disk): (Vec<u8>, Box<dyn Read + Send>),
         (input, input_bytes): (Input, Option<u64>),
         is_plain: bool,
     ) -> Result<Self> {
-        let whole_bytes = partitioned_bytes(&head).filter(|_| !is_plain);
+        let whole_bytes = declared_bytes(&head).filter(|_| !is_plain);
         if let Some(bytes) = input_bytes {
             refuse_cut(whole_bytes, bytes, path, "raw")?;
         }
@@ -153,8 +153,9 @@ pub(super) fn refuse_cut(
 ) -> Result<()> {
     match whole_bytes {
         Some(whole) if whole > size_bytes => Err(fail::usage(format!(
-            "{} is cut short: its disk has {size_bytes} bytes, and the partition table needs \
-                 {whole}; get all of it, or take it as it is (unpack it first): --format {format}",
+            "{} is cut short: its disk has {size_bytes} bytes, and its partition table or file \
+             system needs {whole}; get all of it, or take it as it is (unpack it first): \
+             --format {format}",
             path.display()
         ))),
         Some(_) | None => Ok(()),

@@ -300,6 +300,25 @@ async fn an_image_whose_file_is_cut_short_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_file_system_without_partitions_is_refused_if_it_is_cut_short() {
+    let iso = concat!(env!("CARGO_MANIFEST_DIR"), "/src/import/samples/genisoimage.iso.gz");
+    let ways = [
+        "mkfs.ext2 -q -b 1024 image 8M",
+        "mkfs.ext4 -q -b 4096 -O 64bit image 8M",
+        "truncate -s 320M image; mkfs.xfs -q image",
+        &format!("zcat {iso} >image"),
+    ];
+    for way in ways {
+        let folder = folder();
+        let image = folder.path().join("image");
+        sh(folder.path(), way);
+        open(&image).await.expect(way);
+        sh(folder.path(), "truncate -s -512 image");
+        assert!(refused(&image).await.contains("is cut short"), "{way}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_whole_image_may_end_in_the_middle_of_a_cluster() {
     for options in ["qcow2 -o extended_l2=on", "qcow2 -o compression_type=zstd", "vmdk", "vdi"] {
         let folder = folder();

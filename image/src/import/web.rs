@@ -237,6 +237,8 @@ impl Download {
     /// Makes one attempt to resume. A failure may switch the next attempt to a full download.
     fn rest(&mut self) -> Result<BodyReader<'static>, WebError> {
         let rest = self.version.as_deref().map(|version| (self.done_bytes, version));
+        // A server may send less than the range. Only the file's length reveals that.
+        let rest = rest.filter(|_| self.total_bytes.is_some());
         let answer = self.client.get(&self.found_at, rest.filter(|_| self.done_bytes > 0))?;
         match answer.status() {
             StatusCode::OK => self.skip_known(answer),

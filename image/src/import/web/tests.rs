@@ -204,6 +204,21 @@ fn an_end_that_does_not_come_is_an_error() {
 }
 
 #[test]
+fn the_end_of_a_range_is_not_taken_for_the_end_of_the_file() {
+    let server = Server::start(|number, head| {
+        if let Some((start, _)) = wanted(head) {
+            let range = format!("Content-Range: bytes {start}-{start}/*\r\nContent-Length: 1");
+            let head = format!("HTTP/1.1 206 Partial Content\r\n{TAG}{range}\r\n\r\n");
+            return [head.as_bytes(), &body(0)[start..=start]].concat();
+        }
+        let head = format!("HTTP/1.1 200 OK\r\n{TAG}Transfer-Encoding: chunked\r\n\r\n493e0\r\n");
+        let answer = [head.as_bytes(), &body(0), b"\r\n0\r\n\r\n"].concat();
+        if number == 0 { cut(answer) } else { answer }
+    });
+    assert!(server.read().expect("whole") == body(0));
+}
+
+#[test]
 fn no_file_is_said_at_once() {
     let answer = |text: &'static str| Server::start(move |_, _| text.as_bytes().to_vec());
     let missing = answer("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
