@@ -74,8 +74,10 @@ fn a_disk_goes_wherever_it_is_sent() {
     pipes_get_the_disk_and_nothing_else(&cluster, &raw);
     a_reader_that_leaves_is_told_in_one_line(&cluster);
     block_devices_are_overwritten_only_when_forced(&cluster, &raw);
+    a_disk_and_its_partitions_are_in_use_together(&cluster);
     a_block_device_is_imported(&cluster, &raw);
-    what_a_vm_uses_is_not_overwritten(&cluster, text(&cluster.path("a.raw")));
+    let image = cluster.path("a.raw");
+    what_a_vm_uses_is_not_overwritten(&cluster, text(&image), text(&image));
     pipes_are_imported_under_any_name(&cluster, &raw);
     other_formats_hold_the_same_disk(&cluster);
     a_copy_follows_by_differences(&cluster, raw);
@@ -124,7 +126,8 @@ struct Loop(String);
 
 impl Loop {
     fn over(file: &Path) -> Option<Self> {
-        let done = Command::new("losetup").args(["--find", "--show"]).arg(file).output();
+        let done =
+            Command::new("losetup").args(["--find", "--show", "--partscan"]).arg(file).output();
         match done {
             Ok(done) if done.status.success() => {
                 Some(Self(String::from_utf8_lossy(&done.stdout).trim().to_owned()))
@@ -162,15 +165,37 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     cluster.json(&["export", "vm@s1", &device.0, "--force"]);
     let now = std::fs::read(&old).expect("read");
     assert!(now[..raw.len()] == *raw && now[raw.len()..] == [9; 8192]);
-    what_a_vm_uses_is_not_overwritten(cluster, &device.0);
+    what_a_vm_uses_is_not_overwritten(cluster, &device.0, &device.0);
     a_mounted_device_is_refused(cluster, &device.0);
 }
 
-fn what_a_vm_uses_is_not_overwritten(cluster: &Cluster, target: &str) {
+fn a_disk_and_its_partitions_are_in_use_together(cluster: &Cluster) {
+    let file = cluster.path("partitioned");
+    File::create(&file).and_then(|file| file.set_len(2 * SIZE)).expect("made");
+    for is_disk_used in [true, false] {
+        let Some(disk) = Loop::over(&file) else { return };
+        // The lock keeps udev from dropping a partition that is in no table.
+        let lock = File::open(&disk.0).expect("opened");
+        lock.lock().expect("locked");
+        let sectors = (SIZE / 512).to_string();
+        let added = Command::new("addpart").args([&disk.0, "1", "2048", &sectors]).status();
+        assert!(added.expect("addpart runs").success());
+        let partition = format!("{}p1", disk.0);
+        if !Path::new(&partition).exists() {
+            return eprintln!("skipped: this /dev gets no nodes for new partitions");
+        }
+        match is_disk_used {
+            true => what_a_vm_uses_is_not_overwritten(cluster, &disk.0, &partition),
+            false => what_a_vm_uses_is_not_overwritten(cluster, &partition, &disk.0),
+        }
+    }
+}
+
+fn what_a_vm_uses_is_not_overwritten(cluster: &Cluster, used: &str, target: &str) {
     // A VM only reads its backing file.
     for mode in [&[][..], &["-r"]] {
         let mut command = Command::new("qemu-io");
-        command.args(["-f", "raw"]).args(mode).arg(target);
+        command.args(["-f", "raw"]).args(mode).arg(used);
         let mut vm = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
         // The prompt comes when the disk is open.
         vm.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("a prompt");

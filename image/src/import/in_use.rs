@@ -10,9 +10,10 @@ use crate::error::CliError;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use ogee_host::fail::{self, OnFile};
+use rustix::fs::{major, minor};
 use std::fs::File;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 /// A reader's locks: it reads, and does not share writing and resizing.
@@ -69,7 +70,10 @@ pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<()> {
         return Ok(());
     }
     let path = path.display();
-    let text = format!("a running VM or another program uses {path}; see which: fuser -v {path}");
+    let text = format!(
+        "a running VM or another program uses {path}, or a device that overlaps it; \
+         see which: fuser -v {path}*"
+    );
     Err(fail::conflict(text))
 }
 
@@ -91,13 +95,32 @@ pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File> {
 }
 
 /// Takes the locks `own` until the file is closed, and returns whether another process holds one of
-/// `foreign`. Returns `false` on a file system without locks.
+/// `foreign`, on the file or a device that overlaps it. Returns `false` on a file system without
+/// locks.
 fn is_taken(file: &File, own: &[libc::off_t], foreign: &[libc::off_t]) -> bool {
     for &byte in own {
         // Fails only if a program other than QEMU holds a lock, or locks are unsupported.
         let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(libc::F_RDLCK, byte)));
     }
-    foreign.iter().any(|&byte| {
+    let mut others = overlapping_devices(file).into_iter().filter_map(|path| File::open(path).ok());
+    is_locked(file, foreign) || others.any(|other| is_locked(&other, foreign))
+}
+
+/// The partitions of a disk, or the disk of a partition. Each device node has its own locks.
+fn overlapping_devices(file: &File) -> Vec<PathBuf> {
+    let device = file.metadata().ok().filter(|meta| meta.file_type().is_block_device());
+    let Some(device) = device.map(|meta| meta.rdev()) else { return vec![] };
+    let own = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
+    let is_partition = |folder: &PathBuf| folder.join("partition").exists();
+    let disk = is_partition(&own).then(|| own.join(".."));
+    let below = own.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
+    let node =
+        |folder: PathBuf| Some(Path::new("/dev").join(folder.canonicalize().ok()?.file_name()?));
+    below.filter(is_partition).chain(disk).filter_map(node).collect()
+}
+
+fn is_locked(file: &File, bytes: &[libc::off_t]) -> bool {
+    bytes.iter().any(|&byte| {
         let mut lock = one_byte(libc::F_WRLCK, byte);
         let asked = fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock));
         asked.is_ok() && i32::from(lock.l_type) != libc::F_UNLCK
