@@ -71,7 +71,7 @@ pub(crate) struct SetArgs {
 fn trouble(view: &ScheduleView) -> Option<String> {
     let why = match view.last_result.as_str() {
         Some(why) if !why.is_empty() => why,
-        _ => "no snapclone took the task: is one running whose configuration has the repository?",
+        _ => "an earlier task failed (ogee task ls), or no snapclone with this repository runs",
     };
     let ScheduleView { volume, last_task, last_state, .. } = view;
     view.failing.then(|| format!("{volume}: task {last_task} {last_state}: {why}\n"))

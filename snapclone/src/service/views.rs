@@ -201,7 +201,7 @@ pub struct ScheduleView {
     /// The result object of that task, or an error message.
     #[schema(value_type = Object)]
     pub last_result: Value,
-    /// The last task failed, or no instance took it before the next one was due.
+    /// No task has succeeded since one failed, or no instance works on an overdue one.
     pub failing: bool,
     /// When the schedule was created.
     pub created_unix_ms: u64,

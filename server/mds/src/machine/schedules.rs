@@ -98,23 +98,30 @@ pub(crate) fn due(tx: &Tx<'_>, row: &ScheduleRow, now_unix_ms: u64) -> Step<Opti
     Ok(last.is_none_or(|task| !task.state.is_open()).then_some(due))
 }
 
-/// Whether a schedule needs attention: its last task failed, or no daemon took it before the next
-/// due time. That happens if no snapclone knows the repository.
+/// Whether a schedule needs attention: it has not succeeded since a task failed, or no daemon works
+/// on its task although the next is due. `tasks` are all that are kept, by id. `has_lapsed` tells
+/// whether the owner with a fence has stopped renewing its lease on a task.
 pub(crate) fn is_failing(
     row: &ScheduleRow,
-    last: Option<&ServiceTaskRow>,
+    tasks: &[(ServiceTaskId, ServiceTaskRow)],
+    has_lapsed: impl Fn(ServiceTaskId, u64) -> bool,
     now_unix_ms: u64,
 ) -> bool {
-    last.is_some_and(|task| match task.state {
-        ServiceTaskState::Failed => true,
-        ServiceTaskState::Queued => {
-            task.fence == 0 && before(row.every_ms, now_unix_ms) > row.last_due_unix_ms
+    let is_overdue = before(row.every_ms, now_unix_ms) > row.last_due_unix_ms;
+    let mut own = tasks.iter().rev().filter(|(id, task)| {
+        let is_same_work = task.repository == row.repository && task.arguments == row.arguments;
+        *id == row.last_task || (*id < row.last_task && is_same_work)
+    });
+    let verdict = own.find_map(|(id, task)| match task.state {
+        ServiceTaskState::Done => Some(false),
+        ServiceTaskState::Failed => Some(true),
+        ServiceTaskState::Cancelled => None,
+        ServiceTaskState::Queued | ServiceTaskState::Running | ServiceTaskState::Cancelling => {
+            let is_unattended = task.owner == 0 || has_lapsed(*id, task.fence);
+            (is_overdue && is_unattended).then_some(true)
         }
-        ServiceTaskState::Running
-        | ServiceTaskState::Cancelling
-        | ServiceTaskState::Done
-        | ServiceTaskState::Cancelled => false,
-    })
+    });
+    verdict.unwrap_or(false)
 }
 
 /// The last multiple of the interval.

@@ -3,16 +3,16 @@
 //! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
 //! machine creates one task per due time ([`crate::machine::schedules`]).
 
+use super::leases::Leases;
 use super::service_tasks::text;
 use super::{CallError, Core, Result, names};
-use crate::machine::Step;
 use crate::machine::command::Command;
 use crate::machine::info::page;
 use crate::machine::row::{ScheduleRow, ServiceTaskRow, ServiceTaskState};
 use crate::machine::schedules::{self, ScheduleCommand};
-use crate::machine::tx::Tx;
 use crate::refusal::CommandRefusal;
 use ogee_common::clock;
+use ogee_common::id::ServiceTaskId;
 use ogee_common::limits::{
     SCHEDULE_EVERY_MAX, SCHEDULE_EVERY_MIN, SCHEDULES_MAX, SERVICE_TASKS_KEPT_MAX,
     SERVICE_TASKS_LISTED_MAX,
@@ -29,12 +29,19 @@ pub(crate) struct BackupAge {
 }
 
 /// Converts a schedule to its message. It shows the last task, if that is still kept.
-fn shown(tx: &Tx<'_>, name: String, row: ScheduleRow, now_unix_ms: u64) -> Step<mds::Schedule> {
-    let last = tx.get::<ServiceTaskRow>(&row.last_task)?;
-    let failing = schedules::is_failing(&row, last.as_ref(), now_unix_ms);
-    let (last_state, last_result) =
-        last.map(|task| (task.state.as_str().to_owned(), task.result)).unwrap_or_default();
-    Ok(mds::Schedule {
+fn shown(
+    name: String,
+    row: ScheduleRow,
+    tasks: &[(ServiceTaskId, ServiceTaskRow)],
+    leases: &Leases,
+) -> mds::Schedule {
+    let has_lapsed = |task, fence| leases.has_lapsed(task, fence);
+    let failing = schedules::is_failing(&row, tasks, has_lapsed, clock::unix_ms());
+    let last = tasks.iter().find(|(id, _)| *id == row.last_task);
+    let (last_state, last_result) = last
+        .map(|(_, task)| (task.state.as_str().to_owned(), task.result.clone()))
+        .unwrap_or_default();
+    mds::Schedule {
         name,
         kind: row.kind,
         repository: row.repository,
@@ -46,7 +53,7 @@ fn shown(tx: &Tx<'_>, name: String, row: ScheduleRow, now_unix_ms: u64) -> Step<
         last_state,
         last_result,
         failing,
-    })
+    }
 }
 
 impl Core {
@@ -118,7 +125,7 @@ impl Core {
             ScheduleCommand::Set { name: name.clone(), kind, repository, arguments, every_ms };
         self.propose(Command::Schedule(command)).await?;
         self.read(|tx| match tx.get(&name)? {
-            Some(row) => shown(tx, name, row, clock::unix_ms()),
+            Some(row) => Ok(shown(name, row, &tx.all::<ServiceTaskRow>()?, &self.leases)),
             // Another call may have deleted the schedule meanwhile.
             None => Err(CommandRefusal::NoSuchSchedule { name }.into()),
         })
@@ -147,10 +154,10 @@ impl Core {
     }
 
     fn schedules(&self, after: Option<&String>, limit: usize) -> Result<Vec<mds::Schedule>> {
-        let now = clock::unix_ms();
         self.read(|tx| {
-            let rows = tx.scan::<ScheduleRow>(&(), after, limit)?.into_iter();
-            rows.map(|(name, row)| shown(tx, name, row, now)).collect()
+            let rows = tx.scan::<ScheduleRow>(&(), after, limit)?;
+            let tasks = if rows.is_empty() { vec![] } else { tx.all::<ServiceTaskRow>()? };
+            Ok(rows.into_iter().map(|(name, row)| shown(name, row, &tasks, &self.leases)).collect())
         })
     }
 }

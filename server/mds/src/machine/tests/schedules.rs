@@ -50,15 +50,15 @@ fn end_all(bench: &mut Bench) {
 }
 
 #[test]
-fn a_schedule_fails_when_its_last_task_did_or_nobody_took_it_in_time() {
+fn a_schedule_fails_until_a_task_succeeds_and_while_nobody_works_on_it() {
     let mut bench = Bench::with_pool(1);
-    let is_failing = |bench: &Bench, now: u64| {
+    let judge = |bench: &Bench, now: u64, has_lapsed: bool| {
         bench.read(|tx| {
             let row: ScheduleRow = tx.expect(&"a".to_owned())?;
-            let last = tx.get::<ServiceTaskRow>(&row.last_task)?;
-            Ok(schedules::is_failing(&row, last.as_ref(), now))
+            Ok(schedules::is_failing(&row, &tx.all::<ServiceTaskRow>()?, |_, _| has_lapsed, now))
         })
     };
+    let is_failing = |bench: &Bench, now: u64| judge(bench, now, false);
     set(&mut bench, 1, EVERY);
     assert!(!is_failing(&bench, 5 * EVERY), "it never had a task");
     run(&mut bench, EVERY, EVERY);
@@ -68,6 +68,7 @@ fn a_schedule_fails_when_its_last_task_did_or_nobody_took_it_in_time() {
         .run(Command::ServiceTask(ServiceTaskCommand::Take { task, owner: 7, fence: 0 }))
         .expect("taken");
     assert!(!is_failing(&bench, 3 * EVERY), "a long backup is none that fails");
+    assert!(judge(&bench, 3 * EVERY, true), "its owner died");
     let (holder, end) = (ServiceTaskHolder { task, owner: 7, fence: 1 }, TaskEnd::Failed);
     bench
         .run(Command::ServiceTask(ServiceTaskCommand::End {
@@ -78,7 +79,14 @@ fn a_schedule_fails_when_its_last_task_did_or_nobody_took_it_in_time() {
         .expect("ended");
     assert!(is_failing(&bench, EVERY));
     run(&mut bench, 3 * EVERY, 3 * EVERY);
-    assert!(!is_failing(&bench, 3 * EVERY), "the next one may do better");
+    let task = ServiceTaskId(2);
+    let take = ServiceTaskCommand::Take { task, owner: 7, fence: 0 };
+    bench.run(Command::ServiceTask(take)).expect("taken");
+    assert!(is_failing(&bench, 3 * EVERY), "the next one has not succeeded yet");
+    let holder = ServiceTaskHolder { task, owner: 7, fence: 1 };
+    let end = ServiceTaskCommand::End { holder, end: TaskEnd::Done, result: String::new() };
+    bench.run(Command::ServiceTask(end)).expect("ended");
+    assert!(!is_failing(&bench, 3 * EVERY));
 }
 
 /// Before, each backup after a renaming failed.
