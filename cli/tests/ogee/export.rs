@@ -166,6 +166,13 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     let now = std::fs::read(&old).expect("read");
     assert!(now[..raw.len()] == *raw && now[raw.len()..] == [9; 8192]);
     what_a_vm_uses_is_not_overwritten(cluster, &device.0, &device.0);
+    // As libvirt does, give the VM a node of its own.
+    let private = tempfile::tempdir_in("/dev").expect("a folder");
+    let node = private.path().join("disk");
+    assert!(
+        Command::new("cp").args(["-a", &device.0, text(&node)]).status().expect("runs").success()
+    );
+    what_a_vm_uses_is_not_overwritten(cluster, text(&node), &device.0);
     a_mounted_device_is_refused(cluster, &device.0);
 }
 

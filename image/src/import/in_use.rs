@@ -11,7 +11,7 @@ use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use ogee_host::fail::{self, OnFile};
 use rustix::fs::{major, minor};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -102,21 +102,38 @@ fn is_taken(file: &File, own: &[libc::off_t], foreign: &[libc::off_t]) -> bool {
         // Fails only if a program other than QEMU holds a lock, or locks are unsupported.
         let _ = fcntl(file, FcntlArg::F_OFD_SETLK(&one_byte(libc::F_RDLCK, byte)));
     }
-    let mut others = overlapping_devices(file).into_iter().filter_map(|path| File::open(path).ok());
+    let mut others = other_nodes(file).into_iter().filter_map(|path| File::open(path).ok());
     is_locked(file, foreign) || others.any(|other| is_locked(&other, foreign))
 }
 
-/// The partitions of a disk, or the disk of a partition. Each device node has its own locks.
-fn overlapping_devices(file: &File) -> Vec<PathBuf> {
-    let device = file.metadata().ok().filter(|meta| meta.file_type().is_block_device());
-    let Some(device) = device.map(|meta| meta.rdev()) else { return vec![] };
-    let own = PathBuf::from(format!("/sys/dev/block/{}:{}", major(device), minor(device)));
-    let is_partition = |folder: &PathBuf| folder.join("partition").exists();
-    let disk = is_partition(&own).then(|| own.join(".."));
-    let below = own.read_dir().into_iter().flatten().flatten().map(|entry| entry.path());
-    let node =
-        |folder: PathBuf| Some(Path::new("/dev").join(folder.canonicalize().ok()?.file_name()?));
-    below.filter(is_partition).chain(disk).filter_map(node).collect()
+/// Other nodes of a block device, of its partitions and of its disk. Each node has its own locks.
+/// libvirt gives every VM a private `/dev`, whose nodes we reach through the VM's open files.
+fn other_nodes(file: &File) -> Vec<PathBuf> {
+    let is_device = |meta: &Metadata| meta.file_type().is_block_device();
+    let Some(own) = file.metadata().ok().filter(is_device) else { return vec![] };
+    let Some(own_folder) = sysfs_folder(&own) else { return vec![] };
+    // In sysfs, a partition's folder lies in that of its disk.
+    let overlaps =
+        |folder: PathBuf| folder.starts_with(&own_folder) || own_folder.starts_with(folder);
+    let is_other_node = |meta: Metadata| {
+        let is_own = meta.dev() == own.dev() && meta.ino() == own.ino();
+        is_device(&meta) && !is_own && sysfs_folder(&meta).is_some_and(overlaps)
+    };
+    let open_files = entries("/proc".into()).flat_map(|process| entries(process.join("fd")));
+    // Go by the name first: stat(2) hangs on a file of an unreachable NFS server.
+    let open_nodes = open_files.filter(|fd| fd.read_link().is_ok_and(|to| to.starts_with("/dev")));
+    let nodes = entries("/dev".into()).chain(open_nodes);
+    nodes.filter(|node| node.metadata().is_ok_and(is_other_node)).collect()
+}
+
+fn sysfs_folder(device: &Metadata) -> Option<PathBuf> {
+    let number = device.rdev();
+    std::fs::canonicalize(format!("/sys/dev/block/{}:{}", major(number), minor(number))).ok()
+}
+
+/// What we may see of a folder.
+fn entries(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
+    std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn is_locked(file: &File, bytes: &[libc::off_t]) -> bool {
