@@ -260,7 +260,8 @@ fn pipes_are_imported_under_any_name(cluster: &Cluster, raw: &[u8]) {
 
 fn a_block_device_is_imported(cluster: &Cluster, raw: &[u8]) {
     let Some(device) = Loop::over(&cluster.path("a.raw")) else { return };
-    cluster.json(&["image", "import", &device.0, "from-device", "--format", "raw"]);
+    let checksum = format!("--checksum={}", sha256(raw));
+    cluster.json(&["image", "import", &device.0, "from-device", "--format", "raw", &checksum]);
     assert_eq!(cluster.checksum("from-device"), sha256(raw));
 }
 

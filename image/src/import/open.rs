@@ -143,6 +143,8 @@ impl OpenedImage {
         }
         let unchanged = FileStamp::since_now(&file, &wanted.path, force)?;
         let (head, tail) = ends(&file, &wanted.path)?;
+        // Measuring a block device has moved the position to its end.
+        file.rewind().on_file("read", &wanted.path)?;
         let kind = recognise(&head, &tail);
         let watched = (wanted.path.clone(), unchanged);
         if wanted.format == ImageFormat::Auto && matches!(kind, FileKind::Packed(_) | FileKind::Tar)
