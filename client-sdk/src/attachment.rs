@@ -17,7 +17,7 @@ use crate::stats::Stats;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::VolumeLimits;
-use ogee_proto::data::Ancestor;
+use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, watch};
@@ -111,13 +111,18 @@ impl Attachment {
 
     /// The layers that reads search, nearest first, each with the seq it is read at.
     pub(crate) fn moments(&self) -> impl Iterator<Item = Moment> {
-        let own = Moment { layer: self.info.layer, seq: self.gate.seq() };
+        // A writer's own seq must not be given out: later writes carry it too, and after the next
+        // snapshot nothing would tell it from that snapshot's moment.
+        let seq = if self.is_read_only() { self.gate.seq() } else { LIVE_READ_SEQ };
+        let own = Moment { layer: self.info.layer, seq };
         std::iter::once(own).chain(self.chain.iter().map(|a| Moment { layer: a.layer, seq: a.seq }))
     }
 
-    /// Whether changes since `moment` can be computed: it must be one of `moments()`, or an earlier
-    /// seq of one of their layers.
+    /// See [`crate::Volume::can_compare`].
     pub(crate) fn can_compare(&self, moment: Moment) -> bool {
+        if moment.layer == self.info.layer && self.info.name.snapshot.is_none() {
+            return moment.seq < self.gate.seq();
+        }
         let seen = self.moments().find(|seen| seen.layer == moment.layer);
         seen.is_some_and(|seen| moment.seq <= seen.seq)
     }

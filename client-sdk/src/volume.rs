@@ -121,9 +121,9 @@ impl BlockDevice for Volume {
     }
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
-    /// 1 GiB of placed chunks. `since` must be one of [`Volume::moments`] or earlier in the same
-    /// layer. Otherwise (say, if a rollback discarded it) everything counts as changed, as it does
-    /// on older chunkservers. Sends one query per placed chunk (16 MiB). Not counted as an IO.
+    /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
+    /// changed, as it does on older chunkservers. Sends one query per placed chunk (16 MiB). Not
+    /// counted as an IO.
     async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
         let io = async {
             self.check(offset, len, u64::MAX)?;
@@ -171,12 +171,17 @@ impl Volume {
 
     /// The visible layers with the seq that each is read at: the attached layer (for a snapshot, at
     /// the snapshot's seq), then its ancestors, nearest first.
+    ///
+    /// Only a snapshot records a point in time. For a live volume the first moment means "the
+    /// newest content", and every page counts as changed since then. To track changes, take a
+    /// snapshot.
     pub fn moments(&self) -> Vec<Moment> {
         self.at.moments().collect()
     }
 
-    /// Whether the pages changed since `moment` can be computed. It must be one of
-    /// [`Volume::moments`] or earlier in the same layer. Otherwise every page counts as changed.
+    /// Whether the pages changed since `moment` can be computed. It must be the moment of a
+    /// snapshot, even a deleted one, that this content descends from. Otherwise (say, if a rollback
+    /// left that snapshot behind) every page counts as changed.
     pub fn can_compare(&self, moment: Moment) -> bool {
         self.at.can_compare(moment)
     }

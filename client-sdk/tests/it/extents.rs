@@ -41,12 +41,14 @@ pub(crate) async fn map(v: &Volume, since: Option<Moment>) -> Vec<(u64, ExtentKi
 async fn snapshot(f: &Fixture, v: &Volume) {
     let seq = f.mds.commit_snapshot();
     f.mds.send_state();
-    eventually("the new seq", || v.moments()[0].seq.0 == seq).await;
+    let taken = Moment { seq: VolumeSeq(seq - 1), ..FIRST };
+    eventually("the new seq", || v.can_compare(taken)).await;
 }
 
 #[tokio::test]
 async fn pages_are_data_zeros_or_never_written() {
     let f = Fixture::new().await;
+    f.mds.commit_snapshot();
     let v = f.open().await;
     assert_eq!(map(&v, None).await, [(SIZE, Hole, true)]);
     assert_eq!(map(&v, Some(FIRST)).await, [(SIZE, Hole, false)]);
@@ -154,6 +156,28 @@ async fn changes_since_a_snapshot() {
 }
 
 #[tokio::test]
+async fn no_change_is_missed_since_a_moment_of_a_live_volume() {
+    let f = Fixture::new().await;
+    let writer = f.open_watched().await;
+    write(&writer, 0, pattern(1, 4096)).await;
+    let reader = f.open_as("vol", OpenMode::ReadOnly).await;
+    let moments = [writer.moments()[0], reader.moments()[0]];
+    write(&writer, 0, pattern(2, 4096)).await;
+    let check = async |volume: &Volume| {
+        for moment in moments {
+            assert_eq!(map(volume, Some(moment)).await[0], (PAGE, Data, true), "{moment:?}");
+            assert!(!volume.can_compare(moment), "{moment:?}");
+        }
+    };
+    check(&writer).await;
+    check(&reader).await;
+    assert!(!writer.can_compare(FIRST), "writes still carry this seq");
+    snapshot(&f, &writer).await;
+    check(&writer).await;
+    check(&f.open_as("vol@s1", OpenMode::ReadOnly).await).await;
+}
+
+#[tokio::test]
 async fn a_clone_is_seen_through_to_its_parent() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -195,6 +219,7 @@ async fn a_clone_is_seen_through_to_its_parent() {
 async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
     let f = Fixture::new().await;
     f.data.state().version = Some(1);
+    f.mds.commit_snapshot();
     let v = f.open().await;
     write(&v, PAGE, pattern(1, 4096)).await;
     let segment = 1 << 30;
