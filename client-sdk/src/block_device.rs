@@ -2,8 +2,7 @@
 //!
 //! A front end knows only this trait; it never sees a chunk, a copyset or Raft. Invariants: a
 //! completed write is durable and visible to every later read through any handle of the same
-//! device; buffers are owned by the callee until the future completes. Futures are **not**
-//! cancellation-safe: a dropped write is *unknown*, it may still land.
+//! device; buffers are owned by the callee until the future completes.
 
 use bytes::Bytes;
 use ogee_common::id::{LayerId, VolumeSeq};
@@ -180,12 +179,17 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// # Errors
     /// [`IoErrorKind`]; after any error the outcome is unknown except for `InvalidInput` and
     /// `ReadOnly`. Even after `NoSpace`, parts of the data may have been written.
+    ///
+    /// # Cancellation
+    /// Dropping the future also leaves the outcome unknown. On a [`crate::Volume`], whatever such a
+    /// write changes, it changes before any later read or write of that range and before any later
+    /// flush, through any handle.
     fn write(&self, offset: u64, data: Bytes) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Waits until every write completed before the call is durable.
     ///
     /// # Errors
-    /// [`IoErrorKind::Closed`], [`IoErrorKind::Fenced`].
+    /// [`IoErrorKind::Closed`], [`IoErrorKind::Fenced`], [`IoErrorKind::TimedOut`].
     fn flush(&self) -> impl Future<Output = IoResult<()>> + Send;
 
     /// Makes the range read as zeros and frees its space. Fails like [`BlockDevice::write`].

@@ -105,10 +105,15 @@ impl BlockDevice for Volume {
         self.timed(Verb::Read, offset, u64::from(len), io).await
     }
 
-    /// A write is durable when it completes, so there is nothing to send. Waits for the writes of
-    /// all handles that started before, as `docs/internals/invariants.md` promises.
+    /// A write is durable when it completes. So this only waits for the writes of all handles that
+    /// started before, including those that were cancelled or timed out.
     async fn flush(&self) -> IoResult<()> {
-        let io = async { self.at.gate.settle().await.map_err(IoFailure::from) };
+        let io = async {
+            // Settling sends requests, so a detach must wait for it.
+            let _ticket = self.at.gate.enter_read()?;
+            self.at.gate.settle().await?;
+            self.path().settle_abandoned().await
+        };
         self.timed(Verb::Flush, 0, 0, io).await
     }
 
@@ -231,6 +236,7 @@ impl Volume {
 
     /// Refuses new IO on all handles, drains IO in flight, and releases the attach at the MDS.
     /// Without an IO timeout, this waits indefinitely for IO to a copyset that has no quorum.
+    /// It does not wait for cancelled or failed writes: the next writer's fence shuts those out.
     ///
     /// On error the volume stays closed for IO, and the caller may retry.
     pub async fn detach(&self) -> Result<(), DetachError> {

@@ -103,7 +103,7 @@ pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Ar
 
 /// Prefetches one block. The timeout stops an unresponsive repository or copyset from keeping an
 /// unused volume alive.
-async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &ClientSession, block: u64) {
+async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &Arc<ClientSession>, block: u64) {
     let Some(at) = at.upgrade() else { return };
     if block >= lazy.parent.blocks() || !lazy.claim(block) {
         return;
@@ -135,7 +135,7 @@ pub(crate) async fn paste_offers(
     session: Arc<ClientSession>,
     mut offers: mpsc::Receiver<u64>,
 ) {
-    let (at, backup, session) = (&at, &backup, &*session);
+    let (at, backup, session) = (&at, &backup, &session);
     let paste_one = |block| async move {
         let (Some(at), Some(backup)) = (at.upgrade(), backup.upgrade()) else { return };
         let Some(Some(content)) = backup.cached(block) else { return };

@@ -7,6 +7,7 @@
 //! - No request precedes the fence, which shuts out earlier writers (`fence.rs`).
 //! - An attempt without a reply is applied before its retry or never. It names the leader's term,
 //!   and a chunkserver drops what is left on an older connection (proof: `session.rs`).
+//! - No read or write overtakes an abandoned write to its copyset (`abandoned.rs`).
 //! - Every attempt reads the current seq.
 //!
 //! A write with a stale seq is resent with the new one. The copyset now refuses the lower seq, so
@@ -34,7 +35,7 @@ use ogee_proto::mds::RequestTimes;
 use std::error::Error;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::Once;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 /// Consecutive retries without backoff: enough for a redirect, a new seq and a fence.
@@ -46,7 +47,7 @@ pub(crate) type Result<T, E = IoFailure> = std::result::Result<T, E>;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DataPath<'a> {
     pub(crate) at: &'a Attachment,
-    pub(crate) session: &'a ClientSession,
+    pub(crate) session: &'a Arc<ClientSession>,
 }
 
 impl<'a> DataPath<'a> {
@@ -61,6 +62,7 @@ impl<'a> DataPath<'a> {
         loop {
             self.at.gate.check()?;
             // 1. On first use of the copyset, raise its fence: it then refuses earlier clients.
+            //    This also settles writes that were cancelled or timed out.
             let floor = self.at.gate.floor();
             let round = self.fence_round(request, floor).await?;
             // 2. Find the leader.
@@ -167,27 +169,58 @@ impl<'a> DataPath<'a> {
             return Ok(0);
         }
         match self.at.fences.of(request.copyset).round(floor) {
-            Some(round) => Ok(round),
-            None => self.open(request.copyset, floor).await,
+            Some(round) if self.at.gate.abandoned.of(request.copyset).is_empty() => Ok(round),
+            _ => self.open(request.copyset, floor).await,
         }
     }
 
-    /// Raises a copyset's fence once for all waiters. Boxed because it is rare and recursive.
+    /// Waits until no write that was abandoned before the call can still land.
+    pub(crate) async fn settle_abandoned(&self) -> Result<()> {
+        for copyset in self.at.gate.abandoned.copysets() {
+            self.open(copyset, self.at.gate.floor()).await?;
+        }
+        Ok(())
+    }
+
+    /// Raises a copyset's fence and settles its abandoned writes, once for all waiters. Boxed
+    /// because it is rare and recursive.
     fn open(&self, copyset: CopysetId, floor: VolumeSeq) -> BoxFuture<'a, Result<u64>> {
         let path = *self;
         Box::pin(async move {
             let fence = path.at.fences.of(copyset);
             let mut opening = fence.opening.lock().await;
-            if let Some(round) = fence.round(floor) {
+            let abandoned = path.at.gate.abandoned.of(copyset);
+            if let Some(round) = fence.round(floor)
+                && abandoned.is_empty()
+            {
                 return Ok(round);
+            }
+            for attempts in &abandoned {
+                path.revoke(&attempts.session, copyset).await?;
             }
             // The request below carries at least this seq.
             let seq = path.at.gate.seq();
             let span = ChunkSpan { chunk: Default::default(), offset: 0, len: 0, buffer_offset: 0 };
             let mut request = Request { copyset, span, action: CopysetAction::Open };
             path.run(&mut request, None).await?;
+            path.at.gate.abandoned.forget(&abandoned);
             Ok(fence.opened(&mut opening, seq))
         })
+    }
+
+    /// Revokes a session's connection to the copyset's leader. Retries until a leader answers.
+    async fn revoke(&self, session: &ClientSession, copyset: CopysetId) -> Result<()> {
+        let mut pauses = RetryBackoff::new(self.at);
+        loop {
+            self.at.gate.check()?;
+            if let Some(target) = resolve(&self.at.cluster, self.session, copyset).await {
+                let Err(error) = session.revoke(target.replica()).await else { return Ok(()) };
+                let chunkserver = target.chunkserver;
+                tracing::debug!(target: "datapath", %chunkserver, %error, "revoke a connection");
+                self.at.cluster.routes.forget(copyset, &target);
+            }
+            pauses.pause().await;
+        }
     }
 
     /// The leader and an open connection to it. Rare paths are boxed to keep an IO's future small.

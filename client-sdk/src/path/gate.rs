@@ -25,17 +25,20 @@
 //! data in one copyset, and then see old data, which belongs to the snapshot, arrive in another.)
 //!
 //! A write that is *abandoned* with an unknown outcome (IO timeout, dropped future) may still land.
-//! The gate records its seq and acknowledges no hold while that seq is current. The MDS then
-//! bypasses this client, and the seal cuts off the stray attempt. A detach reports abandoned writes
-//! to the MDS, with the same effect on later snapshots.
+//! Until other IO has settled it (`abandoned.rs`), the gate acknowledges no hold while its seq is
+//! current. The MDS then bypasses this client, and the seal cuts off the stray attempt. A detach
+//! reports unsettled writes to the MDS, with the same effect on later snapshots.
 //!
 //! Used by `volume.rs` (admission), `attempt.rs` (seq) and `watch.rs` (holds and their timers).
 
 use crate::block_device::IoErrorKind;
-use ogee_common::id::VolumeSeq;
+use crate::path::abandoned::AbandonedWrites;
+use crate::path::session::ClientSession;
+use ogee_common::id::{CopysetId, VolumeSeq};
 use ogee_common::sim::{self, Canary};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
@@ -63,8 +66,6 @@ struct GateState {
     next: u64,
     /// Numbers of the writes that have no final outcome; bounded by what front ends have in flight.
     inflight: BTreeSet<u64>,
-    /// Highest seq of an abandoned attempt.
-    abandoned: VolumeSeq,
     /// Number of tasks waiting for writes to end. At 0, the wakeup is skipped.
     watchers: usize,
 }
@@ -89,6 +90,8 @@ pub(crate) struct Gate {
     reads: AtomicUsize,
     state: Mutex<GateState>,
     changed: Notify,
+    /// A write is added before it gives up its ticket and its place in the write order.
+    pub(crate) abandoned: AbandonedWrites,
 }
 
 impl Gate {
@@ -101,6 +104,7 @@ impl Gate {
             reads: AtomicUsize::new(0),
             state: Mutex::new(GateState { next: 1, ..GateState::default() }),
             changed: Notify::new(),
+            abandoned: AbandonedWrites::default(),
         }
     }
 
@@ -127,7 +131,7 @@ impl Gate {
 
     /// Whether an abandoned write may still land with the current seq.
     pub(crate) fn has_strays(&self) -> bool {
-        self.state.lock().abandoned >= self.seq()
+        self.abandoned.may_land_with(self.seq())
     }
 
     /// Whether IO that has started may go on.
@@ -228,21 +232,18 @@ impl Gate {
     /// Waits until the hold `token` may be acknowledged, and if so marks it as acknowledged in the
     /// same step.
     pub(crate) async fn drained(&self, token: u64) -> DrainOutcome {
-        self.wait(|state| {
-            let seq = self.seq();
-            match &mut state.hold {
-                Some(hold) if hold.token == token => {
-                    if !state.inflight.is_empty() && !sim::planted(Canary::EarlyHold) {
-                        return None;
-                    }
-                    if state.abandoned >= seq {
-                        return Some(DrainOutcome::Never);
-                    }
-                    hold.acknowledged = true;
-                    Some(DrainOutcome::Yes)
+        self.wait(|state| match &mut state.hold {
+            Some(hold) if hold.token == token => {
+                if !state.inflight.is_empty() && !sim::planted(Canary::EarlyHold) {
+                    return None;
                 }
-                _ => Some(DrainOutcome::Over),
+                if self.has_strays() {
+                    return Some(DrainOutcome::Never);
+                }
+                hold.acknowledged = true;
+                Some(DrainOutcome::Yes)
             }
+            _ => Some(DrainOutcome::Over),
         })
         .await
     }
@@ -338,8 +339,12 @@ pub(crate) struct WriteTicket<'a> {
 
 impl WriteTicket<'_> {
     /// Starts tracking the attempts of one part of the write.
-    pub(crate) fn part(&self) -> UnsettledAttempts<'_> {
-        UnsettledAttempts { gate: self.gate, seq: VolumeSeq(0) }
+    pub(crate) fn part<'a>(
+        &'a self,
+        session: &'a Arc<ClientSession>,
+        copyset: CopysetId,
+    ) -> UnsettledAttempts<'a> {
+        UnsettledAttempts { gate: self.gate, session, copyset, seq: VolumeSeq(0) }
     }
 }
 
@@ -374,6 +379,8 @@ impl Drop for ReadTicket<'_> {
 #[derive(Debug)]
 pub(crate) struct UnsettledAttempts<'a> {
     gate: &'a Gate,
+    session: &'a Arc<ClientSession>,
+    copyset: CopysetId,
     /// Highest seq of such attempts; 0 if none.
     seq: VolumeSeq,
 }
@@ -407,8 +414,7 @@ impl UnsettledAttempts<'_> {
 impl Drop for UnsettledAttempts<'_> {
     fn drop(&mut self) {
         if self.seq.0 != 0 {
-            let mut state = self.gate.state.lock();
-            state.abandoned = state.abandoned.max(self.seq);
+            self.gate.abandoned.add(self.copyset, self.session, self.seq);
         }
     }
 }
@@ -474,13 +480,14 @@ mod tests {
 
     #[test]
     fn an_abandoned_write_forbids_acknowledging_until_the_seq_moved_on() {
+        let session = ClientSession::new([0; 16], Default::default());
         let gate = Gate::new(SEQ);
         let ticket = enter(&gate);
-        let mut part = ticket.part();
+        let mut part = ticket.part(&session, CopysetId(1));
         let before = part.sending(SEQ);
         part.refused(before);
         drop(part);
-        let mut part = ticket.part();
+        let mut part = ticket.part(&session, CopysetId(1));
         part.sending(SEQ);
         part.settled();
         drop(part);
@@ -490,7 +497,7 @@ mod tests {
         gate.release(SEQ);
 
         let ticket = enter(&gate);
-        let mut part = ticket.part();
+        let mut part = ticket.part(&session, CopysetId(1));
         part.sending(SEQ);
         let before = part.sending(SEQ);
         part.refused(before);

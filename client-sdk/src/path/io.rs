@@ -75,7 +75,7 @@ impl ChunkDevice for DataPath<'_> {
         // This computes a checksum for each page.
         let mut request =
             Request { copyset, span, action: CopysetAction::write(span.offset, data) };
-        self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
+        self.run(&mut request, Some(&mut ticket.part(self.session, copyset))).await.map(drop)
     }
 
     fn plain(&self) -> DataPath<'_> {

@@ -3,11 +3,12 @@
 //! ```text
 //!  gate ──> write_order ──> io ──────────> attempt ────────────> session
 //!  holds    overlaps        splits it      sends and retries     connections
-//!                           └ layout       ├ request, verdict, fence
+//!                           └ layout       ├ request, verdict, fence, abandoned
 //!                                          └ routing, resolve
 //! ```
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
 
+pub(crate) mod abandoned;
 pub(crate) mod attempt;
 pub(crate) mod extents;
 pub(crate) mod fence;

@@ -73,7 +73,7 @@ impl DataPath<'_> {
     ) -> Result<()> {
         let _in_flight = self.session.admit(0).await;
         let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
-        self.run(&mut request, Some(&mut ticket.part())).await.map(drop)
+        self.run(&mut request, Some(&mut ticket.part(self.session, copyset))).await.map(drop)
     }
 
     /// Fills those pages of `layer` that are still missing.

@@ -27,9 +27,9 @@
 //!
 //! This holds whether the old connection was closed or is only presumed dead
 //! ([`ClientSession::retire`]). A refused attempt matters only if the leader lost leadership after
-//! proposing it. Then the reply is `NotLeader`, the entry has term(A), and (2) applies. The outcome
-//! of an abandoned write (IO timeout, dropped future) stays unknown forever; `gate.rs` explains the
-//! effect on snapshots.
+//! proposing it. Then the reply is `NotLeader`, the entry has term(A), and (2) applies.
+//!
+//! An abandoned write (IO timeout, dropped future) has no attempt B; see `abandoned.rs`.
 
 use crate::path::polling::Polling;
 use crate::path::routing::{LeaderTarget, ReplicaAddr};
@@ -44,7 +44,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -57,14 +57,14 @@ const BEAT: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 struct ConnectionSlot {
     link: Mutex<Option<Connection>>,
+    /// The generation of the newest hello. A connection of an older one is not used.
+    generation: AtomicU64,
     /// Held while connecting.
     attempts: tokio::sync::Mutex<ConnectHistory>,
 }
 
 #[derive(Debug, Default)]
 struct ConnectHistory {
-    /// The generation of the newest attempt.
-    generation: ConnectionGeneration,
     /// No new attempt goes to this address before this time.
     quiet: Option<(SocketAddr, Instant)>,
 }
@@ -166,6 +166,10 @@ impl ClientSession {
         })
     }
 
+    pub(crate) const fn id(&self) -> SessionId {
+        self.id
+    }
+
     /// A new session to the same cluster.
     pub(crate) fn another(&self) -> Arc<Self> {
         Self::new(self.cluster, self.network.clone())
@@ -208,7 +212,7 @@ impl ClientSession {
         if let Some(connection) = slot.usable(to.addr) {
             return Ok(connection);
         }
-        let mut attempts = slot.attempts.lock().await;
+        let attempts = slot.attempts.lock().await;
         if let Some(connection) = slot.usable(to.addr) {
             return Ok(connection);
         }
@@ -216,9 +220,27 @@ impl ClientSession {
             let source = std::io::ErrorKind::TimedOut.into();
             return Err(LinkError::Connect { addr: to.addr, source });
         }
-        attempts.generation.0 += 1;
-        let generation = attempts.generation;
         let mut attempt = ConnectAttempt { attempts, addr: to.addr, begun: clock::now() };
+        let connection = self.connect_next_generation(to).await?;
+        *slot.link.lock() = Some(connection.clone());
+        // A successful attempt needs no quiet period.
+        attempt.begun = clock::now();
+        Ok(connection)
+    }
+
+    /// Makes a chunkserver drop this session's requests that it has not proposed yet. Any thread
+    /// may call this: it needs nothing from the session's runtime, which reconnects on demand.
+    pub(crate) async fn revoke(&self, at: ReplicaAddr) -> Result<(), LinkError> {
+        match self.connect_next_generation(at).await {
+            // `OldGeneration` means that an even newer hello came first, with the same effect.
+            Ok(_) | Err(LinkError::Refused { status: Status::OldGeneration, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn connect_next_generation(&self, to: ReplicaAddr) -> Result<Connection, LinkError> {
+        let previous = self.slot(to.chunkserver).generation.fetch_add(1, Ordering::SeqCst);
+        let generation = ConnectionGeneration(previous + 1);
         let hello = HelloHead {
             version_min: PROTOCOL_MIN,
             version_max: PROTOCOL_MAX,
@@ -233,11 +255,7 @@ impl ClientSession {
         if link.process() != to.chunkserver.0 {
             return Err(LinkError::Refused { addr: to.addr, status: Status::WrongTarget });
         }
-        let connection = Connection { link, generation };
-        *slot.link.lock() = Some(connection.clone());
-        // A successful attempt needs no quiet period.
-        attempt.begun = clock::now();
-        Ok(connection)
+        Ok(Connection { link, generation })
     }
 
     /// Drops a connection that is open but presumed dead. The next request reconnects.
@@ -252,7 +270,10 @@ impl ClientSession {
 
 impl ConnectionSlot {
     fn usable(&self, addr: SocketAddr) -> Option<Connection> {
-        self.link.lock().as_ref().filter(|c| c.link.addr() == addr && !c.link.is_closed()).cloned()
+        let link = self.link.lock();
+        let newest =
+            link.as_ref().filter(|c| c.generation.0 == self.generation.load(Ordering::SeqCst));
+        newest.filter(|c| c.link.addr() == addr && !c.link.is_closed()).cloned()
     }
 }
 

@@ -94,11 +94,12 @@ mod tests {
     fn only_a_sure_refusal_takes_an_attempt_back() {
         use futures_util::FutureExt;
         let seq = VolumeSeq(3);
+        let session = crate::path::session::ClientSession::new([0; 16], Default::default());
         // Whether a write whose only attempt got this answer may still land.
         let may_land = |next: AttemptVerdict| {
             let gate = crate::path::gate::Gate::new(seq);
             let ticket = gate.enter_write().now_or_never().expect("open").expect("running");
-            let mut part = ticket.part();
+            let mut part = ticket.part(&session, ogee_common::id::CopysetId(1));
             let before = part.sending(seq);
             settle(&mut part, before, next);
             drop(part);

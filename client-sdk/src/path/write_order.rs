@@ -10,8 +10,8 @@
 //! Invariants: a write waits only for earlier overlapping writes, so this cannot deadlock. A write
 //! that finishes or is dropped wakes all its waiters. The front ends' IO in flight bounds the
 //! memory. Without overlap, a write costs a lock and a scan of the writes in flight. An abandoned
-//! write (IO timeout, dropped future) leaves the order but may still land
-//! (`docs/internals/invariants.md`). Reads are not ordered against concurrent writes.
+//! write (IO timeout, dropped future) leaves the order; the next one settles it before it is sent
+//! (`abandoned.rs`). Reads are not ordered against concurrent writes.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

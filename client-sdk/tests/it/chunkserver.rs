@@ -114,6 +114,7 @@ struct Conn {
     all: Arc<Chunkservers>,
     chunkserver: u32,
     session: u64,
+    generation: u64,
     socket: std::net::TcpStream,
     stalled: Mutex<Option<VecDeque<(Frame, Responder)>>>,
 }
@@ -188,7 +189,14 @@ impl Chunkservers {
             }
         }
         let stalled = Mutex::new(None);
-        let conn = Arc::new(Conn { all: self.clone(), chunkserver: id, session, socket, stalled });
+        let conn = Arc::new(Conn {
+            all: self.clone(),
+            chunkserver: id,
+            session,
+            generation,
+            socket,
+            stalled,
+        });
         state.connections.push(conn.clone());
         Ok(ConnHandler(conn))
     }
@@ -216,6 +224,12 @@ impl Chunkservers {
 
     pub(crate) fn log(&self) -> Vec<Seen> {
         self.state().log.clone()
+    }
+
+    /// How many connections are stalled.
+    pub(crate) fn stalls(&self) -> usize {
+        let is_stalled = |c: &&Arc<Conn>| c.stalled.lock().is_ok_and(|queue| queue.is_some());
+        self.state().connections.iter().filter(is_stalled).count()
     }
 
     /// How many requests of a kind arrived.
@@ -291,6 +305,10 @@ impl Conn {
             let (copyset, seq, term) = summary(&frame);
             let (chunkserver, opcode) = (self.chunkserver, frame.header.opcode);
             state.log.push(Seen::Arrived { chunkserver, opcode, copyset, seq, term });
+            let newest = state.generations[&(self.session, chunkserver)];
+            if self.generation < newest && !state.ignores_generations {
+                return responder.status(Status::OldGeneration);
+            }
             if let Some(queue) =
                 self.stalled.lock().expect("no test panics under the lock").as_mut()
             {

@@ -566,3 +566,12 @@ async fn nothing_is_made_up_while_the_mds_says_nothing_or_the_volume_is_gone() {
     f.mds.inner().fail.insert("get_layout", MdsErrorKind::NotFound);
     assert_eq!(within(v.read(0, 4096)).await.expect_err("never zeros").kind, IoErrorKind::Closed);
 }
+
+#[tokio::test]
+async fn a_cancelled_write_over_a_backup_does_not_undo_a_later_one() {
+    let (f, _repo) = lazy(|_| ()).await;
+    let v = f.open().await;
+    crate::abandoned::cancel_write(&f.data, &v, 512, 512).await;
+    crate::abandoned::overwrite_stays(&f, &v.for_thread(), 1024).await;
+    is_read(&v, 1024, 3072).await;
+}

@@ -1,5 +1,6 @@
 //! The SDK against scripted chunkservers and a scripted MDS, on real sockets, in one process.
 
+mod abandoned;
 mod chunkserver;
 mod control_plane;
 mod extents;

@@ -12,6 +12,7 @@
 mod driver;
 
 mod byte_flips;
+mod cancelled;
 mod clone_cost;
 mod crash;
 mod failed_disk;
