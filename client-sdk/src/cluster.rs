@@ -57,8 +57,6 @@ pub struct Timing {
     pub hold_timeout: Duration,
     /// An unacknowledged hold is released after this time.
     pub hold_release_after: Duration,
-    /// How long a read-only client of a live volume believes that a segment is unallocated.
-    pub live_layout_ttl: Duration,
     /// How often replica addresses are refreshed from the MDS, even without IO.
     pub replicas_interval: Duration,
 }
@@ -73,7 +71,6 @@ impl Default for Timing {
             backoff_max: l::RETRY_BACKOFF_MAX,
             hold_timeout: l::HOLD_TIMEOUT,
             hold_release_after: l::HOLD_RELEASE_AFTER,
-            live_layout_ttl: l::LIVE_LAYOUT_TTL,
             replicas_interval: l::REPLICAS_INTERVAL,
         }
     }

@@ -284,7 +284,7 @@ impl Volume {
     }
 
     fn path(&self) -> DataPath<'_> {
-        DataPath { at: &self.at, session: &self.session }
+        DataPath::new(&self.at, &self.session)
     }
 
     /// The device on top of [`Self::path`] during a lazy restore; normally `None`. Its IO is boxed,

@@ -15,6 +15,7 @@ use crate::backed::fetch::LazyBackup;
 use crate::control::AbortOnDrop;
 use crate::mds_client::{MdsClient, refusal};
 use crate::path::gate::DrainOutcome;
+use crate::path::layout::LayoutQuery;
 use crate::stats::bump;
 use ogee_common::clock;
 use ogee_common::limits::IO_SAMPLE_MAX;
@@ -63,7 +64,7 @@ pub(crate) async fn load_layout(weak: Weak<Attachment>) {
         if u64::from(segment_of(chunk).0) * limits::SEGMENT_BYTES >= *at.size.borrow() {
             return;
         }
-        match at.layout.fetch(&at.cluster.mds, chunk).await {
+        match at.layout.fetch(&at.cluster.mds, chunk, LayoutQuery::FIRST).await {
             Ok(copysets) => at.learn_replicas(&copysets).await,
             Err(error) => tracing::debug!(target: "controlpath", %error, "load layout"),
         }

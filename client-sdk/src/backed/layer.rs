@@ -93,7 +93,7 @@ impl BackupLayer {
 
     async fn present_at(&self, at: &Attachment, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {
         let ask = async {
-            let path = DataPath { at, session: &self.session };
+            let path = DataPath::new(at, &self.session);
             at.gate.check()?;
             let copyset = self.copyset(chunk).await?;
             let map = path.ask_pages(copyset, chunk, CopysetAction::Present).await?;
@@ -119,7 +119,7 @@ impl BackupLayer {
     }
 
     fn path(&self) -> DataPath<'_> {
-        DataPath { at: &self.base, session: &self.session }
+        DataPath::new(&self.base, &self.session)
     }
 
     /// Every segment of the backup was placed when the layer was made.

@@ -108,7 +108,7 @@ async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &Arc<ClientSessi
     if block >= lazy.parent.blocks() || !lazy.claim(block) {
         return;
     }
-    let filled = Box::pin(fill(DataPath { at: &at, session }, lazy, block));
+    let filled = Box::pin(fill(DataPath::new(&at, session), lazy, block));
     if !matches!(tokio::time::timeout(LAZY_PASTE_TIMEOUT, filled).await, Ok(Ok(()))) {
         lazy.disclaim(block);
         tracing::debug!(target: "datapath", block, "a block was not fetched ahead");
@@ -139,7 +139,7 @@ pub(crate) async fn paste_offers(
     let paste_one = |block| async move {
         let (Some(at), Some(backup)) = (at.upgrade(), backup.upgrade()) else { return };
         let Some(Some(content)) = backup.cached(block) else { return };
-        let device = BackedDevice { plain: DataPath { at: &at, session }, backup: &backup };
+        let device = BackedDevice { plain: DataPath::new(&at, session), backup: &backup };
         let paste = async {
             let chunk = chunk_at(backup.parent.block_start(block));
             match device.plain.copyset(chunk, Unplaced::Fine).await? {

@@ -17,6 +17,7 @@ use crate::attachment::Attachment;
 use crate::block_device::{IoError, IoErrorKind};
 use crate::cluster::NoSpacePolicy;
 use crate::path::gate::UnsettledAttempts;
+use crate::path::layout::LayoutQuery;
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
 use crate::path::resolve::resolve;
 use crate::path::routing::{HintSource, LeaderTarget};
@@ -43,14 +44,21 @@ const QUICK_RETRIES_MAX: u32 = 4;
 
 pub(crate) type Result<T, E = IoFailure> = std::result::Result<T, E>;
 
-/// The data path of one handle: the shared attachment and the handle's own session.
+/// The data path of one IO: the shared attachment and the handle's own session.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DataPath<'a> {
     pub(crate) at: &'a Attachment,
     pub(crate) session: &'a Arc<ClientSession>,
+    /// The oldest layout query that can tell this IO that a segment is unplaced.
+    pub(crate) oldest_query: LayoutQuery,
 }
 
 impl<'a> DataPath<'a> {
+    /// The path of an IO that begins now.
+    pub(crate) fn new(at: &'a Attachment, session: &'a Arc<ClientSession>) -> Self {
+        Self { at, session, oldest_query: at.layout.oldest_trusted() }
+    }
+
     /// Retries until the outcome is final. Writes pass `account` to track attempts that may land.
     pub(crate) async fn run(
         &self,

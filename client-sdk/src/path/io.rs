@@ -218,7 +218,7 @@ pub(crate) async fn zero(
         let chunk = chunk_at(at);
         let segment = segment_of(chunk);
         let stop = ((u64::from(segment.0) + 1) * SEGMENT_BYTES).min(end);
-        if matches!(plain.at.layout.lookup(chunk), LayoutLookup::At(_)) {
+        if matches!(plain.at.layout.lookup(chunk, plain.oldest_query), LayoutLookup::At(_)) {
             for span in chunk_spans(at, stop - at, ZERO_BYTES_MAX) {
                 if parts.len() >= ZERO_SPANS_PARALLEL {
                     result = result.and(parts.next().await.unwrap_or(Ok(())));
@@ -276,7 +276,7 @@ impl DataPath<'_> {
         chunk: ChunkIndex,
         unplaced: Unplaced,
     ) -> Result<Option<CopysetId>> {
-        match (self.at.layout.lookup(chunk), unplaced) {
+        match (self.at.layout.lookup(chunk, self.oldest_query), unplaced) {
             (LayoutLookup::At(copyset), _) => Ok(Some(copyset)),
             (LayoutLookup::Unplaced, Unplaced::Fine) => Ok(None),
             // Boxed: it is rare, and its future is large.
@@ -294,11 +294,13 @@ impl DataPath<'_> {
         let mut pause = at.cluster.config.timing.backoff_min;
         loop {
             at.gate.check()?;
-            let asked = match at.layout.lookup(chunk) {
+            let asked = match at.layout.lookup(chunk, self.oldest_query) {
                 LayoutLookup::At(copyset) => return Ok(Some(copyset)),
                 LayoutLookup::Unplaced if unplaced == Unplaced::Fine => return Ok(None),
                 LayoutLookup::Unplaced => at.layout.place(at, chunk).await,
-                LayoutLookup::Unknown => at.layout.fetch(&at.cluster.mds, chunk).await,
+                LayoutLookup::Unknown => {
+                    at.layout.fetch(&at.cluster.mds, chunk, self.oldest_query).await
+                }
             };
             match asked {
                 Ok(copysets) => at.learn_replicas(&copysets).await,

@@ -4,17 +4,16 @@
 //! cached too, so that reads return zeros without asking a chunkserver. Invariant: an absence is
 //! trusted only while no other client can have written there. Only the write-attached client can
 //! place a segment of its layer. A snapshot's layer is not written below its seq. A read-only
-//! client of a live volume asks again after `live_layout_ttl`. (A client that does not yet know it
-//! is fenced may still read zeros here, as it could have a moment earlier. The MDS confirms its
-//! zeroing requests, ADR 0014.) A clone inherits its ancestors' placements, so an unplaced segment
-//! hides no ancestor's data.
+//! client of a live volume trusts only a query that was sent after its IO began. (A client that
+//! does not yet know it is fenced may still read zeros here, as it could have a moment earlier. The
+//! MDS confirms its zeroing requests, ADR 0014.) A clone inherits its ancestors' placements, so an
+//! unplaced segment hides no ancestor's data.
 //!
 //! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
 //! takes 256 bytes per GiB of volume.
 
 use crate::attachment::Attachment;
 use crate::mds_client::{MdsCallError, MdsClient, MdsResult};
-use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::{segment_of, slot_in_segment};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, SegmentIndex, VolumeId};
 use ogee_common::limits::{
@@ -26,7 +25,7 @@ use parking_lot::RwLock;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The copysets of a segment's chunks.
 pub(crate) type Placement = Arc<[CopysetId; CHUNKS_PER_SEGMENT as usize]>;
@@ -35,7 +34,7 @@ type Copysets = Vec<CopysetId>;
 #[derive(Debug, Clone)]
 enum CachedSegment {
     Placed(Placement),
-    Absent { since: Instant },
+    Absent { query: LayoutQuery },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,29 +46,38 @@ pub(crate) enum LayoutLookup {
     Unknown,
 }
 
-/// The volume whose live content is read. The MDS refuses layout requests for a layer that this
-/// volume no longer uses.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct LiveVolume {
-    pub(crate) volume: VolumeId,
-    /// How long the absence of a placement is cached.
-    pub(crate) absent_ttl: Duration,
+/// The number of a query to the MDS. Later queries have higher numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LayoutQuery(u64);
+
+impl LayoutQuery {
+    /// As the oldest trusted query, this accepts an absence of any age.
+    pub(crate) const FIRST: Self = Self(0);
 }
 
 #[derive(Debug)]
 pub(crate) struct LayoutCache {
     layer: LayerId,
-    /// Set for a client that reads a live volume while others write it.
-    live: Option<LiveVolume>,
+    /// Set for a client that reads a live volume while others write it. The MDS refuses layout
+    /// requests for a layer that this volume no longer uses.
+    live: Option<VolumeId>,
+    next_query: AtomicU64,
     segments: RwLock<HashMap<u32, CachedSegment>>,
     asking: tokio::sync::Mutex<()>,
     placing: tokio::sync::Mutex<()>,
 }
 
 impl LayoutCache {
-    pub(crate) fn new(layer: LayerId, live: Option<LiveVolume>) -> Self {
+    pub(crate) fn new(layer: LayerId, live: Option<VolumeId>) -> Self {
         let (asking, placing) = Default::default();
-        Self { layer, live, segments: RwLock::default(), asking, placing }
+        Self {
+            layer,
+            live,
+            next_query: AtomicU64::new(0),
+            segments: RwLock::default(),
+            asking,
+            placing,
+        }
     }
 
     /// Whether this client reads a live volume that others may write.
@@ -77,17 +85,27 @@ impl LayoutCache {
         self.live.is_some()
     }
 
-    pub(crate) fn lookup(&self, chunk: ChunkIndex) -> LayoutLookup {
+    /// The oldest query whose absences hold for an IO that begins now.
+    pub(crate) fn oldest_trusted(&self) -> LayoutQuery {
+        match self.live {
+            Some(_) => LayoutQuery(self.next_query.load(Ordering::SeqCst)),
+            None => LayoutQuery::FIRST,
+        }
+    }
+
+    /// What the cache says, however old it is.
+    fn cached(&self, chunk: ChunkIndex) -> LayoutLookup {
+        self.lookup(chunk, LayoutQuery::FIRST)
+    }
+
+    /// Ignores an absence that was found before the query `oldest`.
+    pub(crate) fn lookup(&self, chunk: ChunkIndex, oldest: LayoutQuery) -> LayoutLookup {
         let segments = self.segments.read();
         match segments.get(&segment_of(chunk).0) {
             Some(CachedSegment::Placed(placement)) => {
                 LayoutLookup::At(placement[slot_in_segment(chunk)])
             }
-            Some(CachedSegment::Absent { since })
-                if self.live.is_none_or(|live| since.elapsed() < live.absent_ttl) =>
-            {
-                LayoutLookup::Unplaced
-            }
+            Some(CachedSegment::Absent { query }) if *query >= oldest => LayoutLookup::Unplaced,
             _ => LayoutLookup::Unknown,
         }
     }
@@ -98,22 +116,28 @@ impl LayoutCache {
         let (first, last) = (chunk_of(bytes.start), chunk_of(bytes.end.saturating_sub(1)));
         let step = CHUNKS_PER_SEGMENT as usize;
         let mut chunks = (first - first % CHUNKS_PER_SEGMENT..=last).step_by(step);
-        chunks.all(|chunk| self.lookup(ChunkIndex(chunk)) == LayoutLookup::Unplaced)
+        chunks.all(|chunk| self.cached(ChunkIndex(chunk)) == LayoutLookup::Unplaced)
     }
 
     /// Fetches the segment of `chunk` and its neighbours, and returns their copysets. A malformed
     /// reply gives `invalid-argument`.
-    pub(crate) async fn fetch(&self, mds: &MdsClient, chunk: ChunkIndex) -> MdsResult<Copysets> {
+    pub(crate) async fn fetch(
+        &self,
+        mds: &MdsClient,
+        chunk: ChunkIndex,
+        oldest: LayoutQuery,
+    ) -> MdsResult<Copysets> {
         let _one_at_a_time = self.asking.lock().await;
-        if self.lookup(chunk) != LayoutLookup::Unknown {
+        if self.lookup(chunk, oldest) != LayoutLookup::Unknown {
             return Ok(Vec::new());
         }
         let segment = segment_of(chunk).0;
         let first = segment - segment % LAYOUT_PREFETCH_SEGMENTS;
         let before = first.checked_sub(1).map(|segment| ChunkIndex(segment * CHUNKS_PER_SEGMENT));
-        let is_sparse = before.is_some_and(|chunk| self.lookup(chunk) == LayoutLookup::Unplaced);
+        let is_sparse =
+            before.is_some_and(|chunk| self.lookup(chunk, oldest) == LayoutLookup::Unplaced);
         let count = if is_sparse { LAYOUT_SPARSE_SEGMENTS } else { LAYOUT_PREFETCH_SEGMENTS };
-        let volume = self.live.map_or(0, |live| live.volume.0);
+        let volume = self.live.map_or(0, |volume| volume.0);
         let (layer, live) = (self.layer.0, self.is_live());
         let request = mds::GetLayoutRequest { layer, first, count, volume, epoch: 0, live };
         self.ask(mds, request).await
@@ -132,11 +156,11 @@ impl LayoutCache {
 
     async fn ask(&self, mds: &MdsClient, request: mds::GetLayoutRequest) -> MdsResult<Copysets> {
         let range = request.first..request.first + request.count;
-        let since = clock::now();
+        let query = LayoutQuery(self.next_query.fetch_add(1, Ordering::SeqCst));
         let layout = mds.get_layout(request).await?;
         let placed = self.check(&layout, &range)?;
         let copysets = placed.iter().flat_map(|(_, p)| p.iter().copied()).collect();
-        self.merge(range, placed, since);
+        self.merge(range, placed, query);
         Ok(copysets)
     }
 
@@ -163,13 +187,13 @@ impl LayoutCache {
         found.into_iter().take(max).map(CopysetId).collect()
     }
 
-    /// Stores the reply to a query sent at `since`. Segments of `range` not in `placed` are absent.
-    fn merge(&self, range: Range<u32>, placed: Vec<(u32, Placement)>, since: Instant) {
+    /// Stores the reply to a query. Segments of `range` not in `placed` are absent.
+    fn merge(&self, range: Range<u32>, placed: Vec<(u32, Placement)>, query: LayoutQuery) {
         let mut segments = self.segments.write();
         for index in range {
             // Keep a placement that was made while the query was in flight.
             if !matches!(segments.get(&index), Some(CachedSegment::Placed(_))) {
-                segments.insert(index, CachedSegment::Absent { since });
+                segments.insert(index, CachedSegment::Absent { query });
             }
         }
         segments.extend(placed.into_iter().map(|(index, p)| (index, CachedSegment::Placed(p))));
@@ -179,7 +203,7 @@ impl LayoutCache {
     /// `invalid-argument`.
     pub(crate) async fn place(&self, at: &Attachment, chunk: ChunkIndex) -> MdsResult<Copysets> {
         let _one_at_a_time = self.placing.lock().await;
-        if matches!(self.lookup(chunk), LayoutLookup::At(_)) {
+        if matches!(self.cached(chunk), LayoutLookup::At(_)) {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
@@ -221,8 +245,6 @@ fn malformed(what: &str) -> MdsCallError {
 mod tests {
     use super::*;
 
-    const SHORT: LiveVolume = LiveVolume { volume: VolumeId(1), absent_ttl: Duration::ZERO };
-
     fn layout(layer: u64, index: u32, copysets: Vec<u32>) -> mds::Layout {
         mds::Layout { layer, segments: vec![mds::Segment { index, copysets }] }
     }
@@ -242,8 +264,8 @@ mod tests {
     #[test]
     fn another_cache_of_the_layer_tells_placements_and_nothing_else() {
         let placement: Placement = Arc::new([CopysetId(9); CHUNKS_PER_SEGMENT as usize]);
-        let reader = LayoutCache::new(LayerId(7), Some(SHORT));
-        reader.merge(0..64, vec![(3, placement)], clock::now());
+        let reader = LayoutCache::new(LayerId(7), Some(VolumeId(1)));
+        reader.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);
         assert_eq!((reader.copysets(8), reader.copysets(0)), (vec![CopysetId(9)], vec![]));
         let (writer, stranger) =
             (LayoutCache::new(LayerId(7), None), LayoutCache::new(LayerId(8), None));
@@ -252,28 +274,25 @@ mod tests {
         let (chunk, other) =
             (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
         assert_eq!(
-            (writer.lookup(chunk), writer.lookup(other)),
+            (writer.cached(chunk), writer.cached(other)),
             (LayoutLookup::At(CopysetId(9)), LayoutLookup::Unknown)
         );
-        assert_eq!(stranger.lookup(chunk), LayoutLookup::Unknown);
+        assert_eq!(stranger.cached(chunk), LayoutLookup::Unknown);
     }
 
     #[test]
-    fn a_placement_is_never_forgotten_and_its_absence_is_by_its_time() {
+    fn a_placement_is_never_forgotten() {
         let placement: Placement = Arc::new([CopysetId(9); CHUNKS_PER_SEGMENT as usize]);
         let (chunk, other) =
             (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
         let for_ever = LayoutCache::new(LayerId(7), None);
-        assert_eq!(for_ever.lookup(chunk), LayoutLookup::Unknown);
-        for_ever.merge(0..64, vec![(3, placement)], clock::now());
+        assert_eq!(for_ever.cached(chunk), LayoutLookup::Unknown);
+        for_ever.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);
         // An older answer comes late.
-        for_ever.merge(0..64, Vec::new(), clock::now());
+        for_ever.merge(0..64, Vec::new(), LayoutQuery::FIRST);
         assert_eq!(
-            (for_ever.lookup(chunk), for_ever.lookup(other)),
+            (for_ever.cached(chunk), for_ever.cached(other)),
             (LayoutLookup::At(CopysetId(9)), LayoutLookup::Unplaced)
         );
-        let for_a_moment = LayoutCache::new(LayerId(7), Some(SHORT));
-        for_a_moment.merge(0..64, Vec::new(), clock::now());
-        assert_eq!(for_a_moment.lookup(other), LayoutLookup::Unknown);
     }
 }

@@ -8,7 +8,7 @@ use crate::backed::attach as backup_attach;
 use crate::backed::source::UnknownRepository;
 use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
-use crate::path::layout::{LayoutCache, LiveVolume};
+use crate::path::layout::LayoutCache;
 use crate::path::session::ClientSession;
 use crate::watch as control;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSeq};
@@ -194,10 +194,6 @@ impl Volume {
             layer: LayerId(a.layer),
             seq: VolumeSeq(a.seq),
         };
-        let live = LiveVolume {
-            volume: VolumeId(volume.id),
-            absent_ttl: cluster.0.config.timing.live_layout_ttl,
-        };
         let info = AttachInfo {
             name: name.clone(),
             volume: VolumeId(volume.id),
@@ -206,7 +202,7 @@ impl Volume {
             sector_bytes,
         };
         let chain = grant.ancestry.iter().map(parent).collect();
-        let layout = LayoutCache::new(layer, live_reader.then_some(live));
+        let layout = LayoutCache::new(layer, live_reader.then_some(info.volume));
         let at = Attachment::new(cluster.0.clone(), info, chain, layout, seq, grant.size_bytes);
         let session = ClientSession::new(identity, cluster.0.config.network.clone());
         Ok(Self { at, backup: None, session, serial: None })

@@ -204,20 +204,7 @@ async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clien
         "nothing has changed"
     );
     f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.layer = LAYER + 1;
-    let gone = async {
-        loop {
-            match live.read(GIB, 4096).await {
-                Ok(data) => assert_eq!(
-                    data.to_vec(),
-                    vec![0; 4096],
-                    "what is known is believed for a moment"
-                ),
-                Err(error) => return error.kind,
-            }
-            tokio::task::yield_now().await;
-        }
-    };
-    assert_eq!(within(gone).await, IoErrorKind::Gone);
+    assert_eq!(kind(within(live.read(GIB, 4096)).await), IoErrorKind::Gone);
     let renewed = live.renewed().await.expect("the volume has another layer");
     assert_eq!(
         (renewed.attach_info().layer.0, renewed.info().serial),

@@ -35,7 +35,6 @@ fn timing() -> Timing {
         backoff_max: ms(20),
         hold_timeout: ms(200),
         hold_release_after: ms(400),
-        live_layout_ttl: ms(30),
         replicas_interval: ms(50),
     }
 }

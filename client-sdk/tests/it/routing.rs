@@ -155,10 +155,7 @@ async fn a_reader_of_a_live_volume_sees_new_writes_and_new_segments() {
     assert_eq!(read(&reader, 0, 512).await, vec![0; 512]);
     let v = f.open().await;
     write(&v, 0, pattern(1, 512)).await;
-    let mut seen = Vec::new();
-    while seen != pattern(1, 512) {
-        seen = read(&reader, 0, 512).await;
-    }
+    assert!(read(&reader, 0, 512).await == pattern(1, 512), "the very next read sees it");
     f.mds.commit_snapshot();
     f.mds.send_state();
     write(&v, 0, pattern(2, 512)).await;
