@@ -1,8 +1,7 @@
 //! One method per MDS rpc, using the messages of `mds.proto`.
 //!
 //! Invariant: a mutation sent by `call_once` runs once, however often it is retried. Its attempts
-//! share a request number, and the MDS returns the reply of the attempt that ran. Snapshot creation
-//! is the exception: a retry that finds the name taken returns the existing snapshot.
+//! share a request number, and the MDS returns the reply of the attempt that ran.
 
 use crate::mds_client::{Client, MdsCallError, MdsClient, MdsResult, RpcAttempt};
 use ogee_common::id::VolumeId;
@@ -169,6 +168,15 @@ slow_rpcs! {
     /// Errors: `already-exists`, `not-found` (pool), `invalid-argument` (also from an older MDS),
     /// `no-space`, `unavailable`.
     pub create_lazy_volume(m::CreateLazyVolumeRequest) -> m::Volume;
+    /// Takes an exact snapshot; may hold the writes of an attached client for some milliseconds.
+    /// Errors: `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
+    pub create_snapshot(m::CreateSnapshotRequest) -> m::Snapshot;
+    /// Snapshots several volumes atomically, as one cut. May hold the writes of all their clients
+    /// until the slowest has drained. If the cut contains a write, it also contains every write
+    /// acknowledged before that one began.
+    /// Errors: `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`,
+    /// `in-use` (two or more clients do not answer), `unavailable`.
+    pub create_snapshot_group(m::CreateSnapshotGroupRequest) -> m::SnapshotGroup;
     /// Makes a lazy clone of a snapshot, or of the live volume when no snapshot is named.
     /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
     pub clone_volume(m::CloneVolumeRequest) -> m::Volume;
@@ -196,12 +204,6 @@ slow_rpcs! {
     /// Errors: `invalid-argument` when the metadata is current or the recovery is gone,
     /// `unavailable`.
     pub finish_recovery(m::FinishRecoveryRequest) -> m::RecoveryResult;
-}
-
-/// Whether a refusal suggests that an earlier attempt of this call succeeded. Only needed for
-/// snapshots, where each attempt holds the client's writes again.
-fn already_done(error: &MdsCallError, kind: MdsErrorKind) -> bool {
-    error.outcome_unknown && error.kind == kind
 }
 
 impl MdsClient {
@@ -284,64 +286,6 @@ impl MdsClient {
             VolumeId(found.id)
         );
         Err(MdsCallError::new(MdsErrorKind::Unavailable, "find_volume", message))
-    }
-
-    /// Takes an exact snapshot; may hold the writes of an attached client for some milliseconds.
-    /// Errors: `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
-    pub async fn create_snapshot(
-        &self,
-        request: m::CreateSnapshotRequest,
-    ) -> MdsResult<m::Snapshot> {
-        let (path, name) = (request.path.clone(), request.name.clone());
-        let ask =
-            |mut client: Client, request| async move { client.create_snapshot(request).await };
-        match self.call_once("create_snapshot", request, ask).await {
-            Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => {
-                let list = self.list_snapshots(m::ListSnapshotsRequest { path }).await?;
-                list.snapshots.into_iter().find(|s| s.name == name).ok_or(e)
-            }
-            other => other,
-        }
-    }
-
-    /// Snapshots several volumes atomically, as one cut. May hold the writes of all their clients
-    /// until the slowest has drained. If the cut contains a write, it also contains every write
-    /// acknowledged before that one began.
-    /// Errors: `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`,
-    /// `in-use` (two or more clients do not answer), `unavailable`.
-    pub async fn create_snapshot_group(
-        &self,
-        request: m::CreateSnapshotGroupRequest,
-    ) -> MdsResult<m::SnapshotGroup> {
-        let members = request.members.clone();
-        let ask = |mut client: Client, request| async move {
-            client.create_snapshot_group(request).await
-        };
-        match self.call_once("create_snapshot_group", request, ask).await {
-            Err(e) if already_done(&e, MdsErrorKind::AlreadyExists) => {
-                self.find_group(&members).await?.ok_or(e)
-            }
-            other => other,
-        }
-    }
-
-    /// The group that contains all these snapshots, if there is one.
-    async fn find_group(
-        &self,
-        members: &[m::CreateSnapshotRequest],
-    ) -> MdsResult<Option<m::SnapshotGroup>> {
-        let mut snapshots: Vec<m::Snapshot> = vec![];
-        for member in members {
-            let list =
-                self.list_snapshots(m::ListSnapshotsRequest { path: member.path.clone() }).await?;
-            match list.snapshots.into_iter().find(|s| s.name == member.name) {
-                Some(snapshot) if snapshot.group != 0 => snapshots.push(snapshot),
-                _ => return Ok(None),
-            }
-        }
-        let group = snapshots.first().map_or(0, |s| s.group);
-        let whole = snapshots.iter().all(|s| s.group == group);
-        Ok(whole.then_some(m::SnapshotGroup { group, snapshots }))
     }
 
     /// Deletes a snapshot that has no children.

@@ -2,7 +2,7 @@
 //!
 //! Invariants: no attempt starts after [`MDS_CALL_TIMEOUT`]. A refusal by the leader is returned
 //! immediately and never retried. A call with an unknown outcome is retried: MDS operations are
-//! idempotent, or their refusal shows that they already ran (see `mds_calls.rs`). All calls run on
+//! idempotent, or the MDS recognises the retry by its number (see `mds_calls.rs`). All calls run on
 //! the control thread, so any runtime can await them.
 
 use crate::control::AbortOnDrop;

@@ -18,7 +18,7 @@
 use super::hold::{ATTEMPTS, Held};
 use super::ops::VolumeOpGuard;
 use super::snapshots::detached;
-use super::{CallError, Core, Result, names};
+use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
 use crate::machine::row::{Hold, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
 use crate::machine::tx::Tx;
@@ -66,6 +66,7 @@ fn may_start_again(error: &CallError) -> bool {
 impl Core {
     pub(crate) async fn create_snapshot_group(
         self: &Arc<Self>,
+        request: RequestId,
         r: mds::CreateSnapshotGroupRequest,
     ) -> Result<mds::SnapshotGroup> {
         let members = names::group(&r.members)?;
@@ -83,7 +84,7 @@ impl Core {
             for volume in &volumes {
                 turns.push(core.ops.wait(*volume).await);
             }
-            core.snapshot_group(&wanted, &turns).await
+            core.snapshot_group(request, &wanted, &turns).await
         });
         let (group, snapshots) = taken.await?;
         let snapshots = snapshots.into_iter().map(Into::into).collect();
@@ -92,6 +93,7 @@ impl Core {
 
     async fn snapshot_group(
         &self,
+        request: RequestId,
         wanted: &[GroupVolume],
         turns: &[VolumeOpGuard],
     ) -> Result<Group> {
@@ -100,8 +102,12 @@ impl Core {
         loop {
             self.lead().await?;
             self.drop_leftovers(turns).await?;
+            // By now the group of an earlier attempt is either confirmed or dropped.
+            if let Some(confirmed) = self.answered(request)? {
+                return group(confirmed);
+            }
             attempts -= 1;
-            match self.group_once(wanted).await {
+            match self.group_once(request, wanted).await {
                 Err(e) if attempts > 0 && clock::now() < until && may_start_again(&e) => {
                     tracing::debug!(target: "controlpath", error = %e, "the group starts again");
                 }
@@ -110,7 +116,7 @@ impl Core {
         }
     }
 
-    async fn group_once(&self, wanted: &[GroupVolume]) -> Result<Group> {
+    async fn group_once(&self, request: RequestId, wanted: &[GroupVolume]) -> Result<Group> {
         let mut parts = vec![];
         for GroupVolume { volume, path, name } in wanted {
             let missing = || CommandRefusal::NoSuchVolume { path: path.clone() };
@@ -133,7 +139,7 @@ impl Core {
         for client in &clients {
             self.let_go(client.volume);
         }
-        self.end_group(cut?).await
+        self.end_group(request, cut?).await
     }
 
     /// Commits the group and waits until the cut is complete. All but a bypassed client hold
@@ -171,13 +177,13 @@ impl Core {
         Ok(Cut { group, sound: self.all_hold(clients) })
     }
 
-    async fn end_group(&self, cut: Cut) -> Result<Group> {
+    async fn end_group(&self, request: RequestId, cut: Cut) -> Result<Group> {
         let Cut { group: id, sound } = cut;
         if !sound {
             self.drop_group(id).await;
             return Err(CallError::HoldBroken);
         }
-        let confirmed = self.propose(Command::ConfirmGroup { group: id }).await;
+        let confirmed = self.propose_once(request, Command::ConfirmGroup { group: id }).await;
         if matches!(confirmed, Err(CallError::Refused(_))) {
             self.drop_group(id).await;
         }

@@ -14,10 +14,11 @@
 //! - The client is always released. If the commit fails, it gets the old seq.
 //! - If the leader dies between commit and confirmation, the next one seals (`duties`).
 //! - If the volume changed concurrently, the whole operation starts over.
-//! - Answers are not cached for retries, because a later hold must not confirm an earlier commit.
+//! - A retry gets the snapshot of the first attempt. It seals that snapshot if it is unconfirmed,
+//!   because a later hold must not confirm an earlier commit.
 
 use super::ops::VolumeOpGuard;
-use super::{CallError, Core, Result};
+use super::{CallError, Core, RequestId, Result};
 use crate::machine::attach;
 use crate::machine::command::{Command, CommandOutcome, ExpectedHead, SnapshotInfo};
 use crate::machine::row::Hold;
@@ -60,6 +61,7 @@ impl Core {
     /// Snapshots the locked volume's head. Without a name the snapshot is hidden.
     pub(super) async fn snapshot_head(
         &self,
+        id: RequestId,
         turn: &VolumeOpGuard,
         name: Option<&str>,
     ) -> Result<SnapshotInfo> {
@@ -72,7 +74,7 @@ impl Core {
                 attach::expected(tx, &tx.get(&volume)?.ok_or(CommandRefusal::VolumeGone)?)
             })?;
             attempts -= 1;
-            match self.snapshot_once(turn, name, expected).await {
+            match self.snapshot_once(id, turn, name, expected).await {
                 Err(CallError::Refused(r))
                     if attempts > 0 && matches!(*r, CommandRefusal::Moved { .. }) => {}
                 other => return other,
@@ -82,6 +84,7 @@ impl Core {
 
     async fn snapshot_once(
         &self,
+        id: RequestId,
         turn: &VolumeOpGuard,
         name: Option<&str>,
         expected: ExpectedHead,
@@ -97,11 +100,16 @@ impl Core {
             (Some(_), None) => Hold::Bypassed,
         };
         let name = name.map(str::to_owned);
-        let committed =
-            self.propose(Command::CreateSnapshot { volume, name, expected, hold }).await;
+        // Asked during the hold: if an earlier attempt commits after this, the hold covers it.
+        let earlier = self.answered(id);
+        let command = Command::CreateSnapshot { volume, name, expected, hold };
+        let committed = self.propose_once(id, command).await;
         let unbroken = held.is_some_and(|h| self.hub.is_held(volume, h.token));
         self.hub.release(volume, || self.current(volume));
         let info = snapshot(committed?)?;
+        if earlier?.is_some() {
+            return snapshot(self.propose(Command::SealSnapshot { snapshot: info.id }).await?);
+        }
         if !info.confirming {
             return Ok(info);
         }

@@ -86,6 +86,9 @@ calls! {
         rename_volume(RenameVolumeRequest) -> Volume;
         extend_volume(ExtendVolumeRequest) -> Volume;
         set_volume_limits(SetVolumeLimitsRequest) -> Volume;
+        create_snapshot(CreateSnapshotRequest) -> Snapshot;
+        create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup;
+        rollback_volume(RollbackVolumeRequest) -> Volume;
         delete_snapshot(DeleteSnapshotRequest) -> Empty;
         clone_volume(CloneVolumeRequest) -> Volume;
         create_pool(CreatePoolRequest) -> Pool;
@@ -99,10 +102,7 @@ calls! {
         stat_volume(StatVolumeRequest) -> Volume;
         find_volume(FindVolumeRequest) -> Volume;
         list_volumes(ListVolumesRequest) -> ListVolumesReply;
-        create_snapshot(CreateSnapshotRequest) -> Snapshot;
-        create_snapshot_group(CreateSnapshotGroupRequest) -> SnapshotGroup;
         list_snapshots(ListSnapshotsRequest) -> ListSnapshotsReply;
-        rollback_volume(RollbackVolumeRequest) -> Volume;
         flatten_volume(FlattenVolumeRequest) -> Volume;
         attach_volume(AttachVolumeRequest) -> AttachGrant;
         detach_volume(DetachVolumeRequest) -> Empty;

@@ -3,7 +3,7 @@
 
 use super::hold::snapshot;
 use super::{CallError, Core, RequestId, Result, names, volumes};
-use crate::machine::command::Command;
+use crate::machine::command::{Command, VolumeInfo};
 use crate::machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
 use crate::machine::trash::TrashCommand;
 use crate::machine::tx::Tx;
@@ -33,6 +33,7 @@ impl Core {
 
     pub(crate) async fn create_snapshot(
         self: &Arc<Self>,
+        id: RequestId,
         r: mds::CreateSnapshotRequest,
     ) -> Result<mds::Snapshot> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
@@ -41,7 +42,7 @@ impl Core {
         let core = self.clone();
         let info = detached(async move {
             let turn = core.ops.wait(volume).await;
-            core.snapshot_head(&turn, Some(&name)).await
+            core.snapshot_head(id, &turn, Some(&name)).await
         });
         Ok(info.await?.into())
     }
@@ -93,7 +94,7 @@ impl Core {
         let core = self.clone();
         let info = detached(async move {
             let turn = core.ops.wait(volume).await;
-            let hidden = core.snapshot_head(&turn, None).await?;
+            let hidden = core.snapshot_head(None, &turn, None).await?;
             core.wait_ready(hidden.id).await?;
             let command =
                 Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };
@@ -120,12 +121,16 @@ impl Core {
 
     pub(crate) async fn rollback_volume(
         self: &Arc<Self>,
+        id: RequestId,
         r: mds::RollbackVolumeRequest,
     ) -> Result<mds::Volume> {
         let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.snapshot)?);
         self.lead().await?;
         let core = self.clone();
         let info = detached(async move {
+            if let Some(done) = core.answered(id)? {
+                return core.finish_rollback(volumes::volume(done)?, r.detach).await;
+            }
             let volume = core.volume_at(&path)?;
             let _turn = core.ops.wait(volume).await;
             let snapshot = core.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
@@ -142,16 +147,20 @@ impl Core {
                 }
                 None => Command::RollbackForReaders { path, snapshot: name, ends },
             };
-            let info = core.change_volume(None, command).await?;
-            if let Some(epoch) = ends {
-                core.hub.ended(volume, epoch);
-                let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, volume)?.then_some(()));
-                let what = "fencing the detached client (the rollback is done)";
-                core.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
-            }
-            Ok(info)
+            core.finish_rollback(core.change_volume(id, command).await?, r.detach).await
         });
         self.described(info.await?)
+    }
+
+    /// Waits until a client that the rollback detached can no longer write.
+    async fn finish_rollback(&self, info: VolumeInfo, detaches: bool) -> Result<VolumeInfo> {
+        if detaches {
+            self.hub.ended(info.id, info.epoch);
+            let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
+            let what = "fencing the detached client (the rollback is done)";
+            self.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
+        }
+        Ok(info)
     }
 
     /// Settles snapshots that a previous leader or a failed operation left unfinished. After an

@@ -2,11 +2,12 @@
 //! does not lead.
 
 use super::Core;
+use super::rpc::MdsService;
 use super::status::CallError;
 use crate::duties;
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::log::{Lead, ReplicatedLog};
-use crate::machine::command::{Command, CommandOutcome};
+use crate::machine::command::{Command, CommandOutcome, Envelope};
 use crate::machine::row::{ClusterRow, Hold, SnapshotRow, SnapshotState};
 use crate::machine::tests::{Bench, GIB};
 use crate::machine::{MdsMachine, SharedRows, attach, namespace};
@@ -16,7 +17,10 @@ use futures_util::future::BoxFuture;
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_disk::meta::MemStore;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::mds::{CreateSnapshotGroupRequest, CreateSnapshotRequest, StatVolumeRequest};
+use ogee_proto::mds::mds_server::Mds as _;
+use ogee_proto::mds::{
+    CreateSnapshotGroupRequest, CreateSnapshotRequest, RollbackVolumeRequest, StatVolumeRequest,
+};
 use ogee_raft::{ApplyEntry, EntryKind, LeaderHint, LogPos, RaftError, StateMachine as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -189,11 +193,11 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
     // Who comes before the duty is not told of a name that nobody has.
     let (core, _) = half_made();
     let single = |path: &str| CreateSnapshotRequest { path: path.into(), name: "s".into() };
-    let made = core.create_snapshot(single("b")).await.expect("snapshot");
+    let made = core.create_snapshot(None, single("b")).await.expect("snapshot");
     assert_eq!((made.group, states(&core).len()), (0, 1));
     let (core, _) = half_made();
     let request = CreateSnapshotGroupRequest { members: vec![single("c"), single("b")] };
-    let made = core.create_snapshot_group(request).await.expect("group");
+    let made = core.create_snapshot_group(None, request).await.expect("group");
     assert!(
         made.group > 1 && states(&core).iter().all(|(_, state)| *state == SnapshotState::Ready)
     );
@@ -270,7 +274,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
             .is_refusal(|r| r.kind() == MdsErrorKind::Unavailable)
     );
     let turn = core.ops.wait(volume).await;
-    let info = core.snapshot_head(&turn, Some("s")).await.expect("snapshot");
+    let info = core.snapshot_head(None, &turn, Some("s")).await.expect("snapshot");
     assert_eq!(info.hold, Hold::Bypassed, "the client never opened a stream");
 }
 
@@ -343,4 +347,95 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     assert!(stolen.is_ok() && detached.is_ok());
     assert!(matches!(resumed, Err(CallError::NotHeld)));
     assert!(core.current(volume).is_none(), "a second resume must fail too");
+}
+
+fn rpc(core: &Arc<Core>) -> MdsService {
+    MdsService { core: Some(core.clone()), nodes: core.nodes.clone() }
+}
+
+/// An attempt of the call whose request id is `[call; 16]`.
+fn attempt<T: Clone>(call: u8, message: &T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message.clone());
+    let id = format!("{call:02x}").repeat(16).parse().expect("ASCII");
+    request.metadata_mut().insert(ogee_proto::REQUEST_METADATA, id);
+    request
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_retry_gets_a_snapshot_or_group_that_exists() {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    bench.create("b", GIB).expect("create");
+    let mds = rpc(&service(bench).0);
+    let single = CreateSnapshotRequest { path: "a".into(), name: "s".into() };
+    let first = mds.create_snapshot(attempt(1, &single)).await.expect("made");
+    let retry = mds.create_snapshot(attempt(1, &single)).await.expect("recognised");
+    assert_eq!(first.get_ref(), retry.get_ref());
+    mds.create_snapshot(attempt(2, &single)).await.expect_err("the name is taken");
+
+    let member = |path: &str| CreateSnapshotRequest { path: path.into(), name: "g".into() };
+    let group = CreateSnapshotGroupRequest { members: vec![member("a"), member("b")] };
+    let first = mds.create_snapshot_group(attempt(3, &group)).await.expect("made");
+    let retry = mds.create_snapshot_group(attempt(3, &group)).await.expect("recognised");
+    assert_eq!(first.get_ref(), retry.get_ref());
+    mds.create_snapshot_group(attempt(4, &group)).await.expect_err("the names are taken");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_hold_of_a_retry_does_not_confirm_an_earlier_commit() {
+    use ogee_proto::mds::{WatchAttachRequest, attach_event::Event};
+    use tokio_stream::StreamExt as _;
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    let epoch = bench.attach("a", 1);
+    bench.allocate("a", 0, 1).expect("placed");
+    let (volume, row) = bench.row("a");
+    let expected = bench.read(|tx| attach::expected(tx, &row));
+    let command =
+        Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Held };
+    bench.apply(&Envelope { now_unix_ms: 1, request: Some([1; 16]), command }).expect("committed");
+    let (core, _) = service(bench);
+    let watch = WatchAttachRequest { build: None, volume: volume.0, epoch: epoch.0, client: 1 };
+    let mut events = core.watch_attach(watch).await.expect("watch");
+    let hub = core.hub.clone();
+    tokio::spawn(async move {
+        while let Some(Ok(message)) = events.next().await {
+            if let Some(Event::Hold(token)) = message.event {
+                hub.acknowledge(volume, epoch, token);
+            }
+        }
+    });
+    let request = CreateSnapshotRequest { path: "a".into(), name: "s".into() };
+    rpc(&core).create_snapshot(attempt(1, &request)).await.expect("recognised");
+    assert!(matches!(states(&core)[..], [(_, SnapshotState::Sealing(_))]));
+}
+
+/// A service with a volume `a` that has a snapshot `s`, a placed segment and the client 1.
+fn attached_with_snapshot() -> (Arc<Core>, Arc<LocalLog>) {
+    let mut bench = Bench::with_pool(1);
+    bench.create("a", GIB).expect("create");
+    bench.snapshot("a", Some("s"), Hold::Detached).expect("snapshot");
+    bench.attach("a", 1);
+    bench.allocate("a", 0, 1).expect("placed");
+    service(bench)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retried_rollback_waits_for_the_fence_and_leaves_the_next_writer_alone() {
+    let (core, _) = attached_with_snapshot();
+    let mds = rpc(&core);
+    let request = RollbackVolumeRequest { path: "a".into(), snapshot: "s".into(), detach: true };
+    for _ in 0..2 {
+        mds.rollback_volume(attempt(1, &request)).await.expect_err("the client can still write");
+    }
+    let tasks = core.read(|tx| crate::machine::tasks::of_copyset(tx, CopysetId(1))).expect("tasks");
+    let done = tasks.iter().map(|(task, _)| (*task, CopysetId(1))).collect();
+    core.propose(Command::TasksDone { done }).await.expect("fenced");
+    let next =
+        ogee_proto::mds::AttachVolumeRequest { path: "a".into(), client: 2, ..Default::default() };
+    let grant = core.attach_volume(next).await.expect("attached");
+    mds.rollback_volume(attempt(1, &request)).await.expect("done");
+    let now = core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect("there");
+    assert!(now.attached);
+    assert_eq!(now.layer, grant.layer);
 }
