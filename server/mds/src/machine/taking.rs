@@ -5,7 +5,7 @@
 //! nothing. See also [`super::clones::rollback`].
 
 use super::namespace::VolumeSelector;
-use super::{CommandOutcome, Step, Tx, attach, info, namespace, unless_refused};
+use super::{CommandOutcome, CommandRefusal, Step, Tx, attach, info, namespace, unless_refused};
 use ogee_common::id::{AttachEpoch, VolumeId};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,9 @@ pub(crate) enum TakingCommand {
     Delete { path: String, owner: String },
     /// Attaches a volume by id and replaces the attach `takes_over`.
     Attach { volume: VolumeId, client: u64, description: String, takes_over: Option<AttachEpoch> },
+    /// Like `Attach`, but fails with `Fenced` if the attach `epoch` has ended. The content may have
+    /// changed since then.
+    Resume { volume: VolumeId, client: u64, description: String, epoch: AttachEpoch },
 }
 
 /// Carries out a command.
@@ -28,6 +31,13 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TakingCommand) -> Step {
         TakingCommand::Attach { volume, client, description, takes_over } => {
             let found = VolumeSelector::Number(*volume).find(tx)?;
             attach::attach(tx, found, *client, description, *takes_over)
+        }
+        TakingCommand::Resume { volume, client, description, epoch } => {
+            let (id, row) = VolumeSelector::Number(*volume).find(tx)?;
+            if row.attached.is_none() {
+                return Err(CommandRefusal::Fenced { given: *epoch, current: row.epoch }.into());
+            }
+            attach::attach(tx, (id, row), *client, description, Some(*epoch))
         }
     }
 }

@@ -36,6 +36,22 @@ fn unreadable(grant: &Grant, reads_backups: bool) -> Option<CommandRefusal> {
     Some(CommandRefusal::NeedsBackup { repository: row.repository.clone() })
 }
 
+/// The attach that a client wants to resume.
+#[derive(Clone, Copy)]
+struct OwnAttach {
+    volume: VolumeId,
+    layer: LayerId,
+    epoch: AttachEpoch,
+    /// The epoch that the next attach gets.
+    next: AttachEpoch,
+}
+
+impl OwnAttach {
+    fn is_continued_by(self, grant: &Grant) -> bool {
+        grant.epoch == self.next && grant.layer == self.layer
+    }
+}
+
 impl Core {
     pub(crate) async fn attach_volume(
         &self,
@@ -64,20 +80,23 @@ impl Core {
         let client = names::id("client", r.client)?;
         let mut attempts = ATTEMPTS;
         loop {
-            let (takes_over, expected) = if r.resume {
-                let (own, next) = self.own(&which, client)?;
-                (Some(own), Some(next))
-            } else {
-                (self.takes_over(&which, client, r.steal)?, None)
+            let own = r.resume.then(|| self.own(&which, client)).transpose()?;
+            let takes_over = match own {
+                Some(own) => Some(own.epoch),
+                None => self.takes_over(&which, client, r.steal)?,
             };
             let description = description.clone();
-            // Prefer the older command, which older builds can decode.
-            let which_now = if self.level()? == 0 { self.by_path(&which)? } else { which.clone() };
-            let command = match which_now {
-                VolumeSelector::Path(path) => {
+            // Older builds can decode only the command with a path.
+            let has_older_builds = self.level()? == 0;
+            let which_now = if has_older_builds { self.by_path(&which)? } else { which.clone() };
+            let command = match (own, which_now) {
+                (Some(OwnAttach { volume, epoch, .. }), _) if !has_older_builds => {
+                    Command::Taking(TakingCommand::Resume { volume, client, description, epoch })
+                }
+                (_, VolumeSelector::Path(path)) => {
                     Command::AttachVolume { path, client, description, takes_over }
                 }
-                VolumeSelector::Number(volume) => {
+                (_, VolumeSelector::Number(volume)) => {
                     let attach = TakingCommand::Attach { volume, client, description, takes_over };
                     Command::Taking(attach)
                 }
@@ -86,8 +105,9 @@ impl Core {
             match self.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.hub.attached(grant.volume.id, grant.epoch);
-                    let error = if expected.is_some_and(|epoch| epoch != grant.epoch) {
+                    let error = if own.is_some_and(|own| !own.is_continued_by(&grant)) {
                         // A rollback or another writer came between the check and the command.
+                        // Only the command for older builds lets that pass.
                         CallError::NotHeld
                     } else if let Some(refusal) = unreadable(&grant, r.reads_backups) {
                         // Another volume took this name after the check above.
@@ -115,12 +135,13 @@ impl Core {
         self.read(|tx| Ok(VolumeSelector::Path(namespace::path_of(tx, &which.find(tx)?.1)?)))
     }
 
-    /// The epoch of this client's own attach, and the epoch that the next attach gets.
-    fn own(&self, which: &VolumeSelector, client: u64) -> Result<(AttachEpoch, AttachEpoch)> {
-        let (_, row) = self.read(|tx| which.find(tx))?;
+    fn own(&self, which: &VolumeSelector, client: u64) -> Result<OwnAttach> {
+        let (volume, row) = self.read(|tx| which.find(tx))?;
         let next = AttachEpoch(row.epoch.0 + 1);
         match row.attached {
-            Some(attached) if attached.client == client => Ok((attached.epoch, next)),
+            Some(attached) if attached.client == client => {
+                Ok(OwnAttach { volume, layer: row.layer, epoch: attached.epoch, next })
+            }
             Some(attached) => Err(attached.refusal().into()),
             None => Err(CallError::NotHeld),
         }

@@ -345,7 +345,7 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
         async move { drop(stalled) },
     );
     assert!(stolen.is_ok() && detached.is_ok());
-    assert!(matches!(resumed, Err(CallError::NotHeld)));
+    assert_eq!(resumed.expect_err("refused").kind(), MdsErrorKind::Fenced);
     assert!(core.current(volume).is_none(), "a second resume must fail too");
 }
 
@@ -438,4 +438,31 @@ async fn a_retried_rollback_waits_for_the_fence_and_leaves_the_next_writer_alone
     let now = core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect("there");
     assert!(now.attached);
     assert_eq!(now.layer, grant.layer);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_resume_that_races_with_a_rollback_is_never_granted() {
+    let (core, log) = attached_with_snapshot();
+    let row = || core.read(|tx| namespace::volume(tx, "a")).expect("volume");
+    let (volume, before) = row();
+    let detach = Command::DetachVolume { volume, epoch: before.epoch };
+    let rollback =
+        Command::RollbackForReaders { path: "a".into(), snapshot: "s".into(), ends: None };
+    let resume = ogee_proto::mds::AttachVolumeRequest {
+        path: "a".into(),
+        client: 1,
+        resume: true,
+        ..Default::default()
+    };
+    // The log applies nothing until all three commands are proposed.
+    let stalled = log.machine.lock().await;
+    let (detached, rolled_back, resumed, ()) = tokio::join!(
+        core.propose(detach),
+        core.propose(rollback),
+        core.attach_volume(resume),
+        async move { drop(stalled) },
+    );
+    assert!(detached.is_ok() && rolled_back.is_ok());
+    assert_eq!(resumed.expect_err("refused").kind(), MdsErrorKind::Fenced);
+    assert_eq!(row().1.epoch, before.epoch, "a retry could resume even a brief attach");
 }

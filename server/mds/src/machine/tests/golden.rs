@@ -425,7 +425,7 @@ fn trash_commands() -> [TrashCommand; 8] {
     ]
 }
 
-fn taking_commands() -> [TakingCommand; 2] {
+fn taking_commands() -> [TakingCommand; 3] {
     let takes_over = Some(AttachEpoch(3));
     [
         TakingCommand::Delete { path: "f/a".into(), owner: "ann".into() },
@@ -434,6 +434,12 @@ fn taking_commands() -> [TakingCommand; 2] {
             client: 77,
             description: "vm".into(),
             takes_over,
+        },
+        TakingCommand::Resume {
+            volume: VolumeId(300),
+            client: 77,
+            description: "vm".into(),
+            epoch: AttachEpoch(3),
         },
     ]
 }
