@@ -466,3 +466,29 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     assert_eq!(resumed.expect_err("refused").kind(), MdsErrorKind::Fenced);
     assert_eq!(row().1.epoch, before.epoch, "a retry could resume even a brief attach");
 }
+
+/// The bench deletes in 1970, so the leader's clock is decades ahead of it.
+#[tokio::test(start_paused = true)]
+async fn a_clock_that_is_ahead_does_not_empty_the_trash_at_once() {
+    use crate::machine::row::DeletedVolumeRow;
+    use crate::machine::trash::TrashCommand;
+    let mut bench = Bench::with_pool(1);
+    for (path, until_unix_ms) in
+        [("hour", 3_600_000), ("week", 168 * 3_600_000), ("later", u64::MAX)]
+    {
+        bench.create(path, GIB).expect("create");
+        let discard = TrashCommand::DiscardVolume {
+            path: path.into(),
+            owner: String::new(),
+            takes: false,
+            until_unix_ms,
+        };
+        bench.run(Command::Trash(discard)).expect("deleted");
+    }
+    let (core, _) = service(bench);
+    for (minutes, left) in [(0, 3), (59, 3), (1, 2), (22 * 60, 2), (60, 1)] {
+        tokio::time::advance(std::time::Duration::from_mins(minutes)).await;
+        core.empty_trash().await.expect("looked");
+        assert_eq!(core.rows::<DeletedVolumeRow>().expect("rows").len(), left);
+    }
+}

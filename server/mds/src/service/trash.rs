@@ -1,4 +1,8 @@
 //! Calls about the trash, and the duty of emptying it.
+//!
+//! A wall clock can be wrong, and a purge is final. So an item expires only when the monotonic
+//! clock agrees: this process has known it for its whole retention, or has seen it overdue for
+//! [`OVERDUE_MAX`].
 
 use super::convert::count_of;
 use super::space::TrashEntry;
@@ -14,6 +18,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_proto::mds;
 use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// How often to check the trash for expired items.
@@ -22,18 +27,53 @@ const LOOK: Duration = Duration::from_secs(10);
 const PURGED_MAX: usize = 64;
 /// While a disk is full, one item is purged early per this interval. Freeing its space takes time.
 const EARLY: Duration = Duration::from_secs(60);
+/// How long the wall clock alone must call an item expired. Without this bound, regular restarts
+/// would keep an item with a long retention for ever.
+const OVERDUE_MAX: Duration = Duration::from_hours(24);
+
+/// When an item was deleted and when it expires, in Unix milliseconds.
+type Retention = (u64, u64);
+
+/// When this process first saw an item, and since when the wall clock calls it expired.
+#[derive(Debug, Clone, Copy)]
+struct Observed {
+    first: Instant,
+    overdue: Option<Instant>,
+}
 
 /// The default retention, and the time of the next check.
 #[derive(Debug)]
 pub(crate) struct Trash {
     keep: Duration,
     next: Mutex<Option<Instant>>,
+    observed: Mutex<HashMap<Retention, Observed>>,
 }
 
 impl Trash {
     /// A zero `keep` disables the trash.
-    pub(crate) const fn new(keep: Duration) -> Self {
-        Self { keep, next: Mutex::new(None) }
+    pub(crate) fn new(keep: Duration) -> Self {
+        Self { keep, next: Mutex::new(None), observed: Mutex::default() }
+    }
+
+    /// Notes the items that are in the trash now, and forgets all others.
+    fn observe(&self, items: impl Iterator<Item = Retention>) {
+        let now = clock::now();
+        let now_unix_ms = clock::unix_ms();
+        let mut observed = self.observed.lock();
+        let before = std::mem::take(&mut *observed);
+        for item @ (_, until) in items {
+            let known =
+                before.get(&item).copied().unwrap_or(Observed { first: now, overdue: None });
+            let overdue = (until <= now_unix_ms).then(|| known.overdue.unwrap_or(now));
+            observed.insert(item, Observed { overdue, ..known });
+        }
+    }
+
+    fn has_expired(&self, item @ (deleted, until): Retention) -> bool {
+        let observed = self.observed.lock().get(&item).copied();
+        let Some(Observed { first, overdue: Some(overdue) }) = observed else { return false };
+        let keep = Duration::from_millis(until.saturating_sub(deleted));
+        first.elapsed() >= keep || overdue.elapsed() >= OVERDUE_MAX
     }
 
     fn is_due(&self) -> bool {
@@ -242,9 +282,11 @@ impl Core {
             return Ok(());
         }
         self.trash.rest(LOOK);
-        let (all, now) = (self.read(everything)?, clock::unix_ms());
-        let (due, early): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|(_, until, _)| *until <= now);
+        let all = self.read(everything)?;
+        self.trash.observe(all.iter().map(|&(deleted, until, _)| (deleted, until)));
+        let (due, early): (Vec<_>, Vec<_>) = all
+            .into_iter()
+            .partition(|&(deleted, until, _)| self.trash.has_expired((deleted, until)));
         let is_early = due.is_empty() && !self.live.full().is_empty();
         let (wanted, most) = if is_early { (early, 1) } else { (due, PURGED_MAX) };
         let mut purged = 0;
