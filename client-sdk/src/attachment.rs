@@ -19,6 +19,7 @@ use ogee_common::name::VolumeRef;
 use ogee_common::qos::VolumeLimits;
 use ogee_proto::data::{Ancestor, LIVE_READ_SEQ};
 use parking_lot::Mutex;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -55,6 +56,8 @@ pub(crate) struct Attachment {
     pub(crate) stats: Arc<Stats>,
     /// Wakes the control task to ask the MDS for the current state.
     pub(crate) resubscribe: Arc<Notify>,
+    /// Whether the name led to other content when `renew.rs` last got an answer.
+    pub(crate) is_replaced: AtomicBool,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -81,6 +84,7 @@ impl Attachment {
             size: watch::Sender::new(size_bytes),
             stats: Arc::default(),
             resubscribe: Arc::default(),
+            is_replaced: AtomicBool::new(false),
             tasks: Mutex::default(),
         })
     }

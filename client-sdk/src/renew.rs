@@ -4,27 +4,30 @@
 //! a layer, but a rollback replaces the layer, and a restore may give the name to another volume.
 //! Copysets refuse live reads of the old layer, but only up to a heartbeat later. So we ask the MDS
 //! for every new client: one that connects after `ogee rollback` has returned sees the result. If
-//! the MDS does not reply, readers keep the current attach. Snapshots are never renewed, because a
-//! reconnecting client must find the same content.
+//! the MDS does not reply, readers keep the current attach, unless it is known to be replaced.
+//! Snapshots are never renewed, because a reconnecting client must find the same content.
 
 use crate::block_device::IoErrorKind;
 use crate::cluster::Cluster;
 use crate::volume::{OpenMode, Volume};
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_proto::mds::AttachVolumeRequest;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a new client waits for the MDS.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Reopens a read-only volume by name. Returns `None` if it is unchanged or the lookup fails.
+/// Reopens a read-only volume by name. Returns `None` if it is not known to have changed, and a
+/// device that fails all IO if the new content cannot be opened.
 pub(crate) async fn renewed(volume: &Volume) -> Option<Volume> {
     let now = tokio::time::timeout(PATIENCE, look(volume)).await;
     let name = &volume.attach_info().name;
-    now.unwrap_or_else(|_| {
-        tracing::warn!(target: "controlpath", volume = %name, "the MDS does not say whether a volume was rolled back; it is read as before");
+    let now = now.unwrap_or_else(|_| {
+        tracing::warn!(target: "controlpath", volume = %name, "the MDS does not say whether a volume was rolled back");
         None
-    })
+    });
+    now.or_else(|| volume.at().is_replaced.load(Ordering::Relaxed).then(|| volume.gone()))
 }
 
 async fn look(volume: &Volume) -> Option<Volume> {
@@ -34,7 +37,8 @@ async fn look(volume: &Volume) -> Option<Volume> {
         read_only: true,
         client: cluster.0.client,
         description: cluster.0.config.description.clone(),
-        reads_backups: cluster.0.config.backups.is_some(),
+        // This grant is only looked at. A refusal would hide that a lazy restore has the name.
+        reads_backups: true,
         ..AttachVolumeRequest::default()
     };
     let failed = |error: &(dyn std::error::Error + 'static)| {
@@ -42,7 +46,9 @@ async fn look(volume: &Volume) -> Option<Volume> {
     };
     let grant = cluster.mds().attach_volume(request).await.inspect_err(|e| failed(e)).ok()?;
     let found = (LayerId(grant.layer), VolumeId(grant.volume.as_ref().map_or(0, |v| v.id)));
-    if found == (info.layer, info.volume) && volume.at().gate.check() != Err(IoErrorKind::Gone) {
+    let is_replaced = found != (info.layer, info.volume);
+    volume.at().is_replaced.store(is_replaced, Ordering::Relaxed);
+    if !is_replaced && volume.at().gate.check() != Err(IoErrorKind::Gone) {
         return None;
     }
     let opened = Volume::open(&cluster, &info.name, OpenMode::ReadOnly).await;

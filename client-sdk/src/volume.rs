@@ -21,6 +21,7 @@ use crate::mds_client::MdsCallError;
 use crate::path::attempt::{DataPath, IoFailure};
 use crate::path::extents::extents;
 use crate::path::io::{self, LEN_MAX, check_range};
+use crate::path::layout::LayoutCache;
 use crate::path::session::ClientSession;
 use crate::path::space::VolumeSpace;
 use crate::renew;
@@ -272,6 +273,16 @@ impl Volume {
     /// Combines the attach of `granted` with this handle's connections and serial.
     pub(crate) fn with_attach_of(&self, granted: &Self) -> Self {
         Self { at: granted.at.clone(), backup: granted.backup.clone(), ..self.clone() }
+    }
+
+    /// A read-only device that looks like this one and fails all IO with `Gone`.
+    pub(crate) fn gone(&self) -> Self {
+        let info = self.at.info.clone();
+        let layout = LayoutCache::new(info.layer, None);
+        let seq = self.at.gate.seq();
+        let at = Attachment::new(self.at.cluster.clone(), info, vec![], layout, seq, self.size());
+        at.lose();
+        Self { at, backup: None, ..self.clone() }
     }
 
     /// Whether another attach has taken the volume. If so, this one never serves IO again.
