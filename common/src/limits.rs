@@ -304,8 +304,6 @@ pub const LAYOUT_PREFETCH_SEGMENTS: u32 = 64;
 /// Segments per GetLayout call after an unplaced segment, because large volumes have long empty
 /// stretches. Covers 1 TiB; the MDS allows up to 4,096 segments.
 pub const LAYOUT_SPARSE_SEGMENTS: u32 = 1024;
-/// A read-only client of a live volume believes for this long that a segment has no placement.
-pub const LIVE_LAYOUT_TTL: Duration = Duration::from_secs(1);
 /// How often a client refreshes replica addresses. Without this, a client that was idle while all
 /// replicas of a copyset moved could not find them during an MDS outage.
 pub const REPLICAS_INTERVAL: Duration = Duration::from_secs(60);
