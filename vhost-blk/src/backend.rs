@@ -105,6 +105,7 @@ pub(crate) struct Backend<D> {
     /// Set when a ring starts while no other ring runs; see [`Backend::must_tell_size`].
     has_begun: AtomicBool,
     arrival: OnceLock<Arrival>,
+    reported_unshared: AtomicBool,
     stats: Arc<VhostBlkStats>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -168,6 +169,7 @@ impl<D: BlockDevice> Backend<D> {
             is_new: AtomicBool::new(false),
             has_begun: AtomicBool::new(false),
             arrival: OnceLock::new(),
+            reported_unshared: AtomicBool::new(false),
             device,
             stats,
             threads: Mutex::new(Vec::new()),
@@ -405,6 +407,7 @@ impl<D: BlockDevice> Backend<D> {
             vring: &queue.vring,
             memory: &self.memory,
             reported: &queue.reported,
+            reported_unshared: &self.reported_unshared,
             record: RefCell::new(record.as_mut()),
             turn: RefCell::default(),
         };

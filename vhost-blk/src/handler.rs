@@ -17,6 +17,7 @@ use crate::backend::{Backend, Queue};
 use crate::config_space::offered_features;
 use crate::dirty_log::{DirtyLog, QueueLog};
 use crate::inflight::InflightArea;
+use crate::request::SHARE_MEMORY;
 use ogee_client::BlockDevice;
 use ogee_common::limits::{VHOST_MEMORY_REGIONS_MAX, VHOST_QUEUE_SIZE_MAX};
 use rustix::fs::{SealFlags, fcntl_get_seals};
@@ -114,7 +115,7 @@ impl<D: BlockDevice> Handler<D> {
     /// Translates a front-end address to a guest-physical address.
     fn translate(&self, user: u64) -> Result<u64> {
         let within = |m: &&Mapping| user >= m.user && user - m.user < m.len;
-        let mapping = self.mappings.iter().find(within).ok_or(Error::InvalidParam)?;
+        let mapping = self.mappings.iter().find(within).ok_or_else(|| refused(SHARE_MEMORY))?;
         mapping.guest.checked_add(user - mapping.user).ok_or(Error::InvalidParam)
     }
 

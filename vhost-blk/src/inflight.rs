@@ -309,13 +309,18 @@ impl QueueRecord {
 
     /// Call this after adding the chain to the used ring, with the ring's new index.
     pub(crate) fn answered(&mut self, head: u16, used_idx: u16) {
+        self.forget(head);
+        self.store(USED_IDX_AT, used_idx);
+    }
+
+    /// Undoes [`QueueRecord::taken`].
+    pub(crate) fn forget(&mut self, head: u16) {
         if let Some(entry) = self.noted_at(head) {
             self.store(self.entry(entry), 0_u8);
         }
         if let Some(slots) = &mut self.slots {
             slots.release(head);
         }
-        self.store(USED_IDX_AT, used_idx);
     }
 
     fn is_noted(&self, entry: u16) -> bool {

@@ -3,7 +3,7 @@
 //! The queue's thread runs the loop from the start of the ring until it stops. One tokio runtime
 //! polls the kick, the requests in flight and the device's sockets. So a request stays on the
 //! thread that received it, and connections are serviced even while the guest is idle. One
-//! iteration of the loop is a *turn*: `take` pops descriptor chains from the ring, `begin` parses
+//! iteration of the loop is a *turn*: `take` pops descriptor chains from the ring, [`parse`] checks
 //! each, [`execute`] runs it, and `answer` completes it. The rest serves restarts and migration.
 //!
 //! Invariants:
@@ -17,6 +17,8 @@
 //! - The ring's lock is held to take or answer a batch, never across an await or a payload copy.
 //! - A failed IO only sets the status byte. The guest never sees a read of the wrong length.
 //! - Each chain taken is answered exactly once, unless the phase forbids writing guest memory.
+//! - A chain enters the used ring only after its status byte is written. The ring stops before a
+//!   chain that has none.
 //! - A turn that begins in phase `Holding` writes no guest memory and starts no request.
 //! - Chains in flight are limited by the ring size, the in-flight record's size (which may be
 //!   smaller) and [`VHOST_QUEUE_REQUESTS_MAX`]. Their payload is limited to
@@ -25,7 +27,9 @@
 use crate::inflight::QueueRecord;
 use crate::queue_phase::{LoopPhase, QueuePhase, TurnLog};
 use crate::reply::{FinishedRequest, ReplyData, id_bytes};
-use crate::request::{ByteRange, Operation, Parsed, Request, RequestRefusal, Status, parse};
+use crate::request::{
+    ByteRange, Operation, Parsed, Request, RequestRefusal, SHARE_MEMORY, Status, parse,
+};
 use crate::resubmit::Overlaps;
 use crate::stats::{RequestKind, VhostBlkStats};
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -61,6 +65,9 @@ enum RingError {
     /// A published entry cannot be read.
     #[error("read available ring: entry {next_avail} is not readable")]
     Entry { next_avail: u16 },
+    /// A chain cannot even be answered with an error.
+    #[error("the status byte of a request cannot be reached; {SHARE_MEMORY}")]
+    NoStatus(#[source] RequestRefusal),
 }
 
 /// Whether the ring may have further chains.
@@ -74,14 +81,6 @@ enum RingState {
     Shut,
 }
 
-/// The next step for a parsed chain.
-enum ChainAction {
-    /// Run the request. The number is the head of its chain.
-    Run(u16, Request),
-    /// Answer without calling the device.
-    Answer(FinishedRequest),
-}
-
 pub(crate) struct QueueLoop<'a, D> {
     pub(crate) index: usize,
     pub(crate) device: &'a D,
@@ -91,6 +90,8 @@ pub(crate) struct QueueLoop<'a, D> {
     pub(crate) memory: &'a GuestMemoryAtomic<GuestMemoryMmap>,
     /// Set once a broken ring was logged, to avoid one log line per kick.
     pub(crate) reported: &'a AtomicBool,
+    /// Set once any queue has logged a buffer outside the shared memory.
+    pub(crate) reported_unshared: &'a AtomicBool,
     /// `None` if the front end keeps no in-flight memory.
     pub(crate) record: RefCell<Option<&'a mut QueueRecord>>,
     /// The dirty log of this turn.
@@ -140,14 +141,33 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
             // 2. Start their requests. `overlaps` orders only those that a dead daemon left.
             while payload_bytes < VHOST_QUEUE_BYTES_MAX {
                 let Some((chain, memory)) = overlaps.next(&mut again, &mut waiting) else { break };
-                // `begin` parses the chain, and copies a write's data out of guest memory.
-                match self.begin(chain, &memory) {
-                    ChainAction::Run(head, request) => {
+                let head = chain.head_index();
+                // `parse` copies a write's data out of guest memory. This is the only copy on the
+                // host, and the guest cannot change it any more.
+                match parse(chain) {
+                    Parsed::Request(request) => {
                         payload_bytes += request.operation.payload_bytes();
                         // For a write, this calls `write` in `client-sdk/src/volume.rs`.
                         in_flight.push(execute(self.device, self.stats, head, request, memory));
                     }
-                    ChainAction::Answer(refused) => finished.push(refused),
+                    Parsed::Refused { reply, refusal } => {
+                        self.count_refusal(&refusal);
+                        finished.push(FinishedRequest::refused(
+                            head,
+                            memory,
+                            reply,
+                            refusal.status(),
+                        ));
+                    }
+                    Parsed::Unanswerable(refusal) => {
+                        self.stats.count_error(RequestKind::Malformed);
+                        ring = self.broken(&RingError::NoStatus(refusal));
+                        // Resubmitted chains stay in the in-flight record instead.
+                        if all_resubmitted {
+                            self.put_back(head, &mut waiting);
+                        }
+                        again.clear();
+                    }
                 }
             }
             let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
@@ -165,22 +185,15 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         }
     }
 
-    /// Parses a chain. For a write, `parse` copies the data out of guest memory. This is the only
-    /// copy on the host, and the guest cannot change it any more.
-    fn begin(&self, chain: Chain, memory: &Arc<GuestMemoryMmap>) -> ChainAction {
-        let head = chain.head_index();
-        let refuse = |reply, status| {
-            ChainAction::Answer(FinishedRequest::refused(head, Arc::clone(memory), reply, status))
-        };
-        match parse(chain) {
-            Parsed::Request(request) => ChainAction::Run(head, request),
-            Parsed::Refused { reply, refusal } => {
-                self.count_refusal(&refusal);
-                refuse(reply, refusal.status())
-            }
-            Parsed::Unanswerable(refusal) => {
-                self.count_refusal(&refusal);
-                ChainAction::Answer(FinishedRequest::unanswerable(head, Arc::clone(memory)))
+    /// Returns the chain `head` and those taken after it to the available ring. If we skipped it,
+    /// the used index would lag, and a migration's destination would repeat an answered request.
+    fn put_back(&self, head: u16, later: &mut VecDeque<TakenChain>) {
+        let mut ring = self.vring.get_mut();
+        let queue = ring.get_queue_mut();
+        for head in later.drain(..).rev().map(|(chain, _)| chain.head_index()).chain([head]) {
+            queue.go_to_previous_position();
+            if let Some(record) = self.record.borrow_mut().as_mut() {
+                record.forget(head);
             }
         }
     }
@@ -198,8 +211,10 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         }
         let turn = self.turn.borrow();
         let log = turn.log.as_ref();
-        let used: Vec<(u16, u32)> =
-            finished.drain(..).map(|done| (done.head, done.write_reply(log))).collect();
+        let used: Vec<(u16, u32)> = finished
+            .drain(..)
+            .filter_map(|done| Some((done.head, done.write_reply(log)?)))
+            .collect();
         let mut ring = self.vring.get_mut();
         let mut record = self.record.borrow_mut();
         for (head, len) in used {
@@ -257,16 +272,17 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
         let taken = self.try_take(waiting, in_flight);
         // Enabling and disabling notifications writes to the used ring.
         self.mark_used();
-        match taken {
-            Ok(state) => state,
-            Err(error) => {
-                if !self.reported.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(target: "datapath", queue = self.index, %error, source = ?std::error::Error::source(&error),
-                        "broken virtqueue, not served until the driver resets it");
-                }
-                RingState::Shut
-            }
+        taken.unwrap_or_else(|error| self.broken(&error))
+    }
+
+    /// Logs once that the ring is broken.
+    fn broken(&self, error: &RingError) -> RingState {
+        if !self.reported.swap(true, Ordering::Relaxed) {
+            tracing::warn!(target: "datapath", queue = self.index, %error,
+                source = ?std::error::Error::source(error),
+                "broken virtqueue, not served until the driver resets it");
         }
+        RingState::Shut
     }
 
     fn try_take(
@@ -311,6 +327,11 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
     fn count_refusal(&self, refusal: &RequestRefusal) {
         self.stats.count_error(RequestKind::Malformed);
         tracing::debug!(target: "datapath", queue = self.index, %refusal, "chain refused");
+        if matches!(refusal, RequestRefusal::Outside { .. })
+            && !self.reported_unshared.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(target: "datapath", %refusal, "guest IO fails; {SHARE_MEMORY}");
+        }
     }
 
     /// Marks the used ring in the dirty log, if there is one.
@@ -349,7 +370,7 @@ async fn execute<D: BlockDevice>(
             (Status::IoError, ReplyData::None)
         }
     };
-    FinishedRequest { head, payload_bytes, reply: Some((request.reply, status, data)), memory }
+    FinishedRequest { head, payload_bytes, reply: request.reply, status, data, memory }
 }
 
 /// Calls the device, normally a `Volume` (`client-sdk/src/volume.rs`).

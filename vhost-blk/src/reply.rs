@@ -25,8 +25,9 @@ pub(crate) struct FinishedRequest {
     pub(crate) head: u16,
     /// Payload bytes to return to the queue's budget.
     pub(crate) payload_bytes: usize,
-    /// `None` if the chain has no usable status byte.
-    pub(crate) reply: Option<(ReplyArea, Status, ReplyData)>,
+    pub(crate) reply: ReplyArea,
+    pub(crate) status: Status,
+    pub(crate) data: ReplyData,
     pub(crate) memory: Arc<GuestMemoryMmap>,
 }
 
@@ -38,18 +39,14 @@ impl FinishedRequest {
         reply: ReplyArea,
         status: Status,
     ) -> Self {
-        Self { head, payload_bytes: 0, reply: Some((reply, status, ReplyData::None)), memory }
-    }
-
-    /// A chain without a usable status byte.
-    pub(crate) fn unanswerable(head: u16, memory: Arc<GuestMemoryMmap>) -> Self {
-        Self { head, payload_bytes: 0, reply: None, memory }
+        Self { head, payload_bytes: 0, reply, status, data: ReplyData::None, memory }
     }
 
     /// Writes data and status into guest memory and marks the pages in the dirty log, if there is
-    /// one; returns the bytes to report in the used ring (virtio 1.2, 2.7.8.2).
-    pub(crate) fn write_reply(&self, log: Option<&QueueLog>) -> u32 {
-        let Some((reply, status, data)) = &self.reply else { return 0 };
+    /// one; returns the bytes to report in the used ring (virtio 1.2, 2.7.8.2). After `None`, the
+    /// status is not written, and the chain must stay out of the used ring.
+    pub(crate) fn write_reply(&self, log: Option<&QueueLog>) -> Option<u32> {
+        let Self { reply, status, data, .. } = self;
         let memory = self.memory.as_ref();
         let (written, data_bytes) = match data {
             ReplyData::None => (Ok(()), 0),
@@ -65,10 +62,7 @@ impl FinishedRequest {
             reply.data.first(data_bytes).for_each(|(at, len)| log.mark(at, len));
             log.mark(reply.status, 1);
         }
-        match answered {
-            Ok(()) => u32::try_from(data_bytes + 1).unwrap_or(u32::MAX),
-            Err(_) => 0,
-        }
+        answered.ok().map(|()| u32::try_from(data_bytes + 1).unwrap_or(u32::MAX))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses a descriptor chain into a validated [`Request`], or says why it is invalid.
 //!
 //! The queue loop and the fuzz target call the parser. No chain makes it panic, hang or allocate an
-//! unchecked length. Data is bounded by [`IO_BYTES_MAX`], descriptors by
+//! unchecked length. Data is bounded by [`IO_BYTES_MAX`], segments by
 //! [`VHOST_CHAIN_DESCRIPTORS_MAX`], and every segment is checked against guest memory first.
 //!
 //! A request (virtio 1.2, 5.2.6) is a stream of device-readable bytes followed by device-writable
@@ -36,7 +36,8 @@ use virtio_bindings::virtio_blk::{
     VIRTIO_BLK_WRITE_ZEROES_FLAG_UNMAP,
 };
 use virtio_queue::DescriptorChain;
-use vm_memory::{GuestMemory, GuestMemoryError, Permissions};
+use virtio_queue::desc::split::Descriptor;
+use vm_memory::{Address, GuestMemory, GuestMemoryError, Permissions};
 
 /// Bytes of the request header.
 const HEADER_BYTES: usize = 16;
@@ -47,6 +48,10 @@ const FLUSH_OUT: u32 = VIRTIO_BLK_T_FLUSH | VIRTIO_BLK_T_OUT;
 const GET_ID_OUT: u32 = VIRTIO_BLK_T_GET_ID | VIRTIO_BLK_T_OUT;
 /// Bytes of a device id.
 pub const ID_BYTES: usize = VIRTIO_BLK_ID_BYTES as usize;
+
+/// Advice for an address outside the memory that the front end shares.
+pub(crate) const SHARE_MEMORY: &str =
+    "all guest memory must be shared, DIMMs too: use memory-backend-memfd with share=on";
 
 /// The status byte of an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,13 +136,16 @@ pub struct Request {
 /// Why a chain is not a valid request.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestRefusal {
-    /// The chain has no proper end. Causes: an unreadable descriptor, an index out of range, a
-    /// loop, or more than [`VHOST_CHAIN_DESCRIPTORS_MAX`] descriptors.
+    /// The chain has no proper end. Causes: an unreadable descriptor, an index out of range, or
+    /// a loop.
     #[error("parse request: chain of {descriptors} descriptors does not end")]
     Truncated {
         /// Descriptors read.
         descriptors: usize,
     },
+    /// The chain has more than [`VHOST_CHAIN_DESCRIPTORS_MAX`] descriptors.
+    #[error("parse request: more than {VHOST_CHAIN_DESCRIPTORS_MAX} descriptors")]
+    TooLong,
     /// A device-readable descriptor follows a device-writable one (virtio 1.2, 2.7.4.2).
     #[error("parse request: readable descriptor after a writable one")]
     Order,
@@ -215,7 +223,8 @@ pub enum Parsed {
         /// Why the request is invalid.
         refusal: RequestRefusal,
     },
-    /// The chain has no usable status byte. It is returned to the guest without a reply.
+    /// The chain has no usable status byte. It must never enter the used ring: the driver would
+    /// read whatever the byte held before, and zero means success.
     Unanswerable(RequestRefusal),
 }
 
@@ -226,57 +235,78 @@ where
     M: Deref,
     M::Target: GuestMemory,
 {
-    let (readable, mut writable) = match collect(&mut chain) {
-        Ok(both) => both,
-        Err(refusal) => return Parsed::Unanswerable(refusal),
-    };
-    let Some(status) = writable.pop_last_byte() else {
+    let mut buffers = Buffers::default();
+    let mut checked = Ok(());
+    let mut last = None;
+    let mut descriptors = 0;
+    let mut complete = false;
+    // Go on after a bad descriptor, to find the status byte. The iterator yields no more
+    // descriptors than their table has.
+    while let Some(descriptor) = chain.next() {
+        descriptors += 1;
+        checked = checked.and_then(|()| buffers.push(chain.memory(), &descriptor));
+        if descriptor.len() > 0 {
+            last = Some(descriptor);
+        }
+        complete = !descriptor.has_next();
+    }
+    // The iterator stops silently at a descriptor that it cannot follow.
+    if !complete {
+        return Parsed::Unanswerable(RequestRefusal::Truncated { descriptors });
+    }
+    if let Err(refusal) = checked {
+        let status = last
+            .filter(Descriptor::is_write_only)
+            .and_then(|last| last.addr().checked_add(u64::from(last.len() - 1)))
+            .filter(|status| chain.memory().check_range(*status, 1, Permissions::Write));
+        let Some(status) = status else { return Parsed::Unanswerable(refusal) };
+        return Parsed::Refused { reply: ReplyArea { data: Segments::default(), status }, refusal };
+    }
+    let Some(status) = buffers.writable.pop_last_byte() else {
         return Parsed::Unanswerable(RequestRefusal::NoStatus);
     };
-    let reply = ReplyArea { data: writable, status };
-    match operation(chain.memory(), &readable, reply.data.len()) {
+    let reply = ReplyArea { data: buffers.writable, status };
+    match operation(chain.memory(), &buffers.readable, reply.data.len()) {
         Ok(operation) => Parsed::Request(Request { operation, reply }),
         Err(refusal) => Parsed::Refused { reply, refusal },
     }
 }
 
-/// Splits a chain into its readable and its writable segments, all of them checked.
-fn collect<M>(chain: &mut DescriptorChain<M>) -> Result<(Segments, Segments), RequestRefusal>
-where
-    M: Deref,
-    M::Target: GuestMemory,
-{
-    let mut readable = Segments::default();
-    let mut writable = Segments::default();
-    let mut seen_writable = false;
-    let mut descriptors = 0;
-    // The iterator stops silently at a descriptor it cannot follow, so check that the last
-    // descriptor really ends the chain.
-    let mut complete = false;
-    while let Some(descriptor) = chain.next() {
-        descriptors += 1;
-        if descriptors > VHOST_CHAIN_DESCRIPTORS_MAX {
-            return Err(RequestRefusal::Truncated { descriptors });
+/// The checked segments of a chain.
+#[derive(Default)]
+struct Buffers {
+    readable: Segments,
+    writable: Segments,
+    seen_writable: bool,
+    descriptors: usize,
+}
+
+impl Buffers {
+    /// Checks the next descriptor and adds its segment.
+    fn push<M>(&mut self, memory: &M, descriptor: &Descriptor) -> Result<(), RequestRefusal>
+    where
+        M: GuestMemory + ?Sized,
+    {
+        self.descriptors += 1;
+        if self.descriptors > VHOST_CHAIN_DESCRIPTORS_MAX {
+            return Err(RequestRefusal::TooLong);
         }
         let segment = Segment { address: descriptor.addr(), len: descriptor.len() };
         let access =
             if descriptor.is_write_only() { Permissions::Write } else { Permissions::Read };
-        let outside = RequestRefusal::Outside { address: segment.address.0, len: segment.len };
-        let Ok(len) = usize::try_from(segment.len) else { return Err(outside) };
-        if len > 0 && !chain.memory().check_range(segment.address, len, access) {
-            return Err(outside);
+        if segment.len > 0 && !memory.check_range(segment.address, segment.len as usize, access) {
+            return Err(RequestRefusal::Outside { address: segment.address.0, len: segment.len });
         }
         if descriptor.is_write_only() {
-            seen_writable = true;
-            writable.push(segment);
-        } else if seen_writable {
+            self.seen_writable = true;
+            self.writable.push(segment);
+        } else if self.seen_writable {
             return Err(RequestRefusal::Order);
         } else {
-            readable.push(segment);
+            self.readable.push(segment);
         }
-        complete = !descriptor.has_next();
+        Ok(())
     }
-    if complete { Ok((readable, writable)) } else { Err(RequestRefusal::Truncated { descriptors }) }
 }
 
 /// Parses the header and the type-specific payload.

@@ -15,12 +15,15 @@ use std::sync::atomic::Ordering;
 use virtio_queue::{Queue, QueueOwnedT, QueueT};
 use vm_memory::mmap::MmapRegionError;
 use vm_memory::{
-    Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryError, GuestMemoryMmap,
-    GuestRegionCollectionError, GuestRegionMmap, MmapRegion,
+    Bytes, GuestAddress, GuestMemoryError, GuestMemoryMmap, GuestRegionCollectionError,
+    GuestRegionMmap, MmapRegion,
 };
 
 /// Bytes of the page that holds the private available ring.
 const PAGE_BYTES: u64 = 4096;
+/// Above every physical address. Right behind the shared memory, the guest may have memory that is
+/// not shared, and a request for that must fail.
+const PRIVATE_RING_AT: GuestAddress = GuestAddress(1 << 63);
 /// Offset of the first entry in an available ring.
 const ENTRIES_AT: u64 = 4;
 
@@ -34,7 +37,7 @@ pub(crate) enum ResubmitError {
     /// Out of memory.
     #[error("recover requests in flight: map private ring")]
     Map(#[source] MmapRegionError),
-    /// There is no free address above guest memory.
+    /// The front end has put guest memory at the private ring's address.
     #[error("recover requests in flight: place private ring")]
     Place(#[source] Option<GuestRegionCollectionError>),
     #[error("recover requests in flight: write private ring")]
@@ -68,8 +71,7 @@ fn chains(
     memory: &Arc<GuestMemoryMmap>,
 ) -> Result<VecDeque<TakenChain>, ResubmitError> {
     let bytes = (ENTRIES_AT + 2 * u64::from(queue.size()) + 2).next_multiple_of(PAGE_BYTES);
-    let after = memory.last_addr().0.checked_add(PAGE_BYTES).map(|end| end & !(PAGE_BYTES - 1));
-    let base = GuestAddress(after.ok_or(ResubmitError::Place(None))?);
+    let base = PRIVATE_RING_AT;
     let len = usize::try_from(bytes).map_err(|_| ResubmitError::Place(None))?;
     let mapping = MmapRegion::new(len).map_err(ResubmitError::Map)?;
     let region = Arc::new(GuestRegionMmap::new(mapping, base).ok_or(ResubmitError::Place(None))?);

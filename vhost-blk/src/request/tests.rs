@@ -268,7 +268,7 @@ fn chains_without_a_place_for_the_status_are_unanswerable() {
         (&[HEADER, (STATUS_AT, 0, WRITE)], "no writable byte"),
         (&[HEADER, STATUS, HEADER], "readable descriptor after"),
         (&[HEADER, (MEMORY_BYTES as u64, 1, WRITE)], "not guest memory"),
-        (&[(u64::MAX - 3, 16, 0), STATUS], "not guest memory"),
+        (&[HEADER, (u64::MAX - 3, 16, WRITE)], "not guest memory"),
     ];
     for (chain, why) in cases {
         match parse_chain(&memory, chain) {
@@ -335,7 +335,8 @@ fn chains_of_too_many_descriptors_are_refused() {
     let table = 0x8_0000_u64;
     let count = u16::try_from(VHOST_CHAIN_DESCRIPTORS_MAX).unwrap() + 1;
     for index in 0..count {
-        let raw = RawDescriptor::from(Descriptor::new(HEADER_AT, 16, NEXT, index + 1));
+        let flags = if index + 1 < count { NEXT } else { WRITE };
+        let raw = RawDescriptor::from(Descriptor::new(HEADER_AT, 16, flags, index + 1));
         memory.write_obj(raw, GuestAddress(table + u64::from(index) * 16)).unwrap();
     }
     let queue = MockSplitQueue::new(&memory, 16);
@@ -343,10 +344,7 @@ fn chains_of_too_many_descriptors_are_refused() {
     let descriptors =
         [RawDescriptor::from(Descriptor::new(table, u32::from(count) * 16, indirect, 0))];
     let parsed = parse(queue.build_multiple_desc_chains(&descriptors).unwrap());
-    assert!(
-        matches!(parsed, Parsed::Unanswerable(RequestRefusal::Truncated { descriptors: 1025 })),
-        "{parsed:?}"
-    );
+    assert!(matches!(refusal(parsed), RequestRefusal::TooLong));
 }
 
 proptest! {

@@ -10,8 +10,8 @@ use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 use support::driver::{
-    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE, config,
-    connect, connect_with, negotiate, region,
+    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE,
+    config, connect, connect_with, negotiate, region,
 };
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
@@ -27,6 +27,7 @@ const FLUSH: u32 = 4;
 const GET_ID: u32 = 8;
 const DISCARD: u32 = 11;
 const OK: u8 = 0;
+const IOERR: u8 = 1;
 const MIB: usize = 1 << 20;
 const FEATURES: u64 = VERSION_1 | EVENT_IDX;
 const SHMFD: VhostUserProtocolFeatures = VhostUserProtocolFeatures::INFLIGHT_SHMFD;
@@ -138,6 +139,53 @@ fn overlapping_requests_keep_their_order_and_others_do_not_wait() {
     let back = data + 0x8000;
     assert_eq!(ring.call(IN, 0, &[(back, 1536, WRITE)], false), (OK, 1537));
     assert_eq!(guest.bytes(back, 1536), [[1; 512], [2; 512], [2; 512]].concat());
+}
+
+#[test]
+fn a_ring_stops_before_a_chain_whose_status_byte_cannot_be_reached() {
+    for last in [(MEMORY_BYTES, 1, WRITE), (MEMORY_BYTES, 48, INDIRECT), (0, 512, 0)] {
+        let device = FaultDevice::new(MemoryDevice::new(MIB));
+        let server = start(&device, 1);
+        let guest = Guest::new();
+        let mut front = tracked(&server, &guest);
+        let _inflight = Inflight::get(&mut front, 1);
+        let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
+        let data = [(ring.data(), 512, 0)];
+        ring.submit(OUT, 1, &data, false);
+        let (header, _) = ring.header(OUT, 2);
+        ring.push_chain(&[(header, 16, 0), last], false);
+        ring.submit(OUT, 3, &data, false);
+        ring.kick();
+        wait_until("the refusal", || server.stats.get(RequestKind::Malformed).errors > 0);
+        let base = front.get_vring_base(0).unwrap();
+        assert_eq!(ring.used_idx(), 1, "{last:?}");
+        assert_eq!(base, 1);
+        // A reset leaves nothing of it.
+        let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
+        assert_eq!(ring.call(OUT, 4, &data, false), (OK, 1));
+        assert_eq!(device.offsets(), [512, 2048]);
+    }
+}
+
+#[test]
+fn a_resubmitted_write_from_right_behind_the_shared_memory_fails() {
+    let dead = FaultDevice::new(MemoryDevice::new(MIB));
+    let server = start(&dead, 1);
+    let guest = Guest::new();
+    let mut front = tracked(&server, &guest);
+    let inflight = Inflight::get(&mut front, 1);
+    let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
+    let shared = MEMORY_BYTES / 2;
+    dead.hold(true);
+    let (status, _) = ring.submit(OUT, 0, &[(shared, 512, 0)], false);
+    ring.kick();
+    let server = start(&die(server, &dead, 1), 1);
+    let mut front = negotiate(server.path(), FEATURES, SHMFD);
+    front.set_mem_table(&[region(&guest, 0, shared)]).unwrap();
+    inflight.set(&mut front).unwrap();
+    ring.restart(&mut front, 0);
+    ring.wait_used();
+    assert_eq!(guest.get::<u8>(status), IOERR);
 }
 
 /// Deaths in a row, a full ring each time, with positions that wrap.

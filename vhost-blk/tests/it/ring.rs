@@ -5,7 +5,9 @@ use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
 use ogee_vhost_blk::{RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, serve};
 use std::time::Duration;
-use support::driver::{EVENT_IDX, Guest, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect};
+use support::driver::{
+    EVENT_IDX, Guest, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
+};
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::VhostBackend;
@@ -503,15 +505,29 @@ fn broken_rings_are_left_alone_until_they_are_reset() {
         ring.kick();
     }
     assert_eq!(front.get_vring_base(0).unwrap(), 0);
-    // A head out of range, a loop, a chain without status: given back or ignored, and the ring goes
-    // on.
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
-    ring.publish(QUEUE_SIZE + 5);
-    ring.push_chain(&[(data, 16, 0)], false);
-    ring.kick();
-    assert_eq!(ring.wait_used().1, 0, "the chain without a status comes back");
     assert_eq!(ring.call(IN, 0, &[(data, 512, WRITE)], false).0, OK);
-    assert_eq!(server.stats.get(RequestKind::Malformed).errors, 2);
+}
+
+/// QEMU lets a guest use a DIMM that the daemon cannot see.
+#[test]
+fn a_request_with_a_buffer_in_unshared_memory_fails() {
+    let server = TestServer::start(MemoryDevice::new(MIB), 1);
+    let guest = Guest::new();
+    let mut front = connect(server.path(), &guest, VERSION_1);
+    let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
+    let data = ring.data();
+    for indirect in [false, true] {
+        for (kind, flags) in [(OUT, 0), (IN, WRITE)] {
+            for at in [MEMORY_BYTES, MEMORY_BYTES - 256, u64::MAX - 3] {
+                let buffers = [(data, 512, flags), (at, 512, flags)];
+                assert_eq!(ring.call(kind, 0, &buffers, indirect), (IOERR, 1));
+            }
+        }
+        let disordered = [(data, 512, WRITE), (data, 512, 0)];
+        assert_eq!(ring.call(OUT, 0, &disordered, indirect), (IOERR, 1));
+        assert_eq!(ring.call(OUT, 0, &[(data, 512, 0)], indirect), (OK, 1));
+    }
 }
 
 /// QEMU's virtio-mmio is legacy by default (`-M microvm`, arm64 `virt`).
