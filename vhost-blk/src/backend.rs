@@ -7,7 +7,7 @@
 //!
 //! | why a ring stops | requests in flight |
 //! | --- | --- |
-//! | GET_VRING_BASE | completed before the reply, with no timeout |
+//! | GET_VRING_BASE, SET_VRING_ENABLE 0 | completed before the reply, with no timeout |
 //! | daemon stopped | completed before the connection closes; dropped after `drain_timeout` |
 //! | hand-over | completed if they finish quickly, else left to the new daemon (`handover.rs`) |
 //! | front end disconnected | awaited before the next front end is served, but not answered |
@@ -87,6 +87,17 @@ pub(crate) struct Queue {
 impl Queue {
     pub(crate) fn is_started(&self) -> bool {
         self.vring.get_ref().get_queue().ready()
+    }
+
+    /// Keeps the loop from taking more chains, by `shut`, and completes the requests in flight.
+    fn drain(&self, index: usize, shut: impl FnOnce(&Vring)) -> Result<(), GaveUp> {
+        // A dead back end's requests are in flight too, even before our thread has found them.
+        if self.is_started() && self.vring.get_ref().is_enabled() {
+            self.phase.wait_started();
+        }
+        shut(&self.vring);
+        self.phase.drain();
+        if self.phase.wait_drained() { Ok(()) } else { Err(GaveUp { index }) }
     }
 }
 
@@ -277,23 +288,28 @@ impl<D: BlockDevice> Backend<D> {
         if self.rings_in_use() == 0 {
             self.has_begun.store(true, Ordering::Release);
         }
+        queue.phase.set_starting(true);
         queue.vring.set_queue_ready(true);
         queue.summons.call();
     }
 
-    /// Enables or disables a ring. A disabled ring still completes its requests in flight.
-    pub(crate) fn enable_ring(&self, queue: &Queue, enabled: bool) {
-        queue.vring.set_enabled(enabled);
+    /// Enables a ring and wakes its thread.
+    pub(crate) fn enable_ring(&self, queue: &Queue) {
+        queue.vring.set_enabled(true);
         queue.summons.call();
+    }
+
+    /// Disables a ring and waits for its requests in flight to complete. Cloud Hypervisor sends
+    /// nothing else before it saves or migrates a guest.
+    pub(crate) fn disable_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
+        queue.drain(index, |vring| vring.set_enabled(false))
     }
 
     /// Stops a ring and waits for its requests in flight to complete.
     pub(crate) fn stop_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
-        queue.vring.set_queue_ready(false);
-        queue.phase.drain();
-        let drained = queue.phase.wait_drained();
+        queue.drain(index, |vring| vring.set_queue_ready(false))?;
         queue.reported.store(false, Ordering::Relaxed);
-        if drained { Ok(()) } else { Err(GaveUp { index }) }
+        Ok(())
     }
 
     /// Recovers the chains that the previous back end left in flight, once per start of the ring.
@@ -381,9 +397,10 @@ impl<D: BlockDevice> Backend<D> {
     fn run_queue(&self, index: usize, worker: &QueueWorker<D>) {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return };
-        let kick = match started_kick(&queue.vring) {
-            Ok(Some(kick)) => kick,
-            Ok(None) => return,
+        let Some(kick) = started_kick(&queue.vring).transpose() else { return };
+        queue.phase.set_starting(false);
+        let kick = match kick {
+            Ok(kick) => kick,
             Err(error) => {
                 tracing::error!(target: "controlpath", queue = index, %error, "virtqueue not served: kick not duplicated");
                 return;

@@ -212,7 +212,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
 
     fn reset_device(&mut self) -> Result<()> {
         for (index, queue) in self.backend.queues.iter().enumerate() {
-            self.backend.enable_ring(queue, false);
+            self.backend.disable_ring(index, queue).map_err(refused)?;
             self.settle(index, queue)?;
         }
         self.acked_features = 0;
@@ -240,7 +240,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
             // Without protocol features there is no message that enables rings ("Ring states" of
             // the specification).
             if features & VhostUserVirtioFeatures::PROTOCOL_FEATURES.bits() == 0 {
-                self.backend.enable_ring(queue, true);
+                self.backend.enable_ring(queue);
             }
         }
         Ok(())
@@ -374,8 +374,11 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         if self.acked_features & needed.bits() == 0 {
             return Err(Error::InactiveFeature(needed));
         }
-        let (_, queue) = self.queue(index)?;
-        self.backend.enable_ring(queue, enable);
+        let (index, queue) = self.queue(index)?;
+        if !enable {
+            return self.backend.disable_ring(index, queue).map_err(refused);
+        }
+        self.backend.enable_ring(queue);
         Ok(())
     }
 

@@ -1,7 +1,7 @@
 //! The state machine of one virtqueue's loop, shared by the queue thread and the protocol thread.
 //!
 //! ```text
-//!            enter                    drain (GET_VRING_BASE, stop, pause)
+//!            enter                    drain (disable, stop, pause)
 //!   Idle ────────────► Running ───────────────────────────────► Draining
 //!    ▲ ▲                  │ │                                    │ │ │
 //!    │ └──────leave───────┘ │ discard (front end gone)           │ │ │
@@ -96,6 +96,8 @@ struct QueuePhaseState {
     phase: LoopPhase,
     closed: bool,
     gave_up: bool,
+    /// See [`QueuePhase::set_starting`].
+    starting: bool,
     /// Between `pause` and `thaw`.
     paused: bool,
     /// Whether the loop has begun a turn in phase `Holding`.
@@ -149,6 +151,17 @@ impl QueuePhase {
         state.phase = state.phase.after(PhaseEvent::Enter);
         state.log_seen = 0;
         Some(LoopGuard(self))
+    }
+
+    /// Set when the ring starts, and cleared when its thread has seen it started and enabled.
+    pub(crate) fn set_starting(&self, starting: bool) {
+        self.state.lock().starting = starting;
+        self.idle.notify_all();
+    }
+
+    /// Waits until the thread has seen the start of an enabled ring, or the queue is closed.
+    pub(crate) fn wait_started(&self) {
+        self.idle.wait_while(&mut self.state.lock(), |state| state.starting && !state.closed);
     }
 
     /// Begins a turn of the loop. Returns the phase and stores the current dirty log in `turn`.
@@ -244,6 +257,7 @@ impl QueuePhase {
         state.phase = next;
         state.closed |= close;
         drop(state);
+        self.idle.notify_all();
         self.changed.notify_one();
     }
 }

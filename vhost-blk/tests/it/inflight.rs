@@ -188,6 +188,57 @@ fn a_resubmitted_write_from_right_behind_the_shared_memory_fails() {
     assert_eq!(guest.get::<u8>(status), IOERR);
 }
 
+/// Cloud Hypervisor copies the guest's memory as soon as it has the reply.
+#[test]
+fn disabling_a_ring_is_answered_after_the_requests_in_flight() {
+    let device = FaultDevice::new(MemoryDevice::new(MIB));
+    let server = start(&device, 1);
+    let guest = Guest::new();
+    let mut front = tracked(&server, &guest);
+    let _inflight = Inflight::get(&mut front, 1);
+    let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
+    let data = ring.data();
+    device.hold(true);
+    ring.submit(OUT, 0, &[(data, 512, 0)], false);
+    assert_eq!(ring.call(GET_ID, 0, &[(data, 20, WRITE)], false).0, OK, "overtakes the write");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // Gives a premature reply time to arrive.
+            std::thread::sleep(Duration::from_millis(100));
+            device.hold(false);
+        });
+        front.set_vring_enable(0, false).unwrap();
+        assert_eq!(ring.used_idx(), 2);
+    });
+    ring.wait_used();
+    front.set_vring_enable(0, true).unwrap();
+    assert_eq!(ring.call(OUT, 1, &[(data, 512, 0)], false).0, OK);
+    assert_eq!(device.offsets(), [0, 512]);
+}
+
+/// The stop races with the queue's thread, so this takes many rounds.
+#[test]
+fn a_stop_right_after_a_reconnect_completes_what_the_dead_back_end_left() {
+    let guest = Guest::new();
+    for _ in 0..50 {
+        let dead = FaultDevice::new(MemoryDevice::new(MIB));
+        let server = start(&dead, 1);
+        let mut front = tracked(&server, &guest);
+        let inflight = Inflight::get(&mut front, 1);
+        let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
+        dead.hold(true);
+        ring.submit(FLUSH, 0, &[], false);
+        ring.kick();
+        let server = start(&die(server, &dead, 1), 1);
+        let mut front = tracked(&server, &guest);
+        inflight.set(&mut front).unwrap();
+        front.set_hdr_flags(VhostUserHeaderFlag::empty());
+        ring.restart(&mut front, 0);
+        assert_eq!(front.get_vring_base(0).unwrap(), 1);
+        assert_eq!(ring.used_idx(), 1);
+    }
+}
+
 /// Deaths in a row, a full ring each time, with positions that wrap.
 #[test]
 fn a_full_ring_survives_many_deaths() {
