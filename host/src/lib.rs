@@ -15,6 +15,7 @@ pub mod open;
 pub mod process;
 pub mod progress;
 pub mod sdk_error;
+mod served;
 pub mod signals;
 pub mod text;
 pub mod vhost;

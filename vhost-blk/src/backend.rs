@@ -19,7 +19,7 @@
 //! may be skipped.
 
 use crate::config_space::ConfigSpace;
-use crate::identity::Identity;
+use crate::identity::{Identity, admit};
 use crate::inflight::QueueRecord;
 use crate::queue_loop::{QueueLoop, TakenChain, Vring, started_kick};
 use crate::queue_phase::{PhaseEvent, QueuePhase};
@@ -37,6 +37,7 @@ use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
@@ -107,6 +108,12 @@ pub(crate) struct Backend<D> {
     pub(crate) config: ConfigSpace,
     /// See [`VhostBlkConfig::identity`].
     pub(crate) identity: Identity,
+    /// See [`VhostBlkConfig::change_marker`].
+    change_marker: Option<PathBuf>,
+    /// Whether the front end read the configuration space before it started a ring. A hypervisor
+    /// does that when it creates the device, but not when it reconnects.
+    pub(crate) created_device: OnceLock<bool>,
+    admitted: OnceLock<bool>,
     /// Whether guest memory must be sealed against shrinking.
     pub(crate) needs_seals: bool,
     pub(crate) queues: Vec<Queue>,
@@ -174,6 +181,9 @@ impl<D: BlockDevice> Backend<D> {
         let backend = Arc::new(Self {
             config: ConfigSpace::new(config.num_queues, config.queue_size),
             identity: config.identity,
+            change_marker: config.change_marker.clone(),
+            created_device: OnceLock::new(),
+            admitted: OnceLock::new(),
             needs_seals: config.sealed_memory,
             queues,
             memory,
@@ -277,6 +287,7 @@ impl<D: BlockDevice> Backend<D> {
 
     /// Starts a configured ring and wakes its thread. Requests in flight are tracked in `record`.
     pub(crate) fn start_ring(&self, queue: &Queue, record: Option<QueueRecord>) {
+        self.created_device.get_or_init(|| false);
         queue.recorded.store(record.is_some(), Ordering::Release);
         *queue.record.lock() = record;
         queue.unrecovered.store(true, Ordering::Release);
@@ -345,6 +356,13 @@ impl<D: BlockDevice> Backend<D> {
         *self.arrival.get_or_init(found)
     }
 
+    /// Decides once whether this front end's guest is served (`identity.rs`).
+    fn is_admitted(&self) -> bool {
+        let Some(marker) = &self.change_marker else { return true };
+        let boots = self.created_device.get() == Some(&true) && self.arrival() == Arrival::New;
+        *self.admitted.get_or_init(|| admit(marker, boots))
+    }
+
     /// Whether a started ring completed requests before this connection. Drivers start with a
     /// zeroed ring (virtio 1.2, 2.7). If the indices have wrapped to 0, the last entry of the used
     /// ring is still non-zero.
@@ -406,6 +424,9 @@ impl<D: BlockDevice> Backend<D> {
                 return;
             }
         };
+        if !self.is_admitted() {
+            return;
+        }
         worker.device.guest_starts(self.arrival());
         let mut record = queue.record.lock();
         let again = match self.left_in_flight(index, queue, record.as_mut()) {

@@ -389,6 +389,7 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         _flags: VhostUserConfigFlags,
     ) -> Result<Vec<u8>> {
         self.backend.is_new.store(true, Ordering::Release);
+        self.backend.created_device.get_or_init(|| true);
         Ok(self.backend.config.read(&self.backend.device.info(), offset, size))
     }
 

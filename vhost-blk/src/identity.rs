@@ -4,11 +4,21 @@
 //! a daemon crash or restart. Such a guest has cached pages and requests in flight. They would
 //! corrupt the volume if it has since been replaced, rolled back or written by another client. A
 //! guest that boots or resets has no such state and gets new in-flight memory.
+//!
+//! A guest that is restored from a file, or wakes from suspend to RAM, has caches but gets new
+//! in-flight memory too. The *change marker* covers it: a file that says that the volume has
+//! changed since the socket's last guest (`host/src/served.rs` creates it).
+
+use std::io;
+use std::path::Path;
 
 /// Bits of a stamp that hold the layer id. Layer ids are sequential.
 const LAYER_BITS: u32 = 40;
 /// A stamp holds the attach epoch modulo this value, plus 1. Zero means unknown.
 const ATTACHES: u64 = (1 << (u64::BITS - LAYER_BITS)) - 1;
+
+/// A reset is not enough: to us it looks the same as waking from suspend to RAM.
+const BOOT_AGAIN: &str = "end the virtual machine and boot it again";
 
 /// Identifies the data that a server offers to its guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,14 +36,14 @@ pub struct Identity {
 pub(crate) enum IdentityMismatch {
     /// The guest was served a different layer.
     #[error(
-        "the guest that comes back was served another volume, or this one before a rollback: if this is not its volume, serve that \
-         one here; if it is, reset the guest"
+        "the guest that comes back was served another volume, or this one before a rollback: if \
+         this is not its volume, serve that one here; if it is, {BOOT_AGAIN}"
     )]
     Layer,
     /// Another client has written the layer since.
     #[error(
-        "another client has written the volume since the guest that comes back was served: reset the guest, or it would write \
-         what it remembers over the new content"
+        "another client has written the volume since the guest that comes back was served, and \
+         the guest would write what it remembers over the new content: {BOOT_AGAIN}"
     )]
     Written,
 }
@@ -64,6 +74,32 @@ impl Identity {
             Err(IdentityMismatch::Written)
         }
     }
+}
+
+/// Whether a guest may be served. While the change marker exists, only a guest that `boots` may,
+/// and it removes the marker. Logs a refusal.
+pub(crate) fn admit(marker: &Path, boots: bool) -> bool {
+    match marker.try_exists() {
+        Ok(false) => true,
+        Ok(true) if boots => {
+            std::fs::remove_file(marker).inspect_err(|error| unusable(marker, error)).is_ok()
+        }
+        Ok(true) => {
+            tracing::warn!(target: "controlpath", marker = %marker.display(),
+                "the guest is not served: its volume was rolled back, replaced or attached by \
+                 another client since it ran here; {BOOT_AGAIN}");
+            false
+        }
+        Err(error) => {
+            unusable(marker, &error);
+            false
+        }
+    }
+}
+
+fn unusable(marker: &Path, error: &io::Error) {
+    tracing::error!(target: "controlpath", marker = %marker.display(), %error,
+        "the guest is not served: the change marker cannot be used");
 }
 
 fn layer_of(stamp: u64) -> u64 {

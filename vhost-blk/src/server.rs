@@ -64,6 +64,9 @@ pub struct VhostBlkConfig {
     pub sealed_memory: bool,
     /// Identifies the served data. A reconnecting guest that was served other data is refused.
     pub identity: Identity,
+    /// While this file exists, only a guest that boots in a new hypervisor is served; the IO of
+    /// others waits. That boot removes the file.
+    pub change_marker: Option<PathBuf>,
 }
 
 impl VhostBlkConfig {
@@ -78,6 +81,7 @@ impl VhostBlkConfig {
             drain_timeout: VHOST_STOP_DRAIN,
             sealed_memory: false,
             identity: Identity::default(),
+            change_marker: None,
         }
     }
 

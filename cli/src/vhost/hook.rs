@@ -7,8 +7,10 @@
 
 use super::{HookArgs, client};
 use crate::Result;
+use crate::error::ErrorKind;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_host::fail::{Doing, OrError};
+use ogee_host::shell_words;
 use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
 use ogee_host::vhost::spec::Spec;
 use ogee_host::vhost_control::ask;
@@ -19,13 +21,24 @@ use std::path::{Path, PathBuf};
 /// A VM's XML is normally a few KiB.
 const XML_BYTES_MAX: u64 = 16 << 20;
 
-/// Fails if a volume cannot be attached, which keeps the VM from starting.
+/// The events of libvirt that concern us.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum HookEvent {
+    /// On the destination of a migration, before `Prepare`.
+    Migrate,
+    /// `virsh restore`, or `virsh start` after `managedsave`; before `Prepare`.
+    Restore,
+    Prepare,
+    Release,
+}
+
+/// Fails if a volume cannot be attached, or has changed under a saved VM. The VM then stays off.
 pub(super) async fn run(args: &HookArgs) -> Result<()> {
-    let (starts, incoming) = match (args.operation.as_str(), args.phase.as_str()) {
-        // Runs on the migration destination, before `prepare`.
-        ("migrate", "begin") => (true, true),
-        ("prepare", "begin") => (true, false),
-        ("release", "end") => (false, false),
+    let event = match (args.operation.as_str(), args.phase.as_str()) {
+        ("migrate", "begin") => HookEvent::Migrate,
+        ("restore", "begin") => HookEvent::Restore,
+        ("prepare", "begin") => HookEvent::Prepare,
+        ("release", "end") => HookEvent::Release,
         _ => return Ok(()),
     };
     let mut xml = String::new();
@@ -33,16 +46,33 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
     read.or_usage("read the machine's XML from standard input")?;
     let control = client::absolute(&args.control.control)?;
     for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
-        disk.incoming = incoming && !disk.read_only;
+        disk.incoming = event == HookEvent::Migrate && !disk.read_only;
         let doing = format!("{} of {}", disk.socket.display(), args.guest);
-        if starts {
-            attach(&control, disk, &args.guest).await.doing(doing)?;
-        } else if let Err(error) = detach(&control, disk.socket, &args.guest).await {
-            // Only log: the VM is gone anyway, and the daemon detects that by itself.
-            eprintln!("ogee: {doing}: {}", error.chain());
+        match event {
+            HookEvent::Migrate | HookEvent::Prepare => {
+                attach(&control, disk, &args.guest).await.doing(doing)?;
+            }
+            HookEvent::Restore => check_restore(&control, disk, &args.guest).await.doing(doing)?,
+            HookEvent::Release => {
+                if let Err(error) = detach(&control, disk.socket, &args.guest).await {
+                    // Only log: the VM is gone anyway, and the daemon detects that by itself.
+                    eprintln!("ogee: {doing}: {}", error.chain());
+                }
+            }
         }
     }
     Ok(())
+}
+
+async fn check_restore(control: &Path, spec: Spec, domain: &str) -> Result<()> {
+    match ask(control, Request::CheckRestore(spec)).await {
+        Err(error) if error.kind() == ErrorKind::Conflict => {
+            let boot = shell_words(&["virsh", "start", domain, "--force-boot"].map(str::to_owned));
+            Err(error.with_advice(&format!("boot it without its saved memory: {boot}")))
+        }
+        // `Prepare` reports other errors, and the socket's daemon checks the guest again.
+        _ => Ok(()),
+    }
 }
 
 async fn attach(control: &Path, spec: Spec, domain: &str) -> Result<()> {

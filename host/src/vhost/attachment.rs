@@ -26,11 +26,12 @@ use super::state::SavedAttachment;
 use crate::error::{CliError, ErrorKind, Result};
 use crate::fail;
 use crate::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
+use crate::served::VolumeVersion;
 use crate::shell_words;
 use crate::volume_metrics::KINDS;
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
-use ogee_common::id::VolumeId;
+use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, VHOST_REATTACH_PAUSE};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::mds;
@@ -285,6 +286,7 @@ impl Attachment {
                 if let Disk::Attached(volume) = &running.disk {
                     self.is_called(&volume.attach_info().name.path.to_string());
                     self.note_attach(site, volume).await;
+                    self.note_served(site, volume);
                 }
                 return Ok(*running);
             }
@@ -296,7 +298,17 @@ impl Attachment {
             self.remember(site, known).await?;
         }
         let name = self.name();
+        let record = site.served_record(&self.spec);
         if self.spec.incoming {
+            match record {
+                // Without a source, this is no live migration.
+                Some(record) if !found.attached => {
+                    record.mark_if_outdated(VolumeVersion::found(&found))?;
+                }
+                // The guest knows the volume from its source, not from an earlier stay here.
+                Some(record) if asked.is_some() => record.forget()?,
+                _ => {}
+            }
             let volume = self.expect(site, known.volume_id).await?;
             let identity = Identity { layer: volume.layer().0, attaches: known.attaches() };
             let server = ServerThread::listen(site, socket, volume.clone(), identity, &name)?;
@@ -306,9 +318,18 @@ impl Attachment {
         if site.alone().is_some_and(|alone| alone.records_reads) {
             volume.record(BOOT_PROFILE_RECORD_BYTES);
         }
-        let attaches = self.note_attach(site, &volume).await.attaches();
-        let identity = Identity { layer: volume.attach_info().layer.0, attaches };
-        match ServerThread::listen(site, socket, volume.clone(), identity, &name) {
+        let known = self.note_attach(site, &volume).await;
+        let layer = volume.attach_info().layer;
+        let listen = || {
+            if let Some(record) = record {
+                record
+                    .mark_if_outdated(VolumeVersion { layer, epoch: AttachEpoch(known.first) })?;
+            }
+            self.note_served(site, &volume);
+            let identity = Identity { layer: layer.0, attaches: known.attaches() };
+            ServerThread::listen(site, socket, volume.clone(), identity, &name)
+        };
+        match listen() {
             Ok(server) => Ok(ServedVolume { disk: Disk::Attached(volume), server }),
             Err(error) => {
                 give_back(&volume).await;
@@ -404,6 +425,16 @@ impl Attachment {
         known
     }
 
+    /// Updates the socket's record. A full disk must not keep a running guest from its volume.
+    fn note_served(&self, site: &DaemonContext, volume: &Volume) {
+        if let Some(record) = site.served_record(&self.spec)
+            && let Err(error) = record.write(VolumeVersion::attached(volume))
+        {
+            tracing::warn!(target: "controlpath", volume = %self.name(), error = error.chain(),
+                "a saved or suspended guest cannot be checked");
+        }
+    }
+
     /// Improves the error if a volume that was served here has been deleted.
     fn if_gone(&self, site: &DaemonContext, known: AttachHistory, error: CliError) -> CliError {
         if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
@@ -480,7 +511,11 @@ impl Attachment {
         disk: &Disk,
         stats: &VhostBlkStats,
     ) -> Infallible {
-        let arrival = async { self.note_attach(site, &disk.arrived().await).await };
+        let arrival = async {
+            let volume = disk.arrived().await;
+            self.note_served(site, &volume);
+            self.note_attach(site, &volume).await
+        };
         let front_ends = async {
             if let Some(alone) = site.alone() {
                 alone.note_front_ends(stats).await;

@@ -15,8 +15,9 @@ use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment};
 use super::table::AttachmentTable;
 use crate::error::{CliError, ErrorKind, Result};
-use crate::fail;
+use crate::fail::{self, OnFile};
 use crate::open::{look_up, look_up_known};
+use crate::served::{ServedRecord, VolumeVersion};
 use crate::volume_metrics::fill_by_volume;
 use ogee_client::Cluster;
 use ogee_common::clock::{self, Instant};
@@ -42,6 +43,8 @@ pub(super) enum DaemonMode {
         socket_mode: Option<u32>,
         /// Default group for volume sockets.
         socket_group: Option<u32>,
+        /// A folder for each socket's [`ServedRecord`] that survives a reboot, as saved VMs do.
+        records: Option<PathBuf>,
     },
     /// On the command line, with a single volume.
     Alone(Arc<SingleVolumeState>),
@@ -57,6 +60,13 @@ pub(super) struct DaemonContext {
 }
 
 impl DaemonContext {
+    pub(super) fn served_record(&self, spec: &Spec) -> Option<ServedRecord> {
+        match &self.entrance {
+            DaemonMode::Control { records, .. } => spec.served_record(records.as_deref()),
+            DaemonMode::Alone(_) => spec.served_record(None),
+        }
+    }
+
     pub(super) fn alone(&self) -> Option<&SingleVolumeState> {
         if let DaemonMode::Alone(alone) = &self.entrance { Some(alone) } else { None }
     }
@@ -79,6 +89,7 @@ impl Daemon {
         let done = match request {
             Request::Attach(attach) => self.attach(attach).await,
             Request::Detach(detach) => self.detach(detach).await,
+            Request::CheckRestore(spec) => self.check_restore(&spec).await,
             Request::List => return Reply::List(self.list()),
             Request::Stats => return Reply::Stats(self.figures()),
         };
@@ -207,6 +218,23 @@ impl Daemon {
         self.table().remove(&attachment);
         self.site.book.save_or_warn().await;
         Err(error)
+    }
+
+    /// Lets libvirt refuse a restore before QEMU starts. Later, we could only let the disk hang.
+    async fn check_restore(&self, spec: &Spec) -> Result<(), ControlRefusal> {
+        let name = spec.check()?;
+        let Some(record) = self.site.served_record(spec) else { return Ok(()) };
+        let now = VolumeVersion::found(&look_up(&self.site.cluster, &name).await?);
+        if record.read()?.is_some_and(|last| last.is_outdated_by(now))
+            || record.marker.try_exists().on_file("look for", &record.marker)?
+        {
+            let text = format!(
+                "{name} was rolled back, replaced or attached by another client since the machine \
+                 ran here, and the saved machine's caches would damage it"
+            );
+            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
+        }
+        Ok(())
     }
 
     /// Serves the volume of a daemon without a control socket.

@@ -31,6 +31,9 @@ pub enum Request {
     Attach(Attach),
     /// Stop serving a volume and detach it. The daemon replies when it is done.
     Detach(Detach),
+    /// Ask whether a saved VM may be restored on this disk. The reply is a conflict if the volume
+    /// is known to have changed since the socket's last guest. Attaches nothing.
+    CheckRestore(Spec),
     /// List the attached volumes.
     List,
     /// Get IO statistics for each volume.

@@ -35,7 +35,8 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
 /// the socket is in use ([`ErrorKind::Conflict`]), or the group or mode cannot be set.
 pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
     let (mut config, mut folder) = (spec.config(), None);
-    if let DaemonMode::Control { path, socket_mode, socket_group } = &site.entrance {
+    config.change_marker = site.served_record(spec).map(|record| record.marker);
+    if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &site.entrance {
         config.socket_mode = spec.socket_mode.or(*socket_mode);
         config.socket_group = spec.socket_group.or(*socket_group);
         // One guest must not be able to crash the shared daemon.

@@ -11,6 +11,7 @@ use super::Launcher;
 use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
+use crate::beside;
 use crate::claim::Claim;
 use crate::error::Result;
 use crate::fail;
@@ -110,6 +111,7 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         path: std::path::absolute(&config.control).unwrap_or_else(|_| config.control.clone()),
         socket_mode: config.socket_mode,
         socket_group: config.socket_group,
+        records: config.state.as_ref().map(|state| beside(state, ".sockets")),
     };
     let daemon = Daemon::new(entrance, cluster, PersistentTable::new(state.map(TableStore::State)));
     let metrics = config.metrics.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;

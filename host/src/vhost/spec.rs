@@ -8,12 +8,13 @@
 
 use super::protocol::{ControlRefusal, Listed};
 use crate::error::ErrorKind;
+use crate::served::ServedRecord;
 use ogee_client::Volume;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;
 use ogee_vhost_blk::{SOCKET_PATH_BYTES_MAX, VhostBlkConfig};
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// One volume and its socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +81,14 @@ impl Spec {
         let Self { queues: num_queues, socket_mode, socket_group, .. } = *self;
         let defaults = VhostBlkConfig::new(&self.socket);
         VhostBlkConfig { num_queues, socket_mode, socket_group, ..defaults }
+    }
+
+    /// The socket's record, in `folder` or else beside the socket. A read-only disk has none,
+    /// because we could not tell its live migration from a restore.
+    pub(super) fn served_record(&self, folder: Option<&Path>) -> Option<ServedRecord> {
+        let name = self.socket.to_string_lossy().replace('/', "%");
+        let path = folder.map_or_else(|| self.socket.clone(), |folder| folder.join(name));
+        (!self.read_only).then(|| ServedRecord::beside(&path))
     }
 
     /// Applies the configured serial, if any.

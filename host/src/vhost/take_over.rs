@@ -137,7 +137,8 @@ async fn take<D: BlockDevice>(
 ) -> Result<TakenServer<D>> {
     let attaches = Claim::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
-    let config = VhostBlkConfig { identity, ..spec.config() };
+    let change_marker = spec.served_record(None).map(|record| record.marker);
+    let config = VhostBlkConfig { identity, change_marker, ..spec.config() };
     let client = upgrade.client();
     let stop = StopHandle::new().map_err(serve_failed)?;
     let stops = stop.clone();

@@ -551,6 +551,7 @@ fn daemon_under_load(
 fn read_status(socket: &Path) -> u8 {
     let guest = Guest::new();
     let mut front = driver::connect(socket, &guest, VERSION_1);
+    config(&mut front, 0, 8).unwrap();
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
     let data = ring.data();
     ring.call(IN, 0, &[(data, 4096, WRITE)], false).0

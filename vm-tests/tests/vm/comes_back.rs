@@ -3,13 +3,13 @@
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
-use crate::driver::{self, EVENT_IDX, Guest, Inflight, VERSION_1};
+use crate::driver::{self, EVENT_IDX, Guest, Inflight, Ring, VERSION_1};
 use anyhow::{Result, ensure};
 use ogee_vm_tests::cluster::Cluster;
 use std::path::Path;
 use vhost::VhostBackend;
-use vhost::vhost_user::Frontend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
+use vhost::vhost_user::{Frontend, VhostUserFrontend};
 
 fn connect(socket: &Path, guest: &Guest) -> Frontend {
     driver::connect_with(
@@ -72,9 +72,80 @@ fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
             daemon.kill();
         }
         daemon = cluster.serve_on("disk", &socket)?;
-        // After a reset it brings new memory.
+        // After a boot it brings new memory.
         inflight = Inflight::get(&mut connect(&socket, &guest), 1);
-        ensure!(goes_on(&socket, &guest, &inflight), "{what}: the guest was reset");
+        ensure!(goes_on(&socket, &guest, &inflight), "{what}: the guest has booted");
+    }
+    daemon.stop()?;
+    cluster.shut_down()
+}
+
+/// How a guest without in-flight memory starts under QEMU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Start {
+    /// In a new hypervisor, with new rings.
+    Boot,
+    /// In a new hypervisor, with used rings.
+    Restore,
+    /// In the old hypervisor, with new rings.
+    Wake,
+}
+
+/// Whether the daemon serves a ring of such a guest.
+fn is_served(socket: &Path, start: Start) -> Result<bool> {
+    let guest = Guest::new();
+    let mut front = connect(socket, &guest);
+    if start != Start::Wake {
+        driver::config(&mut front, 0, 8)?;
+    }
+    let _inflight = Inflight::get(&mut front, 1);
+    let mut ring = Ring::new(&guest, 0, VERSION_1 | EVENT_IDX, driver::QUEUE_SIZE);
+    let position = u16::from(start == Start::Restore);
+    ring.set_avail_idx(position);
+    guest.put(driver::USED + 2, position);
+    ring.restart_disabled(&mut front, position);
+    ring.call.read()?;
+    // A queue's loop begins with an interrupt, and a stop waits for the loop.
+    front.set_vring_enable(0, true)?;
+    front.get_vring_base(0)?;
+    Ok(ring.call.read().is_ok())
+}
+
+#[test]
+fn a_saved_or_suspended_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
+    let mut cluster = Cluster::start("vhost-saved", 3, 1)?;
+    cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
+    cluster.ok(&["snapshot", "create", "disk@clean"])?;
+    let socket = cluster.folder().join("disk.sock");
+    let mut daemon = cluster.serve_on("disk", &socket)?;
+    let changes: [(&str, Change<'_>); 3] = [
+        ("a rollback", &|cluster| cluster.ok(&["rollback", "disk@clean"]).map(drop)),
+        ("another client", &|cluster| cluster.serve("disk")?.stop()),
+        ("a replacement", &|cluster| {
+            cluster.ok(&["snapshot", "rm", "disk@clean"])?;
+            cluster.ok(&["volume", "rm", "disk", "--force"])?;
+            cluster.ok(&["volume", "create", "disk", "--size", "64M"]).map(drop)
+        }),
+    ];
+    for (what, change) in changes {
+        daemon.stop()?;
+        change(&mut cluster)?;
+        for options in [&[][..], &["--incoming"]] {
+            daemon = cluster.serve_with("disk", &socket, options)?;
+            for start in [Start::Restore, Start::Wake] {
+                ensure!(!is_served(&socket, start)?, "{start:?} after {what}, {options:?}");
+            }
+            daemon.stop()?;
+        }
+        daemon = cluster.serve_on("disk", &socket)?;
+        ensure!(is_served(&socket, Start::Boot)?, "a boot after {what}");
+        // Our own attaches are no change.
+        daemon.kill();
+        cluster.serve_on("disk", &socket)?.stop()?;
+        daemon = cluster.serve_on("disk", &socket)?;
+        for start in [Start::Restore, Start::Wake] {
+            ensure!(is_served(&socket, start)?, "{start:?} without a change");
+        }
     }
     daemon.stop()?;
     cluster.shut_down()

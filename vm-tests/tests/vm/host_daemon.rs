@@ -110,6 +110,23 @@ fn ends_with_its_host(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vhost
     Ok(daemon)
 }
 
+/// The running machine `other` is saved, and its volume is rolled back. It can only boot.
+fn saved_over_a_rollback(host: &mut Host<'_>, daemon: VhostBackend) -> Result<VhostBackend> {
+    let libvirt = host.libvirt;
+    host.cluster.ok(&["snapshot", "create", "vm1@good"])?;
+    libvirt.virsh(&["managedsave", "other"])?;
+    host.wait_given_back("vm1")?;
+    daemon.stop()?;
+    host.cluster.ok(&["rollback", "vm1@good"])?;
+    let daemon = host.daemon()?;
+    let refused = libvirt.virsh(&["start", "other"]).err().context("restored over a rollback")?;
+    ensure!(format!("{refused:#}").contains("virsh start other --force-boot"), "{refused:#}");
+    ensure!(!host.is_attached("vm1")?, "a refused restore attached the volume");
+    libvirt.virsh(&["start", "other", "--force-boot"])?;
+    libvirt.wait_ready("other", &mut libvirt.shell("other")?)?;
+    Ok(daemon)
+}
+
 #[test]
 fn starting_a_domain_is_enough() -> Result<()> {
     if let Some(why) = libvirt::missing()? {
@@ -196,6 +213,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     let mut guest = libvirt.start_domain("other")?;
     ensure!(guest.run_ok("cat /mnt/note")? == "more", "the disk is not as it was left");
     drop(guest);
+    let daemon = saved_over_a_rollback(&mut host, daemon)?;
     libvirt.destroy("other")?;
     host.wait_given_back("vm1")?;
     for name in ["one", "other"] {

@@ -7,7 +7,6 @@ use ogee_vm_tests::cluster::Cluster;
 use ogee_vm_tests::deadline::wait_for;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
 use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
-use serde_json::json;
 
 use crate::vhost_killed::PATIENCE;
 
@@ -61,7 +60,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
 /// Only its daemon was stopped for the rollback: the guest remembers what is not on the disk any
 /// more.
 #[test]
-fn a_guest_that_waited_over_a_rollback_goes_on_after_a_reset_only() -> Result<()> {
+fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("rollback-waits", 3, 1)?;
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "vm1"])?;
@@ -78,11 +77,11 @@ fn a_guest_that_waited_over_a_rollback_goes_on_after_a_reset_only() -> Result<()
     let backend = cluster.serve_on("vm1", &socket)?;
     vm.type_keys("echo stale >/mnt/after; sync; echo written\n")?;
     wait_for("the guest to be refused", PATIENCE, || {
-        Ok(backend.output().has_heard("reset the guest").then_some(()))
+        Ok(backend.output().has_heard("boot it again").then_some(()))
     })?;
     ensure!(cluster.checksum("vm1")? == good, "a guest wrote what it remembered over the snapshot");
-    vm.qmp()?.execute("system_reset", &json!({}))?;
-    vm.wait_ready()?;
+    vm.kill();
+    let mut vm = Vm::boot("rollback-waits-2", &backend.disk())?;
     assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
     ensure!(
         vm.run("test -e /mnt/after")?.code == 1,

@@ -212,6 +212,13 @@ impl<'a> Ring<'a> {
         features: u64,
         size: u16,
     ) -> Self {
+        let mut ring = Self::new(guest, index, features, size);
+        ring.restart(front, 0);
+        ring
+    }
+
+    /// An empty ring that no back end knows yet.
+    pub fn new(guest: &'a Guest, index: usize, features: u64, size: u16) -> Self {
         let base = index as u64 * RING_BYTES;
         guest.put_bytes(base, &vec![0; usize::try_from(TABLES).unwrap()]);
         let long = LONG_RINGS + base;
@@ -223,7 +230,7 @@ impl<'a> Ring<'a> {
         if size > QUEUE_SIZE {
             guest.put_bytes(long, &vec![0; usize::try_from(RING_BYTES).unwrap()]);
         }
-        let mut ring = Self {
+        Self {
             guest,
             index,
             base,
@@ -238,9 +245,7 @@ impl<'a> Ring<'a> {
             kicked_idx: 0,
             event_idx: features & EVENT_IDX != 0,
             logged: false,
-        };
-        ring.restart(front, 0);
-        ring
+        }
     }
 
     /// Starts the ring again where it was, as after a reconnect.
