@@ -30,6 +30,14 @@ pub enum OpenMode {
     /// Read and write, continuing this client's attach. The MDS refuses (`attached`, `fenced`)
     /// unless this client currently has the volume.
     Resume,
+    /// Like `ReadWrite`, for a caller with cached data. The MDS refuses (`attached`, `fenced`) if
+    /// another client has attached the volume for writing since `epoch`.
+    ReadWriteAfter {
+        /// The last attach that the caller knows of.
+        epoch: AttachEpoch,
+        /// Take the volume from the client of that attach.
+        steal: bool,
+    },
     /// Read a snapshot, or the live volume while others may write it.
     ReadOnly,
 }
@@ -122,7 +130,14 @@ impl Volume {
             path: volume.path.to_string(),
             snapshot: volume.snapshot.clone().unwrap_or_default(),
             read_only: mode == OpenMode::ReadOnly,
-            steal: mode == OpenMode::ReadWrite { steal: true },
+            steal: matches!(
+                mode,
+                OpenMode::ReadWrite { steal: true } | OpenMode::ReadWriteAfter { steal: true, .. }
+            ),
+            after_epoch: match mode {
+                OpenMode::ReadWriteAfter { epoch, .. } => Some(epoch.0),
+                _ => None,
+            },
             resume: mode == OpenMode::Resume,
             client: cluster.0.client,
             description: cluster.0.config.description.clone(),

@@ -380,7 +380,16 @@ impl Attachment {
         }
         match known.since(found) {
             LaterWriter::Nobody => {
-                return open(asked.unwrap_or(OpenMode::ReadWrite { steal: false })).await;
+                let epoch = AttachEpoch(found.attach_epoch);
+                let steal = asked == Some(OpenMode::ReadWrite { steal: true });
+                let refusal = match open(OpenMode::ReadWriteAfter { epoch, steal }).await {
+                    Err(error) if error.kind() == ErrorKind::Conflict => error,
+                    opened => return opened,
+                };
+                // Either the volume is in use, or another client came after our lookup.
+                if self.find(site).await?.1.attach_epoch == epoch.0 {
+                    return Err(refusal);
+                }
             }
             LaterWriter::PerhapsUs => match open(OpenMode::Resume).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}

@@ -4,8 +4,6 @@
 //! guest's requests in flight and cached pages would then corrupt the new content. So the daemon
 //! keeps the range of its own attach epochs that no other writer interrupted. The server refuses a
 //! guest that was last served outside that range ([`ogee_vhost_blk::Identity`]).
-//!
-//! Known gap: we miss a client that attaches, writes and detaches between our lookup and attach.
 
 use ogee_common::id::{AttachEpoch, VolumeId};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;

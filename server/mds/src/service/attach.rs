@@ -80,11 +80,15 @@ impl Core {
         let client = names::id("client", r.client)?;
         let mut attempts = ATTEMPTS;
         loop {
-            let own = r.resume.then(|| self.own(&which, client)).transpose()?;
-            let takes_over = match own {
-                Some(own) => Some(own.epoch),
-                None => self.takes_over(&which, client, r.steal)?,
+            let takes_over =
+                if r.resume { None } else { self.takes_over(&which, client, r.steal)? };
+            // An attach after the expected epoch may be this request's own, whose answer was lost.
+            let is_overtaken = match r.after_epoch {
+                Some(after) => self.read(|tx| which.find(tx))?.1.epoch.0 != after,
+                None => false,
             };
+            let own = (r.resume || is_overtaken).then(|| self.own(&which, client)).transpose()?;
+            let takes_over = own.map(|own| own.epoch).or(takes_over);
             let description = description.clone();
             // Older builds can decode only the command with a path.
             let has_older_builds = self.level()? == 0;
@@ -105,9 +109,13 @@ impl Core {
             match self.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.hub.attached(grant.volume.id, grant.epoch);
-                    let error = if own.is_some_and(|own| !own.is_continued_by(&grant)) {
+                    let is_as_expected = match own {
+                        Some(own) => own.is_continued_by(&grant),
+                        None => r.after_epoch.is_none_or(|after| grant.epoch.0 == after + 1),
+                    };
+                    let error = if !is_as_expected {
                         // A rollback or another writer came between the check and the command.
-                        // Only the command for older builds lets that pass.
+                        // Only `Resume` refuses that by itself.
                         CallError::NotHeld
                     } else if let Some(refusal) = unreadable(&grant, r.reads_backups) {
                         // Another volume took this name after the check above.

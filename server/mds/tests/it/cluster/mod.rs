@@ -482,6 +482,7 @@ pub fn attach(path: &str, client: u64, steal: bool) -> m::AttachVolumeRequest {
         client,
         description: format!("client {client}"),
         resume: false,
+        after_epoch: None,
         reads_backups: false,
         volume: 0,
     }
