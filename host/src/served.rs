@@ -1,7 +1,7 @@
 //! Remembers what a socket served last, beyond the end of the attachment and of the daemon.
 //!
 //! A saved or suspended guest has caches of its volume, but cannot tell us of which state. So we
-//! assume that it is the socket's last user.
+//! assume that it is the socket's last user. The same holds for a mapped NBD device.
 //!
 //! ```text
 //! PATH.served    the layer and our last attach epoch, 16 hexadecimal digits each

@@ -61,6 +61,9 @@ pub(crate) struct ServeArgs {
     /// Find the single named volume by this id, even if it was renamed; for reconnecting clients
     #[arg(long, value_name = "N", hide = true, conflicts_with = "file")]
     number: Option<u64>,
+    /// Refuse the volume if it has changed since the last server on the socket; for `nbd map`
+    #[arg(long, hide = true, requires = "socket", conflicts_with = "file")]
+    mapped: bool,
     /// A UNIX socket to serve; at most 107 bytes
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
@@ -142,6 +145,7 @@ impl From<ServeArgs> for NbdServeConfig {
             volumes: args.volumes,
             file: args.file,
             number: args.number,
+            mapped: args.mapped,
             socket: args.socket,
             socket_mode: args.socket_mode,
             listen: args.listen,

@@ -12,6 +12,7 @@ use crate::fail::{self, Doing, OnFile, OrError};
 use crate::logging;
 use crate::lookup::moment_of;
 use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
+use crate::served::{ServedRecord, VolumeVersion};
 use crate::signals::StopSignals;
 use crate::volume_metrics::{self, serve_figures};
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
@@ -49,6 +50,9 @@ pub struct NbdServeConfig {
     pub file: Option<PathBuf>,
     /// The id of the single volume, which may have been renamed.
     pub number: Option<u64>,
+    /// The client of the single volume is a kernel device, whose caches outlive this server. Refuse
+    /// the volume if it has changed since the last server on the socket.
+    pub mapped: bool,
     /// A UNIX socket to serve. Without this and `listen`, the sockets come from systemd.
     pub socket: Option<PathBuf>,
     /// Permission bits of the UNIX socket.
@@ -173,6 +177,8 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
         () = signals.wait() => Err(fail::failure("second signal: the volumes stay attached")),
     };
     match claim {
+        // An unanswered attach may have been granted. The next server must know it as its own.
+        Some(_) if !was_opened && config.number.is_some() => {}
         Some(claim) if !was_opened => claim.not_attached(),
         Some(claim) if closed.is_ok() => claim.given_back(),
         _ => {}
@@ -207,6 +213,7 @@ impl NbdListeners {
 struct CheckedVolume<'a> {
     name: &'a VolumeRef,
     volume_id: VolumeId,
+    version: VolumeVersion,
     /// Whether opening the volume takes it from another client.
     takes: bool,
     snapshots: Vec<Snapshot>,
@@ -234,7 +241,15 @@ async fn open_all(
     if let (Some(claim), [only]) = (claim, &looked[..]) {
         claim.identify_nameless(only.volume_id)?;
     }
-    let mut opened = attach_all(&cluster, config, &looked, volumes).await?;
+    let record = config.socket.as_deref().filter(|_| config.mapped).map(ServedRecord::beside);
+    let last = record.as_ref().map_or(Ok(None), ServedRecord::read)?;
+    let mut opened = match (last, &looked[..]) {
+        (Some(last), [only]) => vec![(0, reattach(&cluster, config, only, last, volumes).await?)],
+        _ => attach_all(&cluster, config, &looked, volumes).await?,
+    };
+    if let (Some(record), [only]) = (record, &volumes[..]) {
+        record.write(VolumeVersion::attached(only))?;
+    }
     opened.sort_by_key(|(index, _)| *index);
     place.figures.volumes.get_or_init(|| opened.iter().map(|(_, volume)| volume.clone()).collect());
     let export = |(index, volume): (usize, Volume)| Export {
@@ -244,6 +259,36 @@ async fn open_all(
         device: volume,
     };
     Ok((place, opened.into_iter().map(export).collect()))
+}
+
+/// Attaches the volume of a mapped device, unless it has changed since it was `last` served.
+async fn reattach(
+    cluster: &Cluster,
+    config: &NbdServeConfig,
+    checked: &CheckedVolume<'_>,
+    last: VolumeVersion,
+    volumes: &mut Vec<Volume>,
+) -> Result<Volume> {
+    let CheckedVolume { name, volume_id, version, .. } = *checked;
+    let changed = || {
+        fail::conflict(format!(
+            "{name} was rolled back or attached by another client, so the caches of its device \
+             are outdated; drop them: ogee nbd unmap {name} --force, then unmount and map again"
+        ))
+    };
+    let mode = match config.mode(name) {
+        OpenMode::ReadOnly => OpenMode::ReadOnly,
+        _ if version.layer != last.layer => return Err(changed()),
+        // The last server may have died before it recorded its attach.
+        _ if last.is_outdated_by(version) => OpenMode::Resume,
+        _ => OpenMode::ReadWriteAfter { epoch: version.epoch, steal: false },
+    };
+    let volume = match open_same(cluster, name, mode, volume_id).await {
+        Err(error) if error.kind() == ErrorKind::Conflict => return Err(changed()),
+        opened => opened?,
+    };
+    volumes.push(volume.clone());
+    if volume.attach_info().layer == last.layer { Ok(volume) } else { Err(changed()) }
 }
 
 /// Attaches the volumes and returns each with its index in `looked`. Steals at most one volume from
@@ -315,7 +360,7 @@ async fn look<'a>(
         return Err(fail::not_found(format!("open {name}: there is no such snapshot")));
     }
     let (volume_id, takes) = (VolumeId(found.id), found.attached && writes);
-    Ok(CheckedVolume { name, volume_id, takes, snapshots })
+    Ok(CheckedVolume { name, volume_id, version: VolumeVersion::found(&found), takes, snapshots })
 }
 
 /// Closes all volumes, even after a failure, and returns the first error.

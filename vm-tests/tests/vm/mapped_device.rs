@@ -140,8 +140,22 @@ fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_t
     // Not that a task waited long: it has to.
     let errors = guest.0.run("dmesg | grep -iE 'I/O error|EXT4-fs (error|warning)'")?.output;
     ensure!(errors.trim().is_empty(), "the guest's kernel complains: {errors}");
+    rolled_back_under_the_device(&mut guest)?;
     guest.ogee("dev down")?;
     guest.0.quit()
+}
+
+/// A restarted server must not connect the kernel's old caches to the new content.
+fn rolled_back_under_the_device(guest: &mut Guest) -> Result<()> {
+    guest.ogee("snapshot create disk@good")?;
+    guest.ogee("nbd map disk")?;
+    let server = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
+    guest.ogee("rollback disk@good --detach")?;
+    guest.0.run_ok(&format!("kill -KILL {server}"))?;
+    guest.0.wait_until("grep -q 'nbd unmap disk --force' /run/ogee/nbd/*.log", PATIENCE)?;
+    guest.ogee("nbd unmap disk --force")?;
+    guest.ogee("nbd map disk")?;
+    guest.ogee("nbd unmap disk").map(drop)
 }
 
 /// Load on the mounted device over kills of the server, one of the keeper, and a restart of the

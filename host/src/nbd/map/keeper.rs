@@ -27,6 +27,7 @@ use crate::error::{CliError, ErrorKind, Result};
 use crate::fail::{self, OrError};
 use crate::logging;
 use crate::process::ProcessHandle;
+use crate::served::ServedRecord;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::client::{self, Negotiated};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
@@ -158,6 +159,8 @@ impl Keeper<'_> {
             }
             self.kernel.check_permission().map_err(kernel_failed)?;
         }
+        // A new device has no caches.
+        ServedRecord::beside(&self.plan.place.socket()).forget()?;
         let Some(server) = self.start_server(steal)? else { return Ok(None) };
         self.server = Some(server);
         let attached = self.attach_to_server();
@@ -310,7 +313,8 @@ impl Keeper<'_> {
     fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>> {
         let MappingPlan { volume, options, place, cluster } = self.plan;
         let (volume, connections) = (volume.to_string(), SERVER_CONNECTIONS.to_string());
-        let mut arguments = Vec::from(["nbd", "serve", &volume, "--socket"].map(OsString::from));
+        let mut arguments =
+            Vec::from(["nbd", "serve", &volume, "--mapped", "--socket"].map(OsString::from));
         arguments.push(place.socket().into());
         arguments
             .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));

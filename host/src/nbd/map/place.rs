@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/NAME.sock          the server's socket
 //! DIR/NAME.sock.client   the client that the server attached as (claim.rs)
+//! DIR/NAME.sock.served   the state of the volume that the device knows (served.rs)
 //! DIR/NAME.lock          locked by the keeper
 //! DIR/NAME.json          the record, for `ls` and `unmap`
 //! DIR/NAME.log           log of keeper and server
