@@ -5,7 +5,7 @@ use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
 use crate::Result;
 use crate::connect::{Context, cluster_arguments};
-use crate::error::CliError;
+use crate::error::{CliError, ErrorKind};
 use crate::output::{joined, or_dash, table};
 use clap::Args;
 use ogee_common::name::VolumeRef;
@@ -148,12 +148,16 @@ fn keep_first_error<T>(
 /// Maps in the background, unless it is mapped.
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
     let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
+    // A new keeper may adopt the device of a dead one.
+    let had_record = place.record().is_some();
     let mapped = blocking("start the keeper", move || mapping::start_keeper(&plan)).await?;
-    if mapped.was_mapped
-        && let Some(volume_id) = place.record().and_then(|record| record.volume_id)
-        && let Ok(found) = context.mds()?.stat_volume(StatVolumeRequest { path }).await
-    {
-        check_same(&mapped.device, volume_id, found.id)?;
+    if had_record && let Some(volume_id) = place.record().and_then(|record| record.volume_id) {
+        let found = context.mds()?.stat_volume(StatVolumeRequest { path }).await;
+        match found.doing(format!("check that {} is this volume", mapped.device.display())) {
+            // It was renamed, and no other volume has the name.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            found => check_same(&mapped.device, volume_id, found?.id)?,
+        }
     }
     Ok(mapped)
 }
@@ -219,7 +223,6 @@ pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
 
     #[test]
     fn a_device_is_not_named_for_a_volume_that_only_got_its_name() {

@@ -105,6 +105,8 @@ fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_t
 
     guest.says(&format!("nbd map disk {RESEND}"), "/dev/nbd0")?;
     guest.says("nbd map disk", "/dev/nbd0").context("mapped already: it stays")?;
+    guest.refused("nbd map disk --read-only", 4)?;
+    guest.refused("nbd map disk --mds 127.0.0.1:1", 5).context("the name cannot be checked")?;
     let first = guest.mapping()?;
     ensure!(
         first["state"] == "mapped"

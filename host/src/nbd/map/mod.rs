@@ -67,6 +67,9 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped> {
     {
         return match plan.options.device {
             Some(wanted) if wanted != record.index => Err(mapped_already(record.index)),
+            _ if plan.options.read_only && !record.read_only => Err(fail::conflict(format!(
+                "it is mapped for writing already; first: ogee nbd unmap {volume}"
+            ))),
             _ => Ok(Mapped::of(&record, true)),
         };
     }
