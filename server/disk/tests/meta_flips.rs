@@ -5,6 +5,7 @@
 
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore, StoreError, StoreErrorKind, Table};
 use std::collections::BTreeMap;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 const T: Table = Table::new(9, "t");
@@ -187,5 +188,20 @@ fn a_log_or_manifest_that_lost_synced_records_is_refused_every_time() {
                 std::fs::remove_dir_all(short).expect("remove");
             }
         }
+    }
+}
+
+/// RocksDB takes a record with a damaged length for one that a crash cut short, and drops the table
+/// files that it names.
+#[test]
+fn every_flipped_byte_of_the_manifest_is_refused() {
+    let tmp = tempfile::tempdir().expect("a temporary directory");
+    fill(tmp.path());
+    let path = newest(tmp.path(), "MANIFEST");
+    let file = std::fs::File::options().write(true).open(&path).expect("open");
+    for (at, byte) in (0..).zip(std::fs::read(&path).expect("read")) {
+        file.write_all_at(&[byte ^ 16], at).expect("flip");
+        assert!(read(tmp.path()).is_err(), "byte {at}");
+        file.write_all_at(&[byte], at).expect("flip back");
     }
 }

@@ -12,10 +12,12 @@
 //! No recovery mode of RocksDB 11.8 gives that by itself. After a power cut, ext4 may show the
 //! unsynced end of a file as zeros, which begin in the middle of a record.
 //! `TolerateCorruptedTailRecords` refuses such a log. `PointInTime` takes it, but also drops synced
-//! batches after real damage. Both accept a log or manifest that was cut short.
+//! batches after real damage. Both accept a log or manifest that was cut short, or seems so because
+//! the length of a record is damaged.
 //!
-//! So each sync is followed by a [`Watermark`]: the sequence number, and the number and length of
-//! the manifest. Recovery stops at the first bad record, and fails if that is before the watermark.
+//! So each sync is followed by a [`Watermark`]: the sequence number, and the number, length and
+//! checksum of the manifest. Recovery stops at the first bad record, and fails if that is before the
+//! watermark.
 
 use super::{
     Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, StoreError, StoreErrorKind,
@@ -24,6 +26,7 @@ use super::{
 use crate::error::{DiskError, DiskErrorKind};
 use crate::fault::{self, DiskOp, Faults};
 use crate::watermark::{Watermark, WatermarkValue};
+use ogee_common::checksum::crc32c;
 use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode, Direction, ErrorKind,
@@ -60,7 +63,7 @@ pub struct RocksStore {
     db: DB,
     watermark: Watermark,
     /// What the watermark holds.
-    synced: Mutex<WatermarkValue>,
+    synced: Mutex<SyncPoint>,
     counters: MetaCounters,
     faults: Faults,
 }
@@ -73,15 +76,13 @@ impl RocksStore {
         // Without a watermark, the store is new or from an older build, and the strict mode stays.
         if let Some(synced) = Watermark::read(path).map_err(|e| disk_error("open", e))? {
             options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-            check_recovery(&options, path, synced)?;
+            check_recovery(&options, path, synced.into())?;
         }
         let db = DB::open(&options, path).map_err(|e| error("open", e))?;
         // Opening has flushed all recovered batches to a table file.
-        let manifest = Manifest::current(path)?;
-        manifest.flush()?;
-        let synced = [db.latest_sequence_number(), manifest.number, manifest.used_bytes];
+        let synced = Manifest::current(path)?.sync_point(db.latest_sequence_number())?;
         Ok(Self {
-            watermark: Watermark::create(path, synced).map_err(|e| disk_error("open", e))?,
+            watermark: Watermark::create(path, synced.into()).map_err(|e| disk_error("open", e))?,
             synced: Mutex::new(synced),
             db,
             counters: MetaCounters::default(),
@@ -99,21 +100,49 @@ impl RocksStore {
         self.counters.syncs.fetch_add(1, Ordering::Relaxed);
         let needed = self.db.latest_sequence_number();
         let mut synced = self.synced.lock();
-        let [synced_sequence, synced_manifest @ ..] = *synced;
-        if synced_sequence >= needed {
+        if synced.sequence >= needed {
             return Ok(());
         }
         let sequence = self.db.latest_sequence_number();
         self.db.flush_wal(true).map_err(|e| error("sync", e))?;
         let manifest = Manifest::current(self.db.path())?;
-        if [manifest.number, manifest.used_bytes] != synced_manifest {
-            manifest.flush()?;
-        }
-        let now = [sequence, manifest.number, manifest.used_bytes];
-        let raised = self.watermark.raise(now).and_then(|()| self.watermark.flush());
+        let is_same = manifest.number == synced.manifest && manifest.bytes == synced.manifest_bytes;
+        let now = if is_same {
+            SyncPoint { sequence, ..*synced }
+        } else {
+            manifest.sync_point(sequence)?
+        };
+        let raised = self.watermark.raise(now.into()).and_then(|()| self.watermark.flush());
         raised.map_err(|e| disk_error("sync", e))?;
         *synced = now;
         Ok(())
+    }
+}
+
+/// How far the store is durable.
+#[derive(Debug, Clone, Copy)]
+struct SyncPoint {
+    sequence: u64,
+    manifest: u64,
+    manifest_bytes: u32,
+    manifest_crc: u32,
+}
+
+impl From<SyncPoint> for WatermarkValue {
+    fn from(point: SyncPoint) -> Self {
+        let prefix = u64::from(point.manifest_bytes) << 32 | u64::from(point.manifest_crc);
+        [point.sequence, point.manifest, prefix]
+    }
+}
+
+impl From<WatermarkValue> for SyncPoint {
+    fn from([sequence, manifest, prefix]: WatermarkValue) -> Self {
+        Self {
+            sequence,
+            manifest,
+            manifest_bytes: (prefix >> 32) as u32,
+            manifest_crc: (prefix & 0xFFFF_FFFF) as u32,
+        }
     }
 }
 
@@ -122,9 +151,8 @@ struct Manifest {
     folder: PathBuf,
     file: File,
     number: u64,
-    bytes: u64,
-    /// Its length without zeros at the end, which RocksDB would skip in silence.
-    used_bytes: u64,
+    /// RocksDB starts a new manifest long before 4 GiB.
+    bytes: u32,
 }
 
 impl Manifest {
@@ -135,40 +163,47 @@ impl Manifest {
             let number = name.strip_prefix("MANIFEST-").and_then(|digits| digits.parse().ok());
             let number = number.ok_or(io::ErrorKind::InvalidData)?;
             let file = File::options().read(true).write(true).open(folder.join(name))?;
-            let bytes = file.metadata()?.len();
-            let mut used_bytes = bytes;
-            let mut last = [0];
-            while used_bytes > 0 && file.read_at(&mut last, used_bytes - 1)? == 1 && last == [0] {
-                used_bytes -= 1;
-            }
-            Ok(Self { folder: folder.to_owned(), file, number, bytes, used_bytes })
+            let bytes = file.metadata()?.len().try_into().or(Err(io::ErrorKind::InvalidData))?;
+            Ok(Self { folder: folder.to_owned(), file, number, bytes })
         };
         // RocksDB may replace the manifest between our two steps.
         open().or_else(|_: io::Error| open()).map_err(|e| manifest_error(folder, e))
     }
 
-    /// Makes its bytes and its name durable. RocksDB may be about to do so, too.
-    fn flush(&self) -> Result<()> {
+    fn read(&self) -> Result<Vec<u8>> {
+        let mut content = vec![0; self.bytes as usize];
+        self.file.read_exact_at(&mut content, 0).map_err(|e| manifest_error(&self.folder, e))?;
+        Ok(content)
+    }
+
+    /// Makes its bytes and its name durable, because RocksDB may only be about to do so.
+    fn sync_point(&self, sequence: u64) -> Result<SyncPoint> {
         let flushed = self.file.sync_data().and_then(|()| File::open(&self.folder)?.sync_all());
-        flushed.map_err(|e| manifest_error(&self.folder, e))
+        flushed.map_err(|e| manifest_error(&self.folder, e))?;
+        let manifest_crc = crc32c(&self.read()?);
+        Ok(SyncPoint { sequence, manifest: self.number, manifest_bytes: self.bytes, manifest_crc })
     }
 }
 
 /// Fails unless recovery reaches the watermark. It tries read-only, because a real recovery would
 /// delete what follows the damage.
-fn check_recovery(options: &Options, path: &Path, synced: WatermarkValue) -> Result<()> {
-    let [sequence, manifest_number, manifest_bytes] = synced;
+fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<()> {
+    let sequence = synced.sequence;
     let lost = |what: String| StoreError::new(StoreErrorKind::Corrupt, "open", what.into());
     let manifest = Manifest::current(path)?;
-    if (manifest.number, manifest.used_bytes) < (manifest_number, manifest_bytes) {
+    let content = manifest.read()?;
+    let is_newer = manifest.number > synced.manifest;
+    let synced_bytes = if is_newer { 0 } else { synced.manifest_bytes as usize };
+    if !is_newer && content.get(..synced_bytes).map(crc32c) != Some(synced.manifest_crc) {
         return Err(lost("the manifest has lost synced records".to_owned()));
     }
     let trial = match DB::open_for_read_only(options, path, false) {
         Err(e) if e.kind() == ErrorKind::Corruption && e.as_ref().contains("MANIFEST") => {
             // RocksDB has no recovery mode for a manifest, but takes a last record that is too
             // short. So cut off unsynced sectors of zeros.
-            let keep = manifest.used_bytes.next_multiple_of(512).min(manifest.bytes);
-            manifest.file.set_len(keep).map_err(|e| manifest_error(path, e))?;
+            let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+            let keep = used.next_multiple_of(512).clamp(synced_bytes, content.len());
+            manifest.file.set_len(keep as u64).map_err(|e| manifest_error(path, e))?;
             DB::open_for_read_only(options, path, false)
         }
         other => other,
