@@ -135,8 +135,7 @@ impl AttachWatcher {
         let over =
             matches!(kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound | MdsErrorKind::Attached);
         if over && let Some(at) = self.at.upgrade() {
-            tracing::warn!(target: "controlpath", volume = %at.info.name, "the attach was ended by the MDS");
-            at.end(true);
+            end_by_mds(&at, "the attach was ended by the MDS");
         }
         over
     }
@@ -175,8 +174,7 @@ impl AttachWatcher {
                 });
             }
             Event::Detached(_) => {
-                tracing::warn!(target: "controlpath", volume = %at.info.name, "the volume was taken by another attach");
-                at.end(true);
+                end_by_mds(&at, "the volume was taken by another attach");
                 return Break(());
             }
         }
@@ -219,4 +217,12 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         // The hold is acknowledged but the MDS has not released it: ask for the current state.
         at.resubscribe.notify_one();
     }
+}
+
+/// Fences an attach that the MDS has ended. That is no news to a client that is detaching.
+fn end_by_mds(at: &Attachment, why: &str) {
+    if at.gate.check_new().is_ok() {
+        tracing::warn!(target: "controlpath", volume = %at.info.name, "{why}");
+    }
+    at.end(true);
 }

@@ -20,6 +20,10 @@ const ABOUT_THE_MACHINE: [&str; 8] = [
     "most chunkservers are silent",
 ];
 
+/// openraft 0.10.0-alpha.37 logs these errors for a message to a replica that was closed in order,
+/// as after a move. If the replica had failed, there would be other errors too.
+const ABOUT_CLOSED_REPLICAS: [&str; 2] = ["error: raft stopped", "from RaftCore: None"];
+
 /// Checks the logs of one cluster.
 #[derive(Debug, Default)]
 pub struct LogCheck(Mutex<LogCheckState>);
@@ -94,7 +98,8 @@ impl LogCheck {
 impl LogCheckState {
     fn is_unexpected(&self, line: &str) -> bool {
         let is_complaint = matches!(line.split_whitespace().nth(1), Some("WARN" | "ERROR"));
-        let mut allowed = ABOUT_THE_MACHINE.iter().chain(&self.expected);
+        let mut allowed =
+            ABOUT_THE_MACHINE.iter().chain(&ABOUT_CLOSED_REPLICAS).chain(&self.expected);
         let is_suspect = line.contains(" panicked at ") || (is_complaint && !self.has_faults);
         is_suspect && !allowed.any(|text| line.contains(text))
     }

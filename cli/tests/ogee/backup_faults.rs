@@ -9,6 +9,7 @@ use std::time::Duration;
 /// A cluster with the volume `vm`.
 fn cluster_with(data_bytes: usize) -> Cluster {
     let cluster = Cluster::up(&[]);
+    cluster.logs.expect("the task is tried again");
     std::fs::write(cluster.path("vm.raw"), noise(data_bytes, 1)).expect("written");
     cluster.json(&["image", "import", "vm.raw", "vm", "--format", "raw"]);
     cluster

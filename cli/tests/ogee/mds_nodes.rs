@@ -57,6 +57,7 @@ fn votes(list: &Value) -> Vec<u64> {
 #[test]
 fn a_cluster_outlives_the_node_that_it_began_with() {
     let cluster = Cluster::up(&["--chunkservers", "3", "--mds", "1"]);
+    cluster.logs.begin_faults().expect("a quiet start");
     cluster.json(&["volume", "create", "a", "--size", "64M"]);
     let sum = cluster.checksum("a");
     let nodes = ["second", "third"].map(|name| Node::join(&cluster, name));

@@ -123,6 +123,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     }
     ensure!(rustix::process::geteuid().is_root(), "mounting needs root: make test-process");
     let mut cluster = Cluster::start("small-disk", 3, 1)?;
+    cluster.logs().begin_faults()?;
     cluster.ok(&["volume", "create", "kept", "--size", "32M"])?;
     cluster.ok(&["volume", "create", "large", "--size", "8G"])?;
     cluster.kill("cs-2")?;

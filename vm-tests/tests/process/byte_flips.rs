@@ -165,6 +165,8 @@ async fn found_by_verifying(cluster: &Cluster, sdk: &Sdk, rng: &mut StdRng) -> R
 async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut cluster = Cluster::start("flips", 4, 1)?;
+    cluster.logs().expect("match its checksum");
+    cluster.logs().expect("pages repaired");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["volume", "create", "other", "--size", "64M"])?;
     let config = ClusterConfig {

@@ -113,6 +113,7 @@ fn data_files(root: &Path) -> Result<usize> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     let mut cluster = Cluster::start("rebuild", 4, 1)?;
+    cluster.logs().begin_faults()?;
     cluster.ok(&["volume", "create", "rebuild", "--size", "64M"])?;
     // Logs without their beginnings: the new replicas have to be copied, not replayed.
     cluster.ok(&["volume", "create", "bulk", "--size", "1G"])?;

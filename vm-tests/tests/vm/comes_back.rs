@@ -114,6 +114,7 @@ fn is_served(socket: &Path, start: Start) -> Result<bool> {
 #[test]
 fn a_saved_or_suspended_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
     let mut cluster = Cluster::start("vhost-saved", 3, 1)?;
+    cluster.logs().expect("the guest is not served");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "disk@clean"])?;
     let socket = cluster.folder().join("disk.sock");

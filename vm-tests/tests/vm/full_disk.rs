@@ -33,6 +33,7 @@ fn restart_chunkservers(cluster: &mut Cluster) -> Result<()> {
 fn a_full_cluster_refuses_new_data_and_keeps_the_old() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("full-disk", 3, 1)?;
+    cluster.logs().begin_faults()?;
     let raw = image.raw.to_string_lossy().into_owned();
     cluster.ok(&["image", "import", &raw, "golden"])?;
     let sum = cluster.checksum("golden")?;

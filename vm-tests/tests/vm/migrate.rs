@@ -24,6 +24,9 @@ const INCOMING: [&str; 1] = ["--incoming"];
 fn cluster_with_guest(name: &str) -> Result<Cluster> {
     let image = Image::golden()?;
     let cluster = Cluster::start(name, 3, 1)?;
+    cluster.logs().expect("the volume was taken by another attach");
+    cluster.logs().expect("the attach was ended by the MDS");
+    cluster.logs().expect("a guest has started here and the volume is not attached");
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     Ok(cluster)

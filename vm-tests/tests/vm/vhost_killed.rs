@@ -461,6 +461,8 @@ fn answer(stream: &mut UnixStream) -> Result<(u16, u8)> {
 fn an_upgrade_that_fails_leaves_the_running_daemon_going_on() -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(0x0_6f0);
     let mut cluster = Cluster::start("vhost-upgrade-fails", 3, 1)?;
+    cluster.logs().expect("to take over");
+    cluster.logs().expect("no hand-over");
     for name in ["disk", "other"] {
         cluster.ok(&["volume", "create", name, "--size", "1G"])?;
     }

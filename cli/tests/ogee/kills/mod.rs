@@ -63,6 +63,7 @@ struct World {
 impl World {
     fn make() -> Self {
         let cluster = Cluster::up(&["--mds", "3"]);
+        cluster.logs.begin_faults().expect("a quiet start");
         let mut image = vec![0; CHUNKS * CHUNK];
         for (i, chunk) in image.chunks_mut(CHUNK).enumerate() {
             chunk[..DATA].copy_from_slice(&noise(DATA, i as u64 + 1));

@@ -337,7 +337,7 @@ impl Copysets {
             table.ready.remove(&copyset);
             table.open.remove(&copyset)
         };
-        tracing::warn!(%copyset, %replica, "the MDS has this replica deleted: its group lives on without it");
+        tracing::info!(%copyset, %replica, "the MDS has this replica deleted: its group lives on without it");
         sim::saw(|| sim::Seen::Deleted { group: copyset.0.into(), replica: replica.0, damaged });
         if let Err(error) = self.take_down(copyset, replica, hosted).await {
             let error = &error as &dyn std::error::Error;
