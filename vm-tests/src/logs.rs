@@ -9,11 +9,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// True complaints about the machine: it is overloaded, lacks io_uring, or starts the daemons of a
 /// cluster one after the other.
-const ABOUT_THE_MACHINE: [&str; 8] = [
+const ABOUT_THE_MACHINE: [&str; 9] = [
     "a chunkserver is slow",
     "peer does not answer, connecting anew",
     "no heartbeat reached the MDS",
     "the hold broke; sealing instead",
+    "task lost",
     "io_uring refused",
     "a new MDS node waits",
     "not registered with the MDS now",

@@ -18,6 +18,7 @@ const BLOCKS: usize = VOLUME / (256 << 10) + 1;
 #[test]
 fn tasks_come_to_the_same_end_whoever_dies() {
     let cluster = Cluster::up(&[]);
+    cluster.logs.begin_faults().expect("a quiet start");
     std::fs::write(cluster.path("disk.raw"), noise(VOLUME, 1)).expect("written");
     cluster.json(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
     wrong_wishes(&cluster);

@@ -101,6 +101,7 @@ fn port(uri: &str) -> Result<&str> {
 #[test]
 fn libnbd_and_its_tools_under_tls() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-libnbd", 3, 1)?;
+    cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "rw", "--size", "3G"])?;
     cluster.ok(&["volume", "create", "ro", "--size", "64M"])?;
@@ -163,6 +164,7 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
 #[test]
 fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-strangers", 3, 1)?;
+    cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let tls = ["disk", "--tls", text(&certificates.server), "--metrics", "127.0.0.1:0"];
@@ -223,6 +225,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
 #[test]
 fn qemu_tools_under_tls() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-qemu", 3, 1)?;
+    cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let server =
@@ -275,6 +278,7 @@ fn qemu_tools_under_tls() -> Result<()> {
 #[test]
 fn modes_and_bad_certificates() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-modes", 3, 1)?;
+    cluster.logs().expect("NBD connection closed");
     let certificates = Certificates::make(&cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let folder = text(&certificates.server);

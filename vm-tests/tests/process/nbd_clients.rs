@@ -205,6 +205,7 @@ fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
 #[test]
 fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
     let cluster = Cluster::start("nbd-stop", 3, 1)?;
+    cluster.logs().expect("NBD connection closed");
     cluster.ok(&["volume", "create", "disk", "--size", "4G"])?;
     let server = NbdServer::start(&cluster, "nbd-stop-1", &["disk"])?;
     let (file, acknowledged, out) = (

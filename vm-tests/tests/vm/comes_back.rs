@@ -32,6 +32,7 @@ fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
 #[test]
 fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
     let mut cluster = Cluster::start("vhost-comes-back", 3, 1)?;
+    cluster.logs().expect("boot it again");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "disk@clean"])?;
     let (socket, elsewhere) =

@@ -63,6 +63,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
 fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("rollback-waits", 3, 1)?;
+    cluster.logs().expect("boot it again");
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "vm1"])?;
     let socket = cluster.folder().join("vm1.sock");
     let backend = cluster.serve_on("vm1", &socket)?;
