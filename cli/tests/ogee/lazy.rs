@@ -512,6 +512,7 @@ async fn copies(cluster: &Cluster, client: &Client, a: &mut Written) -> (Vec<u8>
 /// The repository goes away: IO that needs it waits, other IO does not, and everything goes on when
 /// it is back.
 async fn outage(cluster: &Cluster, a: &mut Written) {
+    cluster.logs.begin_faults().expect("no complaint so far");
     cluster.repository_is(false);
     let start = now();
     let (volume, model) = (a.volume.clone(), a.model.clone());
