@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// Poll interval of `--watch`.
 const LOOK: Duration = Duration::from_millis(500);
+/// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
+pub(crate) const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScrubCommand {
@@ -177,14 +179,17 @@ pub(crate) fn show_progress(
     bar.reach(views.iter().map(|s| s.done_rows.min(s.total_rows)).sum());
 }
 
-/// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended.
+/// Shows progress until the scrubs on `ids` (all chunkservers if empty) have ended or failed to
+/// begin.
 async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubView>> {
+    let began = clock::now();
     let mut progress = None;
     loop {
         let all = list(mds).await?;
         let own: Vec<ScrubView> =
             all.into_iter().filter(|s| ids.is_empty() || ids.contains(&s.chunkserver)).collect();
-        if !own.iter().any(|s| matches!(s.state, "ordered" | "running")) {
+        let may_begin = began.elapsed() < BEGIN_LIMIT;
+        if !own.iter().any(|s| s.state == "running" || (s.state == "ordered" && may_begin)) {
             return Ok(own);
         }
         if own.iter().all(|s| s.state != "ordered") {

@@ -7,7 +7,7 @@
 use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::output::joined;
-use crate::scrub::{ScrubView, judge, show_progress, text};
+use crate::scrub::{BEGIN_LIMIT, ScrubView, judge, show_progress, text};
 use clap::Subcommand;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
@@ -17,8 +17,6 @@ use std::time::Duration;
 
 /// Poll interval.
 const LOOK: Duration = Duration::from_millis(500);
-/// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
-const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VerifyCommand {

@@ -87,8 +87,9 @@ pub enum MdsError {
     },
     /// The log or the metadata store has lost something that this node acknowledged.
     #[error(
-        "{} is damaged ({why}); if `ogee mds ls` answers, move it away and start this node with \
-         `bootstrap = true`: it joins as a new one; otherwise see: ogee mds recover --help", dir.display()
+        "{} is damaged ({why}); if `ogee mds ls` answers, move it away, start this node with \
+         `bootstrap = true`, and type `ogee mds rm` with its old number; otherwise see: ogee mds \
+         recover --help", dir.display()
     )]
     Damaged {
         /// Its directory.

@@ -18,6 +18,8 @@ use crate::duties;
 use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
 use crate::log::GroupLog;
+use crate::machine::row::AppliedRow;
+use crate::machine::tx::Tx;
 use crate::machine::{MdsMachine, SharedRows};
 use crate::metrics::{self, Metrics};
 use crate::nodes::book::{NodeBook, link_identity};
@@ -185,6 +187,9 @@ impl Node {
                 StoreErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
                 _ => MdsError::at(Stage::Store)(e),
             })?;
+        if Tx::new(&*store).get::<AppliedRow>(&()).map_err(MdsError::at(Stage::Store))?.is_some() {
+            Wal::require(&dir, "wal").map_err(|e| MdsError::damaged(&config.data_dir, &e))?;
+        }
         let options = WalOptions { segment_bytes: SEGMENT_BYTES, ..WalOptions::default() };
         let wal = Wal::open(&dir, "wal", options).await.map_err(|e| match e.kind() {
             WalErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),

@@ -6,7 +6,7 @@ use ogee_chunkserver::store::row::Row;
 use ogee_client::BlockDevice;
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
 use ogee_vm_tests::cluster::Cluster;
-use ogee_vm_tests::flips::{data, id_of};
+use ogee_vm_tests::flips::data;
 use ogee_vm_tests::load::Load;
 
 /// A cluster with one copyset, and a volume whose first row holds data.
@@ -57,10 +57,9 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> Result<()> {
     let cluster = with_one_row("verify-absent").await?;
-    let id = id_of(&cluster, 1)?.to_string();
     cluster.ok(&["scrub", "start", "--watch"])?;
     cluster.kill("cs-3")?;
-    let said = cluster.refused(&["scrub", "start", &id, "--watch"])?;
+    let said = cluster.refused(&["scrub", "start", "--watch"])?;
     ensure!(said.contains("were not compared"), "{said}");
     cluster.shut_down()
 }

@@ -79,8 +79,8 @@ impl CopysetStore {
         self.note(&ChunkStoreError::Record { what: "a record that the other replicas agree on" });
     }
 
-    /// Compares the local rows above `after` and up to `to` with the other replicas. The range may
-    /// hold at most [`COMPARE_ROWS_MAX`] rows. Fails only if a local row cannot be read.
+    /// Compares the local rows above `after` and up to `to` with the other replicas. Rows beyond
+    /// the first [`COMPARE_ROWS_MAX`] stay uncompared. Fails only if a local row cannot be read.
     pub async fn compare(
         self: &Arc<Self>,
         after: Option<RowKey>,
@@ -115,7 +115,14 @@ impl CopysetStore {
             tokio::time::sleep(READ_REPAIR_PAUSE).await;
         }
         let own = self.digests(after, to).await?;
-        let found = judge(&own, &history.lock(), &answers, others.len());
+        let mut found = judge(&own, &history.lock(), &answers, others.len());
+        for cut_off in [&first, &own].into_iter().filter(|digests| !digests.complete) {
+            let last = cut_off.rows.last().map(|row| row.key).or(after);
+            let rest = self.rows_after(last, COMPARE_ROWS_MAX).into_iter();
+            found.uncompared.extend(rest.filter(|key| to.is_none_or(|to| *key <= to)));
+        }
+        found.uncompared.sort_unstable();
+        found.uncompared.dedup();
         drop(history);
         self.state().histories.retain(|history| history.strong_count() > 0);
         Ok(Comparison { peer_error, ..found })

@@ -54,8 +54,8 @@ impl DaemonErrorKind {
 /// The log or the metadata store has lost something that this disk acknowledged.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it is damaged ({0}); if `ogee status` says that all guests are served, move the data directory \
-     away and start once with --new-disk"
+    "it is damaged ({0}); if `ogee status` shows a leader for every copyset, type `ogee cluster out \
+     ID` (see: ogee cluster chunkservers), move the data directory away and start once with --new-disk"
 )]
 pub(super) struct DamagedDisk(String);
 

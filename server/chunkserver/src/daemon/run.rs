@@ -9,7 +9,7 @@ use super::claim::{Identity as DiskIdentity, IdentityClaim, StartOptions};
 use super::config::ChunkserverConfig;
 use super::control::{Control, PeerBook};
 use super::copying::Copying;
-use super::copysets::Copysets;
+use super::copysets::{Copysets, TABLE_REPLICA};
 use super::data_server::DataServer;
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, DamagedDisk};
 use super::load::LoadMeter;
@@ -24,7 +24,7 @@ use super::{damage, mender, reclaiming};
 use crate::store::{ChunkStore, StoreTuning};
 use futures_util::future::BoxFuture;
 use ogee_common::limits;
-use ogee_disk::{DataDir, StoreErrorKind};
+use ogee_disk::{DataDir, MetaStore, StoreError, StoreErrorKind};
 use ogee_metrics::MetricsServer;
 use ogee_proto::data::{Role, use_frame_arena};
 use ogee_proto::link::serve;
@@ -33,6 +33,7 @@ use ogee_proto::service_manager::notify_ready;
 use ogee_raft::{
     AddressBook as _, Identity, RaftProcess, RaftTuning, Wal, WalError, WalErrorKind, WalOptions,
 };
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -99,17 +100,7 @@ impl Process {
         let (dir, superblock, listener, claim, keeper) =
             take_place(config, options, mds.clone()).await?;
         let (own, cluster) = (superblock.id.0, superblock.cluster);
-        let meta = ogee_disk::open_meta(&dir.path("meta"))
-            .map_err(|e| {
-                if e.kind() == StoreErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() }
-            })
-            .map_err(|e| Kind::DataDir.error("open metadata of", &path, e))?;
-        let wal = Wal::open(&dir, "wal", WalOptions::default())
-            .await
-            .map_err(
-                |e| if e.kind() == WalErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() },
-            )
-            .map_err(|e| Kind::DataDir.error("open write-ahead log of", &path, e))?;
+        let (meta, wal) = open_stores(&dir, &path).await?;
         let book = Arc::new(PeerBook::default());
         book.restore(load_book(&*meta));
         let promises = Promises::load(meta.clone(), wal.clone())
@@ -330,4 +321,22 @@ async fn serve_one(accepted: net::Accepted, network: Network, server: Arc<DataSe
     if let Err(error) = serve(stream, server.own, |hello| server.accept(hello)).await {
         tracing::debug!(target: "datapath", %peer, %error, "connection ended");
     }
+}
+
+/// Opens the metadata store and the log of the data directory at `path`.
+async fn open_stores(dir: &DataDir, path: &Path) -> Result<(Arc<dyn MetaStore>, Wal), DaemonError> {
+    let meta_error = |e: StoreError| {
+        let why = if e.kind() == StoreErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() };
+        Kind::DataDir.error("open metadata of", path, why)
+    };
+    let log_error = |e: WalError| {
+        let why = if e.kind() == WalErrorKind::Corrupt { DamagedDisk::by(&e) } else { e.into() };
+        Kind::DataDir.error("open write-ahead log of", path, why)
+    };
+    let meta = ogee_disk::open_meta(&dir.path("meta")).map_err(meta_error)?;
+    if !meta.scan_prefix(TABLE_REPLICA, &[], 1).map_err(meta_error)?.is_empty() {
+        Wal::require(dir, "wal").map_err(log_error)?;
+    }
+    let wal = Wal::open(dir, "wal", WalOptions::default()).await.map_err(log_error)?;
+    Ok((meta, wal))
 }

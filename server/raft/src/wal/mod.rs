@@ -155,6 +155,15 @@ impl Wal {
         Ok(Self { handle: Arc::new(WalHandle { shared, writer: Mutex::new(Some(task)) }) })
     }
 
+    /// Fails with `Corrupt` unless there is a log in `sub`. Call it before [`Wal::open`] if other
+    /// state shows that there was one: a new log would forget votes and acknowledged entries.
+    pub fn require(dir: &DataDir, sub: &str) -> Result<()> {
+        if dir.holds(&format!("{sub}/{}", segments::IDENTITY_NAME)) {
+            return Ok(());
+        }
+        Err(WalError::new(WalErrorKind::Corrupt, "find the log"))
+    }
+
     fn shared(&self) -> &WalShared {
         &self.handle.shared
     }
