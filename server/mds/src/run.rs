@@ -315,7 +315,11 @@ async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
     loop {
         tokio::time::sleep(CHECKPOINT_LOOK).await;
         let applied = group.applied_index();
-        let due = applied - done.min(applied) >= CHECKPOINT_ENTRIES
+        // Each start begins a new segment. So a node that restarts often would fill its disk before
+        // time or entries call for a checkpoint.
+        let is_log_too_long = !raft.trim_log(LOG_BYTES_MAX).await.is_empty();
+        let due = is_log_too_long
+            || applied - done.min(applied) >= CHECKPOINT_ENTRIES
             || (applied > done && at.elapsed() >= CHECKPOINT_INTERVAL);
         if !due {
             continue;

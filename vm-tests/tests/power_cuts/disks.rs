@@ -22,7 +22,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// One for each daemon.
 const DISKS: usize = 6;
-/// Only written pages take memory.
+/// Small enough that a leak at each start fills it. Only written pages take memory.
 const DISK_BYTES: usize = 1 << 30;
 /// A cut keeps or loses each physical sector as a whole.
 const SECTOR_BYTES: usize = 4096;

@@ -119,6 +119,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     vm.run_ok("echo precious >/mnt/kept && sync")?;
 
     // The repository goes away under a guest that reads what it has never read.
+    cluster.logs().expect("the backup below the volume is not read");
     std::fs::rename(&repo, &away).context("take the repository away")?;
     vm.spawn("(dd if=/dev/vda of=/dev/null bs=1M && touch /tmp/read) 2>/tmp/dd")?;
     std::thread::sleep(OUTAGE);
