@@ -512,7 +512,8 @@ fn restored_majority(more: u32) {
     // Most members are restored from yesterday's copy, and go on without the third.
     let third = cluster.all().into_iter().find(|p| !others.contains(p)).expect("three");
     cluster.node(third).checkpoint(1).expect("checkpoint");
-    let applied = cluster.node(third).group(1).applied_index();
+    // It may apply blank entries after the checkpoint, but starts again from there.
+    let applied = cluster.node(third).watched[&1].checkpointed().expect("a checkpoint");
     cluster.all().into_iter().for_each(|p| cluster.kill(p));
     for p in &others {
         std::fs::remove_dir_all(folder(&cluster, *p)).expect("removed");

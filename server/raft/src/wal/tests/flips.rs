@@ -136,10 +136,18 @@ async fn an_opened_log_marks_what_it_found() {
         .iter()
         .rfind(|n| used_bytes(&killed.path().join("wal").join(n)) > 0)
         .expect("a segment");
-    let page = (used_bytes(&killed.path().join("wal").join(last)) - 1) / ALIGN * ALIGN;
+    let path = killed.path().join("wal").join(last);
+    let mut bytes = std::fs::read(&path).expect("read");
+    let mut page = (used_bytes(&path) - 1) / ALIGN * ALIGN;
+    // On a slow machine the process has written its mark. This one is killed before that.
+    if crate::wal::format::u32_at(&bytes[page..], 36) == 0 {
+        bytes[page..].fill(0);
+        std::fs::write(&path, bytes).expect("write");
+        page -= ALIGN;
+    }
     assert!(is_refused_with(killed.path(), last, page).await, "the watermark outlives a process");
-    // After a power cut, its last batch is whatever that may have torn.
-    super::lose_unflushed_watermark(killed.path());
+    // A batch beyond the watermark is whatever a crash may have torn.
+    ogee_disk::Watermark::create(&killed.path().join("wal"), [0; 3]).expect("written");
     assert!(!is_refused_with(killed.path(), last, page).await, "this is a torn tail");
     // Opened once and left idle, then killed again.
     let wal = open(killed.path()).await;

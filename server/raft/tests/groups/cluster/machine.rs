@@ -57,6 +57,11 @@ pub struct Watched {
 }
 
 impl Watched {
+    /// The index of the last checkpoint.
+    pub fn checkpointed(&self) -> Option<u64> {
+        self.saved().applied.pos.map(|pos| pos.index)
+    }
+
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no test panics while it holds the state")
     }
