@@ -416,6 +416,8 @@ impl<D: BlockDevice> Backend<D> {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return };
         let Some(kick) = started_kick(&queue.vring).transpose() else { return };
+        // Classify the guest while a stop must still wait: a stopped ring looks unused.
+        let arrival = self.arrival();
         queue.phase.set_starting(false);
         let kick = match kick {
             Ok(kick) => kick,
@@ -427,7 +429,7 @@ impl<D: BlockDevice> Backend<D> {
         if !self.is_admitted() {
             return;
         }
-        worker.device.guest_starts(self.arrival());
+        worker.device.guest_starts(arrival);
         let mut record = queue.record.lock();
         let again = match self.left_in_flight(index, queue, record.as_mut()) {
             Ok(again) => again,
