@@ -136,7 +136,7 @@ test-postgres: build ## PostgreSQL on a mounted volume through kill -9 (root; ap
 SCENARIOS ?= first_year full_disk alerts console why
 test-operations: build browser old-build ## an operator's days on several hosts: growth, alerts, the console, `why` (root)
 	failed=0; for name in $(SCENARIOS); do OGEE_BIN="$(CARGO_TARGET_DIR)/release/ogee" $(if $(AS_ROOT),sudo -E) \
-		python3 -B vm-tests/operations/$$name.py $(SCENARIO_ARGS) || failed=1; done; exit $$failed
+		python3 -B testing/operations/$$name.py $(SCENARIO_ARGS) || failed=1; done; exit $$failed
 
 # make compat ROWS='qemu-sid nbd' runs some; OGEE_BINARY=path tests that binary, and nothing is compiled.
 compat: $(if $(OGEE_BINARY),,build) ## QEMU, libvirt and NBD clients of three Debian releases on volumes: docs/guide/compatibility.md (root)
@@ -166,7 +166,7 @@ test-sim: build ## the whole cluster simulated in one thread, by seed; planted b
 	CARGO_TARGET_$(HOST_TRIPLE)_RUNNER="nice -n 10" cargo test $(CARGO_FLAGS) --test sim
 
 # make sim SEEDS=2000 FROM=1 JOBS=2; make sim SEED=7 replays one (with RUST_LOG=debug it talks); CANARY=skip-fence plants a bug.
-# PROFILE=disasters: replicas that move, old metadata, lost and cloned disks (vm-tests/tests/sim/disasters.rs).
+# PROFILE=disasters: replicas that move, old metadata, lost and cloned disks (testing/sim/tests/sim/disasters.rs).
 SEEDS ?= 1000000
 FROM ?= 1
 JOBS ?= 2
@@ -176,7 +176,7 @@ sim: rocksdb ## simulate seed after seed, without end unless SEEDS= is given
 fuzz: rocksdb ## libFuzzer on each decoder for a minute (the gate replays what it found)
 	scripts/fuzz.sh
 
-# BENCH_ARGS is for the driver: `make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'`; bench/examples/bench says what there is.
+# BENCH_ARGS is for the driver: `make bench BENCH_ARGS='--only ogee/ --reps 3 --keep'`; bench/driver/src says what there is.
 BENCH_ARGS ?=
 bench: dist old-build ## measure Ogee beside its earlier build, Ceph, qemu-storage-daemon and the raw disk: BENCHMARKS.md, target/bench.json
 	scripts/bench/install-deps.sh

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs each fuzz target for a while: scripts/fuzz.sh [SECONDS [TARGET...]]. Needs cargo-fuzz (installed from crates.io when missing).
-# New inputs go to a folder outside the checkout; with KEEP=1 the corpora are minimised into vm-tests/fuzz/corpus afterwards.
+# New inputs go to a folder outside the checkout; with KEEP=1 the corpora are minimised into testing/fuzz/corpus afterwards.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../vm-tests"
 seconds=${1:-60}
@@ -12,7 +12,7 @@ if [ $# -eq 0 ]; then
     mapfile -t all < <(sed -n 's/.*\(target(\|name: \)"\([a-z0-9_]*\)".*/\2/p' src/fuzz/mod.rs)
     set -- "${all[@]}"
 fi
-[ $# -gt 0 ] || { echo "fuzz: no targets found in vm-tests/src/fuzz/mod.rs" >&2; exit 1; }
+[ $# -gt 0 ] || { echo "fuzz: no targets found in testing/fuzz/src/lib.rs" >&2; exit 1; }
 for name in "$@"; do
     found=$CARGO_TARGET_DIR/corpus/$name
     mkdir -p "$found" "fuzz/corpus/$name"

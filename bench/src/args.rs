@@ -4,10 +4,10 @@ use super::phase::Timing;
 use super::plan::{Mix, Order, Verb};
 use super::procs::Process;
 use clap::{Args, ValueEnum};
+use ogee_cli_support::error::{CliError, ErrorKind};
 use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_host::error::{CliError, ErrorKind};
 use std::path::PathBuf;
 use std::time::Duration;
 

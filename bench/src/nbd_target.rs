@@ -11,7 +11,7 @@ mod link;
 use super::plan::Verb;
 use super::target::{Cause, IoBuffer, IoResult, Source, Target, TargetError};
 use link::{Link, Request};
-use ogee_host::error::{CliError, ErrorKind};
+use ogee_cli_support::error::{CliError, ErrorKind};
 use ogee_nbd::client::{self, ClientError, Negotiated};
 use ogee_nbd::wire::command;
 use std::cell::RefCell;

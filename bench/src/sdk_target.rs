@@ -7,8 +7,8 @@
 use super::plan::Verb;
 use super::target::{IoBuffer, IoResult, Source, Target, TargetError};
 use bytes::{Bytes, BytesMut};
+use ogee_cli_support::error::CliError;
 use ogee_client::{BlockDevice, IoError, IoErrorKind, ReadData, ReadPiece};
-use ogee_host::error::CliError;
 
 /// Opens the same device for each job.
 #[derive(Debug, Clone)]

@@ -6,7 +6,7 @@
 //! - Futures are not dropped before they complete, except when the process exits.
 
 use super::plan::Verb;
-use ogee_host::error::CliError;
+use ogee_cli_support::error::CliError;
 use std::error::Error;
 
 pub(crate) type Cause = Box<dyn Error + Send + Sync>;

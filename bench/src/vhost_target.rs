@@ -13,8 +13,8 @@ mod ring;
 
 use super::plan::Verb;
 use super::target::{Cause, IoBuffer, IoResult, Source, Target, TargetError};
+use ogee_cli_support::error::{CliError, ErrorKind};
 use ogee_common::limits::SECTOR_BYTES;
-use ogee_host::error::{CliError, ErrorKind};
 use ring::{ENTRIES_MAX, QueueShape, Request, Ring, RingError, SharedMemory};
 use std::cell::RefCell;
 use std::fmt::Display;

@@ -9,7 +9,7 @@ use crate::{
 use clap::error::ErrorKind as ClapKind;
 use clap::{Parser, Subcommand};
 use ogee_bench::BenchArgs;
-use ogee_host::fail;
+use ogee_cli_support::fail;
 use std::ffi::OsString;
 
 const AFTER_HELP: &str = "\

@@ -4,10 +4,10 @@ use crate::Result;
 use crate::connect::{Context, end_reading, open_for_reading};
 use crate::output::{Progress, elapsed_seconds};
 use clap::Args;
+use ogee_cli_support::fail::Doing;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
-use ogee_host::fail::Doing;
 use serde::Serialize;
 
 #[derive(Debug, Clone, Args)]

@@ -9,11 +9,11 @@ use crate::Result;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Output, Progress};
 use clap::Args;
+use ogee_cli_support::fail::{self, Doing, OrError};
 use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume,
 };
 use ogee_common::name::VolumeRef;
-use ogee_host::fail::{self, Doing, OrError};
 use ogee_proto::net::{Network, TlsConfig};
 use ogee_setup::host_conf::{self, HostConf};
 use ogee_snapclone::Repositories;

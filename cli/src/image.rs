@@ -9,13 +9,15 @@ use crate::signals::StopSignals;
 use crate::volume::{sector_size, volume_size};
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
+use ogee_cli_support::fail::Doing;
+use ogee_cli_support::half_made::{
+    VolumeSpec, create, fill_with, or_take_back, refuse_taken, rename,
+};
+use ogee_cli_support::work::unless_stopped;
 use ogee_client::Volume;
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
-use ogee_host::fail::Doing;
-use ogee_host::half_made::{VolumeSpec, create, fill_with, or_take_back, refuse_taken, rename};
-use ogee_host::work::unless_stopped;
 use ogee_image::import::{
     Image, ImageFormat, ImageRequest, OpenedImage, SafetyOverrides, WantedChecksum, has_gpt,
     rounded_up, sector_bytes, target_size, warnings,

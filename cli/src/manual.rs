@@ -7,7 +7,7 @@ use crate::{Context, Result};
 use clap::{Args, CommandFactory};
 use clap_complete::Shell;
 use clap_mangen::Man;
-use ogee_host::fail::OrError;
+use ogee_cli_support::fail::OrError;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 

@@ -6,11 +6,11 @@
 
 use crate::Result;
 use clap::Args;
+use ogee_cli_support::fail::{self, Doing};
 use ogee_client::MdsClient;
 use ogee_common::name::VolumePath;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
 use ogee_common::size::ByteLen;
-use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::collections::BTreeMap;

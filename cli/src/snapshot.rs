@@ -8,10 +8,10 @@ use crate::trash::how_to_restore;
 use crate::volume::VolumeDetails;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_cli_support::fail::Doing;
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
-use ogee_host::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -168,7 +168,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             }
         },
         SnapshotCommand::Ls { volume } => {
-            let found = ogee_host::lookup::snapshots(&mds, &volume).await?;
+            let found = ogee_cli_support::lookup::snapshots(&mds, &volume).await?;
             let snapshots: Vec<SnapshotView> = found.into_iter().map(SnapshotView::from).collect();
             out.result(&snapshots, |s| listing(s))
         }
@@ -228,7 +228,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
 pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()> {
     let mds = context.connected_mds().await?;
     let snapshot = args.snapshot;
-    let before = ogee_host::lookup::stat(&mds, &snapshot.volume).await?.size_bytes;
+    let before = ogee_cli_support::lookup::stat(&mds, &snapshot.volume).await?.size_bytes;
     let request = m::RollbackVolumeRequest {
         path: snapshot.volume.to_string(),
         snapshot: snapshot.name.clone(),

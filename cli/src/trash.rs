@@ -4,10 +4,10 @@ use crate::output::{counted, date, or_dash, table};
 use crate::sdk_error::call_failed;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_cli_support::fail::{self, Doing};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
-use ogee_host::fail::{self, Doing};
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 

@@ -9,9 +9,9 @@ use crate::connect::{Context, Mds};
 use crate::output::joined;
 use crate::scrub::{BEGIN_LIMIT, ScrubView, judge, show_progress, text};
 use clap::Subcommand;
+use ogee_cli_support::fail::{self, Doing};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
-use ogee_host::fail::{self, Doing};
 use ogee_proto::mds as m;
 use std::time::Duration;
 

@@ -3,11 +3,11 @@
 use crate::output::{counted, table};
 use crate::{Context, Result, qos};
 use clap::Args;
+use ogee_cli_support::blame::{DelayCause, blame};
+use ogee_cli_support::fail::Doing;
 use ogee_common::clock::Micros;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
-use ogee_host::blame::{DelayCause, blame};
-use ogee_host::fail::Doing;
 use ogee_proto::{mds as m, volume_limits};
 use serde::Serialize;
 use std::mem::discriminant;

@@ -114,7 +114,7 @@ fn unsafe_code_is_contained() {
         "server/disk/src/cold_reads.rs",
         "vhost-blk/src/handover/exchange.rs",
         "vhost-blk/tests/it/independent_driver.rs",
-        "vm-tests/tests/sim/entropy.rs",
+        "testing/sim/tests/sim/entropy.rs",
     ];
     let allows = |text: &str| {
         let allowing = |l: &str| {
@@ -131,7 +131,7 @@ fn unsafe_code_is_contained() {
 fn only_the_simulation_switches_itself_on() {
     let switches = ["sim::plant(", "sim::set_ns(", "use_wire(Some", "ogee_disk::simulate("];
     let elsewhere = |(n, t): &(String, String)| {
-        !n.starts_with("vm-tests/tests/sim/") && switches.iter().any(|s| t.contains(s))
+        !n.starts_with("testing/sim/tests/sim/") && switches.iter().any(|s| t.contains(s))
     };
     let bad: Vec<_> = sources().into_iter().filter(elsewhere).map(|(n, _)| n).collect();
     report("files that switch the simulation on", &bad);

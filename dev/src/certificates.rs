@@ -4,7 +4,7 @@
 
 use super::record::DevClusterRecord;
 use crate::Result;
-use ogee_host::fail::OnFile;
+use ogee_cli_support::fail::OnFile;
 use ogee_proto::net::{KEY_FILE, TlsConfig};
 use ogee_setup::tls::{self, Holder};
 use std::path::{Path, PathBuf};

@@ -33,9 +33,9 @@ pub use record::{is_dev_dir, mds_addrs};
 pub use up::{UpRequest, up};
 
 use error::CliError;
+use ogee_cli_support::error;
+use ogee_cli_support::fail::{Doing, OnFile, OrError};
 use ogee_client::{Cluster, ClusterConfig};
-use ogee_host::error;
-use ogee_host::fail::{Doing, OnFile, OrError};
 use ogee_proto::net::Network;
 use record::DevClusterRecord;
 use std::path::{Path, PathBuf};

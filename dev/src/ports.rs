@@ -4,9 +4,9 @@
 //! while the daemon is down, even a connection to that very daemon (a TCP self-connect).
 
 use crate::Result;
+use ogee_cli_support::fail::{self, OrError};
 use ogee_common::clock::now;
 use ogee_common::rng;
-use ogee_host::fail::{self, OrError};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 

@@ -6,9 +6,9 @@
 
 use super::layout::DaemonPlace;
 use crate::Result;
-use ogee_host::fail::{OnFile, OrError};
-use ogee_host::process::{DETACH_VARIABLE, ProcessHandle, program};
-use ogee_host::replace_file;
+use ogee_cli_support::fail::{OnFile, OrError};
+use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, program};
+use ogee_cli_support::replace_file;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
@@ -40,7 +40,7 @@ pub fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
 /// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
 pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child> {
     let log = daemon.log();
-    let out = ogee_host::open_to_append(&log)?;
+    let out = ogee_cli_support::open_to_append(&log)?;
     let err = out.try_clone().on_file("open", &log)?;
     let spawned = Command::new(program())
         .arg0("ogee")

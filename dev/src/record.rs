@@ -11,9 +11,9 @@
 //! The file is replaced atomically by rename. The rest of the folder layout derives from it.
 
 use crate::Result;
-use ogee_host::fail::{self, OrError};
-use ogee_host::replace_file;
-use ogee_host::text::read_if_there;
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::replace_file;
+use ogee_cli_support::text::read_if_there;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;

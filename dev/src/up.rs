@@ -4,7 +4,7 @@ use super::ready::{self, Member};
 use super::record::DevClusterRecord;
 use super::{certificates, layout, ports};
 use crate::{DevCluster, Result};
-use ogee_host::fail::{self, OnFile};
+use ogee_cli_support::fail::{self, OnFile};
 use std::path::Path;
 use std::time::Duration;
 

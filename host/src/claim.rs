@@ -30,9 +30,9 @@
 //! foreign files are never modified; the file stays while the volume may be attached, and is
 //! removed once the volume is detached and no guest is waiting.
 
-use crate::error::{CliError, Result};
-use crate::fail::{self, OnFile, OrError};
-use crate::{beside, folder_of, lock_file, process};
+use ogee_cli_support::error::{CliError, Result};
+use ogee_cli_support::fail::{self, OnFile, OrError};
+use ogee_cli_support::{beside, folder_of, lock_file, process};
 use ogee_common::id::VolumeId;
 use ogee_common::rng;
 use rustix::fs::OFlags;
@@ -308,7 +308,7 @@ impl Claim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use ogee_cli_support::error::ErrorKind;
 
     #[test]
     fn a_dead_daemon_is_followed_as_the_same_client_and_a_live_one_is_not() {

@@ -11,9 +11,9 @@
 //! Invariant: an outdated record becomes the marker by a rename, before a new record is written and
 //! before anything is served. Nothing is synced, because an older record only refuses more.
 
-use crate::error::{CliError, Result};
-use crate::fail::OnFile;
-use crate::{beside, folder_of};
+use ogee_cli_support::error::{CliError, Result};
+use ogee_cli_support::fail::OnFile;
+use ogee_cli_support::{beside, folder_of};
 use ogee_client::Volume;
 use ogee_common::id::{AttachEpoch, LayerId};
 use ogee_common::limits::RECOVERY_IDS_SKIPPED;

@@ -3,9 +3,9 @@
 //! A reply is limited to [`VHOST_CONTROL_REPLY_BYTES_MAX`] bytes and must arrive within
 //! [`VHOST_CONTROL_REPLY_LIMIT`]. A timeout does not cancel the request in the daemon.
 
-use crate::error::{CliError, ErrorKind};
-use crate::fail;
 use crate::vhost::protocol::{Reply, Request, parse_reply, request_line};
+use ogee_cli_support::error::{CliError, ErrorKind};
+use ogee_cli_support::fail;
 use ogee_common::limits::{VHOST_CONTROL_REPLY_BYTES_MAX, VHOST_CONTROL_REPLY_LIMIT};
 use std::io::{self, ErrorKind as IoKind};
 use std::path::Path;

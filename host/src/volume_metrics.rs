@@ -2,7 +2,7 @@
 //!
 //! Invariant: this only reads counters and does not affect the IO path.
 
-use crate::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_client::{LATENCY_BUCKETS, OpStats, Volume, VolumeStats};
 use ogee_metrics::{Figures, Latencies, MetricsServer, Page};
 use std::collections::BTreeMap;

@@ -7,9 +7,9 @@
 use crate::Result;
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use clap::Args;
+use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_client::{BlockDevice, Volume};
 use ogee_common::clock;
-use ogee_host::fail::{self, OnFile, OrError};
 use ogee_nbd::ListenOn;
 use std::ffi::OsString;
 use std::fs::File;

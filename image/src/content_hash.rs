@@ -6,9 +6,9 @@ use crate::Result;
 use crate::copy_out::{Sink, copy_out};
 use crate::sparse::zero_pieces;
 use crate::tree_hash::TreeHash;
+use ogee_cli_support::progress::Progress;
+use ogee_cli_support::text::hex;
 use ogee_client::{BlockDevice, ReadData, ReadPiece};
-use ogee_host::progress::Progress;
-use ogee_host::text::hex;
 use sha2::{Digest, Sha256};
 
 #[derive(Debug, Default)]

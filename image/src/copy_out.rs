@@ -8,10 +8,10 @@
 use crate::Result;
 use crate::sdk_error::io_failed;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
+use ogee_cli_support::fail::OrError;
+use ogee_cli_support::progress::Progress;
 use ogee_client::{BlockDevice, Extent, ExtentKind, ExtentWalk, IoError, Moment, ReadData};
 use ogee_common::limits::REQUEST_BYTES_MAX;
-use ogee_host::fail::OrError;
-use ogee_host::progress::Progress;
 use tokio::sync::mpsc;
 
 /// Bounds both the reads in flight and the sink's queue, to 16 MiB each.

@@ -1,9 +1,9 @@
 //! Serves a device over NBD to one child process, on a socket in a folder private to this user.
 
 use crate::Result;
+use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_client::BlockDevice;
 use ogee_common::rng;
-use ogee_host::fail::{self, OnFile, OrError};
 use ogee_nbd::{Export, ListenOn, NbdConfig, NbdServer};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-# The rules with their real durations, on made-up series. vm-tests/operations/alerts.py runs this.
+# The rules with their real durations, on made-up series. testing/operations/alerts.py runs this.
 rule_files: [ogee.rules.yml]
 evaluation_interval: 1m
 tests:

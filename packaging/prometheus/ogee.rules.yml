@@ -1,5 +1,5 @@
 # Alerts for Prometheus; docs/guide/monitoring.md says how to use them.
-# vm-tests/operations/alerts.py makes the fault of every alert. Every action is safe to follow.
+# testing/operations/alerts.py makes the fault of every alert. Every action is safe to follow.
 # "page": somebody gets up. "ticket": somebody looks at it today.
 groups:
   - name: ogee

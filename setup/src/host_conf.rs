@@ -4,7 +4,7 @@
 //! `EnvironmentFile=`. The host's daemon units read the same file.
 
 use crate::Result;
-use ogee_host::text::read_if_there;
+use ogee_cli_support::text::read_if_there;
 use std::collections::HashMap;
 use std::path::PathBuf;
 

@@ -11,8 +11,8 @@ pub mod tls;
 
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use error::CliError;
-use ogee_host::error;
-use ogee_host::fail::{self, Doing, OnFile, OrError};
+use ogee_cli_support::error;
+use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
 use std::io::{self, Write};

@@ -6,9 +6,9 @@
 use crate::Result;
 use crate::error::CliError;
 use ogee_chunkserver::ChunkserverConfig;
+use ogee_cli_support::fail;
+use ogee_cli_support::text::read_if_there;
 use ogee_common::name::check_name;
-use ogee_host::fail;
-use ogee_host::text::read_if_there;
 use ogee_mds::{MdsConfig, PeerConfig};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

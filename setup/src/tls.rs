@@ -6,8 +6,8 @@
 
 use crate::Result;
 use crate::error::CliError;
+use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_common::clock;
-use ogee_host::fail::{OnFile, OrError};
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

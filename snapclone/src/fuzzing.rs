@@ -1,4 +1,4 @@
-//! Runs this crate's decoders on untrusted bytes, for the fuzz targets in `vm-tests/src/fuzz`. Each
+//! Runs this crate's decoders on untrusted bytes, for the fuzz targets in `testing/fuzz/src`. Each
 //! function panics if a decoder violates its contract. Not a public API.
 
 use crate::index::{leaf_content, open_index, parse_leaf, seal_index};

@@ -11,9 +11,9 @@
 //! Used with [`QemuDisk::Appliance`](crate::qemu::QemuDisk::Appliance). The guest mounts it with
 //! [`Appliance::mount`]. Invariant: the disk belongs to one test.
 
-use crate::places;
 use crate::vm::Vm;
 use anyhow::{Context, Result, bail, ensure};
+use ogee_testkit::places;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;

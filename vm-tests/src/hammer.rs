@@ -3,9 +3,9 @@
 //!
 //! Invariant: the load stops at the first error or mismatch, and every later query fails with it.
 
-use crate::deadline::wait_for;
 use crate::vm::Vm;
 use anyhow::{Context, Result, ensure};
+use ogee_testkit::deadline::wait_for;
 use std::time::Duration;
 
 /// Timeout for any stall. Tests check their own tighter limits with [`Hammer::longest_round`].

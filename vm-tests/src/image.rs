@@ -1,8 +1,8 @@
 //! The golden image that guests boot from. `scripts/mkimage.sh` builds it once into the cache.
 //! Tests never write to it; they import it into a cluster or copy it.
 
-use crate::places;
 use anyhow::{Context, Result, bail, ensure};
+use ogee_testkit::places;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

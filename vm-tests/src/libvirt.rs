@@ -8,14 +8,14 @@
 //! libvirtd dies with the thread that started it. It detaches its QEMUs, so the [`Reaper`] finds
 //! and kills them through libvirt's pid files in the folder.
 
-use crate::console::Console;
-use crate::deadline::wait_for;
-use crate::places;
-use crate::process::{is_alive, kill_now, run, send, tied, wait_exit};
-use crate::reaper::Reaper;
 use crate::shell::Shell;
 use crate::vm::BOOT_LIMIT;
 use anyhow::{Context, Result, bail, ensure};
+use ogee_testkit::console::Console;
+use ogee_testkit::deadline::wait_for;
+use ogee_testkit::places;
+use ogee_testkit::process::{is_alive, kill_now, run, send, tied, wait_exit};
+use ogee_testkit::reaper::Reaper;
 use rustix::process::{Signal, getgid, getuid};
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown};

@@ -4,10 +4,10 @@
 //! successful migration, the source stays paused and connected to its daemon until the test ends
 //! it.
 
-use crate::deadline::wait_for;
 use crate::qmp::Qmp;
 use crate::vm::Vm;
 use anyhow::{Context, Result, ensure};
+use ogee_testkit::deadline::wait_for;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;

@@ -5,10 +5,11 @@
 //! create virtual machines but not run an ordinary kernel. The result is cached per QEMU version
 //! and host boot.
 
-use crate::console::Console;
 use crate::image::{Image, PROBE_ARGUMENT, PROBE_MARKER};
-use crate::{places, process};
 use anyhow::{Context, Result};
+use ogee_testkit::console::Console;
+use ogee_testkit::vhost::VhostBackend;
+use ogee_testkit::{places, process};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -42,6 +43,13 @@ pub enum QemuDisk {
         /// Guest memory.
         memory_mib: u32,
     },
+}
+
+impl QemuDisk {
+    /// The disk that `backend` serves.
+    pub fn of(backend: &VhostBackend) -> Self {
+        Self::VhostUser { socket: backend.socket().to_owned() }
+    }
 }
 
 impl QemuDisk {

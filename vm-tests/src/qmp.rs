@@ -1,8 +1,8 @@
 //! A minimal QMP client: one command at a time, events skipped (QEMU's "QMP protocol
 //! specification").
 
-use crate::deadline::wait_for;
 use anyhow::{Context, Result, bail};
+use ogee_testkit::deadline::wait_for;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;

@@ -4,10 +4,10 @@
 //! delimit its output and exit code whatever the terminal does. Every wait has a timeout. This
 //! module does not start or stop guests.
 
-use crate::console::Console;
-use crate::deadline::wait_for;
 use crate::image::READY_MARKER;
 use anyhow::{Context, Result, ensure};
+use ogee_testkit::console::Console;
+use ogee_testkit::deadline::wait_for;
 use std::fmt;
 use std::io::Write;
 use std::time::Duration;

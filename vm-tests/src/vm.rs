@@ -4,14 +4,14 @@
 //! `quit`. Dropping a guest kills its QEMU. If the guest was not shut down, a test is failing, so
 //! the drop also prints the tail of the console.
 
-use crate::console::Console;
-use crate::places;
-use crate::process::{kill_now, tied, wait_exit};
 use crate::qemu::{Accelerator, Qemu, QemuDisk};
 use crate::qmp::Qmp;
-use crate::reaper::Reaper;
 use crate::shell::Shell;
 use anyhow::{Context, Result, bail, ensure};
+use ogee_testkit::console::Console;
+use ogee_testkit::places;
+use ogee_testkit::process::{kill_now, tied, wait_exit};
+use ogee_testkit::reaper::Reaper;
 use serde_json::json;
 use std::fs::File;
 use std::path::{Path, PathBuf};

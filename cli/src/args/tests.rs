@@ -173,7 +173,7 @@ fn every_command_has_an_example_or_subcommands_and_exit_codes_are_documented() {
 }
 
 /// Who takes a volume from another client checks everything first.
-/// `vm-tests/tests/process/taking.rs` has a table of these commands and of the reasons to refuse
+/// `testing/process/tests/process/taking.rs` has a table of these commands and of the reasons to refuse
 /// them: a new one belongs there too.
 #[test]
 fn the_commands_that_take_volumes_are_known() {

@@ -13,15 +13,15 @@ use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{Context, Result, names};
 use clap::Args;
+use ogee_cli_support::fail::{self, Doing, OrError};
+use ogee_cli_support::half_made::{VolumeSpec, create_on, volume_bytes_for};
+use ogee_cli_support::lookup::open_to_write;
+use ogee_cli_support::work::unless_stopped;
 use ogee_client::{BlockDevice, Cluster};
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
-use ogee_host::fail::{self, Doing, OrError};
-use ogee_host::half_made::{VolumeSpec, create_on, volume_bytes_for};
-use ogee_host::lookup::open_to_write;
-use ogee_host::work::unless_stopped;
 use ogee_image::boot::BootArgs;
 use ogee_proto::mds as m;
 use ogee_snapclone::{Index, Repositories, Repository, compare, parent_of};
@@ -129,7 +129,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
     }
     if let Some(file) = &args.report {
         let json = serde_json::to_string_pretty(&report).or_failure("write the report as JSON")?;
-        let written = ogee_host::replace_file(file, &format!("{json}\n"));
+        let written = ogee_cli_support::replace_file(file, &format!("{json}\n"));
         // The drill's own error takes precedence.
         if done.is_ok() {
             written?;

@@ -5,9 +5,9 @@ use crate::output::joined;
 use crate::sdk_error::io_failed;
 use crate::{Context, Result};
 use clap::Args;
+use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::shell_words;
 use ogee_common::name::check_name;
-use ogee_host::fail::{self, Doing};
-use ogee_host::shell_words;
 use ogee_snapclone::{
     Index, Place, RepoError, RepoErrorKind, Repositories, Repository, TransferError,
 };

@@ -5,8 +5,8 @@ use super::list::OneArgs;
 use super::place::{RepoArgs, repo_failed};
 use crate::{Context, Result};
 use clap::Subcommand;
+use ogee_cli_support::fail::OrError;
 use ogee_common::size::ByteLen;
-use ogee_host::fail::OrError;
 use ogee_snapclone::BootProfile;
 use std::path::PathBuf;
 

@@ -11,18 +11,18 @@ use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{Context, Result, names, task};
 use clap::Args;
+use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::half_made::{
+    ReplacedVolume, VolumeSpec, create, create_on, fill_with, or_take_back, refuse_taken, rename,
+    take_place, volume_bytes_for,
+};
+use ogee_cli_support::lookup::whole;
+use ogee_cli_support::work::unless_stopped;
 use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
 use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_host::fail::{self, Doing};
-use ogee_host::half_made::{
-    ReplacedVolume, VolumeSpec, create, create_on, fill_with, or_take_back, refuse_taken, rename,
-    take_place, volume_bytes_for,
-};
-use ogee_host::lookup::whole;
-use ogee_host::work::unless_stopped;
 use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_snapclone::service::{RestoreTask, Work};
 use ogee_snapclone::{BackupId, Index, RepoErrorKind, Repository, Throttle, parent_of, restore};

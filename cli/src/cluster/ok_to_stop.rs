@@ -3,7 +3,7 @@
 use super::OkToStopArgs;
 use crate::output::{counted, joined};
 use crate::{Context, Result};
-use ogee_host::fail::{self, Doing};
+use ogee_cli_support::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};

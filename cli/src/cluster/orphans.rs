@@ -2,7 +2,7 @@
 
 use crate::output::table;
 use crate::{Context, Result};
-use ogee_host::fail::{self, Doing};
+use ogee_cli_support::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 

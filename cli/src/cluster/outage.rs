@@ -3,9 +3,9 @@
 use crate::output::table;
 use crate::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use ogee_cli_support::fail::Doing;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
-use ogee_host::fail::Doing;
 use ogee_proto::{MdsErrorKind, mds as m};
 use serde::Serialize;
 use std::collections::HashMap;
@@ -65,8 +65,11 @@ pub(super) async fn run(context: &Context) -> Result<()> {
     let copysets = mds.list_copysets().await.doing(doing)?.copysets;
     let troubled: HashMap<_, _> =
         copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
-    let volumes =
-        if troubled.is_empty() { vec![] } else { ogee_host::lookup::list(&mds, "", true).await? };
+    let volumes = if troubled.is_empty() {
+        vec![]
+    } else {
+        ogee_cli_support::lookup::list(&mds, "", true).await?
+    };
     let calls = stream::iter(volumes).map(|volume| affected(&mds, volume, &troubled));
     let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.doing(doing)?;
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();

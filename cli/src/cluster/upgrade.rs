@@ -3,7 +3,7 @@
 use super::UpgradeArgs;
 use crate::output::{Table, counted};
 use crate::{Context, Result};
-use ogee_host::fail::Doing;
+use ogee_cli_support::fail::Doing;
 use ogee_proto::mds as m;
 use serde::Serialize;
 

@@ -4,9 +4,9 @@ use super::{DaemonArgs, allow_many_files, on_one_thread};
 use crate::Result;
 use clap::Args;
 use ogee_chunkserver::{ChunkserverConfig, StartOptions};
+use ogee_cli_support::fail::OrError;
+use ogee_cli_support::process::detach_if_asked;
 use ogee_dev::NEW_DISK_VARIABLE;
-use ogee_host::fail::OrError;
-use ogee_host::process::detach_if_asked;
 use ogee_setup::refuse_root_on;
 
 #[derive(Debug, Clone, Args)]

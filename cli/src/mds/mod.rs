@@ -7,7 +7,7 @@ use crate::daemon::{self, DaemonArgs};
 use crate::output::{counted, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_host::fail::{self, Doing};
+use ogee_cli_support::fail::{self, Doing};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::path::PathBuf;

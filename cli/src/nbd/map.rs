@@ -8,14 +8,14 @@ use crate::connect::{Context, cluster_arguments};
 use crate::error::{CliError, ErrorKind};
 use crate::output::{joined, or_dash, table};
 use clap::Args;
+use ogee_cli_support::fail::{self, Doing, OrError};
+use ogee_cli_support::process::DETACH_VARIABLE;
+use ogee_cli_support::work::blocking;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
-use ogee_host::fail::{self, Doing, OrError};
 use ogee_host::nbd::map::{
     self as mapping, DIR_DEFAULT, Mapped, MappingFiles, MappingPlan, MappingRecord, records,
 };
-use ogee_host::process::DETACH_VARIABLE;
-use ogee_host::work::blocking;
 use ogee_proto::mds::StatVolumeRequest;
 use std::path::{Path, PathBuf};
 

@@ -11,8 +11,8 @@
 
 use super::options::MapOptions;
 use crate::Result;
+use ogee_cli_support::fail::{self, OnFile};
 use ogee_common::name::VolumeRef;
-use ogee_host::fail::{self, OnFile};
 use std::path::Path;
 
 pub(crate) const TABLE_DEFAULT: &str = "/etc/ogee/nbdtab";

@@ -9,13 +9,13 @@ mod columns;
 mod time;
 
 pub(crate) use columns::table;
+pub(crate) use ogee_cli_support::progress::Progress;
 pub(crate) use ogee_common::table::Table;
-pub(crate) use ogee_host::progress::Progress;
 pub(crate) use time::{bytes_per_second, date, elapsed_ms, elapsed_seconds, milliseconds};
 
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
-use ogee_host::fail::OrError;
+use ogee_cli_support::fail::OrError;
 use serde::Serialize;
 use std::fmt::Display;
 use std::io::Write;

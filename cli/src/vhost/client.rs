@@ -6,9 +6,9 @@ use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::error::CliError;
 use crate::output::{date, or_dash, table};
 use crate::{Context, Result};
+use ogee_cli_support::fail::{self, Doing, OnFile};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
-use ogee_host::fail::{self, Doing, OnFile};
 use ogee_host::vhost::protocol::{
     Attach, Detach, Figures, KindFigures, Listed, Reply, Request, Which,
 };

@@ -8,9 +8,9 @@
 use super::{HookArgs, client};
 use crate::Result;
 use crate::error::ErrorKind;
+use ogee_cli_support::fail::{Doing, OrError};
+use ogee_cli_support::shell_words;
 use ogee_common::limits::VHOST_QUEUES_MAX;
-use ogee_host::fail::{Doing, OrError};
-use ogee_host::shell_words;
 use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
 use ogee_host::vhost::spec::Spec;
 use ogee_host::vhost_control::ask;

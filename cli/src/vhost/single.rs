@@ -3,12 +3,12 @@
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
 use clap::Args;
+use ogee_cli_support::fail::{Doing, OnFile};
+use ogee_cli_support::shell_words;
 use ogee_client::Cluster;
 use ogee_common::limits::PAGE_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
-use ogee_host::fail::{Doing, OnFile};
-use ogee_host::shell_words;
 use ogee_host::vhost::Launcher;
 use ogee_host::vhost::protocol::Listed;
 use ogee_host::vhost::single::{self, SingleConfig};

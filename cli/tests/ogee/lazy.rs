@@ -11,7 +11,7 @@ use ogee_common::limits::BACKUP_BLOCK_BYTES_MIN;
 use ogee_common::name::VolumeRef;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
-use ogee_vm_tests::logs::LogCheck;
+use ogee_testkit::logs::LogCheck;
 use serde_json::Value;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;

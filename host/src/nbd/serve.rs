@@ -7,14 +7,16 @@
 
 use super::file_device::FileDevice;
 use crate::claim::Claim;
-use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::{self, Doing, OnFile, OrError};
-use crate::logging;
-use crate::lookup::moment_of;
-use crate::open::{close_volume, look_up_incoming, look_up_known, look_up_served, open_same};
 use crate::served::{ServedRecord, VolumeVersion};
-use crate::signals::StopSignals;
 use crate::volume_metrics::{self, serve_figures};
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
+use ogee_cli_support::logging;
+use ogee_cli_support::lookup::moment_of;
+use ogee_cli_support::open::{
+    close_volume, look_up_incoming, look_up_known, look_up_served, open_same,
+};
+use ogee_cli_support::signals::StopSignals;
 use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;

@@ -10,8 +10,8 @@
 
 use super::daemon::Daemon;
 use super::protocol::{ControlRefusal, Reply, parse_request, reply_line};
-use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::OnFile;
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::fail::OnFile;
 use ogee_common::limits::{
     VHOST_CONTROL_ACCEPT_PAUSE, VHOST_CONTROL_CONNECTIONS_MAX, VHOST_CONTROL_IDLE,
     VHOST_CONTROL_LINE_BYTES_MAX,

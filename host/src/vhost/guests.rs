@@ -9,8 +9,8 @@
 use super::daemon::DaemonContext;
 use super::known::{AttachHistory, LaterWriter};
 use super::state::SavedAttachment;
-use crate::open::look_up_known;
-use crate::process::this_boot;
+use ogee_cli_support::open::look_up_known;
+use ogee_cli_support::process::this_boot;
 use ogee_common::name::VolumeRef;
 use ogee_proto::{MdsErrorKind, mds};
 use serde::{Deserialize, Serialize};
@@ -79,7 +79,7 @@ async fn given_back(
     match look_up_known(&site.cluster, name, volume_id).await {
         Ok(found)
             if found.attached && epoch.0 != 0 && known.since(&found) == LaterWriter::Nobody => {}
-        Err(error) if error.kind() != crate::error::ErrorKind::NotFound => {
+        Err(error) if error.kind() != ogee_cli_support::error::ErrorKind::NotFound => {
             return Err(error.chain());
         }
         _ => return Ok(()),

@@ -14,8 +14,8 @@
 //! program, so there is only one version so far.
 
 use super::spec::Spec;
-use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::{self, OrError};
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::fail::{self, OrError};
 use ogee_common::limits::VHOST_CONTROL_LINE_BYTES_MAX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;

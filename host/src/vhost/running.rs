@@ -7,10 +7,10 @@
 
 use super::daemon::{DaemonContext, DaemonMode};
 use super::spec::Spec;
-use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::{self, OrError};
-use crate::logging;
-use crate::open::{close_incoming, close_volume};
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::logging;
+use ogee_cli_support::open::{close_incoming, close_volume};
 use ogee_client::{BlockDevice, IncomingEnd, IncomingVolume, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_vhost_blk::{

@@ -7,8 +7,8 @@
 //! volume back from a client that has attached it since.
 
 use super::protocol::{ControlRefusal, Listed};
-use crate::error::ErrorKind;
 use crate::served::ServedRecord;
+use ogee_cli_support::error::ErrorKind;
 use ogee_client::Volume;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_common::name::VolumeRef;

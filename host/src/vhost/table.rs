@@ -9,7 +9,7 @@ use super::attachment::Attachment;
 use super::known::AttachHistory;
 use super::protocol::{ControlRefusal, Which};
 use super::state::SavedAttachment;
-use crate::error::ErrorKind;
+use ogee_cli_support::error::ErrorKind;
 use ogee_common::id::VolumeId;
 use ogee_common::limits::VHOST_VOLUMES_MAX;
 use std::collections::BTreeMap;

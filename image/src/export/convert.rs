@@ -7,8 +7,8 @@
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
+use ogee_cli_support::fail::{self, OrError};
 use ogee_client::Volume;
-use ogee_host::fail::{self, OrError};
 use ogee_nbd::ListenOn;
 use std::path::Path;
 use std::process::Stdio;

@@ -10,9 +10,9 @@ use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::import::{claim_for_writing, open_exclusively};
 use crate::sparse::zero_pieces;
+use ogee_cli_support::fail::OnFile;
 use ogee_client::{ReadData, ReadPiece};
 use ogee_common::size::ByteLen;
-use ogee_host::fail::OnFile;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io::{Seek, SeekFrom};
@@ -118,8 +118,8 @@ mod tests {
     use super::*;
     use crate::copy_out::copy_out;
     use bytes::Bytes;
+    use ogee_cli_support::progress::Progress;
     use ogee_client::{BlockDevice, MemoryDevice};
-    use ogee_host::progress::Progress;
 
     const SIZE: usize = (4 << 20) + 4096;
 

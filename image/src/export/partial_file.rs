@@ -7,8 +7,8 @@
 use crate::Result;
 use crate::error::CliError;
 use crate::import::claim_for_writing;
-use ogee_host::fail::{self, OnFile};
-use ogee_host::{beside, lock_file, sync_folder_of};
+use ogee_cli_support::fail::{self, OnFile};
+use ogee_cli_support::{beside, lock_file, sync_folder_of};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};

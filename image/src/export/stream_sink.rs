@@ -7,8 +7,8 @@ use crate::Result;
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
 use crate::sparse::{is_zero, zero_pieces};
+use ogee_cli_support::fail;
 use ogee_client::{ReadData, ReadPiece};
-use ogee_host::fail;
 use rustix::fs::{OFlags, fcntl_getfl};
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -101,8 +101,8 @@ mod tests {
     use super::*;
     use crate::copy_out::copy_out;
     use bytes::Bytes;
+    use ogee_cli_support::progress::Progress;
     use ogee_client::{BlockDevice, MemoryDevice};
-    use ogee_host::progress::Progress;
     use std::io::Read;
     use std::os::unix::fs::MetadataExt;
 

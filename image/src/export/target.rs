@@ -7,7 +7,7 @@
 use super::device_sink::open_device;
 use super::partial_file::Replace;
 use crate::Result;
-use ogee_host::fail::{self, OnFile};
+use ogee_cli_support::fail::{self, OnFile};
 use std::fs::File;
 use std::io::IsTerminal;
 use std::os::fd::{AsFd, AsRawFd};

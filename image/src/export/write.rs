@@ -12,12 +12,12 @@ use crate::copy_out::{copy_changes, copy_out};
 use crate::rbd_diff::DiffHeader;
 use crate::signals::StopSignals;
 use clap::ValueEnum;
+use ogee_cli_support::fail;
+use ogee_cli_support::lookup::{find_snapshot, moment_of};
+use ogee_cli_support::progress::Progress;
+use ogee_cli_support::work::{blocking, unless_stopped};
 use ogee_client::{BlockDevice, Cluster, Volume};
 use ogee_common::name::VolumeRef;
-use ogee_host::fail;
-use ogee_host::lookup::{find_snapshot, moment_of};
-use ogee_host::progress::Progress;
-use ogee_host::work::{blocking, unless_stopped};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 

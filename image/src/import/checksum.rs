@@ -4,8 +4,8 @@
 //! are ignored.
 
 use crate::Result;
-use ogee_host::fail;
-use ogee_host::text::hex;
+use ogee_cli_support::fail;
+use ogee_cli_support::text::hex;
 use sha2::{Digest, Sha256, Sha512};
 use std::fmt;
 

@@ -5,7 +5,7 @@
 //! clusters and for VHDX, but QEMU notices itself when those are cut short.
 
 use crate::Result;
-use ogee_host::fail::OrError;
+use ogee_cli_support::fail::OrError;
 use serde::Deserialize;
 use serde_json::Value;
 use std::fs::File;

@@ -3,10 +3,10 @@
 use super::kind::{FileKind, gpt_sector_bytes, recognise};
 use super::open::Image;
 use crate::Result;
+use ogee_cli_support::fail;
+use ogee_cli_support::half_made::volume_bytes_for;
 use ogee_common::limits::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::size::ByteLen;
-use ogee_host::fail;
-use ogee_host::half_made::volume_bytes_for;
 
 /// The size of the volume for an image of `image_bytes`.
 pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64> {

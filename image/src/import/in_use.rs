@@ -9,7 +9,7 @@ use crate::Result;
 use crate::error::CliError;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use ogee_host::fail::{self, OnFile};
+use ogee_cli_support::fail::{self, OnFile};
 use rustix::fs::{major, minor};
 use std::fs::{File, Metadata};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};

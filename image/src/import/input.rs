@@ -8,7 +8,7 @@ use super::in_use::FileStamp;
 use super::web::Download;
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
-use ogee_host::progress::Progress;
+use ogee_cli_support::progress::Progress;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;

@@ -6,7 +6,7 @@
 use crate::error::{CliError, ErrorKind};
 use crate::qcow2::Reader;
 use crate::{Result, sparse};
-use ogee_host::fail::{self, OnFile};
+use ogee_cli_support::fail::{self, OnFile};
 use rustix::fs::{SeekFrom, seek};
 use std::fs::File;
 use std::ops::Range;

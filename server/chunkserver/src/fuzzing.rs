@@ -1,4 +1,4 @@
-//! Runs this crate's decoders on hostile input, for the fuzz targets in `vm-tests/src/fuzz`. Each
+//! Runs this crate's decoders on hostile input, for the fuzz targets in `testing/fuzz/src`. Each
 //! function panics if a decoder breaks its contract. Not a public API.
 
 use crate::copyset::fetch::{

@@ -1,4 +1,4 @@
-//! Feeds hostile bytes to this crate's decoders, for the fuzz targets in `vm-tests/src/fuzz`. Each
+//! Feeds hostile bytes to this crate's decoders, for the fuzz targets in `testing/fuzz/src`. Each
 //! function panics if a decoder breaks its contract. Not a public API.
 
 use crate::machine::command::{Envelope, decode_answer, encode_answer};

@@ -1,4 +1,4 @@
-//! Entry points for the fuzz targets in `vm-tests/src/fuzz`; not a public API. Each function feeds
+//! Entry points for the fuzz targets in `testing/fuzz/src`; not a public API. Each function feeds
 //! hostile bytes to decoders and panics if one breaks its contract.
 
 use crate::codec;

@@ -8,9 +8,10 @@
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
 use serde_json::Value;
 use std::time::Duration;
@@ -68,7 +69,7 @@ fn main() -> Result<()> {
     })?;
     let mut vm = steps.run("boot a guest to its first prompt", || {
         Ok((
-            Vm::boot("demo-1", &backend.disk())?,
+            Vm::boot("demo-1", &QemuDisk::of(&backend))?,
             "(SeaBIOS, SYSLINUX, Linux under QEMU)".to_owned(),
         ))
     })?;
@@ -91,7 +92,7 @@ fn main() -> Result<()> {
     })?;
     let backend = cluster.serve("vm1")?;
     let mut vm = steps.run("boot it again, with its file", || {
-        let mut vm = Vm::boot("demo-2", &backend.disk())?;
+        let mut vm = Vm::boot("demo-2", &QemuDisk::of(&backend))?;
         ensure!(
             vm.run_ok("cat /mnt/file")? == "precious",
             "the file is not what it was at the snapshot"

@@ -3,8 +3,9 @@
 //! everything.
 
 use anyhow::{Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     cluster.ok(&["clone", "golden@released", "vm1"])?;
 
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("boot-and-survive-1", &backend.disk())?;
+    let mut vm = Vm::boot("boot-and-survive-1", &QemuDisk::of(&backend))?;
     assert!(vm.console().has_heard("SYSLINUX") && vm.console().has_heard(DATA_MARKER));
     let first = write_file(&mut vm, "first")?;
     vm.reboot()?;
@@ -63,7 +64,7 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     cluster.revive()?;
     ensure!(cluster.checksum("vm1")? == contents, "the volume changed when everything was killed");
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("boot-and-survive-2", &backend.disk())?;
+    let mut vm = Vm::boot("boot-and-survive-2", &QemuDisk::of(&backend))?;
     for (name, expected) in [("first", &first), ("flight", &flight), ("second", &second)] {
         ensure!(sum(&mut vm, name)? == *expected, "{name} changed when everything was killed");
     }

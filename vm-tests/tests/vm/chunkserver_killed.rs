@@ -3,9 +3,10 @@
 //! guest's copysets is among them.
 
 use anyhow::{Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ fn killed_chunkservers_cost_a_verifying_guest_no_error_and_a_short_pause() -> Re
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("chunkserver-killed", &backend.disk())?;
+    let mut vm = Vm::boot("chunkserver-killed", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "chunkserver-killed")?;
     let mut longest = vec![("nobody", hammer.longest_round(&mut vm)?)];
     for victim in ["cs-1", "cs-2", "cs-3"] {

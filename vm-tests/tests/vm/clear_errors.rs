@@ -2,7 +2,7 @@
 //! left behind.
 
 use anyhow::{Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 
 #[test]
 fn wrong_sockets_unknown_volumes_and_unwritable_targets_are_named() -> Result<()> {

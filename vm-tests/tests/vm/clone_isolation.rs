@@ -2,8 +2,9 @@
 //! and the image stays as it was.
 
 use anyhow::{Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::image::{Image, sha256};
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 
 #[test]
@@ -20,8 +21,8 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
     }
 
     let (red_backend, blue_backend) = (cluster.serve("red")?, cluster.serve("blue")?);
-    let mut red = Vm::start("clone-isolation-red", &red_backend.disk())?;
-    let mut blue = Vm::start("clone-isolation-blue", &blue_backend.disk())?;
+    let mut red = Vm::start("clone-isolation-red", &QemuDisk::of(&red_backend))?;
+    let mut blue = Vm::start("clone-isolation-blue", &QemuDisk::of(&blue_backend))?;
     red.wait_ready()?;
     blue.wait_ready()?;
 

@@ -5,7 +5,7 @@
 
 use crate::driver::{self, EVENT_IDX, Guest, Inflight, Ring, VERSION_1};
 use anyhow::{Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use std::path::Path;
 use vhost::VhostBackend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;

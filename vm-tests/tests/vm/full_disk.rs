@@ -5,7 +5,7 @@
 //! first.
 
 use anyhow::{Context, Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::image::Image;
 use std::path::PathBuf;
 

@@ -3,12 +3,12 @@
 //! test is to blame.
 
 use anyhow::{Context, Result, ensure};
+use ogee_testkit::places;
+use ogee_testkit::process::is_alive;
+use ogee_testkit::vhost::VhostBackend;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{BOOT_MIB, DATA_MARKER, Image};
-use ogee_vm_tests::places;
-use ogee_vm_tests::process::is_alive;
 use ogee_vm_tests::qemu::QemuDisk;
-use ogee_vm_tests::vhost::VhostBackend;
 use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -18,8 +18,9 @@ fn a_guest_runs_commands_reboots_and_powers_off_on_a_vhost_user_disk() -> Result
     let scratch = places::scratch()?;
     let (file, socket) = (scratch.path().join("disk.raw"), scratch.path().join("disk.sock"));
     Image::golden()?.copy_raw(&file)?;
-    let backend = VhostBackend::storage_daemon("selftest-qsd", &file, &socket)?;
-    let mut vm = Vm::boot("selftest-vhost", &backend.disk())?;
+    let backend =
+        VhostBackend::storage_daemon("selftest-qsd", &file, &socket, ogee_vm_tests::qemu::CPUS)?;
+    let mut vm = Vm::boot("selftest-vhost", &QemuDisk::of(&backend))?;
     assert!(vm.console().has_heard(DATA_MARKER));
     assert!(vm.console().has_heard("SYSLINUX"), "the guest did not come through the boot loader");
     assert_eq!(vm.qmp()?.status()?, "running");
@@ -46,13 +47,23 @@ fn a_guest_waits_for_its_back_end_and_goes_on() -> Result<()> {
     let scratch = places::scratch()?;
     let (file, socket) = (scratch.path().join("disk.raw"), scratch.path().join("disk.sock"));
     Image::golden()?.copy_raw(&file)?;
-    let backend = VhostBackend::storage_daemon("selftest-reconnect-1", &file, &socket)?;
-    let mut vm = Vm::boot("selftest-reconnect", &backend.disk())?;
+    let backend = VhostBackend::storage_daemon(
+        "selftest-reconnect-1",
+        &file,
+        &socket,
+        ogee_vm_tests::qemu::CPUS,
+    )?;
+    let mut vm = Vm::boot("selftest-reconnect", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "selftest")?;
     backend.kill();
     let before = hammer.rounds(&mut vm)?;
     // The new back end finds the old one's socket file.
-    let backend = VhostBackend::storage_daemon("selftest-reconnect-2", &file, &socket)?;
+    let backend = VhostBackend::storage_daemon(
+        "selftest-reconnect-2",
+        &file,
+        &socket,
+        ogee_vm_tests::qemu::CPUS,
+    )?;
     hammer.goes_on(&mut vm)?;
     ensure!(hammer.rounds(&mut vm)? > before, "no round after the restart");
     hammer.stop(&mut vm)?;

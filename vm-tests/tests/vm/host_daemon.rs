@@ -2,11 +2,11 @@
 //! attaches its volumes, its end gives them back, whoever was dead at the time.
 
 use anyhow::{Context, Result, ensure};
-use ogee_vm_tests::cluster::{Cluster, binary};
-use ogee_vm_tests::deadline::wait_for;
+use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::deadline::wait_for;
+use ogee_testkit::vhost::{Readiness, VhostBackend};
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{self, Libvirt};
-use ogee_vm_tests::vhost::{Readiness, VhostBackend};
 use std::path::Path;
 use std::time::Duration;
 

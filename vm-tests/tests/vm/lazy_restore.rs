@@ -4,11 +4,12 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
-use ogee_vm_tests::cluster::{Cluster, binary};
-use ogee_vm_tests::deadline::wait_for;
+use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::deadline::wait_for;
+use ogee_testkit::places;
+use ogee_testkit::process::{kill_now, tied};
 use ogee_vm_tests::image::{Image, READY_MARKER};
-use ogee_vm_tests::places;
-use ogee_vm_tests::process::{kill_now, tied};
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::qemu::{Accelerator, Qemu};
 use ogee_vm_tests::vm::Vm;
 use std::os::unix::fs::FileExt;
@@ -63,7 +64,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let image = Image::golden()?;
     // Removed when the guard is dropped.
     let folder = places::scratch_folder()?;
-    let _guard = ogee_vm_tests::reaper::Reaper::of_folder(&folder)?;
+    let _guard = ogee_testkit::reaper::Reaper::of_folder(&folder)?;
     let (repo, away, config) =
         (folder.join("repo"), folder.join("away"), folder.join("snapclone.toml"));
     let url = format!("file://{}", repo.display());
@@ -84,7 +85,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let sum = first.checksum("golden")?;
     let backend = first.serve("local")?;
     let start = clock::now();
-    let vm = Vm::boot("lazy-restore-local", &backend.disk())?;
+    let vm = Vm::boot("lazy-restore-local", &QemuDisk::of(&backend))?;
     let local = start.elapsed();
     vm.power_off()?;
     backend.stop()?;
@@ -112,7 +113,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let socket = folder.join("lazy.sock");
     let backend = cluster.serve_with("vm1", &socket, &access)?;
     let start = clock::now();
-    let mut vm = Vm::boot("lazy-restore-lazy", &backend.disk())?;
+    let mut vm = Vm::boot("lazy-restore-lazy", &QemuDisk::of(&backend))?;
     let lazy = start.elapsed();
     eprintln!("from power-on to the shell: {local:?} from a local clone, {lazy:?} from the backup");
     ensure!(lazy <= local + SLOWER, "a lazy restore boots in {lazy:?}, a local clone in {local:?}");
@@ -160,7 +161,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     backend.stop()?;
     std::fs::remove_dir_all(&repo).context("remove the repository")?;
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("lazy-restore-complete", &backend.disk())?;
+    let mut vm = Vm::boot("lazy-restore-complete", &QemuDisk::of(&backend))?;
     assert_eq!(vm.run_ok("cat /mnt/kept")?, "precious");
     vm.power_off()?;
     backend.stop()?;

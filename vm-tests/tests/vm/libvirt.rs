@@ -3,12 +3,12 @@
 //! end.
 
 use anyhow::{Context, Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
-use ogee_vm_tests::deadline::wait_for;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::deadline::wait_for;
+use ogee_testkit::vhost::VhostBackend;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{self, Libvirt};
 use ogee_vm_tests::shell::Shell;
-use ogee_vm_tests::vhost::VhostBackend;
 use std::time::Duration;
 
 /// For what the guest notices by itself: a disk that comes, grows or goes; IO that goes on after a

@@ -5,11 +5,11 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "test code")]
 
 use anyhow::{Context, Result, ensure};
+use ogee_testkit::cluster::binary;
+use ogee_testkit::places;
 use ogee_vm_tests::appliance::{Appliance, MOUNT};
-use ogee_vm_tests::cluster::binary;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
-use ogee_vm_tests::places;
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use serde_json::Value;
@@ -69,7 +69,7 @@ impl Guest {
 
     /// Waits until the mapping is whole, with another server than `before`.
     fn until_mapped(&mut self, before: Option<u64>) -> Result<Value> {
-        ogee_vm_tests::deadline::wait_for("all connections are there", PATIENCE, || {
+        ogee_testkit::deadline::wait_for("all connections are there", PATIENCE, || {
             let now = self.mapping()?;
             let is_whole =
                 now["state"] == "mapped" && now["live_connections"] == now["connections"];

@@ -5,11 +5,12 @@
 //! `OGEE_MIGRATIONS` is the number of moves; by default ten, five there and five back.
 
 use anyhow::{Context, Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
-use ogee_vm_tests::deadline::wait_for;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::deadline::wait_for;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::migrate::{Migration, move_guest, wait_running};
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use serde_json::json;
 use std::path::PathBuf;
@@ -44,7 +45,7 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
     let mut cluster = cluster_with_guest("migrate")?;
     let stream = cluster.folder().join("stream");
     let mut backend = cluster.serve_on("vm1", &socket(&cluster, 0))?;
-    let mut vm = Vm::boot("migrate-0", &backend.disk())?;
+    let mut vm = Vm::boot("migrate-0", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "migrate")?;
     vm.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
     vm.spawn("sh /tmp/flood.sh 3")?;
@@ -52,7 +53,7 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
     let mut stopped = Vec::new();
     for turn in 1..=moves {
         let next = cluster.serve_with("vm1", &socket(&cluster, turn), &INCOMING)?;
-        let mut there = Vm::start_incoming(&format!("migrate-{turn}"), &next.disk())?;
+        let mut there = Vm::start_incoming(&format!("migrate-{turn}"), &QemuDisk::of(&next))?;
         stopped.push(
             move_guest(&mut vm, &mut there, &stream).with_context(|| format!("move {turn}"))?,
         );
@@ -82,20 +83,20 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     let mut cluster = cluster_with_guest("migrate-fails")?;
     let stream = cluster.folder().join("stream");
     let source_daemon = cluster.serve_on("vm1", &socket(&cluster, 0))?;
-    let mut vm = Vm::boot("migrate-fails-0", &source_daemon.disk())?;
+    let mut vm = Vm::boot("migrate-fails-0", &QemuDisk::of(&source_daemon))?;
     let hammer = Hammer::start(&mut vm, "migrate-fails")?;
     let daemon = cluster.serve_with("vm1", &socket(&cluster, 1), &INCOMING)?;
 
     // The destination dies half-way; then a migration is given up. The same daemon waits for the
     // next one.
-    let mut doomed = Vm::start_incoming("migrate-fails-1", &daemon.disk())?;
+    let mut doomed = Vm::start_incoming("migrate-fails-1", &QemuDisk::of(&daemon))?;
     let mut migration = Migration::begin(&mut vm, &mut doomed, &stream, SLOW)?;
     migration.wait_under_way()?;
     doomed.kill();
     migration.wait_end("failed")?;
     drop(migration);
     hammer.goes_on(&mut vm).context("after the destination died")?;
-    let mut unwanted = Vm::start_incoming("migrate-fails-2", &daemon.disk())?;
+    let mut unwanted = Vm::start_incoming("migrate-fails-2", &QemuDisk::of(&daemon))?;
     let mut migration = Migration::begin(&mut vm, &mut unwanted, &stream, SLOW)?;
     migration.wait_under_way()?;
     migration.cancel()?;
@@ -116,7 +117,7 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     drop(qmp);
     wait_running(&mut vm)?;
     hammer.goes_on(&mut vm).context("stopped and continued without an MDS")?;
-    let mut there = Vm::start_incoming("migrate-fails-3", &daemon.disk())?;
+    let mut there = Vm::start_incoming("migrate-fails-3", &QemuDisk::of(&daemon))?;
     move_guest(&mut vm, &mut there, &stream)?;
     ensure!(!daemon.output().has_heard("volume attached"), "attached without an MDS");
     cluster.revive()?;

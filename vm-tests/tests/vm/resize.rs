@@ -2,8 +2,9 @@
 //! space.
 
 use anyhow::{Result, ensure};
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::image::Image;
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("resize", &backend.disk())?;
+    let mut vm = Vm::boot("resize", &QemuDisk::of(&backend))?;
     for gib in [1_u64, 3] {
         let sectors = gib << 21;
         let before: u64 = vm.run_ok("cat /sys/block/vda/size")?.parse()?;

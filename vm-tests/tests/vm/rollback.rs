@@ -3,9 +3,10 @@
 
 use anyhow::{Result, ensure};
 use ogee_common::clock;
-use ogee_vm_tests::cluster::Cluster;
-use ogee_vm_tests::deadline::wait_for;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::deadline::wait_for;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
 
 use crate::vhost_killed::PATIENCE;
@@ -17,7 +18,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
     cluster.ok(&["clone", "golden", "vm1"])?;
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("rollback-1", &backend.disk())?;
+    let mut vm = Vm::boot("rollback-1", &QemuDisk::of(&backend))?;
     vm.run_ok("echo precious >/mnt/before && sync")?;
 
     // The snapshot is taken of the live volume: exact, with everything the guest has synced.
@@ -41,7 +42,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     ensure!(cluster.checksum("vm1")? == good, "the volume is not the snapshot after the rollback");
 
     let backend = cluster.serve("vm1")?;
-    let mut vm = Vm::boot("rollback-2", &backend.disk())?;
+    let mut vm = Vm::boot("rollback-2", &QemuDisk::of(&backend))?;
     assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
     ensure!(
         vm.run("test -e /mnt/after")?.code == 1,
@@ -67,7 +68,7 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "vm1"])?;
     let socket = cluster.folder().join("vm1.sock");
     let backend = cluster.serve_on("vm1", &socket)?;
-    let mut vm = Vm::boot("rollback-waits", &backend.disk())?;
+    let mut vm = Vm::boot("rollback-waits", &QemuDisk::of(&backend))?;
     vm.run_ok("echo precious >/mnt/before && sync")?;
     cluster.ok(&["snapshot", "create", "vm1@good"])?;
     vm.run_ok("echo late >/mnt/after && sync")?;
@@ -82,7 +83,7 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     })?;
     ensure!(cluster.checksum("vm1")? == good, "a guest wrote what it remembered over the snapshot");
     vm.kill();
-    let mut vm = Vm::boot("rollback-waits-2", &backend.disk())?;
+    let mut vm = Vm::boot("rollback-waits-2", &QemuDisk::of(&backend))?;
     assert_eq!(vm.run_ok("cat /mnt/before")?, "precious");
     ensure!(
         vm.run("test -e /mnt/after")?.code == 1,

@@ -10,9 +10,10 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
-use ogee_vm_tests::cluster::Cluster;
+use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
+use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -532,7 +533,7 @@ fn a_verifying_guest_sees_no_error_over_kills_of_the_daemon() -> Result<()> {
     cluster.ok(&["clone", "golden", "vm1"])?;
     let socket = cluster.folder().join("vm1.sock");
     let mut backend = cluster.serve_on("vm1", &socket)?;
-    let mut vm = Vm::boot("vhost-killed", &backend.disk())?;
+    let mut vm = Vm::boot("vhost-killed", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "vhost-killed")?;
     vm.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
     vm.spawn("sh /tmp/flood.sh 3")?;
@@ -574,7 +575,7 @@ fn a_verifying_guest_sees_no_error_over_upgrades() -> Result<()> {
     cluster.ok(&["clone", "golden", "vm1"])?;
     let socket = cluster.folder().join("vm1.sock");
     let mut backend = cluster.serve_on("vm1", &socket)?;
-    let mut vm = Vm::boot("vhost-upgraded", &backend.disk())?;
+    let mut vm = Vm::boot("vhost-upgraded", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "vhost-upgraded")?;
     for upgrade in 0..upgrades {
         let next = cluster

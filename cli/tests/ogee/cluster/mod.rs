@@ -6,7 +6,7 @@
 #![allow(dead_code, reason = "each test uses its part")]
 
 use ogee_common::clock::now;
-use ogee_vm_tests::logs::LogCheck;
+use ogee_testkit::logs::LogCheck;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

@@ -7,7 +7,7 @@
 #![allow(dead_code, reason = "each test uses its part")]
 
 use ogee_common::clock::now;
-use ogee_vm_tests::logs::LogCheck;
+use ogee_testkit::logs::LogCheck;
 use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -7,9 +7,9 @@
 //! outlives its parent.
 
 use super::place::MappingFiles;
-use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::{self, OrError};
-use crate::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
 use rustix::event::{PollFd, PollFlags, poll};
 use std::ffi::OsString;
 use std::fs::File;

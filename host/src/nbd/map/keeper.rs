@@ -23,11 +23,11 @@
 use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
 use super::place::{MappingFiles, MappingRecord};
-use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::{self, OrError};
-use crate::logging;
-use crate::process::ProcessHandle;
 use crate::served::ServedRecord;
+use ogee_cli_support::error::{CliError, ErrorKind, Result};
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::logging;
+use ogee_cli_support::process::ProcessHandle;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::client::{self, Negotiated};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};

@@ -24,13 +24,13 @@ pub use place::{
 };
 pub use unmap::{Unmapped, find_device, unmap};
 
-use crate::error::Result;
-use crate::fail::{self, OrError};
-use crate::process::detach_if_asked;
-use crate::signals::StopSignals;
 use child::ChildSession;
 use device::{System, device_path};
 use keeper::{kernel_failed, mapped_already};
+use ogee_cli_support::error::Result;
+use ogee_cli_support::fail::{self, OrError};
+use ogee_cli_support::process::detach_if_asked;
+use ogee_cli_support::signals::StopSignals;
 use ogee_nbd::kernel::KernelNbd;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;

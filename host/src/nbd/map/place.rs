@@ -16,10 +16,10 @@
 use super::child;
 use super::device::{System, device_path};
 use super::keeper::backend;
-use crate::error::{CliError, Result};
-use crate::fail::{OnFile, OrError};
-use crate::lock_file;
-use crate::text::hex;
+use ogee_cli_support::error::{CliError, Result};
+use ogee_cli_support::fail::{OnFile, OrError};
+use ogee_cli_support::lock_file;
+use ogee_cli_support::text::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -108,7 +108,7 @@ impl MappingFiles {
     /// Opens the log for appending.
     pub(crate) fn open_log(&self) -> Result<File> {
         let path = self.log();
-        let file = crate::open_to_append(&path)?;
+        let file = ogee_cli_support::open_to_append(&path)?;
         if file.metadata().is_ok_and(|log| log.len() > LOG_BYTES_MAX) {
             file.set_len(0).on_file("shorten", &path)?;
         }
@@ -119,7 +119,7 @@ impl MappingFiles {
     /// `ErrorKind::Conflict` if there is another one.
     pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
-        let file = crate::open_to_append(&path)?;
+        let file = ogee_cli_support::open_to_append(&path)?;
         lock_file(&file, &path, "another process keeps this mapping").map(|()| file)
     }
 
@@ -131,7 +131,7 @@ impl MappingFiles {
     /// Writes the record atomically.
     pub(crate) fn save(&self, record: &MappingRecord) -> Result<()> {
         let text = serde_json::to_string(record).or_failure("write the record of a mapping")?;
-        crate::replace_file(&self.file("json"), &text)
+        ogee_cli_support::replace_file(&self.file("json"), &text)
     }
 
     /// Removes the record: nothing is mapped any more.
@@ -247,7 +247,7 @@ fn line(record: MappingRecord) -> MappingRow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::ErrorKind;
+    use ogee_cli_support::error::ErrorKind;
 
     fn record(volume: &str, index: u32) -> MappingRecord {
         MappingRecord {

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::copy_out::copy_out;
+use ogee_cli_support::progress::Progress;
 use ogee_client::{BlockDevice, MemoryDevice};
-use ogee_host::progress::Progress;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 

@@ -1,6 +1,6 @@
 //! One test per rule of group snapshots. What they hold is tested by `oracle`; the order of writes
 //! across volumes with scripted clients (`server/mds/tests/it/group_holds.rs`) and real processes
-//! (`vm-tests/tests/process/group_cut.rs`).
+//! (`testing/process/tests/process/group_cut.rs`).
 
 use super::super::command::Command;
 use super::super::row::{

@@ -1,0 +1,193 @@
+//! [`Bed`]: a cluster with the defaults that users get, and what measurements do with it.
+
+use crate::generator::{Settings, Subject};
+use crate::load::Load;
+use crate::quiet::wait_quiet;
+use crate::row::Run;
+use crate::usage::Process;
+use anyhow::{Context, Result, ensure};
+use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_common::name::VolumeRef;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::deadline::Deadline;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+use tokio::runtime::{Builder, Runtime};
+
+/// Replicas of every cluster here.
+pub(crate) const REPLICAS: u32 = 3;
+/// Volumes that are filled at the same time: each has 16 MiB in flight.
+const FILL_TOGETHER: usize = 16;
+/// A log that has written this much reuses its segments: half as much again as it keeps.
+const GROWN_LOG_BYTES: u64 = 3 << 29;
+const GROWTH_LIMIT: Duration = Duration::from_secs(10 * 60);
+/// For one page of metrics.
+const METRICS_LIMIT: Duration = Duration::from_secs(10);
+
+/// What one group has up, if it has.
+#[derive(Debug, Default)]
+pub(crate) struct Bed {
+    pub(crate) cluster: Option<Cluster>,
+    /// Counts the volumes and snapshots that need a new name in each run.
+    pub(crate) named: u32,
+    /// Sets of volumes that runs have filled in this cluster, by their number of volumes.
+    pub(crate) filled: Vec<usize>,
+}
+
+impl Bed {
+    /// Starts a new cluster, with more arguments for `ogee dev up`.
+    pub(crate) fn start(&mut self, chunkservers: u32, options: &[&str]) -> Result<()> {
+        self.end()?;
+        self.filled.clear();
+        self.cluster = Some(Cluster::start_with("bench-scale", chunkservers, 1, options)?);
+        Ok(())
+    }
+
+    /// Ends it; its data goes with it.
+    pub(crate) fn end(&mut self) -> Result<()> {
+        self.cluster.take().map_or(Ok(()), Cluster::shut_down)
+    }
+
+    pub(crate) fn cluster(&self) -> Result<&Cluster> {
+        self.cluster.as_ref().context("the cluster was not started")
+    }
+
+    pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster> {
+        self.cluster.as_mut().context("the cluster was not started")
+    }
+
+    /// The folder of `ogee dev up`.
+    pub(crate) fn folder(&self) -> Result<String> {
+        Ok(self.cluster()?.folder().join("cluster").display().to_string())
+    }
+
+    pub(crate) fn processes(&self) -> Result<Vec<Process>> {
+        let daemons = self.cluster()?.daemons().iter();
+        Ok(daemons.map(|d| Process { name: d.name.clone(), pid: d.pid }).collect())
+    }
+
+    /// Ends the daemons as an operator would, which checkpoints everything. The data stays.
+    pub(crate) fn down(&self) -> Result<()> {
+        self.cluster()?.ok(&["dev", "down", "--dir", &self.folder()?]).map(drop)
+    }
+
+    /// Ends the daemons and starts them anew with these variables.
+    pub(crate) fn restart(&mut self, environment: &[(&str, &str)]) -> Result<()> {
+        self.down()?;
+        self.cluster_mut()?.revive_with(environment)
+    }
+
+    /// Makes volumes of `size` bytes and writes the first `filled` bytes of each.
+    pub(crate) fn fill(&self, volumes: &[String], size: u64, filled: u64) -> Result<()> {
+        let (cluster, size, filled) = (self.cluster()?, size.to_string(), filled.to_string());
+        for volume in volumes {
+            cluster.ok(&["volume", "create", volume, "--size", &size])?;
+        }
+        for some in volumes.chunks(FILL_TOGETHER) {
+            let mut arguments = vec!["bench"];
+            arguments.extend(some.iter().map(String::as_str));
+            // The reads after the filling are of no interest.
+            arguments.extend(["--prefill", "--size", &filled, "--rw", "randread"]);
+            arguments.extend(["--runtime", "1", "--ramp", "0", "--json"]);
+            cluster.ok(&arguments)?;
+        }
+        Ok(())
+    }
+
+    /// Writes to a volume until the logs have reached their full size. A growing log fills each new
+    /// segment with zeros first, which a cluster in use seldom does.
+    pub(crate) fn grow_logs(&self, volume: &str) -> Result<()> {
+        let cluster = self.cluster()?;
+        let deadline = Deadline::after(GROWTH_LIMIT);
+        while self.metric("ogee_wal_written_bytes_total")? < GROWN_LOG_BYTES * u64::from(REPLICAS) {
+            ensure!(!deadline.passed(), "the logs did not reach their size in {GROWTH_LIMIT:?}");
+            let load = ["--rw", "write", "--bs", "32KiB", "--iodepth", "32", "--runtime", "2"];
+            cluster.ok(&[&["bench", volume, "--ramp", "0", "--json"][..], &load].concat())?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the daemons have finished what they do in the background, and gives them the
+    /// priority of measured ones.
+    pub(crate) fn settle(&self, settings: &Settings) -> Result<()> {
+        let processes = self.processes()?;
+        wait_quiet(&processes);
+        settings.raise(&processes)
+    }
+
+    /// Loads volumes through the SDK.
+    pub(crate) fn bench(
+        &self,
+        settings: &Settings,
+        load: &Load,
+        seed: u64,
+        volumes: &[String],
+    ) -> Result<Run> {
+        let mut target = volumes.to_vec();
+        // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
+        // wrote.
+        target.extend(["--dir".to_owned(), self.folder()?]);
+        let subject = Subject { processes: &self.processes()?, replicas: REPLICAS };
+        settings.ogee_bench(load, seed, &target, &subject)
+    }
+
+    /// The sum of a figure of all chunkservers' metrics.
+    pub(crate) fn metric(&self, name: &str) -> Result<u64> {
+        let record = std::fs::read_to_string(self.cluster()?.folder().join("cluster/dev.toml"))
+            .context("read dev.toml")?;
+        let record: toml::Table = record.parse().context("read dev.toml")?;
+        let addresses = record
+            .get("chunkserver_metrics")
+            .and_then(toml::Value::as_array)
+            .context("no metrics in dev.toml")?;
+        let of =
+            |address: &toml::Value| figure(&page(address.as_str().context("an address")?)?, name);
+        addresses.iter().map(of).sum()
+    }
+}
+
+/// A runtime for loads that this process makes itself.
+pub(crate) fn runtime() -> Result<Runtime> {
+    Ok(Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
+}
+
+/// Attaches a volume for writing. The SDK must live as long as the volume is used.
+pub(crate) async fn attach(cluster: &Cluster, volume: &str) -> Result<(Sdk, Volume)> {
+    let (mds, description) = (cluster.mds(), "make bench-scale".to_owned());
+    let sdk = Sdk::connect(ClusterConfig { mds, description, ..ClusterConfig::default() }).await?;
+    let mode = OpenMode::ReadWrite { steal: false };
+    let volume = Volume::open(&sdk, &VolumeRef::parse(volume)?, mode).await?;
+    Ok((sdk, volume))
+}
+
+/// The page that a daemon shows.
+fn page(address: &str) -> Result<String> {
+    let mut stream =
+        TcpStream::connect(address).with_context(|| format!("connect to {address}"))?;
+    stream.set_read_timeout(Some(METRICS_LIMIT))?;
+    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+    let mut page = String::new();
+    stream.read_to_string(&mut page)?;
+    ensure!(page.starts_with("HTTP/1.1 200"), "{address} answered {page}");
+    Ok(page)
+}
+
+/// The value of one line of it.
+fn figure(page: &str, name: &str) -> Result<u64> {
+    let value =
+        page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
+    value.with_context(|| format!("no {name} in the metrics"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_figure_is_found_by_its_whole_name() {
+        let page = "HTTP/1.1 200 OK\r\n\r\n# HELP a_total x\na_total_more 3\na_total 17\n";
+        assert_eq!(figure(page, "a_total").expect("there"), 17);
+        assert!(figure(page, "a").expect_err("no such line").to_string().contains("no a in"));
+    }
+}

@@ -1,0 +1,162 @@
+//! `bench --boots`: from power-on to the guest's prompt, from a local clone and from a backup, with
+//! and without a boot profile (`make bench-boots`).
+//!
+//! One cluster; two backups of one image, one of which has a profile that was recorded at a boot
+//! from a local clone. Each round boots a new volume of each kind. Invariants: a volume on a backup
+//! is new for each boot and is filled by nobody but its own daemon; reads of the repository take
+//! [`DELAY`] longer than the disk, as they would from a server over a network; its bandwidth is the
+//! disk's. Absent: contention with other guests.
+
+use crate::machine::{Environment, MACHINE_FACTS};
+use crate::markdown::{Column, fixed, table};
+use anyhow::{Context, Result, ensure};
+use ogee_common::clock;
+use ogee_testkit::cluster::Cluster;
+use ogee_vm_tests::image::Image;
+use ogee_vm_tests::qemu::QemuDisk;
+use ogee_vm_tests::vm::Vm;
+use std::path::Path;
+use std::time::Duration;
+
+/// Milliseconds, in the environment of this process and thereby of its daemons
+/// (`snapclone/src/dir.rs`).
+const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
+const LOCAL: &str = "a local clone";
+const WITH: &str = "the backup, with a boot profile";
+const WITHOUT: &str = "the backup, without one";
+/// What a lazy restore may take longer than a local clone.
+const BAR: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Boots {
+    from: &'static str,
+    took: Vec<Duration>,
+}
+
+impl Boots {
+    fn median(&self) -> Duration {
+        let mut sorted = self.took.clone();
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied().unwrap_or_default()
+    }
+}
+
+/// Boots `rounds` guests of each kind.
+///
+/// # Errors
+/// A guest does not boot, or the delay is not set.
+pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
+    let delay: u64 = std::env::var(DELAY)
+        .ok()
+        .and_then(|text| text.parse().ok())
+        .with_context(|| format!("set {DELAY} to milliseconds, as in {DELAY}=25"))?;
+    let image = Image::golden()?;
+    let mut cluster = Cluster::start("bench-boots", 3, 1)?;
+    let folder = cluster.folder().to_owned();
+    let url = format!("file://{}", folder.join("repo").display());
+    let (config, profile) = (folder.join("snapclone.toml"), folder.join("profile"));
+    let (config, profile, mds) = (text(&config)?, text(&profile)?, cluster.mds());
+    std::fs::write(
+        config,
+        format!("mds = {mds:?}\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n"),
+    )?;
+    cluster.ok(&["image", "import", &image.raw.to_string_lossy(), "golden"])?;
+    let backup = |cluster: &Cluster| -> Result<String> {
+        let made = cluster.json(&["backup", "create", "golden", "--repo", &url, "--json"])?;
+        Ok(made["backup"].as_str().with_context(|| format!("no backup in {made}"))?.to_owned())
+    };
+    cluster.ok(&["backup", "init", "--repo", &url])?;
+    let (with, without) = (backup(&cluster)?, backup(&cluster)?);
+    // The page cache and the image's kernel are warm from here on, for all.
+    cluster.ok(&["clone", "golden", "recorded"])?;
+    boot(&mut cluster, "recorded", &["--record-profile", profile])?;
+    cluster.ok(&["backup", "profile", "record", &with, "--from", profile, "--repo", &url])?;
+    let mut all: Vec<Boots> =
+        [LOCAL, WITH, WITHOUT].map(|from| Boots { from, took: vec![] }).into();
+    let mut number = 0;
+    for round in 1..=rounds {
+        for kind in &mut all {
+            let name = format!("boot-{number}");
+            number += 1;
+            let access = ["--repo-config", config];
+            match kind.from {
+                LOCAL => cluster.ok(&["clone", "golden", &name])?,
+                from => {
+                    let id = if from == WITH { &with } else { &without };
+                    let restore =
+                        ["restore", id, &name, "--lazy", "--no-hydrate", "--repo", "main"];
+                    cluster.ok(&[&restore[..], &access].concat())?
+                }
+            };
+            let took = boot(&mut cluster, &name, &access)?;
+            println!("round {round}: from {}: {:.1} s", kind.from, took.as_secs_f64());
+            kind.took.push(took);
+        }
+    }
+    cluster.shut_down()?;
+    Ok((delay, all))
+}
+
+fn text(path: &Path) -> Result<&str> {
+    path.to_str().context("a path that is no text")
+}
+
+/// From power-on to the prompt.
+fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duration> {
+    let socket = cluster.folder().join("boot.sock");
+    let backend = cluster.serve_with(volume, &socket, options)?;
+    let start = clock::now();
+    let mut vm = Vm::boot(&format!("bench-{volume}"), &QemuDisk::of(&backend))?;
+    let took = start.elapsed();
+    ensure!(vm.disk_errors()?.is_empty(), "the guest saw errors of its disk");
+    vm.power_off()?;
+    backend.stop()?;
+    Ok(took)
+}
+
+pub(crate) fn generated(environment: &Environment, delay_ms: u64, all: &[Boots]) -> String {
+    let title = "From power-on to the guest's prompt";
+    let how = format!(
+        "The repository lies on the same disk, and each read of an object takes {delay_ms} ms \
+         longer than that. A guest runs without hardware\nvirtualisation where the machine has \
+         none (TCG), so most of a boot is its CPU. The bar is 5 s more than from a local clone in \
+         the same run.\n\n"
+    );
+    let local = all.iter().find(|boots| boots.from == LOCAL).map_or(Duration::ZERO, Boots::median);
+    let seconds = |took: Option<&Duration>| fixed(took.map(Duration::as_secs_f64), 1);
+    let more = |boots: &Boots| {
+        (boots.from != LOCAL).then(|| boots.median().as_secs_f64() - local.as_secs_f64())
+    };
+    let verdict = |more| if more <= BAR.as_secs_f64() { "holds" } else { "**misses**" };
+    let columns: &[Column<'_, Boots>] = &[
+        ("from", &|b| b.from.to_owned()),
+        ("boots", &|b| b.took.len().to_string()),
+        ("median s", &|b| seconds(Some(&b.median()))),
+        ("min", &|b| seconds(b.took.iter().min())),
+        ("max", &|b| seconds(b.took.iter().max())),
+        ("more than local", &|b| more(b).map_or_else(String::new, |more| format!("{more:+.1}"))),
+        ("", &|b| more(b).map_or("", verdict).to_owned()),
+    ];
+    environment.heading(title, |name| MACHINE_FACTS.contains(&name)) + &how + &table(all, columns)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn boots_are_compared_with_local_ones() {
+        let boots =
+            |from, seconds: [u64; 3]| Boots { from, took: seconds.map(Duration::from_secs).into() };
+        let all =
+            [boots(LOCAL, [12, 10, 11]), boots(WITH, [13, 12, 40]), boots(WITHOUT, [30, 17, 16])];
+        let text = generated(&Environment::default(), 25, &all);
+        assert!(text.contains("takes 25 ms longer"), "{text}");
+        assert!(text.contains("| a local clone | 3 | 11.0 | 10.0 | 12.0 |  |  |"), "{text}");
+        assert!(
+            text.contains("| 13.0 | 12.0 | 40.0 | +2.0 | holds |")
+                && text.contains("| 17.0 | 16.0 | 30.0 | +6.0 | **misses** |"),
+            "{text}"
+        );
+    }
+}

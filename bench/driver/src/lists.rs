@@ -1,0 +1,360 @@
+//! `bench --lists`: how long single calls of the control plane take when many volumes and snapshots
+//! are recorded (`make bench-lists`).
+//!
+//! A cluster of three MDS nodes and three chunkservers is filled by the calls that everybody uses;
+//! then one client makes calls of each kind, one after the other. Invariants: what is timed has
+//! succeeded and was looked at; every volume has a segment placed, so that deletions have tasks to
+//! leave; while the cluster is filled one MDS node is down, so that afterwards it needs the whole
+//! state, which is a row of its own. Absent: throughput.
+
+use anyhow::{Context, Result, ensure};
+use ogee_client::{Cluster as Client, ClusterConfig, MdsClient, OpenMode, Volume};
+use ogee_common::clock;
+use ogee_common::name::VolumeRef;
+use ogee_proto::mds as m;
+use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::deadline::{Deadline, wait_for};
+use ogee_testkit::process::{kill_now, tied};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
+
+/// Snapshots of each volume.
+pub(crate) const SNAPSHOTS_EACH: u32 = 10;
+/// Volumes of a folder.
+const FOLDER_VOLUMES: u32 = 100;
+/// Every second volume is a clone of a snapshot of this one.
+const GOLDEN: &str = "golden";
+/// A volume with as many snapshots as one may have.
+const CROWDED: &str = "crowded";
+const CROWDED_SNAPSHOTS: u32 = 4096;
+/// Calls in flight while the cluster is filled.
+const WORKERS: u32 = 64;
+/// Timed calls of each kind.
+const CALLS: u32 = 200;
+const SIZE_BYTES: u64 = 20 << 30;
+/// For a node to have the whole state, and for a daemon to listen.
+const LIMIT: Duration = Duration::from_secs(120);
+
+#[derive(Debug, Clone)]
+pub(crate) struct Timed {
+    pub(crate) what: String,
+    /// How long each took, in the order of the calls.
+    pub(crate) took: Vec<Duration>,
+    /// Whether it is one call, to which the bar applies, and not a command that makes several.
+    pub(crate) is_one_call: bool,
+}
+
+/// Fills a cluster with `volumes` volumes and times calls.
+pub(crate) fn measure(volumes: u32) -> Result<Vec<Timed>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let mut cluster = Cluster::start("bench-lists", 3, 3)?;
+    let client = runtime.block_on(connect(&cluster))?;
+    let leader = client.mds().addrs().first().context("no MDS address")?.clone();
+    let away =
+        (1..).zip(cluster.mds()).find(|(_, addr)| *addr != leader).context("one MDS node")?.0;
+    cluster.kill(&format!("mds-{away}"))?;
+    let start = clock::now();
+    runtime.block_on(fill(client.mds(), volumes))?;
+    let (snapshots, took) = (volumes * SNAPSHOTS_EACH, start.elapsed().as_secs_f64());
+    println!("{volumes} volumes and {snapshots} snapshots recorded in {took:.0} s");
+    let mut all = vec![catching_up(&mut cluster, &runtime, client.mds(), &format!("mds-{away}"))?];
+    all.extend(runtime.block_on(changes(&client, volumes))?);
+    all.extend(runtime.block_on(looks(client.mds(), volumes))?);
+    all.extend(rest(&cluster, volumes)?);
+    drop(client);
+    cluster.shut_down()?;
+    Ok(all)
+}
+
+pub(crate) async fn connect(cluster: &Cluster) -> Result<Client> {
+    Ok(Client::connect(ClusterConfig { mds: cluster.mds(), ..ClusterConfig::default() }).await?)
+}
+
+/// The volume for call `n`: the calls are spread over all volumes.
+fn spread(volumes: u32, n: u32) -> String {
+    path(n * (volumes / CALLS).max(1))
+}
+
+fn path(volume: u32) -> String {
+    format!("tenant-{:03}/vm-{:02}", volume / FOLDER_VOLUMES, volume % FOLDER_VOLUMES)
+}
+
+async fn snapshot(mds: &MdsClient, path: &str, name: &str) -> Result<()> {
+    let request = m::CreateSnapshotRequest { path: path.to_owned(), name: name.to_owned() };
+    let made = mds.create_snapshot(request).await?;
+    ensure!(made.ready, "{path}@{name} is not ready");
+    Ok(())
+}
+
+async fn clone_of(mds: &MdsClient, path: &str, snapshot: &str, new_path: &str) -> Result<()> {
+    let request = m::CloneVolumeRequest {
+        path: path.to_owned(),
+        source_snapshot: snapshot.to_owned(),
+        new_path: new_path.to_owned(),
+        owner: String::new(),
+        create_parents: true,
+    };
+    let made = mds.clone_volume(request).await?;
+    ensure!(made.size_bytes == SIZE_BYTES, "the clone has another size");
+    Ok(())
+}
+
+async fn create(mds: &MdsClient, path: &str) -> Result<()> {
+    let request = m::CreateVolumeRequest {
+        path: path.to_owned(),
+        size_bytes: SIZE_BYTES,
+        create_parents: true,
+        ..m::CreateVolumeRequest::default()
+    };
+    mds.create_volume(request).await?;
+    Ok(())
+}
+
+/// Gives the first segment of a volume its place, as its first write does.
+async fn place(mds: &MdsClient, path: &str) -> Result<()> {
+    let request = m::AttachVolumeRequest {
+        path: path.to_owned(),
+        client: 1,
+        description: "bench".to_owned(),
+        ..m::AttachVolumeRequest::default()
+    };
+    let grant = mds.attach_volume(request).await?;
+    let volume = grant.volume.context("an attach of no volume")?.id;
+    let (epoch, layer) = (grant.epoch, grant.layer);
+    mds.allocate_segment(m::AllocateSegmentRequest { volume, epoch, layer, index: 0 }).await?;
+    mds.detach_volume(m::DetachVolumeRequest { volume, epoch, unclean: false }).await?;
+    Ok(())
+}
+
+/// Makes the image that half of the volumes are clones of.
+pub(crate) async fn prepare(mds: &MdsClient) -> Result<()> {
+    create(mds, GOLDEN).await?;
+    place(mds, GOLDEN).await?;
+    snapshot(mds, GOLDEN, "v1").await
+}
+
+async fn fill(mds: &MdsClient, volumes: u32) -> Result<()> {
+    prepare(mds).await?;
+    let mut workers = JoinSet::new();
+    for worker in 0..WORKERS {
+        let mds = mds.clone();
+        workers.spawn(async move {
+            for volume in (worker..volumes).step_by(WORKERS as usize) {
+                record(&mds, volume).await.with_context(|| path(volume))?;
+            }
+            anyhow::Ok(())
+        });
+    }
+    let crowd = mds.clone();
+    workers.spawn(async move {
+        create(&crowd, CROWDED).await?;
+        place(&crowd, CROWDED).await?;
+        for n in 0..CROWDED_SNAPSHOTS {
+            snapshot(&crowd, CROWDED, &format!("hourly-{n}")).await?;
+        }
+        Ok(())
+    });
+    while let Some(ended) = workers.join_next().await {
+        ended??;
+    }
+    Ok(())
+}
+
+/// Makes a volume with its snapshots.
+pub(crate) async fn record(mds: &MdsClient, volume: u32) -> Result<()> {
+    let path = path(volume);
+    if volume.is_multiple_of(2) {
+        create(mds, &path).await?;
+    } else {
+        clone_of(mds, GOLDEN, "v1", &path).await?;
+    }
+    place(mds, &path).await?;
+    for n in 0..SNAPSHOTS_EACH {
+        snapshot(mds, &path, &format!("daily-{n}")).await?;
+    }
+    Ok(())
+}
+
+async fn time(what: &str, calls: u32, call: impl AsyncFn(u32) -> Result<()>) -> Result<Timed> {
+    let mut took = Vec::with_capacity(calls as usize);
+    for n in 0..calls {
+        let start = clock::now();
+        call(n).await.with_context(|| format!("{what}, call {n}"))?;
+        took.push(start.elapsed());
+    }
+    Ok(told(what, took))
+}
+
+fn told(what: &str, took: Vec<Duration>) -> Timed {
+    let longest = took.iter().max().map_or(0.0, |t| t.as_secs_f64() * 1e3);
+    println!("{what}: {} calls, the longest took {longest:.1} ms", took.len());
+    Timed { what: what.to_owned(), took, is_one_call: true }
+}
+
+/// Snapshots while a node that was away gets the whole state from the leader.
+fn catching_up(
+    cluster: &mut Cluster,
+    runtime: &Runtime,
+    mds: &MdsClient,
+    node: &str,
+) -> Result<Timed> {
+    let log = cluster.daemon(node)?.log.clone();
+    std::thread::scope(|scope| {
+        // The dev cluster's daemons outlive the command that starts them.
+        let revived = scope.spawn(|| cluster.revive());
+        let deadline = Deadline::after(LIMIT);
+        let mut took = vec![];
+        while !std::fs::read_to_string(&log)?.contains("raft snapshot installed") {
+            ensure!(!deadline.passed(), "{node} did not get the state within {LIMIT:?}");
+            let start = clock::now();
+            runtime.block_on(snapshot(mds, GOLDEN, &format!("meanwhile-{}", took.len())))?;
+            took.push(start.elapsed());
+        }
+        revived.join().map_err(|_| anyhow::anyhow!("the thread that starts {node} panicked"))??;
+        Ok(told("snapshot, while a node that was away gets the whole state", took))
+    })
+}
+
+/// What changes something.
+async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
+    let mds = client.mds();
+    let some = |n| spread(volumes, n);
+    let now = async |n| snapshot(mds, &some(n), "now").await;
+    let mut all = vec![time("snapshot", CALLS, now).await?];
+    let mode = OpenMode::ReadWrite { steal: false };
+    let attached = Volume::open(client, &VolumeRef::parse(GOLDEN)?, mode).await?;
+    let held = async |n| snapshot(mds, GOLDEN, &format!("held-{n}")).await;
+    all.push(time("snapshot, the volume attached", CALLS, held).await?);
+    attached.detach().await?;
+    let copy = |n: u32| format!("copies/of-snapshot-{n}");
+    let of_snapshot = async |n| clone_of(mds, &some(n), "daily-3", &copy(n)).await;
+    all.push(time("clone of a snapshot", CALLS, of_snapshot).await?);
+    let live = |n: u32| format!("copies/of-volume-{n}");
+    let of_volume = async |n| clone_of(mds, &some(n), "", &live(n)).await;
+    all.push(time("clone of a volume", CALLS, of_volume).await?);
+    let remove = async |n| {
+        let request = m::DeleteVolumeRequest { path: live(n), owner: String::new() };
+        Ok(mds.delete_volume(request).await?)
+    };
+    all.push(time("deletion of a clone", CALLS, remove).await?);
+    let forget = async |n| {
+        let request = m::DeleteSnapshotRequest { path: some(n), name: "daily-5".to_owned() };
+        Ok(mds.delete_snapshot(request).await?)
+    };
+    all.push(time("deletion of a snapshot", CALLS, forget).await?);
+    Ok(all)
+}
+
+async fn list_snapshots(mds: &MdsClient, path: &str, least: u32) -> Result<()> {
+    let list = mds.list_snapshots(m::ListSnapshotsRequest { path: path.to_owned() }).await?;
+    let count = list.snapshots.len();
+    ensure!(count >= least as usize, "{path} has only {count} snapshots");
+    Ok(())
+}
+
+/// What only looks.
+async fn looks(mds: &MdsClient, volumes: u32) -> Result<Vec<Timed>> {
+    let some = |n| spread(volumes, n);
+    let info = |n: u32| async move {
+        let found = mds.stat_volume(m::StatVolumeRequest { path: some(n) }).await?;
+        let count = found.snapshots;
+        ensure!(count >= SNAPSHOTS_EACH - 1, "{} has only {count} snapshots", found.path);
+        Ok(())
+    };
+    let mut all = vec![time("info of a volume", CALLS, info).await?];
+    let folder = |n: u32| async move {
+        let directory = format!("tenant-{:03}", n % (volumes / FOLDER_VOLUMES).max(1));
+        let request = m::ListVolumesRequest { directory, ..m::ListVolumesRequest::default() };
+        let count = mds.list_volumes(request).await?.volumes.len();
+        ensure!(count == FOLDER_VOLUMES.min(volumes) as usize, "a folder of {count} volumes");
+        Ok(())
+    };
+    all.push(time("list of a folder with 100 volumes", CALLS, folder).await?);
+    all.extend(whole_list(mds, volumes).await?);
+    let few = async |n| list_snapshots(mds, &some(n), SNAPSHOTS_EACH - 1).await;
+    all.push(time("snapshots of a volume that has 10", CALLS, few).await?);
+    let crowded = format!("snapshots of a volume that has {CROWDED_SNAPSHOTS}");
+    let many = async |_| list_snapshots(mds, CROWDED, CROWDED_SNAPSHOTS).await;
+    all.push(time(&crowded, CALLS / 4, many).await?);
+    Ok(all)
+}
+
+/// All volumes, page by page, as `ogee volume ls --recursive` asks for them.
+async fn whole_list(mds: &MdsClient, volumes: u32) -> Result<[Timed; 2]> {
+    let (mut pages, mut lists) = (vec![], vec![]);
+    for _ in 0..CALLS / 20 {
+        let begun = clock::now();
+        let (mut start_after, mut found) = (String::new(), 0);
+        loop {
+            let start = clock::now();
+            let request = m::ListVolumesRequest {
+                recursive: true,
+                start_after,
+                ..m::ListVolumesRequest::default()
+            };
+            let page = mds.list_volumes(request).await?;
+            pages.push(start.elapsed());
+            found += page.volumes.iter().filter(|entry| !entry.directory).count();
+            match page.volumes.last() {
+                Some(last) if page.more => start_after = last.path.clone(),
+                _ => break,
+            }
+        }
+        ensure!(found >= volumes as usize, "the list has only {found} volumes");
+        lists.push(begun.elapsed());
+    }
+    let whole = Timed { is_one_call: false, ..told("list of all volumes, whole", lists) };
+    Ok([told("list of all volumes, a page", pages), whole])
+}
+
+/// Lists over HTTP, each with a connection of its own.
+fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
+    let addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+    let (config, repo) = (cluster.folder().join("snapclone.toml"), cluster.folder().join("repo"));
+    let text = format!(
+        "mds = {:?}\n[api]\nlisten = \"{addr}\"\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n",
+        cluster.mds(),
+        repo.display()
+    );
+    std::fs::write(&config, text)?;
+    let mut snapclone = tied(binary()?);
+    snapclone.args(["snapclone", "--config"]).arg(&config);
+    snapclone.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let mut snapclone = snapclone.spawn().context("start snapclone")?;
+    let timed = wait_for("snapclone listens", LIMIT, || Ok(TcpStream::connect(addr).ok()))
+        .and_then(|_| {
+            let of = |what: &str, calls: u32, path: &dyn Fn(u32) -> String| -> Result<Timed> {
+                let call = |n| {
+                    let target = format!("/v1/volumes/{}/snapshots", path(n).replace('/', "%2F"));
+                    let start = clock::now();
+                    get(addr, &target)?;
+                    Ok(start.elapsed())
+                };
+                Ok(told(what, (0..calls).map(call).collect::<Result<_>>()?))
+            };
+            let some = |n| spread(volumes, n);
+            let crowded =
+                format!("REST: a page of the snapshots of a volume that has {CROWDED_SNAPSHOTS}");
+            Ok(vec![
+                of("REST: snapshots of a volume that has 10", CALLS, &some)?,
+                of(&crowded, CALLS / 4, &|_| CROWDED.to_owned())?,
+            ])
+        });
+    kill_now(&mut snapclone);
+    timed
+}
+
+fn get(addr: SocketAddr, target: &str) -> Result<()> {
+    let mut stream = TcpStream::connect(addr)?;
+    let request = format!("GET {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\n\r\n");
+    stream.write_all(request.as_bytes())?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    let is_list = answer.starts_with("HTTP/1.1 200") && answer.contains("\"name\"");
+    ensure!(is_list, "GET {target}: {answer}");
+    Ok(())
+}

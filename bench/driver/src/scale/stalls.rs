@@ -1,0 +1,76 @@
+//! The longest operation when a follower or the leader is killed, and when the leader
+//! hangs.
+//!
+//! The cluster has one copyset, so that it is known who leads everything; the load and the strikes
+//! are those of the stall test (`testing/kit/src/stall.rs`).
+
+use super::experiment::Experiment;
+use crate::bed::{Bed, attach, runtime};
+use crate::generator::Settings;
+use crate::load::VERIFIED;
+use crate::row::Run;
+use crate::system::Point;
+use anyhow::{Context, Result};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::flips::id_of;
+use ogee_testkit::load::Load;
+use ogee_testkit::stall::{Strike, longest};
+use std::time::Duration;
+
+pub(super) const FOLLOWER: &str = "scale-stalls-follower-killed";
+pub(super) const LEADER: &str = "scale-stalls-leader-killed";
+pub(super) const HANG: &str = "scale-stalls-leader-hangs";
+/// The longest operation, seconds.
+pub(super) const LONGEST_S: &str = "longest_s";
+
+const VOLUME: &str = "stall";
+const VOLUME_BYTES: u64 = 64 << 20;
+const WORKERS: usize = 4;
+/// Longer than the bar; who waits for the end of it has missed the bar.
+const HANG_FOR: Duration = Duration::from_secs(10);
+
+/// The chunkserver that leads the only copyset, or one that follows.
+fn victim(cluster: &Cluster, leads: bool) -> Result<String> {
+    let copysets = cluster.json(&["cluster", "copysets", "--json"])?;
+    let leader = copysets[0]["leader"].as_u64().context("a leader")?;
+    for number in 1..=3 {
+        if (id_of(cluster, number)? == leader) == leads {
+            return Ok(format!("cs-{number}"));
+        }
+    }
+    anyhow::bail!("nobody leads {copysets}")
+}
+
+async fn strike(cluster: &mut Cluster, volume: &str, system: &str, seed: u64) -> Result<Duration> {
+    let (_sdk, volume) = attach(cluster, volume).await?;
+    let load = Load::new(VOLUME_BYTES, WORKERS, seed);
+    let running = load.start(&volume, 0);
+    load.goes_on(&running, 500).await?;
+    let victim = victim(cluster, system != FOLLOWER)?;
+    let strike = if system == HANG { Strike::Stopped(HANG_FOR) } else { Strike::Killed };
+    let longest = longest(cluster, &victim, strike, (&load, &running)).await?;
+    running.finish().await?;
+    load.verify(&volume).await?;
+    volume.detach().await?;
+    Ok(longest)
+}
+
+pub(super) fn experiment() -> Experiment {
+    let all = [FOLLOWER, LEADER, HANG].map(|system| Point { system, load: VERIFIED }).into();
+    Experiment::new("chunkservers killed and stopped", all, start, run)
+}
+
+fn start(bed: &mut Bed, settings: &Settings) -> Result<()> {
+    bed.start(3, &["--copysets", "1"])?;
+    bed.settle(settings)
+}
+
+fn run(bed: &mut Bed, _: &Settings, point: &Point, seed: u64) -> Result<Run> {
+    bed.named += 1;
+    let volume = format!("{VOLUME}-{}", bed.named);
+    let cluster = bed.cluster_mut()?;
+    cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
+    let longest = runtime()?.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
+    let figures = [(LONGEST_S.to_owned(), longest)].into();
+    Ok(Run { max_us: longest * 1e6, figures, ..Run::default() })
+}

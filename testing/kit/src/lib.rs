@@ -1,0 +1,36 @@
+//! The test kit: runs real Ogee daemons, loads them, and waits for outcomes.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`cluster`] | a running Ogee cluster from the real binary: commands, kill, stop, restart |
+//! | [`flips`] | corrupts single bytes on a chunkserver's disk |
+//! | [`gate`] | a pausable proxy in front of one server |
+//! | [`load`] | verified load through the SDK |
+//! | [`logs`] | finds warnings and errors that a test did not expect |
+//! | [`metrics`] | reads a daemon's metrics |
+//! | [`nbd`] | a running `ogee nbd serve`, and NBD clients |
+//! | [`nbd_device`] | an NBD export for a verified load |
+//! | [`stall`] | measures how long IO stalls when a chunkserver dies or hangs |
+//! | [`vhost`] | a process that serves a disk on a vhost-user socket |
+//!
+//! This is test support, so it uses blocking IO, threads and `anyhow`. Crate-wide invariants:
+//! - No process outlives the test process, however that ends. The kernel kills children, and
+//!   [`reaper`] kills detached daemons.
+//! - Every wait has a deadline. Its error says what it waited for and what it saw.
+//! - Runs share no fixed port or path, except the image cache, which has a lock.
+
+pub mod cluster;
+pub mod console;
+pub mod deadline;
+pub mod flips;
+pub mod gate;
+pub mod load;
+pub mod logs;
+pub mod metrics;
+pub mod nbd;
+pub mod nbd_device;
+pub mod places;
+pub mod process;
+pub mod reaper;
+pub mod stall;
+pub mod vhost;

@@ -1,0 +1,186 @@
+//! One disk is much smaller than the others and really fills up: new data is refused with a clear
+//! word although the leaders have room, what is there can be read and overwritten for as long as
+//! one likes, and when a snapshot or a volume goes everything goes on by itself. Needs root.
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use ogee_client::{
+    BlockDevice as _, Cluster as Sdk, ClusterConfig, IoError, IoErrorKind, OpenMode, Volume,
+};
+use ogee_common::clock;
+use ogee_common::name::VolumeRef;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::deadline::wait_for;
+use ogee_testkit::nbd::client;
+use ogee_torture::replicas;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const DISK: &str = "1536M";
+/// Of the volume that does not fit.
+const LARGE: u64 = 8 << 30;
+const PIECE: usize = 1 << 20;
+/// Pieces that a snapshot holds.
+const SNAPPED: u64 = 256;
+const KEPT: u64 = 32 << 20;
+/// Of one overwrite: it goes through the log, as most writes of guests do.
+const PART: usize = 64 << 10;
+const WORKERS: usize = 8;
+/// Together more than what the small disk's log has left.
+const ROUNDS: u8 = 16;
+const LIMIT: Duration = Duration::from_secs(120);
+
+/// A file system of its own under the data of a chunkserver.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    /// Moves `data` onto one. The chunkserver is down.
+    fn under(data: &Path) -> Result<Self> {
+        let [image, old] = ["image", "old"].map(|end| data.with_extension(end));
+        let text = |path: &Path| path.display().to_string();
+        client("truncate", &["--size", DISK, &text(&image)])?;
+        client("mkfs.ext4", &["-q", "-F", &text(&image)])?;
+        std::fs::rename(data, &old)?;
+        std::fs::create_dir(data)?;
+        client("mount", &["-o", "loop", &text(&image), &text(data)])?;
+        let disk = Self(data.to_owned());
+        client("cp", &["--archive", "--sparse=always", &format!("{}/.", text(&old)), &text(data)])?;
+        std::fs::remove_dir_all(old)?;
+        Ok(disk)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        // Also under a chunkserver that is still there.
+        if let Err(error) = client("umount", &[Path::new("--lazy"), &self.0]) {
+            eprintln!("{error:#}");
+        }
+    }
+}
+
+/// Writes from `offset` on until there is no space; says how far it came.
+async fn fill(volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
+    let error = loop {
+        ensure!(offset < LARGE, "8 GiB fit on a disk of {DISK}");
+        match volume.write(offset, piece.clone()).await {
+            Ok(()) => offset += PIECE as u64,
+            Err(error) => break error,
+        }
+    };
+    eprintln!("written up to {} MiB, then: {error}", offset >> 20);
+    ensure!(error.kind == IoErrorKind::NoSpace, "{error}");
+    Ok(offset)
+}
+
+/// Writes new data soon after there is space again: each leader hears of it with its next
+/// heartbeat.
+async fn patiently(volume: &Volume, offset: u64, piece: &Bytes) -> Result<()> {
+    let patience = clock::now() + LIMIT;
+    while let Err(error) = volume.write(offset, piece.clone()).await {
+        ensure!(
+            error.kind == IoErrorKind::NoSpace && clock::now() < patience,
+            "new data is refused although there is space: {error}"
+        );
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+fn full(cluster: &Cluster) -> Result<u64> {
+    cluster.json(&["status", "--json"])?["chunkservers_full"]
+        .as_u64()
+        .context("a number of full chunkservers")
+}
+
+async fn open(sdk: &Sdk, name: &str) -> Result<Volume> {
+    Ok(Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal: false }).await?)
+}
+
+/// Writes everything anew, one part for each worker at a time.
+async fn overwrite(volume: &Volume, round: u8) -> Result<()> {
+    let mut workers = tokio::task::JoinSet::new();
+    for first in 0..WORKERS {
+        let (volume, part) = (volume.for_thread(), Bytes::from(vec![round; PART]));
+        workers.spawn(async move {
+            for at in ((first * PART) as u64..KEPT).step_by(PART * WORKERS) {
+                volume.write(at, part.clone()).await?;
+            }
+            Ok::<_, IoError>(())
+        });
+    }
+    while let Some(worker) = workers.join_next().await {
+        worker?.with_context(|| format!("overwrite in round {round}"))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Result<()> {
+    if !Path::new("/dev/loop-control").exists() {
+        eprintln!("SKIPPED: this host has no loop devices, so no disk was filled");
+        return Ok(());
+    }
+    ensure!(rustix::process::geteuid().is_root(), "mounting needs root: make test-process");
+    let mut cluster = Cluster::start("small-disk", 3, 1)?;
+    cluster.logs().begin_faults()?;
+    cluster.ok(&["volume", "create", "kept", "--size", "32M"])?;
+    cluster.ok(&["volume", "create", "large", "--size", "8G"])?;
+    cluster.kill("cs-2")?;
+    let _disk = SmallDisk::under(&cluster.folder().join("cluster/cs-2/data"))?;
+    cluster.revive()?;
+    let config = ClusterConfig {
+        mds: cluster.mds(),
+        description: "small disk test".to_owned(),
+        ..ClusterConfig::default()
+    };
+    let sdk = Sdk::connect(config).await?;
+    let (kept, large) = (open(&sdk, "kept").await?, open(&sdk, "large").await?);
+    overwrite(&kept, 1).await?;
+
+    let piece = Bytes::from(vec![7; PIECE]);
+    // Half of what a snapshot holds is written over: to delete it, the other half has to be copied,
+    // on a full disk.
+    for at in 0..SNAPPED {
+        large.write(at * PIECE as u64, piece.clone()).await?;
+    }
+    cluster.ok(&["snapshot", "create", "large@s"])?;
+    for at in (0..SNAPPED).step_by(2) {
+        large.write(at * PIECE as u64, piece.clone()).await?;
+    }
+    let written = fill(&large, SNAPPED * PIECE as u64, &piece).await?;
+    wait_for("the word of the full disk", LIMIT, || Ok((full(&cluster)? == 1).then_some(())))?;
+    for round in 2..=ROUNDS {
+        overwrite(&kept, round).await?;
+    }
+    ensure!(
+        large.read(written / 2, u32::try_from(PIECE)?).await?.to_vec() == piece,
+        "old data is not what it was"
+    );
+
+    cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
+    wait_for("space from a deleted snapshot", LIMIT, || Ok((full(&cluster)? == 0).then_some(())))?;
+    patiently(&large, written, &piece).await?;
+    let written = fill(&large, written + PIECE as u64, &piece).await?;
+    for at in (0..written).step_by(PIECE) {
+        ensure!(
+            large.read(at, u32::try_from(PIECE)?).await?.to_vec() == piece,
+            "what lies at {at} is not what was written"
+        );
+    }
+
+    large.detach().await?;
+    cluster.ok(&["volume", "rm", "large", "--now"])?;
+    wait_for("space from a deleted volume", LIMIT, || Ok((full(&cluster)? == 0).then_some(())))?;
+    cluster.ok(&["volume", "create", "next", "--size", "64M"])?;
+    let next = open(&sdk, "next").await?;
+    for at in 0..64 {
+        patiently(&next, at * PIECE as u64, &piece).await?;
+    }
+    next.detach().await?;
+    let data = kept.read(0, u32::try_from(KEPT)?).await?.to_vec();
+    ensure!(data.iter().all(|byte| *byte == ROUNDS), "an acknowledged overwrite is lost");
+    eprintln!("equal at the end: {:?}", replicas::compare(&sdk).await?);
+    kept.detach().await?;
+    cluster.shut_down()
+}

@@ -1,0 +1,40 @@
+//! Real processes killed with kill -9 and stopped, without guests. One at a time: they share two
+//! cores with what they test.
+
+#[allow(
+    dead_code,
+    clippy::unwrap_used,
+    missing_docs,
+    unreachable_pub,
+    reason = "test code, of which each tree uses a part"
+)]
+#[path = "../../../../vhost-blk/tests/it/support/driver.rs"]
+mod driver;
+
+mod byte_flips;
+mod cancelled;
+mod clone_cost;
+mod crash;
+mod failed_disk;
+mod flatten;
+mod group_cut;
+mod identities;
+mod lost_disk;
+mod mds_killed;
+mod merge;
+mod meta_flipped;
+mod nbd_clients;
+mod nbd_map;
+mod old_metadata;
+mod operator;
+mod qos;
+mod readers;
+mod rollback_fence;
+mod rot;
+mod short_log;
+mod space;
+mod stall;
+mod taking;
+mod upgrade;
+mod verify;
+mod vhost_many;

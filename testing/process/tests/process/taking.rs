@@ -1,0 +1,293 @@
+//! Taking a volume from another client is a part of the command that succeeds: a refused command
+//! takes nothing.
+//!
+//! A table of every command that takes volumes × every reason to refuse it, against one cluster. A
+//! client writes all the while and must not notice: no write fails, and its attach is the same at
+//! the end. `the_commands_that_take_volumes_are_known` in `cli/src/args/tests.rs` says which
+//! commands there are.
+
+use crate::vhost_many::Many;
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_common::name::VolumeRef;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::deadline::wait_for;
+use std::net::TcpListener;
+use std::os::unix::net::UnixListener;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+const PATIENCE: Duration = Duration::from_secs(30);
+/// Writes after each command by which the client shows that it goes on.
+const GOES_ON: u64 = 3;
+
+/// A client that writes until it is told to stop, or until a write fails.
+struct Writer {
+    volume: Volume,
+    written: Arc<AtomicU64>,
+    stop: Arc<AtomicBool>,
+    task: tokio::task::JoinHandle<Result<()>>,
+}
+
+impl Writer {
+    async fn start(cluster: &Cluster, name: &str) -> Result<Self> {
+        let config = ClusterConfig {
+            mds: cluster.mds(),
+            description: "the guest".to_owned(),
+            ..ClusterConfig::default()
+        };
+        let sdk = Sdk::connect(config).await?;
+        let volume =
+            Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal: false })
+                .await?;
+        let (written, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
+        let (device, count, end) = (volume.clone(), written.clone(), stop.clone());
+        let task = tokio::spawn(async move {
+            // The connection to the cluster lives as long as the client.
+            let _sdk = sdk;
+            while !end.load(Ordering::SeqCst) {
+                let n = count.load(Ordering::SeqCst);
+                device
+                    .write(n % 1024 * 4096, Bytes::from(n.to_le_bytes().repeat(512)))
+                    .await
+                    .context("a write")?;
+                count.fetch_add(1, Ordering::SeqCst);
+            }
+            Ok(())
+        });
+        Ok(Self { volume, written, stop, task })
+    }
+
+    /// It writes on.
+    fn goes_on(&self) -> Result<()> {
+        let before = self.written.load(Ordering::SeqCst);
+        wait_for("the client to write on", PATIENCE, || {
+            ensure!(!self.task.is_finished(), "a write of the client failed");
+            Ok((self.written.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()))
+        })
+    }
+
+    async fn stop(self) -> Result<()> {
+        self.stop.store(true, Ordering::SeqCst);
+        self.task.await?
+    }
+}
+
+/// A command that must be refused, and a word of its explanation.
+type Refused<'a> = (&'a [&'a str], &'a str);
+
+fn check(cluster: &Cluster, writer: &Writer, table: &[Refused<'_>]) -> Result<()> {
+    for (arguments, why) in table {
+        let said = cluster.refused(arguments)?;
+        ensure!(
+            said.contains(why),
+            "ogee {}: refused for another reason: {said}",
+            arguments.join(" ")
+        );
+        writer.goes_on().with_context(|| format!("after ogee {}: {said}", arguments.join(" ")))?;
+    }
+    Ok(())
+}
+
+/// Paths and addresses at which nothing can be served.
+struct Taken {
+    /// Somebody listens there.
+    address: String,
+    socket: String,
+    /// There is a file that is no socket.
+    file: String,
+    /// There is no such folder.
+    nowhere: String,
+    /// A path that can be had.
+    free: String,
+    _listeners: (TcpListener, UnixListener),
+}
+
+impl Taken {
+    fn new(cluster: &Cluster) -> Result<Self> {
+        let path = |name: &str| {
+            cluster.folder().join(name).to_str().map(str::to_owned).context("a plain path")
+        };
+        let (socket, file) = (path("taken.sock")?, path("file")?);
+        let listeners = (TcpListener::bind("127.0.0.1:0")?, UnixListener::bind(&socket)?);
+        std::fs::write(&file, "data")?;
+        let address = listeners.0.local_addr()?.to_string();
+        Ok(Self {
+            address,
+            socket,
+            file,
+            nowhere: path("nowhere/s")?,
+            free: path("free.sock")?,
+            _listeners: listeners,
+        })
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
+    let cluster = Cluster::start("taking", 3, 1)?;
+    cluster.ok(&["volume", "create", "guest", "--size", "64M", "--owner", "ann"])?;
+    cluster.ok(&["volume", "create", "other", "--size", "64M"])?;
+    cluster.ok(&["snapshot", "create", "guest@s"])?;
+    let writer = Writer::start(&cluster, "guest").await?;
+    writer.goes_on()?;
+    let taken = Taken::new(&cluster)?;
+    let Taken { address, socket, file, nowhere, free, .. } = &taken;
+
+    let repository = format!("file://{}", cluster.folder().join("repository").display());
+    cluster.ok(&["backup", "init", "--repo", &repository])?;
+    cluster.ok(&["backup", "create", "guest@s", "--repo", &repository])?;
+
+    check(
+        &cluster,
+        &writer,
+        &[
+            (
+                &["restore", "guest@s", "guest", "--repo", &repository, "--replace"],
+                "in use by the guest",
+            ),
+            (&["volume", "rm", "guest", "--force", "--owner", "ann"], "it has snapshots"),
+            (&["volume", "rm", "guest", "--force", "--owner", "bob"], "another owner"),
+            (&["volume", "rm", "guest", "--force"], "another owner"),
+            (&["volume", "rm", "guest", "--owner", "ann"], "attached by"),
+            (&["rollback", "guest@none", "--detach"], "no snapshot"),
+            (&["rollback", "guest@s"], "attached by"),
+        ],
+    )?;
+    check(
+        &cluster,
+        &writer,
+        &[
+            (&["vhost-blk", "guest", "--steal", "--socket", socket], "another process serves"),
+            (&["vhost-blk", "guest", "--steal", "--socket", file], "not a socket"),
+            (&["vhost-blk", "guest", "--steal", "--socket", nowhere], "no such directory"),
+            (&["vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"], "65 queues"),
+            (&["vhost-blk", "guest", "--steal", "--socket", free, "--metrics", address], "metrics"),
+            (&["vhost-blk", "guest", "--socket", free], "attached by"),
+            (&["vhost-blk", "guest@s", "--steal", "--socket", free], "snapshot"),
+        ],
+    )?;
+    check(
+        &cluster,
+        &writer,
+        &[
+            (&["nbd", "serve", "guest", "nobody", "--steal", "--socket", free], "no volume"),
+            (
+                &["nbd", "serve", "guest", "other@none", "--steal", "--socket", free],
+                "no such snapshot",
+            ),
+            (&["nbd", "serve", "guest", "guest", "--steal", "--socket", free], "twice"),
+            (&["nbd", "serve", "guest", "--steal", "--socket", socket], "another process serves"),
+            (&["nbd", "serve", "guest", "--steal", "--socket", file], "not a socket"),
+            (&["nbd", "serve", "guest", "--steal", "--socket", nowhere], "no such directory"),
+            (&["nbd", "serve", "guest", "--steal", "--listen", address], "in use"),
+            (
+                &["nbd", "serve", "guest", "--steal", "--socket", free, "--metrics", address],
+                "metrics",
+            ),
+            (&["nbd", "serve", "guest", "--steal", "--socket", free, "--threads", "0"], "threads"),
+            (
+                &["nbd", "serve", "guest", "--steal", "--socket", free, "--connections", "0"],
+                "connections",
+            ),
+            (&["nbd", "serve", "guest", "--steal", "--socket", free, "--tls", nowhere], "nowhere"),
+            (&["nbd", "serve", "guest", "--steal"], "LISTEN_FDS"),
+            (&["nbd", "serve", "other", "guest", "--socket", free], "attached by"),
+            // Without the kernel's module this is refused earlier.
+            (&["nbd", "map", "guest", "--steal", "--socket-dir", file], ""),
+        ],
+    )?;
+    attach_to_a_daemon(&cluster, &writer, &taken)?;
+    steal_two(&cluster, &writer, free).await?;
+
+    let info = cluster.json(&["volume", "info", "guest", "--json"])?;
+    ensure!(info["attached_by"] == "the guest" && !writer.volume.is_fenced(), "{info}");
+    let other = cluster.json(&["volume", "info", "other", "--json"])?;
+    ensure!(other["attached"] == false, "what was attached on the way was given back: {other}");
+
+    // That this test would see it: nothing is in the way any more.
+    cluster.ok(&["snapshot", "rm", "guest@s"])?;
+    writer.goes_on()?;
+    cluster.ok(&["volume", "rm", "guest", "--force", "--owner", "ann"])?;
+    wait_for("the client to lose its volume", PATIENCE, || {
+        Ok(writer.task.is_finished().then_some(()))
+    })?;
+    ensure!(writer.stop().await.is_err(), "its writes fail");
+    cluster.shut_down()
+}
+
+/// Two volumes cannot be taken in one step, so neither is.
+async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<()> {
+    cluster.ok(&["volume", "create", "second", "--size", "64M"])?;
+    let second = Writer::start(cluster, "second").await?;
+    second.goes_on()?;
+    let words = ["nbd", "serve", "guest", "other", "second", "--steal", "--socket", socket];
+    check(cluster, writer, &[(&words, "takes only one volume")])?;
+    second.goes_on()?;
+    second.stop().await
+}
+
+/// The same by `ogee vhost-blk attach`, which asks a daemon with many volumes.
+fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Result<()> {
+    let mut many = Many::new(cluster, "taking-daemon");
+    let daemon = many.start()?;
+    many.json(&["attach", "other", "--queues", "1"])?;
+    let others = many.socket("other");
+    let others = others.to_str().context("a plain path")?;
+    let attach = |options: &[&str], why: &str| -> Result<()> {
+        let words = [&["attach", "guest", "--steal"], options].concat();
+        check(cluster, writer, &[(&many.arguments(&words), why)])
+    };
+    attach(&["--socket", &taken.socket], "another process serves")?;
+    attach(&["--socket", &taken.file], "not a socket")?;
+    attach(&["--socket", &taken.nowhere], "no such directory")?;
+    attach(&["--socket", others], "attached already")?;
+    attach(&["--queues", "65"], "65 queues")?;
+    attach(&["--serial", "a serial that is much too long"], "serial")?;
+    // The daemon's disk is full, as it were.
+    let blocked = many.state.with_file_name("many.state.new");
+    std::fs::create_dir(&blocked)?;
+    attach(&[], "many.state.new")?;
+    check(
+        cluster,
+        writer,
+        &[(&many.arguments(&["detach", "other", "--force"]), "many.state.new")],
+    )?;
+    ensure!(many.json(&["ls"])?[0]["state"] == "serving", "a refused detach changes nothing");
+    std::fs::remove_dir(&blocked)?;
+    check(cluster, writer, &[(&many.arguments(&["attach", "guest"]), "attached by")])?;
+    check(
+        cluster,
+        writer,
+        &[(&many.arguments(&["detach", "guest", "--force"]), "not attached here")],
+    )?;
+    many.json(&["detach", "other"])?;
+    daemon.stop()
+}
+
+/// What a daemon asks for after it has looked at the volume of a waiting guest.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_conditional_attach_can_be_repeated_but_never_follows_another_writer() -> Result<()> {
+    let cluster = Cluster::start("taking-conditional", 3, 1)?;
+    cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
+    let config = || ClusterConfig { mds: cluster.mds().to_vec(), ..ClusterConfig::default() };
+    let ours = Sdk::connect(config()).await?;
+    let theirs = Sdk::connect(config()).await?;
+    let name = VolumeRef::parse("disk")?;
+    let after = |epoch| OpenMode::ReadWriteAfter { epoch, steal: true };
+    let first = Volume::open(&theirs, &name, OpenMode::ReadWrite { steal: false }).await?;
+    let seen = first.attach_info().epoch;
+    let _answer_lost = Volume::open(&ours, &name, after(seen)).await?;
+    let repeated = Volume::open(&ours, &name, after(seen)).await?;
+    let seen = repeated.attach_info().epoch;
+    repeated.detach().await?;
+
+    let other = Volume::open(&theirs, &name, after(seen)).await?;
+    ensure!(Volume::open(&ours, &name, after(seen)).await.is_err(), "another writer is there");
+    other.write(0, Bytes::from(vec![1; 4096])).await?;
+    other.detach().await?;
+    ensure!(Volume::open(&ours, &name, after(seen)).await.is_err(), "another writer was there");
+    cluster.shut_down()
+}

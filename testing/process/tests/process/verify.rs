@@ -1,0 +1,65 @@
+//! `ogee verify volume` succeeds only if it has compared everything on all replicas.
+
+use anyhow::{Context, Result, ensure};
+use ogee_chunkserver::store::key::TABLE_ROW;
+use ogee_chunkserver::store::row::Row;
+use ogee_client::BlockDevice;
+use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::flips::data;
+use ogee_testkit::load::Load;
+
+/// A cluster with one copyset, and a volume whose first row holds data.
+async fn with_one_row(name: &str) -> Result<Cluster> {
+    let cluster = Cluster::start_with(name, 3, 1, &["--copysets", "1"])?;
+    cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
+    let volume = cluster.attach("disk").await?;
+    volume.write((1 << 20) - 4096, vec![1; 4096].into()).await?;
+    volume.detach().await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_volume_under_constant_writes_is_compared_on_all_replicas() -> Result<()> {
+    let cluster = with_one_row("verify-busy").await?;
+    let volume = cluster.attach("disk").await?;
+    let load = Load::new(512 << 10, 4, 1);
+    let running = load.start(&volume, 0);
+    load.goes_on(&running, 100).await?;
+    let views = cluster.json(&["verify", "volume", "disk", "--json"])?;
+    running.finish().await?;
+    cluster.shut_down()?;
+    ensure!((0..3).all(|n| views[n]["compared_records"] == 2), "one row, two peers: {views}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
+    let mut cluster = with_one_row("verify-differs").await?;
+    cluster.logs().begin_faults()?;
+    cluster.ok(&["verify", "volume", "disk"])?;
+    cluster.stop("cs-2")?;
+    // This replica reads zeros where the others have data, and passes all its checksums.
+    let meta = RocksStore::open(&data(&cluster, 2).join("meta"))?;
+    let (key, record) = meta.scan_prefix(TABLE_ROW, &[], 1)?.pop().context("a row")?;
+    let mut row = Row::decode(&key, &record)?;
+    row.set_zero(255);
+    let mut batch = Batch::new();
+    batch.put(TABLE_ROW, &key, &row.encode(&key));
+    meta.write(batch, Durability::Synced)?;
+    drop(meta);
+    cluster.revive()?;
+    let said = cluster.refused(&["verify", "volume", "disk"])?;
+    ensure!(said.contains("records differ"), "{said}");
+    cluster.shut_down()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> Result<()> {
+    let cluster = with_one_row("verify-absent").await?;
+    cluster.ok(&["scrub", "start", "--watch"])?;
+    cluster.kill("cs-3")?;
+    let said = cluster.refused(&["scrub", "start", "--watch"])?;
+    ensure!(said.contains("were not compared"), "{said}");
+    cluster.shut_down()
+}

@@ -1,0 +1,67 @@
+//! What must hold in every world, one file each.
+//!
+//! | invariant | source | file |
+//! | --- | --- | --- |
+//! | the history is explained: linearizable sectors, fences, durable acknowledgements over power cuts, exact snapshots, forks | promises in `testing/history/src` | `history.rs` |
+//! | one leader per term and group | Raft, election safety | `one_leader.rs` |
+//! | what is applied at an index is the same on all replicas and for ever | Raft, state machine safety | `committed.rs` |
+//! | an entry is applied only after a majority has flushed it | Raft, commit rule | `flushed.rs` |
+//! | no replica that votes in its group is deleted, unless it is damaged | `docs/internals/invariants.md`, "unknown is not garbage" | `needed.rs` |
+//! | replicas are equal at the end | `server/chunkserver/src/store/mod.rs` | compared by the administrator (`testing/torture/src/replicas.rs`) |
+//! | a process ends only for a reason; none panics | STYLE | `hosts.rs` |
+
+pub(crate) mod committed;
+pub(crate) mod flushed;
+pub(crate) mod history;
+pub(crate) mod needed;
+pub(crate) mod one_leader;
+
+use anyhow::Result;
+use ogee_common::sim::Seen;
+
+/// Those that look at every event.
+#[derive(Debug, Default)]
+pub(crate) struct Invariants {
+    leaders: one_leader::OneLeader,
+    committed: committed::Committed,
+    flushed: flushed::Flushed,
+    needed: needed::Needed,
+}
+
+impl Invariants {
+    /// Looks at an event.
+    ///
+    /// # Errors
+    /// The violation.
+    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
+        self.leaders.saw(seen)?;
+        self.committed.saw(seen)?;
+        self.flushed.saw(seen)?;
+        self.needed.saw(seen)
+    }
+
+    /// The disks of all replicas of a group were exchanged: it has another past now.
+    pub(crate) fn forget(&mut self, group: u64) {
+        self.leaders.forget(group);
+        self.committed.forget(group);
+        self.flushed.forget(group);
+    }
+}
+
+/// An event, for the trace.
+pub(crate) fn parts(seen: &Seen) -> [u64; 4] {
+    match *seen {
+        Seen::Leads { group, term, replica } => [1, group, term, replica],
+        Seen::Members { group, index, voters } => [
+            2,
+            group,
+            index,
+            voters.iter().fold(0_u64, |all, v| all.wrapping_mul(31).wrapping_add(*v)),
+        ],
+        Seen::Deleted { group, replica, damaged } => [3, group, replica, damaged.into()],
+        Seen::Flushed { group, term, index, .. } => [4, group, term, index],
+        Seen::Applied { group, index, term, crc, replica } => {
+            [group, index, (term << 32) | u64::from(crc), replica]
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! A random operator: runs all volume commands in random order against a real cluster while clients
+//! use the volumes and daemons die. After each step it compares every page with a model.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `model` | the expected volumes, snapshots and backups, page by page |
+//! | `client` | a client that keeps a volume attached and writes continuously |
+//! | `steps` | the commands and their expected results |
+//!
+//! Invariants: the seed determines all random choices. A refused command changes nothing and
+//! disturbs no client. A command whose reply is lost takes full effect or none. Writes in flight
+//! during a snapshot are tested by [`crate::torture`]; here they go to a page that is not compared.
+
+mod client;
+mod model;
+mod steps;
+
+use self::client::Client;
+use self::model::Model;
+use anyhow::{Context, Result, bail, ensure};
+use ogee_client::{Cluster as Sdk, ClusterConfig};
+use ogee_common::clock;
+use ogee_testkit::cluster::Cluster;
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Chunkservers and MDS nodes: one of each may be dead.
+const CHUNKSERVERS: u32 = 4;
+const MDS: u32 = 3;
+/// Number of recent steps that an error includes.
+const TOLD: usize = 25;
+/// An IO that takes longer counts as lost.
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A bug that is planted to check that the test detects it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Plant {
+    /// A client writes a sector that the model does not know about.
+    WrongSector,
+    /// A command takes the volume from its client even if it is then refused.
+    TakeFirst,
+}
+
+/// The parameters of a run.
+#[derive(Debug, Clone, Copy)]
+pub struct Plan {
+    /// Seeds all random choices.
+    pub seed: u64,
+    /// Number of commands to run.
+    pub steps: u32,
+    /// The bug to plant, if any.
+    pub plant: Option<Plant>,
+}
+
+/// The statistics of a run.
+#[derive(Debug, Default)]
+pub struct Report {
+    /// Per command, how often it succeeded and how often it was refused.
+    pub commands: BTreeMap<&'static str, (u32, u32)>,
+    /// Daemons killed.
+    pub kills: u32,
+    /// Pages compared.
+    pub pages: u64,
+}
+
+struct Operator {
+    cluster: Cluster,
+    sdk: Sdk,
+    rng: StdRng,
+    plan: Plan,
+    model: Model,
+    /// Keyed by the model's volume id.
+    clients: BTreeMap<u64, Client>,
+    dead: Option<String>,
+    said: Vec<String>,
+    report: Report,
+}
+
+fn connect(cluster: &Cluster, description: &str) -> ClusterConfig {
+    let (mds, description) = (cluster.mds(), description.to_owned());
+    ClusterConfig { mds, description, io_timeout: Some(IO_TIMEOUT), ..ClusterConfig::default() }
+}
+
+/// Runs a plan against a new cluster. An error includes the last steps.
+pub async fn run(plan: Plan) -> Result<Report> {
+    let cluster = Cluster::start(&format!("operator-{}", plan.seed), CHUNKSERVERS, MDS)?;
+    let sdk = Sdk::connect(connect(&cluster, "comparison")).await?;
+    let mut operator = Operator {
+        cluster,
+        sdk,
+        rng: StdRng::seed_from_u64(plan.seed),
+        plan,
+        model: Model::default(),
+        clients: BTreeMap::new(),
+        dead: None,
+        said: vec![],
+        report: Report::default(),
+    };
+    let outcome = operator.work().await;
+    // Save the history on success too, for comparison with failed runs.
+    let history = ogee_testkit::places::logs()?.join(format!("operator-{}.history", plan.seed));
+    std::fs::write(&history, operator.said.join("\n"))?;
+    let told = operator.said.len().saturating_sub(TOLD);
+    outcome.with_context(|| {
+        format!("seed {}, after:\n  {}", plan.seed, operator.said[told..].join("\n  "))
+    })?;
+    for client in std::mem::take(&mut operator.clients).into_values() {
+        client.detach().await?;
+    }
+    let Operator { mut cluster, report, .. } = operator;
+    cluster.revive()?;
+    cluster.shut_down()?;
+    Ok(report)
+}
+
+impl Operator {
+    async fn work(&mut self) -> Result<()> {
+        let began = clock::now();
+        self.cluster.ok(&["backup", "init", "--repo", &self.repository()])?;
+        for step in 1..=self.plan.steps {
+            self.fate()?;
+            self.step().await?;
+            if self.plan.plant == Some(Plant::WrongSector) && step > self.plan.steps / 4 {
+                self.plant_sector().await?;
+            }
+            self.compare().await?;
+            if step.is_multiple_of(100) {
+                println!(
+                    "{step} steps in {:?}, {} pages compared, {} kills",
+                    began.elapsed(),
+                    self.report.pages,
+                    self.report.kills
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Occasionally kills a daemon, and restarts it a few steps later.
+    fn fate(&mut self) -> Result<()> {
+        if self.dead.is_some() {
+            if self.rng.random_range(0..4) == 0 {
+                self.cluster.revive()?;
+                self.said.push(format!("{} is back", self.dead.take().unwrap_or_default()));
+            }
+        } else if self.rng.random_range(0..12) == 0 {
+            let names: Vec<String> =
+                self.cluster.daemons().iter().map(|d| d.name.clone()).collect();
+            let name = names[self.rng.random_range(0..names.len())].clone();
+            self.cluster.kill(&name)?;
+            self.said.push(format!("kill -9 {name}"));
+            self.report.kills += 1;
+            self.dead = Some(name);
+        }
+        Ok(())
+    }
+
+    /// Runs a command. Returns whether it succeeded (`None` if unknown) and its output.
+    fn ogee(&mut self, arguments: &[String]) -> Result<(Option<bool>, Value)> {
+        let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let done = self.cluster.ogee(&words)?;
+        let line = done.stderr.lines().last().unwrap_or_default();
+        self.said.push(format!("ogee {}: {} {line}", arguments.join(" "), done.code));
+        let done = match done.code {
+            0 => (Some(true), serde_json::from_str(&done.stdout).context("an answer")?),
+            // Usage, not found, conflict: refused.
+            2..=4 => (Some(false), Value::Null),
+            // Unavailable: expected only while a daemon is dead or has just restarted.
+            5 => (None, Value::Null),
+            code => bail!("ogee {} ended with {code}: {}", arguments.join(" "), done.stderr),
+        };
+        Ok(done)
+    }
+
+    async fn plant_sector(&mut self) -> Result<()> {
+        // If no volume is attached, try again after a later step.
+        let Some((number, client)) = self.clients.iter().next() else { return Ok(()) };
+        self.plan.plant = None;
+        ensure!(self.model.volumes.contains_key(number), "a client of no volume");
+        client.wrong_sector().await
+    }
+
+    /// Compares everything with the model. Every client must still have its volume.
+    async fn compare(&mut self) -> Result<()> {
+        for client in self.clients.values() {
+            client.goes_on().await?;
+        }
+        self.report.pages += self.model.compare(&self.sdk, &self.clients).await?;
+        Ok(())
+    }
+}
