@@ -187,7 +187,8 @@ impl BenchArgs {
         } else if in_flight > IN_FLIGHT_MAX {
             format!("{in_flight} IOs in flight; at most {IN_FLIGHT_MAX} are possible")
         } else if buffers > BUFFER_BYTES_MAX {
-            let (buffers, most) = (ByteLen(buffers), ByteLen(BUFFER_BYTES_MAX));
+            let buffers = ByteLen(buffers);
+            let most = ByteLen(BUFFER_BYTES_MAX);
             format!("{buffers} of buffers for all IOs in flight; at most {most} are possible")
         } else if let Some((_, volume)) = twice {
             format!("{volume} is named twice; for more load on it use --numjobs")

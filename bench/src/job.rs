@@ -88,7 +88,8 @@ impl<T: Target> Job<T> {
         window: Window,
     ) -> Self {
         let BenchDevice { region, verifier, .. } = spec.device;
-        let (tally, plan) = (RefCell::new(Tally::new()), RefCell::new(spec.plan));
+        let tally = RefCell::new(Tally::new());
+        let plan = RefCell::new(spec.plan);
         Self { target, tally, plan, region, verifier, live, window, over: Cell::new(false) }
     }
 

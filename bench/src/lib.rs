@@ -85,7 +85,8 @@ pub fn run(
 ) -> LocalBoxFuture<'_, Result<(), CliError>> {
     Box::pin(async move {
         args.validate()?;
-        let (args, signals) = (&args, &mut StopSignals::listen()?);
+        let args = &args;
+        let signals = &mut StopSignals::listen()?;
         if let Some(socket) = &args.vhost_socket {
             let processes = processes(context, args)?;
             let source = VhostSource::connect(&vhost_options(args, socket.clone()))?;
@@ -245,7 +246,8 @@ impl<'a, S: Source> Bench<'a, S> {
     }
 
     fn load(&self) -> Vec<JobSpec<S>> {
-        let (args, mix) = (self.args, self.args.mix());
+        let args = self.args;
+        let mix = self.args.mix();
         let mut jobs = Vec::new();
         for (i, device) in (0u64..).zip(&self.devices) {
             for job in 0..u64::from(args.numjobs) {
@@ -254,7 +256,8 @@ impl<'a, S: Source> Bench<'a, S> {
                     Order::Sequential => share(device.region.blocks, job, args.numjobs.into()),
                 };
                 let seed = args.seed ^ i.rotate_left(32) ^ job.rotate_left(48);
-                let (plan, depth) = (IoPlan::load(mix, blocks, seed), args.iodepth as usize);
+                let plan = IoPlan::load(mix, blocks, seed);
+                let depth = args.iodepth as usize;
                 jobs.push(JobSpec { device: device.clone(), plan, depth, stride: 1, seed });
             }
         }
@@ -281,9 +284,12 @@ impl<'a, S: Source> Bench<'a, S> {
         let all = load.tally.all().row(load.seconds);
         let mut report = Report::new(self.args, all, load.seconds);
         let row = |verb| load.tally.row(verb, load.seconds);
-        (report.read, report.write) = (row(Verb::Read), row(Verb::Write));
-        (report.discard, report.flush) = (row(Verb::Discard), row(Verb::Flush));
-        (report.errors, report.first_error) = (load.tally.errors, load.tally.first_error.clone());
+        report.read = row(Verb::Read);
+        report.write = row(Verb::Write);
+        report.discard = row(Verb::Discard);
+        report.flush = row(Verb::Flush);
+        report.errors = load.tally.errors;
+        report.first_error = load.tally.first_error.clone();
         if let Some((first, last)) = &load.observed {
             report.add_processes(processes, &first.sample, &last.sample);
             let writes = report.write.map_or(0, |w| w.ios) * u64::from(replicas);
@@ -306,7 +312,8 @@ fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
     let used = args.size.unwrap_or(room);
     let blocks = used / args.bs;
     if used > room || blocks < u64::from(args.numjobs) {
-        let (name, [size, used, offset]) = (source.name(), [size, used, args.offset].map(ByteLen));
+        let name = source.name();
+        let [size, used, offset] = [size, used, args.offset].map(ByteLen);
         let text = format!(
             "{name} has {size}; {used} from {offset} on do not fit or hold no block for each job"
         );
@@ -317,7 +324,8 @@ fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
 
 /// The blocks assigned to one of several sequential jobs.
 fn share(blocks: u64, job: u64, jobs: u64) -> Blocks {
-    let (from, to) = (blocks * job / jobs, blocks * (job + 1) / jobs);
+    let from = blocks * job / jobs;
+    let to = blocks * (job + 1) / jobs;
     Blocks { first: from, count: to - from }
 }
 

@@ -64,10 +64,13 @@ impl ProgressLine {
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)] // shown rounded
     pub(crate) fn show(&mut self, live: &LiveCounters) {
         let get = |a: &AtomicU64| a.load(Ordering::Relaxed);
-        let (ios, bytes, at) = (get(&live.ios), get(&live.bytes), now());
+        let ios = get(&live.ios);
+        let bytes = get(&live.bytes);
+        let at = now();
         let seconds = at.duration_since(self.seen.2).as_secs_f64().max(0.001);
         let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / seconds) as u64;
-        let (iops, speed) = (rate(ios, self.seen.0), ByteLen(rate(bytes, self.seen.1)));
+        let iops = rate(ios, self.seen.0);
+        let speed = ByteLen(rate(bytes, self.seen.1));
         let errors = match get(&live.errors) {
             0 => String::new(),
             n => format!(", {n} failed"),

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn generations_differ_in_every_part() {
-        let (a, b) = (block(PLACE, 1), block(PLACE, 2));
+        let a = block(PLACE, 1);
+        let b = block(PLACE, 2);
         let same = a
             .iter()
             .zip(&b)

@@ -75,7 +75,8 @@ impl PhaseRunner<'_> {
         let mut line = ProgressLine::new(what, self.quiet);
         let ended = join_threads(threads);
         tokio::pin!(ended);
-        let (mut first, mut last) = (None, None);
+        let mut first = None;
+        let mut last = None;
         let mut interrupted = false;
         let tally = loop {
             let next = match (&first, &last) {
@@ -128,7 +129,9 @@ async fn start_threads<S: Source>(
     let mut ends = Vec::with_capacity(threads);
     for share in shares {
         let (finished, end) = oneshot::channel::<Done>();
-        let (live, started, ready) = (live.clone(), started.clone(), say_ready.clone());
+        let live = live.clone();
+        let started = started.clone();
+        let ready = say_ready.clone();
         let run = move || {
             let done = new_runtime().and_then(|r| r.block_on(load(share, live, started, ready)));
             // The receiver is gone only if the phase was aborted.

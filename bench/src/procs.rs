@@ -37,7 +37,8 @@ impl Process {
                 Some((pid, addr)) => (pid, Some(addr.trim().parse().ok()?)),
                 None => (rest, None),
             };
-            let (name, pid) = (name.trim().to_owned(), pid.trim().parse().ok()?);
+            let name = name.trim().to_owned();
+            let pid = pid.trim().parse().ok()?;
             (!name.is_empty()).then_some(Self { name, pid, metrics })
         };
         parsed().ok_or_else(|| {
@@ -72,7 +73,8 @@ fn cpu_ticks(stat: &str) -> Option<u64> {
     // The name in parentheses may hold spaces and parentheses itself.
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace().skip(11);
-    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+    let user: u64 = fields.next()?.parse().ok()?;
+    let system: u64 = fields.next()?.parse().ok()?;
     Some(user + system)
 }
 
@@ -104,7 +106,8 @@ impl MachineCpu {
         // user nice system idle iowait irq softirq steal; guest time is part of user time.
         let ticks: Vec<u64> =
             line.split_whitespace().take(8).map_while(|w| w.parse().ok()).collect();
-        let (idle, iowait) = (*ticks.get(3)?, *ticks.get(4)?);
+        let idle = *ticks.get(3)?;
+        let iowait = *ticks.get(4)?;
         let total: u64 = ticks.iter().sum();
         Some(Self { busy_us: (total - idle - iowait) * US_PER_TICK, total_us: total * US_PER_TICK })
     }
@@ -143,8 +146,8 @@ impl UsageDelta {
         let cpu_us = difference(|u| u.cpu_us);
         let ours: u64 = cpu_us.iter().flatten().sum();
         let foreign_cpu = first.machine.zip(last.machine).and_then(|(a, b)| {
-            let (busy, total) =
-                (b.busy_us.saturating_sub(a.busy_us), b.total_us.saturating_sub(a.total_us));
+            let busy = b.busy_us.saturating_sub(a.busy_us);
+            let total = b.total_us.saturating_sub(a.total_us);
             (total > 0).then(|| busy.saturating_sub(ours) as f64 / total as f64)
         });
         Self { cpu_us, written_bytes: difference(|u| u.written_bytes), foreign_cpu }

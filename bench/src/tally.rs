@@ -164,7 +164,8 @@ mod tests {
 
     #[test]
     fn figures_are_those_of_the_recorded_latencies() {
-        let (w, mut l) = (window(), Latencies::new());
+        let w = window();
+        let mut l = Latencies::new();
         for us in 1..=1000u64 {
             let start = w.from + Duration::from_millis(us);
             l.record(start, start + Duration::from_micros(us), &w);
@@ -178,7 +179,8 @@ mod tests {
 
     #[test]
     fn the_ramp_does_not_count_and_what_hangs_over_the_end_is_seen() {
-        let (w, mut l) = (window(), Latencies::new());
+        let w = window();
+        let mut l = Latencies::new();
         let ms = Duration::from_millis;
         l.record(w.from - ms(5), w.from - ms(1), &w);
         assert_eq!(l.row(10.0).ios, 0);

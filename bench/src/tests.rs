@@ -137,7 +137,8 @@ async fn a_good_device_has_no_errors_and_every_io_is_counted() {
     ];
     let report = run(device.clone(), &words).await;
     assert_eq!((report.errors, report.first_error), (0, None));
-    let (read, write) = (report.read.expect("reads"), report.write.expect("writes"));
+    let read = report.read.expect("reads");
+    let write = report.write.expect("writes");
     assert_eq!(report.all.ios, read.ios + write.ios);
     assert!(
         (report.seconds - 1.0).abs() < 0.01 && report.verified_blocks.is_some_and(|n| n >= 256),

@@ -112,7 +112,8 @@ impl VhostSource {
         negotiate(&mut front, options.num_queues).map_err(failed)?;
         let size_bytes = capacity(&mut front).map_err(failed)? * SECTOR;
         let rings = start_queues(&mut front, options).map_err(failed)?;
-        let (socket, free) = (options.socket.clone(), Mutex::new(rings));
+        let socket = options.socket.clone();
+        let free = Mutex::new(rings);
         Ok(Self(Arc::new(VhostConnection { socket, size_bytes, connection, free })))
     }
 }
@@ -163,7 +164,8 @@ fn start_queues(front: &mut Frontend, options: &VhostOptions) -> Result<Vec<Ring
     // Reversed, because jobs pop rings from the end.
     for index in (0..options.num_queues).rev() {
         let ring = Ring::new(Arc::clone(&memory), shape, index).map_err(VhostError::Memory)?;
-        let (config, queue) = (ring.config(), usize::from(index));
+        let config = ring.config();
+        let queue = usize::from(index);
         front.set_vring_num(queue, config.queue_size).map_err(protocol("set queue size"))?;
         front.set_vring_addr(queue, &config).map_err(protocol("set queue addresses"))?;
         front.set_vring_base(queue, 0).map_err(protocol("set queue position"))?;
@@ -396,9 +398,11 @@ impl Target for VhostTarget {
         let mut queue = self.queue.borrow_mut();
         let slot = queue.next_slot;
         let ring = queue.ring();
-        let (slots, data_bytes) = (ring.shape.slots / 2, ring.shape.data_bytes);
+        let slots = ring.shape.slots / 2;
+        let data_bytes = ring.shape.data_bytes;
         if slot >= slots || len as u64 > data_bytes {
-            let (len, source) = (len as u64, VhostError::NoSlot { slots, data_bytes }.into());
+            let len = len as u64;
+            let source = VhostError::NoSlot { slots, data_bytes }.into();
             return Err(TargetError { is_final: true, verb: "buffer", offset: 0, len, source });
         }
         let (memory, at) = ring.data(slot);

@@ -277,7 +277,8 @@ impl StatusView {
     }
 
     pub(crate) fn text(&self) -> String {
-        let (led, copysets) = (self.counts.copysets_with_leader, self.counts.copysets);
+        let led = self.counts.copysets_with_leader;
+        let copysets = self.counts.copysets;
         let lines = [
             ("cluster", self.cluster.clone()),
             ("mds", self.mds()),

@@ -110,7 +110,8 @@ impl Context {
 
     fn config(&self) -> Result<ClusterConfig> {
         let description = format!("{} ogee {}", host_name(), std::process::id());
-        let (mds, network) = (self.mds_addrs()?, self.network()?);
+        let mds = self.mds_addrs()?;
+        let network = self.network()?;
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
         let io_timeout = Some(COMMAND_IO_TIMEOUT);
         let mut config =

@@ -100,7 +100,8 @@ enum DaemonState {
 
 impl DaemonView {
     fn new(place: &DaemonPlace, pid: Option<u32>, state: DaemonState) -> Self {
-        let (addr, log) = (place.addr.to_string(), place.log().display().to_string());
+        let addr = place.addr.to_string();
+        let log = place.log().display().to_string();
         Self { name: place.name.clone(), pid, addr, log, state }
     }
 
@@ -146,10 +147,12 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
     let view = |m: &Member| {
         DaemonView::new(&m.place, Some(m.pid()), DaemonState::Started(m.started().is_some()))
     };
-    let (daemons, dir) = (members.iter().map(view).collect(), dev.root.display().to_string());
+    let daemons = members.iter().map(view).collect();
+    let dir = dev.root.display().to_string();
     let up = UpView { mds: dev.mds_addrs(), daemons, dir, elapsed_ms: elapsed_ms(start) };
     context.out.result(&up, |up| {
-        let (table, mds) = (listing(&up.daemons), up.mds.join(","));
+        let table = listing(&up.daemons);
+        let mds = up.mds.join(",");
         let seconds = up.elapsed_ms / 1000.0;
         format!("{table}ready in {seconds:.1} s; for other commands: export OGEE_MDS={mds}")
     })

@@ -97,8 +97,10 @@ async fn export(context: &Context, args: ExportArgs) -> Result<()> {
         bytes_per_second: bytes_per_second(size_bytes, seconds),
     };
     let text = |r: &ExportView| {
-        let (size, rate) = (ByteLen(r.size_bytes), ByteLen(r.bytes_per_second));
-        let (data, target) = (ByteLen(r.data_bytes), shown(&args.target));
+        let size = ByteLen(r.size_bytes);
+        let rate = ByteLen(r.bytes_per_second);
+        let data = ByteLen(r.data_bytes);
+        let target = shown(&args.target);
         let what = format!("{size} in {seconds:.1} s ({rate}/s), {data} of data");
         format!("exported {} to {target}: {what}", r.source)
     };

@@ -123,7 +123,8 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     }
     let has_gpt = has_gpt(&image)?;
     let temporary = create(&cluster, &wish).await?;
-    let (start, format) = (clock::now(), image.format_name());
+    let start = clock::now();
+    let format = image.format_name();
     let copy = async |volume: &Volume| {
         let grow =
             async |bytes| grow_volume(&cluster, volume, target_size(bytes, args.size)?).await;
@@ -160,7 +161,8 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
 async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Progress)> {
     let allowed =
         SafetyOverrides { references: args.allow_references, force_share: args.force_share };
-    let (path, checksum) = (args.file.clone(), args.checksum.clone());
+    let path = args.file.clone();
+    let checksum = args.checksum.clone();
     let is_open = path.to_str().is_some_and(|p| p.starts_with("http://")) && checksum.is_none();
     let quiet = context.out.json;
     let wanted = ImageRequest { path, format: args.format, allowed, checksum };

@@ -57,8 +57,11 @@ pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<()> {
 async fn import(context: &Context, args: ImportDiffArgs) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let difference = Difference::open(args.file, &mut signals).await?;
-    let (header, volume, start) = (difference.header.clone(), &args.volume, clock::now());
-    let (cluster, quiet) = (context.copying_cluster()?, context.out.json);
+    let header = difference.header.clone();
+    let volume = &args.volume;
+    let start = clock::now();
+    let cluster = context.copying_cluster()?;
+    let quiet = context.out.json;
     let data_bytes = difference.apply(&cluster, volume, args.rollback, &mut signals, quiet).await?;
     let DiffHeader { from, to, .. } = header;
     let seconds = elapsed_seconds(start);

@@ -68,7 +68,8 @@ pub(crate) struct SetArgs {
 
 /// Sets the given limits; at least one is required.
 pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume> {
-    let (path, changes) = (args.volume.to_string(), args.limits.changes());
+    let path = args.volume.to_string();
+    let changes = args.limits.changes();
     if changes.is_empty() {
         return Err(fail::usage(format!(
             "set volume {path}: name at least one limit, for example --iops 500 or --iops none"

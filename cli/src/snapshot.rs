@@ -142,7 +142,8 @@ struct RollbackView {
 }
 
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<()> {
-    let (mds, out) = (context.connected_mds().await?, context.out);
+    let mds = context.connected_mds().await?;
+    let out = context.out;
     match command {
         SnapshotCommand::Create { snapshots } => match &snapshots[..] {
             [snapshot] => {
@@ -173,7 +174,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             out.result(&snapshots, |s| listing(s))
         }
         SnapshotCommand::Rm { snapshot, now } => {
-            let (path, name) = (snapshot.volume.to_string(), snapshot.name.clone());
+            let path = snapshot.volume.to_string();
+            let name = snapshot.name.clone();
             let request = m::DeleteSnapshotRequest { path, name };
             let start = clock::now();
             let done = if now {
@@ -211,7 +213,8 @@ fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {
     let mds = context.connected_mds().await?;
-    let (source, target) = (args.source, args.target);
+    let source = args.source;
+    let target = args.target;
     let request = m::CloneVolumeRequest {
         path: source.path.to_string(),
         source_snapshot: source.snapshot.clone().unwrap_or_default(),
@@ -243,7 +246,8 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
     let resized = Some(before).filter(|before| *before != reply.size_bytes);
     let done = RollbackView { size_bytes_before: resized, result: VolumeDetails::from(reply) };
     let timed = Timed { result: done, elapsed_ms: elapsed_ms(start) };
-    let (volume, name) = (&snapshot.volume, &snapshot.name);
+    let volume = &snapshot.volume;
+    let name = &snapshot.name;
     context.out.result(&timed, |t| {
         let done = format!("rolled {volume} back to {name} in {:.1} ms", t.elapsed_ms);
         let Some(before) = resized.map(ByteLen) else { return done };

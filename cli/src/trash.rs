@@ -143,7 +143,8 @@ async fn find(mds: &MdsClient, which: &WhichArgs) -> Result<TrashView> {
 }
 
 pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> {
-    let (mds, out) = (context.connected_mds().await?, context.out);
+    let mds = context.connected_mds().await?;
+    let out = context.out;
     match command {
         TrashCommand::Ls => out.result(&list(&mds).await?, |all| listing(all)),
         TrashCommand::Restore { which, new_name } => {
@@ -159,7 +160,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
                     error
                 }
             })?;
-            let (path, name) = (back.path, back.name);
+            let path = back.path;
+            let name = back.name;
             let name = if name.is_empty() { path } else { format!("{path}@{name}") };
             out.result(&serde_json::json!({"restored": name}), |_| format!("{name} is back"))
         }

@@ -63,7 +63,8 @@ pub(crate) async fn run(context: &Context, command: VerifyCommand) -> Result<()>
 }
 
 async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubReply> {
-    let (volume, snapshot) = (of.path.to_string(), of.snapshot.clone().unwrap_or_default());
+    let volume = of.path.to_string();
+    let snapshot = of.snapshot.clone().unwrap_or_default();
     let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
     mds.order_scrub(request).await.doing("order a verification")
 }

@@ -158,7 +158,8 @@ pub(crate) fn volume_size(text: &str) -> Result<u64, Box<dyn std::error::Error +
     if (VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&rounded) {
         return Ok(rounded);
     }
-    let (min, max) = (ByteLen(VOLUME_BYTES_MIN), ByteLen(VOLUME_BYTES_MAX));
+    let min = ByteLen(VOLUME_BYTES_MIN);
+    let max = ByteLen(VOLUME_BYTES_MAX);
     Err(format!("a volume has {min} to {max}").into())
 }
 
@@ -214,7 +215,8 @@ impl From<m::Volume> for VolumeDetails {
 }
 
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
-    let (mds, out) = (context.mds()?, context.out);
+    let mds = context.mds()?;
+    let out = context.out;
     match command {
         VolumeCommand::Create(args) => create(&mds, out, args).await,
         VolumeCommand::Ls { folder, recursive } => {
@@ -252,7 +254,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
             out.result(&serde_json::json!({"volume": path, "task": task}), |_| text)
         }
         VolumeCommand::Rename { volume, new_name } => {
-            let (path, new_path) = (volume.to_string(), new_name.to_string());
+            let path = volume.to_string();
+            let new_path = new_name.to_string();
             let request = m::RenameVolumeRequest {
                 path: path.clone(),
                 new_path,
@@ -286,7 +289,8 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<()> {
 
 async fn remove(mds: &MdsClient, out: Output, args: RmArgs) -> Result<()> {
     let path = args.volume.to_string();
-    let (owner, take) = (args.owner.unwrap_or_default(), args.force);
+    let owner = args.owner.unwrap_or_default();
+    let take = args.force;
     // Use a single request, so that a refused delete does not detach the client.
     let request = m::DeleteVolumeRequest { path: path.clone(), owner: owner.clone() };
     let for_good = |()| m::Discarded::default();

@@ -135,7 +135,8 @@ impl WhyView {
     fn of(sample: &m::IoSample) -> Self {
         let volume = sample.volume.clone().unwrap_or_default();
         let client = sample.client.clone().unwrap_or_default();
-        let (ios, millis) = (client.ios.max(1), (client.micros / 1000).max(1));
+        let ios = client.ios.max(1);
+        let millis = (client.micros / 1000).max(1);
         let cause = |(cause, micros)| CauseView {
             cause,
             text: describe(cause, |id| chunkserver(sample, id)),
@@ -202,7 +203,8 @@ impl WhyView {
                 .column("SHARE", |c| format!("{} %", c.percent))
                 .column("PER IO", |c| Micros(c.micros))
                 .column("WAITING FOR", |c| &c.text);
-            let (rate, mean) = (ByteLen(self.bytes_per_second), Micros(self.mean_micros));
+            let rate = ByteLen(self.bytes_per_second);
+            let mean = Micros(self.mean_micros);
             text +=
                 &format!("\n{}: {} IOPS, {rate}/s, {mean} per IO\n{table}", self.volume, self.iops);
         }

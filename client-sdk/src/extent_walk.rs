@@ -138,7 +138,8 @@ mod tests {
             _: Option<Moment>,
         ) -> Result<Vec<Extent>, IoError> {
             self.asked.fetch_add(1, Relaxed);
-            let (mut start, mut told) = (0, vec![]);
+            let mut start = 0;
+            let mut told = vec![];
             for (bytes, kind) in self.extents.iter() {
                 let end = start + bytes;
                 if end > offset && told.len() < 2 {

@@ -251,7 +251,8 @@ impl IncomingShared {
     /// Attaches, however long it takes.
     async fn attach(self: Arc<Self>, arrival: Arrival) {
         let timing = self.cluster.0.config.timing;
-        let (mut pause, mut said) = (timing.backoff_min, None);
+        let mut pause = timing.backoff_min;
+        let mut said = None;
         let mode = match arrival {
             Arrival::New => OpenMode::ReadWrite { steal: false },
             Arrival::Migrated => OpenMode::ReadWrite { steal: true },

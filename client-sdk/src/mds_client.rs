@@ -127,8 +127,8 @@ impl MdsClient {
         let mut task =
             AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
         (&mut task.0).await.unwrap_or_else(|_| {
-            let (kind, message) =
-                (MdsErrorKind::Unavailable, "the control thread has ended".into());
+            let kind = MdsErrorKind::Unavailable;
+            let message = "the control thread has ended".into();
             Err(MdsCallError { kind, rpc, message, outcome_unknown: true })
         })
     }
@@ -140,7 +140,9 @@ impl MdsClient {
         ask: impl Fn(Client) -> F,
     ) -> MdsResult<T> {
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
-        let (mut unknown, mut redirects, mut backoff) = (false, 0, RETRY_BACKOFF_MIN);
+        let mut unknown = false;
+        let mut redirects = 0;
+        let mut backoff = RETRY_BACKOFF_MIN;
         let mut message = "no MDS node answered".to_owned();
         let mut older = 0;
         let kind = loop {

@@ -58,7 +58,8 @@ impl MemoryDevice {
 
     fn made(data: Vec<u8>, read_only: bool, sector_bytes: u32) -> Self {
         let size = watch::Sender::new(data.len() as u64);
-        let (data, counters) = (Mutex::new(data), MemoryCounters::default());
+        let data = Mutex::new(data);
+        let counters = MemoryCounters::default();
         Self(Arc::new(MemoryDeviceInner { data, read_only, sector_bytes, size, counters }))
     }
 

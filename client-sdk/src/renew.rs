@@ -31,7 +31,8 @@ pub(crate) async fn renewed(volume: &Volume) -> Option<Volume> {
 }
 
 async fn look(volume: &Volume) -> Option<Volume> {
-    let (cluster, info) = (Cluster(volume.at().cluster.clone()), volume.attach_info());
+    let cluster = Cluster(volume.at().cluster.clone());
+    let info = volume.attach_info();
     let request = AttachVolumeRequest {
         path: info.name.path.to_string(),
         read_only: true,

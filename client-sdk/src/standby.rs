@@ -56,7 +56,8 @@ impl StandbyVolume {
         let reader = Volume::open(cluster, name, OpenMode::ReadOnly).await?;
         let reader = if let Some(serial) = serial { reader.with_serial(serial) } else { reader };
         reader.load_layout().await;
-        let (cluster, name) = (cluster.clone(), name.clone());
+        let cluster = cluster.clone();
+        let name = name.clone();
         let shared = StandbyShared { cluster, name, attached: OnceLock::new() };
         Ok(Self { shared: Arc::new(shared), reader, handle: Arc::default() })
     }

@@ -165,13 +165,15 @@ impl Stats {
 
     /// Watches the IO for `time`, for `ogee why`. Samples may overlap; do not cancel one.
     pub(crate) async fn sample(&self, time: Duration) -> ClientSample {
-        let (began, before, earlier) =
-            (clock::now(), self.snapshot(), self.by_leader.lock().clone());
+        let began = clock::now();
+        let before = self.snapshot();
+        let earlier = self.by_leader.lock().clone();
         let mut lag = LoopLag::default();
         bump(&self.sampling);
         let Err(_elapsed) = tokio::time::timeout(time, probe_lag(|delay| lag.record(delay))).await;
         self.sampling.fetch_sub(1, Ordering::Relaxed);
-        let (now, later) = (self.snapshot(), self.by_leader.lock().clone());
+        let now = self.snapshot();
+        let later = self.by_leader.lock().clone();
         // A flush only waits for writes, whose time is counted already.
         let grown = |of: fn(&OpStats) -> u64| {
             let sum =

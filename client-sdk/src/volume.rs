@@ -246,7 +246,8 @@ impl Volume {
         self.at.throttle.close();
         self.at.gate.close().await;
         if !self.at.is_read_only() && !self.is_fenced() {
-            let (volume, epoch) = (self.at.info.volume.0, self.at.info.epoch.0);
+            let volume = self.at.info.volume.0;
+            let epoch = self.at.info.epoch.0;
             let request = DetachVolumeRequest { volume, epoch, unclean: self.at.gate.has_strays() };
             match self.at.cluster.mds.detach_volume(request).await {
                 // `Fenced` and `NotFound` mean that the attach has already ended.

@@ -164,7 +164,8 @@ impl AttachWatcher {
                 self.holding = Some(AbortOnDrop(tokio::spawn(hold)));
             }
             Event::Sample(order) => {
-                let (stats, mds) = (at.stats.clone(), self.mds.clone());
+                let stats = at.stats.clone();
+                let mds = self.mds.clone();
                 let time = Duration::from_millis(order.millis.into()).min(IO_SAMPLE_MAX);
                 tokio::spawn(async move {
                     let sample = ClientSample { token: order.token, ..stats.sample(time).await };

@@ -83,7 +83,8 @@ mod tests {
         let data: Vec<u8> =
             (0..9000u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
         for len in (0..1200).chain([4095, 4096, 4097, 8192, 9000]) {
-            let (bytes, cut) = (&data[9000 - len..], len * 2 / 3);
+            let bytes = &data[9000 - len..];
+            let cut = len * 2 / 3;
             let crc = by_definition(bytes);
             assert_eq!(
                 (crc32c(bytes), crc32c_append(crc32c(&bytes[..cut]), &bytes[cut..])),

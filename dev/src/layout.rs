@@ -86,7 +86,9 @@ impl DaemonPlace {
         if config.exists() {
             return Ok(());
         }
-        let (number, listen, metrics) = (self.number, self.addr, self.metrics);
+        let number = self.number;
+        let listen = self.addr;
+        let metrics = self.metrics;
         let daemon = DevDaemon { number, data: &data, listen, metrics, mds, tls };
         let text = match self.role {
             Role::Mds => config::mds_config(&daemon),
@@ -117,7 +119,8 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace
     ] {
         let mut metrics = metrics.iter().copied();
         for (number, &addr) in (1u32..).zip(addrs) {
-            let (name, metrics) = (format!("{short}-{number}"), metrics.next());
+            let name = format!("{short}-{number}");
+            let metrics = metrics.next();
             all.push(DaemonPlace { dir: root.join(&name), name, role, number, addr, metrics });
         }
     }

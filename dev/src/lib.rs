@@ -70,7 +70,8 @@ impl DevCluster {
 
     /// A client that connects at its first call.
     pub fn connect(&self, description: &str) -> Result<Cluster> {
-        let (mds, description) = (self.mds_addrs(), description.to_owned());
+        let mds = self.mds_addrs();
+        let description = description.to_owned();
         let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set TLS up")?;
         let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };
         Cluster::connect_lazy(config).doing("connect")

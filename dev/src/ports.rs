@@ -23,7 +23,8 @@ const POLL: Duration = Duration::from_millis(20);
 pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>> {
     let end = first_outgoing().max(LOWEST + 1000);
     // Keep the ports bound until the end, so that none is chosen twice.
-    let (mut bound, mut addrs) = (vec![], vec![]);
+    let mut bound = vec![];
+    let mut addrs = vec![];
     let bind = |_| TcpListener::bind((Ipv4Addr::LOCALHOST, random_port(end))).ok();
     let none = || fail::failure(format!("no free port from {LOWEST} to {end} on 127.0.0.1"));
     for _ in 0..count {

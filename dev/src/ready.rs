@@ -80,7 +80,8 @@ pub(crate) async fn wait(
     request: &UpRequest,
 ) -> Result<()> {
     // With 0 copysets the MDS chooses.
-    let (copysets, limit) = (request.copysets.unwrap_or(0), request.timeout);
+    let copysets = request.copysets.unwrap_or(0);
+    let limit = request.timeout;
     let deadline = now() + limit;
     let mut missing = "an answer of the MDS".to_owned();
     loop {
@@ -137,8 +138,9 @@ async fn revive(members: &mut [Member]) -> Result<Option<String>> {
             Process::Found(_) => {}
             Process::Started(child, _) => {
                 if let Ok(Some(status)) = child.try_wait() {
-                    let (name, line, log) =
-                        (&member.place.name, last_log_line(&member.place), member.place.log());
+                    let name = &member.place.name;
+                    let line = last_log_line(&member.place);
+                    let log = member.place.log();
                     let text =
                         format!("{name} ended with {status}: {line} (see {})", log.display());
                     return Err(fail::failure(text));
@@ -159,8 +161,10 @@ struct ExpectedChunkserver {
 
 impl ExpectedChunkserver {
     fn of(member: &Member) -> Option<Self> {
-        let (place, started) = (&member.place, member.started());
-        let (name, addr) = (place.name.clone(), place.addr.to_string());
+        let place = &member.place;
+        let started = member.started();
+        let name = place.name.clone();
+        let addr = place.addr.to_string();
         (place.role == Role::Chunkserver).then_some(Self { name, addr, started })
     }
 
@@ -197,7 +201,8 @@ async fn look(
     let Some(status) = answer(mds.cluster_status().await, "cluster status")? else {
         return Ok(Some(LEADER.to_owned()));
     };
-    let (led, all) = (status.copysets_with_leader, status.copysets);
+    let led = status.copysets_with_leader;
+    let all = status.copysets;
     Ok((led < all || all == 0).then(|| format!("leaders of copysets ({led} of {all})")))
 }
 

@@ -55,9 +55,11 @@ pub async fn up(
 
 /// Loads the record, creates or extends it as requested, and saves it.
 fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
-    let (wanted, mds_wanted) = (args.chunkservers, args.mds);
+    let wanted = args.chunkservers;
+    let mds_wanted = args.mds;
     let Some(mut record) = DevClusterRecord::load(root)? else {
-        let (mds, chunkservers) = (mds_wanted.unwrap_or(1), wanted.unwrap_or(CHUNKSERVERS_DEFAULT));
+        let mds = mds_wanted.unwrap_or(1);
+        let chunkservers = wanted.unwrap_or(CHUNKSERVERS_DEFAULT);
         refuse_foreign(root)?;
         let mut free = ports::choose(2 * (mds + chunkservers))?.into_iter();
         let record = DevClusterRecord {

@@ -99,7 +99,8 @@ impl Claim {
         let same = found.filter(|found| found.volume == volume);
         let is_same = same.is_some();
         let contents = same.unwrap_or_else(|| {
-            let (volume, client) = (volume.to_owned(), rng::nonzero_u64());
+            let volume = volume.to_owned();
+            let client = rng::nonzero_u64();
             ClaimContents { volume, client, is_named, ..ClaimContents::default() }
         });
         let claim = Self { path, file, is_new, contents };
@@ -123,14 +124,18 @@ impl Claim {
                 Follows::Another
             }
             Some(before) => {
-                let (volume, now, was, path) =
-                    (&contents.volume, volume_id.0, before.0, self.path.display());
+                let volume = &contents.volume;
+                let now = volume_id.0;
+                let was = before.0;
+                let path = self.path.display();
                 return Err(fail::conflict(format!(
                     "{volume} is another volume now ({now}, was {was}), and a client of the one that was served may wait here: end it, then remove {path}"
                 )));
             }
         };
-        (contents.volume_id, contents.attaches, contents.guest) = (Some(volume_id), None, None);
+        contents.volume_id = Some(volume_id);
+        contents.attaches = None;
+        contents.guest = None;
         self.save()?;
         Ok(follows)
     }
@@ -190,7 +195,8 @@ impl Claim {
     pub fn handed_over(socket: &Path, volume: &str, file: File, client: u64) -> Result<Self> {
         let path = beside(socket, ENDING);
         let found = Self::read(&file, &path)?;
-        let (volume, found) = (volume.to_owned(), found.unwrap_or_default());
+        let volume = volume.to_owned();
+        let found = found.unwrap_or_default();
         Ok(Self { path, file, is_new: false, contents: ClaimContents { volume, client, ..found } })
     }
 
@@ -276,7 +282,8 @@ impl Claim {
             return Err(fail::conflict(text));
         }
         let hex = |text| u64::from_str_radix(text, 16).ok();
-        let (volume, client) = (lines.next(), lines.next().and_then(hex).filter(|id| *id != 0));
+        let volume = lines.next();
+        let client = lines.next().and_then(hex).filter(|id| *id != 0);
         // If the file is truncated here, its writer died before attaching.
         let (Some(volume), Some(client)) = (volume, client) else { return Ok(None) };
         // Ignore a truncated number.

@@ -153,7 +153,8 @@ async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) 
             apply it to a new volume";
         return Err(fail::usage(text));
     };
-    let (path, doing) = (volume.to_string(), format!("roll back to {volume}@{snapshot}"));
+    let path = volume.to_string();
+    let doing = format!("roll back to {volume}@{snapshot}");
     let request = m::RollbackVolumeRequest { path, snapshot, detach: false };
     cluster.mds().rollback_volume(request).await.map(drop).doing(&doing)
 }
@@ -166,7 +167,8 @@ async fn check_content(
     since: Option<Moment>,
     header: &DiffHeader,
 ) -> Result<()> {
-    let (volume, size) = (&device.attach_info().name.path, device.info().size_bytes);
+    let volume = &device.attach_info().name.path;
+    let size = device.info().size_bytes;
     let conflict = |text| Err(fail::conflict(text));
     let mut walk = ExtentWalk::new(device, since);
     while let Some(extent) = walk.next(u64::MAX).await.map_err(io_failed)? {
@@ -186,7 +188,8 @@ async fn check_content(
         }
     }
     if size > header.size_bytes {
-        let (has, needs) = (ByteLen(size), ByteLen(header.size_bytes));
+        let has = ByteLen(size);
+        let needs = ByteLen(header.size_bytes);
         return conflict(format!("{volume} has {has}, more than the {needs} of the difference"));
     }
     if size < header.size_bytes {
@@ -274,7 +277,9 @@ async fn write_all<D: BlockDevice>(
     mut changes: mpsc::Receiver<DiffChange>,
     progress: &Progress,
 ) -> Result<u64> {
-    let (mut writing, mut data_bytes, mut reached) = (FuturesUnordered::new(), 0, 0);
+    let mut writing = FuturesUnordered::new();
+    let mut data_bytes = 0;
+    let mut reached = 0;
     loop {
         let change = tokio::select! {
             Some(written) = writing.next() => {

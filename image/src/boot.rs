@@ -69,7 +69,8 @@ impl BootArgs {
     /// Boots the volume and returns the time until the expected text appeared.
     pub async fn run(&self, volume: &Volume) -> Result<Duration> {
         let scratch = ScratchFolder::make("drill")?;
-        let (socket, doing) = (scratch.0.join("disk"), "serve the disk to QEMU");
+        let socket = scratch.0.join("disk");
+        let doing = "serve the disk to QEMU";
         let server =
             bind(volume, EXPORT, ListenOn::Unix { path: socket.clone(), mode: None }, doing)?;
         serve_during(server, doing, self.watch(&scratch.0, &socket, volume.info().sector_bytes))

@@ -127,7 +127,8 @@ fn changes<D: BlockDevice>(
                     return Ok(Some((zeros, (walk, data))));
                 }
             }
-            let (offset, len) = (data.start, BLOCK_BYTES.min(data.end - data.start));
+            let offset = data.start;
+            let len = BLOCK_BYTES.min(data.end - data.start);
             data.start += len;
             Ok(Some((CopyRange { offset, len, content: RangeContent::Unread }, (walk, data))))
         }

@@ -34,7 +34,8 @@ pub(crate) fn bind<D: BlockDevice>(
     listen: ListenOn,
     doing: &str,
 ) -> Result<NbdServer<D>> {
-    let (name, description) = (name.to_owned(), String::new());
+    let name = name.to_owned();
+    let description = String::new();
     let export = Export { name, description, device: device.clone(), changed_since: vec![] };
     NbdServer::bind(vec![export], NbdConfig::new(vec![listen])).or_failure(doing)
 }

@@ -96,7 +96,8 @@ impl<R: Read> DiffReader<R> {
             Ok(()) if magic != *MAGIC => return Err(DiffError::NotADiff),
             read => read?,
         }
-        let (mut header, mut size) = (DiffHeader::default(), None);
+        let mut header = DiffHeader::default();
+        let mut size = None;
         let next = loop {
             match bytes::<1>(&mut file)?[0] {
                 b'f' => header.from = Some(name(&mut file, 'f')?),
@@ -124,7 +125,8 @@ impl<R: Read> DiffReader<R> {
         if !b"wz".contains(&tag) {
             return Err(bad());
         }
-        let (offset, len) = (number(&mut self.file)?, number(&mut self.file)?);
+        let offset = number(&mut self.file)?;
+        let len = number(&mut self.file)?;
         if offset.checked_add(len).is_none_or(|end| end > self.size_bytes) {
             return Err(bad());
         }

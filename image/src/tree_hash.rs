@@ -115,7 +115,8 @@ mod tests {
         fn it_is_the_hash_that_is_defined(
             runs in proptest::collection::vec((any::<bool>(), 1u64..5), 1..4), tail in 0usize..3,
         ) {
-            let (mut tree, mut parts) = (TreeHash::default(), vec![]);
+            let mut tree = TreeHash::default();
+            let mut parts = vec![];
             for (index, (is_data, len)) in runs.into_iter().enumerate() {
                 let byte = if is_data { u8::try_from(index).expect("few") + 1 } else { 0 };
                 parts.extend((0..len).map(|_| vec![byte; PART_BYTES]));

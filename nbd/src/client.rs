@@ -122,7 +122,8 @@ fn negotiate(
     }
     let flags = offered & (handshake_flag::FIXED_NEWSTYLE | handshake_flag::NO_ZEROES);
     stream.write_all(&[&u32::from(flags).to_be_bytes()[..], &go(export)?].concat())?;
-    let (mut negotiated, mut block_bytes) = (None, BLOCK_BYTES_DEFAULT);
+    let mut negotiated = None;
+    let mut block_bytes = BLOCK_BYTES_DEFAULT;
     for _ in 0..REPLIES_MAX {
         let (reply, data) = receive_reply(stream)?;
         match reply {
@@ -164,7 +165,8 @@ fn receive_reply(stream: &mut impl Read) -> Result<(u32, Vec<u8>), NegotiationEr
     let head = receive::<REPLY_HEAD_BYTES>(stream)?;
     let mut fields = Fields(&head);
     let is_ours = fields.u64() == Some(OPTION_REPLY_MAGIC) && fields.u32() == Some(option::GO);
-    let (reply, len) = (fields.u32().unwrap_or_default(), fields.u32().unwrap_or_default());
+    let reply = fields.u32().unwrap_or_default();
+    let len = fields.u32().unwrap_or_default();
     let len = usize::try_from(len).unwrap_or(usize::MAX);
     if !is_ours || len > REPLY_BYTES_MAX {
         return Err(NegotiationError::Protocol("not a reply to GO"));

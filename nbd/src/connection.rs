@@ -74,7 +74,8 @@ impl<D: BlockDevice> WorkerContext<D> {
         let renewed = self.exports.iter().map(|export| async {
             let device = export.device.renewed().await?;
             let sector_bytes = device.info().sector_bytes;
-            let (order, changed_since) = (export.order.clone(), export.changed_since.clone());
+            let order = export.order.clone();
+            let changed_since = export.changed_since.clone();
             Some(OpenExport { device, sector_bytes, order, changed_since })
         });
         futures_util::future::join_all(renewed).await
@@ -85,7 +86,8 @@ impl<D: BlockDevice> WorkerContext<D> {
         let mut infos = self.infos.clone();
         for ((info, export), renewed) in infos.iter_mut().zip(&self.exports).zip(renewed) {
             let now = renewed.as_ref().unwrap_or(export).device.info();
-            (info.size_bytes, info.sector_bytes) = (now.size_bytes, now.sector_bytes);
+            info.size_bytes = now.size_bytes;
+            info.sector_bytes = now.sector_bytes;
         }
         infos
     }
@@ -152,7 +154,8 @@ async fn shake_hands<D: BlockDevice>(
     let tls = thread.tls.as_ref();
     let offer = tls.map_or(TlsOffer::Absent, |tls| tls.mode.offer(stream.is_clear_tcp()));
     let mut handshake = Handshake::new(offer);
-    let (mut input, mut output) = (BytesMut::new(), BytesMut::new());
+    let mut input = BytesMut::new();
+    let mut output = BytesMut::new();
     Handshake::greet(&mut output);
     loop {
         send(stream, &mut output).await?;

@@ -111,7 +111,9 @@ mod tests {
     #[test]
     fn what_is_alike_in_a_context_is_told_as_one() {
         let extent = |len, kind, changed| Extent { len, kind, changed };
-        let (data, zero, hole) = (ExtentKind::Data, ExtentKind::Zero, ExtentKind::Hole);
+        let data = ExtentKind::Data;
+        let zero = ExtentKind::Zero;
+        let hole = ExtentKind::Hole;
         let all = [
             extent(1, data, true),
             extent(2, zero, true),

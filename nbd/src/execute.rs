@@ -95,7 +95,8 @@ async fn call<D: BlockDevice>(
     payload: Bytes,
     gone: &AtomicBool,
 ) -> Result<RequestOutcome, IoError> {
-    let (device, sector) = (&export.device, export.sector_bytes);
+    let device = &export.device;
+    let sector = export.sector_bytes;
     match command {
         Command::Read { offset, len, one_chunk } => {
             let data = odd_range::read(device, sector, offset, len).await?;
@@ -156,9 +157,11 @@ async fn block_status<D: BlockDevice>(
     extents_max: usize,
 ) -> Result<Vec<StatusExtent>, IoError> {
     let sectors = odd_range::whole(offset..offset + len, export.sector_bytes);
-    let (start, wanted) = (sectors.start, sectors.end - sectors.start);
+    let start = sectors.start;
+    let wanted = sectors.end - sectors.start;
     let since = context.checked_sub(1).and_then(|i| export.changed_since.get(i)).copied();
-    let (mut told, mut known) = (Vec::new(), 0);
+    let mut told = Vec::new();
+    let mut known = 0;
     for _ in 0..NBD_STATUS_QUESTIONS_MAX {
         let extents = export.device.extents(start + known, wanted - known, since).await?;
         known += extents.iter().map(|extent| extent.len).sum::<u64>();
@@ -180,7 +183,8 @@ async fn write_real_zeros<D: BlockDevice>(
     gone: &AtomicBool,
 ) -> Result<RequestOutcome, IoError> {
     let zeros = BytesMut::zeroed(REQUEST_BYTES_MAX as usize).freeze();
-    let (mut at, end) = (offset, offset + len);
+    let mut at = offset;
+    let end = offset + len;
     let mut writes = FuturesUnordered::new();
     let mut result = Ok(());
     while at < end && result.is_ok() && !gone.load(Ordering::Relaxed) {
@@ -210,7 +214,8 @@ async fn read_ahead<D: BlockDevice>(
     len: u64,
     gone: &AtomicBool,
 ) -> Result<(), IoError> {
-    let (mut at, end) = (offset, offset + len.min(NBD_CACHE_BYTES_MAX));
+    let mut at = offset;
+    let end = offset + len.min(NBD_CACHE_BYTES_MAX);
     while at < end && !gone.load(Ordering::Relaxed) {
         let part = u32::try_from(end - at).unwrap_or(u32::MAX).min(REQUEST_BYTES_MAX);
         drop(device.read(at, part).await?);

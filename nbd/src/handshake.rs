@@ -263,7 +263,8 @@ impl Handshake {
     /// Resets the negotiation. Keeps the client flags, which the client does not resend.
     fn start_tls(&mut self) -> Progress {
         self.protection = Protection::Begun;
-        (self.framing, self.chosen) = (Framing::Simple, None);
+        self.framing = Framing::Simple;
+        self.chosen = None;
         Progress::StartTls
     }
 

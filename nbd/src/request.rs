@@ -68,8 +68,10 @@ impl RequestHead {
             return Err(RequestError::Magic { magic, expected });
         }
         let mut read = || {
-            let (flags, kind) = (fields.u16()?, fields.u16()?);
-            let (cookie, offset) = (fields.u64()?, fields.u64()?);
+            let flags = fields.u16()?;
+            let kind = fields.u16()?;
+            let cookie = fields.u64()?;
+            let offset = fields.u64()?;
             let len = if extended { fields.u64()? } else { u64::from(fields.u32()?) };
             Some((flags, kind, cookie, offset, len))
         };

@@ -178,7 +178,8 @@ impl Link {
         let queue = Arc::new(SendQueue::default());
         let pending: Arc<PendingCalls> = Arc::new(Mutex::new(Some(HashMap::new())));
         let writer = tokio::spawn({
-            let (queue, pending) = (queue.clone(), pending.clone());
+            let queue = queue.clone();
+            let pending = pending.clone();
             async move {
                 if let Err(error) = queue.run(write).await {
                     tracing::debug!(target: "datapath", %addr, %error, "sending ended");
@@ -308,7 +309,8 @@ impl Responder {
     /// Sends the reply.
     pub fn send(self, status: Status, head: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
-        let (reply, payload) = (Some((status, took)), smallvec::smallvec![payload]);
+        let reply = Some((status, took));
+        let payload = smallvec::smallvec![payload];
         self.queue.push(OutFrame::build(self.opcode, reply, self.request, head, payload));
     }
 
@@ -424,8 +426,10 @@ async fn serve_requests<H: Handler>(
             return Err(io::ErrorKind::InvalidData.into());
         }
         let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let (opcode, request) = (frame.header.opcode, frame.header.request);
-        let (queue, received) = (queue.clone(), clock::now());
+        let opcode = frame.header.opcode;
+        let request = frame.header.request;
+        let queue = queue.clone();
+        let received = clock::now();
         handler.handle(frame, Responder { queue, opcode, request, received, _permit: permit });
     }
 }

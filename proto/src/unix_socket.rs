@@ -88,7 +88,8 @@ impl ReservedSocket {
             rustix::io::Errno::ADDRINUSE => SocketError::InUse { path: path.to_owned() },
             errno => io_error("listen on", path)(errno.into()),
         };
-        let (family, kind) = (AddressFamily::UNIX, SocketType::STREAM);
+        let family = AddressFamily::UNIX;
+        let kind = SocketType::STREAM;
         let fd =
             rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None).map_err(failed)?;
         let address = SocketAddrUnix::new(path).map_err(failed)?;

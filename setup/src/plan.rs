@@ -97,8 +97,8 @@ impl HostFiles {
                 }
             }
         }
-        let (mds, client) =
-            (read_if_there(&dir.join(MDS_FILE))?, read_if_there(&dir.join(CLIENT_FILE))?);
+        let mds = read_if_there(&dir.join(MDS_FILE))?;
+        let client = read_if_there(&dir.join(CLIENT_FILE))?;
         Ok(Self { mds, client, chunkservers })
     }
 }
@@ -307,7 +307,8 @@ fn new_disks(
             continue;
         }
         if known.contains_key(&disk.name) || new.iter().any(|other| other.name == disk.name) {
-            let (name, dir) = (&disk.name, disk.data_dir.display());
+            let name = &disk.name;
+            let dir = disk.data_dir.display();
             let text =
                 format!("{dir}: another disk is called {name}; mount this one under another name");
             return Err(fail::conflict(text));

@@ -77,7 +77,8 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
                 .with_advice("make an authority first: ogee tls authority DIR")
         })
     };
-    let (ca, ca_key) = (read(CA_FILE)?, read(CA_KEY_FILE)?);
+    let ca = read(CA_FILE)?;
+    let ca_key = read(CA_KEY_FILE)?;
     let doing = format!("read {}", authority.join(CA_KEY_FILE).display());
     let issuer = Issuer::new(authority_params(), KeyPair::from_pem(&ca_key).or_usage(doing)?);
     let (names, common, usages) = match holder {

@@ -155,7 +155,8 @@ impl DirBackend {
     ) -> Result<Vec<T>> {
         let prefix = prefix.to_owned();
         self.work(move |root| {
-            let (mut found, mut folders) = (vec![], vec![prefix.clone()]);
+            let mut found = vec![];
+            let mut folders = vec![prefix.clone()];
             while let Some(folder) = folders.pop() {
                 let failed = |e| RepoError::file("list", folder.clone(), e);
                 let entries = match look(root, "list", &folder, || fs::read_dir(root.join(&folder)))

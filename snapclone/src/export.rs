@@ -109,7 +109,9 @@ pub async fn export_guarded<D: BlockDevice>(
     };
     let bases: &[Index] = if source.full { &[] } else { &run.bases };
     let base = Base::choose(bases, &index.cluster, &source.moments);
-    let (mut merkle, mut read_bytes, mut kept_bytes) = (Merkle::new(&repo.sealer), 0, 0);
+    let mut merkle = Merkle::new(&repo.sealer);
+    let mut read_bytes = 0;
+    let mut kept_bytes = 0;
     let leaves = index.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64);
     let mut walk = ExtentWalk::new(device, base.map(|base| base.moment));
     let too_large =
@@ -176,7 +178,8 @@ pub(crate) async fn contents<D: BlockDevice>(
     leaf: usize,
 ) -> Result<Option<Vec<BlockState>>, IoError> {
     let block = u64::from(index.block_bytes);
-    let (start, len) = (first_block(leaf) * block, leaf_bytes(index, leaf));
+    let start = first_block(leaf) * block;
+    let len = leaf_bytes(index, leaf);
     let end = start + len;
     if walk.skip_empty(len, end).await? == len {
         return Ok(None);

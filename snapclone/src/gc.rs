@@ -60,7 +60,8 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
     // 5. List indexes after runs: a run that is no longer open has published. List twice, because
     //    the blocks of an index that a listing misses would count as garbage.
     let is_dead = |key: &IndexKey| removed.contains(key) && !bases.contains(key);
-    let (mut indexes, mut live) = (HashSet::new(), HashSet::new());
+    let mut indexes = HashSet::new();
+    let mut live = HashSet::new();
     for _ in 0..2 {
         for key in repo.all_keys().await? {
             if indexes.insert(key.clone()) && !is_dead(&key) {

@@ -60,7 +60,8 @@ impl IndexKey {
     pub(crate) fn parse(prefix: &str, key: &str) -> Option<Self> {
         let (volume, rest) = key.strip_prefix(prefix)?.split_once('/')?;
         let (generation, run) = rest.split_once('-')?;
-        let (generation, run) = (parse_run(generation)?, parse_run(run)?);
+        let generation = parse_run(generation)?;
+        let run = parse_run(run)?;
         Some(Self { volume: volume.to_owned(), generation, run })
     }
 }

@@ -77,7 +77,8 @@ impl BackupOpener for Repositories {
 /// Hashes a backup's leaf references, size and block size. The cluster stores this unkeyed digest,
 /// which reveals only whether two volumes use the same backup.
 fn pin(index: &Index) -> [u8; 32] {
-    let (size, block) = (index.size_bytes.to_le_bytes(), index.block_bytes.to_le_bytes());
+    let size = index.size_bytes.to_le_bytes();
+    let block = index.block_bytes.to_le_bytes();
     let leaves: Vec<u8> =
         index.leaves.iter().flat_map(|leaf| [leaf.as_bytes(), b"\n"].concat()).collect();
     Sealer::default().address(&[&size, &block, &leaves])
@@ -293,7 +294,9 @@ mod tests {
             block_bytes: 256 << 10,
         };
         let open = |layer, backup| all.clone().open(&parent(layer, backup, "main")).expect("known");
-        let (first, second, other) = (open(1, 7), open(2, 7), open(1, 8));
+        let first = open(1, 7);
+        let second = open(2, 7);
+        let other = open(1, 8);
         let address = |backup: &Arc<dyn BackupSource>| Arc::as_ptr(backup).cast::<()>();
         assert_eq!(address(&first), address(&second));
         assert_ne!(address(&first), address(&other));

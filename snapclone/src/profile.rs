@@ -89,7 +89,8 @@ impl Repository {
 
     /// Stores or replaces a backup's profile. Fails with [`RepoErrorKind::Limit`] if too large.
     pub async fn set_profile(&self, backup: BackupId, profile: &BootProfile) -> Result<()> {
-        let (name, json) = (profile_key(backup.0), profile.json());
+        let name = profile_key(backup.0);
+        let json = profile.json();
         if json.len() > BACKUP_PROFILE_BYTES_MAX {
             let why = "the profile is too large; record less";
             return Err(RepoError::new(RepoErrorKind::Limit, "write", name, why));

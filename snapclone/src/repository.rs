@@ -306,7 +306,8 @@ fn newest(read: Vec<(IndexKey, Result<Index>)>, name: &str) -> Result<Index> {
     let is_of_volume = |i: &Index| {
         name.strip_prefix(&i.volume).is_some_and(|rest| rest.is_empty() || rest.starts_with('@'))
     };
-    let (mut whole, mut damaged) = (Vec::new(), Vec::new());
+    let mut whole = Vec::new();
+    let mut damaged = Vec::new();
     for (key, index) in read {
         match index {
             Ok(index) => whole.push((key, index)),

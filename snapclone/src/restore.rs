@@ -56,10 +56,12 @@ pub async fn restore<D: BlockDevice>(
             continue;
         }
         let copy = |(i, block): (u64, BlockRef)| {
-            let (progress, reads) = (&progress, &reads);
+            let progress = &progress;
+            let reads = &reads;
             async move {
                 if !block.is_zeros() {
-                    let (len, turn) = (index.block_len(i), reads.acquire().await);
+                    let len = index.block_len(i);
+                    let turn = reads.acquire().await;
                     throttle.pass(u64::from(len)).await;
                     let content = repo.block(block, len as usize).await?;
                     drop(turn);

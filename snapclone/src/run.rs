@@ -60,7 +60,8 @@ pub(crate) async fn open_or_over(
     repo: &Repository,
     runs: Vec<u64>,
 ) -> Result<(Vec<RunRecord>, Vec<u64>)> {
-    let (mut open, mut over) = (Vec::new(), Vec::new());
+    let mut open = Vec::new();
+    let mut over = Vec::new();
     for run in runs {
         match read_record(repo, run).await? {
             Some(record) => open.push(record),
@@ -186,7 +187,8 @@ impl Run {
     ) -> Result<BlockRef> {
         let len = content.len();
         let (block, object) = loop {
-            let (this, content) = (self.clone(), content.clone());
+            let this = self.clone();
+            let content = content.clone();
             let packed = compress::on_a_core(move || this.pack(&content)).await;
             let known = match packed.map_err(|e| RepoError::thread("pack", "block", e))? {
                 PackedBlock::Zeros => return Ok(BlockRef::ZEROS),
@@ -250,7 +252,8 @@ impl Run {
 
     /// Publishes the index, and ends the run.
     pub(crate) async fn publish(&self, index: &Index) -> Result<()> {
-        let (backend, target) = (&self.repo.backend, &self.record.target);
+        let backend = &self.repo.backend;
+        let target = &self.record.target;
         backend.settle().await?;
         let object = seal_index(&self.repo.sealer, &target.key(), Some(index));
         // The existing object may be from our own put whose reply was lost.

@@ -132,7 +132,8 @@ impl S3Backend {
 
     /// Whether one attempt finds the object. A key sorts before all keys that start with it.
     async fn is_listed(&self, key: &str) -> bool {
-        let (name, page) = (self.name(key), self.page(key, None).await);
+        let name = self.name(key);
+        let page = self.page(key, None).await;
         page.is_ok_and(|page| page.contents().iter().any(|o| o.key() == Some(&name)))
     }
 
@@ -430,7 +431,8 @@ fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
             keys.insert(key.trim(), value.trim().to_owned());
         }
     }
-    let (id, secret) = (keys.remove("aws_access_key_id")?, keys.remove("aws_secret_access_key")?);
+    let id = keys.remove("aws_access_key_id")?;
+    let secret = keys.remove("aws_secret_access_key")?;
     Some(Credentials::new(id, secret, keys.remove("aws_session_token"), None, "file"))
 }
 
@@ -519,7 +521,8 @@ mod tests {
 
     /// Calls a server that fails for `storm`. Returns success, attempt count and elapsed time.
     async fn in_storm(patience: &Patience, storm: Duration) -> (bool, u32, Duration) {
-        let (start, attempts) = (clock::now(), Cell::new(0));
+        let start = clock::now();
+        let attempts = Cell::new(0);
         let attempt = || async {
             attempts.set(attempts.get() + 1);
             if start.elapsed() < storm { Err(refused()) } else { Ok(()) }
@@ -551,7 +554,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_cannot_pass_is_not_repeated_and_what_hangs_ends() {
-        let (patience, attempts) = (Patience::default(), Cell::new(0));
+        let patience = Patience::default();
+        let attempts = Cell::new(0);
         let denied = || async {
             attempts.set(attempts.get() + 1);
             Err::<(), _>(RepoError::new(RepoErrorKind::Denied, "read", "x", "no"))

@@ -75,7 +75,8 @@ impl Sealer {
         for part in salt.chunks_mut(8) {
             part.copy_from_slice(&rng::nonzero_u64().to_le_bytes());
         }
-        let (head, mut body) = (Aad::from(&out[..HEAD]), body.to_vec());
+        let head = Aad::from(&out[..HEAD]);
+        let mut body = body.to_vec();
         let tag = cipher(key, &salt, name).seal_in_place_separate_tag(nonce(), head, &mut body);
         let tag = tag.expect("an object is far below AES-GCM's 64 GiB");
         out.extend_from_slice(&salt);

@@ -118,7 +118,8 @@ pub async fn compare<D: BlockDevice>(
     progress: impl Fn(u64),
 ) -> Result<CompareReport, TransferError> {
     let mut report = CompareReport::default();
-    let (mut merkle, mut walk) = (Merkle::new(&repo.sealer), ExtentWalk::new(device, None));
+    let mut merkle = Merkle::new(&repo.sealer);
+    let mut walk = ExtentWalk::new(device, None);
     let mut leaves = std::pin::pin!(repo.leaves(index));
     while let Some((leaf, blocks)) = leaves.try_next().await? {
         merkle.leaf(&blocks);

@@ -42,7 +42,8 @@ impl<D: BlockDevice> Connection<D> {
     ) -> io::Result<(Self, Requests<D>)> {
         let handler = Arc::new(Mutex::new(Handler::new(Arc::clone(&backend))));
         let requests = BackendReqHandler::from_stream(stream.try_clone()?, Arc::clone(&handler));
-        let (channel, parking) = (Channel::default(), Parking::new()?);
+        let channel = Channel::default();
+        let parking = Parking::new()?;
         Ok((Self { stream, backend, handler, channel, parking }, requests))
     }
 

@@ -66,7 +66,8 @@ pub(crate) struct DirtyLog {
 impl DirtyLog {
     /// Validates and maps the memory passed by SET_LOG_BASE.
     pub(crate) fn map(message: &VhostUserLog, file: File) -> Result<Self, LogError> {
-        let (bytes, offset) = (message.mmap_size, message.mmap_offset);
+        let bytes = message.mmap_size;
+        let offset = message.mmap_offset;
         let len = usize::try_from(bytes).ok().filter(|_| bytes <= VHOST_LOG_BYTES_MAX);
         let len = len.ok_or(LogError::TooLarge { bytes })?;
         // Files other than memfds have no seals and return EINVAL.

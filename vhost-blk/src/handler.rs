@@ -173,7 +173,9 @@ impl<D: BlockDevice> Handler<D> {
         if about.is_file() && end > about.len() {
             return Err(Error::InvalidParam);
         }
-        let (user, guest, len) = (region.user_addr, region.guest_phys_addr, region.memory_size);
+        let user = region.user_addr;
+        let guest = region.guest_phys_addr;
+        let len = region.memory_size;
         let mapped = GuestRegionMmap::new(region.mmap_region(file)?, GuestAddress(guest));
         Ok((Arc::new(mapped.ok_or(Error::InvalidParam)?), Mapping { user, guest, len }))
     }
@@ -280,8 +282,9 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         log: u64,
     ) -> Result<()> {
         let (position, _) = self.queue(index)?;
-        let (descriptor, available, used) =
-            (self.translate(descriptor)?, self.translate(available)?, self.translate(used)?);
+        let descriptor = self.translate(descriptor)?;
+        let available = self.translate(available)?;
+        let used = self.translate(used)?;
         let logged = flags.contains(VhostUserVringAddrFlags::VHOST_VRING_F_LOG);
         self.used_in_log[position] = logged.then_some(GuestAddress(log));
         let (index, queue) = self.queue(index)?;
@@ -313,14 +316,16 @@ impl<D: BlockDevice> VhostUserBackendReqHandlerMut for Handler<D> {
         let next_avail = queue.vring.queue_next_avail();
         queue.vring.set_kick(None);
         queue.vring.set_call(None);
-        (self.files[position].kick, self.files[position].call) = (None, None);
+        self.files[position].kick = None;
+        self.files[position].call = None;
         Ok(VhostUserVringState::new(index, u32::from(next_avail)))
     }
 
     fn set_vring_kick(&mut self, index: u8, file: Option<File>) -> Result<()> {
         let (index, queue) = self.queue(u32::from(index))?;
         self.settle(index, queue)?;
-        let (starts, again) = (file.is_some(), copy(file.as_ref())?);
+        let starts = file.is_some();
+        let again = copy(file.as_ref())?;
         queue.vring.set_kick(file);
         if starts {
             let record = self.inflight.as_ref().and_then(|area| area.record(index));

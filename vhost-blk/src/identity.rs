@@ -57,7 +57,8 @@ impl Identity {
 
     /// Checks whether a guest with this stamp may resume. A stamp of 0 means unknown and passes.
     pub(crate) fn check(self, stamp: u64) -> Result<(), IdentityMismatch> {
-        let (theirs, ours) = (layer_of(stamp), layer_of(self.layer));
+        let theirs = layer_of(stamp);
+        let ours = layer_of(self.layer);
         if theirs != 0 && ours != 0 && theirs != ours {
             return Err(IdentityMismatch::Layer);
         }

@@ -191,7 +191,8 @@ impl InflightArea {
 
     /// Returns the memory's layout and file, for a hand-over.
     pub(crate) fn export(&self) -> io::Result<Option<InflightState>> {
-        let (num_queues, queue_size) = (self.num_queues, self.entries);
+        let num_queues = self.num_queues;
+        let queue_size = self.entries;
         let memory = SharedMemory::of(&self.mapping)?;
         Ok(memory.map(|memory| InflightState { memory, num_queues, queue_size }))
     }
@@ -227,7 +228,8 @@ impl QueueRecord {
         if identity.layer != 0 {
             self.store(IDENTITY_AT, identity.stamp());
         }
-        let (version, desc_num): (u16, u16) = (self.load(VERSION_AT), self.load(DESC_NUM_AT));
+        let version: u16 = self.load(VERSION_AT);
+        let desc_num: u16 = self.load(DESC_NUM_AT);
         let entries = self.entries;
         match version {
             0 => {

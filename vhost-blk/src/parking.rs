@@ -59,7 +59,8 @@ impl Parking {
         poll.add(stream, STREAM)?;
         poll.add(&self.wish.0, WISH)?;
         loop {
-            let (mut message, mut asked) = (false, false);
+            let mut message = false;
+            let mut asked = false;
             match poll.wait() {
                 Ok(events) => events.iter().for_each(|event| match event.token() {
                     WISH => asked = true,

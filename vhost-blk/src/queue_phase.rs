@@ -215,7 +215,8 @@ impl QueuePhase {
     /// may have exited.
     pub(crate) fn thaw(&self) {
         let mut state = self.state.lock();
-        (state.paused, state.holds) = (false, false);
+        state.paused = false;
+        state.holds = false;
         drop(state);
         self.apply(PhaseEvent::Thaw, false);
     }
@@ -337,7 +338,9 @@ mod tests {
             DirtyLog::map(&vhost::vhost_user::message::VhostUserLog::new(8, 0), file).unwrap();
         let log = QueueLog { log: Arc::new(log), used: None };
         // 0: between turns, 1: in a turn without a log, 2: in a turn with one.
-        let (queue, turns, end) = (QueuePhase::default(), AtomicU8::new(0), AtomicBool::new(false));
+        let queue = QueuePhase::default();
+        let turns = AtomicU8::new(0);
+        let end = AtomicBool::new(false);
         queue.set_log(Some(log.clone()));
         queue.set_log(None);
         std::thread::scope(|scope| {

@@ -382,7 +382,9 @@ where
 
 /// One range of a discard or write-zeroes request: sector (8 bytes), sectors (4), flags (4).
 fn range(raw: &[u8], allowed_flags: u32) -> Result<ByteRange, RequestRefusal> {
-    let (sector, count, flags) = (le_u64(raw, 0), le_u32(raw, 8), le_u32(raw, 12));
+    let sector = le_u64(raw, 0);
+    let count = le_u32(raw, 8);
+    let flags = le_u32(raw, 12);
     if flags & !allowed_flags != 0 {
         return Err(RequestRefusal::UnknownFlags { flags });
     }

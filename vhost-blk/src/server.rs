@@ -250,7 +250,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         listener: UnixListener,
     ) -> Result<Self, ServeError> {
         config.validate()?;
-        let (stats, current) = (Arc::default(), Mutex::new(None));
+        let stats = Arc::default();
+        let current = Mutex::new(None);
         Ok(Self {
             device,
             config,
@@ -282,7 +283,8 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     ) -> Result<(), ServeError> {
         self.socket = Some(BoundSocket::adopt(&self.config.socket)?);
         self.doorman = Some(Doorman::adopt(&self.config, terms, upgrades)?);
-        (self.stats, self.taken) = (stats, taken);
+        self.stats = stats;
+        self.taken = taken;
         Ok(())
     }
 

@@ -265,11 +265,12 @@ impl Libvirt {
     /// Migrates a running domain to `to` and returns its shell there. The disk and console paths
     /// move to the destination's folder.
     pub fn migrate(&self, name: &str, to: &Self) -> Result<Shell> {
-        let (from, there) =
-            (self.folder().display().to_string(), to.folder().display().to_string());
+        let from = self.folder().display().to_string();
+        let there = to.folder().display().to_string();
         let xml = self.virsh(&["dumpxml", "--migratable", name])?.replace(&from, &there);
         let file = self.file("migrate.xml", &xml)?;
-        let (uri, by) = (to.uri(), format!("tcp://127.0.0.1:{}", quiet_port()?));
+        let uri = to.uri();
+        let by = format!("tcp://127.0.0.1:{}", quiet_port()?);
         self.virsh(&[
             "migrate",
             "--live",

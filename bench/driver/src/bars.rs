@@ -204,7 +204,8 @@ impl Bar {
                 format!("**misses by a factor of {short:.2}**")
             }
         };
-        let (bar, aim) = (show(self.bar), show(self.aim));
+        let bar = show(self.bar);
+        let aim = show(self.aim);
         Verdict { what: self.what, bar, aim, measured: measured.map(show), verdict }
     }
 }

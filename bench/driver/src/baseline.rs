@@ -134,7 +134,8 @@ mod tests {
     #[test]
     fn each_build_goes_first_in_each_position() {
         let builds = TwoBuilds::new(PathBuf::new());
-        let (odd, even) = (builds.turn(1), builds.turn(2));
+        let odd = builds.turn(1);
+        let even = builds.turn(2);
         assert_eq!(odd.len(), PAIRS_PER_TURN * builds.points().len());
         assert!(odd.iter().zip(&even).all(|(a, b)| a.load == b.load && a.system != b.system));
         for pair in odd.chunks(2) {

@@ -83,7 +83,8 @@ impl PairedRatio {
         let mean = logs.iter().sum::<f64>() / count;
         let variance = logs.iter().map(|log| (log - mean).powi(2)).sum::<f64>() / (count - 1.0);
         let margin = t * (variance / count).sqrt();
-        let (low, high) = ((mean - margin).exp(), (mean + margin).exp());
+        let low = (mean - margin).exp();
+        let high = (mean + margin).exp();
         Some(Self { mean: mean.exp(), low, high, pairs: logs.len() * PAIRS_PER_TURN })
     }
 
@@ -99,7 +100,8 @@ impl PairedRatio {
 }
 
 fn line(rows: &[Row], load: &Load, (figure, name, show): Shown) -> Option<Vec<String>> {
-    let (now, before) = (find(rows, CURRENT, load)?, find(rows, BASELINE, load)?);
+    let now = find(rows, CURRENT, load)?;
+    let before = find(rows, BASELINE, load)?;
     // `--keep` may have left one of them from another run.
     if now.date != before.date {
         return None;

@@ -80,7 +80,9 @@ impl Bed {
 
     /// Makes volumes of `size` bytes and writes the first `filled` bytes of each.
     pub(crate) fn fill(&self, volumes: &[String], size: u64, filled: u64) -> Result<()> {
-        let (cluster, size, filled) = (self.cluster()?, size.to_string(), filled.to_string());
+        let cluster = self.cluster()?;
+        let size = size.to_string();
+        let filled = filled.to_string();
         for volume in volumes {
             cluster.ok(&["volume", "create", volume, "--size", &size])?;
         }
@@ -154,7 +156,8 @@ pub(crate) fn runtime() -> Result<Runtime> {
 
 /// Attaches a volume for writing. The SDK must live as long as the volume is used.
 pub(crate) async fn attach(cluster: &Cluster, volume: &str) -> Result<(Sdk, Volume)> {
-    let (mds, description) = (cluster.mds(), "make bench-scale".to_owned());
+    let mds = cluster.mds();
+    let description = "make bench-scale".to_owned();
     let sdk = Sdk::connect(ClusterConfig { mds, description, ..ClusterConfig::default() }).await?;
     let mode = OpenMode::ReadWrite { steal: false };
     let volume = Volume::open(&sdk, &VolumeRef::parse(volume)?, mode).await?;

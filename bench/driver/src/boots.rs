@@ -54,8 +54,11 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
     let mut cluster = Cluster::start("bench-boots", 3, 1)?;
     let folder = cluster.folder().to_owned();
     let url = format!("file://{}", folder.join("repo").display());
-    let (config, profile) = (folder.join("snapclone.toml"), folder.join("profile"));
-    let (config, profile, mds) = (text(&config)?, text(&profile)?, cluster.mds());
+    let config = folder.join("snapclone.toml");
+    let profile = folder.join("profile");
+    let config = text(&config)?;
+    let profile = text(&profile)?;
+    let mds = cluster.mds();
     std::fs::write(
         config,
         format!("mds = {mds:?}\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n"),
@@ -66,7 +69,8 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
         Ok(made["backup"].as_str().with_context(|| format!("no backup in {made}"))?.to_owned())
     };
     cluster.ok(&["backup", "init", "--repo", &url])?;
-    let (with, without) = (backup(&cluster)?, backup(&cluster)?);
+    let with = backup(&cluster)?;
+    let without = backup(&cluster)?;
     // The page cache and the image's kernel are warm from here on, for all.
     cluster.ok(&["clone", "golden", "recorded"])?;
     boot(&mut cluster, "recorded", &["--record-profile", profile])?;

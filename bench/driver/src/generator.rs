@@ -259,7 +259,8 @@ mod tests {
         "write_amplification_of":null,"write_amplification":48.0,"errors":0,"seconds":8.0}"#;
 
     fn settings() -> Settings {
-        let (ogee, folder) = (PathBuf::from("ogee"), PathBuf::from("/"));
+        let ogee = PathBuf::from("ogee");
+        let folder = PathBuf::from("/");
         Settings { size: 1 << 30, ramp: 2, runtime: 8, realtime: false, ogee, folder }
     }
 

@@ -59,7 +59,8 @@ pub(crate) fn measure(volumes: u32) -> Result<Vec<Timed>> {
     cluster.kill(&format!("mds-{away}"))?;
     let start = clock::now();
     runtime.block_on(fill(client.mds(), volumes))?;
-    let (snapshots, took) = (volumes * SNAPSHOTS_EACH, start.elapsed().as_secs_f64());
+    let snapshots = volumes * SNAPSHOTS_EACH;
+    let took = start.elapsed().as_secs_f64();
     println!("{volumes} volumes and {snapshots} snapshots recorded in {took:.0} s");
     let mut all = vec![catching_up(&mut cluster, &runtime, client.mds(), &format!("mds-{away}"))?];
     all.extend(runtime.block_on(changes(&client, volumes))?);
@@ -124,7 +125,8 @@ async fn place(mds: &MdsClient, path: &str) -> Result<()> {
     };
     let grant = mds.attach_volume(request).await?;
     let volume = grant.volume.context("an attach of no volume")?.id;
-    let (epoch, layer) = (grant.epoch, grant.layer);
+    let epoch = grant.epoch;
+    let layer = grant.layer;
     mds.allocate_segment(m::AllocateSegmentRequest { volume, epoch, layer, index: 0 }).await?;
     mds.detach_volume(m::DetachVolumeRequest { volume, epoch, unclean: false }).await?;
     Ok(())
@@ -285,10 +287,12 @@ async fn looks(mds: &MdsClient, volumes: u32) -> Result<Vec<Timed>> {
 
 /// All volumes, page by page, as `ogee volume ls --recursive` asks for them.
 async fn whole_list(mds: &MdsClient, volumes: u32) -> Result<[Timed; 2]> {
-    let (mut pages, mut lists) = (vec![], vec![]);
+    let mut pages = vec![];
+    let mut lists = vec![];
     for _ in 0..CALLS / 20 {
         let begun = clock::now();
-        let (mut start_after, mut found) = (String::new(), 0);
+        let mut start_after = String::new();
+        let mut found = 0;
         loop {
             let start = clock::now();
             let request = m::ListVolumesRequest {
@@ -314,7 +318,8 @@ async fn whole_list(mds: &MdsClient, volumes: u32) -> Result<[Timed; 2]> {
 /// Lists over HTTP, each with a connection of its own.
 fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
     let addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    let (config, repo) = (cluster.folder().join("snapclone.toml"), cluster.folder().join("repo"));
+    let config = cluster.folder().join("snapclone.toml");
+    let repo = cluster.folder().join("repo");
     let text = format!(
         "mds = {:?}\n[api]\nlisten = \"{addr}\"\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n",
         cluster.mds(),

@@ -43,8 +43,9 @@ fn disk(folder: &Path) -> String {
         let path = format!("/sys/class/block/{device}/queue/{name}");
         std::fs::read_to_string(path).map_or_else(|_| "?".to_owned(), |text| text.trim().to_owned())
     };
-    let (scheduler, cache, rotational) =
-        (queue("scheduler"), queue("write_cache"), queue("rotational"));
+    let scheduler = queue("scheduler");
+    let cache = queue("write_cache");
+    let rotational = queue("rotational");
     format!(
         "{source}; scheduler {scheduler}; cache: {cache}; calls itself rotational: {rotational}"
     )

@@ -129,7 +129,8 @@ fn main() -> Result<()> {
     let arguments = Arguments::parse();
     if arguments.report_only {
         let text = std::fs::read_to_string(root().join(ENVIRONMENT_FILE))?;
-        let (environment, rows) = (serde_json::from_str(&text)?, read_rows()?);
+        let environment = serde_json::from_str(&text)?;
+        let rows = read_rows()?;
         return report(&environment, &rows, &rows);
     }
     // Removed, with all data, when it is dropped or this process dies.
@@ -181,7 +182,8 @@ fn main() -> Result<()> {
     for repetition in 1..=repetitions {
         let takes_part = |e: &&mut Entry| e.failure.is_none() && e.group.turns() >= repetition;
         for entry in plan.iter_mut().filter(takes_part) {
-            let (seconds, what) = (start.elapsed().as_secs(), entry.group.what());
+            let seconds = start.elapsed().as_secs();
+            let what = entry.group.what();
             println!("[{seconds:>4} s] repetition {repetition} of {repetitions}: {what}");
             let repeats = start.elapsed() <= repeats_until && entry.group.repeats_disturbed_runs();
             let tries = if repeats { TRIES } else { 1 };
@@ -460,10 +462,8 @@ mod tests {
 
     #[test]
     fn words_choose_points() {
-        let (point, other) = (
-            Point { system: "ogee", load: RANDWRITE_D1 },
-            Point { system: "ogee-vhost", load: RANDWRITE_D1 },
-        );
+        let point = Point { system: "ogee", load: RANDWRITE_D1 };
+        let other = Point { system: "ogee-vhost", load: RANDWRITE_D1 };
         assert!(
             is_wanted(&point, true, &[])
                 && !is_wanted(&other, true, &[])
@@ -490,7 +490,8 @@ mod tests {
                 .collect()
         };
         let here = |point: &Point| point.system.starts_with(scale::PREFIX);
-        let (all, copysets) = (chosen("scale"), chosen("scale-copysets"));
+        let all = chosen("scale");
+        let copysets = chosen("scale-copysets");
         assert!(all.len() > 40 && all.iter().all(here), "{} points", all.len());
         assert_eq!(copysets.len(), 8);
         assert!(!chosen("d32").iter().any(here));

@@ -187,7 +187,8 @@ pub(crate) fn thousands(value: f64) -> String {
 /// The whole file: `generated` in the place of what was between the marks of the part, or at the
 /// end.
 pub(crate) fn file(earlier: Option<&str>, Part(name): Part, generated: &str) -> String {
-    let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
+    let begin = format!("<!-- {name}: begin -->");
+    let end = format!("<!-- {name}: end -->");
     let part = format!("{begin}\n{generated}{end}\n");
     let Some(earlier) = earlier else { return format!("{INTRODUCTION}{part}") };
     let end_len = end.len();
@@ -239,7 +240,8 @@ mod tests {
 
     #[test]
     fn a_load_is_compared_with_its_peers() {
-        let (ours, ceph) = (row(OGEE, 9000.0), row(CEPH_NOCACHE, 1000.0));
+        let ours = row(OGEE, 9000.0);
+        let ceph = row(CEPH_NOCACHE, 1000.0);
         let text = generated(&Environment::default(), &[ours, ceph]);
         assert!(text.contains("| **ogee** | 9,000 |"), "{text}");
         assert!(text.contains("9.00 x"));

@@ -55,14 +55,16 @@ impl Ogee {
     fn serve(&mut self, settings: &Settings, system: &'static str) -> Result<PathBuf> {
         let cluster = self.bed.cluster_mut()?;
         let (name, daemon, socket) = if system == OGEE_NBD {
-            let (socket, mds) = (cluster.folder().join("bench.nbd"), cluster.mds().join(","));
+            let socket = cluster.folder().join("bench.nbd");
+            let mds = cluster.mds().join(",");
             let configure = |command: &mut Command| {
                 command
                     .env("OGEE_MDS", mds)
                     .args(["nbd", "serve", VOLUME, "--socket"])
                     .arg(&socket);
             };
-            let (program, ready) = (&settings.ogee, Readiness::Says);
+            let program = &settings.ogee;
+            let ready = Readiness::Says;
             let daemon = VhostBackend::start("bench-nbd", program, &socket, ready, configure)?;
             (NBD_SERVER, daemon, socket)
         } else {

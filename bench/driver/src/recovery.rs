@@ -47,7 +47,8 @@ fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let folder = |daemon: &str| -> Result<PathBuf> {
         Ok(cluster.daemon(daemon)?.log.parent().context("a folder per daemon")?.to_owned())
     };
-    let (mds, kept) = (folder("mds-1")?, folder("cs-1")?.join("data/metadata-copy"));
+    let mds = folder("mds-1")?;
+    let kept = folder("cs-1")?.join("data/metadata-copy");
     let backup = cluster.folder().join("metadata");
     cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
     // Behind magic and cluster both files say how new they are.

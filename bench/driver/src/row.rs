@@ -195,7 +195,8 @@ fn medians_of(&Point { system, load }: &Point, runs: &[Run], date: &str) -> Row 
     let cpu_total = cpu_by_process.remove(TOTAL);
     let disk =
         |f: fn(&DiskCount) -> f64| median_of_known(runs.iter().map(|r| r.disk.as_ref().map(f)));
-    let (flushes, bytes) = (disk(|d| d.flushes_per_1000), disk(|d| d.write_amplification));
+    let flushes = disk(|d| d.flushes_per_1000);
+    let bytes = disk(|d| d.write_amplification);
     let rss = median_of_known(runs.iter().map(|r| r.rss_bytes.map(|b| b as f64)));
     Row {
         system: system.to_owned(),
@@ -238,7 +239,8 @@ fn marks(runs: &[Run]) -> Vec<String> {
     let failed = runs.iter().filter(|r| r.errors > 0).count();
     let mut marks = vec![];
     if disturbed > 0 {
-        let (all, most) = (runs.len(), FOREIGN_MAX * 100.0);
+        let all = runs.len();
+        let most = FOREIGN_MAX * 100.0;
         marks.push(format!("{disturbed} of {all} runs with more than {most:.0} % foreign CPU"));
     }
     if failed > 0 {

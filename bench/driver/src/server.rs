@@ -19,7 +19,8 @@ pub(crate) enum Protocol {
 impl Protocol {
     /// The target of `ogee bench` for a socket. On a vhost-user socket each job has a queue.
     pub(crate) fn target(self, socket: &Path, load: &Load) -> Vec<String> {
-        let (socket, jobs) = (socket.display().to_string(), load.jobs.to_string());
+        let socket = socket.display().to_string();
+        let jobs = load.jobs.to_string();
         match self {
             Self::Vhost => vec!["--vhost-socket".into(), socket, "--num-queues".into(), jobs],
             Self::Nbd => vec!["--nbd-socket".into(), socket],

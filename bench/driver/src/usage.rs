@@ -67,7 +67,8 @@ impl Disk {
     /// The disk under `path`, if it is on one.
     fn under(path: &Path) -> Option<Self> {
         let device = fs::metadata(path).ok()?.dev();
-        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        let major = rustix::fs::major(device);
+        let minor = rustix::fs::minor(device);
         let block = format!("/sys/dev/block/{major}:{minor}");
         // A partition does not count flushes, its disk does.
         let up = if Path::new(&block).join("partition").exists() { "/.." } else { "" };

@@ -117,7 +117,8 @@ impl Link {
         let fits = data.len() >= request.len as usize;
         assert!(!carries || fits, "a request came with too little memory");
         let number = self.free.pop().unwrap_or(self.places.len());
-        let (head, progress) = (request.head(number as u64), RequestProgress::Queued);
+        let head = request.head(number as u64);
+        let progress = RequestProgress::Queued;
         let place = RequestSlot { request, head, progress, data, waker: None };
         match self.places.get_mut(number) {
             Some(free) => *free = place,
@@ -326,7 +327,8 @@ mod tests {
     fn replies_come_in_any_order_and_in_any_pieces() {
         for step in [1, 2, 15, 16, 17, 18, 19, 1000] {
             let mut link = Link::new(0);
-            let (read, write) = (link.submit(READ, vec![0; 5]), link.submit(WRITE, vec![7; 2]));
+            let read = link.submit(READ, vec![0; 5]);
+            let write = link.submit(WRITE, vec![7; 2]);
             let other = link.submit(READ, vec![0; 3]);
             send_all(&mut link, 1000);
             assert!(link.take(read).is_none() && !link.is_idle());
@@ -343,7 +345,8 @@ mod tests {
     #[test]
     fn data_that_is_not_whole_is_not_given_out_and_a_failed_read_has_none() {
         let mut link = Link::new(0);
-        let (one, two) = (link.submit(READ, vec![0; 3]), link.submit(READ, vec![0; 3]));
+        let one = link.submit(READ, vec![0; 3]);
+        let two = link.submit(READ, vec![0; 3]);
         send_all(&mut link, 1000);
         receive_all(&mut link, &reply(0, 0, b"ab"), 1000).expect("a part of a reply");
         assert_eq!(link.take(one), None);

@@ -86,8 +86,8 @@ async fn what_is_written_on_one_connection_is_read_on_another() {
     for len in [8192, 1 << 20] {
         let source = server.source(len);
         assert_eq!(source.size_bytes(), DEVICE_BYTES);
-        let (one, two) =
-            (source.open().await.expect("a connection"), source.open().await.expect("another"));
+        let one = source.open().await.expect("a connection");
+        let two = source.open().await.expect("another");
         let mut buffer = one.buffer(len).expect("memory");
         for (i, byte) in buffer.fill().iter_mut().enumerate() {
             *byte = u8::try_from(i % 251).expect("small");

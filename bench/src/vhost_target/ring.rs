@@ -387,7 +387,8 @@ mod tests {
     fn answers_come_in_the_devices_order_and_indices_wrap() {
         let mut ring = ring();
         for round in 0..40_000_u32 {
-            let (first, second) = (0, 2);
+            let first = 0;
+            let second = 2;
             ring.submit(first, Request::Write(4096), 8).expect("submitted");
             ring.submit(second, Request::Read(512), 16).expect("submitted");
             assert!(ring.next_used().expect("well").is_none());

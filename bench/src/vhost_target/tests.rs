@@ -64,8 +64,8 @@ async fn what_is_written_on_one_queue_is_read_on_another() {
     let server = Server::start();
     let source = VhostSource::connect(&server.options()).expect("connected");
     assert_eq!(source.size_bytes(), DEVICE_BYTES);
-    let (one, two) =
-        (source.open().await.expect("a queue"), source.open().await.expect("both on one thread"));
+    let one = source.open().await.expect("a queue");
+    let two = source.open().await.expect("both on one thread");
     assert_eq!(source.open().await.map(drop).expect_err("no third").kind(), ErrorKind::Usage);
     let mut buffer = one.buffer(8192).expect("a slot");
     buffer.fill().fill(7);
@@ -109,8 +109,8 @@ async fn a_queue_is_used_again_by_the_next_load() {
     let server = Server::start();
     let source = VhostSource::connect(&server.options()).expect("connected");
     for value in 1..4 {
-        let (target, _other) =
-            (source.open().await.expect("a queue"), source.open().await.expect("a queue"));
+        let target = source.open().await.expect("a queue");
+        let _other = source.open().await.expect("a queue");
         let mut buffer = target.buffer(512).expect("a slot");
         buffer.fill().fill(value);
         drive(&target, target.io(Verb::Write, 0, 512, &mut buffer)).await.expect("written");

@@ -233,7 +233,8 @@ fn calls_in(line: &str) -> impl Iterator<Item = Vec<&str>> {
 #[test]
 fn every_command_that_the_guide_prints_is_understood() {
     let guide = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guide");
-    let (mut count, mut wrong) = (0, vec![]);
+    let mut count = 0;
+    let mut wrong = vec![];
     let files = std::fs::read_dir(guide).expect("the guide").map(|f| f.expect("a file").path());
     for page in files.filter(|file| file.extension() == Some("md".as_ref())) {
         let text = std::fs::read_to_string(page).expect("text");

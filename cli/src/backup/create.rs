@@ -88,7 +88,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
         () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume goes on from here")),
     };
     for name in taken {
-        let (path, snapshot) = (name.path.to_string(), name.snapshot.clone().unwrap_or_default());
+        let path = name.path.to_string();
+        let snapshot = name.snapshot.clone().unwrap_or_default();
         let gone =
             cluster.mds().delete_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
         if let Err(e) = gone {
@@ -127,7 +128,8 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
             return Err(fail::not_found(text));
         }
     }
-    let (throttle, full) = (args.throttle.unwrap_or(0), args.full);
+    let throttle = args.throttle.unwrap_or(0);
+    let full = args.full;
     let work = match &args.sources[..] {
         [VolumeRef { path, snapshot }] => Work::Backup(BackupTask {
             volume: path.to_string(),

@@ -100,7 +100,8 @@ impl DrillReport {
             [self.size_bytes, self.data_bytes, self.checked_bytes].map(ByteLen);
         let Self { result, seconds, backup, volume, snapshot, repository, .. } = self;
         let Self { restore_ms, check_seconds, boot_seconds, .. } = self;
-        let (began, taken) = (date(self.began_unix_ms), date(self.snapshot_unix_ms));
+        let began = date(self.began_unix_ms);
+        let taken = date(self.snapshot_unix_ms);
         let booted = |s| format!("booted    {expected:?} on its console after {s:.1} s\n");
         format!(
             "drill of {began}: {result} in {seconds:.1} s\n\
@@ -117,8 +118,9 @@ pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<()> {
 }
 
 async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
-    let (start, began_unix_ms, repository) =
-        (clock::now(), clock::unix_ms(), args.repo.repo.clone());
+    let start = clock::now();
+    let began_unix_ms = clock::unix_ms();
+    let repository = args.repo.repo.clone();
     let mut report =
         DrillReport { result: "failed", began_unix_ms, repository, ..Default::default() };
     let done = drill(context, args, &mut report).await;
@@ -211,7 +213,8 @@ async fn try_out(
     let compared = Box::pin(compare(repo, index, &volume, args.sample, advance)).await;
     progress.finish();
     let compared = compared.map_err(transfer_failed)?;
-    (report.checked_bytes, report.check_seconds) = (compared.data_bytes, elapsed_seconds(start));
+    report.checked_bytes = compared.data_bytes;
+    report.check_seconds = elapsed_seconds(start);
     if let Some(at) = compared.differs_at {
         let place = format!("it differs in the block at byte {at}");
         return Err(fail::failure(format!("the volume is not what was backed up: {place}")));

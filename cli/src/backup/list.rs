@@ -186,7 +186,9 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
         "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,
     });
-    let (blocks, kept, runs) = (report.blocks, report.kept_blocks, report.runs_given_up);
+    let blocks = report.blocks;
+    let kept = report.kept_blocks;
+    let runs = report.runs_given_up;
     let text = format!("{blocks} blocks deleted, {kept} kept; {runs} interrupted backups given up");
     context.out.result(&result, |_| text)
 }

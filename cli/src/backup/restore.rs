@@ -201,7 +201,8 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
         replaced,
     };
     context.out.result(&report, |r @ RestoreView { backup, volume, seconds, .. }| {
-        let (size, read) = (ByteLen(r.size_bytes), ByteLen(r.read_bytes));
+        let size = ByteLen(r.size_bytes);
+        let read = ByteLen(r.read_bytes);
         let rest = and_replaced(r.replaced.as_ref());
         format!("restored {backup} as {volume}: {size}, {read} read, {seconds:.1} s{rest}")
     })
@@ -235,18 +236,21 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     or_take_back(&cluster, &temporary, kept).await?;
     let named = name_it(&cluster, &temporary, &args).await;
     let replaced = or_take_back(&cluster, &temporary, named).await?;
-    let (path, throttle) = (args.volume.to_string(), args.throttle.unwrap_or(0));
+    let path = args.volume.to_string();
+    let throttle = args.throttle.unwrap_or(0);
     let task = match volume.backup.as_ref().filter(|_| !args.no_hydrate) {
         Some(parent) => task::leave_hydrate(cluster.mds(), &path, parent, throttle).await,
         None => Ok(0),
     };
     let advice = format!("the volume is there; have it filled: ogee volume hydrate {path}");
     let task = task.map_err(|e| e.with_advice(&advice))?;
-    let (backup, size_bytes) = (index.id, wish.size_bytes);
+    let backup = index.id;
+    let size_bytes = wish.size_bytes;
     let report = LazyRestoreView { volume: path, backup, size_bytes, task, replaced };
     context.out.result(&report, |r| {
         let who = if task == 0 { "nobody".to_owned() } else { format!("task {task}") };
-        let (size, before) = (ByteLen(r.size_bytes), and_replaced(r.replaced.as_ref()));
+        let size = ByteLen(r.size_bytes);
+        let before = and_replaced(r.replaced.as_ref());
         format!("{} stands on backup {}: {size}; {who} fills it{before}", r.volume, r.backup)
     })
 }

@@ -144,7 +144,9 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     if !keep.keeps_any() {
         return Err(fail::usage(format!("{doing}: at least one backup must stay: --keep-last 1")));
     }
-    let (throttle, full, keep) = (args.throttle.unwrap_or(0), false, Some(keep));
+    let throttle = args.throttle.unwrap_or(0);
+    let full = false;
+    let keep = Some(keep);
     let (name, work) = match (args.group, volumes.as_slice()) {
         (Some(group), _) => {
             (group.clone(), Work::Group(GroupTask { volumes, group, throttle, full, keep }))
@@ -167,8 +169,9 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     };
     let view = ScheduleView::from(mds.set_schedule(request).await.doing(&doing)?);
     context.out.result(&view, |v| {
-        let (what, every, next) =
-            (v.volumes.join(", "), interval(v.every_seconds), date(v.next_due_unix_ms));
+        let what = v.volumes.join(", ");
+        let every = interval(v.every_seconds);
+        let next = date(v.next_due_unix_ms);
         format!("{}: {what} backed up every {every} to {}, next {next}", v.volume, v.repository)
     })
 }

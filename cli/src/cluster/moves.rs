@@ -63,7 +63,8 @@ pub(super) fn listing(moves: &[MoveView]) -> String {
 
 /// What is left to copy, and how long that takes at the current rate.
 pub(super) fn outlook(bytes: u64, bytes_per_second: u64) -> String {
-    let (left, rate) = (ByteLen(bytes), ByteLen(bytes_per_second));
+    let left = ByteLen(bytes);
+    let rate = ByteLen(bytes_per_second);
     match bytes.checked_div(bytes_per_second).map(Duration::from_secs) {
         Some(time) => format!("{left} left at {rate}/s, ETA {}", HumanDuration(time)),
         None => format!("{left} left"),
@@ -72,7 +73,8 @@ pub(super) fn outlook(bytes: u64, bytes_per_second: u64) -> String {
 
 impl MovesView {
     fn text(&self) -> String {
-        let (table, moves) = (listing(&self.moves), counted(self.moves.len(), "move"));
+        let table = listing(&self.moves);
+        let moves = counted(self.moves.len(), "move");
         let outlook = outlook(self.bytes_left, self.bytes_per_second);
         format!("{table}{moves}, {} waiting; {outlook}", self.waiting)
     }

@@ -33,7 +33,8 @@ async fn affected(
     troubled: &HashMap<u32, usize>,
 ) -> Result<Option<AffectedVolume>, MdsCallError> {
     let chunks = u32::try_from(volume.size_bytes.div_ceil(CHUNK_BYTES.into())).unwrap_or(u32::MAX);
-    let (mut hit, count) = ([0_u32; STATES.len()], LAYOUT_PREFETCH_SEGMENTS);
+    let mut hit = [0_u32; STATES.len()];
+    let count = LAYOUT_PREFETCH_SEGMENTS;
     for first in (0..chunks.div_ceil(CHUNKS_PER_SEGMENT)).step_by(count as usize) {
         let request =
             m::GetLayoutRequest { layer: volume.layer, first, count, ..Default::default() };

@@ -118,7 +118,9 @@ mod tests {
             UpgradeView::from(m::ClusterVersions { level, newest: 1, daemons, clients: vec![] })
                 .summary()
         };
-        let (old, new, silent) = (daemon(0, true), daemon(1, true), daemon(1, false));
+        let old = daemon(0, true);
+        let new = daemon(1, true);
+        let silent = daemon(1, false);
         assert!(line(0, vec![old.clone(), new.clone()]).starts_with("1 daemon to upgrade"));
         assert!(line(0, vec![new.clone(), silent]).starts_with("1 daemon silent"));
         assert!(line(0, vec![new.clone()]).ends_with("ogee cluster upgrade --finalize"));

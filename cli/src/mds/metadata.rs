@@ -71,7 +71,8 @@ pub(super) async fn backup(context: &Context, file: &Path) -> Result<()> {
         pages.push(mds.copy_metadata(request).await.doing(doing)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
-    let (mark, taken_unix_ms) = (first.mark.unwrap_or_default(), first.taken_unix_ms);
+    let mark = first.mark.unwrap_or_default();
+    let taken_unix_ms = first.taken_unix_ms;
     let copy = MetadataCopy { cluster, mark, taken_unix_ms, pages };
     may_replace(file, &copy)?;
     let bytes = copy.encode();
@@ -185,7 +186,8 @@ async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<()> {
     MetadataCopy::decode(&bytes).or_usage(doing())?;
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
-        let (bytes, last) = (bytes.slice(offset..end), end == bytes.len());
+        let last = end == bytes.len();
+        let bytes = bytes.slice(offset..end);
         let piece = m::CopyPiece { recovery, chunkserver: 0, offset: offset as u64, bytes, last };
         if !mds.offer_copy(piece).await.doing(doing())?.wanted {
             break;

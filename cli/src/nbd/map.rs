@@ -108,7 +108,8 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
 }
 
 fn plan(context: &Context, dir: &DirArgs, entry: NbdtabEntry) -> MappingPlan {
-    let (volume, options) = (entry.volume, entry.options.into());
+    let volume = entry.volume;
+    let options = entry.options.into();
     let place = MappingFiles::of(&dir.socket_dir, &volume.to_string());
     MappingPlan { volume, options, place, cluster: cluster_arguments(&context.global) }
 }
@@ -118,7 +119,8 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<()> {
     if args.options != MapOptions::parse(std::iter::empty()).or_failure("options")? {
         return Err(fail::usage("with --all the options are in the table"));
     }
-    let (mut mapped, mut failed) = (vec![], None);
+    let mut mapped = vec![];
+    let mut failed = None;
     for entry in nbdtab::read(&args.table)? {
         let within = format!("map {}", entry.volume);
         let done = map_one(context, plan(context, &args.dir, entry)).await;
@@ -147,7 +149,8 @@ fn keep_first_error<T>(
 
 /// Maps in the background, unless it is mapped.
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
-    let (path, place) = (plan.volume.path.to_string(), plan.place.clone());
+    let path = plan.volume.path.to_string();
+    let place = plan.place.clone();
     // A new keeper may adopt the device of a dead one.
     let had_record = place.record().is_some();
     let mapped = blocking("start the keeper", move || mapping::start_keeper(&plan)).await?;
@@ -195,7 +198,8 @@ pub(crate) async fn unmap(context: &Context, args: &UnmapArgs) -> Result<()> {
 
 /// Unmaps all devices in reverse order. Tries every one and then returns the first error.
 async fn unmap_all(context: &Context, args: &UnmapArgs, mapped: Vec<MappingRecord>) -> Result<()> {
-    let (mut unmapped, mut failed) = (vec![], None);
+    let mut unmapped = vec![];
+    let mut failed = None;
     for record in mapped.into_iter().rev() {
         let done = mapping::unmap(&args.dir.socket_dir, record, args.force).await;
         unmapped.extend(keep_first_error(context, &mut failed, done));

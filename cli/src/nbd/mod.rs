@@ -176,7 +176,8 @@ impl NbdLauncher for NbdServeLauncher<'_> {
 
 fn ready_text(ready: &NbdReadyView) -> String {
     let line = |export: &ReadyExport| {
-        let (name, size) = (&export.name, ByteLen(export.size_bytes));
+        let name = &export.name;
+        let size = ByteLen(export.size_bytes);
         let mode = if export.read_only { ", read-only" } else { "" };
         format!("ready: {name} ({size}{mode}) on {}", export.uris.join(" and "))
     };

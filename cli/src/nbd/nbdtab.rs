@@ -35,7 +35,8 @@ pub(crate) fn read(path: &Path) -> Result<Vec<NbdtabEntry>> {
 
 /// Returns the entries, or all errors with their line numbers.
 fn parse(text: &str) -> Result<Vec<NbdtabEntry>, Vec<String>> {
-    let (mut entries, mut mistakes) = (Vec::<NbdtabEntry>::new(), vec![]);
+    let mut entries = Vec::<NbdtabEntry>::new();
+    let mut mistakes = vec![];
     for (number, line) in (1..).zip(text.lines()) {
         let words: Vec<&str> =
             line.split('#').next().unwrap_or_default().split_whitespace().collect();

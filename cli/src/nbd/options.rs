@@ -82,7 +82,8 @@ mod tests {
             "--dead-timeout=60",
             "--steal",
         ];
-        let (none, one): (&[&str], &[&str]) = (&[], &["--read-only"]);
+        let none: &[&str] = &[];
+        let one: &[&str] = &["--read-only"];
         for words in [none, one, &all] {
             let options = parse(words).expect("good");
             let arguments = MappingOptions::from(options.clone()).arguments();

@@ -44,7 +44,8 @@ pub(super) struct PlugArgs {
 }
 
 pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
-    let (volume, guest) = (args.volume.to_string(), &args.guest);
+    let volume = args.volume.to_string();
+    let guest = &args.guest;
     let target = plug(context, args).await.doing(format!("add {volume} to {guest}"))?;
     let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
     context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))

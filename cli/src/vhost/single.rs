@@ -105,8 +105,9 @@ impl SingleReadyView<'_> {
         let metrics = self
             .metrics
             .map_or(String::new(), |addr| format!("\n\nmetrics: http://{addr}/metrics"));
-        let (volume, size, socket) =
-            (&self.volume, ByteLen(self.size_bytes), self.socket.display());
+        let volume = &self.volume;
+        let size = ByteLen(self.size_bytes);
+        let socket = self.socket.display();
         let memory: String = LIBVIRT_MEMORY_BACKING.lines().map(str::trim).collect();
         let xml = self.libvirt_xml.as_ref().map_or(String::new(), |xml| {
             format!(

@@ -81,7 +81,8 @@ impl DelayLedger<'_> {
     }
 
     fn book(&mut self, times: &RequestTimes, client_lag: LoopLag) {
-        let (leader, requests) = (times.chunkserver, times.reads + times.writes);
+        let leader = times.chunkserver;
+        let requests = times.reads + times.writes;
         self.add(DelayCause::Retries, times.retry_micros);
         let parts = [times.transit_micros, times.read_micros, times.write_micros];
         let lag = self.load(leader).unwrap_or_default().loop_lag();
@@ -115,7 +116,8 @@ pub fn blame(sample: &IoSample, client: &ClientSample) -> Vec<(DelayCause, u64)>
     let lag = client.lag.unwrap_or_default();
     client.requests.iter().for_each(|times| ledger.book(times, lag));
     let limits = client.limit_micros.min(client.io_micros);
-    let (rest, booked) = (client.io_micros - limits, ledger.micros.values().sum::<u64>());
+    let rest = client.io_micros - limits;
+    let booked = ledger.micros.values().sum::<u64>();
     // The requests of a large IO overlap.
     for micros in ledger.micros.values_mut().filter(|_| booked > rest) {
         let scaled = u128::from(*micros) * u128::from(rest) / u128::from(booked);

@@ -103,7 +103,8 @@ impl VolumeSpec<'_> {
 
 /// Renames a volume. Fails if the new name is taken.
 pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Result<(), CliError> {
-    let (path, new_path) = (from.to_string(), to.to_string());
+    let path = from.to_string();
+    let new_path = to.to_string();
     let request = m::RenameVolumeRequest { path, new_path, ..Default::default() };
     cluster.mds().rename_volume(request).await.map(drop).doing(format!("rename {from} to {to}"))
 }

@@ -125,7 +125,8 @@ pub fn mark(pid: u32) -> Option<String> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // proc_pid_stat(5): the state is field 3, after the name; the start time is field 22.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let (state, started) = (fields.next()?, fields.nth(18)?);
+    let state = fields.next()?;
+    let started = fields.nth(18)?;
     (state != "Z").then(|| format!("{pid} {started} {}", this_boot()))
 }
 

@@ -88,7 +88,9 @@ fn kill_a_backup(cluster: &Cluster, repo: &str, blocks: &Path) -> usize {
 fn volumes_are_backed_up_and_restored() {
     let cluster = Cluster::up(&[]);
     let url = cluster.url();
-    let (repo, blocks, mds) = (url.as_str(), cluster.path("repo/blocks"), cluster.mds[0].as_str());
+    let repo = url.as_str();
+    let blocks = cluster.path("repo/blocks");
+    let mds = cluster.mds[0].as_str();
     let mut image = noise(usize::try_from(VOLUME).expect("small"), 1);
     image[32 << 20..64 << 20].fill(0);
     std::fs::write(cluster.path("disk.raw"), &image).expect("written");
@@ -188,7 +190,8 @@ fn ten_clones(cluster: &Cluster, write: impl Fn(&str, [(u64, usize); 5])) {
         let name = format!("clone{i}");
         cluster.json(&["clone", "golden@one", &name]);
         // 64 MiB of the image hold data; the files begin anywhere in a block.
-        let (files, part) = (((i * 5) << 20) + (i * 7 + 1) * 4096, 200 * 4096);
+        let files = ((i * 5) << 20) + (i * 7 + 1) * 4096;
+        let part = 200 * 4096;
         let file = |k: u64| (files + k * part, 200 * 4096);
         write(&name, [file(0), file(1), file(2), file(3), ((70 + 2 * i) << 20, 19 * 4096)]);
         cluster.json(&["backup", "create", &name, "--repo", &repo]);
@@ -292,7 +295,8 @@ fn drilled(cluster: &Cluster, repo: &str) {
     let missing = cluster.refused(&[&drill[..], &["--boot", "--qemu", "no-qemu"]].concat(), 3);
     assert!(missing.contains("install QEMU"), "{missing}");
     // A machine that starts and says nothing more.
-    let (qemu, started) = (cluster.path("qemu"), cluster.path("started"));
+    let qemu = cluster.path("qemu");
+    let started = cluster.path("started");
     let script = format!(
         "#!/bin/sh\n[ \"$1\" = --version ] && exit\necho SeaBIOS\necho $$ >{}\nexec sleep 600\n",
         started.display()

@@ -80,7 +80,8 @@ fn curves_clients_find_what_they_know() {
         served.json(&["volume", "flatten", volume, "--wait"]);
     }
     served.json(&["volume", "create", "bobs", "--size", "4MiB", "--owner", "bob"]);
-    let (addr, socket) = (free_addr(), served.path("curve.sock"));
+    let addr = free_addr();
+    let socket = served.path("curve.sock");
     served.configure("tcp.toml", &format!("[curve]\nlisten = \"{addr}\"\n"));
     served.configure(
         "socket.toml",

@@ -207,7 +207,8 @@ fn start(cluster: &Cluster) {
 }
 
 fn import(cluster: &Cluster) -> String {
-    let (raw, qcow2) = (cluster.path("disk.raw"), cluster.path("disk.qcow2"));
+    let raw = cluster.path("disk.raw");
+    let qcow2 = cluster.path("disk.qcow2");
     make_image(&raw);
     qemu_img(&[
         "convert",
@@ -293,7 +294,8 @@ fn the_web_gives_the_right_image_or_none(cluster: &Cluster) {
     let packed = Command::new("sh").args(["-c", pack]).current_dir(cluster.folder.path()).status();
     assert!(packed.expect("sh runs").success());
     let address = web_server(cluster.folder.path().to_owned());
-    let (image, list) = (format!("{address}/mbr.raw.gz"), format!("{address}/SHA256SUMS"));
+    let image = format!("{address}/mbr.raw.gz");
+    let list = format!("{address}/SHA256SUMS");
     let report = cluster.json(&["image", "import", &image, "web", "--checksum", &list]);
     assert_eq!((&report["size_bytes"], &report["format"]), (&IMAGE_BYTES.into(), &"raw".into()));
     assert_eq!(cluster.checksum("web"), sha256(&cluster.path("mbr.raw")));
@@ -382,8 +384,10 @@ fn exports_are_equal(cluster: &Cluster) {
     );
     cluster.refused(&["export", "golden@v1", "out.raw"], 4);
     cluster.json(&["export", "golden", "out.qcow2", "--format", "qcow2"]);
-    let (raw, qcow2) = (cluster.path("disk.raw"), cluster.path("out.qcow2"));
-    let (raw, qcow2) = (raw.to_str().expect("UTF-8"), qcow2.to_str().expect("UTF-8"));
+    let raw = cluster.path("disk.raw");
+    let qcow2 = cluster.path("out.qcow2");
+    let raw = raw.to_str().expect("UTF-8");
+    let qcow2 = qcow2.to_str().expect("UTF-8");
     qemu_img(&["check", "-f", "qcow2", qcow2]);
     qemu_img(&["compare", "-f", "raw", "-F", "qcow2", raw, qcow2]);
     let out = cluster.path("out.raw");
@@ -422,8 +426,8 @@ fn metrics_addrs(cluster: &Cluster, key: &str) -> Vec<String> {
 
 /// A load that verifies finds nothing wrong, says what it cost, and moves the daemons' metrics.
 fn bench(cluster: &Cluster) {
-    let (chunkservers, mds) =
-        (metrics_addrs(cluster, "chunkserver_metrics"), metrics_addrs(cluster, "mds_metrics"));
+    let chunkservers = metrics_addrs(cluster, "chunkserver_metrics");
+    let mds = metrics_addrs(cluster, "mds_metrics");
     let volumes = metric(&scrape(&mds[0]), "ogee_mds_volumes");
     let commands = metric(&scrape(&mds[0]), "ogee_mds_commands_total");
     cluster.json(&["volume", "create", "bench", "--size", "16M"]);

@@ -149,7 +149,8 @@ impl Drop for Loop {
 }
 
 fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8]) {
-    let (old, small) = (cluster.path("old"), cluster.path("small"));
+    let old = cluster.path("old");
+    let small = cluster.path("small");
     let noise = vec![9; raw.len() + 8192];
     std::fs::write(&old, &noise).expect("written");
     std::fs::write(&small, [9; 1 << 20]).expect("written");
@@ -221,7 +222,8 @@ fn a_mounted_device_is_refused(cluster: &Cluster, device: &str) {
         assert!(Command::new(program).args(args).status().expect(program).success(), "{program}");
     };
     let opened = || File::options().read(true).write(true).open(device).expect("opened");
-    let (input, output) = (opened(), opened());
+    let input = opened();
+    let output = opened();
     run("mkfs.ext4", &["-q", "-F", device]);
     run("mount", &[device, text(&mount)]);
     let refused = [
@@ -365,7 +367,9 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
         sum("big@empty"),
         "c4956bd82f66f03f3ff22f8a96d60c5be8f735df97063332bd28a539d84ca39d"
     );
-    let (size, at, len) = (16u64 << 40, 9u64 << 40, 128u64 << 10);
+    let size = 16u64 << 40;
+    let at = 9u64 << 40;
+    let len = 128u64 << 10;
     let diff = ceph_diff(Some("empty"), Some("s"), size, &[(at, len, 7)]);
     std::fs::write(cluster.path("big.diff"), diff).expect("written");
     cluster.json(&["import-diff", "big", "big.diff"]);
@@ -385,8 +389,8 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
         "less"
     };
     assert_eq!(cluster.json(&["export", source, "big.raw"])["data_bytes"], len);
-    let (file, mut read) =
-        (File::open(cluster.path("big.raw")).expect("opened"), vec![0; 128 << 10]);
+    let file = File::open(cluster.path("big.raw")).expect("opened");
+    let mut read = vec![0; 128 << 10];
     file.read_exact_at(&mut read, at).expect("read");
     assert!(read.iter().all(|b| *b == 7) && file.metadata().expect("stat").blocks() < 2048);
     let url = cluster.url();

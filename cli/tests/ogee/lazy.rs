@@ -515,7 +515,8 @@ async fn outage(cluster: &Cluster, a: &mut Written) {
     cluster.logs.begin_faults().expect("no complaint so far");
     cluster.repository_is(false);
     let start = now();
-    let (volume, model) = (a.volume.clone(), a.model.clone());
+    let volume = a.volume.clone();
+    let model = a.model.clone();
     let waiting = tokio::spawn(async move {
         let read =
             volume.read(36 << 20, 1 << 20).await.expect("no error, whatever happens").to_vec();

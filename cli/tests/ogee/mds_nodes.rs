@@ -18,7 +18,8 @@ impl Node {
         let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let addr = free.local_addr().expect("an address").to_string();
         drop(free);
-        let (data, known) = (cluster.path(name), &cluster.mds[0]);
+        let data = cluster.path(name);
+        let known = &cluster.mds[0];
         let config = format!(
             "cluster = \"dev\"\ndata_dir = {data:?}\nlisten = {addr:?}\nbootstrap = true\npeers = [{{ addr = {known:?} }}]\n"
         );

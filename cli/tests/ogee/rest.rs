@@ -82,7 +82,8 @@ impl Api {
 
     /// All pages of a list.
     fn pages(&self, target: &str, limit: usize) -> Vec<Value> {
-        let (mut all, mut cursor) = (vec![], String::new());
+        let mut all = vec![];
+        let mut cursor = String::new();
         let join = if target.contains('?') { '&' } else { '?' };
         loop {
             let page = self.get(&format!("{target}{join}limit={limit}{cursor}"));
@@ -141,7 +142,8 @@ fn the_rest_api_does_what_its_document_says() {
     served.json(&["image", "import", "disk.raw", "team/golden", "--format", "raw"]);
     will_not_start(&served);
     let tokens = tokens_file(&served, "tokens", 0o640);
-    let (addrs, metrics) = ([free_addr(), free_addr()], free_addr());
+    let addrs = [free_addr(), free_addr()];
+    let metrics = free_addr();
     for (i, addr) in addrs.iter().enumerate() {
         let metrics = if i == 0 { format!("metrics = \"{metrics}\"\n") } else { String::new() };
         served.configure(

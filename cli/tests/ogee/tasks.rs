@@ -128,7 +128,8 @@ fn killed_in_the_middle(cluster: &Cluster) {
     assert_eq!(before["state"], "running", "{before}");
     let _second = cluster.snapclone("");
     first.kill();
-    let (stored, killed) = (count_files(&blocks), now());
+    let stored = count_files(&blocks);
+    let killed = now();
     cluster.until("another to take the task over", &task, |t| {
         t["takes"].as_u64() > before["takes"].as_u64()
     });

@@ -134,8 +134,8 @@ impl Drop for Served {
 #[test]
 fn a_socket_has_the_mode_and_the_group_it_was_given() {
     let dir = tempfile::tempdir().expect("a folder");
-    let (socket, own) =
-        (dir.path().join("it's.sock"), std::fs::metadata(dir.path()).expect("metadata"));
+    let socket = dir.path().join("it's.sock");
+    let own = std::fs::metadata(dir.path()).expect("metadata");
     // Only root may give a socket to a group that it is not in.
     let group = if own.uid() == 0 { 65_534 } else { own.gid() };
     let mut command = ogee();

@@ -69,7 +69,8 @@ impl AttachedBackup {
     /// Starts pasting offered blocks in a new session. Prefetches only for writers, which are
     /// guests; other clients read a volume once from start to end.
     pub(crate) fn start(self, at: &Arc<Attachment>, session: &ClientSession) {
-        let (weak, backup) = (Arc::downgrade(at), Arc::downgrade(&self.lazy));
+        let weak = Arc::downgrade(at);
+        let backup = Arc::downgrade(&self.lazy);
         at.spawn(prefetch::paste_offers(weak.clone(), backup, session.another(), self.offers));
         if !at.is_read_only() {
             at.spawn(prefetch::run(weak, self.lazy, session.another()));

@@ -220,7 +220,8 @@ impl LazyBackup {
         T: Send + 'static,
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
     {
-        let (mut pause, mut failures) = (LAZY_RETRY_MIN, 0u32);
+        let mut pause = LAZY_RETRY_MIN;
+        let mut failures = 0u32;
         loop {
             at.gate.check()?;
             if self.is_complete() {
@@ -313,7 +314,9 @@ impl LazyBackup {
         if list.parents.iter().any(|parent| parent.layer == bottom) {
             return Ok(RestoreStatus::OnBackup);
         }
-        let (layer, volume, epoch) = (at.info.layer.0, at.info.volume.0, at.info.epoch.0);
+        let layer = at.info.layer.0;
+        let volume = at.info.volume.0;
+        let epoch = at.info.epoch.0;
         let live = at.layout.is_live();
         let request = GetLayoutRequest { layer, first: 0, count: 1, volume, epoch, live };
         match mds.get_layout(request).await {

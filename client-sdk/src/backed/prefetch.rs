@@ -135,7 +135,9 @@ pub(crate) async fn paste_offers(
     session: Arc<ClientSession>,
     mut offers: mpsc::Receiver<u64>,
 ) {
-    let (at, backup, session) = (&at, &backup, &session);
+    let at = &at;
+    let backup = &backup;
+    let session = &session;
     let paste_one = |block| async move {
         let (Some(at), Some(backup)) = (at.upgrade(), backup.upgrade()) else { return };
         let Some(Some(content)) = backup.cached(block) else { return };
@@ -174,7 +176,8 @@ mod tests {
     #[test]
     fn it_yields_while_a_read_waits() {
         let ahead = PrefetchHints::default();
-        let (first, second) = (ahead.wait(), ahead.wait());
+        let first = ahead.wait();
+        let second = ahead.wait();
         drop(first);
         assert_eq!(ahead.most(), LAZY_AHEAD_YIELDING);
         drop(second);

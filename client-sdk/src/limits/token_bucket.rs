@@ -168,7 +168,8 @@ impl<W: Default> ThrottleQueues<W> {
     pub(crate) fn set(&mut self, now: Duration, limits: VolumeLimits) {
         self.gain(now);
         for kind in LimitKind::ALL {
-            let (slot, limit) = (&mut self.meters[kind as usize], limits.get(kind));
+            let slot = &mut self.meters[kind as usize];
+            let limit = limits.get(kind);
             *slot = match *slot {
                 Some(meter) if meter.limit == limit => Some(meter),
                 Some(before) => Meter::new(limit).map(|meter| meter.after(&before)),

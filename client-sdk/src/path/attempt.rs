@@ -129,8 +129,11 @@ impl<'a> DataPath<'a> {
     ) -> impl Future<Output = Option<Frame>> + Send + use<'a, 'b> {
         let (opcode, head, payload) = request.encode(self.at, target, seq);
         let reply = connection.link.call(opcode, &head, payload);
-        let (at, session, chunkserver) = (self.at, self.session, target.chunkserver);
-        let (timing, is_read) = (&at.cluster.config.timing, opcode == Opcode::Read);
+        let at = self.at;
+        let session = self.session;
+        let chunkserver = target.chunkserver;
+        let timing = &at.cluster.config.timing;
+        let is_read = opcode == Opcode::Read;
         async move {
             let reply = pin!(tokio::time::timeout(timing.attempt_timeout, reply));
             let window = if is_read { timing.poll_window } else { Duration::ZERO };
@@ -262,7 +265,8 @@ impl<'a> DataPath<'a> {
         next: AttemptVerdict,
         pauses: &mut RetryBackoff,
     ) -> Result<()> {
-        let (at, copyset) = (self.at, request.copyset);
+        let at = self.at;
+        let copyset = request.copyset;
         let routes = &at.cluster.routes;
         match next {
             AttemptVerdict::Moved(redirect) => {
@@ -359,7 +363,8 @@ fn too_old(request: &Request, target: &LeaderTarget, to: &Connection) -> Option<
         return Some(RequestOutcome::PageMap(Box::new(PageMapReply::unknown())));
     }
     REPORTED.call_once(|| {
-        let (chunkserver, version) = (target.chunkserver, to.link.version());
+        let chunkserver = target.chunkserver;
+        let version = to.link.version();
         tracing::error!(target: "datapath", %chunkserver, version, "a volume on a backup needs newer chunkservers; its IO waits");
     });
     None

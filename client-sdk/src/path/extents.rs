@@ -33,7 +33,8 @@ impl ExtentList {
     fn push_span(&mut self, span: &ChunkSpan, map: &PageMapReply, is_compared: bool) {
         let all = ChunkPages::all();
         let changed = map.changed.as_ref().filter(|_| is_compared).unwrap_or(&all);
-        let (mut at, end) = (span.offset, span.offset + span.len);
+        let mut at = span.offset;
+        let end = span.offset + span.len;
         while at < end {
             let page = at / PAGE_BYTES;
             let stop = end.min((page + 1) * PAGE_BYTES);
@@ -58,8 +59,11 @@ pub(crate) async fn extents(
     let plain = device.plain();
     let since = since.filter(|moment| plain.at.can_compare(*moment));
     let mut runs = ExtentList::default();
-    let (mut at, end) = (offset, offset + len);
-    let (mut segments, mut chunks, mut ahead) = (0, 0, 1);
+    let mut at = offset;
+    let end = offset + len;
+    let mut segments = 0;
+    let mut chunks = 0;
+    let mut ahead = 1;
     while at < end
         && runs.0.len() < 2
         && segments < EXTENT_SEGMENTS_MAX
@@ -69,7 +73,8 @@ pub(crate) async fn extents(
         let segment_end = end.min((u64::from(segment_of(chunk).0) + 1) * SEGMENT_BYTES);
         if plain.copyset(chunk, Unplaced::Fine).await?.is_none() {
             runs.push(segment_end - at, ExtentKind::Hole, since.is_none());
-            (at, segments) = (segment_end, segments + 1);
+            at = segment_end;
+            segments = segments + 1;
             continue;
         }
         let stop = segment_end.min((u64::from(chunk.0) + ahead as u64) * u64::from(CHUNK_BYTES));
@@ -85,7 +90,9 @@ pub(crate) async fn extents(
             .buffered(EXTENT_CHUNKS_PARALLEL);
         let maps: Vec<(ChunkSpan, PageMapReply)> = maps.try_collect().await?;
         maps.iter().for_each(|(span, map)| runs.push_span(span, map, since.is_some()));
-        (at, chunks, ahead) = (stop, chunks + maps.len(), EXTENT_CHUNKS_PARALLEL.min(ahead * 2));
+        at = stop;
+        chunks = chunks + maps.len();
+        ahead = EXTENT_CHUNKS_PARALLEL.min(ahead * 2);
     }
     Ok(runs.0)
 }

@@ -75,7 +75,8 @@ mod tests {
     fn invalidating_an_old_round_keeps_the_new_one() {
         let table = FenceTable::default();
         let fence = table.of(CopysetId(1));
-        let (floor, seq) = (VolumeSeq(0), VolumeSeq(3));
+        let floor = VolumeSeq(0);
+        let seq = VolumeSeq(3);
         assert_eq!(fence.round(floor), None);
         let mut opening = fence.opening.try_lock().expect("nobody else");
         let first = fence.opened(&mut opening, seq);

@@ -525,7 +525,8 @@ mod tests {
     #[test]
     fn close_waits_for_reads_and_writes_and_refuses_new_ones() {
         let gate = Gate::new(SEQ);
-        let (write, read) = (enter(&gate), gate.enter_read().expect("the attach runs"));
+        let write = enter(&gate);
+        let read = gate.enter_read().expect("the attach runs");
         let mut close = Box::pin(gate.close());
         assert!(close.as_mut().now_or_never().is_none());
         assert_eq!(

@@ -211,7 +211,8 @@ pub(crate) async fn zero(
     };
     let mut parts = FuturesUnordered::new();
     let mut result = Ok(());
-    let (mut at, end) = (offset, offset + len);
+    let mut at = offset;
+    let end = offset + len;
     // The MDS has confirmed the segments below this index during this request.
     let mut asked = SegmentIndex(0);
     while at < end && result.is_ok() {

@@ -113,7 +113,8 @@ impl LayoutCache {
     /// Whether the whole range is known to be unplaced, and thus was never written.
     pub(crate) fn is_unplaced(&self, bytes: Range<u64>) -> bool {
         let chunk_of = |byte: u64| u32::try_from(byte / u64::from(CHUNK_BYTES)).unwrap_or(u32::MAX);
-        let (first, last) = (chunk_of(bytes.start), chunk_of(bytes.end.saturating_sub(1)));
+        let first = chunk_of(bytes.start);
+        let last = chunk_of(bytes.end.saturating_sub(1));
         let step = CHUNKS_PER_SEGMENT as usize;
         let mut chunks = (first - first % CHUNKS_PER_SEGMENT..=last).step_by(step);
         chunks.all(|chunk| self.cached(ChunkIndex(chunk)) == LayoutLookup::Unplaced)
@@ -138,7 +139,8 @@ impl LayoutCache {
             before.is_some_and(|chunk| self.lookup(chunk, oldest) == LayoutLookup::Unplaced);
         let count = if is_sparse { LAYOUT_SPARSE_SEGMENTS } else { LAYOUT_PREFETCH_SEGMENTS };
         let volume = self.live.map_or(0, |volume| volume.0);
-        let (layer, live) = (self.layer.0, self.is_live());
+        let layer = self.layer.0;
+        let live = self.is_live();
         let request = mds::GetLayoutRequest { layer, first, count, volume, epoch: 0, live };
         self.ask(mds, request).await
     }
@@ -148,8 +150,11 @@ impl LayoutCache {
     /// # Errors
     /// `fenced` if `at` is not the current attach; `invalid-argument` for a malformed reply.
     pub(crate) async fn confirm(&self, at: &Attachment, range: Range<u32>) -> MdsResult<Copysets> {
-        let (first, count) = (range.start, range.end - range.start);
-        let (layer, volume, epoch) = (self.layer.0, at.info.volume.0, at.info.epoch.0);
+        let first = range.start;
+        let count = range.end - range.start;
+        let layer = self.layer.0;
+        let volume = at.info.volume.0;
+        let epoch = at.info.epoch.0;
         let request = mds::GetLayoutRequest { layer, first, count, volume, epoch, live: false };
         self.ask(&at.cluster.mds, request).await
     }
@@ -207,7 +212,9 @@ impl LayoutCache {
             return Ok(Vec::new());
         }
         let SegmentIndex(index) = segment_of(chunk);
-        let (layer, volume, epoch) = (self.layer.0, at.info.volume.0, at.info.epoch.0);
+        let layer = self.layer.0;
+        let volume = at.info.volume.0;
+        let epoch = at.info.epoch.0;
         let request = mds::AllocateSegmentRequest { volume, epoch, layer, index };
         let layout = at.cluster.mds.allocate_segment(request).await?;
         let placed = self.check(&layout, &(index..index + 1))?;
@@ -267,12 +274,12 @@ mod tests {
         let reader = LayoutCache::new(LayerId(7), Some(VolumeId(1)));
         reader.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);
         assert_eq!((reader.copysets(8), reader.copysets(0)), (vec![CopysetId(9)], vec![]));
-        let (writer, stranger) =
-            (LayoutCache::new(LayerId(7), None), LayoutCache::new(LayerId(8), None));
+        let writer = LayoutCache::new(LayerId(7), None);
+        let stranger = LayoutCache::new(LayerId(8), None);
         writer.learn_from(&reader);
         stranger.learn_from(&reader);
-        let (chunk, other) =
-            (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
+        let chunk = ChunkIndex(3 * CHUNKS_PER_SEGMENT);
+        let other = ChunkIndex(4 * CHUNKS_PER_SEGMENT);
         assert_eq!(
             (writer.cached(chunk), writer.cached(other)),
             (LayoutLookup::At(CopysetId(9)), LayoutLookup::Unknown)
@@ -283,8 +290,8 @@ mod tests {
     #[test]
     fn a_placement_is_never_forgotten() {
         let placement: Placement = Arc::new([CopysetId(9); CHUNKS_PER_SEGMENT as usize]);
-        let (chunk, other) =
-            (ChunkIndex(3 * CHUNKS_PER_SEGMENT), ChunkIndex(4 * CHUNKS_PER_SEGMENT));
+        let chunk = ChunkIndex(3 * CHUNKS_PER_SEGMENT);
+        let other = ChunkIndex(4 * CHUNKS_PER_SEGMENT);
         let for_ever = LayoutCache::new(LayerId(7), None);
         assert_eq!(for_ever.cached(chunk), LayoutLookup::Unknown);
         for_ever.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);

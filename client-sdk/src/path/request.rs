@@ -93,7 +93,9 @@ impl Request {
         seq: VolumeSeq,
     ) -> (Opcode, Bytes, SmallVec<[Bytes; 2]>) {
         let Request { copyset, span: ChunkSpan { chunk, offset, len, .. }, .. } = *self;
-        let (layer, epoch, term) = (attach.info.layer, attach.info.epoch, target.term);
+        let layer = attach.info.layer;
+        let epoch = attach.info.epoch;
+        let term = target.term;
         let at = LayerHead { copyset, chunk, layer, seq, epoch, term, offset, len };
         let none = SmallVec::new();
         let chain = || if attach.is_read_only() { attach.chain.clone() } else { Vec::new() };

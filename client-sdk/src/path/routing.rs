@@ -119,7 +119,9 @@ impl RouteTable {
             && (term > route.term || (term == route.term && route.leader.is_none()))
             && (witness == HintSource::Leader || route.suspect != Some((leader, term)));
         if is_news {
-            (route.leader, route.term, route.suspect) = (Some(leader), term, None);
+            route.leader = Some(leader);
+            route.term = term;
+            route.suspect = None;
         }
         route.leader.is_some()
     }

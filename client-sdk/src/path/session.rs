@@ -291,7 +291,8 @@ mod tests {
             chunkserver: ChunkserverId(1),
             addr: hung.local_addr().expect("an address"),
         };
-        let (session, start) = (ClientSession::new([0; 16], Network::default()), clock::now());
+        let session = ClientSession::new([0; 16], Network::default());
+        let start = clock::now();
         let all: futures_util::stream::FuturesUnordered<_> =
             (0..16).map(|_| session.connect(to)).collect();
         let results: Vec<_> = futures_util::StreamExt::collect(all).await;

@@ -92,7 +92,8 @@ mod tests {
             zero: pages(&[2]),
             changed: Some(pages(&[1, 2, 3])),
         };
-        let (mut plain, mut clone) = (VolumeSpace::default(), VolumeSpace::default());
+        let mut plain = VolumeSpace::default();
+        let mut clone = VolumeSpace::default();
         plain.add(&map, false);
         clone.add(&map, true);
         assert_eq!(plain, VolumeSpace { data_bytes: 3 * 4096, own_bytes: 3 * 4096 });

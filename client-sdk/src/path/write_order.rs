@@ -99,7 +99,8 @@ mod tests {
         let third = order.enter(0..1);
         assert!(first.turn().now_or_never().is_some());
         assert!(apart.turn().now_or_never().is_some());
-        let (mut waits_second, mut waits_third) = (Box::pin(second.turn()), Box::pin(third.turn()));
+        let mut waits_second = Box::pin(second.turn());
+        let mut waits_third = Box::pin(third.turn());
         assert!((&mut waits_second).now_or_never().is_none());
         assert!((&mut waits_third).now_or_never().is_none());
         drop(first);

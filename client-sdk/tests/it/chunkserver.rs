@@ -169,7 +169,8 @@ impl Chunkservers {
         socket: std::net::TcpStream,
     ) -> Result<ConnHandler, Status> {
         let mut state = self.state();
-        let (session, generation) = (hello.session.0, hello.generation.0);
+        let session = hello.session.0;
+        let generation = hello.generation.0;
         state.log.push(Seen::Hello { chunkserver: id, session, generation });
         if hello.target != id {
             return Err(Status::WrongTarget);
@@ -303,7 +304,8 @@ impl Conn {
         let reaction = {
             let mut state = self.all.state();
             let (copyset, seq, term) = summary(&frame);
-            let (chunkserver, opcode) = (self.chunkserver, frame.header.opcode);
+            let chunkserver = self.chunkserver;
+            let opcode = frame.header.opcode;
             state.log.push(Seen::Arrived { chunkserver, opcode, copyset, seq, term });
             let newest = state.generations[&(self.session, chunkserver)];
             if self.generation < newest && !state.ignores_generations {
@@ -354,7 +356,9 @@ impl Conn {
             let mut state = self.all.state();
             let reply = execute(&mut state, self.chunkserver, frame);
             let (_, seq, _) = summary(frame);
-            let (chunkserver, opcode, status) = (self.chunkserver, frame.header.opcode, reply.0);
+            let chunkserver = self.chunkserver;
+            let opcode = frame.header.opcode;
+            let status = reply.0;
             state.log.push(Seen::Executed { chunkserver, opcode, status, seq });
             reply
         };
@@ -418,8 +422,9 @@ fn execute(state: &mut State, me: u32, frame: &Frame) -> Reply {
             if head.epoch.0 < layer.fence {
                 return bare(Status::Fenced);
             }
-            (layer.fence, layer.min_seq, layer.chain) =
-                (head.epoch.0, layer.min_seq.max(seq), head.chain);
+            layer.fence = head.epoch.0;
+            layer.min_seq = layer.min_seq.max(seq);
+            layer.chain = head.chain;
             bare(Status::Ok)
         }
         Opcode::Read => {

@@ -85,7 +85,8 @@ async fn older_snapshots_are_not_taken_for_those_of_a_lost_reply() {
     };
     mds.create_snapshot_group(group("s")).await.expect("made");
     f.mds.inner().fail.insert("create_snapshot_group", MdsErrorKind::Unavailable);
-    let (mds, fake) = (mds.clone(), f.mds.clone());
+    let mds = mds.clone();
+    let fake = f.mds.clone();
     let request = group("s");
     let call = tokio::spawn(async move { mds.create_snapshot_group(request).await });
     eventually("an attempt that failed", || fake.calls("create_snapshot_group") > 1).await;
@@ -111,7 +112,8 @@ async fn refusals_are_returned_at_once() {
 async fn opening_says_why_it_failed() {
     let f = Fixture::new().await;
     let open = |name: &str, mode| {
-        let (cluster, name) = (f.cluster.clone(), VolumeRef::parse(name).expect("valid"));
+        let cluster = f.cluster.clone();
+        let name = VolumeRef::parse(name).expect("valid");
         async move { Volume::open(&cluster, &name, mode).await }
     };
     let write = OpenMode::ReadWrite { steal: false };

@@ -187,7 +187,9 @@ async fn a_clone_is_seen_through_to_its_parent() {
         let mut inner = f.mds.inner();
         let mut clone =
             FakeVolume { volume: inner.volumes["vol"].volume.clone(), ..Default::default() };
-        (clone.volume.id, clone.volume.layer, clone.volume.seq) = (77, 78, 1);
+        clone.volume.id = 77;
+        clone.volume.layer = 78;
+        clone.volume.seq = 1;
         clone.ancestry = vec![m::Ancestor { layer: LAYER, seq: 1 }];
         inner.volumes.insert("clone".into(), clone);
     }

@@ -140,11 +140,13 @@ async fn an_unacknowledged_hold_ends_by_itself_and_the_stale_seq_is_refreshed() 
 async fn an_old_write_does_not_land_in_the_snapshot_after_it_was_seen_to_be_missing() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
-    let (here, there) = (0, u64::from(ogee_common::limits::CHUNK_BYTES));
+    let here = 0;
+    let there = u64::from(ogee_common::limits::CHUNK_BYTES);
     for at in [here, there] {
         write(&v, at, pattern(0, 4096)).await;
     }
-    let (release, before) = (Arc::new(Notify::new()), f.data.arrived(Opcode::Write));
+    let release = Arc::new(Notify::new());
+    let before = f.data.arrived(Opcode::Write);
     f.data.script(Opcode::Write, 1, Reaction::Wait(release.clone()));
     let slow = tokio::spawn({
         let v = v.for_thread();

@@ -196,8 +196,8 @@ async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clien
     let f = Fixture::new().await;
     let writer = f.open().await;
     write(&writer, 0, pattern(1, 4096)).await;
-    let (live, snapshot) =
-        (f.open_as("vol", OpenMode::ReadOnly).await, f.open_as("vol@s1", OpenMode::ReadOnly).await);
+    let live = f.open_as("vol", OpenMode::ReadOnly).await;
+    let snapshot = f.open_as("vol@s1", OpenMode::ReadOnly).await;
     assert_eq!(read(&live, GIB, 4096).await, vec![0; 4096]);
     assert!(
         live.renewed().await.is_none() && writer.renewed().await.is_none(),

@@ -104,7 +104,8 @@ impl BackupSource for Repo {
     fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
         async move {
             self.attempt(block).await?;
-            let (from, to) = (block * BLOCK, ((block + 1) * BLOCK).min(HELD));
+            let from = block * BLOCK;
+            let to = ((block + 1) * BLOCK).min(HELD);
             let range = usize::try_from(from).expect("small")..usize::try_from(to).expect("small");
             Ok((block != 1).then(|| Bytes::copy_from_slice(&held()[range])))
         }
@@ -493,7 +494,8 @@ async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
         eventually("the copyset's answer", || executed(&f, Opcode::Read) == 1).await;
         fill(&f).await;
         let mut store = repo.store();
-        (store.damaged, store.hangs) = (true, false);
+        store.damaged = true;
+        store.hangs = false;
     };
     Box::pin(async { tokio::join!(is_read(&v, 0, 65536), filled) }).await;
     let (f, repo) = lazy(|_| ()).await;
@@ -503,7 +505,8 @@ async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
         eventually("the look at the page", || executed(&f, Opcode::Read) == 1).await;
         fill(&f).await;
         let mut store = repo.store();
-        (store.damaged, store.hangs) = (true, false);
+        store.damaged = true;
+        store.hangs = false;
     };
     let mut page = expected(3 * PAGE, 4096);
     page[512..1024].copy_from_slice(&pattern(7, 512));

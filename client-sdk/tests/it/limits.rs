@@ -48,7 +48,8 @@ async fn a_limit_holds_from_the_attach_on_and_is_lifted_live() {
     let started = start(&v, 400);
     eventually("four writes", || v.stats().write.ops >= 4).await;
     for _ in 0..20 {
-        let (done, elapsed) = (v.stats().write.ops, began.elapsed());
+        let done = v.stats().write.ops;
+        let elapsed = began.elapsed();
         assert!(
             u128::from(done) <= elapsed.as_millis() / 100 + 2,
             "{done} writes in {elapsed:?} at 10 a second"

@@ -183,7 +183,9 @@ async fn snapshots_and_clones_are_read_through_their_ancestry() {
     {
         let mut inner = f.mds.inner();
         let mut clone = inner.volumes["vol"].clone();
-        (clone.volume.id, clone.volume.layer, clone.client) = (12, 77, 0);
+        clone.volume.id = 12;
+        clone.volume.layer = 77;
+        clone.client = 0;
         clone.ancestry = vec![Ancestor { layer: LAYER, seq: 1 }];
         inner.volumes.insert("clone".into(), clone);
     }

@@ -32,7 +32,8 @@ async fn standby(cluster: &Cluster) -> StandbyVolume {
 #[tokio::test]
 async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
     let f = Fixture::new().await;
-    let (old_process, new_process) = (process(&f).await, process(&f).await);
+    let old_process = process(&f).await;
+    let new_process = process(&f).await;
     let old = writer(&old_process).await;
     write(&old, 0, pattern(1, 512)).await;
     let epoch = f.mds.inner().volumes["vol"].volume.attach_epoch;
@@ -69,7 +70,8 @@ async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
 #[tokio::test]
 async fn it_is_refused_what_somebody_else_has_and_waits_for_an_mds() {
     let f = Fixture::new().await;
-    let (old_process, new_process) = (process(&f).await, process(&f).await);
+    let old_process = process(&f).await;
+    let new_process = process(&f).await;
     let old = writer(&old_process).await;
     let new = standby(&new_process).await;
     old.leave();

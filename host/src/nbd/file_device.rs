@@ -50,7 +50,8 @@ fn failed(verb: &'static str, offset: u64, len: u64) -> impl FnOnce(io::Error) -
 
 impl BlockDevice for FileDevice {
     fn info(&self) -> DeviceInfo {
-        let (size_bytes, serial) = (self.size_bytes, "ogee-file".to_owned());
+        let size_bytes = self.size_bytes;
+        let serial = "ogee-file".to_owned();
         DeviceInfo { size_bytes, read_only: false, sector_bytes: SECTOR_BYTES, serial }
     }
 

@@ -303,7 +303,8 @@ async fn attach_all(
     volumes: &mut Vec<Volume>,
 ) -> Result<Vec<(usize, Volume)>> {
     let one_is_attached = looked.iter().filter(|one| one.takes).count() == 1;
-    let (mut opened, mut in_use) = (vec![], vec![]);
+    let mut opened = vec![];
+    let mut in_use = vec![];
     let mut free_first: Vec<_> = looked.iter().enumerate().collect();
     free_first.sort_by_key(|(_, one)| one.takes);
     for (index, CheckedVolume { name, volume_id, takes, .. }) in free_first {
@@ -322,7 +323,8 @@ async fn attach_all(
         }
     }
     if let [first, second, ..] = in_use[..] {
-        let (first, second) = (looked[first].name, looked[second].name);
+        let first = looked[first].name;
+        let second = looked[second].name;
         return Err(fail::conflict(format!(
             "running clients have {first} and {second}, and --steal takes only one volume; stop \
              those clients first (ogee volume info {first})"
@@ -349,7 +351,8 @@ async fn look<'a>(
         Some(number) => look_up_known(cluster, name, VolumeId(number)).await?,
         None => look_up_served(cluster, name, before).await?,
     };
-    let (path, writes) = (found.path.clone(), config.mode(name) != OpenMode::ReadOnly);
+    let path = found.path.clone();
+    let writes = config.mode(name) != OpenMode::ReadOnly;
     if writes && let Ok(path) = VolumePath::parse(&path) {
         // For a lazily restored volume, also check that its backup is readable.
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
@@ -361,7 +364,8 @@ async fn look<'a>(
     {
         return Err(fail::not_found(format!("open {name}: there is no such snapshot")));
     }
-    let (volume_id, takes) = (VolumeId(found.id), found.attached && writes);
+    let volume_id = VolumeId(found.id);
+    let takes = found.attached && writes;
     Ok(CheckedVolume { name, volume_id, version: VolumeVersion::found(&found), takes, snapshots })
 }
 
@@ -386,7 +390,8 @@ fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment
 
 fn file_export(path: &Path) -> Result<Export<FileDevice>> {
     let device = FileDevice::open(path).on_file("open", path)?;
-    let (name, description) = ("file".to_owned(), "A file, for measurements".to_owned());
+    let name = "file".to_owned();
+    let description = "A file, for measurements".to_owned();
     Ok(Export { name, description, device, changed_since: vec![] })
 }
 
@@ -436,11 +441,13 @@ fn ready_view<D: BlockDevice>(
     let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
     let socket = config.socket.as_ref().map(absolute);
     let export = |(index, export): (usize, &Export<D>)| {
-        let (name, info) = (export.name.clone(), export.device.info());
+        let name = export.name.clone();
+        let info = export.device.info();
         let uris = uris(&name, schemes(config.tls.as_ref()), socket.as_deref(), listen);
         let contexts = export.changed_since.iter().map(|(name, _)| name.clone()).collect();
         let volume_id = volumes.get(index).map(|volume| volume.attach_info().volume.0);
-        let (size_bytes, read_only) = (info.size_bytes, info.read_only);
+        let size_bytes = info.size_bytes;
+        let read_only = info.read_only;
         ReadyExport { name, volume_id, size_bytes, read_only, uris, contexts }
     };
     let exports = exports.iter().enumerate().map(export).collect();

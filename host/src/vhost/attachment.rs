@@ -233,7 +233,8 @@ impl Attachment {
         mut begin: StartReason,
         first: oneshot::Sender<Result<()>>,
     ) -> AttachmentEnd {
-        let (mut end, mut first) = (self.end.subscribe(), Some(first));
+        let mut end = self.end.subscribe();
+        let mut first = Some(first);
         let mut tell = |outcome| {
             // Serve the volume even if the receiver is gone.
             drop(first.take().map(|first| first.send(outcome)));
@@ -250,7 +251,8 @@ impl Attachment {
             drop(permit);
             match started {
                 Ok(running) => {
-                    let (disk, stats) = (running.disk.clone(), Arc::clone(&running.server.stats));
+                    let disk = running.disk.clone();
+                    let stats = Arc::clone(&running.server.stats);
                     let since_unix_ms = clock::unix_ms();
                     *self.view.lock() = AttachmentView::Serving { disk, stats, since_unix_ms };
                     tell(Ok(()));
@@ -340,7 +342,8 @@ impl Attachment {
 
     /// Looks up the volume by id, or by name if an older daemon's state file has no id.
     async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
-        let (known, name) = (self.known(), self.name());
+        let known = self.known();
+        let name = self.name();
         let found = match known {
             Some(known) => look_up_known(&site.cluster, &name, known.volume_id)
                 .await
@@ -460,7 +463,8 @@ impl Attachment {
             return error
                 .with_advice("end the virtual machine that has this socket, then this daemon");
         };
-        let (socket, control) = (self.spec.socket.to_string_lossy(), path.to_string_lossy());
+        let socket = self.spec.socket.to_string_lossy();
+        let control = path.to_string_lossy();
         let words = ["ogee", "vhost-blk", "detach", "--socket", &socket, "--control", &control];
         let command = shell_words(&words.map(str::to_owned));
         error.with_advice(&format!("end the virtual machine that has this socket, then: {command}"))
@@ -555,7 +559,8 @@ impl Attachment {
             AttachmentView::Serving { disk, stats, since_unix_ms } => {
                 let is_fenced = disk.volume().is_some_and(|volume| volume.is_fenced());
                 listed.state = if is_fenced { Phase::Fenced } else { Phase::Serving };
-                (listed.connected, listed.since_unix_ms) = (stats.is_connected(), *since_unix_ms);
+                listed.connected = stats.is_connected();
+                listed.since_unix_ms = *since_unix_ms;
                 listed.size_bytes = disk.size_bytes();
             }
         }

@@ -145,7 +145,8 @@ mod tests {
     use super::*;
 
     async fn lines(bytes: &[u8]) -> Vec<ControlLine> {
-        let (mut read, mut found) = (BufReader::with_capacity(16, bytes), vec![]);
+        let mut read = BufReader::with_capacity(16, bytes);
+        let mut found = vec![];
         loop {
             let line = next_line(&mut read).await.expect("memory does not fail");
             let goes_on = matches!(line, ControlLine::Whole(_));

@@ -156,7 +156,8 @@ impl Daemon {
         guest: &Guest,
         volume_id: VolumeId,
     ) -> Result<bool, ControlRefusal> {
-        let (listed, owner) = (attachment.listed(), attachment.guest());
+        let listed = attachment.listed();
+        let owner = attachment.guest();
         let volume = &listed.volume;
         let conflict = |text: String| ControlRefusal::new(ErrorKind::Conflict, text);
         if let Some(Guest { domain, .. }) = owner.as_ref().filter(|o| o.domain != guest.domain) {
@@ -378,7 +379,8 @@ impl Daemon {
     pub(super) async fn end(&self) -> Result<bool> {
         let all = self.table().close();
         all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
-        let (mut is_given_back, mut result) = (!self.table().has_left(), Ok(()));
+        let mut is_given_back = !self.table().has_left();
+        let mut result = Ok(());
         for attachment in all {
             let ended = attachment.wait_ended().await;
             is_given_back &= ended == AttachmentEnd::GivenBack;
@@ -409,7 +411,8 @@ impl Daemon {
 impl ogee_metrics::Figures for Daemon {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         use Phase::{Fenced, Leaving, Serving, Starting, Waiting};
-        let (mut phases, mut volumes) = (vec![], vec![]);
+        let mut phases = vec![];
+        let mut volumes = vec![];
         let mut front_ends: BTreeMap<String, Vec<Arc<VhostBlkStats>>> = BTreeMap::new();
         for attachment in self.attachments() {
             let listed = attachment.listed();

@@ -23,7 +23,8 @@ impl NullDevice {
 
 impl BlockDevice for NullDevice {
     fn info(&self) -> DeviceInfo {
-        let (size_bytes, serial) = (self.size_bytes, "ogee-null".to_owned());
+        let size_bytes = self.size_bytes;
+        let serial = "ogee-null".to_owned();
         DeviceInfo { size_bytes, read_only: false, sector_bytes: SECTOR_BYTES, serial }
     }
 

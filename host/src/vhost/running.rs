@@ -34,7 +34,8 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
 /// directory is missing ([`ErrorKind::NotFound`]), the path is not a socket ([`ErrorKind::Usage`]),
 /// the socket is in use ([`ErrorKind::Conflict`]), or the group or mode cannot be set.
 pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
-    let (mut config, mut folder) = (spec.config(), None);
+    let mut config = spec.config();
+    let mut folder = None;
     config.change_marker = site.served_record(spec).map(|record| record.marker);
     if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &site.entrance {
         config.socket_mode = spec.socket_mode.or(*socket_mode);

@@ -62,7 +62,8 @@ impl SingleVolumeState {
     /// Returns the terms to offer a successor.
     pub(super) fn terms(&self) -> Result<HandOverTerms> {
         let claim = self.claim.lock();
-        let (subject, volume) = (self.subject.clone(), claim.served_before().map_or(0, |id| id.0));
+        let subject = self.subject.clone();
+        let volume = claim.served_before().map_or(0, |id| id.0);
         Ok(HandOverTerms { subject, client: claim.client(), volume, claim: Some(claim.file()?) })
     }
 
@@ -92,7 +93,8 @@ pub(super) struct ClaimedSocket {
 /// was attached at startup and detached at the end.
 pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Option<Volume>> {
     let mut signals = StopSignals::listen()?;
-    let (spec, name) = (&config.spec, config.spec.name()?);
+    let spec = &config.spec;
+    let name = config.spec.name()?;
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
     let late_metrics = config.metrics.filter(|_| upgrade.is_some());
     let ClaimedSocket { claim, cluster, volume_id, begin } = match upgrade {

@@ -124,7 +124,8 @@ impl Spec {
             return Err(wrong(format!("socket {path:?}: must be an absolute path of a file")));
         }
         if path.len() > SOCKET_PATH_BYTES_MAX {
-            let (len, max) = (path.len(), SOCKET_PATH_BYTES_MAX);
+            let len = path.len();
+            let max = SOCKET_PATH_BYTES_MAX;
             let text = format!("socket {path:?}: {len} bytes, a socket path has at most {max}");
             return Err(wrong(text));
         }

@@ -148,7 +148,8 @@ fn parse(text: &[u8]) -> Result<Vec<SavedAttachment>, String> {
         kept.spec.check().map_err(|refusal| refusal.message)?;
         if let Some(other) = volumes[..i].iter().find(|other| other.conflicts_with(kept)) {
             let at = |spec: &Spec| format!("{} on {}", spec.volume, spec.socket.display());
-            let (a, b) = (at(&other.spec), at(&kept.spec));
+            let a = at(&other.spec);
+            let b = at(&kept.spec);
             return Err(format!("{a} and {b} cannot be attached both"));
         }
     }
@@ -292,7 +293,8 @@ mod tests {
 "#;
 
     fn both() -> Vec<SavedAttachment> {
-        let (mode, group) = (Some(0o660), Some(64_055));
+        let mode = Some(0o660);
+        let group = Some(64_055);
         let golden = spec("golden@v1", "/run/ogee/g.sock");
         let golden = Spec {
             read_only: true,

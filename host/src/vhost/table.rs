@@ -73,7 +73,8 @@ impl AttachmentTable {
         let writer = others.find(|one| one.spec.socket != spec.socket && one.writes(volume_id));
         if let Some(other) = writer.filter(|_| !spec.read_only) {
             let at = format!("{} on {}", other.name(), other.spec.socket.display());
-            let (name, id) = (attachment.name(), volume_id.0);
+            let name = attachment.name();
+            let id = volume_id.0;
             let text = format!("{name} is volume {id}, which is attached as {at}");
             return Err(ControlRefusal::new(ErrorKind::Conflict, text));
         }
@@ -225,7 +226,8 @@ mod tests {
     fn what_is_attached_is_there_once_and_found_by_either_name() {
         let mut table = AttachmentTable::default();
         let volume = |name: &str| Which::Volume(name.to_owned());
-        let (a, b) = (attachment(spec("a", "/a")), attachment(spec("team/b", "/b")));
+        let a = attachment(spec("a", "/a"));
+        let b = attachment(spec("team/b", "/b"));
         table.add(&a).expect("room");
         table.add(&b).expect("room");
         assert_eq!(
@@ -250,10 +252,9 @@ mod tests {
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
         let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         b.learn(known);
-        let (kept_a, kept_b) = (
-            SavedAttachment { spec: spec("a", "/a"), attach: None, guest: None },
-            SavedAttachment { spec: spec("team/b", "/b"), attach: Some(known), guest: None },
-        );
+        let kept_a = SavedAttachment { spec: spec("a", "/a"), attach: None, guest: None };
+        let kept_b =
+            SavedAttachment { spec: spec("team/b", "/b"), attach: Some(known), guest: None };
         assert_eq!(table.kept(), [kept_a, kept_b.clone()]);
         table.keep(&a, false);
         assert_eq!(table.kept(), [kept_b]);

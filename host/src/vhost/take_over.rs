@@ -37,7 +37,8 @@ pub(super) fn subject(spec: &Spec) -> String {
 
 /// Asks the daemon on the socket for a hand-over. Returns `None` if there is no daemon.
 pub(super) async fn ask(spec: &Spec, signals: &mut StopSignals) -> Result<Option<Upgrade>> {
-    let (config, terms) = (spec.config(), subject(spec));
+    let config = spec.config();
+    let terms = subject(spec);
     let begin = move || Upgrade::begin(&config, &terms).map_err(failed);
     or_stopped(signals, blocking(TAKING, begin)).await
 }
@@ -61,8 +62,9 @@ pub(super) async fn run(
     signals: &mut StopSignals,
 ) -> Result<ClaimedSocket> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
-    let (name, volume_id, serial) =
-        (spec.name()?, VolumeId(upgrade.volume()), spec.serial.as_deref());
+    let name = spec.name()?;
+    let volume_id = VolumeId(upgrade.volume());
+    let serial = spec.serial.as_deref();
     // The guest keeps its volume, even if that has been renamed.
     let found = or_stopped(signals, look_up_known(&cluster, &name, volume_id)).await?;
     let path = VolumePath::parse(&found.path).unwrap_or(name.path);

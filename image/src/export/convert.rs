@@ -36,7 +36,8 @@ pub(super) async fn check() -> Result<()> {
 /// leave a partial image. `output` is qemu-img's arguments for the format.
 pub(super) async fn convert(volume: &Volume, path: &Path, output: &[&str]) -> Result<u64> {
     let folder = ScratchFolder::make("export")?;
-    let (socket, doing) = (folder.0.join("nbd"), "serve the disk to qemu-img");
+    let socket = folder.0.join("nbd");
+    let doing = "serve the disk to qemu-img";
     let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
     serve_during(bind(volume, EXPORT, listen, doing)?, doing, run(&socket, path, output)).await?;
     Ok(volume.stats().read.bytes)

@@ -31,7 +31,8 @@ pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File> {
     claim_for_writing(&file, path)?;
     let has = file.seek(SeekFrom::End(0)).on_file("measure", path)?;
     if has < size_bytes {
-        let (has, needs) = (ByteLen(has), ByteLen(size_bytes));
+        let has = ByteLen(has);
+        let needs = ByteLen(size_bytes);
         let path = path.display();
         let text = format!("{path} has {has}, and the volume {needs}; give a larger device");
         return Err(CliError::new(ErrorKind::NoSpace, text));

@@ -126,7 +126,8 @@ mod tests {
     #[tokio::test]
     async fn a_file_that_ends_here_gets_holes_and_one_with_old_content_does_not() {
         let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
-        let (new, old) = (dir.path().join("new"), dir.path().join("old"));
+        let new = dir.path().join("new");
+        let old = dir.path().join("old");
         assert_eq!(copy(File::create(&new).expect("created")).await, 1 << 20);
         let bytes = device().await.1;
         assert!(std::fs::read(&new).expect("read") == bytes);

@@ -36,7 +36,8 @@ impl Target {
             return Self::stream(open.on_file("open", path)?);
         }
         let Ok(meta) = path.metadata() else { return Ok(Self::File(path.to_owned())) };
-        let (kind, shown) = (meta.file_type(), path.display());
+        let kind = meta.file_type();
+        let shown = path.display();
         if kind.is_file() {
             // Replace a symlink's target, not the link.
             return Ok(Self::File(path.canonicalize().unwrap_or_else(|_| path.to_owned())));
@@ -129,7 +130,8 @@ mod tests {
     #[test]
     fn only_names_of_files_are_files_whatever_is_forced() {
         let dir = tempfile::tempdir().expect("a folder");
-        let (file, link) = (dir.path().join("a.raw"), dir.path().join("link"));
+        let file = dir.path().join("a.raw");
+        let link = dir.path().join("link");
         std::fs::write(&file, b"old").expect("written");
         std::os::unix::fs::symlink(&file, &link).expect("a link");
         let (_reader, writer) = std::io::pipe().expect("a pipe");

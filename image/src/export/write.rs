@@ -106,7 +106,8 @@ const NOT_MADE: &str = "the export is not complete; repeat it";
 
 /// Resolves the target and checks that it suits the format. Waits until a FIFO has a reader.
 pub async fn find_target(args: &ExportRequest, signals: &mut StopSignals) -> Result<Target> {
-    let (path, replace) = (args.target.clone(), args.replace);
+    let path = args.target.clone();
+    let replace = args.replace;
     let finding = blocking(WRITING, move || Target::find(&path, replace));
     let target = unless_stopped(signals, finding).await?;
     let text = match (&target, args.format) {
@@ -180,7 +181,8 @@ async fn write_difference(
     args: &ExportRequest,
     progress: &Progress,
 ) -> Result<u64> {
-    let (path, to) = (&volume.attach_info().name.path, args.source.snapshot.clone());
+    let path = &volume.attach_info().name.path;
+    let to = args.source.snapshot.clone();
     let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
     let mut since = None;
     if let Some(name) = &args.since {

@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn lists_are_read_as_distributions_publish_them() {
-        let (a, b) = (sum("a"), sum("b"));
+        let a = sum("a");
+        let b = sum("b");
         let long = "0F".repeat(64);
         let debian = format!("{long}  debian.qcow2\n{a}  debian.raw\n");
         let ubuntu = format!("{b} *other.img\n{a} *noble.img\n");

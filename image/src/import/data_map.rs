@@ -42,7 +42,8 @@ impl DataFiles {
     /// `chain` is what `qemu-img info` says of the image `own` and of each backing image. Relative
     /// names start at `folder`.
     pub(super) fn of(chain: &[Value], own: &str, folder: &Path) -> Self {
-        let (mut layers, mut name) = (vec![], own);
+        let mut layers = vec![];
+        let mut name = own;
         for info in chain {
             let file = |name: &str, disk_end| {
                 let path = folder.join(name);
@@ -52,7 +53,8 @@ impl DataFiles {
                 DataFile { path, disk_end, file_bytes: len.map(|len| len.next_multiple_of(unit)) }
             };
             let data = &info["format-specific"]["data"];
-            let (mut files, mut end) = (vec![], 0u64);
+            let mut files = vec![];
+            let mut end = 0u64;
             for extent in data["extents"].as_array().into_iter().flatten() {
                 end = end.saturating_add(extent["virtual-size"].as_u64().unwrap_or(0));
                 files.push(file(extent["filename"].as_str().unwrap_or(name), end));

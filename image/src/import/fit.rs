@@ -12,7 +12,8 @@ use ogee_common::size::ByteLen;
 pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64> {
     let least = volume_bytes_for(image_bytes);
     if least > VOLUME_BYTES_MAX {
-        let (has, most) = (ByteLen(image_bytes), ByteLen(VOLUME_BYTES_MAX));
+        let has = ByteLen(image_bytes);
+        let most = ByteLen(VOLUME_BYTES_MAX);
         return Err(fail::usage(format!("the image has {has}; a volume has at most {most}")));
     }
     match wanted {

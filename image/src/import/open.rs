@@ -197,7 +197,9 @@ impl PackedImage {
     pub async fn unpack(self, progress: &Progress) -> Result<Image> {
         let Self { input, wanted } = self;
         input.show(progress);
-        let (path, format, stream) = (shown(&wanted.path), wanted.format, input.clone());
+        let path = shown(&wanted.path);
+        let format = wanted.format;
+        let stream = input.clone();
         let unpacked = blocking(READING, move || {
             let unpacked = match format {
                 ImageFormat::Auto => unpack::look_into(Box::new(stream.clone()))?,

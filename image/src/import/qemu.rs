@@ -167,7 +167,8 @@ impl QemuImage {
     async fn read_head(&self) -> Result<Vec<u8>> {
         let folder = private_folder()?;
         let copy = folder.path().join("head");
-        let (size, from) = (format!("bs={HEAD_BYTES}"), format!("if={}", self.node));
+        let size = format!("bs={HEAD_BYTES}");
+        let from = format!("if={}", self.node);
         self.ask(&["dd", "-O", "raw", &size, "count=1", &from, &format!("of={}", copy.display())])
             .await?;
         std::fs::read(&copy).on_file("read", &copy)

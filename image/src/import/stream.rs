@@ -79,7 +79,9 @@ impl StreamedDisk {
         let make_room = async |end: u64| {
             if end > device.info().size_bytes { grow(end).await } else { Ok(()) }
         };
-        let (written, make_room, arrived) = (AtomicU64::new(0), &make_room, &*arrived);
+        let written = AtomicU64::new(0);
+        let make_room = &make_room;
+        let arrived = &*arrived;
         let pieces = stream::try_unfold(receiver, |mut receiver| async move {
             let Some(piece): Option<PendingWrite> = receiver.recv().await else { return Ok(None) };
             if piece.offset + piece.data.len() as u64 > device.info().size_bytes {
@@ -103,7 +105,8 @@ impl StreamedDisk {
 
     /// Sends the nonzero ranges and returns the disk's size. Blocks.
     fn read_all(mut self, sender: &mpsc::Sender<PendingWrite>, arrived: &AtomicU64) -> Result<u64> {
-        let (mut at, mut block) = (0, self.block()?);
+        let mut at = 0;
+        let mut block = self.block()?;
         loop {
             // Read one block ahead to detect the last block.
             let next = if block.len() as u64 == BLOCK_BYTES { self.block()? } else { vec![] };
@@ -126,7 +129,8 @@ impl StreamedDisk {
                 self.input.finish()?;
                 return Ok(end);
             }
-            (at, block) = (end, next);
+            at = end;
+            block = next;
         }
     }
 

@@ -291,7 +291,8 @@ async fn an_image_whose_file_is_cut_short_is_refused() {
         let allowed = SafetyOverrides { references: file != "image", force_share: false };
         let copy = async {
             let image = open_with(&folder.path().join("image"), ImageFormat::Auto, allowed).await?;
-            let (device, quiet) = (MemoryDevice::new(DISK_BYTES), Progress::new("test", 0, true));
+            let device = MemoryDevice::new(DISK_BYTES);
+            let quiet = Progress::new("test", 0, true);
             image.upload(&device, &quiet, async |_| Ok(())).await
         };
         let said = copy.await.expect_err(&way).chain();
@@ -431,10 +432,12 @@ async fn an_image_from_the_web_has_the_checksum_of_its_publisher() {
             // Some servers say so of files that are compressed themselves.
             false => whole("Content-Encoding: gzip\r\n", &file),
         });
-        let (good, wrong) = (server.address("SHA256SUMS"), format!("sha256:{}", "0".repeat(64)));
+        let good = server.address("SHA256SUMS");
+        let wrong = format!("sha256:{}", "0".repeat(64));
         let get = async |checksum: &str| {
             let checksum = Some(WantedChecksum::parse(checksum).expect("a checksum"));
-            let (path, format) = (server.address(name).into(), ImageFormat::Auto);
+            let path = server.address(name).into();
+            let format = ImageFormat::Auto;
             content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?)
                 .await
         };
@@ -453,7 +456,8 @@ async fn a_file_of_this_host_can_have_a_checksum_too() {
     sh(folder.path(), "sha512sum disk.raw > SHA512SUMS; gzip -1c disk.raw > packed");
     let open = async |name: &str, checksum: String| {
         let checksum = Some(WantedChecksum::parse(&checksum).expect("a checksum"));
-        let (path, format) = (folder.path().join(name), ImageFormat::Auto);
+        let path = folder.path().join(name);
+        let format = ImageFormat::Auto;
         content(open_wanted(ImageRequest { path, format, allowed: NOTHING, checksum }).await?).await
     };
     let list = folder.path().join("SHA512SUMS").display().to_string();

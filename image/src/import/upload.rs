@@ -49,9 +49,11 @@ pub(crate) async fn upload<D: BlockDevice>(
     device: &D,
     progress: &Progress,
 ) -> Result<UploadStats> {
-    let (read, written) = (AtomicU64::new(0), AtomicU64::new(0));
+    let read = AtomicU64::new(0);
+    let written = AtomicU64::new(0);
     let copy = |block: Range<u64>| {
-        let (read, written) = (&read, &written);
+        let read = &read;
+        let written = &written;
         async move {
             let len = block.end - block.start;
             written.fetch_add(copy_block(source, device, block).await?, Ordering::Relaxed);
@@ -62,7 +64,8 @@ pub(crate) async fn upload<D: BlockDevice>(
     };
     blocks(source, progress).try_for_each_concurrent(BLOCKS_IN_FLIGHT, copy).await?;
     device.flush().await.map_err(io_failed)?;
-    let (read_bytes, written_bytes) = (read.into_inner(), written.into_inner());
+    let read_bytes = read.into_inner();
+    let written_bytes = written.into_inner();
     Ok(UploadStats { image_bytes: source.size_bytes, read_bytes, written_bytes })
 }
 

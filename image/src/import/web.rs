@@ -273,14 +273,16 @@ impl Download {
 
     /// Skips the part already received in a restarted download, and verifies that it is unchanged.
     fn skip_known(&mut self, answer: Response<Body>) -> Result<BodyReader<'static>, WebError> {
-        let (total_bytes, version) = (answer.body().content_length(), version(answer.headers()));
+        let total_bytes = answer.body().content_length();
+        let version = version(answer.headers());
         if total_bytes != self.total_bytes {
             return Err(WebError::Changed);
         }
         let found_at = answer.get_uri().to_string();
         let mut body = answer.into_body().into_reader();
         let mut again = Hasher::new(self.checksum().algorithm());
-        let (mut piece, mut left) = (vec![0; 1 << 20], self.done_bytes);
+        let mut piece = vec![0; 1 << 20];
+        let mut left = self.done_bytes;
         while left > 0 {
             let most = usize::try_from(left).unwrap_or(usize::MAX).min(piece.len());
             let len = body.read(&mut piece[..most]).map_err(ureq::Error::from)?;
@@ -293,7 +295,8 @@ impl Download {
         if again.checksum() != self.checksum() {
             return Err(WebError::Changed);
         }
-        (self.version, self.found_at) = (version, found_at);
+        self.version = version;
+        self.found_at = found_at;
         Ok(body)
     }
 }

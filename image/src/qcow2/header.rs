@@ -74,7 +74,8 @@ impl Header {
             return Err(Qcow2Error::Encrypted(crypt));
         }
         let cluster_bits = word(bytes, 20)?;
-        let (least, most) = (CLUSTER_BITS_MIN.into(), CLUSTER_BITS_MAX.into());
+        let least = CLUSTER_BITS_MIN.into();
+        let most = CLUSTER_BITS_MAX.into();
         in_range("cluster_bits", cluster_bits.into(), least, most)?;
         let virtual_bytes = long(bytes, 24)?;
         in_range("size", virtual_bytes, 0, VOLUME_BYTES_MAX)?;

@@ -72,7 +72,8 @@ impl Reader {
             // data that precedes them is at byte 36.
             let entry = read(at, SNAPSHOT_BYTES)?;
             let lengths = u64::from(be32(&entry, 12).unwrap_or(0));
-            let (id_len, name_len) = (lengths >> 16, lengths & 0xffff);
+            let id_len = lengths >> 16;
+            let name_len = lengths & 0xffff;
             let id_at = at + SNAPSHOT_BYTES + u64::from(be32(&entry, 36).unwrap_or(0));
             let name = read(id_at + id_len, name_len)?;
             names.push(String::from_utf8_lossy(&name).into_owned());
@@ -84,7 +85,8 @@ impl Reader {
     /// The first range at or after byte `from` of the disk that may hold data, at most `max_bytes`
     /// long. Returns `None` if only zeros follow.
     pub fn next_data(&self, from: u64, max_bytes: u64) -> Result<Option<Range<u64>>, Qcow2Error> {
-        let (cluster_bytes, size) = (self.header.cluster_bytes(), self.virtual_bytes());
+        let cluster_bytes = self.header.cluster_bytes();
+        let size = self.virtual_bytes();
         let mut at = from;
         while at < size {
             if self.l1_entry(at)? == 0 {
@@ -113,7 +115,8 @@ impl Reader {
             return Err(Qcow2Error::OutOfRange { field: "the end of the read", value: end });
         }
         let cluster_bytes = self.header.cluster_bytes();
-        let (mut at, mut rest) = (offset, buffer);
+        let mut at = offset;
+        let mut rest = buffer;
         while !rest.is_empty() {
             let inside = at % cluster_bytes;
             let room = usize::try_from(cluster_bytes - inside).unwrap_or(usize::MAX);

@@ -47,10 +47,8 @@ fn read_all(reader: &Reader) -> Vec<u8> {
     let mut at = 0;
     while let Some(range) = reader.next_data(at, 999_936).expect("tables can be read") {
         assert!(range.start >= at && range.end > range.start, "{range:?} after {at}");
-        let (start, end) = (
-            usize::try_from(range.start).expect("fits"),
-            usize::try_from(range.end).expect("fits"),
-        );
+        let start = usize::try_from(range.start).expect("fits");
+        let end = usize::try_from(range.end).expect("fits");
         for piece_start in (start..end).step_by(77_777) {
             let piece = piece_start..(piece_start + 77_777).min(end);
             reader.read_at(piece.start as u64, &mut bytes[piece]).expect("data can be read");
@@ -61,7 +59,8 @@ fn read_all(reader: &Reader) -> Vec<u8> {
 }
 
 fn convert(dir: &Path, raw: &[u8], options: &[&str]) -> std::path::PathBuf {
-    let (source, image) = (dir.join("disk.raw"), dir.join("disk.qcow2"));
+    let source = dir.join("disk.raw");
+    let image = dir.join("disk.qcow2");
     std::fs::write(&source, raw).expect("written");
     let mut args = vec!["convert", "-f", "raw", "-O", "qcow2"];
     args.extend(options);
@@ -249,7 +248,8 @@ fn written_images_pass_check_and_compare() {
         ),
         (2 << 30, noise(12_288, 5)),
     ];
-    let (raw, image) = (dir.path().join("a.raw"), dir.path().join("a.qcow2"));
+    let raw = dir.path().join("a.raw");
+    let image = dir.path().join("a.qcow2");
     let plain = File::create(&raw).expect("created");
     plain.set_len(size).expect("grown");
     let mut writer = Writer::new(File::create(&image).expect("created"), size);
@@ -260,7 +260,8 @@ fn written_images_pass_check_and_compare() {
     assert!(writer.put(0, &[1; 65_536]).is_err(), "order is kept");
     assert!(writer.put(size, &[1; 512]).is_err(), "bounds are kept");
     writer.finish().expect("finished");
-    let (raw, name) = (raw.to_str().expect("UTF-8"), image.to_str().expect("UTF-8"));
+    let raw = raw.to_str().expect("UTF-8");
+    let name = image.to_str().expect("UTF-8");
     run("qemu-img", &["check", "-f", "qcow2", name]);
     run("qemu-img", &["compare", "-f", "raw", "-F", "qcow2", raw, name]);
     let reader = open(&image).expect("a good image");

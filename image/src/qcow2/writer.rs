@@ -57,7 +57,8 @@ impl Writer {
             return Err(Qcow2Error::OutOfRange { field: "the offset of new data", value: offset });
         }
         self.position = end;
-        let (mut at, mut rest) = (offset, data);
+        let mut at = offset;
+        let mut rest = data;
         while !rest.is_empty() {
             let room = usize::try_from(until_next_l2(at)).unwrap_or(usize::MAX);
             let (piece, after) = rest.split_at(room.min(rest.len()));
@@ -166,7 +167,8 @@ const fn until_next_l2(offset: u64) -> u64 {
 /// Returns the number of refcount blocks and refcount table clusters needed to cover `clusters`
 /// clusters plus themselves.
 fn refcount_sizes(clusters: u64) -> (u64, u64) {
-    let (mut blocks, mut table) = (0, 0);
+    let mut blocks = 0;
+    let mut table = 0;
     loop {
         let needed = (clusters + blocks + table).div_ceil(REFCOUNTS_PER_BLOCK);
         let next = (needed, needed.div_ceil(ENTRIES));

@@ -103,7 +103,8 @@ impl Response {
     }
 
     fn decode(message: &[u8]) -> Option<Option<Self>> {
-        let (kind, sequence) = (u16_at(message, 4)?, u32_at(message, 8)?);
+        let kind = u16_at(message, 4)?;
+        let sequence = u32_at(message, 8)?;
         let payload = message.get(HEADER_BYTES..)?;
         let outcome = match kind {
             TYPE_NOOP => return Some(None),

@@ -158,7 +158,8 @@ impl KernelNbd {
     /// [`KernelError::NoModule`] if the kernel has no NBD client loaded.
     pub fn open() -> Result<Self> {
         let failed = |verb| move |source| KernelError::Socket { verb, source };
-        let (domain, protocol) = (Domain::from(FAMILY_NETLINK), Protocol::from(PROTOCOL_GENERIC));
+        let domain = Domain::from(FAMILY_NETLINK);
+        let protocol = Protocol::from(PROTOCOL_GENERIC);
         let socket = Socket::new(domain, Type::RAW, Some(protocol)).map_err(failed("open"))?;
         socket.set_read_timeout(Some(ANSWER_LIMIT)).map_err(failed("set up"))?;
         let mut kernel = Self { socket, family: CONTROLLER, sequence: 0 };
@@ -241,7 +242,8 @@ impl KernelNbd {
         let sequence = self.sequence;
         // A message without an address goes to the kernel.
         self.socket.send(&request.finish(sequence)).map_err(failed("write to"))?;
-        let (mut buffer, mut answers) = (vec![0; ANSWER_BYTES_MAX], vec![]);
+        let mut buffer = vec![0; ANSWER_BYTES_MAX];
+        let mut answers = vec![];
         for _ in 0..ANSWERS_MAX {
             let len = (&self.socket).read(&mut buffer).map_err(failed("read from"))?;
             let responses =

@@ -18,7 +18,8 @@ fn export(name: &str, read_only: bool) -> ExportInfo {
     } else {
         vec![]
     };
-    let (name, description) = (name.to_owned(), "d".to_owned());
+    let name = name.to_owned();
+    let description = "d".to_owned();
     ExportInfo { name, description, size_bytes: 64 * MIB, read_only, contexts, sector_bytes: 512 }
 }
 
@@ -157,7 +158,8 @@ fn last_reply(options: &str) -> u32 {
     let mut at = 0;
     let word = |at: usize| u32::from_be_bytes(out[at..at + 4].try_into().unwrap());
     loop {
-        let (kind, len) = (word(at + 12), word(at + 16) as usize);
+        let kind = word(at + 12);
+        let len = word(at + 16) as usize;
         at += 20 + len;
         if at == out.len() {
             return kind;
@@ -259,7 +261,8 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
         let (out, end, _) = talk(&exports(), input);
         let Ok(Progress::Transmission(agreed)) = end else { panic!("{end:?}") };
         // Each reply to the option: its number and name.
-        let (mut at, mut found) = (20, vec![]);
+        let mut at = 20;
+        let mut found = vec![];
         while out[at + 8..at + 16] == [&code.to_be_bytes()[..], &[0, 0, 0, 4]].concat() {
             let len = u32::from_be_bytes(out[at + 16..at + 20].try_into().unwrap()) as usize;
             let id = u32::from_be_bytes(out[at + 20..at + 24].try_into().unwrap());
@@ -271,7 +274,8 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
     let names = |code, queries: &[&str]| {
         told(code, queries).0.into_iter().map(|(_, name)| name).collect::<Vec<_>>()
     };
-    let (list, set) = (9, 10);
+    let list = 9;
+    let set = 10;
     assert_eq!(names(list, &[]), ["base:allocation", "ogee:changed:a", "ogee:changed:b"]);
     for query in ["ogee:", "ogee:changed:"] {
         assert_eq!(names(list, &[query]), ["ogee:changed:a", "ogee:changed:b"]);
@@ -375,8 +379,8 @@ fn what_wants_tls_is_refused_before_it_and_answered_under_it() {
 
 #[test]
 fn before_tls_a_client_may_leave_and_cannot_name_an_export() {
-    let (abort, name) =
-        (format!("{OPT} 00000002 00000000"), format!("{OPT} 00000001 00000003 'vm1'"));
+    let abort = format!("{OPT} 00000002 00000000");
+    let name = format!("{OPT} 00000001 00000003 'vm1'");
     let left = tls_transcript(
         TlsOffer::Demanded,
         &[(FLAGS, ""), (&abort, &format!("{REP} 00000002 00000001 00000000"))],
@@ -704,7 +708,8 @@ proptest! {
         options.iter().for_each(|option| all.put_slice(option));
         let (out, end, rest) = talk(&exports(), all.clone());
         let mut handshake = Handshake::new(TlsOffer::Absent);
-        let (mut input, mut cut_out) = (BytesMut::new(), BytesMut::new());
+        let mut input = BytesMut::new();
+        let mut cut_out = BytesMut::new();
         let mut parts = all.chunks(cut);
         let cut_end = loop {
             match handshake.advance(&exports(), &mut input, &mut cut_out) {
@@ -778,7 +783,10 @@ proptest! {
             queue.sent(part.len());
             out.put_slice(&part);
         }
-        let (mut got, mut at, mut chunks, mut done) = (vec![], 0, 0, false);
+        let mut got = vec![];
+        let mut at = 0;
+        let mut chunks = 0;
+        let mut done = false;
         while at < out.len() {
             prop_assert!(!done);
             done = out[at + 5] == 1;

@@ -94,7 +94,8 @@ mod tests {
 
     /// The numbers of the pages that one call releases.
     fn released(arena: &mut FrameArena) -> Vec<usize> {
-        let (start, mut pages) = (arena.start, vec![]);
+        let start = arena.start;
+        let mut pages = vec![];
         arena.release_idle(|page| pages.push((address(page) - start) / HUGE_PAGE_BYTES));
         pages
     }

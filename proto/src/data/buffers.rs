@@ -143,7 +143,8 @@ mod tests {
     #[test]
     fn the_pool_stands_in_while_the_arena_is_full() {
         let arena = Some(FrameArena::new(BytesMut::zeroed(HUGE_PAGE_BYTES)));
-        let (mut pool, len) = (BufferPool { arena, ..BufferPool::EMPTY }, HUGE_PAGE_BYTES / 2 + 1);
+        let mut pool = BufferPool { arena, ..BufferPool::EMPTY };
+        let len = HUGE_PAGE_BYTES / 2 + 1;
         assert!(pool.put(BytesMut::zeroed(pooled_size(len))).is_none());
         for _ in 0..2 {
             let taken: Vec<_> = std::iter::from_fn(|| pool.take(len)).collect();

@@ -122,7 +122,8 @@ impl Command {
             Opcode::Merge => MergeHead::decode(bytes).map(Self::Merge),
             Opcode::Reclaim => ReclaimHead::decode(bytes).map(Self::Reclaim),
             Opcode::Seal => whole(fields, |r| {
-                let (layer, seq) = (LayerId(r.u64("layer")?), VolumeSeq(r.u64("seq")?));
+                let layer = LayerId(r.u64("layer")?);
+                let seq = VolumeSeq(r.u64("seq")?);
                 Ok(Self::Seal(SealHead { layer, seq }))
             }),
             Opcode::DropLayer => whole(fields, |r| Ok(Self::DropLayer(LayerId(r.u64("layer")?)))),
@@ -172,7 +173,8 @@ impl FlattenHead {
         reject_if(r.u8("opcode")? != Opcode::Flatten as u8, "opcode")?;
         let row = r.u8("row")?;
         let count = usize::from(r.u16("count")?);
-        let (chunk, layer) = (ChunkIndex(r.u32("chunk")?), LayerId(r.u64("layer")?));
+        let chunk = ChunkIndex(r.u32("chunk")?);
+        let layer = LayerId(r.u64("layer")?);
         let pages = r.array("pages")?;
         reject_if(layer.0 == 0 || count == 0 || u32::from(row) >= ROWS_PER_CHUNK, "flatten")?;
         let chain = take_chain(count, &mut r)?;
@@ -268,11 +270,13 @@ impl ReclaimHead {
         reject_if(r.u8("opcode")? != Opcode::Reclaim as u8, "opcode")?;
         let count = r.u8("rows")?;
         let chunk = ChunkIndex(r.u32("chunk")?);
-        let (layer, seq) = (LayerId(r.u64("layer")?), VolumeSeq(r.u64("seq")?));
+        let layer = LayerId(r.u64("layer")?);
+        let seq = VolumeSeq(r.u64("seq")?);
         reject_if(layer.0 == 0 || u32::from(count) > ROWS_PER_CHUNK, "reclaim")?;
         let mut rows = Vec::with_capacity(count.into());
         for _ in 0..count {
-            let (row, pages) = (r.u8("row")?, r.array("pages")?);
+            let row = r.u8("row")?;
+            let pages = r.array("pages")?;
             reject_if(u32::from(row) >= ROWS_PER_CHUNK, "row")?;
             rows.push((row, pages));
         }

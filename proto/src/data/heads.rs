@@ -299,7 +299,8 @@ impl ReadHead {
     pub fn decode(head: &[u8]) -> Result<Self> {
         let mut r = Reader(head);
         let (at, modifier, count) = LayerHead::take(Opcode::Read, REQUEST_BYTES_MAX, &mut r)?;
-        let (tells_missing, chain) = (flag(modifier)?, take_chain(count, &mut r)?);
+        let tells_missing = flag(modifier)?;
+        let chain = take_chain(count, &mut r)?;
         r.finish()?;
         Ok(Self { at, tells_missing, chain })
     }
@@ -406,7 +407,8 @@ impl RaftHead {
     /// Decodes the head; the message is a slice of `head`.
     pub fn decode(head: &Bytes) -> Result<Self> {
         let mut r = Reader(head);
-        let (group, target) = (r.u64("group")?, r.u64("target")?);
+        let group = r.u64("group")?;
+        let target = r.u64("target")?;
         Ok(Self { group, target, message: head.slice(16..) })
     }
 }

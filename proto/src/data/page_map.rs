@@ -141,8 +141,8 @@ impl PageMapReply {
         let mut r = Reader(head);
         let flags = r.u8("flags")?;
         reject_if(flags > 1, "flags")?;
-        let (data, zero) =
-            (ChunkPages::take(&mut r, "data pages")?, ChunkPages::take(&mut r, "zero pages")?);
+        let data = ChunkPages::take(&mut r, "data pages")?;
+        let zero = ChunkPages::take(&mut r, "zero pages")?;
         let changed =
             if flags == 1 { Some(ChunkPages::take(&mut r, "changed pages")?) } else { None };
         r.finish()?;

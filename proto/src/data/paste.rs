@@ -110,10 +110,11 @@ impl PasteHead {
         reject_if(r.u8("opcode")? != Opcode::Paste as u8, "opcode")?;
         let row = r.u8("row")?;
         let count = usize::from(r.u16("count")?);
-        let (copyset, chunk) = (CopysetId(r.u32("copyset")?), ChunkIndex(r.u32("chunk")?));
+        let copyset = CopysetId(r.u32("copyset")?);
+        let chunk = ChunkIndex(r.u32("chunk")?);
         let layer = LayerId(r.u64("layer")?);
-        let (data, zero): ([u8; PAGE_SET_BYTES], [u8; PAGE_SET_BYTES]) =
-            (r.array("data")?, r.array("zero")?);
+        let data: [u8; PAGE_SET_BYTES] = r.array("data")?;
+        let zero: [u8; PAGE_SET_BYTES] = r.array("zero")?;
         reject_if(layer.0 == 0 || copyset.0 == 0 || u32::from(row) >= ROWS_PER_CHUNK, "paste")?;
         let both = data.iter().zip(&zero).any(|(d, z)| d & z != 0);
         let pages: usize = data.iter().map(|b| b.count_ones() as usize).sum();

@@ -171,7 +171,8 @@ impl<T> Watched<T> {
         match (self.read)(&self.dir) {
             Ok(loaded) => {
                 tracing::info!(dir = %self.dir.display(), "certificates were read anew");
-                (state.loaded, state.stamps) = (Arc::new(loaded), now);
+                state.loaded = Arc::new(loaded);
+                state.stamps = now;
             }
             Err(error) => {
                 let error = &error as &dyn std::error::Error;

@@ -14,9 +14,11 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Option<Channel> {
     // The scheme is a formality: the connector decides about TLS.
     let endpoint = Endpoint::from_shared(format!("http://{host}")).ok()?;
-    let (network, host) = (network.clone(), host.to_owned());
+    let network = network.clone();
+    let host = host.to_owned();
     let connector = tower::service_fn(move |_: Uri| {
-        let (network, host) = (network.clone(), host.clone());
+        let network = network.clone();
+        let host = host.clone();
         async move {
             Ok::<_, io::Error>(TokioIo::new(network.connect_host(&host, Plane::Control).await?))
         }

@@ -148,7 +148,8 @@ impl LoadedConfigs {
             client.alpn_protocols = vec![alpn.to_vec()];
             Arc::new(client)
         };
-        let (data, control) = (speaking(ALPN_DATA), speaking(ALPN_CONTROL));
+        let data = speaking(ALPN_DATA);
+        let control = speaking(ALPN_CONTROL);
         Ok(Self { data, control, server: Arc::new(server), roots })
     }
 

@@ -216,10 +216,8 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
     let (pasted, pages) = paste();
     let head = PasteHead { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
     let thin = ThinReply { read: ReadReply { crcs: vec![1, 2] }, missing: vec![false, true] };
-    let (missing, masks) = (
-        ReadHead { at: at(512, 4096), tells_missing: true, chain: vec![] },
-        ZeroHead { at: at(0, 4096), masks: true },
-    );
+    let missing = ReadHead { at: at(512, 4096), tells_missing: true, chain: vec![] };
+    let masks = ZeroHead { at: at(0, 4096), masks: true };
     for (name, frame) in [
         ("paste", OutFrame::request(Opcode::Paste, 11, &head.encode(), pasted)),
         ("read_missing", OutFrame::request(Opcode::Read, 12, &missing.encode(), none())),
@@ -492,7 +490,8 @@ async fn frames_are_the_same_however_their_bytes_arrive() {
 #[tokio::test]
 async fn small_frames_that_come_alone_share_buffers_and_large_ones_end_at_a_page() {
     let (mut near, far) = tokio::io::duplex(2 << 20);
-    let (mut reader, mut kept) = (FrameReader::new(far), vec![]);
+    let mut reader = FrameReader::new(far);
+    let mut kept = vec![];
     for len in [4096; 100].into_iter().chain([256 << 10, 1 << 20]) {
         let frame = OutFrame::request(Opcode::Write, 1, &[1; 9], Bytes::from(vec![3; len]));
         near.write_all(&wire(&frame)).await.expect("send");

@@ -131,7 +131,8 @@ async fn many_and_large_frames_pass_both_ways() {
 
 #[tokio::test]
 async fn who_has_no_certificate_of_the_authority_is_refused() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let other = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
     let plain = connect(&Network::default(), addr).await.expect_err("plain");
     assert!(
@@ -156,7 +157,8 @@ async fn who_has_no_certificate_of_the_authority_is_refused() {
 
 #[tokio::test]
 async fn a_server_without_certificates_from_the_client_learns_of_it() {
-    let (authority, other) = (Authority::new(), Authority::new());
+    let authority = Authority::new();
+    let other = Authority::new();
     // The client believes the server, the server does not believe the client.
     let dir = tempfile::tempdir().expect("a folder");
     other.write(dir.path(), &[], &CLIENT);
@@ -192,7 +194,8 @@ async fn the_plane_and_the_peer_are_known_before_a_byte_is_said() {
     for plane in [Plane::Data, Plane::Control] {
         let admitted = async { server.admit(net::accept(&listener).await.expect("accept")).await };
         let (stream, other) = tokio::join!(admitted, client.connect(addr, plane));
-        let (mut stream, other) = (stream.expect("admitted"), other.expect("connected"));
+        let mut stream = stream.expect("admitted");
+        let other = other.expect("connected");
         assert_eq!(
             (stream.plane().await.expect("known"), stream.peer()),
             (Some(plane), Peer::Client)
@@ -208,12 +211,14 @@ async fn the_plane_and_the_peer_are_known_before_a_byte_is_said() {
 /// A relay that keeps what passes.
 async fn tap(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
-    let (addr, seen) = (listener.local_addr().expect("bound"), Arc::new(Mutex::new(vec![])));
+    let addr = listener.local_addr().expect("bound");
+    let seen = Arc::new(Mutex::new(vec![]));
     let kept = seen.clone();
     tokio::spawn(async move {
         let (client, _) = listener.accept().await.expect("accept");
         let server = tokio::net::TcpStream::connect(to).await.expect("connect");
-        let ((mut cr, mut cw), (mut sr, mut sw)) = (client.into_split(), server.into_split());
+        let (mut cr, mut cw) = client.into_split();
+        let (mut sr, mut sw) = server.into_split();
         let up = async {
             let mut buffer = vec![0; 1 << 16];
             while let Ok(n @ 1..) = cr.read(&mut buffer).await {
@@ -246,12 +251,14 @@ async fn nothing_readable_passes_the_wire() {
 
 #[tokio::test]
 async fn changed_certificates_are_used_and_bad_ones_are_not() {
-    let (old, new) = (Authority::new(), Authority::new());
+    let old = Authority::new();
+    let new = Authority::new();
     let dir = tempfile::tempdir().expect("a folder");
     old.write(dir.path(), &["127.0.0.1"], &DAEMON);
     let server = load(dir.path());
     let addr = start(server).await;
-    let (before, after) = (old.network(&[], &CLIENT), new.network(&[], &CLIENT));
+    let before = old.network(&[], &CLIENT);
+    let after = new.network(&[], &CLIENT);
     connect(&before, addr).await.expect("the old authority");
     std::fs::write(dir.path().join(CERTIFICATE_FILE), "rubbish").expect("written");
     later().await;
@@ -265,9 +272,10 @@ async fn changed_certificates_are_used_and_bad_ones_are_not() {
 #[tokio::test]
 async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while() {
     // Both have the same name, as those that `ogee tls` makes.
-    let (old, new) = (Authority::new(), Authority::new());
-    let (server, client) =
-        (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
+    let old = Authority::new();
+    let new = Authority::new();
+    let server = tempfile::tempdir().expect("a folder");
+    let client = tempfile::tempdir().expect("a folder");
     let both = format!("{}{}", old.pem, new.pem);
     for (issuer, of_client) in [(&old, &new), (&new, &old)] {
         issuer.write(server.path(), &["127.0.0.1"], &DAEMON);

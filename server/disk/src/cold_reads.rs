@@ -219,7 +219,8 @@ impl ReadRingState {
 
     fn reap(&mut self) {
         while let Some(answer) = self.uring.completion().next() {
-            let (id, number) = (answer.user_data() >> 8, (answer.user_data() & 0xff) as usize);
+            let id = answer.user_data() >> 8;
+            let number = (answer.user_data() & 0xff) as usize;
             let Some(read) = self.reads.get_mut(&id) else { continue };
             let wanted = read.parts[number].range.len();
             if usize::try_from(answer.result()) != Ok(wanted) {
@@ -318,12 +319,13 @@ mod tests {
     async fn many_reads_at_once_each_get_their_own() {
         let temp = tempfile::tempdir().expect("temp dir");
         let dir = DataDir::open(temp.path()).expect("open");
-        let (a, b) = (cold(&dir, "a", 512), cold(&dir, "b", 512));
+        let a = cold(&dir, "a", 512);
+        let b = cold(&dir, "b", 512);
         let reads = Arc::new(ColdReads::default());
         let tasks: Vec<_> = (0..256u32)
             .map(|i| {
-                let (reads, parts) =
-                    (Arc::clone(&reads), vec![part(&a, i * 2, 2), part(&b, 511 - i, 0)]);
+                let reads = Arc::clone(&reads);
+                let parts = vec![part(&a, i * 2, 2), part(&b, 511 - i, 0)];
                 tokio::spawn(async move {
                     let (buf, failed) =
                         reads.read(BytesMut::zeroed(3 * PAGE), parts).await.expect("read");

@@ -77,7 +77,8 @@ impl DataFile {
     /// Reads `len` bytes at `offset` and appends them to `buf` without waiting for the device.
     /// Returns `Ok(false)` if some are not in the page cache, and appends zeros in their place.
     pub fn append_nowait(&self, buf: &mut BytesMut, len: usize, offset: u64) -> Result<bool> {
-        let (op, end) = ("read data file", buf.len() + len);
+        let op = "read data file";
+        let end = buf.len() + len;
         let checked = fault::check(&self.faults, DiskOp::Read, op, &self.path);
         let read =
             checked.and_then(|()| match crate::io::append_nowait(&self.file, buf, len, offset) {
@@ -148,12 +149,14 @@ impl DataFile {
     }
 
     fn write_cached(&self, buf: &[u8], offset: u64) -> io::Result<()> {
-        let (mut rest, mut at) = (buf, offset);
+        let mut rest = buf;
+        let mut at = offset;
         while !rest.is_empty() {
             let room = usize::try_from(WRITE_STEP - at % WRITE_STEP).unwrap_or(usize::MAX);
             let (step, behind) = rest.split_at(rest.len().min(room));
             self.file.write_all_at(step, at)?;
-            (rest, at) = (behind, at + step.len() as u64);
+            rest = behind;
+            at = at + step.len() as u64;
         }
         Ok(())
     }

@@ -239,7 +239,8 @@ impl LogWriter {
 async fn write_simulated(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
     let (time, share) = sim::log_write();
     if sim::planted(Canary::AckBeforeFlush) {
-        let (late, copy) = (Arc::clone(file), buf.to_vec());
+        let late = Arc::clone(file);
+        let copy = buf.to_vec();
         tokio::spawn(async move {
             tokio::time::sleep(time).await;
             if let Err(error) = late.write_blocking(offset, &copy) {

@@ -29,7 +29,8 @@ impl UnflushedPages {
         len: u64,
     ) -> io::Result<()> {
         let pages = self.files.entry(path.to_owned()).or_default();
-        let (first, end) = (offset / PAGE, (offset + len).div_ceil(PAGE));
+        let first = offset / PAGE;
+        let end = (offset + len).div_ceil(PAGE);
         let mut held = vec![0u8; usize::try_from((end - first) * PAGE).unwrap_or(0)];
         let mut filled = 0;
         while filled < held.len() {

@@ -85,13 +85,16 @@ fn a_flipped_byte_is_noticed_or_means_nothing() {
     let origin = tmp.path().join("origin");
     let expected = fill(&origin);
     let mut random = Lcg(11);
-    let (mut noticed, mut dead, mut wrong) = (0, 0, vec![]);
+    let mut noticed = 0;
+    let mut dead = 0;
+    let mut wrong = vec![];
     for round in 0..200 {
         let flipped = tmp.path().join(format!("{round}"));
         let files = copy(&origin, &flipped);
         let path = &files[random.below(files.len())];
         let mut bytes = std::fs::read(path).expect("read");
-        let (at, bit) = (random.below(bytes.len()), 1u8 << random.below(8));
+        let at = random.below(bytes.len());
+        let bit = 1u8 << random.below(8);
         bytes[at] ^= bit;
         std::fs::write(path, &bytes).expect("write");
         match read(&flipped) {

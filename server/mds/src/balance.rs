@@ -107,7 +107,8 @@ mod tests {
     }
 
     fn led(copyset: u32, row: &CopysetRow, leader: u32) -> LedCopyset<'_> {
-        let (copyset, leader) = (CopysetId(copyset), ChunkserverId(leader));
+        let copyset = CopysetId(copyset);
+        let leader = ChunkserverId(leader);
         LedCopyset { copyset, row, leader, applied: HashMap::new(), fixed: false }
     }
 
@@ -180,7 +181,8 @@ mod tests {
                 }
             }
             let counts: Vec<usize> = all.iter().map(|s| leaders.iter().filter(|l| *l == s).count()).collect();
-            let (least, most) = (counts.iter().min().expect("some"), counts.iter().max().expect("some"));
+            let least = counts.iter().min().expect("some");
+            let most = counts.iter().max().expect("some");
             prop_assert!(most - least <= 1, "{:?}", counts);
         }
     }

@@ -186,7 +186,8 @@ impl MdsConfig {
         if self.peers.len() > MDS_NODES_MAX {
             problems.push(ConfigProblem::PeerCount(self.peers.len()));
         }
-        let (mut ids, mut addrs) = (BTreeSet::new(), BTreeSet::new());
+        let mut ids = BTreeSet::new();
+        let mut addrs = BTreeSet::new();
         for peer in &self.peers {
             if peer.id != 0 && !ids.insert(peer.id) {
                 problems.push(ConfigProblem::PeerId(peer.id));
@@ -302,7 +303,8 @@ mod tests {
     fn every_problem_is_reported_at_once() {
         let any: SocketAddr = "0.0.0.0:0".parse().expect("address");
         let peer = PeerConfig { id: 2, addr: any };
-        let (node, data_dir) = (0, PathBuf::from("x"));
+        let node = 0;
+        let data_dir = PathBuf::from("x");
         let bad = MdsConfig {
             node,
             cluster: "a b".into(),

@@ -99,7 +99,8 @@ impl Identity {
 
 /// A new id for a cluster, a data directory or a lead. Never all zeros.
 pub(crate) fn random_id() -> [u8; 16] {
-    let (high, low) = (rng::nonzero_u64(), rng::nonzero_u64());
+    let high = rng::nonzero_u64();
+    let low = rng::nonzero_u64();
     ((u128::from(high) << 64) | u128::from(low)).to_be_bytes()
 }
 
@@ -135,7 +136,8 @@ pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsEr
         None if !config.bootstrap => Err(MdsError::NoIdentity(dir.path(""))),
         None => {
             let instance = random_id();
-            let (configured, cluster) = (config.node, config.cluster.clone());
+            let configured = config.node;
+            let cluster = config.cluster.clone();
             Identity { node: 0, configured, instance, cluster }.become_member(dir, 0)
         }
     }

@@ -125,7 +125,8 @@ impl Liveness {
     /// Resets the state after a metadata recovery. Every chunkserver gets a new grace period.
     pub(crate) fn begin_again(&self) {
         let mut state = self.0.lock();
-        let (term, since) = (state.term, Some(clock::now()));
+        let term = state.term;
+        let since = Some(clock::now());
         *state = LivenessState { term, since, ..LivenessState::default() };
     }
 
@@ -378,7 +379,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn health_follows_heartbeats() {
-        let (live, id) = (Liveness::default(), ChunkserverId(1));
+        let live = Liveness::default();
+        let id = ChunkserverId(1);
         live.enter(Term(1));
         assert_eq!(live.health(id), Health::Up, "the leader has not had the time to hear of it");
         tokio::time::advance(HEARTBEAT_DOWN_AFTER).await;
@@ -405,7 +407,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_full_disk_counts_while_it_is_heard_of() {
-        let (live, id) = (Liveness::default(), ChunkserverId(1));
+        let live = Liveness::default();
+        let id = ChunkserverId(1);
         live.enter(Term(1));
         assert!(live.full().is_empty(), "nobody has said so");
         live.heard(id, Vitals { full: true, ..vitals("") });
@@ -418,8 +421,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_applies_nothing_while_others_do_is_stuck() {
-        let (live, copyset) = (Liveness::default(), CopysetId(3));
-        let (leader, slow) = (ChunkserverId(1), ChunkserverId(2));
+        let live = Liveness::default();
+        let copyset = CopysetId(3);
+        let leader = ChunkserverId(1);
+        let slow = ChunkserverId(2);
         let beat = |most, own| {
             for id in [leader, slow] {
                 live.heard(id, vitals(""));
@@ -445,7 +450,8 @@ mod tests {
 
     #[test]
     fn the_highest_term_names_the_leader() {
-        let (live, c) = (Liveness::default(), CopysetId(3));
+        let live = Liveness::default();
+        let c = CopysetId(3);
         let leader = |cs, term| ReportedLeader { chunkserver: ChunkserverId(cs), term: Term(term) };
         live.leads(c, leader(1, 5));
         live.leads(c, leader(2, 4));

@@ -97,11 +97,13 @@ impl Metrics {
         count("mds_nodes_may_fail", "Nodes of the MDS that may still fail", status.mds_may_fail)?;
         let outdated = status.outdated_by > 0;
         page.gauge("mds_outdated", "1 if the metadata is older than the cluster", outdated.into())?;
-        let (capacity, free) = (status.capacity_bytes, status.free_bytes);
+        let capacity = status.capacity_bytes;
+        let free = status.free_bytes;
         page.gauge("mds_capacity_bytes", "Bytes of all disks that are in use", capacity)?;
         page.gauge("mds_free_bytes", "Bytes that are free on them", free)?;
         page.gauge("mds_used_bytes", "Bytes that are not", capacity.saturating_sub(free))?;
-        let (promised, left) = (status.promised_bytes, self.core.moves_of(&scene).bytes_left);
+        let promised = status.promised_bytes;
+        let left = self.core.moves_of(&scene).bytes_left;
         page.gauge("mds_promised_bytes", "Sizes of all volumes, times replicas", promised)?;
         page.gauge("mds_move_left_bytes", "Bytes still to copy", left)?;
         let failing = status.schedules_failing;

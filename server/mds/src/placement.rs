@@ -118,7 +118,8 @@ impl<'a> Planner<'a> {
         for (position, disk) in disks.iter().enumerate() {
             zones.entry(&disk.zone).or_default().push(position);
         }
-        let (zones, n) = (zones.into_values().collect(), disks.len());
+        let zones = zones.into_values().collect();
+        let n = disks.len();
         Self { disks, zones, load: vec![0; n], shared: vec![0; n * n], random }
     }
 

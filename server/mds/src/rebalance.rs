@@ -55,7 +55,8 @@ struct DiskShare {
 impl DiskShare {
     /// Compares how full this disk is with `own` replicas and the other one with `others`.
     fn cmp(&self, own: u64, other: &Self, others: u64) -> Ordering {
-        let (a, b) = (self.room.capacity_bytes, other.room.capacity_bytes);
+        let a = self.room.capacity_bytes;
+        let b = other.room.capacity_bytes;
         (u128::from(own) * u128::from(b)).cmp(&(u128::from(others) * u128::from(a)))
     }
 
@@ -65,7 +66,8 @@ impl DiskShare {
     /// small steps would bring back what a nearly full disk gave away. Equally full disks may
     /// trade, as they may share a file system.
     fn should_give(&self, bytes: u64, taker: &Self) -> bool {
-        let (own, other) = (self.room.without(bytes), taker.room.with(bytes));
+        let own = self.room.without(bytes);
+        let other = taker.room.with(bytes);
         if !taker.room.can_take(bytes) {
             return false;
         }
@@ -187,7 +189,8 @@ impl ClusterScene {
             // Count the running moves as done.
             let mut room = c.room?;
             for (copyset, row) in &moving {
-                let (step, bytes) = (&self.moves[copyset], sizes(*copyset));
+                let step = &self.moves[copyset];
+                let bytes = sizes(*copyset);
                 if step.added.chunkserver == *id {
                     room = room.with(bytes);
                 }
@@ -229,7 +232,9 @@ impl ClusterScene {
                 let first =
                     fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
                 if let Some(&(copyset, _, &ReplicaRow { replica, .. })) = first {
-                    let (from, to, bytes) = (giver.id, taker.id, sizes(copyset));
+                    let from = giver.id;
+                    let to = taker.id;
+                    let bytes = sizes(copyset);
                     return Some(Transfer { copyset, replica, from, to, bytes });
                 }
             }

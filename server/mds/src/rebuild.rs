@@ -186,7 +186,8 @@ impl ClusterScene {
             let Some(lost) = lost else { continue };
             let Some(to) = self.target(copyset, row, lost, &loads) else { continue };
             loads.entry(to).or_default().add(self.counted_bytes(copyset));
-            let (conf_epoch, removed) = (row.conf_epoch, lost.replica);
+            let conf_epoch = row.conf_epoch;
+            let removed = lost.replica;
             actions.push(MoveAction::Start { copyset, conf_epoch, removed, to });
             moves += 1;
         }
@@ -284,7 +285,8 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn moving(copyset: u32, from: u32, to: u32) -> MoveRow {
-        let (removed, added) = (replica(copyset, from).replica, replica(copyset, to));
+        let removed = replica(copyset, from).replica;
+        let added = replica(copyset, to);
         MoveRow { removed, added, state: MoveState::Adding, started_unix_ms: 0 }
     }
 
@@ -311,7 +313,9 @@ pub(crate) mod tests {
         change(&mut s, 2, |c| c.up = false);
         assert_eq!(s.plan(), vec![], "silence alone moves nothing");
         change(&mut s, 2, |c| c.out = true);
-        let (copyset, removed, to) = (CopysetId(1), ReplicaId(102), ChunkserverId(4));
+        let copyset = CopysetId(1);
+        let removed = ReplicaId(102);
+        let to = ChunkserverId(4);
         assert_eq!(s.plan(), vec![MoveAction::Start { copyset, conf_epoch: 1, removed, to }]);
         change(&mut s, 3, |c| c.up = false);
         assert_eq!(s.plan(), vec![], "no majority");
@@ -326,7 +330,9 @@ pub(crate) mod tests {
     fn a_failed_replica_is_rebuilt_in_its_place_while_the_others_are_a_majority() {
         let mut s = scene(&[0, 1, 2], &[&[1, 2, 3]]);
         s.failed.insert(ReplicaId(102));
-        let (copyset, removed, to) = (CopysetId(1), ReplicaId(102), ChunkserverId(2));
+        let copyset = CopysetId(1);
+        let removed = ReplicaId(102);
+        let to = ChunkserverId(2);
         assert_eq!(s.plan(), vec![MoveAction::Start { copyset, conf_epoch: 1, removed, to }]);
         assert_eq!(s.waiting(), 1);
         s.failed.insert(ReplicaId(103));

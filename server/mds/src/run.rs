@@ -154,7 +154,8 @@ async fn serve_calls(
     incoming: mpsc::Receiver<io::Result<Stream>>,
     stopped: oneshot::Receiver<()>,
 ) -> Result<(), tonic::transport::Error> {
-    let (service, incoming) = (MdsServer::new(service), ReceiverStream::new(incoming));
+    let service = MdsServer::new(service);
+    let incoming = ReceiverStream::new(incoming);
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
@@ -225,7 +226,8 @@ impl Node {
         let log = Arc::new(GroupLog::new(self.group.clone()));
         let copysets_max = config.copysets_per_chunkserver_max;
         let trash = Trash::new(Duration::from_hours(config.trash_hours.into()));
-        let (shared, nodes) = (self.shared.clone(), self.nodes.clone());
+        let shared = self.shared.clone();
+        let nodes = self.nodes.clone();
         let core = Core::new(shared, log, nodes.clone(), rebuild_after, copysets_max, trash);
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
         let door = Door { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
@@ -311,7 +313,8 @@ impl Node {
 
 /// Makes checkpoints as the log grows, and keeps it short.
 async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
-    let (mut done, mut at) = (group.applied_index(), clock::now());
+    let mut done = group.applied_index();
+    let mut at = clock::now();
     loop {
         tokio::time::sleep(CHECKPOINT_LOOK).await;
         let applied = group.applied_index();
@@ -328,7 +331,8 @@ async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
             tracing::error!(target: "controlpath", %error, "checkpoint metadata");
             return;
         }
-        (done, at) = (applied, clock::now());
+        done = applied;
+        at = clock::now();
         // Entries that cannot be purged yet go after the next checkpoint.
         let _ = raft.trim_log(LOG_BYTES_MAX).await;
     }

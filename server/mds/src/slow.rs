@@ -69,7 +69,8 @@ impl SlowVerdict {
             return;
         };
         let is_slow = own / FACTOR >= peers && own - peers >= MARGIN_MICROS;
-        (self.against, self.without_evidence) = (self.against + 1, 0);
+        self.against = self.against + 1;
+        self.without_evidence = 0;
         if is_slow == self.slow.is_some() || self.against >= WINDOWS {
             *self = Self { slow: is_slow.then(|| symptom.describe(own, peers)), ..Self::default() };
         }
@@ -117,7 +118,8 @@ impl LoadBook {
         });
         own.total = total;
         if let Some(window) = total.since(&own.window_start).filter(|w| w.micros >= WINDOW_MICROS) {
-            (own.window, own.window_start) = (Some(window), total);
+            own.window = Some(window);
+            own.window_start = total;
             let rate = window.per_second(window.copied_in_bytes);
             own.copy_rate =
                 if own.copy_rate < rate / 4 { rate } else { (3 * own.copy_rate + rate) / 4 };

@@ -73,7 +73,8 @@ impl Page<'_> {
             for (power, count) in log2.iter().enumerate() {
                 buckets[(power + 1).saturating_sub(LATENCY_BOUNDS_LOG2.start).min(last)].1 += count;
             }
-            let (sum, count) = (seconds(sum_micros), log2.iter().sum());
+            let sum = seconds(sum_micros);
+            let count = log2.iter().sum();
             family
                 .encode_family(&labels)?
                 .encode_histogram::<NoLabelSet>(sum, count, &buckets, None)?;

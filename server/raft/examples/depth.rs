@@ -24,7 +24,9 @@ fn cpu() -> Duration {
 async fn measure(leaders: &[RaftGroup], wals: &[Wal], depth: usize, span: Duration) {
     let command = Bytes::from(vec![7; 4096]);
     let flushes = || wals.iter().map(|w| w.stats().flushes).sum::<u64>();
-    let (begin, cpu_before, flushes_before) = (clock::now(), cpu(), flushes());
+    let begin = clock::now();
+    let cpu_before = cpu();
+    let flushes_before = flushes();
     let mut latencies = Vec::new();
     let mut next = 0;
     let mut calls = FuturesUnordered::new();
@@ -43,7 +45,9 @@ async fn measure(leaders: &[RaftGroup], wals: &[Wal], depth: usize, span: Durati
             None => break,
         }
     }
-    let (took, spent, writes) = (begin.elapsed(), cpu() - cpu_before, latencies.len() as f64);
+    let took = begin.elapsed();
+    let spent = cpu() - cpu_before;
+    let writes = latencies.len() as f64;
     latencies.sort_unstable();
     let at = |percent: usize| latencies[(latencies.len() - 1) * percent / 100];
     println!(

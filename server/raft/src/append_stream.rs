@@ -175,7 +175,8 @@ where
                 if ended.is_pending() && end.as_mut().poll(cx).is_pending() {
                     return;
                 }
-                (self.round, self.is_trailing) = (None, false);
+                self.round = None;
+                self.is_trailing = false;
             }
             if !self.waiting.is_empty() {
                 let frame = self.waiting.remove(0);
@@ -264,13 +265,16 @@ where
             self.is_trailing = is_spare || proposals.committed() >= matching.index;
             // The next commit may need this follower too.
             self.round.take_if(|_| !self.is_trailing);
-            let (term, first) = (Term(frame.term), frame.prev.map_or(0, |prev| prev.index + 1));
+            let term = Term(frame.term);
+            let first = frame.prev.map_or(0, |prev| prev.index + 1);
             proposals.count_copy(self.peer.target, term, matching.index);
             is_spare |=
                 proposals.commits_alone(term, &(first..=matching.index)) && !trailing.is_in_step();
         }
         if self.spare.is_none() {
-            (self.spare_frames, self.spare_bytes, self.spare_round) = (0, 0, trailing.current());
+            self.spare_frames = 0;
+            self.spare_bytes = 0;
+            self.spare_round = trailing.current();
         }
         self.spare_frames += 1;
         self.spare_bytes += frame.payload_bytes;

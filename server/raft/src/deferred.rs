@@ -78,7 +78,8 @@ impl DeferredAppends {
         follows: impl FnOnce() -> bool,
         responder: Responder,
     ) -> Option<(AppendRequest, Responder)> {
-        let (mut state, now) = (self.state.lock(), clock::now());
+        let mut state = self.state.lock();
+        let now = clock::now();
         let term = request.vote.leader_id.term;
         let continues = state.newest == (term, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
@@ -125,7 +126,8 @@ impl DeferredAppends {
             EntryPayload::Normal(command) => Some(sum + command.bytes.len()),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         });
-        let (wal, prev) = (self.log.wal(), request.prev_log_id.as_ref().map(point));
+        let wal = self.log.wal();
+        let prev = request.prev_log_id.as_ref().map(point);
         bytes.is_some_and(|bytes| bytes <= REQUEST_BYTES_MAX.min(wal.entry_bytes_max()))
             && self.log.deferred_entries() < UNKNOWN_ENTRIES_MAX
             && prev.is_some_and(|prev| wal.takes_after(self.log.group(), prev))
@@ -149,7 +151,8 @@ impl DeferredAppends {
     fn queue(&self, batch: Option<(AppendRequest, Instant)>) {
         let Some((batch, _)) = batch else { return };
         self.timer.core_renewed();
-        let (core, group) = (self.core.clone(), self.log.group());
+        let core = self.core.clone();
+        let group = self.log.group();
         let delivered = poll_once::start(async move {
             // An error means that the replica has stopped.
             if let Ok(reply) = core.append_entries(batch).await

@@ -64,7 +64,8 @@ impl RaftGroup {
     pub fn read_barrier(
         &self,
     ) -> impl Future<Output = Result<Term, RaftError>> + Send + 'static + use<> {
-        let (decided, replica) = (self.0.lease_read(), self.0.clone());
+        let decided = self.0.lease_read();
+        let replica = self.0.clone();
         async move {
             match decided {
                 LeaseRead::Granted(term) => Ok(term),
@@ -126,7 +127,8 @@ impl RaftGroup {
         }
         if self.is_leader() {
             // openraft purges only what its core has applied, and a leader's core lags.
-            let (goal, mut metrics) = (replica.proposals.hurry(), replica.metrics.clone());
+            let goal = replica.proposals.hurry();
+            let mut metrics = replica.metrics.clone();
             let caught_up =
                 metrics.wait_until(|now| now.last_applied.is_some_and(|id| id.index >= goal));
             // Without a majority this times out, and a later checkpoint purges the rest.

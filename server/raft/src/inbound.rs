@@ -87,7 +87,8 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
         tokio::spawn(async move { replica.fail(FailureCause::TakenBack(why)).await });
         return responder.status(Status::DiskFailed);
     }
-    let (term, arrival) = (request.vote.leader_id.term, replica.heard(&request.vote));
+    let term = request.vote.leader_id.term;
+    let arrival = replica.heard(&request.vote);
     if !replica.is_running() {
         return responder.status(Status::DiskFailed);
     }
@@ -95,7 +96,8 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
     let Some((request, responder)) = replica.deferred.receive(request, follows, responder) else {
         return;
     };
-    let (raft, promise) = (replica.raft.clone(), replica.promise.clone());
+    let raft = replica.raft.clone();
+    let promise = replica.promise.clone();
     let reply = move |result: Result<AppendResponse, _>, responder: Responder| {
         if result.as_ref().is_ok_and(|reply| !matches!(reply, AppendResponse::HigherVote(_))) {
             promise.accepted(term, arrival);

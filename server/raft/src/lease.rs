@@ -117,7 +117,8 @@ mod tests {
 
     #[test]
     fn the_second_best_of_three_counts() {
-        let (lease, t) = (LeaseClock::default(), clock::now());
+        let lease = LeaseClock::default();
+        let t = clock::now();
         let at = |ms| t + Duration::from_millis(ms);
         assert_eq!(lease.held(5, 1, &three(), at(100)), None, "nobody answered");
         lease.answered(5, 2, at(10));
@@ -144,7 +145,8 @@ mod tests {
 
     #[test]
     fn terms_do_not_mix() {
-        let (lease, t) = (LeaseClock::default(), clock::now());
+        let lease = LeaseClock::default();
+        let t = clock::now();
         lease.answered(5, 2, t);
         assert_eq!(lease.held(6, 1, &three(), t), None);
         assert_eq!(lease.held(4, 1, &three(), t), None);
@@ -159,7 +161,8 @@ mod tests {
 
     #[test]
     fn a_beat_counts_as_an_answer_and_says_what_the_follower_knows() {
-        let (lease, t) = (LeaseClock::default(), clock::now());
+        let lease = LeaseClock::default();
+        let t = clock::now();
         let at = |ms| t + Duration::from_millis(ms);
         lease.beaten(5, 2, at(10), 100);
         assert_eq!(lease.held(5, 1, &three(), at(20)), Some(at(10)));
@@ -179,7 +182,8 @@ mod tests {
 
     #[test]
     fn every_config_of_a_joint_membership_counts() {
-        let (lease, t) = (LeaseClock::default(), clock::now());
+        let lease = LeaseClock::default();
+        let t = clock::now();
         let joint = [BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 4, 5])];
         lease.answered(1, 2, t);
         assert_eq!(lease.held(1, 1, &joint, t), None);

@@ -68,7 +68,8 @@ impl LiveLink {
         head: &[u8],
         payload: SmallVec<[Bytes; 2]>,
     ) -> impl Future<Output = Result<Frame, LinkError>> + Send + 'static + use<> {
-        let (call, live) = (self.link.call(opcode, head, payload), self.clone());
+        let call = self.link.call(opcode, head, payload);
+        let live = self.clone();
         async move {
             let answer = call.await;
             if answer.is_ok() {
@@ -141,7 +142,8 @@ impl Links {
         book: Arc<dyn AddressBook>,
         events: std::sync::Weak<dyn LinkEvents>,
     ) -> Arc<Self> {
-        let (peers, generation) = (Mutex::default(), AtomicU64::new(1));
+        let peers = Mutex::default();
+        let generation = AtomicU64::new(1);
         Arc::new(Self { identity, book, events, peers, generation, epoch: clock::now() })
     }
 
@@ -217,7 +219,8 @@ impl Links {
                 return;
             }
         };
-        let (process, generation) = (peer.process, self.generation.fetch_add(1, Ordering::Relaxed));
+        let process = peer.process;
+        let generation = self.generation.fetch_add(1, Ordering::Relaxed);
         let closed = link.closed();
         let torn = watch::Sender::new(false);
         let mut torn_watch = torn.subscribe();

@@ -306,7 +306,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        let (store, range) = (self.clone(), indexes(&range));
+        let store = self.clone();
+        let range = indexes(&range);
         let parts = EntryCursor { store, range, part: VecDeque::new(), failed: false };
         Box::pin(stream::unfold(parts, EntryCursor::next))
     }
@@ -353,7 +354,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.step_down("vote", u64::MAX)?;
-        let (term, replica) = (vote.leader_id.term, vote.leader_id.voted_for);
+        let term = vote.leader_id.term;
+        let replica = vote.leader_id.voted_for;
         let saved = SavedVote { term, replica, committed: vote.committed };
         let (done, durable) = completion();
         self.wal.save_vote(self.group, saved, done)?;

@@ -156,7 +156,8 @@ impl SharedMachine {
             checkpoint,
             is_broken: false,
         };
-        let (inner, settled) = (Mutex::new(state), Arc::new(AppliedPrefix::default()));
+        let inner = Mutex::new(state);
+        let settled = Arc::new(AppliedPrefix::default());
         settled.confirm(applied);
         Ok(Arc::new(Self { name, inner, checkpoints: watch::Sender::new(0), settled }))
     }
@@ -184,10 +185,12 @@ impl SharedMachine {
             let entries = batch.into_iter().map(|entry| self.convert(&mut inner, entry)).collect();
             replies = inner.machine.apply(entries).await?;
             if replies.len() != positions.len() {
-                let (entries, replies) = (positions.len(), replies.len());
+                let entries = positions.len();
+                let replies = replies.len();
                 return Err(MachineFault::Replies { entries, replies });
             }
-            (inner.applied, inner.is_broken) = (Some(log_id_at(*last)), false);
+            inner.applied = Some(log_id_at(*last));
+            inner.is_broken = false;
             self.settled.raise(inner.applied);
         }
         let done = positions.into_iter().zip(replies).map(|(pos, reply)| Proposed { pos, reply });
@@ -222,7 +225,9 @@ impl SharedMachine {
             // If the simulation saw this entry at all, it did so before the restart.
             EntryKind::Placed(_) => return,
         };
-        let ((group, replica), term, index) = (self.name, pos.term.0, pos.index);
+        let (group, replica) = self.name;
+        let term = pos.term.0;
+        let index = pos.index;
         sim::saw(|| sim::Seen::Applied { group, index, term, crc: crc32c(bytes), replica });
     }
 
@@ -279,7 +284,8 @@ impl SharedMachine {
         }
         let membership = codec::decode_stored_membership(&snapshot.applied.membership)?;
         inner.machine.install(snapshot, source).await?;
-        (inner.applied, inner.installed) = (Some(target), Some(target));
+        inner.applied = Some(target);
+        inner.installed = Some(target);
         inner.membership = membership.clone();
         inner.checkpoint = Some(meta(target, membership));
         Ok(InstallOutcome::Now)
@@ -463,7 +469,8 @@ mod tests {
         );
         {
             let mut inner = machine.inner.lock().await;
-            (inner.installed, inner.confirmed) = (inner.applied, None);
+            inner.installed = inner.applied;
+            inner.confirmed = None;
         }
         assert_eq!(machine.checkpoint().await.expect("checkpoint").last_log_id, None);
     }

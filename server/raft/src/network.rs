@@ -287,7 +287,8 @@ impl PeerClient {
         let snapshot = self.net.machine.snapshot().await.map_err(|e| {
             StorageError::from_io_error(ErrorSubject::StateMachine, ErrorVerb::Read, e)
         })?;
-        let (sender_process, sender_replica) = (self.net.links.process(), self.net.replica);
+        let sender_process = self.net.links.process();
+        let sender_replica = self.net.replica;
         let head = SnapshotHead { vote, sender_process, sender_replica };
         let Some(message) = head.encode(&snapshot) else {
             return Err(ReplicationClosed::new("the state machine has nothing to send").into());

@@ -177,8 +177,8 @@ impl RaftProcess {
         let promise = if promised { self.tuning.lease() } else { std::time::Duration::ZERO };
         let config = self.tuning.openraft().validate().map_err(|e| OpenError::Config(e.into()))?;
         let published = CoreMetrics::default();
-        let (catch_up, trailing) =
-            (CatchUp::new(published.clone()), Arc::<TrailingRounds>::default());
+        let catch_up = CatchUp::new(published.clone());
+        let trailing = Arc::<TrailingRounds>::default();
         log.whole_during(catch_up.clone());
         let proposals =
             Arc::new(Proposals::new(id.0, self.links.process(), log.clone(), trailing.clone()));

@@ -58,14 +58,16 @@ impl Promise {
         if inner.made.is_some_and(|at| now < at + lease) {
             return None;
         }
-        (inner.open, inner.count) = (inner.open + 1, inner.count + 1);
+        inner.open = inner.open + 1;
+        inner.count = inner.count + 1;
         Some(Doubt { promise: self.clone(), term: 0 })
     }
 
     /// Like [`Self::ballot`], for a request that the leader authorized. Ignores the promise.
     pub(crate) fn authorized(self: &Arc<Self>) -> Doubt {
         let mut inner = self.0.lock();
-        (inner.open, inner.count) = (inner.open + 1, inner.count + 1);
+        inner.open = inner.open + 1;
+        inner.count = inner.count + 1;
         Doubt { promise: self.clone(), term: 0 }
     }
 
@@ -130,7 +132,8 @@ impl Doubt {
 impl Drop for Doubt {
     fn drop(&mut self) {
         let mut inner = self.promise.0.lock();
-        (inner.open, inner.count) = (inner.open - 1, inner.count + 1);
+        inner.open = inner.open - 1;
+        inner.count = inner.count + 1;
         inner.voted = inner.voted.max(self.term);
     }
 }
@@ -150,7 +153,8 @@ mod tests {
 
     #[test]
     fn nothing_is_promised_before_the_core_has_accepted_the_term() {
-        let (promise, now) = (Arc::new(Promise::default()), clock::now());
+        let promise = Arc::new(Promise::default());
+        let now = clock::now();
         assert!(!promise.renew(5, now), "just started");
         promise.accepted(5, promise.arrival());
         assert!(!promise.renew(4, now) && !promise.renew(6, now), "another term");
@@ -162,7 +166,8 @@ mod tests {
 
     #[test]
     fn a_promise_keeps_ballots_out_for_a_lease() {
-        let (promise, now) = (trusted(5), clock::now());
+        let promise = trusted(5);
+        let now = clock::now();
         assert!(promise.renew(5, now));
         assert!(promise.ballot(now + LEASE - Duration::from_millis(1), LEASE).is_none());
         assert!(promise.ballot(now + LEASE, LEASE).is_some());
@@ -174,7 +179,8 @@ mod tests {
 
     #[test]
     fn a_doubt_ends_with_what_was_queued_after_it() {
-        let (promise, now) = (trusted(5), clock::now());
+        let promise = trusted(5);
+        let now = clock::now();
         let before = promise.arrival();
         let doubt = promise.ballot(now, LEASE).expect("nothing was promised");
         assert!(!promise.renew(5, now), "while the core has not answered");
@@ -191,9 +197,10 @@ mod tests {
 
     #[test]
     fn doubts_overlap() {
-        let (promise, now) = (trusted(5), clock::now());
-        let (first, second) =
-            (promise.authorized(), promise.ballot(now, LEASE).expect("nothing was promised"));
+        let promise = trusted(5);
+        let now = clock::now();
+        let first = promise.authorized();
+        let second = promise.ballot(now, LEASE).expect("nothing was promised");
         drop(first);
         promise.accepted(5, promise.arrival());
         assert!(!promise.renew(5, now), "the second is open");
@@ -204,7 +211,8 @@ mod tests {
 
     #[test]
     fn a_leader_that_may_have_voted_leads_no_more() {
-        let (promise, now) = (trusted(5), clock::now());
+        let promise = trusted(5);
+        let now = clock::now();
         assert!(promise.may_lead(5));
         let mut doubt = promise.ballot(now, LEASE).expect("nothing was promised").over(6);
         assert!(!promise.may_lead(5), "the core is deciding");

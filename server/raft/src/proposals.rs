@@ -96,8 +96,11 @@ impl Proposals {
     fn fill(self: &Arc<Self>, state: &mut ProposalState, leftover: Leftover) {
         let entries = state.assign(leftover, self.process);
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
-        let (first, last, term) = (first.index, last.index, Term(last.term));
-        let (this, used_up) = (self.clone(), state.vacancies.take_if(|v| v.indexes.is_empty()));
+        let term = Term(last.term);
+        let first = first.index;
+        let last = last.index;
+        let this = self.clone();
+        let used_up = state.vacancies.take_if(|v| v.indexes.is_empty());
         let on_durable = Box::new(move |written: Result<(), WalError>| {
             if written.is_ok() {
                 this.count_copy(this.replica, term, last);
@@ -176,7 +179,8 @@ impl Proposals {
         if state.membership.log_id() != membership.log_id() {
             state.membership = membership.clone();
         }
-        (state.applied, state.committed) = (index, state.committed.max(index));
+        state.applied = index;
+        state.committed = state.committed.max(index);
         self.commit(&mut state);
     }
 }
@@ -248,14 +252,16 @@ impl ProposalState {
     /// Refuses proposals for another term; `process` hosts this leader.
     fn assign(&mut self, leftover: Leftover, process: u32) -> Vec<LogEntry> {
         let Some(Vacancies { term, indexes, .. }) = &mut self.vacancies else { return vec![] };
-        let (term, mut entries) = (*term, vec![]);
+        let term = *term;
+        let mut entries = vec![];
         while !indexes.is_empty() && (leftover == Leftover::Blank || !self.queued.is_empty()) {
             let is_for_other_term = |p: &mut Proposal| p.expected_term.is_some_and(|t| t != term);
             if let Some(refused) = self.queued.pop_front_if(is_for_other_term) {
                 refused.answer(Err(RaftError::NotLeader(LeaderHint { process, term })));
                 continue;
             }
-            let (index, proposal) = (indexes.start, self.queued.pop_front());
+            let index = indexes.start;
+            let proposal = self.queued.pop_front();
             indexes.start += 1;
             let (kind, payload) = match &proposal {
                 Some(proposal) => (EntryKind::Command, proposal.command.clone()),
@@ -331,7 +337,8 @@ impl Proposals {
 
     /// Starts the two tasks of `replica`'s proposals. They end when it stops.
     pub(crate) fn start(replica: &Arc<Replica>) {
-        let (this, weak) = (replica.proposals.clone(), Arc::downgrade(replica));
+        let this = replica.proposals.clone();
+        let weak = Arc::downgrade(replica);
         tokio::spawn(this.clone().apply_committed(replica.machine.clone(), weak.clone()));
         tokio::spawn(this.reserve_until_stopped(weak, replica.state.subscribe()));
     }
@@ -430,7 +437,8 @@ impl Proposals {
     }
 
     fn log_failed(&self, state: &mut ProposalState, error: WalError) {
-        (state.failure, state.is_stopped) = (Some(error), true);
+        state.failure = Some(error);
+        state.is_stopped = true;
         self.on_shortage.notify_one();
     }
 
@@ -455,7 +463,9 @@ impl Proposals {
     /// index `from` on. The vacancies must be closed.
     pub(crate) fn step_down(&self, from: u64) {
         let mut state = self.state.lock();
-        (state.term, state.placed, state.hurried) = (None, 0..0, 0);
+        state.term = None;
+        state.placed = 0..0;
+        state.hurried = 0;
         state.filled.retain(|entry| entry.pos.index < from);
     }
 

@@ -69,6 +69,7 @@ pub(crate) fn frames_of(
     let known = request.entries.drain(..=last).next_back().map(|entry| entry.log_id);
     request.prev_log_id = known;
     let mut frames = codec::encode_append(request, placer);
-    (frames[0].asks_for, frames[0].has_entries) = (known.map(|id| id.index), true);
+    frames[0].asks_for = known.map(|id| id.index);
+    frames[0].has_entries = true;
     frames
 }

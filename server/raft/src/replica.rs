@@ -174,7 +174,8 @@ impl Replica {
     /// Whether this replica leads and a majority has promised not to vote for another one at `now`.
     pub(crate) fn leads_surely(&self, now: Instant) -> bool {
         let metrics = self.metrics.borrow_watched();
-        let (term, configs) = (metrics.current_term, metrics.membership_config.get_joint_config());
+        let term = metrics.current_term;
+        let configs = metrics.membership_config.get_joint_config();
         metrics.state == ServerState::Leader
             && self.handed_over.load(Ordering::Acquire) != term
             && self
@@ -270,7 +271,8 @@ impl Replica {
         // acknowledged. This leader applies before it acknowledges. So a read is linearizable if no
         // other leader can exist now.
         let caught_up = metrics.last_applied.is_some_and(|id| id.leader_id.term == term);
-        let (configs, now) = (metrics.membership_config.get_joint_config(), clock::now());
+        let configs = metrics.membership_config.get_joint_config();
+        let now = clock::now();
         let since = self.lease.held(term, self.id.0, configs, now);
         let leased = since.is_some_and(|at| now < at + self.tuning.read_lease());
         let undisputed =

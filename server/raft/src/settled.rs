@@ -63,8 +63,8 @@ impl AppliedPrefix {
         wal: &Wal,
         group: u64,
     ) -> Result<(), TakenBack> {
-        let (applied, installed) =
-            (self.applied.load(Ordering::Acquire), self.installed.load(Ordering::Acquire));
+        let applied = self.applied.load(Ordering::Acquire);
+        let installed = self.installed.load(Ordering::Acquire);
         let sent =
             request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let known = sent.take_while(|id| id.index <= applied).filter(|id| id.index > installed);
@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn a_former_leader_may_truncate_what_its_core_never_applied() {
-        let (prefix, at) = (AppliedPrefix::default(), |index| Some(LogId::new(1.into(), index)));
+        let prefix = AppliedPrefix::default();
+        let at = |index| Some(LogId::new(1.into(), index));
         prefix.confirm(at(10));
         prefix.raise(at(15));
         assert_eq!((prefix.check_cut(10), prefix.index()), (Ok(()), 15));

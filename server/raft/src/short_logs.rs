@@ -71,7 +71,8 @@ mod tests {
 
     #[test]
     fn a_follower_is_named_after_a_second_refusal_that_is_no_old_one() {
-        let (short, start) = (ShortLogs::default(), clock::now());
+        let short = ShortLogs::default();
+        let start = clock::now();
         let at = |ms| start + Duration::from_millis(ms);
         let id = |index| log_id_at(LogPos { term: Term(5), index });
         short.refused((5, 2), &id(10), Some(&id(9)), (at(0), at(1)));

@@ -97,7 +97,9 @@ impl GroupState {
         if self.status != GroupStatus::Running {
             return false;
         }
-        (self.is_leader, self.leader.process, self.status) = (false, 0, status);
+        self.is_leader = false;
+        self.leader.process = 0;
+        self.status = status;
         true
     }
 }

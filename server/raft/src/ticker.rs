@@ -55,7 +55,9 @@ pub(crate) struct ElectionTimer {
 impl ElectionTimer {
     /// Creates the timer of a starting replica. A [`ReplicaStart::Fresh`] one waits for no lease.
     pub(crate) fn new(tuning: &RaftTuning, started: ReplicaStart) -> Self {
-        let (lease, min, step) = (tuning.lease(), tuning.election_min, tuning.election_step);
+        let lease = tuning.lease();
+        let min = tuning.election_min;
+        let step = tuning.election_step;
         let spread = tuning.election_max.saturating_sub(min);
         let now = clock::now();
         let heard = match started {
@@ -85,7 +87,8 @@ impl ElectionTimer {
         let mut inner = self.inner.lock();
         inner.heard = clock::now();
         if inner.suspect || inner.attempts > 0 {
-            (inner.suspect, inner.attempts) = (false, 0);
+            inner.suspect = false;
+            inner.attempts = 0;
             inner.patience = self.random();
         }
     }
@@ -157,10 +160,12 @@ pub(crate) enum ReplicaStart {
 pub(crate) async fn run(process: Weak<RaftProcess>, tuning: RaftTuning) {
     let mut ticks = tokio::time::interval(tuning.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut last, mut beat_at) = (clock::now(), clock::now());
+    let mut last = clock::now();
+    let mut beat_at = clock::now();
     // Between beats, skip the scan until a timer can be due: each timer costs a cache miss.
     let mut quiet_until = last;
-    let (mut activity, mut active_at) = (0, last);
+    let mut activity = 0;
+    let mut active_at = last;
     loop {
         ticks.tick().await;
         let Some(process) = process.upgrade() else { return };
@@ -168,7 +173,8 @@ pub(crate) async fn run(process: Weak<RaftProcess>, tuning: RaftTuning) {
         // After this process stalls, the leader's heartbeats may still be unread in the sockets.
         let stood_still = now.saturating_duration_since(last) > tuning.heartbeat;
         if activity != process.activity() {
-            (activity, active_at) = (process.activity(), now);
+            activity = process.activity();
+            active_at = now;
         }
         // Judged by the previous tick, so that one scan follows even a long stall.
         if last < active_at + TIDY_FOR {

@@ -52,7 +52,8 @@ impl TrailingRounds {
     /// Starts to wait. Returns the number for [`Self::poll_ended`].
     pub(crate) fn join(&self) -> u64 {
         let mut state = self.0.lock();
-        (state.entries, state.bytes) = (0, 0);
+        state.entries = 0;
+        state.bytes = 0;
         state.number
     }
 
@@ -76,7 +77,9 @@ impl TrailingRounds {
     /// Sends all delayed entries now, and releases the replies that were held back.
     pub(crate) fn end(&self) {
         let mut state = self.0.lock();
-        (state.number, state.entries, state.bytes) = (state.number + 1, 0, 0);
+        state.number = state.number + 1;
+        state.entries = 0;
+        state.bytes = 0;
         state.waiting.drain(..).for_each(Waker::wake);
     }
 
@@ -100,7 +103,8 @@ impl TrailingRounds {
     /// Counts a proposed command of `bytes`.
     pub(crate) fn proposed(&self, bytes: usize) {
         let mut state = self.0.lock();
-        (state.entries, state.bytes) = (state.entries + 1, state.bytes + bytes);
+        state.entries = state.entries + 1;
+        state.bytes = state.bytes + bytes;
         if fills_round(state.entries, state.bytes) {
             drop(state);
             self.end();
@@ -109,7 +113,8 @@ impl TrailingRounds {
 
     /// Waits for a proposal's reply, and ends the round if it is late.
     pub(crate) async fn watch<F: Future + Unpin>(&self, mut reply: F) -> F::Output {
-        let (began, patience) = (clock::now(), LATE_AFTER + 2 * self.0.lock().usual);
+        let began = clock::now();
+        let patience = LATE_AFTER + 2 * self.0.lock().usual;
         let output = match tokio::time::timeout_at(began + patience, &mut reply).await {
             Ok(output) => output,
             Err(_) => {

@@ -54,7 +54,8 @@ fn one_host_has_three_zones() {
         ["ogee-mds", "ogee-chunkserver@disk1", "ogee-chunkserver@disk2", "ogee-chunkserver@disk3"];
     assert_eq!(done.units, units);
     assert_eq!(done.folders, [1, 2, 3].map(|n| PathBuf::from(format!("/var/lib/ogee/disk{n}"))));
-    let (mds, second) = (mds(&files), chunkserver(&files, "disk2"));
+    let mds = mds(&files);
+    let second = chunkserver(&files, "disk2");
     assert_eq!((mds.node, mds.bootstrap, mds.peers.len()), (1, true, 0));
     assert_eq!((second.zone.as_str(), second.host.as_str()), ("node-1-disk2", "node-1"));
     assert_eq!(
@@ -67,7 +68,8 @@ fn one_host_has_three_zones() {
 
 #[test]
 fn one_host_becomes_three() {
-    let (mut first, mut third) = (HostFiles::default(), HostFiles::default());
+    let mut first = HostFiles::default();
+    let mut third = HostFiles::default();
     apply(&request("10.0.0.1", &["/srv/disk1"]), &mut first);
     let joins = SetupRequest {
         join: vec![ip("10.0.0.1"), ip("10.0.0.2")],
@@ -183,12 +185,14 @@ fn complete(example: &str) -> String {
 #[test]
 fn the_packaged_examples_name_every_setting_and_its_default() {
     let mds = include_str!("../../../packaging/examples/mds.toml");
-    let (short, whole) = (read_mds(mds).expect("valid"), read_mds(&complete(mds)).expect("valid"));
+    let short = read_mds(mds).expect("valid");
+    let whole = read_mds(&complete(mds)).expect("valid");
     assert!(whole.metrics.is_some() && whole.tls.is_some());
     assert_eq!(MdsConfig { metrics: None, tls: None, ..whole }, short);
     let disk = include_str!("../../../packaging/examples/chunkserver.toml");
     let read = |text: &str| read_chunkserver("chunkserver.toml", text).expect("valid");
-    let (short, whole) = (read(disk), read(&complete(disk)));
+    let short = read(disk);
+    let whole = read(&complete(disk));
     let keys = |text: &str| toml::from_str::<toml::Table>(text).expect("a table").len();
     assert_eq!(keys(&complete(disk)), toml::Table::try_from(&whole).expect("a table").len());
     let defaults = ChunkserverConfig {

@@ -88,7 +88,8 @@ pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<
 async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
     let name = snapshot(job, task).await?;
     step("backup-snapshot");
-    let (mds, cluster) = (job.cluster.mds(), identity(job).await?);
+    let mds = job.cluster.mds();
+    let cluster = identity(job).await?;
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: task.volume.clone() }).await;
     let list =
         list.map_err(|e| TaskFailure::call(&format!("list snapshots of {}", task.volume), &e))?;

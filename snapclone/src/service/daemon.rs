@@ -69,10 +69,13 @@ pub async fn run(
     // All listeners are opened before any of them serves, so a bad setup fails at startup.
     let api_door = config.api.as_ref().map(open_api).transpose()?;
     let curve_door = config.curve.as_ref().map(open_curve).transpose()?;
-    let (limit, metrics) = (config.tasks, config.metrics);
+    let limit = config.tasks;
+    let metrics = config.metrics;
     let daemon = Rc::new(Daemon::new(config)?);
     let _metrics = metrics.and_then(|addr| daemon.figures.serve(addr));
-    let (mds, places, figures) = (daemon.cluster.mds(), &daemon.places, &daemon.figures);
+    let mds = daemon.cluster.mds();
+    let places = &daemon.places;
+    let figures = &daemon.figures;
     let _watch = AbortOnDrop(tokio::spawn(watch_repositories(places.clone(), figures.clone())));
     let stop = watch::Sender::new(false);
     let mut serving = JoinSet::new();
@@ -193,7 +196,8 @@ impl Daemon {
         let kept = lease.clone();
         let keeper = AbortOnDrop(tokio::spawn(async move { kept.keep().await }));
         let _running = self.figures.begin(work.kind());
-        let (cluster, repository) = (&self.cluster, &task.repository);
+        let cluster = &self.cluster;
+        let repository = &task.repository;
         let job = Job { daemon: &self, cluster, repository, lease: &lease, work: &work };
         let outcome = Box::pin(job.outcome(stop)).await;
         tokio::select! {

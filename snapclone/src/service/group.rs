@@ -34,7 +34,8 @@ fn scheduled(group: &str, task: u64, volumes: usize) -> String {
 fn parse(group: &str, snapshot: &str) -> Option<(u64, usize)> {
     let (task, volumes) =
         snapshot.strip_prefix("group-")?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
-    let (task, volumes) = (task.parse().ok()?, volumes.parse().ok()?);
+    let task = task.parse().ok()?;
+    let volumes = volumes.parse().ok()?;
     (scheduled(group, task, volumes) == snapshot).then_some((task, volumes))
 }
 
@@ -91,7 +92,8 @@ pub(super) async fn undo(
     task: &GroupTask,
     is_cancelled: bool,
 ) -> Result<Option<Value>> {
-    let (cut, note) = (name_of(job, task), job.lease.noted());
+    let cut = name_of(job, task);
+    let note = job.lease.noted();
     let mut done = None;
     if is_cancelled && (note.made.is_some() || !note.runs.is_empty()) {
         let repo = job.open().await?;

@@ -93,7 +93,8 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
         vec![]
     });
-    let (pace, read_bytes) = (Pace::new(), AtomicU64::new(0));
+    let pace = Pace::new();
+    let read_bytes = AtomicU64::new(0);
     let filling = Hydrator { job, layer, source, data, throttle, pace, read_bytes };
     let done = || Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
     match filling.first(wanted).await {
@@ -210,7 +211,8 @@ impl Hydrator<'_> {
     async fn pass(&self) -> Result<u64, PassError> {
         let parent = self.layer.parent();
         self.job.lease.begin(parent.size_bytes);
-        let (mut block, mut pasted) = (0, 0);
+        let mut block = 0;
+        let mut pasted = 0;
         while block < parent.blocks() {
             pasted += self.neighbours_at_last(block).await?;
             let end = self.layer.neighbours(block).end;

@@ -110,7 +110,8 @@ impl Lease {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
         }
-        let (asked, until) = (clock::now(), *self.heard.lock() + SERVICE_TASK_GIVE_UP);
+        let asked = clock::now();
+        let until = *self.heard.lock() + SERVICE_TASK_GIVE_UP;
         let request = m::RenewServiceTaskRequest {
             holder: Some(self.holder),
             done: self.done.load(Relaxed),

@@ -138,7 +138,8 @@ impl HttpListener {
                 () = stopped(&mut stop) => break,
                 next = next => next,
             };
-            let (router, stop) = (router.clone(), stop.clone());
+            let router = router.clone();
+            let stop = stop.clone();
             match accepted {
                 Ok(accepted) => {
                     connections.spawn(async move {

@@ -193,7 +193,8 @@ mod tests {
     #[tokio::test]
     async fn a_repository_that_is_away_shows_and_is_not_made() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (repo, away) = (folder.path().join("repo"), folder.path().join("away"));
+        let repo = folder.path().join("repo");
+        let away = folder.path().join("away");
         let place = Place { url: format!("file://{}", repo.display()), ..Place::default() };
         let mut watched = WatchedRepository::from(("main".to_owned(), place.clone()));
         assert!(!watched.look().await && !repo.exists());

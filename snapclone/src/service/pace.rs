@@ -49,7 +49,8 @@ impl LatencyStats {
     fn are_late(&mut self, took: Duration, now: Instant) -> bool {
         let since = *self.since.get_or_insert(now);
         if now.saturating_duration_since(since) >= FLOOR_LASTS {
-            (self.quickest, self.since) = ([None, self.quickest[0]], Some(now));
+            self.quickest = [None, self.quickest[0]];
+            self.since = Some(now);
         }
         self.quickest[0] = Some(self.quickest[0].map_or(took, |quickest| quickest.min(took)));
         let floor = self.quickest.into_iter().flatten().min().unwrap_or(took);
@@ -84,7 +85,8 @@ impl PaceState {
         // Halve at most once per round trip: requests in flight were sent under the old window.
         let mean = answers.mean.unwrap_or(took);
         if self.halved.is_none_or(|at| now.saturating_duration_since(at) >= mean) {
-            (self.window, self.halved) = ((self.window / 2.0).max(WINDOW_MIN), Some(now));
+            self.window = (self.window / 2.0).max(WINDOW_MIN);
+            self.halved = Some(now);
         }
     }
 
@@ -177,7 +179,8 @@ mod tests {
 
     #[test]
     fn it_backs_off_while_answers_are_late_and_comes_back() {
-        let (pace, mut now) = (Pace::new(), clock::now());
+        let pace = Pace::new();
+        let mut now = clock::now();
         let most = HYDRATE_BLOCKS_PARALLEL as f64;
         assert_eq!(after(&pace, &mut now, 50, QUICK), most);
         assert_eq!(after(&pace, &mut now, 1, QUICK * 10), most, "one of them is nothing");
@@ -194,7 +197,8 @@ mod tests {
 
     #[test]
     fn a_slow_repository_is_not_measured_by_quick_chunkservers() {
-        let (pace, mut now) = (Pace::new(), clock::now());
+        let pace = Pace::new();
+        let mut now = clock::now();
         for _ in 0..100 {
             now += QUICK;
             pace.state.lock().note(LatencySource::Chunkservers, QUICK / 10, now);
@@ -207,7 +211,8 @@ mod tests {
     async fn no_more_than_that_is_under_way() {
         let pace = Pace::new();
         pace.state.lock().window = 2.9;
-        let (first, _second) = (pace.begin().await, pace.begin().await);
+        let first = pace.begin().await;
+        let _second = pace.begin().await;
         let mut third = Box::pin(pace.begin());
         assert!(third.as_mut().now_or_never().is_none());
         first.end().await;

@@ -99,11 +99,14 @@ impl Keep {
 
 /// Marks the newest of each of the first `count` periods.
 fn keep_newest(stays: &mut [bool], times_unix_ms: &[u64], (count, period): (u32, fn(u64) -> u64)) {
-    let (mut left, mut current) = (count, None);
+    let mut left = count;
+    let mut current = None;
     for (stays, time) in stays.iter_mut().zip(times_unix_ms) {
         let of = Some(period(*time));
         if of != current && left > 0 {
-            (*stays, current, left) = (true, of, left - 1);
+            *stays = true;
+            current = of;
+            left = left - 1;
         }
     }
 }

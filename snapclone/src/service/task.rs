@@ -206,7 +206,8 @@ impl Work {
 
     /// The request that creates this task. The same `key` makes one task, unless it is empty.
     pub(super) fn request(&self, repository: String, key: Vec<u8>) -> CreateServiceTaskRequest {
-        let (kind, arguments) = (self.kind().to_owned(), self.arguments());
+        let kind = self.kind().to_owned();
+        let arguments = self.arguments();
         CreateServiceTaskRequest { kind, repository, arguments, key: key.into() }
     }
 }

@@ -111,7 +111,9 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
     let report =
         verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;
     if let Some(first) = report.damage.first() {
-        let (id, count, first) = (&index.id, report.damaged, chain(first));
+        let id = &index.id;
+        let count = report.damaged;
+        let first = chain(first);
         let why =
             format!("backup {id} is damaged: {count} objects are missing or damaged: {first}");
         return Err(TaskFailure::Final(why));
@@ -142,7 +144,8 @@ pub(super) async fn gc_daily(job: &Job<'_>) {
     let key = digest(&SHA256, name.as_bytes()).as_ref()[..KEY_BYTES].to_vec();
     let request = work.request(job.repository.to_owned(), key);
     if let Err(error) = job.cluster.mds().create_service_task(request).await {
-        let (repository, why) = (job.repository, error.message);
+        let repository = job.repository;
+        let why = error.message;
         tracing::warn!(target: "controlpath", repository, why, "no task collects garbage yet");
     }
 }

@@ -111,7 +111,8 @@ impl Disk {
 
     fn snapshot(&mut self) -> Snapshot {
         let device = MemoryDevice::with_data(self.bytes.clone(), true);
-        let (moments, written) = (self.moments.clone(), Arc::new(self.written.clone()));
+        let moments = self.moments.clone();
+        let written = Arc::new(self.written.clone());
         self.moments[0].seq.0 += 1;
         Snapshot { device, moments, written, reads: Arc::default() }
     }

@@ -91,7 +91,8 @@ async fn a_removal_that_slept_removes_nothing() {
 async fn a_removal_may_die_anywhere() {
     let folder = tempfile::tempdir().expect("a folder");
     let repo = repository(folder.path()).await;
-    let (mut kept, mut gone) = (0, 0);
+    let mut kept = 0;
+    let mut gone = 0;
     for polls in 0.. {
         let id = backup(&repo, &format!("s{polls}")).await;
         let over = {
@@ -153,13 +154,14 @@ async fn restorer(repo: &Repository, id: BackupId, stands: &Cell<bool>) -> bool 
 async fn a_removal_and_a_lazy_restore_never_both_succeed() {
     let folder = tempfile::tempdir().expect("a folder");
     let repo = repository(folder.path()).await;
-    let (mut removed_some, mut kept_some) = (false, false);
+    let mut removed_some = false;
+    let mut kept_some = false;
     for polls in 0..60 {
         for restorer_first in [false, true] {
             let id = backup(&repo, "s").await;
             let stands = Cell::new(false);
-            let (mut remove, mut restore) =
-                (pin!(remover(&repo, id, &stands)), pin!(restorer(&repo, id, &stands)));
+            let mut remove = pin!(remover(&repo, id, &stands));
+            let mut restore = pin!(restorer(&repo, id, &stands));
             // One begins, the other comes to its end meanwhile or waits for the first.
             let (removed, kept) = if restorer_first {
                 match for_polls(polls, restore.as_mut()).await {
@@ -178,7 +180,8 @@ async fn a_removal_and_a_lazy_restore_never_both_succeed() {
                 }
             };
             assert!(!(removed && kept), "{polls}");
-            (removed_some, kept_some) = (removed_some || removed, kept_some || kept);
+            removed_some = removed_some || removed;
+            kept_some = kept_some || kept;
             if !removed {
                 repo.remove(id).await.expect("removed");
             }

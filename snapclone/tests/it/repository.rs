@@ -61,7 +61,8 @@ async fn a_device_is_compared_with_its_backup() {
         bytes[2 * BLOCK..3 * BLOCK].fill(0);
         let index = back_up(&repo, &device(&bytes), 1, "s").await.index;
         let against = |bytes: Vec<u8>, sample| {
-            let (repo, index) = (&repo, &index);
+            let repo = &repo;
+            let index = &index;
             async move { compare(repo, index, &device(&bytes), sample, |_| ()).await.expect("compared") }
         };
         let whole = CompareReport { data_bytes: 5 * BLOCK as u64 + 4096, differs_at: None };
@@ -230,7 +231,8 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
 #[tokio::test]
 async fn a_repository_that_went_away_is_not_an_empty_one() {
     let folder = folder();
-    let (root, away) = (folder.path().join("repo"), folder.path().join("away"));
+    let root = folder.path().join("repo");
+    let away = folder.path().join("away");
     let repo = repository(&root, None).await;
     let bytes = patterned(3 * BLOCK, 1);
     let index = back_up(&repo, &device(&bytes), 1, "s").await.index;
@@ -243,7 +245,8 @@ async fn a_repository_that_went_away_is_not_an_empty_one() {
         collect(&repo, Duration::ZERO).await.map(drop).expect_err("collected").kind,
     ];
     assert_eq!(kinds, [RepoErrorKind::NoStorage; 4]);
-    let (device_, throttle) = (device(&bytes), Throttle::default());
+    let device_ = device(&bytes);
+    let throttle = Throttle::default();
     assert!(export(&repo, &device_, source(1, "t"), &throttle, |_| ()).await.is_err());
     assert!(files(&root).is_empty(), "nothing is written there");
     std::fs::remove_dir_all(&root).expect("removed");
@@ -258,12 +261,14 @@ async fn a_repository_that_went_away_is_not_an_empty_one() {
 async fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
     let folder = folder();
     let bytes = patterned(40 * BLOCK, 5);
-    let (mut polls, mut interrupted) = (1, 0);
+    let mut polls = 1;
+    let mut interrupted = 0;
     loop {
         let root = folder.path().join(polls.to_string());
         let repo = repository(&root, None).await;
         let source_ = source(1, "s");
-        let (device_, throttle) = (device(&bytes), Throttle::default());
+        let device_ = device(&bytes);
+        let throttle = Throttle::default();
         let done =
             for_polls(polls, Box::pin(export(&repo, &device_, source_, &throttle, |_| ()))).await;
         if done.is_some() {
@@ -417,8 +422,10 @@ async fn a_run_that_was_given_up_never_shows() {
 async fn two_runs_at_once_do_not_disturb_each_other() {
     let folder = folder();
     let repo = repository(folder.path(), None).await;
-    let (a, b) = (patterned(30 * BLOCK, 1), patterned(30 * BLOCK, 2));
-    let (da, db) = (device(&a), device(&b));
+    let a = patterned(30 * BLOCK, 1);
+    let b = patterned(30 * BLOCK, 2);
+    let da = device(&a);
+    let db = device(&b);
     let (ra, rb) = tokio::join!(back_up(&repo, &da, 1, "a"), back_up(&repo, &db, 1, "b"));
     assert_ne!(ra.index.id, rb.index.id);
     collect(&repo, Duration::ZERO).await.expect("collected");

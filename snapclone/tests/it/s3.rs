@@ -151,7 +151,8 @@ fn backend(folder: &Path, addr: &str, prefix: &str) -> Backend {
 
 #[tokio::test]
 async fn the_life_of_a_repository_in_a_bucket() {
-    let (server, folder) = (Server::start().await, tempfile::tempdir().expect("a folder"));
+    let server = Server::start().await;
+    let folder = tempfile::tempdir().expect("a folder");
     for (prefix, key) in [("", None), ("some/where", Some([3; 32]))] {
         let repo = open(backend(folder.path(), &server.addr, prefix), key).await.expect("opened");
         support::whole_life(&repo).await;
@@ -182,7 +183,8 @@ async fn the_life_of_a_repository_in_a_bucket() {
 /// Against a server that checks them: radosgw, or moto when it is told to.
 #[tokio::test]
 async fn keys_that_the_server_does_not_know_are_told_apart_from_wrong_ones() {
-    let (server, folder) = (Server::start().await, tempfile::tempdir().expect("a folder"));
+    let server = Server::start().await;
+    let folder = tempfile::tempdir().expect("a folder");
     let (id, secret) = if server.child.is_some() { server.check_keys().await } else { keys() };
     let with = |id: &str, secret: &str| {
         let credentials = Some(credentials(folder.path(), &(id.to_owned(), secret.to_owned())));
@@ -216,7 +218,8 @@ enum Play {
 /// A server that answers every request the same way, and counts them.
 async fn played(play: Play) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-    let (addr, count) = (listener.local_addr().expect("bound"), Arc::new(AtomicUsize::new(0)));
+    let addr = listener.local_addr().expect("bound");
+    let count = Arc::new(AtomicUsize::new(0));
     let counter = count.clone();
     tokio::spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {

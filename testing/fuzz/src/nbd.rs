@@ -25,7 +25,8 @@ fn exports() -> Vec<ExportInfo> {
 /// many bytes as the server needs, so it can start TLS. Later bytes count as sent over TLS.
 fn shake_hands(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agreement> {
     let exports = exports();
-    let (mut handshake, mut out) = (Handshake::new(offer), BytesMut::new());
+    let mut handshake = Handshake::new(offer);
+    let mut out = BytesMut::new();
     let mut input = if waits { BytesMut::new() } else { all.split() };
     let mut is_clear = true;
     loop {

@@ -51,7 +51,8 @@ fn no_target_breaks_a_promise() {
     let rounds: u32 = std::env::var("OGEE_FUZZ_ROUNDS").map_or(2, |n| n.parse().expect("a number"));
     let mut broken = vec![];
     for target in TARGETS {
-        let (corpus, mut rng) = (corpus(&target), StdRng::seed_from_u64(1));
+        let corpus = corpus(&target);
+        let mut rng = StdRng::seed_from_u64(1);
         let mut feed = |input: &[u8]| {
             if catch_unwind(AssertUnwindSafe(|| (target.run)(input))).is_err() {
                 broken.push(format!("{}: {:02x?}", target.name, input));

@@ -317,7 +317,8 @@ impl<'a> Checker<'a> {
                     Effect::Find(value) => format!("found {}", seen_name(value)),
                     _ => "took effect in none of the possible orders".to_owned(),
                 };
-                let (by, held) = (at(self.start, entry.to), held.join(", "));
+                let by = at(self.start, entry.to);
+                let held = held.join(", ");
                 let text = format!(
                     "request #{} {what}; by {by} ms the register could only hold: {held}{}",
                     entry.op,

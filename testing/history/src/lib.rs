@@ -220,7 +220,9 @@ impl History {
     /// The events are inconsistent: an operation completed twice or without a prior invocation, or
     /// a layer has two origins.
     pub fn new(events: impl IntoIterator<Item = Event>) -> Result<Self> {
-        let (mut ops, mut ends, mut layers) = (Vec::new(), HashMap::new(), BTreeMap::new());
+        let mut ops = Vec::new();
+        let mut ends = HashMap::new();
+        let mut layers = BTreeMap::new();
         for event in events {
             match event {
                 Event::Layer { id, layer } => {

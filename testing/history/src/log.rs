@@ -86,7 +86,8 @@ fn event(line: &str) -> Result<Event> {
     match words.next() {
         Some("L") => {
             let id = number(words.next())?;
-            let (volume, sectors) = (number(words.next())?, number(words.next())?);
+            let volume = number(words.next())?;
+            let sectors = number(words.next())?;
             let parent = match words.next() {
                 Some("-") => None,
                 word => Some(number(word)?),
@@ -94,8 +95,9 @@ fn event(line: &str) -> Result<Event> {
             Ok(Event::Layer { id, layer: Layer { volume, sectors, parent } })
         }
         Some("I") => {
-            let (invoked, id, client) =
-                (number(words.next())?, number(words.next())?, number(words.next())?);
+            let invoked = number(words.next())?;
+            let id = number(words.next())?;
+            let client = number(words.next())?;
             let action = match words.next() {
                 Some("w") => Action::Write,
                 Some("z") => Action::Zero,
@@ -108,8 +110,9 @@ fn event(line: &str) -> Result<Event> {
                 Some("c") => Target::Cut(number(words.next())?),
                 other => bail!("no target: {other:?}"),
             };
-            let (epoch, first, count) =
-                (number(words.next())?, number(words.next())?, number(words.next())?);
+            let epoch = number(words.next())?;
+            let first = number(words.next())?;
+            let count = number(words.next())?;
             Ok(Event::Invoke(HistoryOp {
                 id,
                 client,
@@ -124,7 +127,8 @@ fn event(line: &str) -> Result<Event> {
             }))
         }
         Some("C") => {
-            let (time, op) = (number(words.next())?, number(words.next())?);
+            let time = number(words.next())?;
+            let op = number(words.next())?;
             let outcome = match words.next() {
                 Some("ok") => Outcome::Ok(runs(words.next().unwrap_or_default())?),
                 Some("unknown") => Outcome::Unknown,

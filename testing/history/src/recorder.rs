@@ -89,7 +89,9 @@ impl Recorder {
         range: (u32, u32),
     ) -> Result<u64> {
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let ((first, count), client, invoked) = (range, self.client, now());
+        let (first, count) = range;
+        let client = self.client;
+        let invoked = now();
         self.note(Event::Invoke(HistoryOp {
             id,
             client,

@@ -134,7 +134,8 @@ impl Search<'_> {
             .iter()
             .position(|s| *s == Some(entry))
             .expect("every entry begins before it ends");
-        let (mut after, mut visited) = (HashSet::new(), HashSet::new());
+        let mut after = HashSet::new();
+        let mut visited = HashSet::new();
         let mut open: Vec<SearchState> = self.states.iter().copied().collect();
         while let Some(state) = open.pop() {
             if state.done & (1 << slot) != 0 {

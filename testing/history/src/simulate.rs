@@ -47,7 +47,8 @@ pub(super) fn history(seed: u64, size: Size) -> History {
         plans.push(plan_cut(&mut rng, size, 1_000_000 + cut, 1));
     }
     for fork in 0..size.forks.min(size.cuts) {
-        let (cut, ready) = (plans[fork].op.id, plans[fork].op.completed.unwrap_or(0));
+        let cut = plans[fork].op.id;
+        let ready = plans[fork].op.completed.unwrap_or(0);
         let layer = 2 + fork as u64;
         layers.push((layer, ready, Some(cut)));
         // Add a cut of the fork.
@@ -189,7 +190,8 @@ fn run(
 }
 
 fn push(events: &mut Vec<Event>, op: HistoryOp, known: bool, found: Vec<Run>) {
-    let (id, time) = (op.id, op.completed.unwrap_or(op.invoked));
+    let id = op.id;
+    let time = op.completed.unwrap_or(op.invoked);
     events.push(Event::Invoke(HistoryOp { completed: None, ..op }));
     let outcome = if known { Outcome::Ok(found) } else { Outcome::Unknown };
     events.push(Event::Complete { op: id, time, outcome });
@@ -198,7 +200,8 @@ fn push(events: &mut Vec<Event>, op: HistoryOp, known: bool, found: Vec<Run>) {
 fn read_cut(rng: &mut StdRng, size: Size, machine: &RegisterMachine, id: u64) -> Option<HistoryOp> {
     let cuts: Vec<_> = machine.cuts.iter().collect();
     let (cut, state) = cuts.get(rng.random_range(0..cuts.len().max(1)))?;
-    let (first, invoked) = (rng.random_range(0..size.sectors), size.span * 9);
+    let first = rng.random_range(0..size.sectors);
+    let invoked = size.span * 9;
     let count = size.sectors - first;
     let found =
         state[first as usize..].iter().map(|value| Run { count: 1, value: *value }).collect();

@@ -38,7 +38,9 @@ pub fn decode(sector: u64, bytes: &[u8]) -> Value {
     let word = |i: usize| {
         bytes.get(i * 8..i * 8 + 8).and_then(|b| b.try_into().ok()).map_or(0, u64::from_le_bytes)
     };
-    let (layer, op, stamped) = (word(0), word(1), word(2));
+    let layer = word(0);
+    let op = word(1);
+    let stamped = word(2);
     let mut expected = [0u8; SECTOR_BYTES];
     fill(layer, op, stamped, &mut expected);
     if bytes.len() < HEAD || bytes != expected {

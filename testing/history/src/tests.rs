@@ -18,7 +18,8 @@ fn kinds(history: &History) -> Vec<ViolationKind> {
 
 #[test]
 fn histories_that_keep_the_promises_pass() {
-    let (mut registers, mut cuts) = (0, 0);
+    let mut registers = 0;
+    let mut cuts = 0;
     for seed in 0..400 {
         let size = if seed % 2 == 0 { BIG } else { DENSE };
         match check(&history(seed, size)) {
@@ -51,7 +52,8 @@ fn spoil(history: &mut History, rng: &mut StdRng) {
 
 #[test]
 fn it_agrees_with_an_oracle_that_tries_every_order() {
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for seed in 0..6_000 {
         let mut rng = StdRng::seed_from_u64(!seed);
         let mut history = history(
@@ -91,7 +93,8 @@ impl Script {
         (first, count): (u32, u32),
         completed: Option<u64>,
     ) -> u64 {
-        let (id, invoked) = (self.next, self.time);
+        let id = self.next;
+        let invoked = self.time;
         self.time = completed.unwrap_or(invoked).max(invoked) + 1;
         self.next += 1;
         self.history.ops.push(HistoryOp {
@@ -156,7 +159,8 @@ fn planted(kind: ViolationKind, plant: impl Fn(&mut Script) -> u64) {
 #[test]
 fn stale_lost_and_resurrected_writes_are_found() {
     planted(ViolationKind::NotLinearizable, |s| {
-        let (old, new) = (s.write(3), s.write(3));
+        let old = s.write(3);
+        let new = s.write(3);
         s.finds(3, old);
         new
     });
@@ -166,14 +170,16 @@ fn stale_lost_and_resurrected_writes_are_found() {
         lost
     });
     planted(ViolationKind::NotLinearizable, |s| {
-        let (old, new) = (s.write(3), s.write(3));
+        let old = s.write(3);
+        let new = s.write(3);
         s.finds(3, new);
         s.finds(3, old);
         old
     });
     // An unknown write that was seen may not go away.
     planted(ViolationKind::NotLinearizable, |s| {
-        let (old, unknown) = (s.write(3), s.lost(3, 9));
+        let old = s.write(3);
+        let unknown = s.lost(3, 9);
         s.finds(3, unknown);
         s.finds(3, old);
         unknown
@@ -192,7 +198,8 @@ fn stale_lost_and_resurrected_writes_are_found() {
 #[test]
 fn an_unknown_write_may_land_until_it_is_fenced() {
     let plant = |s: &mut Script, epoch: u64| {
-        let (old, unknown) = (s.write(3), s.lost(3, 9));
+        let old = s.write(3);
+        let unknown = s.lost(3, 9);
         s.find(Target::Layer(1), epoch, 3, Value::Write { layer: 1, op: old });
         s.find(Target::Layer(1), epoch, 3, Value::Write { layer: 1, op: unknown });
         unknown
@@ -216,10 +223,12 @@ fn an_unknown_write_may_land_until_it_is_fenced() {
 fn concurrent_writes_land_in_either_order_but_in_one() {
     for swapped in [false, true] {
         let mut s = Script::after(2);
-        let (a, b) = (s.write(3), s.write(3));
+        let a = s.write(3);
+        let b = s.write(3);
         let both = (s.history.ops[s.history.ops.len() - 2].invoked, s.time);
         for op in s.history.ops.iter_mut().rev().take(2) {
-            (op.invoked, op.completed) = (both.0, Some(both.1));
+            op.invoked = both.0;
+            op.completed = Some(both.1);
         }
         s.time += 10;
         s.finds(3, if swapped { a } else { b });
@@ -241,7 +250,8 @@ fn foreign_misplaced_and_torn_sectors_are_found() {
         s.find(Target::Layer(1), 9, 3, Value::Write { layer: 1, op: other });
         other
     });
-    let (mut a, mut b) = ([0u8; SECTOR_BYTES], [0u8; SECTOR_BYTES]);
+    let mut a = [0u8; SECTOR_BYTES];
+    let mut b = [0u8; SECTOR_BYTES];
     fill(1, 70, 3, &mut a);
     fill(1, 71, 3, &mut b);
     assert_eq!(decode(3, &a), Value::Write { layer: 1, op: 70 });
@@ -281,7 +291,8 @@ fn a_snapshot_with_a_later_write_or_without_an_earlier_one_is_found() {
         later
     });
     planted(ViolationKind::NotLinearizable, |s| {
-        let (old, new) = (s.write(3), s.write(3));
+        let old = s.write(3);
+        let new = s.write(3);
         let cut = s.cut(50);
         s.shows(cut, 3, old);
         new
@@ -291,11 +302,13 @@ fn a_snapshot_with_a_later_write_or_without_an_earlier_one_is_found() {
 /// Write `a` completes before write `b` begins, both while the snapshot is taken. Returns the cut
 /// and the writes with those before.
 fn two_writes_under_a_cut(s: &mut Script) -> (u64, [u64; 4]) {
-    let (a0, b0) = (s.write(3), s.write(5));
+    let a0 = s.write(3);
+    let b0 = s.write(5);
     let begin = s.time;
     let cut = s.cut(1_000);
     s.time = begin + 10;
-    let (a, b) = (s.write(3), s.write(5));
+    let a = s.write(3);
+    let b = s.write(5);
     s.time = begin + 2_000;
     (cut, [a0, a, b0, b])
 }
@@ -327,7 +340,8 @@ fn a_snapshot_is_one_instant_for_all_sectors() {
 #[test]
 fn a_fork_that_changes_or_differs_from_its_snapshot_is_found() {
     let forked = |s: &mut Script| {
-        let (a, b) = (s.write(3), s.write(3));
+        let a = s.write(3);
+        let b = s.write(3);
         let cut = s.cut(10);
         s.history.layers.insert(77, Layer { volume: 1, sectors: 12, parent: Some(cut) });
         (a, b, cut)

@@ -77,8 +77,10 @@ pub(super) fn describe(op: &HistoryOp, start: u64) -> String {
     let end = op
         .completed
         .map_or_else(|| "unknown outcome".to_owned(), |time| format!("{} ms", at(start, time)));
-    let (client, epoch, first, last) =
-        (op.client, op.epoch, op.first, u64::from(op.first) + u64::from(op.count));
+    let client = op.client;
+    let epoch = op.epoch;
+    let first = op.first;
+    let last = u64::from(op.first) + u64::from(op.count);
     format!(
         "#{} {action} of {target}, sectors {first}..{last}, client {client}, epoch {epoch}: {} .. {end}",
         op.id,
@@ -94,7 +96,8 @@ pub(super) fn list<'a>(
 ) -> String {
     let ops: Vec<_> = ops.into_iter().collect();
     let middle = ops.iter().position(|(op, _)| op.id == centre).unwrap_or(ops.len());
-    let (from, to) = (middle.saturating_sub(AROUND), (middle + AROUND + 1).min(ops.len()));
+    let from = middle.saturating_sub(AROUND);
+    let to = (middle + AROUND + 1).min(ops.len());
     let mut text = String::new();
     for (op, remark) in &ops[from..to] {
         let mark = if op.id == centre { ">" } else { " " };

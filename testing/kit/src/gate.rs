@@ -34,13 +34,14 @@ impl Gate {
     /// Starts an open gate in front of `target`.
     pub async fn before(target: String) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (addr, shut) = (listener.local_addr()?.to_string(), watch::Sender::new(false));
+        let addr = listener.local_addr()?.to_string();
+        let shut = watch::Sender::new(false);
         let state = shut.clone();
         let task = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 let Ok(far) = TcpStream::connect(&target).await else { continue };
-                let ((from_near, to_near), (from_far, to_far)) =
-                    (near.into_split(), far.into_split());
+                let (from_near, to_near) = near.into_split();
+                let (from_far, to_far) = far.into_split();
                 tokio::spawn(pass(from_near, to_far, state.subscribe()));
                 tokio::spawn(pass(from_far, to_near, state.subscribe()));
             }

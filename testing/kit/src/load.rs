@@ -284,7 +284,8 @@ impl<D: BlockDevice> LoadWorker<D> {
 
     async fn zero(&mut self, from: usize, take: usize) -> Result<()> {
         self.note_possible(from, take, ZERO);
-        let (offset, len) = (self.offset(from), (take * SECTOR) as u64);
+        let offset = self.offset(from);
+        let len = (take * SECTOR) as u64;
         if self.rng.random() {
             self.device.discard(offset, len).await?;
         } else {

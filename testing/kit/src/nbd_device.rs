@@ -87,8 +87,9 @@ impl NbdDevice {
         stream.write_u64(request.offset).await?;
         stream.write_u32(request.len).await?;
         stream.write_all(data).await?;
-        let (magic, error, handle) =
-            (stream.read_u32().await?, stream.read_u32().await?, stream.read_u64().await?);
+        let magic = stream.read_u32().await?;
+        let error = stream.read_u32().await?;
+        let handle = stream.read_u64().await?;
         if (magic, error, handle) != (REPLY, 0, request.offset) {
             return Err(io::Error::other(format!("the server answered with error {error}")));
         }

@@ -31,7 +31,8 @@ pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> Result<ExitS
 /// Runs `command` (see [`tied`]) to completion and returns its stdout. Kills it after `limit`. An
 /// error includes `what` and all of the output.
 pub fn run(mut command: Command, what: &str, limit: Duration) -> Result<String> {
-    let (stdout, stderr) = (tempfile::NamedTempFile::new()?, tempfile::NamedTempFile::new()?);
+    let stdout = tempfile::NamedTempFile::new()?;
+    let stderr = tempfile::NamedTempFile::new()?;
     let mut child = command
         .stdin(Stdio::null())
         .stdout(stdout.reopen()?)
@@ -85,7 +86,8 @@ mod tests {
 threading.Thread(target=time.sleep, args=(600,)).start()
 ctypes.CDLL(None).pthread_exit(None)";
         let mut child = tied("python3").args(["-c", program]).spawn().unwrap();
-        let (pid, limit) = (child.id(), Duration::from_secs(30));
+        let pid = child.id();
+        let limit = Duration::from_secs(30);
         wait_for("the main thread's end", limit, || {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
             Ok(stat.contains(") Z").then_some(()))

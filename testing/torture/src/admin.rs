@@ -67,7 +67,8 @@ impl AdminArgs {
         let mut next = |what: &str| words.next().with_context(|| format!("admin: no {what}"));
         let number = next("number")?.parse().context("admin: number")?;
         let mds = next("MDS")?.split(',').map(str::to_owned).collect();
-        let (seed, file) = (next("seed")?.parse().context("admin: seed")?, next("file")?);
+        let seed = next("seed")?.parse().context("admin: seed")?;
+        let file = next("file")?;
         let chunkservers = next("chunkservers")?.parse().context("admin: chunkservers")?;
         Ok(Self {
             number,
@@ -221,7 +222,9 @@ impl Admin {
         match self.volumes.iter_mut().find(|v| v.id == volume.id) {
             Some(known) => (known.head, known.stands_on) = (volume.layer, parent),
             None => {
-                let (path, id, head) = (volume.path.clone(), volume.id, volume.layer);
+                let path = volume.path.clone();
+                let id = volume.id;
+                let head = volume.layer;
                 self.volumes.push(Vol { path, id, head, snaps: vec![], clone, stands_on: parent });
             }
         }
@@ -252,7 +255,8 @@ impl Admin {
     }
 
     async fn snapshot(&mut self, v: usize) -> Result<()> {
-        let (path, head) = (self.volumes[v].path.clone(), self.volumes[v].head);
+        let path = self.volumes[v].path.clone();
+        let head = self.volumes[v].head;
         let name = self.new_name("s");
         let cut = self.recorder.invoke(Action::Cut, Target::Layer(head), 0, (0, 0))?;
         let request = m::CreateSnapshotRequest { path: path.clone(), name: name.clone() };
@@ -285,7 +289,8 @@ impl Admin {
     }
 
     async fn read_snapshot(&mut self, v: usize, s: usize) -> Result<()> {
-        let (path, snap) = (&self.volumes[v].path, &self.volumes[v].snaps[s]);
+        let path = &self.volumes[v].path;
+        let snap = &self.volumes[v].snaps[s];
         let name =
             VolumeRef::parse(&format!("{path}@{}", snap.name)).context("the snapshot's name")?;
         let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadOnly).await else {
@@ -304,7 +309,8 @@ impl Admin {
         if self.volumes.iter().filter(|v| v.clone).count() >= CLONES_MAX {
             return self.drop_clone().await;
         }
-        let (new_path, path) = (self.new_name("clone"), self.volumes[v].path.clone());
+        let new_path = self.new_name("clone");
+        let path = self.volumes[v].path.clone();
         let source_snapshot = s.map_or_else(String::new, |s| self.volumes[v].snaps[s].name.clone());
         // Cloning a live volume takes an implicit snapshot whose readiness is not reported. The
         // first read of the clone bounds its time.
@@ -331,10 +337,8 @@ impl Admin {
         }
         let v = clones[self.rng.random_range(0..clones.len())];
         let Some(disk) = self.attach(v).await? else { return Ok(()) };
-        let (mut rng, stint) = (
-            StdRng::seed_from_u64(self.rng.random()),
-            Duration::from_millis(self.rng.random_range(300..2_000)),
-        );
+        let mut rng = StdRng::seed_from_u64(self.rng.random());
+        let stint = Duration::from_millis(self.rng.random_range(300..2_000));
         work(&disk, &mut rng, (stint, WORKERS), &self.stop).await?;
         drop(tokio::time::timeout(Duration::from_secs(8), disk.device.detach()).await);
         Ok(())
@@ -348,7 +352,8 @@ impl Admin {
             return Ok(None);
         };
         let info = device.attach_info();
-        let (target, epoch) = (Target::Layer(info.layer.0), info.epoch.0);
+        let target = Target::Layer(info.layer.0);
+        let epoch = info.epoch.0;
         ensure!(
             info.layer.0 == self.volumes[v].head,
             "{name} has head layer {}, not {}",
@@ -361,8 +366,10 @@ impl Admin {
     /// Rolls back, taking the volume from its client. Retries until it succeeds, because a failed
     /// attempt may have taken effect or may still do so.
     async fn roll_back(&mut self, v: usize, s: usize) -> Result<()> {
-        let (path, snap) = (self.volumes[v].path.clone(), self.volumes[v].snaps[s].clone());
-        let (id, old) = (self.volumes[v].id, self.volumes[v].head);
+        let path = self.volumes[v].path.clone();
+        let snap = self.volumes[v].snaps[s].clone();
+        let id = self.volumes[v].id;
+        let old = self.volumes[v].head;
         let patience = clock::now() + Duration::from_secs(300);
         loop {
             let request = m::RollbackVolumeRequest {
@@ -450,8 +457,10 @@ impl Admin {
                 scrubs.into_iter().map(|s| s.report.unwrap_or_default()).collect();
             if !reports.is_empty() && reports.iter().all(|r| r.order >= order && !r.running) {
                 let sum = |of: fn(&m::ScrubReport) -> u64| reports.iter().map(of).sum::<u64>();
-                let (pages, bad, mended, skipped) =
-                    (sum(|r| r.pages), sum(|r| r.bad), sum(|r| r.mended), sum(|r| r.skipped));
+                let pages = sum(|r| r.pages);
+                let bad = sum(|r| r.bad);
+                let mended = sum(|r| r.mended);
+                let skipped = sum(|r| r.skipped);
                 ensure!(
                     bad == mended && skipped == 0,
                     "scrubbed, {bad} pages bad, {mended} mended, {skipped} copysets skipped"

@@ -56,7 +56,8 @@ impl ClientArgs {
         let mut next = |what: &str| words.next().with_context(|| format!("client: no {what}"));
         let number = next("number")?.parse().context("client: number")?;
         let mds = next("MDS")?.split(',').map(str::to_owned).collect();
-        let (volume, seed) = (next("volume")?, next("seed")?.parse().context("client: seed")?);
+        let volume = next("volume")?;
+        let seed = next("seed")?.parse().context("client: seed")?;
         Ok(Self { number, mds, volume, seed, file: next("file")?, workers: WORKERS })
     }
 }
@@ -178,7 +179,8 @@ impl TortureWorker {
                 3_600_000
             };
             let (first, count) = self.place();
-            let (disk, kind) = (&self.disk, self.rng.random_range(0..20));
+            let disk = &self.disk;
+            let kind = self.rng.random_range(0..20);
             let io = async {
                 match kind {
                     0..=8 => disk.write(first, count).await,

@@ -95,7 +95,8 @@ impl Faults {
 
     fn millis(&mut self, from: u64, to: u64) -> Duration {
         // Log-uniform, because short faults are as interesting as long ones.
-        let (from, to) = (from as f64, to as f64);
+        let from = from as f64;
+        let to = to as f64;
         Duration::from_secs_f64(from * (to / from).powf(self.rng.random()) / 1e3)
     }
 
@@ -115,7 +116,9 @@ impl Faults {
         let of = |prefix: &str| {
             free.iter().filter(|n| n.starts_with(prefix)).cloned().collect::<Vec<_>>()
         };
-        let (mds, chunkservers, clients) = (of("mds-"), of("cs-"), of("client-"));
+        let mds = of("mds-");
+        let chunkservers = of("cs-");
+        let clients = of("client-");
         let daemons: Vec<String> = mds.iter().chain(&chunkservers).cloned().collect();
         let kind = self.rng.random_range(0..28);
         let rng = &mut self.rng;
@@ -169,7 +172,8 @@ impl Faults {
     }
 
     fn kill_leader(&mut self, fleet: &mut Fleet, free: &[String]) -> Result<()> {
-        let (hub, mds) = (super::network::HUB, fleet.mds.clone());
+        let hub = super::network::HUB;
+        let mds = fleet.mds.clone();
         let mut command = fleet.network.command(hub, &ogee_testkit::cluster::binary()?)?;
         let output = command
             .args(["status", "--json"])
@@ -195,7 +199,8 @@ impl Faults {
     fn kill_client(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         fleet.process(&victim)?.kill()?;
         self.note("kill client", &victim);
-        let (length, volume) = (self.millis(20, 8_000), super::volume_of(&victim));
+        let length = self.millis(20, 8_000);
+        let volume = super::volume_of(&victim);
         self.add(length, [victim.clone()], Undo::StartClient(victim, volume.to_owned()));
         Ok(())
     }
@@ -320,7 +325,8 @@ impl Faults {
     }
 
     fn freeze(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
-        let (path, length) = (fleet.disk(&victim)?, self.millis(50, 6_000));
+        let path = fleet.disk(&victim)?;
+        let length = self.millis(50, 6_000);
         // The script enters the folder first: the path disappears if the director dies and takes
         // the namespace's holder with it.
         let script = r#"cd "$1" && fsfreeze -f . || exit 1; sleep "$2"; fsfreeze -u ."#;
@@ -337,11 +343,11 @@ impl Faults {
     fn break_disk(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let Some((kind, rule)) = DISK_FAULTS.choose(&mut self.rng).copied() else { return Ok(()) };
         let mut number = |below: u64| self.rng.random_range(0..below).to_string();
-        let (skip, few, bytes) = (number(400), number(6), number(8_192));
-        let (times, delay) = (
-            (1 + self.rng.random_range(0..20)).to_string(),
-            self.millis(10, 400).as_millis().to_string(),
-        );
+        let skip = number(400);
+        let few = number(6);
+        let bytes = number(8_192);
+        let times = (1 + self.rng.random_range(0..20)).to_string();
+        let delay = self.millis(10, 400).as_millis().to_string();
         let words = [
             ("{skip}", skip),
             ("{few}", few),

@@ -86,7 +86,8 @@ impl Fleet {
             std::fs::write(folder.join(format!("mds-{n}.toml")), text)?;
         }
         for n in 1..=chunkservers {
-            let (name, disk) = (format!("cs-{n}"), folder.join(format!("cs-{n}.img")));
+            let name = format!("cs-{n}");
+            let disk = folder.join(format!("cs-{n}.img"));
             let mount = folder.join(&name);
             std::fs::create_dir_all(&mount)?;
             File::create(&disk)?.set_len(DISK_BYTES)?;

@@ -128,7 +128,8 @@ pub fn run(options: Options) -> Result<TortureReport> {
             ));
             keep(&folder, &kept).with_context(|| format!("keep {}", folder.display()))?;
             drop(reaper);
-            let (seed, seconds) = (options.seed, options.length.as_secs());
+            let seed = options.seed;
+            let seconds = options.length.as_secs();
             let counts = &faults.counts;
             Err(error.context(format!(
                 "seed {seed}: faults {counts:?}; see {} (faults.log, histories, logs, data); repeat: torture --seed {seed} --seconds {seconds}; check the histories again: torture --check {}",
@@ -284,7 +285,8 @@ fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
             .collect()
     };
     let with = |path: &PathBuf, end: &str| PathBuf::from(format!("{}{end}", path.display()));
-    let (mut attached, mut rollbacks) = (vec![], vec![]);
+    let mut attached = vec![];
+    let mut rollbacks = vec![];
     for path in histories {
         attached.extend(numbers(with(path, ".attached"))?);
         rollbacks.extend(numbers(with(path, ".rollbacks"))?);

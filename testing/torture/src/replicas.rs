@@ -79,7 +79,9 @@ impl Peer {
     /// Fetches the applied index and all content. Returns `None` if the replica changed meanwhile,
     /// or has yet to confirm pages after a crash.
     async fn content(&self) -> Result<Option<(u64, Content)>> {
-        let (mut content, mut from, mut applied) = (Content::new(), Some(ChunkIndex(0)), None);
+        let mut content = Content::new();
+        let mut from = Some(ChunkIndex(0));
+        let mut applied = None;
         while let Some(begin) = from {
             let list = ListAnswer::decode(
                 &self.fetch(FetchRequest::List { from: begin, to: ChunkIndex(u32::MAX) }).await?,
@@ -155,7 +157,8 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
         for (replica, content) in copyset.replicas.iter().zip(&contents) {
             compared.rows += content.len();
             differ(&contents[0], content).map_or(Ok(()), |what| {
-                let (a, b) = (copyset.replicas[0].chunkserver, replica.chunkserver);
+                let a = copyset.replicas[0].chunkserver;
+                let b = replica.chunkserver;
                 bail!("copyset {}: chunkservers {a} and {b} differ in {what}", copyset.id)
             })?;
         }
@@ -165,7 +168,8 @@ pub async fn compare(cluster: &Cluster) -> Result<Compared> {
 
 /// The contents of all replicas, if they are at the same applied index.
 async fn gather(identity: [u8; 16], copyset: &Copyset) -> Result<Option<Vec<Content>>> {
-    let (mut contents, mut applied) = (vec![], None);
+    let mut contents = vec![];
+    let mut applied = None;
     for replica in &copyset.replicas {
         let Some((index, content)) =
             Peer::connect(identity, copyset, replica).await?.content().await?

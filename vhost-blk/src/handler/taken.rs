@@ -59,7 +59,8 @@ impl<D: BlockDevice> Handler<D> {
     }
 
     fn queue_state(&self, index: usize) -> Result<QueueState> {
-        let (queue, files) = (&self.backend.queues[index], &self.files[index]);
+        let queue = &self.backend.queues[index];
+        let files = &self.files[index];
         let ring = queue.vring.get_ref();
         let enabled = ring.is_enabled();
         let of = ring.get_queue();

@@ -255,7 +255,8 @@ impl Doorman {
 
 /// Encodes the number of queues and the ring size for `Hello`.
 pub(crate) fn shape_bytes((num_queues, queue_size): (u16, u16)) -> [u8; 4] {
-    let ([a, b], [c, d]) = (num_queues.to_le_bytes(), queue_size.to_le_bytes());
+    let [a, b] = num_queues.to_le_bytes();
+    let [c, d] = queue_size.to_le_bytes();
     [a, b, c, d]
 }
 

@@ -175,7 +175,9 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         let terms =
             HandOverTerms { subject: self.upgrade.subject.clone(), client, volume, claim: again };
         // Do all fallible work now, while the old daemon can still resume.
-        let (device, config, stop) = (self.device.clone(), self.config.clone(), self.stop.clone());
+        let device = self.device.clone();
+        let config = self.config.clone();
+        let stop = self.stop.clone();
         let mut server = VhostBlkServer::with_listener(device, config, stop, listener)?;
         let adopted = server.adopt(Arc::clone(&self.stats), upgrades, terms, taken);
         let ready = adopted.map_err(HandOverError::Serve).and_then(|()| self.check_stop());

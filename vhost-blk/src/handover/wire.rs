@@ -165,7 +165,8 @@ pub(crate) fn receive(stream: &UnixStream, limit: Duration) -> Result<Frame, Wir
         return Err(WireError::Foreign);
     }
     let size = |bytes| usize::try_from(u32::from_le_bytes(bytes)).unwrap_or(usize::MAX);
-    let (bytes, count) = (size([l0, l1, l2, l3]), size([f0, f1, f2, f3]));
+    let bytes = size([l0, l1, l2, l3]);
+    let count = size([f0, f1, f2, f3]);
     if bytes > BODY_BYTES_MAX || count > FILES_MAX {
         return Err(WireError::TooLarge { bytes, files: count });
     }

@@ -142,8 +142,10 @@ fn flush_and_id_and_unknown_types() {
 fn flags_of_old_drivers_change_nothing() {
     let memory = memory();
     range_at(&memory, DATA_AT, 8, 16, 0);
-    let (to_guest, to_device) = ((DATA_AT, 512, WRITE), (DATA_AT, 512, 0));
-    let (id, range) = ((DATA_AT, 20, WRITE), (DATA_AT, 16, 0));
+    let to_guest = (DATA_AT, 512, WRITE);
+    let to_device = (DATA_AT, 512, 0);
+    let id = (DATA_AT, 20, WRITE);
+    let range = (DATA_AT, 16, 0);
     for (plain, old, chain) in [
         (VIRTIO_BLK_T_IN, 0x8000_0000, vec![HEADER, to_guest, STATUS]),
         (VIRTIO_BLK_T_OUT, 0x8000_0001, vec![HEADER, to_device, STATUS]),

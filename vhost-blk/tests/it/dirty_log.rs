@@ -226,7 +226,8 @@ fn a_log_that_comes_while_rings_run_misses_nothing_from_then_on() {
         if held {
             wait_until("requests at the device", || device.started() == started + 2 * DEPTH);
         }
-        let (first, log) = (Log::new(), Log::new());
+        let first = Log::new();
+        let log = Log::new();
         log_on(&mut front, &first, &mut rings);
         // A larger log takes the place of the first, as when memory is added.
         log.give(&mut front, LOG_BYTES).unwrap();
@@ -239,7 +240,8 @@ fn a_log_that_comes_while_rings_run_misses_nothing_from_then_on() {
             }
         }
         let bases: Vec<u32> = (0..2).map(|index| front.get_vring_base(index).unwrap()).collect();
-        let (changed, logged) = (changed(&guest, &copy, &rings), log.pages());
+        let changed = changed(&guest, &copy, &rings);
+        let logged = log.pages();
         let missing: Vec<_> = changed.difference(&logged).collect();
         assert!(
             missing.is_empty(),

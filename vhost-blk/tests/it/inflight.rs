@@ -463,7 +463,8 @@ fn regions_of_memory_may_come_in_any_order() {
     let half = MEMORY_BYTES / 2;
     for plugged in [false, true] {
         let mut front = negotiate(server.path(), FEATURES, VhostUserProtocolFeatures::empty());
-        let (low, high) = (region(&guest, 0, half), region(&guest, half, half));
+        let low = region(&guest, 0, half);
+        let high = region(&guest, half, half);
         if plugged {
             front.set_mem_table(&[high]).unwrap();
             front.add_mem_region(&low).unwrap();

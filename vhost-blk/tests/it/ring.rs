@@ -538,7 +538,8 @@ fn legacy_drivers_are_served_like_others() {
     for (seed, features) in [(1, 0), (2, EVENT_IDX), (3, VERSION_1)] {
         let mut front = connect(server.path(), &guest, features);
         let mut ring = Ring::start(&mut front, &guest, 0, features);
-        let (data, written) = (ring.data(), pattern(seed, 512));
+        let data = ring.data();
+        let written = pattern(seed, 512);
         guest.put_bytes(data, &written);
         assert_eq!(ring.call(OUT, 8, &[(data, 512, 0)], false), (OK, 1));
         assert_eq!(ring.call(IN, 8, &[(data + 4096, 512, WRITE)], false), (OK, 513));

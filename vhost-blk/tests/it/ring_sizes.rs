@@ -32,7 +32,8 @@ fn start(device: &FaultDevice) -> TestServer {
 fn works(guest: &Guest, ring: &mut Ring<'_>) {
     let data = ring.data();
     for i in 0..SLOTS + 3 {
-        let (sector, fill) = (u64::from(i) * 8, u8::try_from(i + 1).unwrap());
+        let sector = u64::from(i) * 8;
+        let fill = u8::try_from(i + 1).unwrap();
         guest.put_bytes(data, &[fill; 512]);
         assert_eq!(ring.call(OUT, sector, &[(data, 512, 0)], i % 2 == 0), (OK, 1));
         assert_eq!(ring.call(IN, sector, &[(data + 4096, 512, WRITE)], i % 3 == 0), (OK, 513));

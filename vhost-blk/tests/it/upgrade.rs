@@ -144,7 +144,9 @@ fn still_negotiated(front: &mut Frontend, guest: &Guest) {
 
 #[test]
 fn a_front_end_does_not_notice_hand_overs() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let mut daemon = Daemon::first(&dir, &device, true);
     assert_eq!(std::fs::metadata(upgrades(&dir)).unwrap().permissions().mode() & 0o777, 0o600);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
@@ -176,7 +178,9 @@ fn a_front_end_does_not_notice_hand_overs() {
 /// Memory that was plugged in below what was there before.
 #[test]
 fn memory_plugged_in_at_falling_addresses_is_handed_over() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let mut old = Daemon::first(&dir, &device, true);
     let mut front = negotiate(&socket(&dir), FEATURES, SHMFD);
     let quarter = MEMORY_BYTES / 4;
@@ -196,7 +200,9 @@ fn memory_plugged_in_at_falling_addresses_is_handed_over() {
 
 #[test]
 fn a_daemon_without_a_front_end_hands_its_socket_over() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let mut old = Daemon::first(&dir, &device, true);
     let new = Daemon::take_over(&dir, &device).unwrap();
     assert_eq!(old.end(), ServeEnd::HandedOver);
@@ -219,9 +225,11 @@ fn requests_in_flight_of_a_ring_longer_than_in_flight_memory_are_run_by_the_new_
 }
 
 fn run_by_the_new_daemon(ring_size: u16) {
-    let (dir, guest) = (tempfile::tempdir().unwrap(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let guest = Guest::new();
     let memory = MemoryDevice::new(MIB);
-    let (stuck, healthy) = (FaultDevice::new(memory.clone()), FaultDevice::new(memory));
+    let stuck = FaultDevice::new(memory.clone());
+    let healthy = FaultDevice::new(memory);
     let mut old = Daemon::first(&dir, &stuck, true);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
@@ -253,7 +261,9 @@ fn run_by_the_new_daemon(ring_size: u16) {
 
 #[test]
 fn without_in_flight_memory_requests_are_answered_first_or_the_old_daemon_goes_on() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let mut old = Daemon::first(&dir, &device, true);
     let mut front = connect(&socket(&dir), &guest, FEATURES);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
@@ -309,14 +319,17 @@ const ESTATE: u16 = 5;
 /// them, and answers each once.
 #[test]
 fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let old = Daemon::first(&dir, &device, true);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
     for step in 0..4_u8 {
         device.hold(true);
-        let (data, started) = (ring.data(), device.started());
+        let data = ring.data();
+        let started = device.started();
         guest.put_bytes(data, &[step + 1; 512]);
         let (status, _) = ring.submit(OUT, 8, &[(data, 512, 0)], false);
         ring.kick_if_wanted();
@@ -359,7 +372,9 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
 
 #[test]
 fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let _old = Daemon::first(&dir, &device, true);
     let mut front = connect(&socket(&dir), &guest, FEATURES);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
@@ -419,7 +434,9 @@ fn an_old_daemon_of_another_version_is_told_from_a_refusal() {
 
 #[test]
 fn of_two_that_want_to_take_over_the_second_is_refused() {
-    let (dir, device, guest) = (tempfile::tempdir().unwrap(), device(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
+    let guest = Guest::new();
     let mut old = Daemon::first(&dir, &device, true);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
@@ -437,7 +454,8 @@ fn of_two_that_want_to_take_over_the_second_is_refused() {
 /// The old daemon is stopped while the new one gets ready.
 #[test]
 fn an_old_daemon_that_is_stopped_takes_nobody_along() {
-    let (dir, device) = (tempfile::tempdir().unwrap(), device());
+    let dir = tempfile::tempdir().unwrap();
+    let device = device();
     let old = Daemon::first(&dir, &device, true);
     let upgrade = Upgrade::begin(&shape(&dir), SUBJECT).unwrap().unwrap();
     let prepared =
@@ -452,7 +470,8 @@ fn an_old_daemon_that_is_stopped_takes_nobody_along() {
 /// told.
 #[test]
 fn a_resize_between_the_two_is_told_by_the_new_one() {
-    let (dir, guest) = (tempfile::tempdir().unwrap(), Guest::new());
+    let dir = tempfile::tempdir().unwrap();
+    let guest = Guest::new();
     let memory = MemoryDevice::new(MIB);
     let device = FaultDevice::new(memory.clone());
     let _old = Daemon::first(&dir, &device, true);

@@ -20,7 +20,8 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
         ensure!(cluster.checksum(clone)? == original, "the fresh clone {clone} is not the image");
     }
 
-    let (red_backend, blue_backend) = (cluster.serve("red")?, cluster.serve("blue")?);
+    let red_backend = cluster.serve("red")?;
+    let blue_backend = cluster.serve("blue")?;
     let mut red = Vm::start("clone-isolation-red", &QemuDisk::of(&red_backend))?;
     let mut blue = Vm::start("clone-isolation-blue", &QemuDisk::of(&blue_backend))?;
     red.wait_ready()?;

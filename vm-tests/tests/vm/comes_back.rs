@@ -35,8 +35,8 @@ fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
     cluster.logs().expect("boot it again");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "disk@clean"])?;
-    let (socket, elsewhere) =
-        (cluster.folder().join("disk.sock"), cluster.folder().join("elsewhere.sock"));
+    let socket = cluster.folder().join("disk.sock");
+    let elsewhere = cluster.folder().join("elsewhere.sock");
     let guest = Guest::new();
     let mut daemon = cluster.serve_on("disk", &socket)?;
     let mut front = connect(&socket, &guest);

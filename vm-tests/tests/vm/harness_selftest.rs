@@ -16,7 +16,8 @@ use std::path::Path;
 #[test]
 fn a_guest_runs_commands_reboots_and_powers_off_on_a_vhost_user_disk() -> Result<()> {
     let scratch = places::scratch()?;
-    let (file, socket) = (scratch.path().join("disk.raw"), scratch.path().join("disk.sock"));
+    let file = scratch.path().join("disk.raw");
+    let socket = scratch.path().join("disk.sock");
     Image::golden()?.copy_raw(&file)?;
     let backend =
         VhostBackend::storage_daemon("selftest-qsd", &file, &socket, ogee_vm_tests::qemu::CPUS)?;
@@ -45,7 +46,8 @@ fn a_guest_runs_commands_reboots_and_powers_off_on_a_vhost_user_disk() -> Result
 #[test]
 fn a_guest_waits_for_its_back_end_and_goes_on() -> Result<()> {
     let scratch = places::scratch()?;
-    let (file, socket) = (scratch.path().join("disk.raw"), scratch.path().join("disk.sock"));
+    let file = scratch.path().join("disk.raw");
+    let socket = scratch.path().join("disk.sock");
     Image::golden()?.copy_raw(&file)?;
     let backend = VhostBackend::storage_daemon(
         "selftest-reconnect-1",

@@ -234,14 +234,13 @@ fn a_machine_migrates_with_its_disk() -> Result<()> {
     let image = Image::golden()?;
     let cluster = Cluster::start("host-migrate", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "vm1"])?;
-    let (here, there) = (
-        Libvirt::start_with("migrate-here", Some(&hook))?,
-        Libvirt::start_with("migrate-there", Some(&hook))?,
-    );
+    let here = Libvirt::start_with("migrate-here", Some(&hook))?;
+    let there = Libvirt::start_with("migrate-there", Some(&hook))?;
     let mut source = Host { name: "migrate-here", cluster: &cluster, libvirt: &here, starts: 0 };
     let mut destination =
         Host { name: "migrate-there", cluster: &cluster, libvirt: &there, starts: 0 };
-    let (first, second) = (source.daemon()?, destination.daemon()?);
+    let first = source.daemon()?;
+    let second = destination.daemon()?;
     here.define(
         "vm1",
         &source

@@ -65,8 +65,9 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     // Removed when the guard is dropped.
     let folder = places::scratch_folder()?;
     let _guard = ogee_testkit::reaper::Reaper::of_folder(&folder)?;
-    let (repo, away, config) =
-        (folder.join("repo"), folder.join("away"), folder.join("snapclone.toml"));
+    let repo = folder.join("repo");
+    let away = folder.join("away");
+    let config = folder.join("snapclone.toml");
     let url = format!("file://{}", repo.display());
 
     // A boot reads nearly all of the small image. Add data that it never reads, not even ahead.

@@ -188,8 +188,8 @@ fn under_kills(guest: &mut Guest) -> Result<Hammer> {
     guest.0.wait_until("test -f /tmp/flood.over.0", PATIENCE)?;
     let bad = guest.0.run("cat /tmp/flood.bad")?;
     ensure!(bad.code != 0, "{}", bad.output);
-    let (rounds, longest) =
-        (guest.0.run_ok("cat /tmp/flood.0")?, hammer.longest_round(&mut guest.0)?);
+    let rounds = guest.0.run_ok("cat /tmp/flood.0")?;
+    let longest = hammer.longest_round(&mut guest.0)?;
     eprintln!(
         "{KILLS} kills of the server, one of the keeper: longest round {longest:?}, rounds of the other writers {rounds:?}"
     );

@@ -60,7 +60,8 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
         hammer.goes_on(&mut there).with_context(|| format!("after move {turn}"))?;
         vm.quit()?;
         backend.stop()?;
-        (vm, backend) = (there, next);
+        vm = there;
+        backend = next;
     }
     vm.run_ok("touch /tmp/flood.stop")?;
     vm.wait_until(

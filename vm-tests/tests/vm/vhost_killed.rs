@@ -229,7 +229,8 @@ fn every_request_is_answered_once_and_in_effect_once_over_kills_of_the_daemon() 
         let ring = Ring::start(&mut front, &guest, index, FEATURES);
         queues.push(Recorder::new(&guest, ring));
     }
-    let (mut left, mut pauses) = (0, Vec::new());
+    let mut left = 0;
+    let mut pauses = Vec::new();
     for kill in 0..kills {
         let end = clock::now() + Duration::from_millis(rng.random_range(5..150));
         while clock::now() < end {
@@ -263,7 +264,8 @@ fn every_request_is_answered_once_and_in_effect_once_over_kills_of_the_daemon() 
     }
     queues.iter_mut().try_for_each(Recorder::finish)?;
     pauses.sort_unstable();
-    let (median, longest) = (pauses[pauses.len() / 2], pauses[pauses.len() - 1]);
+    let median = pauses[pauses.len() / 2];
+    let longest = pauses[pauses.len() - 1];
     let answered: u64 = queues.iter().map(|queue| queue.answered).sum();
     eprintln!(
         "{kills} kills (seed {seed:#x}): {answered} requests answered, {left} were in flight at a kill, pause {median:?} in the median, {longest:?} at most"
@@ -306,7 +308,8 @@ impl Load {
                     queue.ring.index
                 );
                 if answered > 0 {
-                    (*last, idle) = (now, false);
+                    *last = now;
+                    idle = false;
                     self.answered.fetch_add(answered, Ordering::SeqCst);
                 }
             }
@@ -324,7 +327,8 @@ impl Load {
 
     /// Waits for some more answers.
     fn goes_on(&self) -> Result<()> {
-        let (from, deadline) = (self.answered.load(Ordering::SeqCst), clock::now() + PATIENCE);
+        let from = self.answered.load(Ordering::SeqCst);
+        let deadline = clock::now() + PATIENCE;
         while self.answered.load(Ordering::SeqCst) < from + 200 {
             ensure!(
                 clock::now() < deadline && !self.end.load(Ordering::SeqCst),
@@ -390,7 +394,9 @@ fn every_request_is_answered_once_and_in_effect_once_over_upgrades_without_a_rec
     let mut front = connect(&socket, &guest);
     let _inflight = Inflight::get(&mut front, QUEUES);
     let ((mut pauses, resubmitted), answered) = under_load(&mut front, &guest, &mut rng, |load| {
-        let (mut pauses, mut resubmitted, mut usual) = (Vec::new(), 0, Vec::new());
+        let mut pauses = Vec::new();
+        let mut resubmitted = 0;
+        let mut usual = Vec::new();
         for upgrade in 0..upgrades {
             load.longest();
             let begun = clock::now();

@@ -61,10 +61,11 @@ fn start(bed: &mut Bed, settings: &Settings) -> Result<()> {
 
 fn run(bed: &mut Bed, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
     let processes = bed.processes()?;
-    let (before, start) = (Moment::now(&processes, &settings.folder)?, clock::now());
+    let before = Moment::now(&processes, &settings.folder)?;
+    let start = clock::now();
     std::thread::sleep(Duration::from_secs((settings.runtime * LONGER).into()));
-    let (after, seconds) =
-        (Moment::now(&processes, &settings.folder)?, start.elapsed().as_secs_f64());
+    let after = Moment::now(&processes, &settings.folder)?;
+    let seconds = start.elapsed().as_secs_f64();
     let used = Used::between(&before, &after);
     let percent = |us: u64| us as f64 / 1e4 / seconds;
     let of = |kind: &str| {
@@ -79,6 +80,7 @@ fn run(bed: &mut Bed, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
         (RSS_MIB, rss.context("a chunkserver")? as f64 / f64::from(1 << 20)),
     ];
     let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
-    let (foreign_cpu, rss_bytes) = (used.foreign, rss_bytes(&processes));
+    let foreign_cpu = used.foreign;
+    let rss_bytes = rss_bytes(&processes);
     Ok(Run { seconds, foreign_cpu, rss_bytes, figures, ..Run::default() })
 }

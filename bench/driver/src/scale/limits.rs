@@ -25,7 +25,8 @@ pub(super) fn of_fastest(rows: &[(String, &Row)], cores: f64) -> Option<String> 
         }
         None => ": the way to the chunkserver and back".to_owned(),
     };
-    let (iops, cpu) = (thousands(row.iops), format!("{busy:.1} of {cores:.0} cores are busy"));
+    let iops = thousands(row.iops);
+    let cpu = format!("{busy:.1} of {cores:.0} cores are busy");
     Some(format!("{iops} a second at {name}, where {cpu}{limit} is the limit"))
 }
 
@@ -41,11 +42,9 @@ mod tests {
             flushes_per_1000: flushes,
             ..Row::default()
         };
-        let (slow, full, idle) = (
-            row(1000.0, 100.0, None),
-            row(10_000.0, 190.0, Some(100.0)),
-            row(10_000.0, 100.0, Some(100.0)),
-        );
+        let slow = row(1000.0, 100.0, None);
+        let full = row(10_000.0, 190.0, Some(100.0));
+        let idle = row(10_000.0, 100.0, Some(100.0));
         let said = |last: &Row| {
             of_fastest(&[("4".to_owned(), &slow), ("64".to_owned(), last)], 2.0).expect("rows")
         };

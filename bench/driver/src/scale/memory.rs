@@ -60,8 +60,8 @@ fn touch_pages(bed: &Bed, (from, to): (u64, u64), touch: Touch) -> Result<()> {
         let (_sdk, volume) = attach(bed.cluster()?, VOLUME).await?;
         let mut workers = JoinSet::new();
         for worker in 0..DEPTH {
-            let (volume, own) =
-                (volume.clone(), (from + worker..to).step_by(usize::try_from(DEPTH)?));
+            let volume = volume.clone();
+            let own = (from + worker..to).step_by(usize::try_from(DEPTH)?);
             workers.spawn(async move {
                 for at in own {
                     match touch {

@@ -45,7 +45,8 @@ fn dimensions() -> [Dimension; 4] {
     let deep = |(system, count): (&'static str, u32)| {
         (count.to_string(), system, [RANDWRITE_D32, RANDREAD_D32])
     };
-    let (copysets, servers) = (shapes::COPYSETS.map(deep), shapes::CHUNKSERVERS.map(deep));
+    let copysets = shapes::COPYSETS.map(deep);
+    let servers = shapes::CHUNKSERVERS.map(deep);
     [
         ("Queue depth", "depth", depths.collect()),
         ("Volumes, 64 IOs in flight on all together", "volumes", volumes.to_vec()),
@@ -71,7 +72,8 @@ impl Dimension {
     fn text(&self, rows: &[Row], cores: f64) -> String {
         let head = format!("{} | {WRITES} | flushes/1000 | {READS} | foreign | runs", self.column);
         let cells = |(name, system, [write, read]): &(String, &'static str, [Load; 2])| {
-            let (write, read) = (find(rows, system, write), find(rows, system, read));
+            let write = find(rows, system, write);
+            let read = find(rows, system, read);
             let foreign =
                 [write, read].into_iter().flatten().map(|row| row.foreign_cpu).fold(0.0, f64::max);
             let runs = [write, read].into_iter().flatten().map(|row| row.runs).min()?;
@@ -126,7 +128,8 @@ fn tail_text(rows: &[Row]) -> String {
     };
     let head =
         format!("random writes, depth 32 | {WRITES} | p99.9 | longest us | checkpoints | runs");
-    let (load, count) = (&RANDWRITE_D32, Some(tail::CHECKPOINT_COUNT));
+    let load = &RANDWRITE_D32;
+    let count = Some(tail::CHECKPOINT_COUNT);
     let all = vec![
         case("nothing beside them", tail::PLAIN, load, count),
         case("one of three disks 100 ms late with each flush", tail::SLOW_DISK, load, count),
@@ -162,7 +165,8 @@ fn copies_text(rows: &[Row]) -> String {
 fn stalls_text(rows: &[Row]) -> String {
     let case = |name: &str, system| {
         let row = find(rows, system, &VERIFIED)?;
-        let (median, longest) = (figure(row, stalls::LONGEST_S, 2), fixed(row.max_us / 1e6, 2));
+        let median = figure(row, stalls::LONGEST_S, 2);
+        let longest = fixed(row.max_us / 1e6, 2);
         Some(vec![name.to_owned(), median, longest, row.runs.to_string()])
     };
     let all = vec![
@@ -231,7 +235,9 @@ mod tests {
     fn row(system: &str, load: Load, iops: f64) -> Row {
         let names = [idle::CORE_PERCENT, stalls::LONGEST_S, copies::LONGEST_S, memory::MIB_PER_TIB];
         let figures = names.map(|name| (name.to_owned(), 0.25)).into();
-        let (system, load, cpu_us_per_io) = (system.to_owned(), load.name.to_owned(), Some(150.0));
+        let system = system.to_owned();
+        let load = load.name.to_owned();
+        let cpu_us_per_io = Some(150.0);
         Row {
             system,
             load,

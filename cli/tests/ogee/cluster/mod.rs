@@ -40,7 +40,8 @@ impl Cluster {
     /// Writes a configuration of snapclone that calls the repository so and does so many tasks at
     /// once.
     pub(crate) fn configure(&self, name: &str, (repository, tasks): (&str, usize)) {
-        let (mds, url) = (&self.mds, self.url());
+        let mds = &self.mds;
+        let url = self.url();
         let config = format!(
             "mds = {mds:?}\ntasks = {tasks}\n[[repository]]\nname = \"{repository}\"\nurl = \"{url}\"\n"
         );

@@ -250,7 +250,8 @@ fn hold_all<'a>(world: &'a World, round: &str, volumes: &mut Vec<String>) -> Hel
         volumes.push(volume);
     }
     for step in HYDRATE {
-        let (step, volume) = (format!("hydrate-{step}"), format!("{round}/lazy-{step}"));
+        let volume = format!("{round}/lazy-{step}");
+        let step = format!("hydrate-{step}");
         held.leave(
             &step,
             &["restore", &world.base, &volume],
@@ -265,7 +266,8 @@ fn hold_all<'a>(world: &'a World, round: &str, volumes: &mut Vec<String>) -> Hel
 /// One leader after the other carries a command out and dies, so that a snapclone repeats what is
 /// done already.
 fn leaders_die_before_they_answer(world: &World, volumes: &mut Vec<String>) {
-    let (cluster, start) = (&world.cluster, now());
+    let cluster = &world.cluster;
+    let start = now();
     let made = ["last/restored", "last/lazy"].map(str::to_owned);
     let lazy = [
         "restore",

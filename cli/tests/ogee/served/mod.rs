@@ -72,7 +72,8 @@ impl Served {
 
     /// Writes a configuration with the repository `main` and this.
     pub(crate) fn configure(&self, name: &str, more: &str) {
-        let (mds, repo) = (&self.mds, self.path("repo"));
+        let mds = &self.mds;
+        let repo = self.path("repo");
         let text = format!(
             "mds = [\"{mds}\"]\n{more}\n[[repository]]\nname = \"main\"\nurl = \"file://{}\"\n",
             repo.display()

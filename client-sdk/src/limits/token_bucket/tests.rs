@@ -244,7 +244,9 @@ fn drive(limits: VolumeLimits, ios: &[Io]) -> Vec<Duration> {
         at += Duration::from_micros(io.after_us);
         arrivals.push_back((i, at));
     }
-    let (mut now, mut due, mut turns) = (Duration::ZERO, None, 0);
+    let mut now = Duration::ZERO;
+    let mut due = None;
+    let mut turns = 0;
     while !arrivals.is_empty() || due.is_some() {
         turns += 1;
         assert!(turns < 20 * ios.len() + 100, "it looks again and again and nobody passes");
@@ -282,9 +284,11 @@ proptest! {
             let meter = Meter::new(limit).expect("limited");
             for bucket in std::iter::once(meter.sustained).chain(meter.peak) {
                 for (first, (from, _)) in passes.iter().enumerate() {
-                    let (mut sum, mut largest) = (0, 0);
+                    let mut sum = 0;
+                    let mut largest = 0;
                     for (at, cost) in &passes[first..] {
-                        (sum, largest) = (sum + parts(*cost), largest.max(parts(*cost)));
+                        sum = sum + parts(*cost);
+                        largest = largest.max(parts(*cost));
                         let allowed = bucket.rate * nanos(*at - *from) + bucket.capacity.max(largest);
                         prop_assert!(sum <= allowed, "{kind:?} {limit:?}: {sum} parts from {from:?} to {at:?}, {allowed} allowed");
                     }

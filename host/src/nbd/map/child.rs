@@ -96,7 +96,8 @@ fn first_line(
     stdout: &mut ChildStdout,
     stop: Option<&UnixStream>,
 ) -> std::io::Result<Option<String>> {
-    let (mut line, mut byte) = (vec![], [0]);
+    let mut line = vec![];
+    let mut byte = [0];
     while line.len() < READY_BYTES_MAX {
         let mut waits = vec![PollFd::new(&*stdout, PollFlags::IN)];
         waits.extend(stop.map(|stop| PollFd::new(stop, PollFlags::IN)));

@@ -76,7 +76,8 @@ impl System {
 
     /// Names and numbers (`major:minor`) of the device and its partitions.
     fn parts(&self, index: u32) -> Vec<(String, String)> {
-        let (block, name) = (self.block(index), format!("nbd{index}"));
+        let block = self.block(index);
+        let name = format!("nbd{index}");
         let number = |dir: &Path| read(&dir.join("dev")).trim().to_owned();
         let mut parts = vec![(name.clone(), number(&block))];
         for entry in entries(&block) {

@@ -118,7 +118,9 @@ pub(crate) fn keep(
     let system = System::default();
     let found = system.find(&plan.backend());
     let number = found.and_then(|_| plan.place.record()?.volume_id);
-    let (server, live, saved) = (None, vec![], None);
+    let server = None;
+    let live = vec![];
+    let saved = None;
     let mut keeper =
         Keeper { plan, kernel, system, stop, server, live, saved, number, _lock: lock };
     let (index, size_bytes) = match (found, plan.options.device) {
@@ -259,7 +261,8 @@ impl Keeper<'_> {
     /// Replaces as many dead sockets as the kernel currently accepts. Returns the device's size,
     /// which a new socket updates, or `None` if there is no such device any more.
     fn mend(&mut self, index: u32, mut size_bytes: u64) -> Result<Option<u64>> {
-        let (backend, has) = (self.plan.backend(), self.system.block_bytes(index));
+        let backend = self.plan.backend();
+        let has = self.system.block_bytes(index);
         while self.missing() > 0 {
             let (socket, negotiated) = self.connect()?;
             let options = self.attach_options(negotiated, has, &backend);
@@ -312,7 +315,8 @@ impl Keeper<'_> {
 
     fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>> {
         let MappingPlan { volume, options, place, cluster } = self.plan;
-        let (volume, connections) = (volume.to_string(), SERVER_CONNECTIONS.to_string());
+        let volume = volume.to_string();
+        let connections = SERVER_CONNECTIONS.to_string();
         let mut arguments =
             Vec::from(["nbd", "serve", &volume, "--mapped", "--socket"].map(OsString::from));
         arguments.push(place.socket().into());

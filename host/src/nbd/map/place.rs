@@ -280,7 +280,8 @@ mod tests {
     fn records_are_listed_by_device_and_damaged_ones_are_left_out() {
         let dir = tempfile::tempdir().expect("a folder");
         assert_eq!(records(&dir.path().join("none")).expect("none"), []);
-        let (first, second) = (record("b", 0), record("a", 1));
+        let first = record("b", 0);
+        let second = record("a", 1);
         for written in [&second, &first] {
             MappingFiles::of(dir.path(), &written.volume).save(written).expect("saved");
         }

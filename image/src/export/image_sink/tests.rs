@@ -42,7 +42,8 @@ async fn both_formats_hold_the_device_and_are_sparse() {
     let bytes =
         device().await.read(0, u32::try_from(SIZE).expect("fits")).await.expect("read").to_vec();
     std::fs::write(&expected, &bytes).expect("written");
-    let (raw, qcow2) = (dir.path().join("a.raw"), dir.path().join("a.qcow2"));
+    let raw = dir.path().join("a.raw");
+    let qcow2 = dir.path().join("a.qcow2");
 
     let data_bytes = export(ImageSink::raw(new(&raw), &raw, SIZE as u64).expect("started")).await;
     assert_eq!(data_bytes, 49 * 4096 + 4096, "the runs of non-zero pages");
@@ -51,7 +52,8 @@ async fn both_formats_hold_the_device_and_are_sparse() {
     assert!(meta.blocks() * 512 < 1 << 20, "{} blocks for a mostly empty file", meta.blocks());
 
     export(ImageSink::qcow2(new(&qcow2), &qcow2, SIZE as u64)).await;
-    let (qcow2, expected) = (qcow2.to_str().expect("UTF-8"), expected.to_str().expect("UTF-8"));
+    let qcow2 = qcow2.to_str().expect("UTF-8");
+    let expected = expected.to_str().expect("UTF-8");
     qemu_img(&["check", "-f", "qcow2", qcow2]);
     qemu_img(&["compare", "-f", "raw", "-F", "qcow2", expected, qcow2]);
     assert!(std::fs::metadata(qcow2).expect("stat").len() < 1 << 20);

@@ -105,7 +105,8 @@ proptest! {
             file.write_all_at(&vec![byte; len], at).expect("written");
         }
         let qcow2 = dir.path().join("a.qcow2");
-        let (from, to) = (raw.to_str().expect("UTF-8"), qcow2.to_str().expect("UTF-8"));
+        let from = raw.to_str().expect("UTF-8");
+        let to = qcow2.to_str().expect("UTF-8");
         let done = std::process::Command::new("qemu-img")
             .args(["convert", "-f", "raw", "-O", "qcow2", "-c", from, to]).status().expect("qemu-img runs");
         prop_assert!(done.success());

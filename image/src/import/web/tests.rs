@@ -39,7 +39,8 @@ impl Server {
                     }
                     None => Box::new(stream),
                 };
-                let (mut head, mut byte) = (vec![], [0]);
+                let mut head = vec![];
+                let mut byte = [0];
                 while !head.ends_with(b"\r\n\r\n") && stream.read(&mut byte).is_ok_and(|n| n == 1) {
                     head.push(byte[0]);
                 }
@@ -100,8 +101,10 @@ fn wanted(head: &str) -> Option<(usize, String)> {
 
 /// The rest of a file from byte `start` on.
 fn part(headers: &str, body: &[u8], start: usize) -> Vec<u8> {
-    let (rest, total) = (&body[start..], body.len());
-    let (len, last) = (rest.len(), total - 1);
+    let rest = &body[start..];
+    let total = body.len();
+    let len = rest.len();
+    let last = total - 1;
     let head = format!(
         "HTTP/1.1 206 Partial Content\r\nContent-Length: {len}\r\n\
          Content-Range: bytes {start}-{last}/{total}\r\n{headers}\r\n"
@@ -249,7 +252,8 @@ fn an_address_that_is_over_is_asked_for_again() {
 #[test]
 fn only_authorities_of_this_host_are_trusted() {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).expect("made");
-    let (certificate, key) = (made.cert.der().clone(), made.signing_key.serialize_der());
+    let certificate = made.cert.der().clone();
+    let key = made.signing_key.serialize_der();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -159,7 +159,8 @@ fn take_row_key(f: &mut FieldReader<'_>) -> Result<RowKey> {
 }
 
 fn take_bound(f: &mut FieldReader<'_>) -> Result<Option<RowKey>> {
-    let (is_some, key) = (f.u8()? == 1, take_row_key(f)?);
+    let is_some = f.u8()? == 1;
+    let key = take_row_key(f)?;
     Ok(is_some.then_some(key))
 }
 
@@ -205,7 +206,9 @@ impl FetchRequest {
         open("fetch request", message, |f| match f.u8()? {
             1 => Ok(Self::List { from: ChunkIndex(f.u32()?), to: ChunkIndex(f.u32()?) }),
             2 => {
-                let (from_row, version, from_index) = (f.u8()?, take_version(f)?, f.u64()?);
+                let from_row = f.u8()?;
+                let version = take_version(f)?;
+                let from_index = f.u64()?;
                 Ok(Self::Rows { version, from_index, from_row })
             }
             3 => Ok(Self::Row { row: f.u8()?, version: take_version(f)? }),
@@ -330,11 +333,14 @@ impl DigestsAnswer {
     pub fn decode(message: &[u8]) -> Result<Self> {
         open("digests of rows", message, |f| {
             let complete = f.u8()? == 1;
-            let (before, after) = (f.u64()?, f.u64()?);
+            let before = f.u64()?;
+            let after = f.u64()?;
             let mut rows: Vec<RowDigest> = vec![];
             for _ in 0..f.count(DIGEST_BYTES)? {
-                let (key, last_index) = (take_row_key(f)?, f.u64()?);
-                let (has, crc) = (f.u8()? == 1, f.u32()?);
+                let key = take_row_key(f)?;
+                let last_index = f.u64()?;
+                let has = f.u8()? == 1;
+                let crc = f.u32()?;
                 if rows.last().is_some_and(|last| last.key >= key) {
                     return Err(f.error());
                 }
@@ -381,7 +387,8 @@ pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable> {
         let mut layers = LayerTable::default();
         let mut before: Option<(LayerId, LayerInfo)> = None;
         for _ in 0..f.count(27)? {
-            let (layer, mut info) = (LayerId(f.u64()?), LayerInfo::take(f)?);
+            let layer = LayerId(f.u64()?);
+            let mut info = LayerInfo::take(f)?;
             if let Some((_, spans)) = before.take_if(|(same, _)| *same == layer) {
                 info.merged = spans.merged;
                 info.merged.add_ancestors(&spans.chain);

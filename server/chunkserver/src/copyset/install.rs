@@ -315,7 +315,8 @@ impl CopysetStore {
     async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<()> {
         let gate = self.gate.lock().await;
         let work = Arc::new((self.column_change(&gate, &draft), draft));
-        let (store, flush) = (Arc::clone(self), Arc::clone(&work));
+        let store = Arc::clone(self);
+        let flush = Arc::clone(&work);
         blocking(move || store.flush_files(flush.0.files.iter(), flush.0.created)).await?;
         let (change, draft) = &*work;
         self.write_batch(self.column_batch(change, draft)).await?;

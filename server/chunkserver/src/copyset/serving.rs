@@ -323,7 +323,8 @@ impl RowMap {
         newer: Option<&NewerVersions>,
         row: u8,
     ) -> Self {
-        let (mut map, mut wanted) = (Self::default(), PageSet::ALL);
+        let mut map = Self::default();
+        let mut wanted = PageSet::ALL;
         // Versions come newest first, so those newer than the moment precede all others.
         for version in rows.state.sources(view) {
             let is_newer = newer.is_some_and(|newer| newer.has(version));
@@ -364,8 +365,9 @@ impl CopysetStore {
         since: Option<Ancestor>,
     ) -> Result<PageMapReply, ReadError> {
         let newer = since.map(|moment| NewerVersions::than(view, moment));
-        let (mut data, mut zero, mut changed) =
-            (ChunkPages::none(), ChunkPages::none(), ChunkPages::none());
+        let mut data = ChunkPages::none();
+        let mut zero = ChunkPages::none();
+        let mut changed = ChunkPages::none();
         for row in (0..16u8).take(ROWS_PER_CHUNK as usize) {
             let map = self.with_loaded_rows(|rows| RowMap::of(rows, view, newer.as_ref(), row));
             let map = map.await.map_err(ReadError::of_store)?;

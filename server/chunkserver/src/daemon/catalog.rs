@@ -41,7 +41,8 @@ impl Catalog {
         self.pieces.clear();
         let get = |key: &[u8]| self.meta.get(TABLE_CATALOG, key).ok().flatten();
         let list = get(&[])?;
-        let (keys, mut bytes) = (list.as_chunks::<8>().0, vec![]);
+        let keys = list.as_chunks::<8>().0;
+        let mut bytes = vec![];
         for key in keys {
             bytes.extend(get(key)?);
         }
@@ -53,7 +54,9 @@ impl Catalog {
 
     /// Replaces the content, which is durable by the next checkpoint at the latest. Blocks.
     pub(super) fn write(&mut self, mut bytes: &[u8]) -> Result<(), StoreError> {
-        let (old, mut keys, mut batch) = (std::mem::take(&mut self.pieces), vec![], Batch::new());
+        let old = std::mem::take(&mut self.pieces);
+        let mut keys = vec![];
+        let mut batch = Batch::new();
         if old.is_empty() {
             batch.delete_range(TABLE_CATALOG, &[], None);
         }
@@ -80,7 +83,8 @@ impl Catalog {
 
 /// Length of the first piece, by a gear hash: each cut depends on the 64 bytes before it.
 fn first_cut(bytes: &[u8]) -> usize {
-    let (mut hash, end) = (0_u64, bytes.len().min(PIECE_BYTES_MAX));
+    let mut hash = 0_u64;
+    let end = bytes.len().min(PIECE_BYTES_MAX);
     let is_cut = |at: &usize| {
         let gear = (u64::from(bytes[*at]) + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         hash = (hash << 1).wrapping_add(gear ^ (gear >> 29));

@@ -169,7 +169,9 @@ impl IdentityClaim {
             return Ok(ClaimReply::Wait);
         }
         let cluster = reply.cluster[..].try_into().unwrap_or_default();
-        let (id, older_than, accepted) = (ChunkserverId(reply.id), reply.promised, reply.accepted);
+        let id = ChunkserverId(reply.id);
+        let older_than = reply.promised;
+        let accepted = reply.accepted;
         Ok(ClaimReply::Granted(IdentityGrant { id, cluster, older_than, accepted }))
     }
 
@@ -208,8 +210,8 @@ impl IdentityClaim {
         let grant = self.ask_until_known(&self.request).await?;
         let known = Superblock { id: grant.id, cluster: grant.cluster, ..superblock };
         known.store(dir, &self.config.data_dir)?;
-        (self.request.id, self.request.cluster) =
-            (known.id.0, Bytes::copy_from_slice(&known.cluster));
+        self.request.id = known.id.0;
+        self.request.cluster = Bytes::copy_from_slice(&known.cluster);
         Ok(known)
     }
 }

@@ -146,7 +146,8 @@ impl Control {
             tracing::error!(error = &error as &dyn std::error::Error, "make copyset replicas");
         }
         for nobodys in &reply.drop {
-            let (copyset, replica) = (CopysetId(nobodys.copyset), ReplicaId(nobodys.replica));
+            let copyset = CopysetId(nobodys.copyset);
+            let replica = ReplicaId(nobodys.replica);
             tokio::spawn(self.copysets.clone().drop_replica(copyset, replica));
         }
         if let Err(error) = self.copysets.join(&reply.join).await {
@@ -154,7 +155,8 @@ impl Control {
         }
         self.copysets.limit_moves(&reply.join);
         for order in &reply.hand_over {
-            let (copyset, heir) = (CopysetId(order.copyset), ReplicaId(order.replica));
+            let copyset = CopysetId(order.copyset);
+            let heir = ReplicaId(order.replica);
             if let Some(hosted) = self.copysets.get(copyset).filter(|h| h.group.is_leader()) {
                 tracing::info!(%copyset, to = %heir, "the lead is handed over");
                 tokio::spawn(async move { hosted.group.transfer_leader(heir).await });

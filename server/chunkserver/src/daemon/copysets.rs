@@ -467,7 +467,9 @@ mod tests {
 
     #[test]
     fn an_order_to_delete_another_replica_keeps_the_broken_one() {
-        let (mut table, copyset, replica) = (Replicas::default(), CopysetId(1), ReplicaId(7));
+        let mut table = Replicas::default();
+        let copyset = CopysetId(1);
+        let replica = ReplicaId(7);
         table.broken.insert(copyset, BrokenReplica { replica, why: String::new() });
         assert!(!table.remove_broken(copyset, ReplicaId(6)));
         assert!(table.remove_broken(copyset, replica));

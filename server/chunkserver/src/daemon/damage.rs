@@ -16,7 +16,8 @@ const FILE: &str = "damaged";
 
 pub(super) fn refuse_damaged(dir: &DataDir, path: &Path) -> Result<(), DaemonError> {
     if dir.holds(FILE) {
-        let (verb, why) = ("use data directory with", DaemonErrorReason::Condemned);
+        let verb = "use data directory with";
+        let why = DaemonErrorReason::Condemned;
         return Err(DaemonErrorKind::DataDir.error(verb, &path.join(FILE), why));
     }
     Ok(())

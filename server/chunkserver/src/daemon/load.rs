@@ -32,7 +32,8 @@ impl LoadMeter {
 
     /// Totals since the start of the process.
     pub(super) fn report(&self, store: &ChunkStore) -> DiskLoad {
-        let (log, counters) = (self.wal.stats(), &store.counters);
+        let log = self.wal.stats();
+        let counters = &store.counters;
         DiskLoad {
             micros: clock::micros(self.started.elapsed()),
             lag: Some(*self.lag.lock()),

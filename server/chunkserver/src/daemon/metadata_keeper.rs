@@ -123,7 +123,8 @@ impl MetadataKeeper {
         if self.known.lock().seen.as_ref() == Some(mark) {
             return Ok(());
         }
-        let (dir, bytes) = (self.dir.clone(), encode_mark(mark));
+        let dir = self.dir.clone();
+        let bytes = encode_mark(mark);
         let written =
             ogee_common::sim::spawn_blocking(move || dir.write_small(MARK_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
@@ -170,7 +171,8 @@ impl MetadataKeeper {
             .map_err(|_| Status::data_loss("a copy without cluster"))?;
         let mark = first.mark.clone().unwrap_or_default();
         let copy = MetadataCopy { cluster, mark, taken_unix_ms: first.taken_unix_ms, pages };
-        let (dir, catalog) = (self.dir.clone(), self.catalog.clone());
+        let dir = self.dir.clone();
+        let catalog = self.catalog.clone();
         let write = move || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
             let bytes = copy.encode();
             // Write the file first, so that a full disk fails before the store is touched.
@@ -186,7 +188,8 @@ impl MetadataKeeper {
 
     /// Reads the copy, falling back to the catalog; `None` if neither is intact.
     pub(super) async fn copy_bytes(&self) -> Option<Bytes> {
-        let (dir, catalog) = (self.dir.clone(), self.catalog.clone());
+        let dir = self.dir.clone();
+        let catalog = self.catalog.clone();
         let file = move || {
             let bytes = Bytes::from(dir.read_small(COPY_FILE, COPY_BYTES_MAX).ok()??);
             MetadataCopy::decode(&bytes).is_ok().then_some(bytes)

@@ -62,7 +62,8 @@ impl Figures for Metrics {
 
 impl Metrics {
     fn log(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (log, pressure) = (self.wal.stats(), self.wal.pressure());
+        let log = self.wal.stats();
+        let pressure = self.wal.pressure();
         page.counter("wal_flushes", "Durable writes of the log, one batch each", log.flushes)?;
         page.counter("wal_written_bytes", "Bytes written to the log, padding included", log.bytes)?;
         page.counter("wal_records", "Records in durable batches", log.records)?;
@@ -93,7 +94,8 @@ impl Metrics {
     }
 
     fn chunks(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (store, c) = (&self.control.store, &self.control.store.counters);
+        let store = &self.control.store;
+        let c = &self.control.store.counters;
         let gauge = |n: &AtomicUsize| count(n.load(Ordering::Relaxed));
         let meaning = "Checkpoints of copysets that wrote something";
         page.counter("store_checkpoints", meaning, get(&c.checkpoints))?;
@@ -125,7 +127,8 @@ impl Metrics {
     }
 
     fn scrubs(&self, page: &mut Page<'_>) -> fmt::Result {
-        let (c, now) = (&self.control.store.counters, self.control.scrub.report());
+        let c = &self.control.store.counters;
+        let now = self.control.scrub.report();
         let meaning = "Pages that scrubs have read and verified";
         page.counter("scrub_pages", meaning, get(&c.scrubbed_pages))?;
         let meaning = "Pages that scrubs found not to match their checksum";

@@ -71,9 +71,11 @@ impl Moves {
         if !hosted.group.is_leader() || !self.0.lock().insert(hosted.copyset) {
             return;
         }
-        let (process, this) = (added.chunkserver, self.clone());
-        let (added, removed, cancel) =
-            (ReplicaId(added.replica), ReplicaId(order.removed), order.cancel);
+        let process = added.chunkserver;
+        let this = self.clone();
+        let added = ReplicaId(added.replica);
+        let removed = ReplicaId(order.removed);
+        let cancel = order.cancel;
         tokio::spawn(async move {
             let step = next(&state(&hosted, added), added, removed, cancel);
             if step != MoveStep::Wait {

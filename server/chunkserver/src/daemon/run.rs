@@ -99,7 +99,8 @@ impl Process {
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
         let (dir, superblock, listener, claim, keeper) =
             take_place(config, options, mds.clone()).await?;
-        let (own, cluster) = (superblock.id.0, superblock.cluster);
+        let own = superblock.id.0;
+        let cluster = superblock.cluster;
         let (meta, wal) = open_stores(&dir, &path).await?;
         let book = Arc::new(PeerBook::default());
         book.restore(load_book(&*meta));
@@ -161,7 +162,8 @@ impl Process {
     }
 
     async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), DaemonError> {
-        let (control, path) = (&self.control, &self.path);
+        let control = &self.control;
+        let path = &self.path;
         let Control { dir, store, copysets, copying, .. } = &**control;
         let mut tasks = JoinSet::new();
         tasks.spawn(reclaiming::run(copysets.clone(), copying.clone()));

@@ -157,7 +157,8 @@ impl Schedule {
         self.turn_bytes = log_bytes;
         let interval =
             if sim::running() { CHECKPOINT_INTERVAL_SIMULATED } else { CHECKPOINT_INTERVAL };
-        let (mut due, mut in_line) = (vec![], vec![]);
+        let mut due = vec![];
+        let mut in_line = vec![];
         for c in copysets {
             let fresh = LastCheckpoint { applied: c.applied, log_bytes, at: now };
             let last = self.last.entry(c.copyset).or_insert(fresh);
@@ -165,7 +166,8 @@ impl Schedule {
             if entries == 0 {
                 last.log_bytes = log_bytes;
             }
-            let (since_bytes, lag) = (last.log_bytes, log_bytes - last.log_bytes);
+            let since_bytes = last.log_bytes;
+            let lag = log_bytes - last.log_bytes;
             let is_old = entries >= CHECKPOINT_ENTRIES
                 || (entries > 0 && now.saturating_duration_since(last.at) >= interval);
             let because = |reason| DueCheckpoint { reason, since_bytes, copyset: c.copyset };
@@ -251,8 +253,10 @@ mod tests {
 
     #[test]
     fn a_burst_is_checkpointed_when_it_is_over_until_the_next_begins() {
-        let (mut schedule, now) = (Schedule::default(), clock::now());
-        let (idle, busy) = ([copyset(1, 0), copyset(2, 0)], [copyset(1, 9), copyset(2, 9)]);
+        let mut schedule = Schedule::default();
+        let now = clock::now();
+        let idle = [copyset(1, 0), copyset(2, 0)];
+        let busy = [copyset(1, 9), copyset(2, 9)];
         assert_eq!(schedule.turn(now, 0, &idle), []);
         for mib in [31, 31, 100, 200] {
             assert_eq!(schedule.turn(now, mib * MIB, &busy), [], "{mib} MiB");
@@ -266,7 +270,8 @@ mod tests {
 
     #[test]
     fn a_copyset_does_not_lag_while_it_is_idle() {
-        let (mut schedule, now) = (Schedule::default(), clock::now());
+        let mut schedule = Schedule::default();
+        let now = clock::now();
         for (mib, applied, due) in [(0, 0, 0), (1000, 0, 0), (1255, 1, 0), (1256, 1, 1)] {
             assert_eq!(schedule.turn(now, mib * MIB, &[copyset(1, applied)]).len(), due, "{mib}");
         }
@@ -274,7 +279,8 @@ mod tests {
 
     #[test]
     fn steps_grow_with_the_lag_and_a_needed_checkpoint_goes_first() {
-        let (mut schedule, now) = (Schedule::default(), clock::now());
+        let mut schedule = Schedule::default();
+        let now = clock::now();
         schedule.turn(now, 0, &[copyset(1, 0), copyset(2, 0)]);
         let asking = CheckpointCandidate { asks: true, ..copyset(2, 9) };
         let due = schedule.turn(now, LAG_DUE, &[copyset(1, 9), asking]);
@@ -285,7 +291,8 @@ mod tests {
 
     #[test]
     fn idle_copysets_rest_and_busy_ones_come_due_by_age_and_count() {
-        let (mut schedule, start) = (Schedule::default(), clock::now());
+        let mut schedule = Schedule::default();
+        let start = clock::now();
         let mut turn = |seconds: u64, a, b| {
             schedule.make_all(
                 start + Duration::from_secs(seconds),
@@ -305,7 +312,8 @@ mod tests {
     /// turn, and none falls far behind.
     #[test]
     fn under_load_checkpoints_are_spread_evenly() {
-        let (mut schedule, start) = (Schedule::default(), clock::now());
+        let mut schedule = Schedule::default();
+        let start = clock::now();
         let mut checkpointed = HashMap::from([(0, 0); 0]);
         let mut most = 0;
         for turn in 0..1000u64 {
@@ -325,7 +333,8 @@ mod tests {
 
     #[test]
     fn a_fast_load_is_not_held_to_one_per_turn() {
-        let (mut schedule, start) = (Schedule::default(), clock::now());
+        let mut schedule = Schedule::default();
+        let start = clock::now();
         schedule.make_all(start, 0, &[copyset(1, 0), copyset(2, 0)]);
         let due = schedule.make_all(start, 600 * MIB, &[copyset(1, 9), copyset(2, 9)]);
         assert_eq!(due, [CopysetId(1), CopysetId(2)]);
@@ -333,7 +342,8 @@ mod tests {
 
     #[test]
     fn what_holds_a_long_log_is_checkpointed() {
-        let (mut schedule, now) = (Schedule::default(), clock::now());
+        let mut schedule = Schedule::default();
+        let now = clock::now();
         let holding = CheckpointCandidate { holds: true, ..copyset(1, 5) };
         assert_eq!(schedule.make_all(now, 0, &[holding, copyset(2, 5)]), [CopysetId(1)]);
         assert_eq!(schedule.make_all(now, 0, &[copyset(1, 5)]), []);

@@ -134,7 +134,8 @@ impl Scrub {
             started_unix_ms: clock::unix_ms(),
             ..ScrubProgress::default()
         });
-        let (pace, progress) = (Pace::new(bytes_per_second), Mutex::new(progress));
+        let pace = Pace::new(bytes_per_second);
+        let progress = Mutex::new(progress);
         Arc::new(Self { depth, copysets, meta, pace, interval, progress, wake: Notify::new() })
     }
 
@@ -171,7 +172,8 @@ impl Scrub {
         }
         if order.cancel {
             let mut p = self.progress.lock();
-            (p.order, p.running) = (order.id, false);
+            p.order = order.id;
+            p.running = false;
             tracing::info!(target: "scrub", done_rows = p.done_rows, "scrub cancelled");
         } else {
             self.begin(order.id, order.layers.clone());
@@ -301,7 +303,8 @@ impl Scrub {
             tracing::warn!(target: "scrub", copyset = %hosted.copyset, "a replica is not in order and is not scrubbed");
             let mut p = self.progress.lock();
             p.skipped += 1;
-            (p.copyset, p.after) = (next(hosted.copyset), None);
+            p.copyset = next(hosted.copyset);
+            p.after = None;
         }
     }
 
@@ -311,7 +314,8 @@ impl Scrub {
         if hosted.has_failed() {
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             p.skipped += 1;
-            (p.copyset, p.after) = (next(hosted.copyset), None);
+            p.copyset = next(hosted.copyset);
+            p.after = None;
             return ScrubStep::Done;
         }
         if !hosted.group.has_caught_up().await {
@@ -321,7 +325,8 @@ impl Scrub {
         let (after, rows) = self.rows_after(&hosted, after);
         if rows.is_empty() {
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
-            (p.copyset, p.after) = (next(hosted.copyset), None);
+            p.copyset = next(hosted.copyset);
+            p.after = None;
             return if p.copyset == u32::MAX { ScrubStep::End } else { ScrubStep::Done };
         }
         match self.compare(order, &hosted, after, rows.last().copied()).await {
@@ -336,7 +341,8 @@ impl Scrub {
         if self.depth == Depth::Light {
             self.pace.pass(rows.len() * ROW_MEMORY_BYTES).await;
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
-            (p.copyset, p.after) = (hosted.copyset.0, rows.last().copied().map(place_of));
+            p.copyset = hosted.copyset.0;
+            p.after = rows.last().copied().map(place_of);
             p.done_rows += rows.len() as u64;
             return ScrubStep::Done;
         }
@@ -356,7 +362,8 @@ impl Scrub {
             drop(portion);
             {
                 let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
-                (p.copyset, p.after) = (hosted.copyset.0, Some(place_of(row)));
+                p.copyset = hosted.copyset.0;
+                p.after = Some(place_of(row));
                 p.done_rows += 1;
                 p.pages += u64::from(done.pages);
                 p.bad += u64::from(done.bad);
@@ -426,7 +433,8 @@ impl Scrub {
         if !p.running {
             return;
         }
-        (p.running, p.finished_unix_ms) = (false, clock::unix_ms());
+        p.running = false;
+        p.finished_unix_ms = clock::unix_ms();
         tracing::info!(target: "scrub", depth = ?self.depth, pages = p.pages, bad = p.bad, mended = p.mended, different = p.different, uncompared = p.uncompared, skipped = p.skipped, "scrub finished");
     }
 }

@@ -45,7 +45,8 @@ impl Upkeep {
         let mut saved = self.control.book.all();
         let mut budget =
             LogBudget::new(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
-        let (mut written, mut quiet) = (0, 0u32);
+        let mut written = 0;
+        let mut quiet = 0u32;
         let mut began = clock::now();
         for turn in 0u64.. {
             // Long checkpoints follow each other without a gap, which keeps the disk's load even.

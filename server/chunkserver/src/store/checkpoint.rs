@@ -108,9 +108,11 @@ impl CopysetStore {
     }
 
     async fn carry_out(self: &Arc<Self>, work: &Arc<CheckpointWork>) -> Result<()> {
-        let (store, flush) = (Arc::clone(self), Arc::clone(work));
+        let store = Arc::clone(self);
+        let flush = Arc::clone(work);
         blocking(move || store.flush(&flush)).await?;
-        let (store, write) = (Arc::clone(self), Arc::clone(work));
+        let store = Arc::clone(self);
+        let write = Arc::clone(work);
         let mut batch = blocking(move || Ok(store.checkpoint_batch(&write))).await?;
         {
             let _alone = self.recovering.lock().await;

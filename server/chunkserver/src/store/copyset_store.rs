@@ -494,7 +494,8 @@ impl CopysetStore {
     /// Writes a batch durably on the blocking pool, waiting for space if need be.
     pub(crate) async fn write_batch(self: &Arc<Self>, batch: Batch) -> Result<()> {
         self.retry_when_full(|| {
-            let (store, batch) = (Arc::clone(self), batch.clone());
+            let store = Arc::clone(self);
+            let batch = batch.clone();
             blocking(move || Ok(store.process.meta.write(batch, Durability::Synced)?))
         })
         .await

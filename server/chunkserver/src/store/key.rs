@@ -79,7 +79,9 @@ impl VersionKey {
             let part = parts.next().filter(|p| p.len() == digits)?;
             u64::from_str_radix(part, 16).ok()
         };
-        let (chunk, layer, seq) = (hex(8)?, hex(16)?, hex(16)?);
+        let chunk = hex(8)?;
+        let layer = hex(16)?;
+        let seq = hex(16)?;
         if parts.next().is_some() {
             return None;
         }

@@ -320,7 +320,8 @@ impl LayerInfo {
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let gone = fields.u8()? == 1;
         let depth = usize::from(fields.u16()?);
-        let (fence, min_seq) = (AttachEpoch(fields.u64()?), VolumeSeq(fields.u64()?));
+        let fence = AttachEpoch(fields.u64()?);
+        let min_seq = VolumeSeq(fields.u64()?);
         if depth > ANCESTRY_DEPTH_MAX {
             return Err(fields.error());
         }
@@ -384,7 +385,8 @@ mod tests {
 
     #[test]
     fn a_layer_sealed_for_good_fences_every_attach_and_is_still_read() {
-        let (mut t, term) = (LayerTable::default(), Term(1));
+        let mut t = LayerTable::default();
+        let term = Term(1);
         t.open(&open(5, 2, &[]), term).expect("opened");
         t.admit_write(&at(5, 2, 1), term).expect("admitted");
         let good = SealHead { layer: LayerId(7), seq: SEALED_FOR_GOOD };

@@ -68,7 +68,8 @@ impl MergedSeqs {
     }
 
     fn add(&mut self, span: RangeInclusive<u64>) {
-        let (first, last) = (*span.start(), *span.end());
+        let first = *span.start();
+        let last = *span.end();
         // Coalesce overlapping and adjacent spans.
         let from = self.0.partition_point(|known| known.end().saturating_add(1) < first);
         let to = self.0.partition_point(|known| *known.start() <= last.saturating_add(1));
@@ -89,7 +90,8 @@ impl MergedSeqs {
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let mut merged = Self::default();
         while !fields.rest().is_empty() {
-            let (first, last) = (fields.u64()?, fields.u64()?);
+            let first = fields.u64()?;
+            let last = fields.u64()?;
             if first > last {
                 return Err(fields.error());
             }
@@ -140,7 +142,9 @@ mod tests {
     proptest! {
         #[test]
         fn agrees_with_a_plain_set(orders in prop::collection::vec((0u64..40, 2u64..12), 0..12)) {
-            let (mut merged, mut plain, mut other) = (MergedSeqs::default(), BTreeSet::new(), MergedSeqs::default());
+            let mut merged = MergedSeqs::default();
+            let mut plain = BTreeSet::new();
+            let mut other = MergedSeqs::default();
             for (after, width) in orders {
                 let order = order((after, after + width));
                 let seqs = after + 1..after + width;

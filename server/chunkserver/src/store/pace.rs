@@ -131,7 +131,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn work_beside_guests_is_followed_by_a_rest() {
-        let (pace, guests) = (Pace::new(0), GuestActivity::default());
+        let pace = Pace::new(0);
+        let guests = GuestActivity::default();
         let work = async |served: bool, time: Duration| {
             let portion = pace.work(&guests);
             if served {
@@ -167,7 +168,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_a_rate_nothing_waits() {
-        let (pace, start) = (Pace::new(0), clock::now());
+        let pace = Pace::new(0);
+        let start = clock::now();
         for _ in 0..100 {
             pace.pass(usize::MAX).await;
         }

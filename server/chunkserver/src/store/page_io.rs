@@ -110,7 +110,8 @@ impl CopysetStore {
     async fn fill(&self, sources: Vec<PageSource>, first: u32) -> Result<PagesRead> {
         // Zero-fill only the gaps between reads.
         let mut bytes = BytesMut::with_capacity(sources.len() * PAGE);
-        let (mut cold, mut failed) = (vec![], vec![]);
+        let mut cold = vec![];
+        let mut failed = vec![];
         let warn = |e: DiskError| {
             tracing::warn!(copyset = self.id.0, error = &e as &dyn Error, "read of a page failed");
         };
@@ -258,7 +259,8 @@ impl CopysetStore {
     ) -> SmallVec<[(u64, &'a [u8]); 3]> {
         let mut placed = SmallVec::with_capacity(pieces.len());
         for (first, bytes) in pieces {
-            let (mut page, mut rest) = (*first, *bytes);
+            let mut page = *first;
+            let mut rest = *bytes;
             while !rest.is_empty() {
                 let (row, at) = row_of(page);
                 let second = self.second_plane(loaded, version.row(row));

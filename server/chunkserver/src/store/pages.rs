@@ -139,7 +139,8 @@ mod tests {
         #[test]
         fn agrees_with_a_set(a in prop::collection::btree_set(0u32..256, 0..40), b in prop::collection::btree_set(0u32..256, 0..40)) {
             let set = |s: &BTreeSet<u32>| { let mut out = PageSet::EMPTY; s.iter().for_each(|p| out.insert(*p)); out };
-            let (x, y) = (set(&a), set(&b));
+            let x = set(&a);
+            let y = set(&b);
             prop_assert_eq!(x.union(y).iter().collect::<BTreeSet<_>>(), &a | &b);
             prop_assert_eq!(x.intersection(y).iter().collect::<BTreeSet<_>>(), &a & &b);
             prop_assert_eq!(x.minus(y).iter().collect::<BTreeSet<_>>(), &a - &b);

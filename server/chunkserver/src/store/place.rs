@@ -299,7 +299,8 @@ impl CopysetStore {
         is_leader: bool,
     ) -> Vec<Option<Bytes>> {
         let mut references = vec![None; commands.len()];
-        let (mut jobs, mut files) = (vec![], PlacementFiles::default());
+        let mut jobs = vec![];
+        let mut files = PlacementFiles::default();
         {
             // An entry holds the gate while it waits for space. That must not block the shared log.
             let Ok(gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
@@ -347,7 +348,8 @@ impl CopysetStore {
             self.state().places_directly = jobs.iter().any(|job| !job.is_cached);
         }
         if !jobs.is_empty() {
-            let (store, jobs) = (Arc::clone(self), Arc::new(jobs));
+            let store = Arc::clone(self);
+            let jobs = Arc::new(jobs);
             let work = Arc::clone(&jobs);
             let written = blocking(move || {
                 store.write_placed(&work, &mut files)?;
@@ -465,8 +467,8 @@ impl CopysetStore {
             let first = pages_of(&job.placement.head.at).start;
             for (run, second) in job.placement.runs() {
                 let at = (run.start - first) as usize * PAGE;
-                let (data, to) =
-                    (&job.data[at..][..run.len() * PAGE], offset_of(run.start, second));
+                let data = &job.data[at..][..run.len() * PAGE];
+                let to = offset_of(run.start, second);
                 // The other plane's copy is about to be replaced. Its memory can take the new one.
                 file.drop_cached(offset_of(run.start, !second), data.len() as u64);
                 if job.is_cached { file.write_at(data, to)? } else { file.write_direct(data, to)? }
@@ -526,7 +528,8 @@ impl CopysetStore {
     /// Whether an in-place write or zero would destroy placed data that no checkpoint covers yet.
     #[must_use]
     pub fn must_settle(&self, at: &LayerHead) -> bool {
-        let (version, state) = (Self::target(at), self.state());
+        let version = Self::target(at);
+        let state = self.state();
         // A row with a page that was turned since the last checkpoint is dirty.
         let known = |row| Some((row, state.dirty_rows.get(&version.row(row))?));
         rows_touched(at)
@@ -542,7 +545,8 @@ impl CopysetStore {
         replayed: bool,
     ) -> Result<()> {
         let gate = self.gate.lock().await;
-        let (at, target) = (&placement.head.at, placement.version());
+        let at = &placement.head.at;
+        let target = placement.version();
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
         self.state().ensure_version(target, VersionRecord::default());
         let mut pages = Vec::with_capacity(placement.head.crcs.len());
@@ -609,7 +613,8 @@ impl CopysetStore {
     /// not need. Call it periodically; it costs one lock when idle. Returns the number of versions.
     pub async fn free_planes(self: &Arc<Self>, most: usize) -> Result<usize> {
         let has_work = {
-            let (state, is_full) = (self.state(), self.process.space_state() == SpaceState::Full);
+            let state = self.state();
+            let is_full = self.process.space_state() == SpaceState::Full;
             !state.orphans.is_empty()
                 || is_full && !state.planes_found
                 || most > 0 && !self.spare_planes(&state).is_empty()
@@ -679,7 +684,8 @@ impl CopysetStore {
         }
         let store = Arc::clone(self);
         let found = blocking(move || {
-            let (dir, own) = (&store.process.dir, directory(store.id));
+            let dir = &store.process.dir;
+            let own = directory(store.id);
             let mut found = vec![];
             for name in dir.list(&own)? {
                 let Some(version) = VersionKey::parse_name(&name) else { continue };

@@ -236,7 +236,8 @@ impl CopysetStore {
             let get = |loaded, key: VersionKey| {
                 self.known_row(&state, loaded, key.row(row)).loaded().unwrap_or_default()
             };
-            let (from, to) = (get(&from, giver), get(&loaded, taker));
+            let from = get(&from, giver);
+            let to = get(&loaded, taker);
             (from.zero().minus(to.held()), from.data().minus(to.held()))
         };
         let mut pages: Vec<(u32, NewPage)> =
@@ -437,7 +438,8 @@ impl FlattenOrder {
     /// Builds the entry for some pages of a row. An entry without pages only seals the ancestors.
     #[must_use]
     pub fn head(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHead {
-        let (layer, chain) = (self.layer, self.chain.to_vec());
+        let layer = self.layer;
+        let chain = self.chain.to_vec();
         FlattenHead { layer, chunk, row, pages: pages.encode(), chain }
     }
 }

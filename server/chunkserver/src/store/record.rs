@@ -151,7 +151,8 @@ impl RecoveryRecord {
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("recovery record", key, record, |fields| {
             let [installing, _, _] = fields.array::<3>()?;
-            let (horizon, install_high) = (fields.u64()?, fields.u64()?);
+            let horizon = fields.u64()?;
+            let install_high = fields.u64()?;
             Ok(Self { horizon, install_high, installing: installing == 1 })
         })
     }

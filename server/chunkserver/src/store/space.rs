@@ -147,7 +147,8 @@ impl CopysetStore {
     }
 
     fn counted(&self, key: VersionKey, bytes: u64) -> CountedVersion {
-        let (state, none) = (self.state(), MergedSeqs::default());
+        let state = self.state();
+        let none = MergedSeqs::default();
         let merged = state.layers.get(key.at.layer).map_or(&none, |info| &info.merged);
         let reshaped = state.version(key).map_or(0, |version| version.reshaped);
         CountedVersion { seq: key.seq, bytes, reshaped, read_at: merged.readable_from(key.seq) }
@@ -178,7 +179,8 @@ impl CopysetStore {
             tokio::task::yield_now().await;
         }
         let none = vec![PageSet::EMPTY; ROWS_PER_CHUNK as usize];
-        let (mut space, mut over) = (LayerSpace::default(), none.clone());
+        let mut space = LayerSpace::default();
+        let mut over = none.clone();
         for (n, file) in files.iter().enumerate().rev() {
             let hiding = files[n + 1..].partition_point(|newer| newer.seq <= file.read_at);
             let hidden = held[n + 1..][..hiding]

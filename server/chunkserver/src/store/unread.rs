@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn a_layer_that_is_only_written_leaves_the_cache_until_it_is_read() {
-        let (unread, filled) = (UnreadBytes::default(), LayerId(1));
+        let unread = UnreadBytes::default();
+        let filled = LayerId(1);
         assert!((0..1024).all(|_| unread.placed(filled, 1 << 20)));
         assert!(!unread.placed(filled, 1 << 20) && unread.placed(LayerId(2), 1 << 20));
         unread.read(filled);

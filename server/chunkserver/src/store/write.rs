@@ -99,7 +99,8 @@ pub(crate) fn rows_touched(at: &LayerHead) -> impl Iterator<Item = u8> + use<> {
 }
 
 pub(crate) fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
-    let (pages, first) = (pages_of(at), first_page(row));
+    let pages = pages_of(at);
+    let first = first_page(row);
     let in_row = |page: u32| page.clamp(first, first + PAGES_PER_ROW) - first;
     PageSet::range(in_row(pages.start)..in_row(pages.end))
 }
@@ -387,7 +388,8 @@ impl CopysetStore {
         }
         let gate = self.gate.lock().await;
         let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
-        let (row, first) = (head.pages.row, first_page(head.pages.row));
+        let row = head.pages.row;
+        let first = first_page(head.pages.row);
         let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
         let held =
             self.loaded_row(&loaded, target.row(row)).map_or(PageSet::EMPTY, |row| row.held());
@@ -395,7 +397,8 @@ impl CopysetStore {
             .iter()
             .zip(data.chunks_exact(PAGE))
             .zip(&head.pages.crcs);
-        let (mut pages, mut pieces) = (vec![], vec![]);
+        let mut pages = vec![];
+        let mut pieces = vec![];
         for ((page, bytes), crc) in carried.filter(|((page, _), _)| !held.contains(*page)) {
             pages.push((first + page, NewPage::Data(*crc)));
             pieces.push((first + page, bytes));

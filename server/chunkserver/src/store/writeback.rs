@@ -118,7 +118,8 @@ impl CopysetStore {
     /// Waits for this copyset's turn and writes back what is dirty by then. The future does not
     /// keep the store open.
     pub(crate) fn write_back(self: &Arc<Self>) -> impl Future<Output = Result<()>> + use<> {
-        let (store, turns) = (Arc::downgrade(self), Arc::clone(&self.process.writeback));
+        let store = Arc::downgrade(self);
+        let turns = Arc::clone(&self.process.writeback);
         async move {
             let _turn = turns.turn.lock().await;
             let Some(work) = store.upgrade().map(|s| s.take_writeback()) else { return Ok(()) };

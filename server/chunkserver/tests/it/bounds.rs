@@ -61,7 +61,8 @@ fn reads_go_on_while_an_entry_waits() {
             fault,
         });
         let faults = Arc::clone(&replica.faults);
-        let (store, index) = (replica.store(), replica.next_index());
+        let store = replica.store();
+        let index = replica.next_index();
         let mut parts = replica.parts.take().expect("running");
         let waiting = tokio::spawn(async move {
             let entry = entry(index, &write(2, 0, vec![8; 4096]));

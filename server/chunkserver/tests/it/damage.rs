@@ -298,7 +298,8 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
             let mut replica = with_pages().await;
             replica.apply(&write(1, 0, vec![8; 4096])).await;
             if !gives_up {
-                let (path_contains, fault) = ("chunks".into(), Fault::Errno(libc::EIO));
+                let path_contains = "chunks".into();
+                let fault = Fault::Errno(libc::EIO);
                 replica.faults.add(FaultRule {
                     op: DiskOp::Sync,
                     path_contains,

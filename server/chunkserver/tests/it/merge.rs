@@ -136,7 +136,8 @@ fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
 #[test]
 fn an_order_in_steps_is_seen_by_nobody() {
     run(async {
-        let (mut replica, mut whole) = (four_versions().await, four_versions().await);
+        let mut replica = four_versions().await;
+        let mut whole = four_versions().await;
         let order = DropVersionHead {
             layer: LAYER,
             after: VolumeSeq(0),

@@ -72,7 +72,8 @@ async fn history(seed: u64, events: u32, mut world: World) {
 
 /// What the replica knows that nobody can read.
 async fn hidden(replica: &Replica) -> Vec<Command> {
-    let (store, mut found) = (replica.store(), vec![]);
+    let store = replica.store();
+    let mut found = vec![];
     for at in store.take_unswept() {
         found.extend(store.hidden(at).await.expect("rows"));
     }

@@ -24,8 +24,8 @@ fn content(byte: u8) -> Vec<u8> {
 impl Replica {
     /// Appends a command as the next entry of the log, which may place its data, and applies it.
     async fn append_and_apply(&mut self, command: &Command) -> Option<Bytes> {
-        let (pos, bytes) =
-            (LogPos { term: Term(1), index: self.next_index() as u64 }, command.encode());
+        let pos = LogPos { term: Term(1), index: self.next_index() as u64 };
+        let bytes = command.encode();
         let placer = &self.parts().placer;
         let reference = if placer.expect(pos, &bytes) {
             placer.place(vec![(pos, bytes)]).await.remove(0)
@@ -38,10 +38,8 @@ impl Replica {
 
     /// Places a large write of a new version as the next entry of the log, which never gets it.
     async fn place_alone(&mut self, seq: u64) -> Option<Bytes> {
-        let (at, large) = (
-            LogPos { term: Term(1), index: self.next_index() as u64 },
-            write(seq, 0, content(1)).encode(),
-        );
+        let at = LogPos { term: Term(1), index: self.next_index() as u64 };
+        let large = write(seq, 0, content(1)).encode();
         let placer = &self.parts().placer;
         assert!(placer.expect(at, &large));
         placer.place(vec![(at, large)]).await.remove(0)
@@ -76,7 +74,8 @@ fn the_checksum_of_a_large_write_follows_from_its_head() {
 fn a_refused_frame_fails_the_leader_only_if_its_own_copy_is_damaged() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
-        let (parts, large) = (replica.parts(), write(1, 0, content(1)).encode());
+        let parts = replica.parts();
+        let large = write(1, 0, content(1)).encode();
         for intact in [&large, &open().encode(), &write(1, 512, vec![1; 8192]).encode()] {
             parts.placer.refused(1, intact);
         }
@@ -98,7 +97,8 @@ fn a_leader_fails_if_a_write_was_damaged_in_its_memory() {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         let pos = LogPos { term: Term(1), index: replica.next_index() as u64 };
-        let (parts, command) = (replica.parts(), damaged(&write(1, 0, content(1)).encode()));
+        let parts = replica.parts();
+        let command = damaged(&write(1, 0, content(1)).encode());
         assert!(parts.placer.expect(pos, &command));
         assert_eq!(parts.placer.place(vec![(pos, command)]).await, [None]);
         assert_eq!(parts.store.fault(), Some(ReplicaFault::Damaged));
@@ -191,8 +191,8 @@ fn pages_that_were_turned_or_claimed_go_by_the_log_until_the_next_checkpoint() {
         replica.checkpoint().await;
         let at = |index: usize| LogPos { term: Term(1), index: index as u64 };
         let next = replica.next_index();
-        let (first, second) =
-            (write(1, 0, content(4)).encode(), write(1, MIB - 4096, content(5)).encode());
+        let first = write(1, 0, content(4)).encode();
+        let second = write(1, MIB - 4096, content(5)).encode();
         let placer = &replica.parts().placer;
         assert!(placer.expect(at(next), &first) && placer.expect(at(next + 1), &second));
         let placed = placer.place(vec![(at(next), first), (at(next + 1), second)]).await;
@@ -269,8 +269,8 @@ fn a_full_disk_is_no_failure_and_a_failed_flush_ends_the_replica() {
         assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(1));
         replica.checkpoint().await;
         replica.faults.add(strike(DiskOp::Sync, libc::EIO));
-        let (at, next) =
-            (LogPos { term: Term(1), index: replica.next_index() as u64 }, write(1, 0, content(2)));
+        let at = LogPos { term: Term(1), index: replica.next_index() as u64 };
+        let next = write(1, 0, content(2));
         let placer = &replica.parts().placer;
         assert!(placer.expect(at, &next.encode()));
         assert_eq!(placer.place(vec![(at, next.encode())]).await, [None]);

@@ -18,7 +18,8 @@ use support::world::COPYSET;
 
 /// Two replicas with the same four pages.
 async fn pair() -> (Replica, Replica) {
-    let (mut own, mut other) = (Replica::new(tiny()).await, Replica::new(tiny()).await);
+    let mut own = Replica::new(tiny()).await;
+    let mut other = Replica::new(tiny()).await;
     for replica in [&mut own, &mut other] {
         replica.apply(&open()).await;
         replica.apply(&write(1, 0, vec![7; 4 * 4096])).await;
@@ -343,7 +344,9 @@ fn repairs_race_with_entries_and_checkpoints() {
     runtime.block_on(async {
         let (mut own, mut other) = pair().await;
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
-        let (stopped, store, peer) = (Arc::clone(&stop), own.store(), other.store());
+        let stopped = Arc::clone(&stop);
+        let store = own.store();
+        let peer = other.store();
         let reader = tokio::spawn(async move {
             let others = [Other(Some(peer))];
             while !stopped.load(Ordering::Relaxed) {
@@ -405,12 +408,14 @@ fn a_repair_waits_for_a_direct_write_to_its_file() {
     run(async {
         let (own, other) = pair().await;
         own.rot(1, 100);
-        let (store, placer) = (own.store(), CopysetPlacer::new(own.store()));
+        let store = own.store();
+        let placer = CopysetPlacer::new(own.store());
         placer.leads(false);
         let at = LogPos { term: Term(1), index: own.next_index() as u64 };
         let large = write(1, 1 << 20, vec![1; 1 << 20]).encode();
         assert!(placer.expect(at, &large));
-        let (op, fault) = (DiskOp::Sync, Fault::Delay(Duration::from_millis(200)));
+        let op = DiskOp::Sync;
+        let fault = Fault::Delay(Duration::from_millis(200));
         own.faults.add(FaultRule { op, path_contains: "chunks/".into(), skip: 0, times: 1, fault });
         let repair = async {
             let read = mending_read(&own, &[Other(Some(other.store()))], 1, 0, 4096).await;

@@ -22,7 +22,8 @@ fn layer_on(tx: &Tx<'_>, volume: VolumeId, snapshot: &SnapshotRow) -> Step<Layer
     if depth as usize > ANCESTRY_DEPTH_MAX {
         return Err(CommandRefusal::TooDeep { depth }.into());
     }
-    let (parent, inherited) = (Some(snapshot.as_parent()), snapshot.segments);
+    let parent = Some(snapshot.as_parent());
+    let inherited = snapshot.segments;
     Ok(LayerRow { parent, depth, inherited, ..layers::first(volume, below.pool) })
 }
 

@@ -114,7 +114,9 @@ pub(crate) fn pages(
     tables: &[Table],
     look: &mut dyn FnMut(u8, &[u8]),
 ) -> Result<Vec<Bytes>, RowError> {
-    let (mut pages, mut page, mut bytes) = (vec![], vec![], 0);
+    let mut pages = vec![];
+    let mut page = vec![];
+    let mut bytes = 0;
     store.dump(tables, &mut |table, key, value| {
         look(table, value);
         bytes += key.len() + value.len() + 16;
@@ -205,7 +207,8 @@ mod tests {
     async fn received(store: &MemStore) -> (usize, Vec<Row>) {
         let (dump, applied) = Dump::take(store).expect("dump");
         assert_eq!(applied.pos, Some((1, 2)));
-        let (manifest, pages) = (dump.manifest(), dump.pages.len());
+        let manifest = dump.manifest();
+        let pages = dump.pages.len();
         assert!(manifest.len() <= MANIFEST_BYTES_MAX);
         (pages, receive(manifest, &Sender(dump.keep())).await.expect("receive"))
     }

@@ -104,7 +104,9 @@ pub(crate) fn finish(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
             layer.segments += 1;
         }
     }
-    (layer.parent, layer.depth, layer.inherited) = (None, 0, 0);
+    layer.parent = None;
+    layer.depth = 0;
+    layer.inherited = 0;
     tx.put(&id, &layer);
     if let Some(mut volume) = tx.get::<VolumeRow>(&layer.volume)?
         && volume.layer == id

@@ -17,7 +17,9 @@ use std::collections::HashMap;
 type Depths = HashMap<LayerId, u32>;
 
 fn depth(tx: &Tx<'_>, layer: &LayerRow, known: &mut Depths) -> Step<u32> {
-    let (mut chain, mut depth, mut next) = (vec![], 0, layer.parent);
+    let mut chain = vec![];
+    let mut depth = 0;
+    let mut next = layer.parent;
     while let Some(parent) = next {
         if let Some(below) = known.get(&parent.layer) {
             depth = below + 1;
@@ -150,7 +152,8 @@ pub(crate) fn list(tx: &Tx<'_>, listing: &Listing<'_>) -> Step<(Vec<ListingEntry
     let prefix = if parts.is_empty() { String::new() } else { format!("{}/", parts.join("/")) };
     let after = listing.start_after.strip_prefix(&prefix).unwrap_or_default();
     let after: Vec<&str> = after.split('/').filter(|p| !p.is_empty()).collect();
-    let (recursive, limit) = (listing.recursive, listing.limit + 1);
+    let recursive = listing.recursive;
+    let limit = listing.limit + 1;
     let mut walk = Walk { tx, recursive, limit, found: vec![], depths: Depths::new() };
     walk.folder(directory, &prefix, &after)?;
     Ok(page(walk.found, listing.limit))

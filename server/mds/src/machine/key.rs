@@ -123,7 +123,8 @@ mod tests {
     proptest! {
         #[test]
         fn keys_round_trip_in_order(a: u64, b: u32, c: u64, d: u32, name in "[a-z]{0,9}") {
-            let (x, y) = ((LayerId(a), SegmentIndex(b)), (LayerId(c), SegmentIndex(d)));
+            let x = (LayerId(a), SegmentIndex(b));
+            let y = (LayerId(c), SegmentIndex(d));
             prop_assert_eq!(x.cmp(&y), x.to_key().cmp(&y.to_key()));
             prop_assert_eq!(KeyPart::from_key(&x.to_key()), Some(x));
             let entry = (DirectoryId(a), name);

@@ -64,7 +64,8 @@ pub(crate) fn placement(
     let end = SegmentIndex(first.0.saturating_add(count));
     let mut found = BTreeMap::new();
     for source in sources(tx, id, layer)? {
-        let (from, to) = ((source.layer, first), (source.layer, end));
+        let from = (source.layer, first);
+        let to = (source.layer, end);
         for ((_, index), row) in tx.scan_range::<SegmentRow>(&from, &to, count as usize)? {
             if row.seq <= source.seq {
                 // Seals are per layer, so an ancestor's pending seal does not block the child.

@@ -147,7 +147,9 @@ impl SharedRows {
             let told = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
             let is_copied = |t: &Table| recovery::is_taken(t.number) || told.contains(t);
             let tables: Vec<Table> = row::TABLES.iter().copied().filter(is_copied).collect();
-            let (mut cluster, mut lead, mut version) = (None, None, None);
+            let mut cluster = None;
+            let mut lead = None;
+            let mut version = None;
             let pages = dump::pages(&*self.store, &tables, &mut |table, value| {
                 let last = match table {
                     t if t == ClusterRow::TABLE.number => &mut cluster,

@@ -274,7 +274,9 @@ fn unused_snapshots(
     id: VolumeId,
     with_trash: bool,
 ) -> Step<Vec<(VolumeSnapshotId, SnapshotRow)>> {
-    let (mut names, mut clones, mut unused) = (vec![], vec![], vec![]);
+    let mut names = vec![];
+    let mut clones = vec![];
+    let mut unused = vec![];
     let mut cloned = false;
     for ((_, name), SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
         let row: SnapshotRow = tx.expect(&snapshot)?;
@@ -314,7 +316,8 @@ pub(crate) fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step {
     let (id, mut row) = volume(tx, path)?;
     check_size(size_bytes)?;
     if size_bytes < row.size_bytes {
-        let (from_bytes, to_bytes) = (row.size_bytes, size_bytes);
+        let from_bytes = row.size_bytes;
+        let to_bytes = size_bytes;
         return Err(CommandRefusal::Shrink { from_bytes, to_bytes }.into());
     }
     row.size_bytes = size_bytes;

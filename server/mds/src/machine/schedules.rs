@@ -132,7 +132,8 @@ fn before(every_ms: u64, now_unix_ms: u64) -> u64 {
 /// Stores a schedule. If it replaces one, it keeps that one's history.
 fn set(tx: &mut Tx<'_>, name: &String, mut row: ScheduleRow) -> Step<()> {
     if let Some(known) = tx.get::<ScheduleRow>(name)? {
-        (row.last_task, row.created_unix_ms) = (known.last_task, known.created_unix_ms);
+        row.last_task = known.last_task;
+        row.created_unix_ms = known.created_unix_ms;
         if known.every_ms == row.every_ms {
             row.last_due_unix_ms = known.last_due_unix_ms;
         }

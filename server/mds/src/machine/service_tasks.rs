@@ -173,7 +173,8 @@ fn take(
     if row.fence != fence || !row.state.is_open() {
         return Err(CommandRefusal::ServiceTaskTaken(task).into());
     }
-    (row.owner, row.fence) = (owner, fence + 1);
+    row.owner = owner;
+    row.fence = fence + 1;
     if row.state == State::Queued {
         row.state = State::Running;
     }

@@ -93,7 +93,8 @@ fn finish(tx: &mut Tx<'_>, id: Option<u64>, task: &TaskRow) -> Step<()> {
 /// The tasks that a copyset may run now: all seals and flattens, and each layer's oldest merge and
 /// its deletion once no earlier seal of that layer is pending.
 pub(crate) fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
-    let (mut sealed, mut merged) = (BTreeSet::new(), BTreeSet::new());
+    let mut sealed = BTreeSet::new();
+    let mut merged = BTreeSet::new();
     // The youngest layer with a deletion earlier in the queue.
     let mut youngest = LayerId(0);
     let mut tasks = vec![];

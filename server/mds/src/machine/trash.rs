@@ -143,7 +143,8 @@ fn discard_volume(
     }
     namespace::forget_name(tx, &row);
     tx.put(&TRASH, &DirectoryRow { parent: namespace::ROOT, name: TRASH_NAME.to_owned() });
-    (row.directory, row.name) = (TRASH, path.to_owned());
+    row.directory = TRASH;
+    row.name = path.to_owned();
     tx.put(&id, &row);
     tx.put(&id, &DeletedVolumeRow { path: path.to_owned(), deleted_unix_ms, until_unix_ms });
     Ok(CommandOutcome::Volume(Box::new(before)))
@@ -160,7 +161,8 @@ fn discard_snapshot(
         let (volumes, more) = info::users(tx, &row)?;
         return Err(CommandRefusal::HasClones { volumes, more }.into());
     }
-    let (name, why) = (name.to_owned(), DeletedWhy::Deleted);
+    let name = name.to_owned();
+    let why = DeletedWhy::Deleted;
     tx.put(&id, &DeletedSnapshotRow { name, why, deleted_unix_ms, until_unix_ms });
     snapshots::hide(tx, id, row)?;
     Ok(CommandOutcome::Done)
@@ -217,7 +219,8 @@ fn recover_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step {
     tx.put(&row.volume, &volume);
     tx.delete::<SnapshotNameRow>(&(row.volume, row.name));
     tx.put(&(row.volume, name.clone()), &SnapshotNameRow(id));
-    (row.name, row.hidden) = (name, false);
+    row.name = name;
+    row.hidden = false;
     tx.delete::<DeletedSnapshotRow>(&id);
     snapshots::finish(tx, id, &row)
 }

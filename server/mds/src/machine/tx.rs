@@ -155,7 +155,8 @@ impl<'a> Tx<'a> {
         after: Option<&R::Key>,
         limit: usize,
     ) -> Scan<R> {
-        let (prefix, after) = (prefix.to_key(), after.map(KeyPart::to_key));
+        let prefix = prefix.to_key();
+        let after = after.map(KeyPart::to_key);
         let from = match &after {
             Some(key) => Bound::Excluded(&key[..]),
             None => Bound::Included(&prefix[..]),
@@ -165,7 +166,8 @@ impl<'a> Tx<'a> {
 
     /// Up to `limit` rows with keys in `[from, to)`, in key order.
     pub(crate) fn scan_range<R: Row>(&self, from: &R::Key, to: &R::Key, limit: usize) -> Scan<R> {
-        let (from, to) = (from.to_key(), to.to_key());
+        let from = from.to_key();
+        let to = to.to_key();
         decode_rows(self.scan_bytes(R::TABLE, Bound::Included(&from), Some(&to), limit)?)
     }
 

@@ -87,7 +87,8 @@ impl Callers {
         request: &JoinMdsRequest,
     ) -> Result<JoinMdsReply, Status> {
         let mut last = Status::unavailable("no MDS node is known");
-        let (mut asked, mut next) = (BTreeSet::new(), VecDeque::from_iter(addrs));
+        let mut asked = BTreeSet::new();
+        let mut next = VecDeque::from_iter(addrs);
         while let Some(addr) = next.pop_front() {
             let Some(mut client) = self.client(addr).filter(|_| asked.insert(addr)) else {
                 continue;

@@ -56,7 +56,8 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     };
     let mut members = BTreeSet::new();
     for (peer, reply) in met().filter(|(_, reply)| reply.member) {
-        let (founding, nodes) = (reply.founding, roster_of(&reply.nodes));
+        let founding = reply.founding;
+        let nodes = roster_of(&reply.nodes);
         let number = match nodes.iter().find(|(_, row)| row.instance == own.instance) {
             Some((number, row)) if row.removed => return FoundingStep::Removed(*number),
             Some((number, _)) => *number,
@@ -193,7 +194,8 @@ pub(crate) async fn settle(
         tokio::time::sleep(ROUND).await;
     };
     tracing::info!(target: "controlpath", number, founding = known.founding, nodes = ?known.nodes.keys(), "a new MDS node has its number");
-    let (kept, place) = (known.clone(), dir.clone());
+    let kept = known.clone();
+    let place = dir.clone();
     let written = ogee_common::sim::spawn_blocking(move || {
         kept.store(&place).map_err(MdsError::at(MdsErrorStage::Identity))?;
         identity.become_member(&place, number)
@@ -282,8 +284,10 @@ mod tests {
 
     #[test]
     fn the_first_node_forms_the_cluster_when_all_are_there_and_new() {
-        let (none, all) = (Roster::new(), roster(&[1, 2, 3]));
-        let (first, second) = (config(1, &[1, 2, 3]), config(2, &[1, 2, 3]));
+        let none = Roster::new();
+        let all = roster(&[1, 2, 3]);
+        let first = config(1, &[1, 2, 3]);
+        let second = config(2, &[1, 2, 3]);
         let formed = StoredRoster { founding: true, nodes: all.clone() };
         let new = |n| (u32::from(n), met(n, false, &none));
         assert_eq!(decide(1, &first, &[new(2), new(3)]), FoundingStep::Take(1, formed.clone()));

@@ -128,7 +128,8 @@ async fn is_forgotten(core: &Core) -> bool {
     if sim::planted(Canary::EmptyVoter) {
         return false;
     }
-    let (book, own) = (&core.nodes, &core.nodes.own);
+    let book = &core.nodes;
+    let own = &core.nodes.own;
     let answers =
         join_all(book.everywhere().into_iter().map(|addr| book.callers.meet(addr, own))).await;
     let mut forgotten = false;
@@ -151,7 +152,8 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<MembershipStep, Cal
     core.nodes.belongs();
     let rows = core.read(|tx| Ok(roster(tx)?))?;
     let known = if rows.is_empty() { core.nodes.known().nodes } else { rows.clone() };
-    let (own, gone) = (core.nodes.own.number, core.nodes.gone());
+    let own = core.nodes.own.number;
+    let gone = core.nodes.gone();
     let others: Vec<u32> =
         known.keys().copied().filter(|n| *n != own && !gone.contains(n)).collect();
     core.watch.enter(core.log.lead().borrow().term);

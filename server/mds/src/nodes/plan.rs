@@ -181,7 +181,8 @@ mod tests {
         assert!(is_settled(&gone, true));
         gone.nodes.remove(&3);
         assert!(!is_settled(&gone, true) && !is_settled(&gone, false), "it has its vote");
-        (gone.voters, gone.quorums) = (set(&[1]), vec![set(&[1])]);
+        gone.voters = set(&[1]);
+        gone.quorums = vec![set(&[1])];
         assert!(!is_settled(&gone, true), "the second hears nothing, and would elect the third");
         assert!(is_settled(&gone, false), "a repeated recovery goes on without it");
         gone.learners = set(&[2]);
@@ -216,7 +217,9 @@ mod tests {
             MembershipStep::Vote(set(&[1, 2])),
             "the leader hands over to who votes already"
         );
-        (leader.voters, leader.learners, leader.own) = (set(&[1, 2]), set(&[]), 2);
+        leader.voters = set(&[1, 2]);
+        leader.learners = set(&[]);
+        leader.own = 2;
         assert_eq!(plan(&leader), MembershipStep::Vote(set(&[2])));
         let mut replaced = scene(&[1, 2], &[]);
         replaced.nodes = BTreeMap::from([(3, WELL)]);

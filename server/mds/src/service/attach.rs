@@ -123,7 +123,8 @@ impl Core {
                     } else {
                         return self.granted(*grant);
                     };
-                    let (volume, epoch) = (grant.volume.id, grant.epoch);
+                    let volume = grant.volume.id;
+                    let epoch = grant.epoch;
                     self.propose(Command::DetachVolume { volume, epoch }).await?;
                     self.hub.detached(volume, epoch);
                     return Err(error);
@@ -199,7 +200,8 @@ impl Core {
     }
 
     pub(crate) async fn watch_attach(&self, r: mds::WatchAttachRequest) -> Result<EventStream> {
-        let (volume, epoch) = (VolumeId(r.volume), AttachEpoch(r.epoch));
+        let volume = VolumeId(r.volume);
+        let epoch = AttachEpoch(r.epoch);
         self.lead_for_guest().await?;
         let row = self.read(|tx| attach::current(tx, volume, epoch))?;
         // Client 0 marks an attach that a metadata recovery reconstructed from its epoch.

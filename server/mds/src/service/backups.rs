@@ -60,9 +60,10 @@ impl Core {
         r: mds::CreateLazyVolumeRequest,
     ) -> Result<mds::Volume> {
         let missing = |what| CallError::Argument { what, wanted: "there must be one" };
-        let (wish, parent) =
-            (r.volume.ok_or(missing("volume"))?, r.backup.ok_or(missing("backup"))?);
-        let (path, owner) = (names::path("path", &wish.path)?, names::owner(&wish.owner)?);
+        let wish = r.volume.ok_or(missing("volume"))?;
+        let parent = r.backup.ok_or(missing("backup"))?;
+        let path = names::path("path", &wish.path)?;
+        let owner = names::owner(&wish.owner)?;
         let (pool, options) = names::pool_and_options(&wish)?;
         let backup = row_of(&parent)?;
         self.lead().await?;
@@ -74,7 +75,8 @@ impl Core {
             .min(PLACEMENTS_MAX);
         let choose = |_| segments::choose(&candidates, rng::nonzero_u64()).ok_or(CallError::NoRoom);
         let placements = (0..count).map(choose).collect::<Result<Vec<_>, _>>()?;
-        let (size_bytes, create_parents) = (wish.size_bytes, wish.create_parents);
+        let size_bytes = wish.size_bytes;
+        let create_parents = wish.create_parents;
         let command = Command::CreateLazyVolume {
             path,
             size_bytes,
@@ -109,7 +111,8 @@ impl Core {
             let name = tx.expect::<PoolRow>(&pool)?.name;
             Ok((hosts, topology::chunkservers_of(tx, &name)?))
         })?;
-        let (mut old, mut unheard) = (vec![], vec![]);
+        let mut old = vec![];
+        let mut unheard = vec![];
         let members = members.into_iter().map(|(id, _)| id);
         for id in members.chain(hosts.iter().copied()).collect::<BTreeSet<_>>() {
             match self.live.vitals(id).0.map(|v| v.protocol) {

@@ -122,7 +122,8 @@ impl Core {
             let missing = || CommandRefusal::NoSuchVolume { path: path.clone() };
             let expected =
                 self.read(|tx| attach::expected(tx, &tx.get(volume)?.ok_or_else(missing)?))?;
-            let (volume, name) = (*volume, name.clone());
+            let volume = *volume;
+            let name = name.clone();
             parts.push(GroupPart { volume, name, expected, hold: Hold::Detached });
         }
         let attached = parts.iter().filter_map(|p| Some((p.volume, p.expected.attached?)));
@@ -211,7 +212,8 @@ impl Core {
     pub(super) async fn drop_leftovers(&self, turns: &[VolumeOpGuard]) -> Result<()> {
         let volumes: Vec<VolumeId> = turns.iter().map(VolumeOpGuard::volume).collect();
         let left = self.read(|tx| {
-            let (mut left, mut may_be) = (BTreeSet::new(), false);
+            let mut left = BTreeSet::new();
+            let mut may_be = false;
             for volume in &volumes {
                 // Fast check: the head counts unconfirmed snapshots. `duties` cleans up former
                 // heads.

@@ -69,7 +69,8 @@ impl Core {
         let judge = |(id, row): &(CopysetId, CopysetRow)| {
             let hosts = || row.replicas.iter().map(|r| r.chunkserver);
             let stuck = hosts().filter(|on| self.live.is_stuck(*id, *on)).count();
-            let (working, all) = (scene.working(row).saturating_sub(stuck), row.replicas.len());
+            let working = scene.working(row).saturating_sub(stuck);
+            let all = row.replicas.len();
             let has_majority = 2 * working > all;
             let leader = self.live.leader(*id).chunkserver;
             let led = has_majority && leader.0 != 0 && is_up(leader);

@@ -63,7 +63,8 @@ impl Core {
                     }
                 });
                 scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
-                let (steady, out) = (steady.contains(&id), tx.has::<OutRow>(&id)?);
+                let steady = steady.contains(&id);
+                let out = tx.has::<OutRow>(&id)?;
                 let candidate =
                     CandidateDisk { zone: row.zone, pool, up, steady, out, understands, room };
                 scene.chunkservers.insert(id, candidate);
@@ -227,7 +228,8 @@ impl Core {
             if moving.added.chunkserver == id {
                 own.insert((copyset.0, moving.added.replica.0));
                 if moving.state == MoveState::Adding {
-                    let (replica, create) = (moving.added.replica.0, !moving.added.created);
+                    let replica = moving.added.replica.0;
+                    let create = !moving.added.created;
                     let bytes_per_second = self.move_limit.load(Ordering::Relaxed);
                     let copyset = copyset.0;
                     orders.join.push(mds::Join { copyset, replica, create, bytes_per_second });
@@ -246,7 +248,8 @@ impl Core {
         }
         let mut orphans = vec![];
         for held in r.held.iter().filter(|held| !own.contains(&(held.copyset, held.replica))) {
-            let (copyset, replica) = (CopysetId(held.copyset), ReplicaId(held.replica));
+            let copyset = CopysetId(held.copyset);
+            let replica = ReplicaId(held.replica);
             let is_rebuilt = rebuilt.contains(&(held.copyset, held.replica));
             if is_rebuilt || standing(tx, copyset, replica)? == ReplicaStatus::Retired {
                 orders.drop.push(*held);
@@ -284,7 +287,8 @@ impl Core {
 
     pub(crate) async fn delete_orphan(&self, r: mds::Orphan) -> Result<Empty> {
         let chunkserver = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
-        let (copyset, replica) = (CopysetId(r.copyset), ReplicaId(r.replica));
+        let copyset = CopysetId(r.copyset);
+        let replica = ReplicaId(r.replica);
         self.lead().await?;
         if !self.live.orphans().contains(&(chunkserver, copyset, replica)) {
             return Err(CallError::NoSuchOrphan { chunkserver, replica });
@@ -453,7 +457,8 @@ mod tests {
             assert_eq!(settled(copyset, &row, &moving(state), &report(&[1, 2, 3, 9], &[])), None);
             assert_eq!(settled(copyset, &row, &moving(state), &report(&[1, 2, 3], &[9])), None);
         }
-        let (adding, cancelling) = (moving(MoveState::Adding), moving(MoveState::Cancelling));
+        let adding = moving(MoveState::Adding);
+        let cancelling = moving(MoveState::Cancelling);
         assert_eq!(settled(copyset, &row, &adding, &report(&[1, 2, 3], &[])), None);
         let ended = settled(copyset, &row, &cancelling, &report(&[1, 2, 3], &[]));
         assert_eq!(ended, Some(Command::EndMove { copyset, added }));

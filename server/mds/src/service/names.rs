@@ -56,7 +56,8 @@ pub(crate) fn group(members: &[mds::CreateSnapshotRequest]) -> Result<Vec<(Strin
     let mut seen = BTreeSet::new();
     let mut list = vec![];
     for member in members {
-        let (path, name) = (path("path", &member.path)?, snapshot(&member.name)?);
+        let path = path("path", &member.path)?;
+        let name = snapshot(&member.name)?;
         if !seen.insert(path.clone()) {
             return Err(CallError::Twice { path });
         }

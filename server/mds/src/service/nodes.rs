@@ -90,7 +90,8 @@ impl Core {
         let own = self.nodes.own.number;
         let short_logs = self.log.group().map(RaftGroup::short_logs).unwrap_or_default();
         let peer = |(&id, row): (&u32, &MdsNodeRow)| {
-            let (leader, is_older) = (id == own, short_logs.contains(&replica(id)));
+            let leader = id == own;
+            let is_older = short_logs.contains(&replica(id));
             let role = match &scene {
                 _ if row.removed => "removed",
                 _ if leader => "leader",

@@ -99,7 +99,8 @@ impl Core {
         holder: &IdentityHolder,
         r: &Request,
     ) -> Result<Option<Reply>> {
-        let (id, incarnation) = (holder.id, holder.identity.incarnation);
+        let id = holder.id;
+        let incarnation = holder.identity.incarnation;
         let wait = || Ok(Some(Reply { wait: true, ..Default::default() }));
         if r.accept_older && (!self.claims.is_informed() || self.may_have_died()?) {
             // It is too early to tell which copysets have a majority without this disk.
@@ -146,7 +147,8 @@ impl Core {
         holder: &IdentityHolder,
         r: &Request,
     ) -> Result<Reply> {
-        let (id, identity) = (holder.id, holder.identity);
+        let id = holder.id;
+        let identity = holder.identity;
         let remembered = self.claims.promised(id);
         let is_known =
             holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
@@ -183,7 +185,8 @@ impl Core {
             return Err(CallError::OTHER_OUTCOME);
         };
         if older_than > 0 {
-            let (promised, addr) = (r.promised, &r.addr);
+            let promised = r.promised;
+            let addr = &r.addr;
             tracing::warn!(target: "controlpath", chunkserver = %id, promised, older_than, addr, "a disk was restored from an older copy");
         }
         self.claims.taken(id, r.incarnation, identity.incarnation);

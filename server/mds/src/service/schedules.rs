@@ -110,9 +110,10 @@ impl Core {
     }
 
     pub(crate) async fn set_schedule(&self, r: mds::SetScheduleRequest) -> Result<mds::Schedule> {
-        let (name, kind) = (names::path("name", &r.name)?, names::name("kind", &r.kind)?);
-        let (repository, arguments) =
-            (names::name("repository", &r.repository)?, text("arguments", r.arguments)?);
+        let name = names::path("name", &r.name)?;
+        let kind = names::name("kind", &r.kind)?;
+        let repository = names::name("repository", &r.repository)?;
+        let arguments = text("arguments", r.arguments)?;
         let range = SCHEDULE_EVERY_MIN.as_millis()..=SCHEDULE_EVERY_MAX.as_millis();
         let every_ms = r.every_ms;
         names::require(range.contains(&every_ms.into()), "interval", "10 seconds to 366 days")?;

@@ -28,7 +28,8 @@ fn holder(holder: Option<mds::TaskHolder>) -> Result<ServiceTaskHolder> {
     let wanted = "task, owner and fence";
     let holder = holder.ok_or(CallError::Argument { what: "holder", wanted })?;
     let owner = names::id("owner", holder.owner)?;
-    let (task, fence) = (task_id(holder.id)?, names::id("fence", holder.fence)?);
+    let task = task_id(holder.id)?;
+    let fence = names::id("fence", holder.fence)?;
     Ok(ServiceTaskHolder { task, owner, fence })
 }
 
@@ -82,8 +83,8 @@ impl Core {
         r: mds::CreateServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
         let key = if r.key.is_empty() { None } else { Some(names::uuid("key", &r.key)?) };
-        let (kind, repository) =
-            (names::name("kind", &r.kind)?, names::name("repository", &r.repository)?);
+        let kind = names::name("kind", &r.kind)?;
+        let repository = names::name("repository", &r.repository)?;
         let arguments = text("arguments", r.arguments)?;
         let command = ServiceTaskCommand::Create { kind, repository, arguments, key };
         Ok(self.shown(self.change(command).await?))
@@ -133,8 +134,8 @@ impl Core {
         r: mds::TakeServiceTaskRequest,
     ) -> Result<mds::TakeServiceTaskReply> {
         let owner = names::id("owner", r.owner)?;
-        let (kinds, repositories) =
-            (choices("kinds", r.kinds)?, choices("repositories", r.repositories)?);
+        let kinds = choices("kinds", r.kinds)?;
+        let repositories = choices("repositories", r.repositories)?;
         self.lead().await?;
         // Retry whenever another daemon wins the race for a task.
         for _ in 0..SERVICE_TASKS_OPEN_MAX {
@@ -176,7 +177,8 @@ impl Core {
         &self,
         r: mds::NoteServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
-        let (holder, note) = (holder(r.holder)?, text("note", r.note)?);
+        let holder = holder(r.holder)?;
+        let note = text("note", r.note)?;
         let command = ServiceTaskCommand::Note { holder, note, done: r.done, total: r.total };
         let task = self.change(command).await?;
         self.leases.heard(holder.task, holder.fence, TaskProgress { done: r.done, total: r.total });
@@ -187,7 +189,8 @@ impl Core {
         &self,
         r: mds::EndServiceTaskRequest,
     ) -> Result<mds::ServiceTask> {
-        let (holder, result) = (holder(r.holder)?, text("result", r.result)?);
+        let holder = holder(r.holder)?;
+        let result = text("result", r.result)?;
         let end = match r.end.as_str() {
             "done" => TaskEnd::Done,
             "failed" => TaskEnd::Failed,

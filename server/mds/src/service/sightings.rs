@@ -47,7 +47,8 @@ impl Sightings {
             found.replicas.push(mds::Replica { replica: report.replica, chunkserver, addr });
             found.conf_epoch = found.conf_epoch.max(report.conf_epoch);
             if report.term > found.term {
-                (found.leader, found.term) = (report.leader, report.term);
+                found.leader = report.leader;
+                found.term = report.term;
             }
         }
         (!found.replicas.is_empty()).then_some(found)

@@ -36,7 +36,8 @@ impl Core {
         id: RequestId,
         r: mds::CreateSnapshotRequest,
     ) -> Result<mds::Snapshot> {
-        let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
+        let path = names::path("path", &r.path)?;
+        let name = names::snapshot(&r.name)?;
         self.lead().await?;
         let volume = self.volume_at(&path)?;
         let core = self.clone();
@@ -62,7 +63,8 @@ impl Core {
         id: RequestId,
         r: mds::DeleteSnapshotRequest,
     ) -> Result<mds::Empty> {
-        let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
+        let path = names::path("path", &r.path)?;
+        let name = names::snapshot(&r.name)?;
         self.lead().await?;
         let _turn = self.ops.wait(self.volume_at(&path)?).await;
         self.propose_once(id, Command::DeleteSnapshot { path, name }).await?;
@@ -77,7 +79,8 @@ impl Core {
         let path = names::path("path", &r.path)?;
         let named = names::optional_snapshot(&r.source_snapshot)?;
         let new_path = names::path("new path", &r.new_path)?;
-        let (owner, create_parents) = (names::owner(&r.owner)?, r.create_parents);
+        let owner = names::owner(&r.owner)?;
+        let create_parents = r.create_parents;
         self.lead().await?;
         if let Some(done) = self.answered(id)? {
             return self.described(volumes::volume(done)?);
@@ -124,7 +127,8 @@ impl Core {
         id: RequestId,
         r: mds::RollbackVolumeRequest,
     ) -> Result<mds::Volume> {
-        let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.snapshot)?);
+        let path = names::path("path", &r.path)?;
+        let name = names::snapshot(&r.snapshot)?;
         self.lead().await?;
         let core = self.clone();
         let info = detached(async move {

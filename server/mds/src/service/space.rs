@@ -187,7 +187,8 @@ impl Core {
         let ids: Vec<_> = self.rows::<ChunkserverRow>()?.into_iter().map(|(id, _)| id).collect();
         let (mut sums, layers) = self.spaces.of(&ids);
         if of.is_some() {
-            (sums.log_bytes, sums.metadata_bytes) = (0, 0);
+            sums.log_bytes = 0;
+            sums.metadata_bytes = 0;
         }
         let mut accounts =
             SpaceAccounts { of, chains: HashMap::new(), sums, trash: BTreeMap::new() };

@@ -321,7 +321,8 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
 async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
-    let (own, volume) = (bench.attach("a", 1), bench.row("a").0);
+    let own = bench.attach("a", 1);
+    let volume = bench.row("a").0;
     let (core, log) = service(bench);
     let steal = Command::AttachVolume {
         path: "a".into(),

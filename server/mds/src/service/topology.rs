@@ -109,7 +109,8 @@ impl Core {
             self.spaces.note(id, space);
         }
         for report in &r.copysets {
-            let (chunkserver, term) = (ChunkserverId(report.leader), Term(report.term));
+            let chunkserver = ChunkserverId(report.leader);
+            let term = Term(report.term);
             self.live.leads(CopysetId(report.copyset), ReportedLeader { chunkserver, term });
             self.live.applies(CopysetId(report.copyset), id, report.applied);
         }
@@ -373,7 +374,8 @@ impl Core {
             for (id, row) in tx.all::<PoolRow>()? {
                 let servers = topology::chunkservers_of(tx, &row.name)?;
                 let zones: BTreeSet<&str> = servers.iter().map(|(_, s)| &s.zone[..]).collect();
-                let (chunkservers, zones) = (count_of(servers.len()), count_of(zones.len()));
+                let chunkservers = count_of(servers.len());
+                let zones = count_of(zones.len());
                 let PoolRow { name, replicas, copysets } = row;
                 pools.push(mds::Pool { id: id.0, name, replicas, copysets, chunkservers, zones });
             }

@@ -133,7 +133,9 @@ impl Core {
         id: RequestId,
         r: mds::DiscardVolumeRequest,
     ) -> Result<mds::Discarded> {
-        let (path, owner, takes) = (names::path("path", &r.path)?, names::owner(&r.owner)?, r.take);
+        let path = names::path("path", &r.path)?;
+        let owner = names::owner(&r.owner)?;
+        let takes = r.take;
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
             let request = mds::DeleteVolumeRequest { path, owner };
@@ -166,7 +168,8 @@ impl Core {
         id: RequestId,
         r: mds::DeleteSnapshotRequest,
     ) -> Result<mds::Discarded> {
-        let (path, name) = (names::path("path", &r.path)?, names::snapshot(&r.name)?);
+        let path = names::path("path", &r.path)?;
+        let name = names::snapshot(&r.name)?;
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
             return self.delete_snapshot(id, r).await.map(|_| mds::Discarded::default());
@@ -260,7 +263,8 @@ impl Core {
         let mut purged = 0;
         // A parent can only be purged after its clones, so repeat until there is no progress.
         loop {
-            let (mut stays, before) = (vec![], purged);
+            let mut stays = vec![];
+            let before = purged;
             for command in left {
                 match self.propose(Command::Trash(command.clone())).await {
                     Ok(_) => purged += 1,

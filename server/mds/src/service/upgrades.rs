@@ -65,7 +65,8 @@ impl Core {
             let up = vitals.is_some() && self.live.health(id) != Health::Down;
             let Vitals { version, level, protocol_min, protocol: protocol_max, .. } =
                 vitals.unwrap_or_default();
-            let (id, addr) = (id.0, row.addr);
+            let id = id.0;
+            let addr = row.addr;
             mds::DaemonVersion {
                 mds: false,
                 id,
@@ -107,7 +108,8 @@ impl Core {
         for volume in self.hub.watched() {
             let row = self.row::<VolumeRow>(&volume)?;
             let Some(attach) = row.and_then(|row| row.attached) else { continue };
-            let (client, build) = (attach.description, self.hub.build(volume));
+            let client = attach.description;
+            let build = self.hub.build(volume);
             let new = mds::ClientVersion { client: client.clone(), build, volumes: 0 };
             clients.entry(client).or_insert(new).volumes += 1;
         }

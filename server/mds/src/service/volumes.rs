@@ -26,7 +26,8 @@ pub(crate) fn volume(outcome: CommandOutcome) -> Result<VolumeInfo> {
 
 /// Converts a volume to its message, adding its options and the progress of its flatten.
 fn with_progress(tx: &Tx<'_>, info: VolumeInfo) -> Step<mds::Volume> {
-    let (options, flatten) = (options::of(tx, info.id)?, flatten::progress(tx, info.id)?);
+    let options = options::of(tx, info.id)?;
+    let flatten = flatten::progress(tx, info.id)?;
     let volume = convert::volume(info, options);
     Ok(mds::Volume { flatten_done: flatten.done, flatten_total: flatten.total, ..volume })
 }
@@ -54,8 +55,9 @@ impl Core {
         r: mds::CreateVolumeRequest,
     ) -> Result<mds::Volume> {
         let path = names::path("path", &r.path)?;
-        let (size_bytes, owner, create_parents) =
-            (r.size_bytes, names::owner(&r.owner)?, r.create_parents);
+        let size_bytes = r.size_bytes;
+        let owner = names::owner(&r.owner)?;
+        let create_parents = r.create_parents;
         let (pool, options) = names::pool_and_options(&r)?;
         // Prefer the older command, which older builds can decode.
         let command = if options == VolumeOptionsRow::default() {
@@ -71,8 +73,8 @@ impl Core {
         id: RequestId,
         r: mds::SetVolumeLimitsRequest,
     ) -> Result<mds::Volume> {
-        let (path, changes) =
-            (names::path("path", &r.path)?, names::limit_changes(r.limits.as_ref())?);
+        let path = names::path("path", &r.path)?;
+        let changes = names::limit_changes(r.limits.as_ref())?;
         self.change_and_tell(id, Command::SetLimits { path, changes }).await
     }
 
@@ -81,7 +83,8 @@ impl Core {
         id: RequestId,
         r: mds::DeleteVolumeRequest,
     ) -> Result<mds::Empty> {
-        let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
+        let path = names::path("path", &r.path)?;
+        let owner = names::owner(&r.owner)?;
         self.propose_once(id, Command::DeleteVolume { path, owner }).await?;
         Ok(mds::Empty {})
     }
@@ -92,7 +95,8 @@ impl Core {
         id: RequestId,
         r: mds::DeleteVolumeRequest,
     ) -> Result<mds::Empty> {
-        let (path, owner) = (names::path("path", &r.path)?, names::owner(&r.owner)?);
+        let path = names::path("path", &r.path)?;
+        let owner = names::owner(&r.owner)?;
         let command = Command::Taking(TakingCommand::Delete { path, owner });
         if let CommandOutcome::Volume(info) = self.propose_once(id, command).await? {
             self.hub.ended(info.id, info.epoch);
@@ -105,8 +109,8 @@ impl Core {
         id: RequestId,
         r: mds::RenameVolumeRequest,
     ) -> Result<mds::Volume> {
-        let (path, new_path) =
-            (names::path("path", &r.path)?, names::path("new path", &r.new_path)?);
+        let path = names::path("path", &r.path)?;
+        let new_path = names::path("new path", &r.new_path)?;
         let create_parents = r.create_parents;
         self.lead().await?;
         // With the older command, schedules would apply to the next volume that gets the old name.
@@ -155,8 +159,8 @@ impl Core {
         &self,
         r: mds::ListVolumesRequest,
     ) -> Result<mds::ListVolumesReply> {
-        let (directory, start_after) =
-            (&names::folder(&r.directory)?, &names::folder(&r.start_after)?);
+        let directory = &names::folder(&r.directory)?;
+        let start_after = &names::folder(&r.start_after)?;
         let limit = match r.limit as usize {
             0 => LIST_MAX,
             n => n.min(LIST_MAX),

@@ -18,7 +18,8 @@ async fn restored_metadata_gives_no_number_out_a_second_time() {
     c.create_volume(create("a", GIB)).await.expect("create");
     let guest = c.attach_volume(attach("a", 7, false)).await.expect("attach").into_inner();
     let folder = cluster.nodes[0].config.data_dir.clone();
-    let (kept, newer) = (folder.with_extension("kept"), folder.with_extension("newer"));
+    let kept = folder.with_extension("kept");
+    let newer = folder.with_extension("newer");
     cluster.nodes[0].stop().expect("stops");
     copy(&folder, &kept);
     cluster.restart(0);

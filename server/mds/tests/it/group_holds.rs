@@ -109,7 +109,8 @@ type Case<'a> = (&'a [(&'a str, &'a str)], MdsErrorKind, &'a str);
 type Taken = JoinHandle<Result<Response<m::SnapshotGroup>, Status>>;
 
 fn take(c: &Client, members: &[(&str, &str)]) -> Taken {
-    let (mut c, request) = (c.clone(), group_of(members));
+    let mut c = c.clone();
+    let request = group_of(members);
     tokio::spawn(async move { c.create_snapshot_group(request).await })
 }
 
@@ -135,9 +136,11 @@ async fn started(count: u32) -> (Cluster, Fleet, Client) {
 #[tokio::test]
 async fn nobody_is_let_go_before_all_hold() {
     let (_cluster, _fleet, c) = started(1).await;
-    let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
+    let mut a = Scripted::attach(&c, "a", 1).await;
+    let mut b = Scripted::attach(&c, "b", 2).await;
     let taken = take(&c, &[("b", "s"), ("a", "s"), ("c", "other")]);
-    let (of_a, of_b) = (a.hold().await, b.hold().await);
+    let of_a = a.hold().await;
+    let of_b = b.hold().await;
     a.ack(of_a).await.expect("ack");
     a.still_holds().await;
     assert!(names(&c, "a").await.is_empty(), "nothing is committed before the last client holds");
@@ -200,12 +203,14 @@ async fn what_is_asked_for_is_checked_and_nothing_is_made_in_part() {
 #[tokio::test]
 async fn one_client_that_does_not_answer_is_sealed_off_while_the_others_hold() {
     let (_cluster, fleet, mut c) = started(1).await;
-    let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
+    let mut a = Scripted::attach(&c, "a", 1).await;
+    let mut b = Scripted::attach(&c, "b", 2).await;
     c.allocate_segment(allocate(&a.grant, 0)).await.expect("allocate");
     fleet.stick(true);
     let began = now();
     let taken = take(&c, &[("a", "s"), ("b", "s")]);
-    let (_, of_b) = (a.hold().await, b.hold().await);
+    let _ = a.hold().await;
+    let of_b = b.hold().await;
     b.ack(of_b).await.expect("ack");
     a.let_go().await;
     assert!(began.elapsed() >= HOLD_TIMEOUT);
@@ -222,11 +227,13 @@ async fn one_client_that_does_not_answer_is_sealed_off_while_the_others_hold() {
 #[tokio::test]
 async fn a_group_that_cannot_be_sealed_in_time_is_given_up_and_leaves_nothing() {
     let (_cluster, fleet, mut c) = started(1).await;
-    let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
+    let mut a = Scripted::attach(&c, "a", 1).await;
+    let mut b = Scripted::attach(&c, "b", 2).await;
     c.allocate_segment(allocate(&a.grant, 0)).await.expect("allocate");
     fleet.stick(true);
     let taken = take(&c, &[("a", "s"), ("b", "s")]);
-    let (_, of_b) = (a.hold().await, b.hold().await);
+    let _ = a.hold().await;
+    let of_b = b.hold().await;
     b.ack(of_b).await.expect("ack");
     // Without being asked: before the client would ask another node, which lets it go too.
     b.let_go().await;
@@ -235,7 +242,8 @@ async fn a_group_that_cannot_be_sealed_in_time_is_given_up_and_leaves_nothing() 
     fleet.stick(false);
     assert!(names(&c, "a").await.is_empty() && names(&c, "b").await.is_empty());
     // The names are free, and the next group is not disturbed by what is left to do of the first.
-    let (a, b) = (obliging(a), obliging(b));
+    let a = obliging(a);
+    let b = obliging(b);
     let group = c
         .create_snapshot_group(group_of(&[("a", "s"), ("b", "s")]))
         .await
@@ -249,7 +257,8 @@ async fn a_group_that_cannot_be_sealed_in_time_is_given_up_and_leaves_nothing() 
 #[tokio::test]
 async fn two_clients_that_do_not_answer_are_named() {
     let (_cluster, _fleet, c) = started(1).await;
-    let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
+    let mut a = Scripted::attach(&c, "a", 1).await;
+    let mut b = Scripted::attach(&c, "b", 2).await;
     let mut third = Scripted::attach(&c, "c", 3).await;
     let taken = take(&c, &[("a", "s"), ("b", "s"), ("c", "s")]);
     let token = third.hold().await;
@@ -274,9 +283,11 @@ async fn two_clients_that_do_not_answer_are_named() {
 #[tokio::test]
 async fn a_client_that_comes_back_during_the_hold_starts_the_group_again() {
     let (_cluster, _fleet, c) = started(1).await;
-    let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
+    let mut a = Scripted::attach(&c, "a", 1).await;
+    let mut b = Scripted::attach(&c, "b", 2).await;
     let taken = take(&c, &[("a", "s"), ("b", "s")]);
-    let (of_a, of_b) = (a.hold().await, b.hold().await);
+    let of_a = a.hold().await;
+    let of_b = b.hold().await;
     a.ack(of_a).await.expect("ack");
     // Its new stream lets it go with the old seq: what was acknowledged counts no more.
     a.come_back().await;
@@ -302,9 +313,11 @@ async fn a_client_that_comes_back_during_the_hold_starts_the_group_again() {
 #[tokio::test]
 async fn an_attach_or_detach_during_the_hold_starts_the_group_again() {
     let (_cluster, _fleet, mut c) = started(1).await;
-    let (mut a, mut b) = (Scripted::attach(&c, "a", 1).await, Scripted::attach(&c, "b", 2).await);
+    let mut a = Scripted::attach(&c, "a", 1).await;
+    let mut b = Scripted::attach(&c, "b", 2).await;
     let taken = take(&c, &[("a", "s"), ("b", "s"), ("c", "s")]);
-    let (of_a, of_b) = (a.hold().await, b.hold().await);
+    let of_a = a.hold().await;
+    let of_b = b.hold().await;
     let detach =
         m::DetachVolumeRequest { volume: b.volume(), epoch: b.grant.epoch, unclean: false };
     c.detach_volume(detach).await.expect("detach");
@@ -354,7 +367,8 @@ async fn groups_in_every_order_singles_and_rollbacks_end() {
             let name = format!("g{n}{}", order[0]);
             calls.push(take(&c, &order.map(|path| (path, &name[..]))));
         }
-        let (mut single, mut back) = (c.clone(), c.clone());
+        let mut single = c.clone();
+        let mut back = c.clone();
         calls.push(tokio::spawn(async move {
             single
                 .create_snapshot(snapshot_of("b", &format!("single{n}")))
@@ -385,7 +399,8 @@ async fn groups_in_every_order_singles_and_rollbacks_end() {
 async fn a_repeated_request_makes_no_second_group() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let request = group_of(&[("a", "s"), ("b", "s")]);
-    let (mut other, same) = (c.clone(), request.clone());
+    let mut other = c.clone();
+    let same = request.clone();
     let (one, two) =
         tokio::join!(c.create_snapshot_group(request), other.create_snapshot_group(same));
     let (made, refusal) = if one.is_ok() { (one, two) } else { (two, one) };
@@ -428,7 +443,8 @@ async fn a_leader_that_dies_during_the_hold_leaves_all_or_nothing() {
         let clients: Vec<_> = clients.into_iter().map(obliging).collect();
         // As the SDK does: again, until there is an answer.
         let again = poll("the group", || {
-            let (mut c, request) = (c.clone(), group_of(&[("a", &name), ("b", &name)]));
+            let mut c = c.clone();
+            let request = group_of(&[("a", &name), ("b", &name)]);
             async move {
                 match c.create_snapshot_group(request).await {
                     Ok(_) => Some(true),
@@ -441,7 +457,8 @@ async fn a_leader_that_dies_during_the_hold_leaves_all_or_nothing() {
         let of = |list: Vec<(String, u64, bool)>| {
             list.into_iter().find(|(n, _, _)| *n == name).map(|(_, group, _)| group)
         };
-        let (a, b) = (of(names(&c, "a").await), of(names(&c, "b").await));
+        let a = of(names(&c, "a").await);
+        let b = of(names(&c, "b").await);
         assert!(a.is_some() && a == b, "one group: {a:?} {b:?}");
         assert!(answer.is_err() || !again, "what was answered was made once");
         clients.iter().for_each(JoinHandle::abort);

@@ -120,7 +120,8 @@ async fn a_client_that_does_not_answer_is_bypassed() {
     let reader = c.attach_volume(read).await.expect("attach").into_inner();
     assert_eq!((reader.epoch, reader.layer, reader.seq), (0, grant.layer, 1));
     let placed = poll("the sealed segment", || {
-        let (mut c, request) = (c.clone(), allocate(&grant, 1));
+        let mut c = c.clone();
+        let request = allocate(&grant, 1);
         async move { c.allocate_segment(request).await.ok() }
     });
     assert_eq!(placed.await.into_inner().segments[0].index, 1);
@@ -268,7 +269,8 @@ async fn a_clone_of_an_attached_volume_holds_its_client() {
         owner: String::new(),
         create_parents: false,
     };
-    let (mut taker, sent) = (c.clone(), request.clone());
+    let mut taker = c.clone();
+    let sent = request.clone();
     let cloned = tokio::spawn(async move { taker.clone_volume(sent).await });
     let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
     c.ack_hold(ack(&grant, token)).await.expect("ack");

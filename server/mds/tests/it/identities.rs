@@ -89,12 +89,14 @@ const ELSEWHERE: &str = "127.0.0.1:30001";
 async fn a_copy_is_refused_while_the_original_runs() {
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
-    let (mut original, mut other) =
-        (Process::first(&mut c, 1).await, Process::first(&mut c, 2).await);
+    let mut original = Process::first(&mut c, 1).await;
+    let mut other = Process::first(&mut c, 2).await;
     let mut copy = original.again(7, Some(ELSEWHERE));
     let refused = poll("the copy to be refused", || {
-        let (mut original, mut other, copy, mut c) =
-            (original.clone(), other.clone(), copy.clone(), c.clone());
+        let mut original = original.clone();
+        let mut other = other.clone();
+        let copy = copy.clone();
+        let mut c = c.clone();
         async move {
             assert!(original.beat(&mut c).await.holder.is_none());
             let reply = copy.register(&mut c).await;
@@ -125,14 +127,17 @@ async fn an_original_that_comes_after_its_copy_is_the_newcomer() {
     let mut copy = original.again(7, Some(ELSEWHERE));
     // Nobody is heard of: in the end a host that got another address is let in.
     let granted = poll("the silence to be long enough", || {
-        let (copy, mut c) = (copy.clone(), c.clone());
+        let copy = copy.clone();
+        let mut c = c.clone();
         async move { Some(copy.register(&mut c).await).filter(|reply| !reply.wait) }
     });
     let granted = granted.await;
     assert_eq!((granted.id, granted.promised), (original.claim.id, 0), "{granted:?}");
     assert_eq!(addr_of(&mut c, original.claim.id).await, ELSEWHERE);
     let refused = poll("the original to be refused", || {
-        let (mut copy, original, mut c) = (copy.clone(), original.again(8, None), c.clone());
+        let mut copy = copy.clone();
+        let original = original.again(8, None);
+        let mut c = c.clone();
         async move {
             assert!(copy.beat(&mut c).await.holder.is_none());
             original.register(&mut c).await.holder
@@ -153,7 +158,9 @@ async fn a_restart_is_let_in_at_once_and_of_two_at_one_address_one_must_end() {
     assert!(!second.beat(&mut c).await.peers.is_empty());
     // The first one is still there after all.
     let told = poll("one of them to be told", || {
-        let (mut first, mut second, mut c) = (first.clone(), second.clone(), c.clone());
+        let mut first = first.clone();
+        let mut second = second.clone();
+        let mut c = c.clone();
         async move {
             assert!(second.beat(&mut c).await.holder.is_none());
             assert!(
@@ -176,7 +183,8 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
     let older = Process { promised: 400, ..process.clone() }.again(7, None);
     let known = async |process: &Process, c: &Client| {
         poll("an answer", || {
-            let (process, mut c) = (process.clone(), c.clone());
+            let process = process.clone();
+            let mut c = c.clone();
             async move { Some(process.register(&mut c).await).filter(|reply| !reply.wait) }
         })
         .await
@@ -266,7 +274,9 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
         older.claim.accept_older = true;
         older.claim.promised = 400;
         poll("an answer", || {
-            let (older, mut others, mut c) = (older.clone(), others.to_vec(), c.clone());
+            let older = older.clone();
+            let mut others = others.to_vec();
+            let mut c = c.clone();
             async move {
                 for other in &mut others {
                     other.beat(&mut c).await;
@@ -306,7 +316,8 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
     let (copyset, replica) = all[0].held[0];
     all[0].failed = vec![m::FailedReplica { copyset, replica, why: "older".into() }];
     poll("a rebuild to begin", || {
-        let (mut first, mut c) = (all[0].clone(), c.clone());
+        let mut first = all[0].clone();
+        let mut c = c.clone();
         async move {
             first.beat(&mut c).await;
             c.list_moves(m::Empty {}).await.expect("list").into_inner().moves.pop()
@@ -316,9 +327,12 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
     assert_eq!(all[0].beat(&mut c).await.drop, [], "it may be the last copy");
 
     let mut older = all[1].again(all[1].claim.incarnation + 1, None);
-    (older.claim.accept_older, older.claim.promised) = (true, 400);
+    older.claim.accept_older = true;
+    older.claim.promised = 400;
     let reply = poll("an answer", || {
-        let (mut first, older, mut c) = (all[0].clone(), older.clone(), c.clone());
+        let mut first = all[0].clone();
+        let older = older.clone();
+        let mut c = c.clone();
         async move {
             assert_eq!(first.beat(&mut c).await.drop, []);
             Some(older.register(&mut c).await).filter(|reply| !reply.wait)

@@ -56,7 +56,8 @@ async fn users_fences_and_limits() {
     check(c.attach_volume(attach("a", 2, false)).await, K::Attached, Code::FailedPrecondition);
     c.attach_volume(attach("a", 2, true)).await.expect("steal");
     check(c.allocate_segment(allocate(&first, 0)).await, K::Fenced, Code::Aborted);
-    let (volume, epoch) = (first.volume.as_ref().expect("volume").id, first.epoch);
+    let volume = first.volume.as_ref().expect("volume").id;
+    let epoch = first.epoch;
     check(
         c.detach_volume(m::DetachVolumeRequest { volume, epoch, unclean: false }).await,
         K::Fenced,

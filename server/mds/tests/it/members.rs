@@ -66,7 +66,8 @@ impl Load {
         let made: Arc<Mutex<BTreeSet<String>>> = Arc::default();
         let nodes =
             Arc::new(Mutex::new(cluster.nodes.iter().map(|n| n.config.listen).collect::<Vec<_>>()));
-        let (of_task, known) = (made.clone(), nodes.clone());
+        let of_task = made.clone();
+        let known = nodes.clone();
         let task = tokio::spawn(async move {
             for n in 0.. {
                 let path = format!("load-{n}");
@@ -146,7 +147,8 @@ async fn a_node_that_lost_its_disk_does_not_vote_changes_away() {
     let mut cluster = Cluster::start(3);
     let _fleet = Fleet::start(&cluster, 1).await;
     let (leader, mut c) = cluster.leader().await;
-    let (away, emptied) = ((leader + 1) % 3, (leader + 2) % 3);
+    let away = (leader + 1) % 3;
+    let emptied = (leader + 2) % 3;
     until(&cluster, 3, 0).await;
     cluster.nodes[away].kill();
     for n in 0..10 {

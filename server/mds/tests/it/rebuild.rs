@@ -52,7 +52,8 @@ impl Play {
     /// A new chunkserver comes along.
     async fn join(&mut self, c: &mut Client, n: u32) {
         let request = registration(n);
-        let (uuid, addr) = (request.uuid.to_vec(), request.addr.clone());
+        let uuid = request.uuid.to_vec();
+        let addr = request.addr.clone();
         let id = c.register_chunkserver(request).await.expect("register").into_inner().id;
         self.players.push(Player { id, uuid, addr, held: BTreeMap::new() });
     }
@@ -83,13 +84,14 @@ impl Play {
                 continue;
             }
             let report = |(copyset, replica): (&u32, &u64)| {
-                let (leader, known) =
-                    (self.leader(*copyset), self.groups.get(copyset).cloned().unwrap_or_default());
+                let leader = self.leader(*copyset);
+                let known = self.groups.get(copyset).cloned().unwrap_or_default();
                 let (voters, learners) =
                     if leader == player.id { known } else { Default::default() };
-                let (copyset, replica) = (*copyset, *replica);
-                let (voters, learners) =
-                    (voters.into_iter().collect(), learners.into_iter().collect());
+                let copyset = *copyset;
+                let replica = *replica;
+                let voters = voters.into_iter().collect();
+                let learners = learners.into_iter().collect();
                 m::CopysetReport {
                     copied_bytes: 0,
                     copyset,
@@ -164,8 +166,8 @@ impl Play {
     /// Asks while the players report. Returns the copysets that stand still now, and whether the
     /// stop would hit any.
     async fn check_stop(&mut self, c: &mut Client, stopped: &[u32]) -> (u32, bool) {
-        let (mut asker, request) =
-            (c.clone(), m::CheckStopRequest { chunkservers: stopped.into() });
+        let mut asker = c.clone();
+        let request = m::CheckStopRequest { chunkservers: stopped.into() };
         let call = tokio::spawn(async move { asker.check_stop(request).await });
         self.until("the answer", c, async |_, _| call.is_finished()).await;
         let reply = call.await.expect("no panic").expect("known").into_inner();

@@ -115,7 +115,8 @@ pub(crate) async fn start<H: Handler>(
         loop {
             let accepted = net::accept(&listener).await.expect("accept");
             let stream = Network::default().admit(accepted).await.expect("a plain connection");
-            let (raft, wrap) = (raft.clone(), wrap.clone());
+            let raft = raft.clone();
+            let wrap = wrap.clone();
             tokio::spawn(link::serve(stream, process, move |hello| {
                 Ok(wrap(PeerConnection::new(raft, hello.process)))
             }));

@@ -158,7 +158,8 @@ pub(crate) fn decode_append(
     if !vote.committed {
         return Err(CodecError::OutOfRange("vote of a leader"));
     }
-    let (prev_log_id, leader_commit) = (r.option_log_id()?, r.option_log_id()?);
+    let prev_log_id = r.option_log_id()?;
+    let leader_commit = r.option_log_id()?;
     let crc = r.u32("payload crc")?;
     let count = r.u32("entry count")? as usize;
     if count > RAFT_APPEND_ENTRIES_MAX || r.0.len() != count * ENTRY_BYTES {
@@ -176,7 +177,8 @@ pub(crate) fn decode_append(
     let mut offset = 0;
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
-        let (term, kind) = (r.counter("entry term")?, r.u8("entry kind")?);
+        let term = r.counter("entry term")?;
+        let kind = r.u8("entry kind")?;
         let end = offset + r.u32("entry length")? as usize;
         if term < oldest || term > newest {
             return Err(CodecError::OutOfRange("entry term"));
@@ -187,7 +189,9 @@ pub(crate) fn decode_append(
         let bytes = payload.slice(offset..end);
         let log_id = LogId::new(term.into(), index);
         entries.push(Entry { log_id, payload: decode_payload(kind, bytes)? });
-        (oldest, index, offset) = (term, index + 1, end);
+        oldest = term;
+        index = index + 1;
+        offset = end;
     }
     r.finish()?;
     if offset != payload.len() {

@@ -49,8 +49,10 @@ pub(crate) fn decode_beats(bytes: &[u8]) -> Result<Vec<Beat>, CodecError> {
     }
     let mut beats = Vec::with_capacity(count);
     for _ in 0..count {
-        let (group, target) = (r.u64("group")?, r.u64("target replica")?);
-        let (term, committed) = (r.counter("term")?, r.counter("committed")?);
+        let group = r.u64("group")?;
+        let target = r.u64("target replica")?;
+        let term = r.counter("term")?;
+        let committed = r.counter("committed")?;
         beats.push(Beat { group, target, term, committed });
     }
     r.finish()?;

@@ -53,7 +53,8 @@ pub(crate) fn encode_vote_reply(reply: &VoteResponse) -> Bytes {
 
 pub(crate) fn decode_vote_reply(bytes: &[u8]) -> Result<VoteResponse> {
     whole(bytes, |r| {
-        let (vote, granted) = (r.vote()?, r.flag("granted")?);
+        let vote = r.vote()?;
+        let granted = r.flag("granted")?;
         Ok(VoteResponse::new(vote, r.option_log_id()?, granted))
     })
 }
@@ -68,7 +69,8 @@ pub(crate) fn encode_transfer(request: &TransferRequest) -> Bytes {
 
 pub(crate) fn decode_transfer(bytes: &[u8]) -> Result<TransferRequest> {
     let mut r = Reader(bytes);
-    let (vote, to) = (r.vote()?, r.u64("target replica")?);
+    let vote = r.vote()?;
+    let to = r.u64("target replica")?;
     let request = TransferRequest::new(vote, to, r.option_log_id()?);
     r.finish()?;
     if vote.committed { Ok(request) } else { Err(CodecError::OutOfRange("vote of a leader")) }
@@ -134,7 +136,8 @@ impl SnapshotHead {
             sender_process: r.u32("sender process")?,
             sender_replica: r.u64("sender replica")?,
         };
-        let (id, crc): (LogId, u32) = (r.log_id()?, r.u32("manifest crc")?);
+        let id: LogId = r.log_id()?;
+        let crc: u32 = r.u32("manifest crc")?;
         if !head.vote.committed || id.leader_id.term > head.vote.leader_id.term {
             return Err(CodecError::OutOfRange("term beyond the vote"));
         }

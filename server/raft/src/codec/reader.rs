@@ -72,14 +72,16 @@ impl Reader<'_> {
 
     /// `term u64 | replica u64 | committed u8`.
     pub(crate) fn vote(&mut self) -> Result<Vote> {
-        let (term, replica) = (self.counter("vote term")?, self.u64("vote replica")?);
+        let term = self.counter("vote term")?;
+        let replica = self.u64("vote replica")?;
         let leader_id = openraft::impls::leader_id_std::LeaderId::new(term, replica);
         Ok(Vote { leader_id, committed: self.flag("vote committed")? })
     }
 
     /// `term u64 | index u64`.
     pub(crate) fn log_id(&mut self) -> Result<LogId> {
-        let (term, index) = (self.counter("log id term")?, self.counter("log id index")?);
+        let term = self.counter("log id term")?;
+        let index = self.counter("log id index")?;
         Ok(LogId::new(term.into(), index))
     }
 

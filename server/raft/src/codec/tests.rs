@@ -54,7 +54,8 @@ fn sample_beats() -> Vec<Beat> {
 
 #[test]
 fn beats_survive_the_way_and_garbage_does_not() {
-    let (beats, bytes) = (sample_beats(), encode_beats(&sample_beats()));
+    let beats = sample_beats();
+    let bytes = encode_beats(&sample_beats());
     assert_eq!(decode_beats(&bytes), Ok(beats));
     for end in 0..bytes.len() {
         assert!(decode_beats(&bytes[..end]).is_err(), "cut at {end}");
@@ -223,7 +224,8 @@ fn frames_for(lens: &[usize]) -> usize {
     };
     let frames = encode_append(request, None);
     let count = frames.len();
-    let (mut prev, mut back) = (Some(id(2, 9)), Vec::new());
+    let mut prev = Some(id(2, 9));
+    let mut back = Vec::new();
     for frame in frames {
         assert!(frame.payload_bytes <= RAFT_APPEND_BYTES_MAX);
         assert_eq!(frame.prev, prev);
@@ -387,7 +389,8 @@ proptest! {
         head.vote = Vote::new_committed(term, 3);
         snapshot.manifest = Bytes::from(manifest);
         let message = head.encode(&snapshot).expect("it has a position");
-        let (back, manifest) = (SnapshotHead::decode(&message, snapshot.manifest.clone()), head);
+        let back = SnapshotHead::decode(&message, snapshot.manifest.clone());
+        let manifest = head;
         prop_assert_eq!(back, Ok((manifest, snapshot)));
     }
 

@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn only_durable_payloads_are_dropped_oldest_first() {
-        let (mut cache, mut groups) = (PayloadCache::new(250), HashMap::new());
+        let mut cache = PayloadCache::new(250);
+        let mut groups = HashMap::new();
         for i in 0..5 {
             push(&mut cache, &mut groups, 1, i, i + 1);
         }
@@ -136,7 +137,8 @@ mod tests {
 
     #[test]
     fn consumed_payloads_leave_early_until_one_is_still_needed() {
-        let (mut cache, mut groups) = (PayloadCache::new(200 * CONSUMED_SHARE), HashMap::new());
+        let mut cache = PayloadCache::new(200 * CONSUMED_SHARE);
+        let mut groups = HashMap::new();
         for i in 0..6 {
             push(&mut cache, &mut groups, 1, i, i + 1);
         }
@@ -149,7 +151,8 @@ mod tests {
 
     #[test]
     fn large_payloads_leave_as_soon_as_they_are_consumed_and_durable() {
-        let (mut cache, mut groups) = (PayloadCache::new(1 << 30), HashMap::new());
+        let mut cache = PayloadCache::new(1 << 30);
+        let mut groups = HashMap::new();
         for i in 0..5 {
             push(&mut cache, &mut groups, 1, i, i + 1);
         }
@@ -164,7 +167,8 @@ mod tests {
 
     #[test]
     fn the_order_does_not_grow_behind_an_old_entry() {
-        let (mut cache, mut groups) = (PayloadCache::new(1 << 20), HashMap::new());
+        let mut cache = PayloadCache::new(1 << 20);
+        let mut groups = HashMap::new();
         push(&mut cache, &mut groups, 1, 0, 1);
         for i in 0..10_000 {
             push(&mut cache, &mut groups, 2, i, i + 2);

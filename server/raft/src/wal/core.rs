@@ -151,7 +151,8 @@ impl WalCore {
         releases: Releases,
         done: Option<Completion>,
     ) {
-        let (payload, stamp) = (Bytes::new(), self.stamp);
+        let payload = Bytes::new();
+        let stamp = self.stamp;
         self.push(QueuedRecord { group, record, payload, stamp, releases, done, held: false });
     }
 
@@ -189,7 +190,9 @@ impl WalCore {
                 let slot = slot.filter(|s| s.stamp == item.stamp);
                 item.stamp = self.stamp;
                 if let Some(slot) = slot {
-                    (slot.stamp, slot.kind, slot.stored) = (item.stamp, kind, item.payload.len());
+                    slot.stamp = item.stamp;
+                    slot.kind = kind;
+                    slot.stored = item.payload.len();
                     self.cache.moved(group, point.index, item.stamp);
                 }
             }
@@ -235,7 +238,9 @@ impl WalCore {
         let mut done = Some(done);
         for (i, LogEntry { index, term, kind, payload }) in entries.into_iter().enumerate() {
             self.stamp += 1;
-            let (stamp, len, cached) = (self.stamp, payload.len(), Some(payload.clone()));
+            let stamp = self.stamp;
+            let len = payload.len();
+            let cached = Some(payload.clone());
             let slot = Slot { term, kind, len, stored: len, stamp, location: None, cached };
             self.groups.entry(group).or_default().push(index, slot);
             self.cache.added(group, index, stamp, len);
@@ -329,17 +334,21 @@ impl WalCore {
         buf: &mut AlignedBuf,
     ) -> Option<(Arc<LogFile>, u64, InFlightBatch)> {
         let tail = self.tail.as_ref()?;
-        let (number, file, start) = (tail.number, Arc::clone(&tail.file), tail.offset);
+        let number = tail.number;
+        let file = Arc::clone(&tail.file);
+        let start = tail.offset;
         let room = usize::try_from(file.bytes() - start).unwrap_or(usize::MAX);
         let head = self.head_bytes(start);
-        let (mut bytes, mut count) = (head, 0);
+        let mut bytes = head;
+        let mut count = 0;
         for item in &self.queue {
             let with = bytes + record_bytes(item.payload.len());
             let full = count > 0 && with - head > WAL_BATCH_BYTES_MAX;
             if full || with.next_multiple_of(ALIGN) > room {
                 break;
             }
-            (bytes, count) = (with, count + 1);
+            bytes = with;
+            count = count + 1;
         }
         if buf.capacity() < bytes.next_multiple_of(ALIGN) {
             *buf = AlignedBuf::in_huge_pages(bytes);

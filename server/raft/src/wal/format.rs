@@ -266,7 +266,9 @@ pub(crate) fn decode_batch(bytes: &[u8], log: u64, segment: u64) -> Result<Batch
     let count = u32_at(head, 36);
     let mut records =
         Vec::with_capacity(usize::try_from(count).unwrap_or(0).min(body / RECORD_HEADER));
-    let (mut at, mut crc, mut unknown) = (BATCH_HEADER, 0, false);
+    let mut at = BATCH_HEADER;
+    let mut crc = 0;
+    let mut unknown = false;
     for _ in 0..count {
         let (header, payload) = record_parts(used, at).ok_or(BatchFault::Invalid)?;
         crc = crc32c_append(crc, header);

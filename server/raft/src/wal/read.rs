@@ -58,7 +58,8 @@ fn plan(core: &WalCore, group: u64, range: &Range<u64>, max_bytes: usize) -> Wal
             (None, Some(location)) if slot.stored > 0 => {
                 let segment = core.segments.iter().find(|s| s.number == location.segment);
                 let segment = segment.expect("a segment stays while an entry in it is live");
-                let (at, file) = (out.entries.len(), Arc::clone(&segment.file));
+                let at = out.entries.len();
+                let file = Arc::clone(&segment.file);
                 let bytes = record_bytes(slot.stored) as u64;
                 out.stored.push(StoredEntry { at, file, location, bytes });
                 Bytes::new()

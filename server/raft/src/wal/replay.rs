@@ -39,7 +39,9 @@ impl WalCore {
             WalRecord::TruncateFrom(from) => drop(log.truncate_from(from)),
             WalRecord::Purge(point) => drop(log.purge(point)),
             WalRecord::State(state) if !known => {
-                (log.vote, log.purged, log.base) = (state.vote, state.purged, state.base);
+                log.vote = state.vote;
+                log.purged = state.purged;
+                log.base = state.base;
             }
             WalRecord::State(_) => {}
             WalRecord::Remove => drop(self.groups.remove(&group)),

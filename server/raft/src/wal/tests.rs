@@ -258,7 +258,8 @@ async fn with_plenty_of_space_large_writes_take_fewer_segments_and_are_trimmed_a
     }
     assert!(wal.pressure().bytes < 10 * SEGMENT, "{:?}", wal.pressure());
     let WalPressure { bytes, excess_bytes, .. } = wal.pressure();
-    let (oldest, most) = (wal.outside(bytes + excess_bytes - 1), wal.outside(bytes - 1));
+    let oldest = wal.outside(bytes + excess_bytes - 1);
+    let most = wal.outside(bytes - 1);
     assert!(oldest[0].1 < most[0].1 && wal.outside(bytes + excess_bytes).is_empty());
     // The files are smaller than this, but they refer to more than twice as much.
     let outside = wal.outside(10 * SEGMENT);
@@ -663,7 +664,8 @@ async fn a_torn_tail_is_cut_and_stays_cut() {
     let identity = std::fs::read(temp.path().join("wal/identity")).expect("identity");
     let log = u64::from_le_bytes(identity[8..16].try_into().expect("eight bytes"));
     let bytes = std::fs::read(temp.path().join("wal").join(&files[2])).expect("read file");
-    let (mut at, mut last) = (0, 0);
+    let mut at = 0;
+    let mut last = 0;
     while let Ok(batch) = format::decode_batch(&bytes[at..], log, 3) {
         if batch.records.is_empty() {
             damage(temp.path(), 2, at);
@@ -751,7 +753,8 @@ async fn when_durable_waits_only_for_entries_that_are_not() {
     put_durably(&wal, 1, entries[..2].to_vec()).await;
     // The writer does not run before this task waits.
     drop(put(&wal, 1, entries[2..].to_vec()));
-    let ((early, is_early), (late, is_late)) = (completion(), completion());
+    let (early, is_early) = completion();
+    let (late, is_late) = completion();
     wal.when_durable(1, 1, early).expect("open");
     wal.when_durable(1, 2, late).expect("open");
     let mut is_late = Box::pin(is_late.wait("append"));

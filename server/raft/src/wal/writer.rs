@@ -285,8 +285,9 @@ impl WalWriter {
 
     fn start_prepare(&mut self, shared: &WalShared) {
         let freed = shared.lock().freed.pop_front();
-        let (segments, number, bytes) =
-            (self.segments.clone(), self.next_number, self.options.segment_bytes);
+        let segments = self.segments.clone();
+        let number = self.next_number;
+        let bytes = self.options.segment_bytes;
         self.job = Some(sim::spawn_blocking(move || {
             let reused = freed.as_ref().is_some_and(|(_, f)| f.bytes() == bytes);
             JobResult::Prepared { file: segments.prepare(number, bytes, freed), reused }

@@ -108,7 +108,8 @@ fn the_death_of_a_follower_is_not_felt() {
     println!("longest proposal beside a dead follower: {longest:?}");
     assert!(longest < Duration::from_millis(500), "{longest:?}");
     // With nothing to do but to try, it tries at a measured pace.
-    let (busy, start) = (cluster.node(leader).cpu(), now());
+    let busy = cluster.node(leader).cpu();
+    let start = now();
     wait("a second to pass", || start.elapsed() > Duration::from_secs(1));
     let busy = cluster.node(leader).cpu() - busy;
     assert!(busy < Duration::from_millis(200), "a dead peer costs {busy:?} of CPU in a second");
@@ -212,7 +213,8 @@ fn a_leader_hands_over_before_it_is_removed() {
     let voters: std::collections::BTreeSet<_> =
         others.iter().map(|p| crate::cluster::replica(1, *p)).collect();
     let remove = |process: u32| {
-        let (group, voters) = (cluster.node(process).group(1), voters.clone());
+        let group = cluster.node(process).group(1);
+        let voters = voters.clone();
         cluster.node(process).run(async move { group.change_voters(voters).await })
     };
     let refused = remove(old);

@@ -90,7 +90,8 @@ fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowled
     const GRANTED_AT: usize = 17;
     let mut cluster = Cluster::start(Setup::default());
     let leader = cluster.leader(1);
-    let (follower, candidate) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let follower = leader % 3 + 1;
+    let candidate = (leader + 1) % 3 + 1;
     cluster.kill(candidate);
     for round in 0..20 {
         let pos = cluster.node(leader).propose(1, &[round], None).expect("committed").pos;
@@ -128,7 +129,8 @@ fn offer_snapshot(cluster: &Cluster, process: u32, term: u64, index: u64) -> Sta
 fn a_leader_refuses_a_snapshot_that_would_replace_what_it_has_applied() {
     let cluster = Cluster::start(Setup::default());
     let leader = cluster.leader(1);
-    let (node, mut commands) = (cluster.node(leader), get_busy(&cluster, leader));
+    let node = cluster.node(leader);
+    let mut commands = get_busy(&cluster, leader);
     for round in 0..20 {
         commands.push(Bytes::from(vec![round]));
         let pos = node.propose(1, &[round], None).expect("committed").pos;

@@ -59,7 +59,9 @@ fn idle_groups_cost_little() {
         cluster.leader(group);
     }
     let spent = || cluster.nodes.values().map(crate::cluster::Node::cpu).sum::<Duration>();
-    let (frames, start, before) = (cluster.net.frames.load(Ordering::Relaxed), now(), spent());
+    let frames = cluster.net.frames.load(Ordering::Relaxed);
+    let start = now();
+    let before = spent();
     let span = Duration::from_secs(5);
     wait("the time to pass", || start.elapsed() > span);
     let share = (spent() - before).as_secs_f64() / start.elapsed().as_secs_f64();
@@ -79,8 +81,10 @@ fn idle_groups_cost_little() {
 fn a_group_that_is_closed_while_it_opens_ends_up_closed() {
     use crate::cluster::machine::{Machine, Parts, Watched};
     let cluster = Cluster::start(Setup::default());
-    let (node, watched) = (cluster.node(1), std::sync::Arc::new(Watched::default()));
-    let (raft, parts) = (node.raft.clone(), std::sync::Arc::new(Parts(watched.clone())));
+    let node = cluster.node(1);
+    let watched = std::sync::Arc::new(Watched::default());
+    let raft = node.raft.clone();
+    let parts = std::sync::Arc::new(Parts(watched.clone()));
     let machine = Machine { watched, file: cluster.dirs[0].path().join("second"), shelf: None };
     let is_open = node.run(async move {
         let opening = raft.open_group(2, crate::cluster::replica(2, 1), machine, parts);

@@ -180,7 +180,8 @@ fn what_was_written_while_a_follower_installs_a_snapshot_needs_no_other_one() {
 #[test]
 fn a_group_whose_data_are_being_placed_holds_up_itself_alone() {
     let cluster = Cluster::start(Setup { groups: vec![1, 2], ..forgetful() });
-    let (slow, other) = (cluster.leader(1), cluster.leader(2));
+    let slow = cluster.leader(1);
+    let other = cluster.leader(2);
     let hold_up = |on| {
         for node in cluster.nodes.values() {
             node.watched[&1].untidy.send_replace(on);
@@ -188,10 +189,8 @@ fn a_group_whose_data_are_being_placed_holds_up_itself_alone() {
     };
     hold_up(true);
     let group = cluster.node(slow).group(1);
-    let (large, small) = (
-        group.propose(commands(1..2)[0].clone(), None),
-        group.propose(Bytes::from_static(b"small"), None),
-    );
+    let large = group.propose(commands(1..2)[0].clone(), None);
+    let small = group.propose(Bytes::from_static(b"small"), None);
     cluster.node(slow).spawn(async move { drop(tokio::join!(large, small)) });
     let start = now();
     for i in 0..20u8 {

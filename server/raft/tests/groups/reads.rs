@@ -111,7 +111,8 @@ fn a_restart_forgets_no_promise() {
     let lease = cluster.setup.tuning.election_max;
     let leader = cluster.leader(1);
     let others: Vec<u32> = cluster.all().into_iter().filter(|p| *p != leader).collect();
-    let (loyal, rival) = (others[0], others[1]);
+    let loyal = others[0];
+    let rival = others[1];
     // The rival has the whole log and hears nothing of the leader: only the promise of the third
     // keeps it from the lead.
     cluster.node(leader).propose(1, b"everybody has this", None).expect("acknowledged");
@@ -182,7 +183,8 @@ fn a_promise_that_openraft_does_not_know_of_keeps_a_rival_out() {
     // long after its core last heard of a leader.
     cluster.net.isolate(leader, [rival]);
     let lease = cluster.setup.tuning.election_max;
-    let (start, mut asked) = (now(), None::<std::time::Instant>);
+    let start = now();
+    let mut asked = None::<std::time::Instant>;
     while start.elapsed() < lease * 5 {
         if asked.is_none_or(|at| at.elapsed() > Duration::from_millis(100)) {
             asked = Some(now());

@@ -208,7 +208,8 @@ fn a_new_replica_joins_by_snapshot_and_takes_over() {
     (1..=3).for_each(|p| cluster.boot(p));
     let members: ogee_raft::Members = (1..=3).map(|p| (replica(1, p), p)).collect();
     for node in cluster.nodes.values() {
-        let (group, members) = (node.group(1), members.clone());
+        let group = node.group(1);
+        let members = members.clone();
         node.run(async move { group.initialize(members).await }).expect("initialize");
     }
     let leader = cluster.leader(1);
@@ -355,7 +356,8 @@ fn a_group_is_open_once_and_can_be_closed() {
     let node = cluster.node(1);
     let watched = std::sync::Arc::new(Watched::default());
     let file = cluster.dirs[0].path().join("again");
-    let (raft, parts) = (node.raft.clone(), std::sync::Arc::new(Parts(watched.clone())));
+    let raft = node.raft.clone();
+    let parts = std::sync::Arc::new(Parts(watched.clone()));
     let opened = node.run(async move {
         raft.open_group(1, replica(1, 1), Machine { watched, file, shelf: None }, parts).await
     });
@@ -433,7 +435,8 @@ fn a_log_that_begins_after_its_checkpoint_is_refused() {
     // A state machine that has lost its checkpoint must not start from nothing.
     let watched = std::sync::Arc::new(Watched::default());
     let file = cluster.dirs[0].path().join("lost");
-    let (raft, parts) = (node.raft.clone(), std::sync::Arc::new(Parts(watched.clone())));
+    let raft = node.raft.clone();
+    let parts = std::sync::Arc::new(Parts(watched.clone()));
     let id = replica(1, leader);
     let opened = node.run(async move {
         raft.open_group(1, id, Machine { watched, file, shelf: None }, parts).await
@@ -465,10 +468,8 @@ fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
     wait("the follower to apply", || cluster.node(follower).commands(1).len() == 10);
     let copied = cluster.node(follower).wal.durable_batches();
     cluster.kill(follower);
-    let (folder, copy) = (
-        cluster.dirs[follower as usize - 1].path().to_owned(),
-        tempfile::tempdir().expect("a folder"),
-    );
+    let folder = cluster.dirs[follower as usize - 1].path().to_owned();
+    let copy = tempfile::tempdir().expect("a folder");
     copy_folder(&folder, copy.path());
     cluster.boot(follower);
     propose_all(&cluster, leader, &numbered(10..40));

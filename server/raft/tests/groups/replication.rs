@@ -33,7 +33,8 @@ fn proposals_keep_the_order_of_calls_even_when_futures_are_polled_backwards() {
     let cluster = Cluster::start(Setup::default());
     let leader = cluster.node(cluster.leader(1));
     let expected = numbered(0..500);
-    let (group, commands) = (leader.group(1), expected.clone());
+    let group = leader.group(1);
+    let commands = expected.clone();
     let positions = leader.run(async move {
         let mut calls: Vec<_> = commands.into_iter().map(|c| group.propose(c, None)).collect();
         calls.reverse();
@@ -95,7 +96,8 @@ fn large_commands_pass_and_larger_ones_are_refused() {
     let expected: Vec<Bytes> = (0..12u8)
         .map(|i| Bytes::from(vec![i; if i % 2 == 0 { RAFT_COMMAND_BYTES_MAX } else { 1 << 20 }]))
         .collect();
-    let (group, commands) = (leader.group(1), expected.clone());
+    let group = leader.group(1);
+    let commands = expected.clone();
     let done = leader
         .run(async move { join_all(commands.into_iter().map(|c| group.propose(c, None))).await });
     assert!(done.iter().all(Result::is_ok), "{:?}", done.iter().find(|d| d.is_err()));

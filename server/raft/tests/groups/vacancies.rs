@@ -8,7 +8,8 @@ use std::sync::atomic::Ordering;
 /// Proposes until the leader has certainly had spare vacancies, then some more. Returns all
 /// commands. A checkpoint closes the vacancies, which shows as a gap between two commands.
 pub(crate) fn get_busy(cluster: &Cluster, leader: u32) -> Vec<Bytes> {
-    let (node, mut commands) = (cluster.node(leader), vec![]);
+    let node = cluster.node(leader);
+    let mut commands = vec![];
     let mut burst = || {
         let first = u32::try_from(commands.len()).expect("few");
         commands.extend(numbered(first..first + 40));

@@ -123,8 +123,8 @@ pub(super) async fn list(
     Parted(repository): Parted<String>,
     Filter(query): Filter<BackupQuery>,
 ) -> Answer<PageView<BackupView>> {
-    let (limit, last) =
-        (page_limit(query.limit)?, after(LIST, query.cursor.as_deref())?.unwrap_or_default());
+    let limit = page_limit(query.limit)?;
+    let last = after(LIST, query.cursor.as_deref())?.unwrap_or_default();
     let volume = query.volume.as_deref().map(|v| volume_path("volume", v)).transpose()?;
     let mut all = vec![];
     for index in open(&api, &repository).await?.backups().await.map_err(|e| Problem::repo(&e))? {
@@ -255,8 +255,11 @@ pub(super) async fn restore(
     }
     let pool = new.pool.unwrap_or_else(|| "default".to_owned());
     name("pool", &pool)?;
-    let (backup, volume) = (backup_name(&new.backup)?, volume_path("volume", &new.volume)?);
-    let (owner, sector_bytes, throttle) = (new.owner, new.sector_bytes.unwrap_or(0), new.throttle);
+    let backup = backup_name(&new.backup)?;
+    let volume = volume_path("volume", &new.volume)?;
+    let owner = new.owner;
+    let sector_bytes = new.sector_bytes.unwrap_or(0);
+    let throttle = new.throttle;
     let work = Work::Restore(RestoreTask { backup, volume, owner, pool, sector_bytes, throttle });
     make(&api, &work, repository, &caller).await
 }

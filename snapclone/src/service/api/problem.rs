@@ -154,7 +154,8 @@ impl<T> MdsResult<T> for Result<T, MdsCallError> {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let Self { kind, detail } = self;
-        let (urn, status) = (format!("urn:ogee:problem:{}", kind.word()), kind.status().as_u16());
+        let urn = format!("urn:ogee:problem:{}", kind.word());
+        let status = kind.status().as_u16();
         let view = ProblemView { kind: urn, title: kind.title(), status, detail };
         let json = serde_json::to_vec(&view).expect("a problem is text and numbers");
         let bearer =

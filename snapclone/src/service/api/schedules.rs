@@ -89,7 +89,8 @@ pub(super) async fn list(
     api: Shared,
     Filter(page): Filter<PageQuery>,
 ) -> Answer<PageView<ScheduleView>> {
-    let (limit, last) = (page_limit(page.limit)?, after(LIST, page.cursor.as_deref())?);
+    let limit = page_limit(page.limit)?;
+    let last = after(LIST, page.cursor.as_deref())?;
     let request = m::ListSchedulesRequest { start_after: last.unwrap_or_default() };
     let found = api.mds.list_schedules(request).await.doing("list schedules")?;
     // One MDS page is enough: it is at least as long as our largest page.

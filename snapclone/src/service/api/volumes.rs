@@ -85,7 +85,8 @@ pub(super) async fn list_snapshots(
     Filter(page): Filter<PageQuery>,
 ) -> Answer<PageView<SnapshotView>> {
     let path = volume_path("volume", &volume)?;
-    let (limit, last) = (page_limit(page.limit)?, after_id(LIST, page.cursor.as_deref())?);
+    let limit = page_limit(page.limit)?;
+    let last = after_id(LIST, page.cursor.as_deref())?;
     let all = api.mds.list_snapshots(m::ListSnapshotsRequest { path }).await;
     let rest = all.doing("list snapshots")?.snapshots.into_iter().filter(|s| s.id > last);
     Ok(Json::ok(PageView::first(LIST, rest, limit, |s: &SnapshotView| s.id.to_string())))
@@ -122,14 +123,16 @@ pub(super) async fn volume(api: Shared, Parted(volume): Parted<String>) -> Answe
 #[utoipa::path(post, path = "/v1/clones", tag = "clones", request_body = NewClone,
     responses((status = 201, description = "made", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answer<VolumeView> {
-    let (path, new_path) = (volume_path("volume", &new.volume)?, volume_path("clone", &new.clone)?);
+    let path = volume_path("volume", &new.volume)?;
+    let new_path = volume_path("clone", &new.clone)?;
     if let Some(snapshot) = &new.snapshot {
         name("snapshot", snapshot)?;
     }
     if !new.owner.is_empty() {
         name("owner", &new.owner)?;
     }
-    let (source_snapshot, owner) = (new.snapshot.unwrap_or_default(), new.owner);
+    let source_snapshot = new.snapshot.unwrap_or_default();
+    let owner = new.owner;
     let request =
         m::CloneVolumeRequest { path, source_snapshot, new_path, owner, create_parents: true };
     Ok(Json::created(api.mds.clone_volume(request).await.doing("clone")?.into()))

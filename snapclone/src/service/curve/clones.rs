@@ -89,8 +89,9 @@ impl Curve {
 
     /// `Clone`.
     pub(super) async fn clone_file(&self, params: &Params) -> Reply {
-        let (user, destination, lazy) =
-            (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
+        let user = params.wanted("User")?;
+        let destination = params.wanted("Destination")?;
+        let lazy = params.flag("Lazy")?;
         params.wanted("Source")?;
         check_name(user).map_err(|_| Code::BadRequest)?;
         let new_path = path_of(destination).ok_or(Code::BadRequest)?;
@@ -152,8 +153,9 @@ impl Curve {
 
     /// `Recover`: a synchronous rollback.
     pub(super) async fn recover(&self, params: &Params) -> Reply {
-        let (user, destination, lazy) =
-            (params.wanted("User")?, params.wanted("Destination")?, params.flag("Lazy")?);
+        let user = params.wanted("User")?;
+        let destination = params.wanted("Destination")?;
+        let lazy = params.flag("Lazy")?;
         let path = path_of(destination).ok_or(Code::NoFile)?;
         let (volume, snapshot) = self.source(params).await?;
         let snapshot = snapshot.ok_or(Code::InvalidSnapshot)?;
@@ -181,7 +183,8 @@ impl Curve {
 
     /// `Flatten`. Succeeds if a flatten is running or done. Like Curve, it does not check the user.
     pub(super) async fn flatten(&self, params: &Params) -> Reply {
-        let (_, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
+        let _ = params.wanted("User")?;
+        let uuid = params.wanted("UUID")?;
         let task = self.task(uuid).await?.ok_or(Code::NoFile)?;
         if task.status == META_INSTALLED {
             self.flatten_volume(&task.volume).await?;
@@ -191,7 +194,8 @@ impl Curve {
 
     /// `CleanCloneTask`. There is nothing to clean, so this only mimics Curve's responses.
     pub(super) async fn clean(&self, params: &Params) -> Reply {
-        let (user, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
+        let user = params.wanted("User")?;
+        let uuid = params.wanted("UUID")?;
         let Some(task) = self.task(uuid).await? else { return Ok(json!({})) };
         check_user(&task.volume, user)?;
         if task.status == DONE { Ok(json!({})) } else { Err(Code::CleanUnfinished) }
@@ -291,7 +295,8 @@ impl Curve {
 
     /// `GetCloneRefStatus`: lists the volumes that depend on a snapshot or volume.
     pub(super) async fn ref_status(&self, params: &Params) -> Reply {
-        let (_, source) = (params.wanted("User")?, params.wanted("Source")?);
+        let _ = params.wanted("User")?;
+        let source = params.wanted("Source")?;
         let (path, snapshot) = match CurveId::parse(source) {
             Some(CurveId::Snapshot { volume, snapshot }) => {
                 match self.snapshot(volume, snapshot).await? {

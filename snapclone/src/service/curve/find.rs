@@ -100,7 +100,8 @@ impl Curve {
         &self,
         suits: impl Fn(&m::Volume) -> bool,
     ) -> Result<Vec<m::Volume>> {
-        let (mut all, mut start_after) = (vec![], String::new());
+        let mut all = vec![];
+        let mut start_after = String::new();
         loop {
             let page = self.page(start_after).await?;
             let last = page.volumes.last().map(|v| v.path.clone());

@@ -67,8 +67,9 @@ impl Curve {
 
     /// `CreateSnapshot`.
     pub(super) async fn create_snapshot(&self, params: &Params) -> Reply {
-        let (user, file, name) =
-            (params.wanted("User")?, params.wanted("File")?, params.wanted("Name")?);
+        let user = params.wanted("User")?;
+        let file = params.wanted("File")?;
+        let name = params.wanted("Name")?;
         check_name(name).map_err(|_| Code::BadRequest)?;
         let path = path_of(file).ok_or(Code::NoFile)?;
         let volume = self.volume_at(&path).await?.ok_or(Code::NoFile)?;
@@ -85,7 +86,8 @@ impl Curve {
 
     /// `DeleteSnapshot`. A missing snapshot is not an error.
     pub(super) async fn delete_snapshot(&self, params: &Params) -> Reply {
-        let (user, uuid) = (params.wanted("User")?, params.wanted("UUID")?);
+        let user = params.wanted("User")?;
+        let uuid = params.wanted("UUID")?;
         let Some((volume, snapshot)) = self.of_uuid(uuid).await? else { return Ok(json!({})) };
         check_user_and_file(params, &volume, user)?;
         if !snapshot.ready {
@@ -104,8 +106,9 @@ impl Curve {
 
     /// `CancelSnapshot`. Almost always too late, because a snapshot takes milliseconds.
     pub(super) async fn cancel_snapshot(&self, params: &Params) -> Reply {
-        let (user, uuid, _) =
-            (params.wanted("User")?, params.wanted("UUID")?, params.wanted("File")?);
+        let user = params.wanted("User")?;
+        let uuid = params.wanted("UUID")?;
+        let _ = params.wanted("File")?;
         let (volume, snapshot) = self.of_uuid(uuid).await?.ok_or(Code::CancelFinished)?;
         check_user_and_file(params, &volume, user)?;
         if snapshot.ready {

@@ -53,8 +53,10 @@ fn reads_object(request: &Request) -> bool {
 
 #[tokio::test]
 async fn what_passes_is_waited_out() {
-    let (real, folder) = (Server::start().await, tempfile::tempdir().expect("a folder"));
-    let (real, folder) = (&real, folder.path());
+    let real = Server::start().await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let real = &real;
+    let folder = folder.path();
     tokio::join!(
         Box::pin(single_faults(real, folder)),
         Box::pin(refusals_that_never_arrive(real, folder)),
@@ -65,8 +67,10 @@ async fn what_passes_is_waited_out() {
 
 #[tokio::test]
 async fn what_does_not_pass_is_told_and_costs_nothing() {
-    let (real, folder) = (Server::start().await, tempfile::tempdir().expect("a folder"));
-    let (real, folder) = (&real, folder.path());
+    let real = Server::start().await;
+    let folder = tempfile::tempdir().expect("a folder");
+    let real = &real;
+    let folder = folder.path();
     tokio::join!(Box::pin(refusals(real, folder)), Box::pin(lies(real, folder)));
 }
 
@@ -183,7 +187,8 @@ async fn work(
     };
     match what {
         Doing::BackUp => {
-            let (device, throttle) = (device(&patterned(2 * BLOCK, 9)), Throttle::default());
+            let device = device(&patterned(2 * BLOCK, 9));
+            let throttle = Throttle::default();
             export(&at.repo, &device, source(2, "new"), &throttle, |_| ())
                 .await
                 .map(drop)
@@ -284,7 +289,8 @@ async fn lies(real: &Server, folder: &Path) {
     let tries = lies.map(|(name, lie, is_meant)| {
         Box::pin(async move {
             let at = Setting::new(real, folder, name).await;
-            let (content, other) = (patterned(BLOCK, 1), patterned(BLOCK, 2));
+            let content = patterned(BLOCK, 1);
+            let other = patterned(BLOCK, 2);
             let index = back_up(&at.repo, &device(&content), 1, "one").await.index;
             // One that was interrupted when everything but its index was stored: the next goes on
             // with its blocks.
@@ -295,13 +301,15 @@ async fn lies(real: &Server, folder: &Path) {
                     Fault::None
                 }
             });
-            let (device_, throttle) = (device(&other), Throttle::default());
+            let device_ = device(&other);
+            let throttle = Throttle::default();
             export(&at.repo, &device_, source(2, "s"), &throttle, |_| ())
                 .await
                 .expect_err("refused");
             let mut told = 0;
             for lied_at in 0.. {
-                let (lie, met) = (lie.clone(), Arc::new(AtomicUsize::new(0)));
+                let lie = lie.clone();
+                let met = Arc::new(AtomicUsize::new(0));
                 let counter = met.clone();
                 let is_lie = move |r: &Request| {
                     r.line.starts_with("GET")

@@ -41,7 +41,8 @@ async fn a_server_that_replaces_what_exists_gets_no_repository() {
 /// Its server was exchanged, or lost the header in an upgrade.
 #[tokio::test]
 async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
-    let (moto, folder) = (Server::own().await, tempfile::tempdir().expect("a folder"));
+    let moto = Server::own().await;
+    let folder = tempfile::tempdir().expect("a folder");
     let content = patterned(3 * BLOCK, 1);
     let repo = open(backend(folder.path(), &moto.addr, ""), None).await.expect("made");
     let removed = back_up(&repo, &device(&patterned(BLOCK, 2)), 2, "s").await.index;
@@ -60,7 +61,8 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
     let is_refused = |kind: Option<RepoErrorKind>, what: &str| {
         assert_eq!(kind, Some(RepoErrorKind::NoCreateIfAbsent), "{what}")
     };
-    let (device, throttle) = (device(&patterned(BLOCK, 3)), Throttle::default());
+    let device = device(&patterned(BLOCK, 3));
+    let throttle = Throttle::default();
     let Err(TransferError::Repo(error)) =
         export(&repo, &device, source(1, "t"), &throttle, |_| ()).await
     else {
@@ -75,7 +77,8 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
 
 #[tokio::test]
 async fn a_server_that_refuses_the_header_is_told_from_one_that_refuses_everything() {
-    let (moto, folder) = (Server::own().await, tempfile::tempdir().expect("a folder"));
+    let moto = Server::own().await;
+    let folder = tempfile::tempdir().expect("a folder");
     for (status, code) in
         [("501 Not Implemented", "NotImplemented"), ("400 Bad Request", "InvalidArgument")]
     {
@@ -107,7 +110,8 @@ async fn a_server_that_refuses_the_header_is_told_from_one_that_refuses_everythi
 
 #[tokio::test]
 async fn a_probe_whose_process_died_goes_with_a_later_collection() {
-    let (moto, folder) = (Server::own().await, tempfile::tempdir().expect("a folder"));
+    let moto = Server::own().await;
+    let folder = tempfile::tempdir().expect("a folder");
     let repo = open(backend(folder.path(), &moto.addr, ""), None).await.expect("made");
     let young = clock::unix_ms();
     for time in [1, young] {
@@ -125,7 +129,8 @@ async fn a_probe_whose_process_died_goes_with_a_later_collection() {
 /// The probe asks one after the other; the server must keep its word to many at once.
 #[tokio::test]
 async fn of_many_who_create_one_repository_at_once_one_wins() {
-    let (server, folder) = (Server::start().await, tempfile::tempdir().expect("a folder"));
+    let server = Server::start().await;
+    let folder = tempfile::tempdir().expect("a folder");
     let rounds = if server.child.is_some() { 2 } else { 30 };
     for round in 0..rounds {
         let place = format!("race{round}");

@@ -75,10 +75,12 @@ impl Faulty {
         let addr = listener.local_addr().expect("bound").to_string();
         let state = State { rule: Box::new(|_| Fault::None), seen: HashMap::new(), all: 0 };
         let this = Self { addr, state: Arc::new(Mutex::new(state)) };
-        let (shared, upstream) = (this.clone(), upstream.to_owned());
+        let shared = this.clone();
+        let upstream = upstream.to_owned();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let (shared, upstream) = (shared.clone(), upstream.clone());
+                let shared = shared.clone();
+                let upstream = upstream.clone();
                 // A client that has gone says so itself.
                 tokio::spawn(async move { shared.serve(client, &upstream).await.ok() });
             }
@@ -99,7 +101,8 @@ impl Faulty {
 
     fn judge(&self, line: String) -> Fault {
         let mut state = self.state.lock().expect("no panics");
-        let (same, before) = (state.seen.get(&line).copied().unwrap_or_default(), state.all);
+        let same = state.seen.get(&line).copied().unwrap_or_default();
+        let before = state.all;
         state.seen.insert(line.clone(), same + 1);
         state.all += 1;
         (state.rule)(&Request { line, same, before })

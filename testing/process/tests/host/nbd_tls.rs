@@ -110,7 +110,8 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
     let server = NbdServer::start(&cluster, "nbd-tls-libnbd-1", &tls)?;
     ensure!(server.tcp("rw")?.starts_with("nbds://127.0.0.1:"), "{}", server.tcp("rw")?);
     ensure!(server.unix("rw")?.starts_with("nbds+unix:///rw?"), "{}", server.unix("rw")?);
-    let (source, back) = (cluster.folder().join("source"), cluster.folder().join("back"));
+    let source = cluster.folder().join("source");
+    let back = cluster.folder().join("back");
     let mut data = vec![0; 64 * MIB];
     StdRng::seed_from_u64(7).fill_bytes(&mut data[..20 * MIB]);
     std::fs::write(&source, &data)?;
@@ -129,8 +130,8 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
     let server = NbdServer::start(&cluster, "nbd-tls-libnbd-2", &tls)?;
     let size = (3_u64 << 30).to_string();
     let file = script("nbd-commands.py");
-    let (rw, ro) =
-        (certificates.shown(&server.tcp("rw")?), certificates.shown(&server.tcp("ro@s")?));
+    let rw = certificates.shown(&server.tcp("rw")?);
+    let ro = certificates.shown(&server.tcp("ro@s")?);
     let said = client("/usr/bin/python3", &[text(&file), &rw, &ro, &size])?;
     ensure!(said.ends_with("ok\n"), "{said}");
     // Every command was used, with and without success.
@@ -169,7 +170,8 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let tls = ["disk", "--tls", text(&certificates.server), "--metrics", "127.0.0.1:0"];
     let server = NbdServer::start(&cluster, "nbd-tls-strangers", &tls)?;
-    let (file, uri) = (script("nbd-tls.py"), server.tcp("disk")?);
+    let file = script("nbd-tls.py");
+    let uri = server.tcp("disk")?;
     let Certificates { client: good, stranger, anonymous, unbelieving, .. } = &certificates;
     let arguments = [
         text(&file),
@@ -290,7 +292,8 @@ fn modes_and_bad_certificates() -> Result<()> {
         "nbd-tls-modes-1",
         &["disk", "--tls", folder, "--tls-mode", "tcp"],
     )?;
-    let (tcp, unix) = (server.tcp("disk")?, server.unix("disk")?);
+    let tcp = server.tcp("disk")?;
+    let unix = server.unix("disk")?;
     ensure!(unix.starts_with("nbd+unix") && tcp.starts_with("nbds:"), "{unix} {tcp}");
     for uri in
         [unix.clone(), certificates.shown(&unix.replace("nbd+", "nbds+")), certificates.shown(&tcp)]

@@ -101,7 +101,8 @@ async fn open(sdk: &Sdk, name: &str) -> Result<Volume> {
 async fn overwrite(volume: &Volume, round: u8) -> Result<()> {
     let mut workers = tokio::task::JoinSet::new();
     for first in 0..WORKERS {
-        let (volume, part) = (volume.for_thread(), Bytes::from(vec![round; PART]));
+        let volume = volume.for_thread();
+        let part = Bytes::from(vec![round; PART]);
         workers.spawn(async move {
             for at in ((first * PART) as u64..KEPT).step_by(PART * WORKERS) {
                 volume.write(at, part.clone()).await?;
@@ -135,7 +136,8 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
         ..ClusterConfig::default()
     };
     let sdk = Sdk::connect(config).await?;
-    let (kept, large) = (open(&sdk, "kept").await?, open(&sdk, "large").await?);
+    let kept = open(&sdk, "kept").await?;
+    let large = open(&sdk, "large").await?;
     overwrite(&kept, 1).await?;
 
     let piece = Bytes::from(vec![7; PIECE]);

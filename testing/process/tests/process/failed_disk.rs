@@ -50,7 +50,8 @@ async fn a_failed_operation_takes_out_its_disk_only() -> Result<()> {
     let load = Load::new(SIZE, 4, 37);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
-    let (name, id) = (format!("cs-{VICTIM}"), id_of(&cluster, VICTIM)?);
+    let name = format!("cs-{VICTIM}");
+    let id = id_of(&cluster, VICTIM)?;
     let plan = cluster.folder().join("faults");
     for (fault, says) in FAULTS {
         // It is started again as one whose disk can be made to fail; until the file is there, it
@@ -60,7 +61,8 @@ async fn a_failed_operation_takes_out_its_disk_only() -> Result<()> {
         wait_for("the MDS to see it up", LIMIT, || {
             Ok((state_of(&cluster, id)? == "up").then_some(()))
         })?;
-        let (pid, before) = (cluster.daemon(&name)?.pid, log_of(&cluster, VICTIM)?.len());
+        let pid = cluster.daemon(&name)?.pid;
+        let before = log_of(&cluster, VICTIM)?.len();
         std::fs::write(plan.with_extension("new"), format!("{fault}\n"))?;
         std::fs::rename(plan.with_extension("new"), &plan)?;
         wait_for(&format!("the end of the chunkserver after {fault:?}"), LIMIT, || {

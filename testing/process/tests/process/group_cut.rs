@@ -65,7 +65,8 @@ async fn count(
 }
 
 async fn more(counted: &AtomicU64, numbers: u64) -> Result<()> {
-    let (target, until) = (counted.load(Ordering::Relaxed) + numbers, clock::now() + PATIENCE);
+    let target = counted.load(Ordering::Relaxed) + numbers;
+    let until = clock::now() + PATIENCE;
     while counted.load(Ordering::Relaxed) < target {
         ensure!(clock::now() < until, "the writers stand still");
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -99,7 +100,8 @@ async fn check(sdk: &Sdk, name: &str) -> Result<Vec<(u64, u64)>> {
     let log = open(sdk, &format!("db/log@{name}"), OpenMode::ReadOnly).await?;
     let mut seen = vec![];
     for writer in 0..WRITERS {
-        let (data, log) = (last(&data, writer).await?, last(&log, writer).await?);
+        let data = last(&data, writer).await?;
+        let log = last(&log, writer).await?;
         // Writer 0 counts in `data` first, writer 1 in `log`.
         let (first, second) = if writer == 0 { (data, log) } else { (log, data) };
         ensure!(
@@ -117,8 +119,8 @@ fn holds(answer: &serde_json::Value) -> Vec<&str> {
 }
 
 async fn take(cluster: &Arc<Cluster>, name: &str) -> Result<serde_json::Value> {
-    let (cluster, members) =
-        (cluster.clone(), [format!("db/data@{name}"), format!("db/log@{name}")]);
+    let cluster = cluster.clone();
+    let members = [format!("db/data@{name}"), format!("db/log@{name}")];
     tokio::task::spawn_blocking(move || {
         cluster.json(&["snapshot", "create", &members[0], &members[1], "--json"])
     })
@@ -148,11 +150,12 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         cluster.ok(&["volume", "create", name, "--size", &SIZE.to_string()])?;
     }
     let gates = [Gate::before(mds.clone()).await?, Gate::before(mds.clone()).await?];
-    let (of_data, of_log) =
-        (connect(gates[0].addr.clone()).await?, connect(gates[1].addr.clone()).await?);
+    let of_data = connect(gates[0].addr.clone()).await?;
+    let of_log = connect(gates[1].addr.clone()).await?;
     let data = open(&of_data, "db/data", OpenMode::ReadWrite { steal: false }).await?;
     let log = open(&of_log, "db/log", OpenMode::ReadWrite { steal: false }).await?;
-    let (counted, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let counted = Arc::new(AtomicU64::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
     let orders = [[data.clone(), log.clone()], [log.clone(), data.clone()]];
     let writers: Vec<_> = (0..)
         .zip(orders)
@@ -170,7 +173,8 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
     }
     refusals(&cluster)?;
     for round in 0..BYPASSED_ROUNDS {
-        let (name, at) = (format!("bypassed-{round}"), (round % 2) as usize);
+        let name = format!("bypassed-{round}");
+        let at = (round % 2) as usize;
         gates[at].shut(true);
         let answer = take(&cluster, &name).await?;
         ensure!(holds(&answer)[at] == "bypassed" && holds(&answer)[1 - at] == "held", "{answer}");

@@ -164,7 +164,8 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
 
     // A disk that is not mounted.
     cluster.kill("cs-3")?;
-    let (mounted, away) = (data(&cluster, 3), data(&cluster, 3).with_extension("away"));
+    let mounted = data(&cluster, 3);
+    let away = data(&cluster, 3).with_extension("away");
     std::fs::rename(&mounted, &away)?;
     std::fs::create_dir(&mounted)?;
     let line = ByHand::start(&config_of(&cluster, 3), &[])?.refusal()?;
@@ -201,7 +202,8 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     let load = Load::new(SIZE, 4, 42);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
-    let (disk, old) = (data(&cluster, 2), cluster.folder().join("old"));
+    let disk = data(&cluster, 2);
+    let old = cluster.folder().join("old");
     cluster.kill("cs-2")?;
     copy(&disk, &old)?;
     cluster.revive()?;

@@ -89,8 +89,8 @@ fn wait_balanced(cluster: &Cluster) -> Result<Duration> {
             .map(|d| d["replicas"].as_u64())
             .collect();
         let shares = shares.context("replicas")?;
-        let (least, most) =
-            (shares.iter().min().context("some")?, shares.iter().max().context("some")?);
+        let least = shares.iter().min().context("some")?;
+        let most = shares.iter().max().context("some")?;
         Ok((balance["running"] == 0 && most - least <= 1).then_some(()))
     })?;
     Ok(start.elapsed())
@@ -143,7 +143,8 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     load.goes_on(&running, 500).await?;
 
     // The disk goes under the running process, which has to notice.
-    let (lost, pid) = (id_of(&cluster, "cs-2")?, cluster.daemon("cs-2")?.pid);
+    let lost = id_of(&cluster, "cs-2")?;
+    let pid = cluster.daemon("cs-2")?.pid;
     std::fs::remove_dir_all(data(&cluster, "cs-2")?)?;
     wait_for("the end of a chunkserver without a disk", Duration::from_secs(30), || {
         Ok((!is_alive(pid)).then_some(()))
@@ -163,7 +164,8 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     cluster.refused(&["cluster", "rm", &drained.to_string()])?;
     cluster.ok(&["cluster", "out", &drained.to_string()])?;
     let moved = wait_whole(&cluster, drained)?;
-    let (folder, new) = (data(&cluster, "cs-3")?, data(&cluster, "cs-2")?);
+    let folder = data(&cluster, "cs-3")?;
+    let new = data(&cluster, "cs-2")?;
     let plain = |f: &Path| -> Result<usize> {
         Ok(std::fs::read_dir(f)?.filter(|e| e.as_ref().is_ok_and(|e| e.path().is_file())).count())
     };
@@ -190,8 +192,8 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     // Whoever is in leads about as much as the others, and nobody notices how that came about.
     let even = wait_for("leads to be even", REBUILD_MAX, || {
         let leads = leads(&cluster)?;
-        let (least, most) =
-            (leads.iter().min().context("some")?, leads.iter().max().context("some")?);
+        let least = leads.iter().min().context("some")?;
+        let most = leads.iter().max().context("some")?;
         Ok((most - least <= 1).then(|| leads.clone()))
     })?;
     load.goes_on(&running, 200).await?;

@@ -134,7 +134,8 @@ async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read(
                 .choose_weighted(&mut rng, |path| path.metadata().map_or(0, |m| m.len()))
                 .context("a file of the store")?,
         };
-        let (at, bit) = (rng.random_range(0..path.metadata()?.len()), 1 << rng.random_range(0..8));
+        let at = rng.random_range(0..path.metadata()?.len());
+        let bit = 1 << rng.random_range(0..8);
         flip(path, at, bit)?;
         let end = start_flipped(&mut cluster)
             .with_context(|| format!("byte {at} of {} flipped", path.display()))?;

@@ -42,7 +42,8 @@ fn libnbd_tools_list_map_and_copy_both_ways() -> Result<()> {
     cluster.ok(&["volume", "create", "team/a", "--size", "64M"])?;
     cluster.ok(&["volume", "create", "b", "--size", "3G"])?;
     let server = NbdServer::start(&cluster, "nbd-libnbd-1", &["team/a", "b"])?;
-    let (source, back) = (cluster.folder().join("source"), cluster.folder().join("back"));
+    let source = cluster.folder().join("source");
+    let back = cluster.folder().join("back");
     image(&source, 64 * MIB)?;
     client("nbdcopy", &[text(&source), &server.unix("team/a")?])?;
     client("nbdcopy", &[&server.tcp("team/a")?, text(&back)])?;
@@ -106,7 +107,8 @@ fn qemu_tools_convert_compare_and_io() -> Result<()> {
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let server = NbdServer::start(&cluster, "nbd-qemu", &["disk"])?;
     let source = cluster.folder().join("source");
-    let (source, qcow2) = (text(&source), cluster.folder().join("back.qcow2"));
+    let source = text(&source);
+    let qcow2 = cluster.folder().join("back.qcow2");
     image(Path::new(source), 64 * MIB)?;
     for uri in [server.tcp("disk")?, server.unix("disk")?] {
         client("qemu-img", &["convert", "-n", "-f", "raw", "-O", "raw", source, &uri])?;
@@ -208,11 +210,9 @@ fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
     cluster.logs().expect("NBD connection closed");
     cluster.ok(&["volume", "create", "disk", "--size", "4G"])?;
     let server = NbdServer::start(&cluster, "nbd-stop-1", &["disk"])?;
-    let (file, acknowledged, out) = (
-        script("nbd-until-closed.py"),
-        cluster.folder().join("acknowledged"),
-        tempfile::NamedTempFile::new()?,
-    );
+    let file = script("nbd-until-closed.py");
+    let acknowledged = cluster.folder().join("acknowledged");
+    let out = tempfile::NamedTempFile::new()?;
     let mut writer = tied("/usr/bin/python3");
     writer.arg(&file).args(["write", &server.tcp("disk")?]).arg(&acknowledged).stdin(Stdio::null());
     let mut writer = writer.stdout(out.reopen()?).spawn().context("start the writer")?;

@@ -30,7 +30,8 @@ fn nbdinfo(uri: &str, context: &str) -> Result<Map> {
     for entry in map.as_array().context("a list")? {
         let number =
             |field: &str| entry[field].as_u64().with_context(|| format!("{field} in {entry}"));
-        let (len, flags) = (number("length")?, number("type")?);
+        let len = number("length")?;
+        let flags = number("type")?;
         match joined.last_mut().filter(|(_, last)| *last == flags) {
             Some((sum, _)) => *sum += len,
             None => joined.push((len, flags)),
@@ -77,7 +78,8 @@ fn allocation_and_changes_are_told_by_page() -> Result<()> {
     let server = NbdServer::start(&cluster, "nbd-map-3", &["a@s2", "a", "c", "a@s1"])?;
     io(&server, "a", &["write -P 4 50M 4k"])?;
     io(&server, "c", &["write -P 5 60M 4k"])?;
-    let (page, rest) = (4 * KIB, SIZE - 40 * MIB - 4 * KIB);
+    let page = 4 * KIB;
+    let rest = SIZE - 40 * MIB - 4 * KIB;
     let allocated: Map = vec![(64 * KIB, 0), (40 * MIB - 64 * KIB, 3), (page, 0), (rest, 3)];
     let changed: Map = vec![
         (page, 0),

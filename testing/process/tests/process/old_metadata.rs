@@ -94,7 +94,8 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     let running = load.start(&volume, 0);
     load.goes_on(&running, 100).await?;
 
-    let (folder, old) = (metadata(&cluster)?, cluster.folder().join("yesterday"));
+    let folder = metadata(&cluster)?;
+    let old = cluster.folder().join("yesterday");
     cluster.kill("mds-1")?;
     copy(&folder, &old)?;
     cluster.revive()?;
@@ -108,7 +109,8 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     cluster.ok(&["volume", "create", "secret", "--size", "16M"])?;
     cluster.ok(&["bench", "secret", "--rw", "write", "--bs", "1M", "--runtime", "1"])?;
     cluster.ok(&["snapshot", "create", "secret@s"])?;
-    let (secret, placed) = (cluster.checksum("secret@s")?, hosts(&cluster)?);
+    let secret = cluster.checksum("secret@s")?;
+    let placed = hosts(&cluster)?;
     wait_for_copies(&cluster)?;
 
     cluster.kill("mds-1")?;
@@ -143,7 +145,8 @@ const PAIRS: u32 = 100;
 async fn tenants(sdk: &Sdk) -> Result<Vec<VolumeRef>> {
     let mut names = vec![];
     for n in 0..PAIRS {
-        let (path, new_path) = (format!("tenant-{}/vm-{n}", n % 10), format!("clone-{n}"));
+        let path = format!("tenant-{}/vm-{n}", n % 10);
+        let new_path = format!("clone-{n}");
         let request = CreateVolumeRequest {
             path: path.clone(),
             size_bytes: 1 << 20,

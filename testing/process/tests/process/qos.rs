@@ -84,7 +84,9 @@ struct Writers {
 
 impl Writers {
     fn start(volume: &Volume) -> Self {
-        let (mut lanes, mut tasks, stop) = (vec![], vec![], Arc::new(AtomicBool::new(false)));
+        let mut lanes = vec![];
+        let mut tasks = vec![];
+        let stop = Arc::new(AtomicBool::new(false));
         for writer in 0..WRITERS {
             let handle = volume.for_thread();
             for lane in writer * DEPTH..(writer + 1) * DEPTH {
@@ -118,7 +120,8 @@ impl Writers {
     /// second pass.
     async fn stay_below(&self, limits: VolumeLimits, rate: u64, window: Duration) -> Result<()> {
         until("the new limits", || self.volume.limits() == limits).await?;
-        let (began, before) = (clock::now(), self.writes());
+        let began = clock::now();
+        let before = self.writes();
         tokio::time::sleep(window).await;
         let done = self.writes() - before;
         let elapsed_ms = u64::try_from(began.elapsed().as_millis())? + 1;

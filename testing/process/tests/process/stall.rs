@@ -51,7 +51,8 @@ async fn a_killed_or_hung_chunkserver_costs_a_short_stall_and_nothing_else() -> 
     let load = Load::new(SIZE, WORKERS, 7);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 500).await?;
-    let (mut killed, mut stopped) = (vec![], vec![]);
+    let mut killed = vec![];
+    let mut stopped = vec![];
     let bars = std::env::var_os(HOLD_BARS).is_some();
     let runs = if bars { RUNS } else { RUNS_WITHOUT_BARS };
     let victim = |run| format!("cs-{}", run % 3 + 1);
@@ -70,7 +71,8 @@ async fn a_killed_or_hung_chunkserver_costs_a_short_stall_and_nothing_else() -> 
     cluster.shut_down()?;
     eprintln!("longest operation with a chunkserver killed: {killed:?}; stopped: {stopped:?}");
     let (kill_max, stop_max) = if bars { (KILL_BAR, STOP_BAR) } else { (KILL_CAP, STOP_CAP) };
-    let (kill, stop) = (median(killed), median(stopped));
+    let kill = median(killed);
+    let stop = median(stopped);
     eprintln!("medians: killed {kill:?} (bar {KILL_BAR:?}), stopped {stop:?} (bar {STOP_BAR:?})");
     ensure!(kill <= kill_max, "median stall of a kill: {kill:?}, {kill_max:?} are allowed");
     ensure!(stop <= stop_max, "median stall of a stop: {stop:?}, {stop_max:?} are allowed");

@@ -42,8 +42,11 @@ impl Writer {
         let volume =
             Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal: false })
                 .await?;
-        let (written, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
-        let (device, count, end) = (volume.clone(), written.clone(), stop.clone());
+        let written = Arc::<AtomicU64>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let device = volume.clone();
+        let count = written.clone();
+        let end = stop.clone();
         let task = tokio::spawn(async move {
             // The connection to the cluster lives as long as the client.
             let _sdk = sdk;
@@ -110,7 +113,8 @@ impl Taken {
         let path = |name: &str| {
             cluster.folder().join(name).to_str().map(str::to_owned).context("a plain path")
         };
-        let (socket, file) = (path("taken.sock")?, path("file")?);
+        let socket = path("taken.sock")?;
+        let file = path("file")?;
         let listeners = (TcpListener::bind("127.0.0.1:0")?, UnixListener::bind(&socket)?);
         std::fs::write(&file, "data")?;
         let address = listeners.0.local_addr()?.to_string();

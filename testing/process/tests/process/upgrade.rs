@@ -71,7 +71,8 @@ impl Upgrade {
     /// and a clone.
     fn work(&mut self, round: usize) -> Result<()> {
         let c = &self.cluster;
-        let (volume, clone) = (format!("v{round}"), format!("c{round}"));
+        let volume = format!("v{round}");
+        let clone = format!("c{round}");
         c.ok(&["volume", "create", &volume, "--size", "16M"])?;
         let write = |name: &str| {
             c.ok(&["bench", name, "--rw", "randwrite", "--bs", "4k", "--runtime", "1"])

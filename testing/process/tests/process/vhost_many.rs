@@ -55,8 +55,8 @@ pub(crate) struct Many<'a> {
 
 impl<'a> Many<'a> {
     pub(crate) fn new(cluster: &'a Cluster, name: &'static str) -> Self {
-        let (control, state) =
-            (cluster.folder().join("many.control"), cluster.folder().join("many.state"));
+        let control = cluster.folder().join("many.control");
+        let state = cluster.folder().join("many.state");
         Self { cluster, name, control, state, starts: 0 }
     }
 
@@ -649,7 +649,8 @@ fn a_volume_is_known_by_more_than_its_name() -> Result<()> {
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = many.start()?;
     many.json(&["attach", "vm1", "--queues", "1"])?;
-    let (socket, post) = (many.socket("vm1"), Post::default());
+    let socket = many.socket("vm1");
+    let post = Post::default();
     let posts = std::slice::from_ref(&post);
     let daemon = std::thread::scope(|scope| {
         let guest = scope.spawn(|| work(0, &socket, &post));
@@ -791,7 +792,8 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = many.start()?;
     many.json(&["attach", "vm1"])?;
-    let (socket, guest) = (many.socket("vm1"), Guest::new());
+    let socket = many.socket("vm1");
+    let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
     many.json(&["detach", "vm1", "--force"])?;
     many.json(&["attach", "vm1"])?;
@@ -827,7 +829,8 @@ fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata(
     let mut many = Many::new(&cluster, "vhost-recovered-before");
     let daemon = many.start()?;
     many.json(&["attach", "vm1"])?;
-    let (socket, guest) = (many.socket("vm1"), Guest::new());
+    let socket = many.socket("vm1");
+    let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
     crate::old_metadata::wait_for_copies(&cluster)?;
     crate::old_metadata::lose_metadata(&mut cluster)?;

@@ -128,7 +128,8 @@ impl Actor {
     async fn open(&self, mode: OpenMode) -> Result<Option<Recorded<Volume>>> {
         let name = VolumeRef::parse(VOLUME).context("the volume's name")?;
         let Ok(device) = Volume::open(&self.cluster, &name, mode).await else { return Ok(None) };
-        let (layer, epoch) = (device.attach_info().layer.0, device.attach_info().epoch.0);
+        let layer = device.attach_info().layer.0;
+        let epoch = device.attach_info().epoch.0;
         Ok(Some(Recorded {
             device,
             recorder: self.recorder.clone(),
@@ -179,7 +180,8 @@ impl Actor {
             tokio::time::sleep(RETRY).await;
             return Ok(());
         };
-        let (mut good, mut raced) = (0, false);
+        let mut good = 0;
+        let mut raced = false;
         loop {
             match disk.read(0, HOT).await? {
                 Ok(()) => good += 1,
@@ -229,8 +231,9 @@ impl Actor {
         let disk = self.open_at_last(OpenMode::ReadWrite { steal: false }).await?;
         self.script.advance(Scene::Made, Scene::Rest);
         let start = |lane| {
-            let (disk, script, rng) =
-                (disk.for_thread(), self.script.clone(), StdRng::seed_from_u64(self.rng.random()));
+            let disk = disk.for_thread();
+            let script = self.script.clone();
+            let rng = StdRng::seed_from_u64(self.rng.random());
             tokio::spawn(write_lane(disk, script, rng, lane))
         };
         let lanes: Vec<_> = (0..WRITERS).map(start).collect();

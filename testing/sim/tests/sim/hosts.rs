@@ -95,7 +95,9 @@ impl Hosts {
     /// Adds a host with an empty disk that is not started.
     pub(crate) fn place(&mut self, host: Host, pace: f64, begin: Begin) {
         let disk = SimulatedDisk { faults: new_plan(), meta: Arc::new(MemStore::new()) };
-        let (frozen, may_end, may_refuse) = (false, false, false);
+        let frozen = false;
+        let may_end = false;
+        let may_refuse = false;
         let machine = Machine {
             begin,
             begun: 0,
@@ -157,7 +159,8 @@ impl Hosts {
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build()?;
         let begun = machine.begun;
         machine.begun += 1;
-        (machine.frozen, machine.may_end) = (false, false);
+        machine.frozen = false;
+        machine.may_end = false;
         let life = inside(wire, &machine.disk.clone(), || {
             let life = (machine.begin)(begun);
             runtime.block_on(async { (tokio::spawn(life), Instant::now()) })
@@ -207,7 +210,8 @@ impl Hosts {
             let Some(running) = machine.running.as_mut().filter(|_| !machine.frozen) else {
                 continue;
             };
-            let (wire, disk) = (self.net.wire(*host), machine.disk.clone());
+            let wire = self.net.wire(*host);
+            let disk = machine.disk.clone();
             let turns = machine.behind.floor();
             machine.behind -= turns;
             inside(wire, &disk, || {

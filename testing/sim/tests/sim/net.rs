@@ -238,7 +238,8 @@ impl Net {
 
 impl Direction {
     fn break_off(&mut self) {
-        (self.reset, self.bytes) = (true, 0);
+        self.reset = true;
+        self.bytes = 0;
         self.flying.clear();
         self.arrived.clear();
         for waker in [self.reader.take(), self.writer.take()].into_iter().flatten() {
@@ -255,7 +256,8 @@ struct HostWire {
 
 impl Wire for HostWire {
     fn connect(&self, to: SocketAddr) -> Connecting {
-        let (net, from) = (self.net.clone(), self.host);
+        let net = self.net.clone();
+        let from = self.host;
         Box::pin(async move {
             let other = host_of(to);
             let delay = loop {

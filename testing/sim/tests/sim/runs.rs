@@ -38,7 +38,8 @@ const CANARIES: [(&str, Canary, Profile); 10] = [
 /// Profile and canary of a world, from their names in any order; without a profile that of the
 /// canary.
 fn cast(names: &[&str]) -> Result<(Profile, Option<Canary>)> {
-    let (mut profile, mut planted) = (None, None);
+    let mut profile = None;
+    let mut planted = None;
     for name in names {
         match CANARIES.iter().find(|(known, ..)| known == name) {
             Some(canary) => planted = Some(canary),
@@ -82,7 +83,8 @@ pub(crate) fn main() -> Result<()> {
         })
     };
     let jobs = number("--jobs", 2)?;
-    let (from, seeds) = (number("--from", 1)?, number("--seeds", GATE_SEEDS)?);
+    let from = number("--from", 1)?;
+    let seeds = number("--seeds", GATE_SEEDS)?;
     let after = |name: &str| {
         words.iter().position(|w| w == name).and_then(|i| words.get(i + 1)).map(String::as_str)
     };
@@ -208,7 +210,8 @@ fn each(
 fn many(from: u64, seeds: u64, jobs: u64, names: &[&str]) -> Result<BTreeMap<u64, u64>> {
     let failed = Mutex::new(BTreeMap::new());
     let traces = Mutex::new(BTreeMap::new());
-    let (operations, done) = (AtomicU64::new(0), AtomicU64::new(0));
+    let operations = AtomicU64::new(0);
+    let done = AtomicU64::new(0);
     each(from, seeds, jobs, names, &|seed, held, text| {
         if let Some(trace) = trace_of(text).filter(|_| held) {
             traces.lock().unwrap_or_else(PoisonError::into_inner).insert(seed, trace);

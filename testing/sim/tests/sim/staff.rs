@@ -148,7 +148,8 @@ fn connect(mds: Vec<String>, description: &str) -> Result<Cluster> {
 
 /// Opens a volume that must be there and free.
 async fn open_at_last(cluster: &Cluster, path: &str, mode: OpenMode) -> Result<Volume> {
-    let (name, patience) = (VolumeRef::parse(path).context("a name")?, clock::now() + LIMIT);
+    let name = VolumeRef::parse(path).context("a name")?;
+    let patience = clock::now() + LIMIT;
     loop {
         match Volume::open(cluster, &name, mode).await {
             Ok(volume) => return Ok(volume),
@@ -177,8 +178,8 @@ pub(crate) async fn holder(args: StaffArgs) -> Result<()> {
     let mut seen = 0;
     loop {
         let device = open_at_last(&cluster, HELD, OpenMode::ReadWrite { steal: false }).await?;
-        let (target, epoch) =
-            (Target::Layer(device.attach_info().layer.0), device.attach_info().epoch.0);
+        let target = Target::Layer(device.attach_info().layer.0);
+        let epoch = device.attach_info().epoch.0;
         let disk = Recorded { device, recorder: recorder.clone(), target, epoch };
         if seen != 0 {
             args.desk.done.fetch_max(seen, Ordering::Relaxed);
@@ -244,8 +245,10 @@ struct Operator {
 /// # Errors
 /// What must not happen.
 pub(crate) async fn operator(args: StaffArgs) -> Result<()> {
-    let (cluster, rng) = (connect(args.mds, "operator")?, StdRng::seed_from_u64(args.seed));
-    let (desk, chunkservers) = (args.desk, args.chunkservers);
+    let cluster = connect(args.mds, "operator")?;
+    let rng = StdRng::seed_from_u64(args.seed);
+    let desk = args.desk;
+    let chunkservers = args.chunkservers;
     let mut operator =
         Operator { cluster, rng, desk: desk.clone(), chunkservers, names: 0, made: vec![] };
     let mut number = 0;

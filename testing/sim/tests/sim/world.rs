@@ -204,8 +204,8 @@ async fn run_staff(stage: Arc<Stage>, host: Host) -> Result<()> {
     let is_operator = stage.plan.staff.is_some_and(|[operator, _]| operator == host);
     // The operator records nothing.
     let (number, file) = if is_operator { Default::default() } else { stage.history() };
-    let (seed, chunkservers) =
-        (stage.seed ^ (u64::from(host) << 32), u32::try_from(stage.plan.chunkservers.len())?);
+    let seed = stage.seed ^ (u64::from(host) << 32);
+    let chunkservers = u32::try_from(stage.plan.chunkservers.len())?;
     let args = StaffArgs {
         number,
         mds: stage.mds(),

@@ -40,7 +40,9 @@ fn main() -> Result<()> {
     }
     let length =
         args.seconds.map_or(Duration::from_secs_f64(args.minutes * 60.0), Duration::from_secs);
-    let (mut failed, mut operations, mut faults) = (0, 0, BTreeMap::<&str, u32>::new());
+    let mut failed = 0;
+    let mut operations = 0;
+    let mut faults = BTreeMap::<&str, u32>::new();
     for seed in args.seed..args.seed + args.runs {
         println!("seed {seed}, {length:?}");
         match run(Options { seed, length }) {

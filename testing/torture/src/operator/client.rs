@@ -28,8 +28,11 @@ impl Client {
         let sdk = Sdk::connect(config).await?;
         let volume =
             Volume::open(&sdk, &VolumeRef::parse(name)?, OpenMode::ReadWrite { steal }).await?;
-        let (written, stop) = (Arc::<AtomicU64>::default(), Arc::<AtomicBool>::default());
-        let (device, count, end) = (volume.clone(), written.clone(), stop.clone());
+        let written = Arc::<AtomicU64>::default();
+        let stop = Arc::<AtomicBool>::default();
+        let device = volume.clone();
+        let count = written.clone();
+        let end = stop.clone();
         let task = tokio::spawn(async move {
             // The connections live as long as the client.
             let _sdk = sdk;
@@ -50,7 +53,8 @@ impl Client {
 
     /// Checks that the client still has its volume and its writes make progress.
     pub(super) async fn goes_on(&self) -> Result<()> {
-        let (before, began) = (self.written.load(Ordering::SeqCst), clock::now());
+        let before = self.written.load(Ordering::SeqCst);
+        let began = clock::now();
         while self.written.load(Ordering::SeqCst) < before + 2 {
             ensure!(
                 !self.task.is_finished(),

@@ -80,7 +80,8 @@ struct Operator {
 }
 
 fn connect(cluster: &Cluster, description: &str) -> ClusterConfig {
-    let (mds, description) = (cluster.mds(), description.to_owned());
+    let mds = cluster.mds();
+    let description = description.to_owned();
     ClusterConfig { mds, description, io_timeout: Some(IO_TIMEOUT), ..ClusterConfig::default() }
 }
 

@@ -67,7 +67,8 @@ impl Content {
                 .read(at, u32::try_from(len)?)
                 .await
                 .with_context(|| format!("read {name}"))?;
-            let (first, end) = (u32::try_from(at / PAGE)?, u32::try_from((at + len) / PAGE)?);
+            let first = u32::try_from(at / PAGE)?;
+            let end = u32::try_from((at + len) / PAGE)?;
             at += len;
             let is_zero = data.pieces.iter().all(|piece| matches!(piece, ReadPiece::Zeros(_)));
             if is_zero && self.pages.range(first..end).all(|(_, number)| *number == 0) {

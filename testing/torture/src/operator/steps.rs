@@ -141,7 +141,8 @@ impl Operator {
     }
 
     async fn create(&mut self) -> Result<()> {
-        let (path, mib) = (self.name(), self.rng.random_range(2..=18));
+        let path = self.name();
+        let mib = self.rng.random_range(2..=18);
         let now = Content { size_bytes: mib * MIB, ..Content::default() };
         let is_free = self.model.named(&path).is_none();
         let effect = |model: &mut Model| model.add(&path, now.clone());
@@ -178,8 +179,8 @@ impl Operator {
             let (from, room) = *[(0, 128), (4096 - 32, 64), (end - 32, 32)]
                 .choose(&mut self.rng)
                 .context("a place")?;
-            let (from, count) =
-                (from + self.rng.random_range(0..room - 8), self.rng.random_range(1..=8));
+            let from = from + self.rng.random_range(0..room - 8);
+            let count = self.rng.random_range(1..=8);
             let value = if self.rng.random_range(0..4) == 0 {
                 0
             } else {
@@ -188,7 +189,8 @@ impl Operator {
             if from + count > end || (from..from + count).contains(&NOISE) {
                 continue;
             }
-            let (offset, len) = (u64::from(from) * PAGE, u64::from(count) * PAGE);
+            let offset = u64::from(from) * PAGE;
+            let len = u64::from(count) * PAGE;
             let done = match value {
                 0 if self.rng.random_bool(0.5) => device.discard(offset, len).await,
                 0 => device.write_zeroes(offset, len).await,
@@ -211,7 +213,8 @@ impl Operator {
 
     /// Snapshots one volume, or two as one cut.
     async fn snapshot(&mut self) -> Result<()> {
-        let (first, second) = (self.volume(), self.volume());
+        let first = self.volume();
+        let second = self.volume();
         let name = format!("s{}", self.rng.random_range(0..9));
         let paths = if first != second && self.rng.random_range(0..4) == 0 {
             vec![first, second]
@@ -265,7 +268,8 @@ impl Operator {
     }
 
     async fn clone_volume(&mut self) -> Result<()> {
-        let (path, new_path) = (self.volume(), self.name());
+        let path = self.volume();
+        let new_path = self.name();
         let (source, content) = if self.rng.random_bool(0.3) {
             (
                 path.clone(),
@@ -283,9 +287,11 @@ impl Operator {
     }
 
     async fn rollback(&mut self) -> Result<()> {
-        let (path, takes) = (self.volume(), self.rng.random_bool(0.4));
+        let path = self.volume();
+        let takes = self.rng.random_bool(0.4);
         let name = self.snapshot_of(&path);
-        let (content, number) = (self.content(&path, &name), self.model.named(&path));
+        let content = self.content(&path, &name);
+        let number = self.model.named(&path);
         let is_attached = number.is_some_and(|number| self.clients.contains_key(&number));
         let can = content.is_some() && (takes || !is_attached);
         let effect = |model: &mut Model| {
@@ -330,10 +336,8 @@ impl Operator {
 
     async fn flatten(&mut self) -> Result<()> {
         let path = self.volume();
-        let (exists, option) = (
-            self.model.named(&path).is_some(),
-            if self.rng.random_bool(0.2) { " --cancel" } else { "" },
-        );
+        let exists = self.model.named(&path).is_some();
+        let option = if self.rng.random_bool(0.2) { " --cancel" } else { "" };
         self.command(
             "volume flatten",
             &format!("volume flatten {path}{option}"),
@@ -345,7 +349,8 @@ impl Operator {
     }
 
     async fn rename(&mut self) -> Result<()> {
-        let (path, new_path) = (self.volume(), self.name());
+        let path = self.volume();
+        let new_path = self.name();
         let can = self.model.named(&path).is_some() && self.model.named(&new_path).is_none();
         let effect = |model: &mut Model| {
             if let Some(disk) = model.named(&path).and_then(|number| model.volumes.get_mut(&number))
@@ -364,7 +369,8 @@ impl Operator {
     }
 
     async fn remove(&mut self) -> Result<()> {
-        let (path, takes) = (self.volume(), self.rng.random_bool(0.4));
+        let path = self.volume();
+        let takes = self.rng.random_bool(0.4);
         let number = self.model.named(&path);
         let is_attached = number.is_some_and(|number| self.clients.contains_key(&number));
         let has_snapshots =
@@ -386,7 +392,8 @@ impl Operator {
     }
 
     async fn attach(&mut self) -> Result<()> {
-        let (path, steal) = (self.volume(), self.rng.random_bool(0.3));
+        let path = self.volume();
+        let steal = self.rng.random_bool(0.3);
         let Some(number) = self.model.named(&path) else { return Ok(()) };
         let is_attached = self.clients.contains_key(&number);
         let attached = Client::attach(connect(&self.cluster, "a guest"), &path, steal).await;
@@ -414,7 +421,8 @@ impl Operator {
     }
 
     async fn resize(&mut self) -> Result<()> {
-        let (path, more) = (self.volume(), self.rng.random_range(0..4) * MIB);
+        let path = self.volume();
+        let more = self.rng.random_range(0..4) * MIB;
         let number = self.model.named(&path);
         let size_bytes =
             number.map_or(2 * MIB, |number| self.model.volumes[&number].now.size_bytes) + more;
@@ -434,7 +442,8 @@ impl Operator {
     }
 
     async fn set_limits(&mut self) -> Result<()> {
-        let (path, iops) = (self.volume(), self.rng.random_range(500..5000));
+        let path = self.volume();
+        let iops = self.rng.random_range(500..5000);
         let exists = self.model.named(&path).is_some();
         self.command(
             "volume set",

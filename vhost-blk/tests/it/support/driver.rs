@@ -160,7 +160,8 @@ impl Inflight {
         let (mut message, file) =
             front.get_inflight_fd(&VhostUserInflight::new(0, 0, num_queues, queue_size)).unwrap();
         // QEMU does not look at what it is answered here.
-        (message.num_queues, message.queue_size) = (num_queues, queue_size);
+        message.num_queues = num_queues;
+        message.queue_size = queue_size;
         let inflight = Self { message, file };
         inflight.set(front).unwrap();
         inflight

@@ -61,8 +61,8 @@ fn check_map(
     map: &PageMapReply,
 ) {
     let what = format!("layer {layer} chunk {chunk} seq {seq} since {since:?}");
-    let (now, then) =
-        (world.view(layer, chunk, seq), world.view(since.layer.0, chunk, since.seq.0));
+    let now = world.view(layer, chunk, seq);
+    let then = world.view(since.layer.0, chunk, since.seq.0);
     let changed = map.changed.as_ref().expect("it was asked for");
     // A moment that was needed all the time: nothing else is said to have changed but what was
     // written.

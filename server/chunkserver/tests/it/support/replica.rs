@@ -415,11 +415,13 @@ impl Replica {
         };
         for (layer, space) in counted {
             let pages = held.iter().filter(|((of, ..), _)| *of == layer).map(|(_, seqs)| seqs);
-            let (mut newest, mut older) = (0, 0);
+            let mut newest = 0;
+            let mut older = 0;
             for seqs in pages {
                 let data = seqs.iter().filter(|(_, is_data)| *is_data).count() as u64;
                 let is_newest = u64::from(seqs.last().is_some_and(|(_, is_data)| *is_data));
-                (newest, older) = (newest + 4096 * is_newest, older + 4096 * (data - is_newest));
+                newest = newest + 4096 * is_newest;
+                older = older + 4096 * (data - is_newest);
             }
             assert_eq!(
                 space.newest_bytes + space.older_bytes + space.unread_bytes,

@@ -236,7 +236,9 @@ impl World {
     }
 
     fn change(&mut self, at: &LayerHead, mut token: impl FnMut(u32) -> u32) {
-        let (id, chunk, seq) = (at.layer.0, at.chunk.0, at.seq.0);
+        let id = at.layer.0;
+        let chunk = at.chunk.0;
+        let seq = at.seq.0;
         let mut image = self.view(id, chunk, seq);
         let mut offset = at.offset;
         while offset < at.offset + at.len {
@@ -497,7 +499,8 @@ impl World {
                 parent.min_seq = parent.min_seq.max(a.seq.0 + 1);
             }
         }
-        let (chunk, row) = (ChunkIndex(rng.below32(CHUNKS)), rng.pick(&[0, 1, 15]));
+        let chunk = ChunkIndex(rng.below32(CHUNKS));
+        let row = rng.pick(&[0, 1, 15]);
         let head = FlattenHead { layer: LayerId(id), chunk, row, pages: [0xFF; 32], chain };
         self.command(&Command::Flatten(head), Status::Ok);
     }

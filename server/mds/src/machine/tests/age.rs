@@ -56,7 +56,8 @@ proptest! {
         before in events(12), lost in events(12), after in events(12),
     ) {
         // Two copies of the same metadata: one goes on, the other is put back in its place later.
-        let (mut original, mut restored) = (Bench::with_pool(1), Bench::with_pool(1));
+        let mut original = Bench::with_pool(1);
+        let mut restored = Bench::with_pool(1);
         for bench in [&mut original, &mut restored] {
             bench.run(Command::BeginLead { tag: [9; 16] }).expect("begins");
         }
@@ -107,7 +108,8 @@ fn outdated_metadata_gives_no_numbers_out() {
 #[test]
 fn only_what_was_seen_to_be_replaced_is_retired() {
     let mut bench = Bench::with_pool(1);
-    let (chunkserver, copyset) = (ChunkserverId(3), CopysetId(1));
+    let chunkserver = ChunkserverId(3);
+    let copyset = CopysetId(1);
     let of = |bench: &Bench, replica| bench.read(|tx| standing(tx, copyset, ReplicaId(replica)));
     assert_eq!((of(&bench, 3), of(&bench, 77)), (ReplicaStatus::Needed, ReplicaStatus::Unknown));
     let delete =

@@ -62,7 +62,8 @@ impl MetaStore for FlakyStore {
 fn no_deletion_goes_on_after_a_failed_read() {
     let mut bench = Bench::with_pool(1);
     bench.create("team/db", GIB).expect("create");
-    let (path, owner) = (|| "team/db".to_owned(), String::new);
+    let path = || "team/db".to_owned();
+    let owner = String::new;
     let discard =
         TrashCommand::DiscardVolume { path: path(), owner: owner(), takes: true, until_unix_ms: 9 };
     for command in [

@@ -39,10 +39,12 @@ struct Lines(String);
 
 impl Lines {
     fn row<R: Row + PartialEq + Debug>(&mut self, key: &R::Key, row: &R) {
-        let (key_bytes, value) = (key.to_key(), encode_row(row));
+        let key_bytes = key.to_key();
+        let value = encode_row(row);
         assert!(R::Key::from_key(&key_bytes).is_some_and(|k| k.to_key() == key_bytes));
         assert_eq!(&decode_row::<R>(&value).expect("a row"), row);
-        let (number, name) = (R::TABLE.number, R::TABLE.name);
+        let number = R::TABLE.number;
+        let name = R::TABLE.name;
         writeln!(
             self.0,
             "{number} {} | {} | {}",
@@ -159,7 +161,9 @@ fn namespace_rows(l: &mut Lines) {
 
 fn other_rows(l: &mut Lines) {
     let task = |kind, effect| TaskRow { layer: LayerId(9), kind, effect, remaining: 3 };
-    let (after, seq, next) = (VolumeSeq(1), VolumeSeq(2), VolumeSeq(3));
+    let after = VolumeSeq(1);
+    let seq = VolumeSeq(2);
+    let next = VolumeSeq(3);
     l.row(&6, &task(TaskKind::Seal(VolumeSeq(5)), TaskEffect::SnapshotReady(VolumeSnapshotId(8))));
     l.row(&7, &task(TaskKind::Seal(VolumeSeq(5)), TaskEffect::SegmentOpen(SegmentIndex(3))));
     l.row(&8, &task(TaskKind::DropLayer, TaskEffect::LayerGone));
@@ -198,7 +202,8 @@ fn other_rows(l: &mut Lines) {
     let members = vec![member(8, Hold::Held, None), member(9, Hold::Bypassed, Some(6))];
     l.row(&SnapshotGroupId(2), &SnapshotGroupRow { members });
     l.row(&VolumeSnapshotId(8), &GroupedRow(SnapshotGroupId(2)));
-    let (removed, added) = (ReplicaId(2), replica(9));
+    let removed = ReplicaId(2);
+    let added = replica(9);
     for (copyset, state) in [(1, MoveState::Adding), (2, MoveState::Cancelling)] {
         l.row(&CopysetId(copyset), &MoveRow { removed, added, state, started_unix_ms: 1000 });
     }
@@ -215,7 +220,8 @@ fn other_rows(l: &mut Lines) {
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
-    let (deleted_unix_ms, until_unix_ms) = (1000, 2000);
+    let deleted_unix_ms = 1000;
+    let until_unix_ms = 2000;
     l.row(&VolumeId(2), &DeletedVolumeRow { path: "f/a".into(), deleted_unix_ms, until_unix_ms });
     for why in [DeletedWhy::Deleted, DeletedWhy::RolledBack { to: "v0".into() }] {
         l.row(
@@ -293,13 +299,18 @@ fn rows_have_their_golden_bytes() {
 }
 
 fn commands() -> Vec<Command> {
-    let (path, owner, name) = (String::from("f/a"), String::from("ann"), String::from("s"));
-    let (volume, snapshot, epoch, layer) =
-        (VolumeId(2), VolumeSnapshotId(8), AttachEpoch(3), LayerId(9));
+    let path = String::from("f/a");
+    let owner = String::from("ann");
+    let name = String::from("s");
+    let volume = VolumeId(2);
+    let snapshot = VolumeSnapshotId(8);
+    let epoch = AttachEpoch(3);
+    let layer = LayerId(9);
     let expected = ExpectedHead { layer, seq: VolumeSeq(4), attached: Some(epoch) };
     let part =
         |volume, hold| GroupPart { volume: VolumeId(volume), name: "g".into(), expected, hold };
-    let (parts, group) = (vec![part(2, Hold::Held), part(7, Hold::Bypassed)], SnapshotGroupId(300));
+    let parts = vec![part(2, Hold::Held), part(7, Hold::Bypassed)];
+    let group = SnapshotGroupId(300);
     vec![
         Command::FormCluster { cluster: [1; 16] },
         Command::CreateVolume {
@@ -402,7 +413,9 @@ fn newest_commands() -> impl Iterator<Item = Command> {
 }
 
 fn trash_commands() -> [TrashCommand; 8] {
-    let (path, name, until_unix_ms) = (String::from("f/a"), String::from("s"), 2000);
+    let path = String::from("f/a");
+    let name = String::from("s");
+    let until_unix_ms = 2000;
     [
         TrashCommand::DiscardVolume {
             path: path.clone(),
@@ -475,7 +488,9 @@ fn backup_commands() -> [Command; 2] {
 }
 
 fn age_commands() -> [Command; 5] {
-    let (chunkserver, copyset, replica) = (ChunkserverId(4), CopysetId(1), ReplicaId(300));
+    let chunkserver = ChunkserverId(4);
+    let copyset = CopysetId(1);
+    let replica = ReplicaId(300);
     [
         Command::BeginLead { tag: [7; 16] },
         Command::NoteOutdated { chunkserver, seen: seen() },
@@ -515,7 +530,8 @@ fn schedule_commands() -> impl Iterator<Item = ScheduleCommand> {
 
 fn service_task_commands() -> impl Iterator<Item = ServiceTaskCommand> {
     use ServiceTaskCommand as C;
-    let (task, text) = (ServiceTaskId(4), || String::from("x"));
+    let task = ServiceTaskId(4);
+    let text = || String::from("x");
     let holder = ServiceTaskHolder { task, owner: 77, fence: 2 };
     let first = [
         C::Create { kind: text(), repository: text(), arguments: text(), key: Some([7; 16]) },

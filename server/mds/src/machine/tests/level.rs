@@ -68,10 +68,12 @@ fn hold(dice: &mut Dice, row: &VolumeRow) -> Hold {
 }
 
 fn of_volume(b: &Bench, dice: &mut Dice) -> Option<Command> {
-    let (path, name) = (dice.path(), dice.name());
+    let path = dice.path();
+    let name = dice.name();
     let (volume, row, expected) = look(b, &path)?;
     let attached = row.attached.as_ref().map(|a| a.epoch);
-    let (owner, create_parents) = (String::new(), true);
+    let owner = String::new();
+    let create_parents = true;
     Some(match dice.roll(14) {
         0 => Command::DeleteVolume { path, owner },
         1 => Command::RenameVolume { path, new_path: dice.path(), create_parents },
@@ -163,10 +165,13 @@ fn of_cluster(b: &Bench, dice: &mut Dice) -> Command {
 }
 
 fn of_services(dice: &mut Dice) -> Command {
-    let (task, owner, fence) = (ServiceTaskId(1 + dice.roll(6)), 1 + dice.roll(2), dice.roll(3));
+    let task = ServiceTaskId(1 + dice.roll(6));
+    let owner = 1 + dice.roll(2);
+    let fence = dice.roll(3);
     let holder = ServiceTaskHolder { task, owner, fence };
-    let (kind, repository, arguments) =
-        ("backup".to_owned(), "r".to_owned(), "{\"volume\":\"a\"}".to_owned());
+    let kind = "backup".to_owned();
+    let repository = "r".to_owned();
+    let arguments = "{\"volume\":\"a\"}".to_owned();
     match dice.roll(8) {
         0 => Command::ServiceTask(ServiceTaskCommand::Create {
             kind,
@@ -203,8 +208,10 @@ fn of_services(dice: &mut Dice) -> Command {
 }
 
 fn next(b: &Bench, dice: &mut Dice) -> Command {
-    let (path, size_bytes, owner, pool) =
-        (dice.path(), GIB * (1 + dice.roll(3)), String::new(), "p".to_owned());
+    let path = dice.path();
+    let size_bytes = GIB * (1 + dice.roll(3));
+    let owner = String::new();
+    let pool = "p".to_owned();
     let options = VolumeOptionsRow { sector_bytes: 4096, ..VolumeOptionsRow::default() };
     let create = match dice.roll(4) {
         0 => Command::CreateVolumeWith {
@@ -229,7 +236,8 @@ fn next(b: &Bench, dice: &mut Dice) -> Command {
 
 /// The rows after a random log.
 fn digest(seed: u64) -> String {
-    let (mut b, mut dice) = (Bench::empty(), Dice(seed + 1));
+    let mut b = Bench::empty();
+    let mut dice = Dice(seed + 1);
     b.run(Command::FormCluster { cluster: CLUSTER }).expect("form");
     for n in 1..=4u8 {
         b.run(Command::RegisterChunkserver(registration(n))).expect("register");

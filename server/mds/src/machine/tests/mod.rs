@@ -91,7 +91,9 @@ impl Bench {
         path: &str,
         size_bytes: u64,
     ) -> Result<VolumeInfo, CommandRefusal> {
-        let (path, owner, pool) = (path.into(), String::new(), String::new());
+        let path = path.into();
+        let owner = String::new();
+        let pool = String::new();
         volume(self.run(Command::CreateVolume {
             path,
             size_bytes,
@@ -140,7 +142,9 @@ impl Bench {
         info: &SnapshotInfo,
         path: &str,
     ) -> Result<VolumeInfo, CommandRefusal> {
-        let (snapshot, new_path, owner) = (info.id, path.into(), String::new());
+        let snapshot = info.id;
+        let new_path = path.into();
+        let owner = String::new();
         volume(self.run(Command::CloneVolume { snapshot, new_path, owner, create_parents: true }))
     }
 
@@ -183,7 +187,8 @@ impl Bench {
         copyset: u32,
     ) -> Result<CommandOutcome, CommandRefusal> {
         let (volume, row) = self.row(path);
-        let (layer, epoch) = (row.layer, row.epoch);
+        let layer = row.layer;
+        let epoch = row.epoch;
         self.allocate_as(volume, epoch, layer, index, copyset)
     }
 
@@ -195,7 +200,8 @@ impl Bench {
         index: u32,
         copyset: u32,
     ) -> Result<CommandOutcome, CommandRefusal> {
-        let (index, copysets) = (SegmentIndex(index), vec![CopysetId(copyset); 64]);
+        let index = SegmentIndex(index);
+        let copysets = vec![CopysetId(copyset); 64];
         self.run(Command::AllocateSegment { volume, epoch, layer, index, copysets })
     }
 

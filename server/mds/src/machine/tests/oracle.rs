@@ -110,7 +110,9 @@ enum GroupEnd {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let (v, n, s) = (0..PATHS.len(), 0..NAMES.len(), 0..SEGMENTS);
+    let v = 0..PATHS.len();
+    let n = 0..NAMES.len();
+    let s = 0..SEGMENTS;
     prop_oneof![
         3 => v.clone().prop_map(Op::Create),
         1 => (v.clone(), any::<bool>()).prop_map(|(volume, takes)| Op::Delete { volume, takes }),
@@ -612,7 +614,8 @@ impl World {
                     (id + 1000, CopysetId(copyset)),
                 ];
                 self.bench.run(Command::TasksDone { done }).expect("done");
-                (count, any) = (count - 1, true);
+                count = count - 1;
+                any = true;
             }
         }
         any
@@ -642,7 +645,8 @@ impl World {
             }
             Op::Delete { volume, takes } => self.delete(PATHS[volume], takes),
             Op::Rename(a, b) => {
-                let (path, new_path) = (PATHS[a].into(), PATHS[b].into());
+                let path = PATHS[a].into();
+                let new_path = PATHS[b].into();
                 let possible = self.find(PATHS[a]).is_some() && self.find(PATHS[b]).is_none();
                 let renamed =
                     self.bench.run(Command::RenameVolume { path, new_path, create_parents: true });

@@ -21,7 +21,8 @@ use std::collections::BTreeMap;
 
 fn host(id: u32) -> Registration {
     let uuid = [u8::try_from(id).expect("few"); 16];
-    let (addr, zone) = (format!("127.0.0.1:{}", 9000 + id), format!("z{id}"));
+    let addr = format!("127.0.0.1:{}", 9000 + id);
+    let zone = format!("z{id}");
     Registration {
         cluster: None,
         id: ChunkserverId(id),
@@ -95,7 +96,8 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
     bench.create("gone", GIB).expect("a volume");
     bench.attach("a", 7);
     bench.allocate("a", 0, 1).expect("placed");
-    let (layer, gone) = (bench.row("a").1.layer, bench.row("gone").1.layer);
+    let layer = bench.row("a").1.layer;
+    let gone = bench.row("gone").1.layer;
     // Since then: a snapshot, a newer client, the second GiB, a replica elsewhere, a deleted
     // volume, a new one.
     let one = Layer { copyset: CopysetId(1), ..Layer::default() };
@@ -112,7 +114,8 @@ fn what_happened_after_the_copy_is_found_on_the_chunkservers() {
         Layer { layer: LayerId(50), parent: Some(layer), chunks: vec![ChunkIndex(0)], ..one },
     ];
     let found = corrected(&bench, &reports(&[(1, 1), (2, 2), (9, 4)], &known));
-    let (changes, unknown) = (found.changes.join("\n"), found.unknown.join("\n"));
+    let changes = found.changes.join("\n");
+    let unknown = found.unknown.join("\n");
     for part in [
         "cs-4 at 127.0.0.1:9004",
         "copyset-1: its replicas had moved",
@@ -274,7 +277,8 @@ fn came_back_as(name: &str, taken: &[&str]) {
     taken.iter().for_each(|name| drop(bench.create(name, GIB).expect("another volume")));
     bench.attach(path, 7);
     let layer = bench.row(path).1.layer;
-    let (path, owner) = (path.into(), String::new());
+    let path = path.into();
+    let owner = String::new();
     let discard = TrashCommand::DiscardVolume { path, owner, takes: true, until_unix_ms: 1100 };
     bench.run(Command::Trash(discard)).expect("deleted");
     bench.delete("team/dev").expect("an empty folder");

@@ -19,8 +19,10 @@ fn at(bench: &mut Bench, now_unix_ms: u64, command: ScheduleCommand) -> Result<(
 }
 
 fn set(bench: &mut Bench, now: u64, every_ms: u64) {
-    let (name, kind, repository, arguments) =
-        ("a".into(), "backup".into(), "main".into(), "{}".into());
+    let name = "a".into();
+    let kind = "backup".into();
+    let repository = "main".into();
+    let arguments = "{}".into();
     at(bench, now, ScheduleCommand::Set { name, kind, repository, arguments, every_ms })
         .expect("set");
 }
@@ -69,7 +71,8 @@ fn a_schedule_fails_until_a_task_succeeds_and_while_nobody_works_on_it() {
         .expect("taken");
     assert!(!is_failing(&bench, 3 * EVERY), "a long backup is none that fails");
     assert!(judge(&bench, 3 * EVERY, true), "its owner died");
-    let (holder, end) = (ServiceTaskHolder { task, owner: 7, fence: 1 }, TaskEnd::Failed);
+    let holder = ServiceTaskHolder { task, owner: 7, fence: 1 };
+    let end = TaskEnd::Failed;
     bench
         .run(Command::ServiceTask(ServiceTaskCommand::End {
             holder,
@@ -97,8 +100,10 @@ fn schedules_follow_their_volume() {
         bench.create(path, GIB).expect("create");
     }
     let set = |bench: &mut Bench, name: &str, arguments: &str| {
-        let (name, kind, repository, arguments) =
-            (name.into(), "backup".into(), "main".into(), arguments.into());
+        let name = name.into();
+        let kind = "backup".into();
+        let repository = "main".into();
+        let arguments = arguments.into();
         at(bench, 1, ScheduleCommand::Set { name, kind, repository, arguments, every_ms: EVERY })
             .expect("set");
     };
@@ -110,7 +115,8 @@ fn schedules_follow_their_volume() {
         rows.into_iter().map(|(name, row)| (name, row.arguments)).collect()
     };
     let before = all(&bench);
-    let (path, new_path) = ("a".to_owned(), "f/new".to_owned());
+    let path = "a".to_owned();
+    let new_path = "f/new".to_owned();
     // Something else may take its place: `ogee restore --replace` does.
     bench
         .run(Command::RenameVolume {
@@ -140,7 +146,8 @@ fn schedules_follow_their_volume() {
         expected.map(|(name, arguments)| (name.to_owned(), arguments.to_owned()))
     );
     // One that has the new name is not lost.
-    let (path, new_path) = ("f/new".to_owned(), "odd".to_owned());
+    let path = "f/new".to_owned();
+    let new_path = "odd".to_owned();
     bench
         .run(Command::RenameWithSchedules { path, new_path, create_parents: true })
         .expect("rename");
@@ -197,7 +204,8 @@ proptest! {
     fn a_due_time_makes_one_task(steps in prop::collection::vec((0u64..80, 0u64..3, any::<bool>()), 1..60)) {
         let mut bench = Bench::empty();
         set(&mut bench, 1000, EVERY);
-        let (mut now, mut seen) = (1000, BTreeSet::new());
+        let mut now = 1000;
+        let mut seen = BTreeSet::new();
         for (passes, behind, ends) in steps {
             now += passes;
             if ends {

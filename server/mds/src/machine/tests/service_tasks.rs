@@ -28,7 +28,9 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let (task, owner, behind) = (1u64..5, 1u64..4, prop_oneof![6 => Just(0u64), 1 => Just(1u64)]);
+    let task = 1u64..5;
+    let owner = 1u64..4;
+    let behind = prop_oneof![6 => Just(0u64), 1 => Just(1u64)];
     let end = prop_oneof![
         Just(TaskEnd::Done),
         Just(TaskEnd::Failed),
@@ -102,7 +104,8 @@ impl World {
                     return Err(Kind::Unavailable);
                 }
                 if !again {
-                    (task.holder, task.fence) = (Some(owner), task.fence + 1);
+                    task.holder = Some(owner);
+                    task.fence = task.fence + 1;
                     task.state =
                         if task.state == State::Queued { State::Running } else { task.state };
                 }
@@ -196,7 +199,8 @@ impl World {
             .iter()
             .map(|(id, row)| {
                 let holder = (row.owner != 0).then_some(row.owner);
-                let (kind, key) = (row.kind.as_bytes()[5] - b'0', row.key.map(|k| k[0]));
+                let kind = row.kind.as_bytes()[5] - b'0';
+                let key = row.key.map(|k| k[0]);
                 (
                     id.0,
                     Model {
@@ -238,7 +242,8 @@ proptest! {
 
     #[test]
     fn tasks_are_those_of_the_model(ops in prop::collection::vec(op(), 1..60)) {
-        let (mut bench, mut world) = (Bench::empty(), World::default());
+        let mut bench = Bench::empty();
+        let mut world = World::default();
         for op in &ops {
             if matches!(op, Op::Create { .. }) && world.tasks.len() >= 4 {
                 continue;
@@ -252,7 +257,9 @@ proptest! {
 }
 
 fn create(bench: &mut Bench, key: Option<[u8; 16]>) -> Result<ServiceTaskId, CommandRefusal> {
-    let (kind, repository, arguments) = ("backup".into(), "r".into(), "{}".into());
+    let kind = "backup".into();
+    let repository = "r".into();
+    let arguments = "{}".into();
     Ok(run(bench, Ask::Create { kind, repository, arguments, key })?.0)
 }
 

@@ -18,7 +18,9 @@ fn take_and_delete(
 #[test]
 fn a_refused_deletion_leaves_the_volume_to_its_client() {
     let mut b = Bench::with_pool(1);
-    let (path, owner, pool) = ("a".into(), "ann".into(), String::new());
+    let path = "a".into();
+    let owner = "ann".into();
+    let pool = String::new();
     b.run(Command::CreateVolume { path, size_bytes: GIB, owner, create_parents: true, pool })
         .expect("create");
     b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");

@@ -396,7 +396,8 @@ impl Fleet {
         let mut fleet = Self { servers: vec![], addrs: Arc::new(Mutex::new(addrs)), tasks: vec![] };
         for n in 1..=3 {
             let request = registration(n);
-            let (uuid, addr) = ([u8::try_from(n).expect("few"); 16], request.addr.clone());
+            let uuid = [u8::try_from(n).expect("few"); 16];
+            let addr = request.addr.clone();
             let known = client.register_chunkserver(request).await.expect("register").into_inner();
             let server = Arc::new(Server {
                 id: known.id,
@@ -448,7 +449,8 @@ impl Drop for Fleet {
 
 /// Heartbeats to whichever node leads, ten times as often as a real one.
 async fn beat_on(server: Arc<Server>, addrs: Arc<Mutex<Vec<SocketAddr>>>) {
-    let (mut at, mut done) = (0, vec![]);
+    let mut at = 0;
+    let mut done = vec![];
     loop {
         let addr = {
             let told = server.told_mds.lock().expect("lock").clone();

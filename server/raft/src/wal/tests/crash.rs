@@ -106,7 +106,8 @@ impl History {
     }
 
     fn ack(&self) -> Completion {
-        let (acked, count) = (Arc::clone(&self.acked), self.states.len() - 1);
+        let acked = Arc::clone(&self.acked);
+        let count = self.states.len() - 1;
         Box::new(move |result| {
             if result.is_ok() {
                 let before = acked.fetch_max(count, Ordering::SeqCst);
@@ -133,7 +134,8 @@ async fn live(wal: &Wal, plan: &FaultPlan, history: &mut History, ops: &[Op]) ->
             }
             Op::Flush => flush(wal, history).await,
             Op::Tear { skip, bytes } => {
-                let (op, fault) = (DiskOp::Write, Fault::Torn { bytes: *bytes });
+                let op = DiskOp::Write;
+                let fault = Fault::Torn { bytes: *bytes };
                 plan.add(FaultRule {
                     op,
                     path_contains: "segment-".into(),

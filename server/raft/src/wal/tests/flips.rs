@@ -93,7 +93,8 @@ async fn flip(log: &Path, expected: &Content) -> (u32, u32) {
     // Headers of batches and records begin on pages; the rest by samples.
     let used = used_bytes(&log.join("wal").join(last));
     places.extend((0..used).filter(|at| at % ALIGN < 112 || at % 61 == 0).map(|at| (last, at)));
-    let (mut refused, mut dead) = (0, 0);
+    let mut refused = 0;
+    let mut dead = 0;
     for (name, at) in places {
         *(if is_refused(log, name, at, expected).await { &mut refused } else { &mut dead }) += 1;
     }

@@ -145,7 +145,8 @@ impl Node {
         command: &[u8],
         term: Option<Term>,
     ) -> Result<Proposed, RaftError> {
-        let (group, command) = (self.group(group), Bytes::copy_from_slice(command));
+        let group = self.group(group);
+        let command = Bytes::copy_from_slice(command);
         self.run(async move { group.propose(command, term).await })
     }
 
@@ -234,7 +235,9 @@ impl Cluster {
         let dirs = (0..setup.processes)
             .map(|_| tempfile::tempdir().expect("temporary directory"))
             .collect();
-        let (net, nodes, faults) = (Arc::default(), BTreeMap::new(), FaultPlan::new());
+        let net = Arc::default();
+        let nodes = BTreeMap::new();
+        let faults = FaultPlan::new();
         Self { setup, net, dirs, nodes, faults, faulty: 0 }
     }
 
@@ -249,7 +252,8 @@ impl Cluster {
     pub fn initialize(&self) {
         for node in self.nodes.values() {
             for (id, group) in &node.groups {
-                let (group, members) = (group.clone(), self.members(*id));
+                let group = group.clone();
+                let members = self.members(*id);
                 node.run(async move { group.initialize(members).await }).expect("initialize");
             }
         }
@@ -259,7 +263,8 @@ impl Cluster {
     pub fn boot(&mut self, process: u32) {
         let dir = self.dirs[process as usize - 1].path().to_owned();
         let faults = (process == self.faulty).then(|| self.faults.clone());
-        let (net, setup) = (self.net.clone(), self.setup.clone());
+        let net = self.net.clone();
+        let setup = self.setup.clone();
         let (ready_tx, ready_rx) = std::sync::mpsc::sync_channel(1);
         let (stop, stopped) = oneshot::channel::<()>();
         let thread = std::thread::spawn(move || {
@@ -282,7 +287,8 @@ impl Cluster {
         let (handle, thread_stat, parts) =
             ready_rx.recv_timeout(DEADLINE).expect("the process starts");
         let (raft, wal, groups, watched) = parts;
-        let (stop, thread) = (Some(stop), Some(thread));
+        let stop = Some(stop);
+        let thread = Some(thread);
         self.nodes.insert(
             process,
             Node { process, raft, wal, groups, watched, thread_stat, handle, stop, thread },
@@ -354,7 +360,8 @@ async fn start_node(
     let wal = Wal::open(&data, "wal", setup.wal).await.expect("log");
     let book: Arc<dyn AddressBook> = net.clone();
     let raft = RaftProcess::new(identity(process), wal.clone(), book, setup.tuning);
-    let (mut groups, mut watched) = (BTreeMap::new(), BTreeMap::new());
+    let mut groups = BTreeMap::new();
+    let mut watched = BTreeMap::new();
     for group in setup.groups {
         let seen = Arc::new(Watched::default());
         let shelf = setup.places.then(|| {
@@ -381,7 +388,8 @@ async fn serve(listener: net::Listener, process: u32, net: Arc<Net>, raft: Arc<R
         let accepted = net::accept(&listener).await.expect("accept");
         let stream = Network::default().admit(accepted).await.expect("a plain connection");
         net.connections.fetch_add(1, Ordering::Relaxed);
-        let (net, raft) = (net.clone(), raft.clone());
+        let net = net.clone();
+        let raft = raft.clone();
         tokio::spawn(link::serve(stream, process, move |hello| {
             assert_eq!((hello.target, hello.cluster), (process, CLUSTER));
             let inner = PeerConnection::new(raft, hello.process);

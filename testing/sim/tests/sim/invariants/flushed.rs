@@ -65,6 +65,7 @@ impl Flushed {
     /// See [`super::Invariants::forget`].
     pub(crate) fn forget(&mut self, group: u64) {
         let copies = self.0.entry(group).or_default();
-        (copies.needs_two, copies.applied) = (false, 0);
+        copies.needs_two = false;
+        copies.applied = 0;
     }
 }
