@@ -1,5 +1,5 @@
 //! Thread-local hooks for the deterministic simulation: wall clock, blocking work, Raft events and
-//! planted bugs.
+//! injected bugs.
 //!
 //! A simulation runs all processes of a cluster in turn on one thread, each on its own runtime with
 //! a paused clock. Invariants: on any other thread a hook costs one thread-local read and changes
@@ -10,9 +10,9 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// A bug that can be planted to check that the simulation detects it.
+/// A bug that can be injected to check that the simulation detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Canary {
+pub enum InjectedBug {
     /// The log says that a batch is durable before it is written.
     AckBeforeFlush,
     /// A copyset takes writes of attach epochs below its fence.
@@ -24,7 +24,7 @@ pub enum Canary {
     /// A hold is acknowledged before the writes in flight are done.
     EarlyHold,
     /// The MDS ignores that chunkservers have seen newer metadata than its own.
-    NumberFromTheFuture,
+    IgnoreNewerMetadata,
     /// An MDS node that lost its data votes under its old number.
     EmptyVoter,
     /// A second process with the same chunkserver identity is accepted.
@@ -35,12 +35,12 @@ pub enum Canary {
     UnflushedCopy,
 }
 
-/// Voters that [`Seen::Members`] has room for: two memberships of five.
+/// Voters that [`SimEvent::Members`] has room for: two memberships of five.
 pub const VOTERS_MAX: usize = 10;
 
 /// An event on one replica, recorded to check invariants across replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
+pub enum SimEvent {
     /// The replica leads the group in a term.
     Leads {
         /// The group.
@@ -96,8 +96,8 @@ pub enum Seen {
 
 thread_local! {
     static NOW: Cell<Option<u64>> = const { Cell::new(None) };
-    static CANARY: Cell<Option<Canary>> = const { Cell::new(None) };
-    static SEEN: RefCell<Vec<Seen>> = const { RefCell::new(vec![]) };
+    static BUG: Cell<Option<InjectedBug>> = const { Cell::new(None) };
+    static EVENTS: RefCell<Vec<SimEvent>> = const { RefCell::new(vec![]) };
 }
 
 /// Whether this thread runs a simulation.
@@ -120,28 +120,28 @@ pub fn set_ns(now: u64) {
     NOW.set(Some(NOW.get().unwrap_or(0).max(now)));
 }
 
-/// Plants a bug on this thread, in a simulation only.
-pub fn plant(canary: Canary) {
-    CANARY.set(Some(canary));
+/// Injects a bug on this thread, in a simulation only.
+pub fn inject(bug: InjectedBug) {
+    BUG.set(Some(bug));
 }
 
-/// Whether this bug is planted: never outside a simulation.
+/// Whether this bug is injected: never outside a simulation.
 #[must_use]
-pub fn planted(canary: Canary) -> bool {
-    CANARY.get() == Some(canary) && running()
+pub fn injected(bug: InjectedBug) -> bool {
+    BUG.get() == Some(bug) && running()
 }
 
 /// Records a replica event. Does nothing outside a simulation.
-pub fn saw(seen: impl FnOnce() -> Seen) {
+pub fn record(event: impl FnOnce() -> SimEvent) {
     if running() {
-        SEEN.with_borrow_mut(|all| all.push(seen()));
+        EVENTS.with_borrow_mut(|all| all.push(event()));
     }
 }
 
 /// Takes the events recorded since the last call.
 #[must_use]
-pub fn take_seen() -> Vec<Seen> {
-    SEEN.take()
+pub fn take_events() -> Vec<SimEvent> {
+    EVENTS.take()
 }
 
 /// Runs work that may wait for a device: on tokio's blocking pool, or in a simulation on a task of

@@ -13,7 +13,7 @@ use crate::row::{NBD_SERVER, Run, VHOST_SERVER};
 use crate::server::Protocol;
 use crate::system::{Group, Point, points};
 use crate::usage::Process;
-use anyhow::{Result, bail};
+use anyhow::Result;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::vhost::{Readiness, VhostBackend};
 use std::path::PathBuf;

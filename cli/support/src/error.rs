@@ -7,6 +7,7 @@
 use ogee_proto::unix_socket::SocketError;
 use std::error::Error;
 
+/// A result whose error is worded for users.
 pub type Result<T, E = CliError> = std::result::Result<T, E>;
 
 /// Not `Sync`, because the errors of the vhost-user crates are not.

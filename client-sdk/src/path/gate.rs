@@ -35,7 +35,7 @@ use crate::block_device::IoErrorKind;
 use crate::path::abandoned::AbandonedWrites;
 use crate::path::session::ClientSession;
 use ogee_common::id::{CopysetId, VolumeSeq};
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -234,7 +234,7 @@ impl Gate {
     pub(crate) async fn drained(&self, token: u64) -> DrainOutcome {
         self.wait(|state| match &mut state.hold {
             Some(hold) if hold.token == token => {
-                if !state.inflight.is_empty() && !sim::planted(Canary::EarlyHold) {
+                if !state.inflight.is_empty() && !sim::injected(InjectedBug::EarlyHold) {
                     return None;
                 }
                 if self.has_strays() {

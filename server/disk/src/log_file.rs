@@ -13,7 +13,7 @@ use crate::data_dir::{self, DataDir};
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
 use crate::io::LogRing;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
@@ -238,7 +238,7 @@ impl LogWriter {
 /// A simulated write takes time. A kill or power cut during that time leaves only a prefix.
 async fn write_simulated(file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
     let (time, share) = sim::log_write();
-    if sim::planted(Canary::AckBeforeFlush) {
+    if sim::injected(InjectedBug::AckBeforeFlush) {
         let late = Arc::clone(file);
         let copy = buf.to_vec();
         tokio::spawn(async move {

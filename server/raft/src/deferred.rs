@@ -30,7 +30,7 @@ use crate::types::{AppendRequest, AppendResponse, LogId, TypeConfig};
 use crate::wal::Completion;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::data::Status;
 use ogee_proto::link::Responder;
 use openraft::{EntryPayload, Raft};
@@ -135,7 +135,7 @@ impl DeferredAppends {
 
     /// Puts everything that was deferred into the core's queue, ahead of any later request.
     pub(crate) fn deliver(&self) {
-        if !sim::planted(Canary::StaleVote) {
+        if !sim::injected(InjectedBug::StaleVote) {
             self.queue(self.state.lock().batch.take());
         }
     }

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use futures_util::{Stream, stream};
 use ogee_common::id::Term;
 use ogee_common::limits::WAL_READ_BYTES_MAX;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use std::collections::VecDeque;
@@ -194,7 +194,7 @@ impl LogStore {
             proposals.close()?;
             proposals.step_down(from);
         }
-        if self.deferred_entries() == 0 || sim::planted(Canary::StaleVote) {
+        if self.deferred_entries() == 0 || sim::injected(InjectedBug::StaleVote) {
             return Ok(());
         }
         Err(io::Error::other(StaleCore(verb)))

@@ -228,15 +228,15 @@ impl SharedMachine {
         let (group, replica) = self.name;
         let term = pos.term.0;
         let index = pos.index;
-        sim::saw(|| sim::Seen::Applied { group, index, term, crc: crc32c(bytes), replica });
+        sim::record(|| sim::SimEvent::Applied { group, index, term, crc: crc32c(bytes), replica });
     }
 
     /// Reports the new voters to the simulation.
     fn observe_members(&self, pos: LogPos, members: &Membership) {
-        sim::saw(|| {
+        sim::record(|| {
             let mut voters = [0; sim::VOTERS_MAX];
             voters.iter_mut().zip(members.voter_ids()).for_each(|(place, id)| *place = id);
-            sim::Seen::Members { group: self.name.0, index: pos.index, voters }
+            sim::SimEvent::Members { group: self.name.0, index: pos.index, voters }
         });
     }
 

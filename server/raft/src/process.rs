@@ -437,7 +437,7 @@ async fn publish_state(
     loop {
         let fresh = GroupState::of(&server.borrow_and_update());
         if fresh.is_leader {
-            sim::saw(|| sim::Seen::Leads { group, term: fresh.leader.term.0, replica });
+            sim::record(|| sim::SimEvent::Leads { group, term: fresh.leader.term.0, replica });
         }
         publish.send_if_modified(|known| {
             let news = known.status == GroupStatus::Running && *known != fresh;

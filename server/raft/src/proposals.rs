@@ -27,7 +27,7 @@ use futures_util::StreamExt as _;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::Term;
 use ogee_common::limits::{RAFT_APPLY_ENTRIES_MAX, RAFT_COMMAND_BYTES_MAX};
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use openraft::EntryPayload;
 use openraft::errors::ClientWriteError;
 use parking_lot::Mutex;
@@ -119,7 +119,7 @@ impl Proposals {
         // the log's cache and pass them to `send` in `append_stream.rs`.
         self.on_fill.notify_waiters();
         // A bug that only the simulation can switch on, to prove that it would find it.
-        if sim::planted(Canary::UnflushedCopy) {
+        if sim::injected(InjectedBug::UnflushedCopy) {
             state.copies.insert(self.replica, last);
         }
     }

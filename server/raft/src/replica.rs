@@ -22,7 +22,7 @@ use crate::types::{LogId, MetricsWatch, TypeConfig, Vote};
 use crate::wal::Wal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ReplicaId, Term};
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use openraft::async_runtime::{Instant as _, WatchReceiver as _};
 use openraft::errors::LinearizableReadError as ReadRefusal;
 use openraft::errors::RaftError::{APIError, Fatal};
@@ -277,7 +277,7 @@ impl Replica {
         let leased = since.is_some_and(|at| now < at + self.tuning.read_lease());
         let undisputed =
             self.promise.may_lead(term) && self.handed_over.load(Ordering::Acquire) != term;
-        if caught_up && undisputed && (leased || sim::planted(Canary::IgnoreLease)) {
+        if caught_up && undisputed && (leased || sim::injected(InjectedBug::IgnoreLease)) {
             LeaseRead::Granted(Term(term))
         } else {
             LeaseRead::Ask

@@ -338,7 +338,11 @@ impl Copysets {
             table.open.remove(&copyset)
         };
         tracing::info!(%copyset, %replica, "the MDS has this replica deleted: its group lives on without it");
-        sim::saw(|| sim::Seen::Deleted { group: copyset.0.into(), replica: replica.0, damaged });
+        sim::record(|| sim::SimEvent::Deleted {
+            group: copyset.0.into(),
+            replica: replica.0,
+            damaged,
+        });
         if let Err(error) = self.take_down(copyset, replica, hosted).await {
             let error = &error as &dyn std::error::Error;
             tracing::error!(%copyset, %replica, error, "delete replica; tried again at the next start");

@@ -24,7 +24,7 @@ use super::row::Row;
 use super::state::{CopysetState, rows_of};
 use super::writeback::Writeback;
 use ogee_common::id::LayerId;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::{Batch, DataFile, DiskError};
 use ogee_raft::api::Applied;
 use std::sync::Arc;
@@ -178,7 +178,7 @@ impl CopysetStore {
 
     fn checkpoint_batch(&self, work: &CheckpointWork) -> Batch {
         let mut batch = self.removal_batch(&work.removed);
-        let forgotten = usize::from(sim::planted(Canary::ForgetRow));
+        let forgotten = usize::from(sim::injected(InjectedBug::ForgetRow));
         let rows = work.rows.iter().skip(forgotten).map(|(key, row)| (key, &**row));
         self.put_records(&mut batch, rows, &work.versions);
         work.layers.iter().for_each(|(layer, info)| self.put_layer(&mut batch, *layer, info));

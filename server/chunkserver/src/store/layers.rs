@@ -32,7 +32,7 @@ use super::merged::MergedSeqs;
 use super::record::{FORMAT, FieldReader, seal, unseal};
 use ogee_common::id::{AttachEpoch, LayerId, Term, VolumeSeq};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::data::{
     Ancestor, DropVersionHead, LIVE_READ_SEQ, LayerHead, OpenLayerHead, Redirect, SEALED_FOR_GOOD,
     SealHead, Status,
@@ -178,7 +178,7 @@ impl LayerTable {
         let info = self.layers.get(&layer).ok_or(LayerRefusal::LayerNotOpen)?;
         if info.gone {
             Err(LayerRefusal::LayerGone)
-        } else if epoch < info.fence && !sim::planted(Canary::SkipFence) {
+        } else if epoch < info.fence && !sim::injected(InjectedBug::SkipFence) {
             Err(LayerRefusal::Fenced)
         } else if epoch > info.fence {
             Err(LayerRefusal::LayerNotOpen)

@@ -13,7 +13,7 @@ use crate::machine::nodes::Roster;
 use crate::machine::row::MdsNodeRow;
 use ogee_common::checksum::crc32c;
 use ogee_common::clock::{self, Instant};
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::{DataDir, DiskError};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
@@ -133,7 +133,7 @@ pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
     let instance: &[u8] =
-        if *instance == [0; 16] || sim::planted(Canary::EmptyVoter) { &[] } else { instance };
+        if *instance == [0; 16] || sim::injected(InjectedBug::EmptyVoter) { &[] } else { instance };
     let bytes = cluster.bytes().chain(instance.iter().copied());
     bytes.fold(OFFSET, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME)).to_be_bytes()
 }

@@ -21,7 +21,7 @@ use crate::identity::{self, Identity};
 use crate::machine::nodes::Roster;
 use crate::machine::row::MdsNodeRow;
 use futures_util::future::join_all;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::DataDir;
 use ogee_proto::mds::{JoinMdsRequest, MdsNode};
 use ogee_proto::net::Network;
@@ -61,7 +61,9 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
         let number = match nodes.iter().find(|(_, row)| row.instance == own.instance) {
             Some((number, row)) if row.removed => return FoundingStep::Removed(*number),
             Some((number, _)) => *number,
-            None if sim::planted(Canary::EmptyVoter) && nodes.contains_key(&own.configured) => {
+            None if sim::injected(InjectedBug::EmptyVoter)
+                && nodes.contains_key(&own.configured) =>
+            {
                 own.configured
             }
             None => {

@@ -30,7 +30,7 @@ use crate::service::Core;
 use crate::service::status::CallError;
 use futures_util::future::join_all;
 use ogee_common::id::ReplicaId;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::mds::{DaemonVersion, JoinMdsRequest, MdsNode};
 use ogee_raft::{AddressBook as _, Members, MembershipError, RaftGroup};
 use std::collections::BTreeSet;
@@ -125,7 +125,7 @@ async fn follow(core: &Arc<Core>, group: &RaftGroup, rows: &Roster) -> Result<()
 
 /// Probes the peers and learns their addresses. Returns whether they have removed this node.
 async fn is_forgotten(core: &Core) -> bool {
-    if sim::planted(Canary::EmptyVoter) {
+    if sim::injected(InjectedBug::EmptyVoter) {
         return false;
     }
     let book = &core.nodes;

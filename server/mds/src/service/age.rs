@@ -16,7 +16,7 @@ use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -149,7 +149,7 @@ impl Core {
     /// Checks a chunkserver's mark against the metadata. Returns whether it may get orders. Fails
     /// with `WrongCluster` or `Unavailable`.
     pub(super) async fn may_order(&self, witness: &Witness<'_>) -> Result<bool> {
-        if sim::planted(Canary::NumberFromTheFuture) {
+        if sim::injected(InjectedBug::IgnoreNewerMetadata) {
             return Ok(true);
         }
         let (known, foreign, own) = self.read(|tx| {

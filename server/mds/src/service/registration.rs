@@ -16,7 +16,7 @@ use crate::machine::topology;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::mds::{
     self, RegisterChunkserverReply as Reply, RegisterChunkserverRequest as Request,
 };
@@ -110,7 +110,7 @@ impl Core {
         let Some(row) = holder.row.as_ref().filter(|row| row.uuid == new.uuid) else {
             return Ok(None);
         };
-        if sim::planted(Canary::ClonedIdentity) {
+        if sim::injected(InjectedBug::ClonedIdentity) {
             return Ok(None);
         }
         // `promised` never decreases across a restart. A lower value means a copy of the disk.
@@ -163,7 +163,7 @@ impl Core {
             let cluster = self.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster;
             return Ok(Reply { accepted, ..granted(id, cluster) });
         }
-        let is_cloned = sim::planted(Canary::ClonedIdentity);
+        let is_cloned = sim::injected(InjectedBug::ClonedIdentity);
         let promised = if is_cloned { identity.promised.max(remembered) } else { 0 };
         let claim = Claim {
             registration: new,
@@ -281,7 +281,7 @@ impl Core {
         row: &ChunkserverRow,
         r: &mds::HeartbeatRequest,
     ) -> Result<Option<mds::HeartbeatReply>> {
-        if sim::planted(Canary::ClonedIdentity) {
+        if sim::injected(InjectedBug::ClonedIdentity) {
             return Ok(None);
         }
         let known = self.read(|tx| identity::of(tx, id))?;

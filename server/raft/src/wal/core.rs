@@ -444,7 +444,12 @@ impl WalCore {
             let last = indexes.rfind(|index| self.is_durable(group, *index));
             if let Some((index, slot)) = last.and_then(|index| Some((index, entries.slot(index)?)))
             {
-                sim::saw(|| sim::Seen::Flushed { group, log: self.log, term: slot.term, index });
+                sim::record(|| sim::SimEvent::Flushed {
+                    group,
+                    log: self.log,
+                    term: slot.term,
+                    index,
+                });
             }
         }
     }

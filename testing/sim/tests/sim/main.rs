@@ -11,7 +11,7 @@
 //! | `races.rs`, `actors.rs` | what goes wrong by plan |
 //! | `disasters.rs`, `staff.rs` | disks that come back old, empty or twice; replicas that move |
 //! | `invariants/` | what must hold |
-//! | `runs.rs` | many seeds, each in a process of its own; canaries; what CI runs |
+//! | `runs.rs` | many seeds, each in a process of its own; injected bugs; what CI runs |
 //!
 //! It has a `main` of its own because each seed gets a fresh process (this program again): counters
 //! that a process has once, tokio's among them, would else carry over from one seed to the next.

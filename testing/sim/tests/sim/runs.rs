@@ -1,65 +1,65 @@
-//! Many seeds: each in a process of its own, several at a time; canaries; the words of the command
+//! Many seeds: each in a process of its own, several at a time; injected bugs; the words of the command
 //! line.
 //!
-//! `one SEED [CANARY] [PROFILE]` runs one world here; `--seeds N [--from M] [--jobs J] [--canary
-//! NAME] [--profile NAME]` runs many; without words: what CI runs. A canary has a profile of its
+//! `one SEED [BUG] [PROFILE]` runs one world here; `--seeds N [--from M] [--jobs J] [--bug
+//! NAME] [--profile NAME]` runs many; without words: what CI runs. A bug has a profile of its
 //! own, in which its guard matters.
 
 use crate::disasters::Profile;
 use crate::faults::Faults;
 use crate::world;
 use anyhow::{Context, Result, bail, ensure};
-use ogee_common::sim::Canary;
+use ogee_common::sim::InjectedBug;
 use std::collections::BTreeMap;
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-/// A canary must be found within so many seeds.
+/// A bug must be found within so many seeds.
 const SEEDS: u64 = 200;
 /// Worlds with faults in the gate; `make torture` runs more.
 const GATE_SEEDS: u64 = 60;
 /// Worlds with disasters in CI; each takes five seconds.
 const DISASTERS: u64 = 12;
-/// The canaries: name, and the profile in which they are looked for.
-const CANARIES: [(&str, Canary, Profile); 10] = [
-    ("ack-before-flush", Canary::AckBeforeFlush, Profile::Faults),
-    ("skip-fence", Canary::SkipFence, Profile::Faults),
-    ("forget-row", Canary::ForgetRow, Profile::Faults),
-    ("ignore-lease", Canary::IgnoreLease, Profile::Faults),
-    ("stale-vote", Canary::StaleVote, Profile::Faults),
-    ("unflushed-copy", Canary::UnflushedCopy, Profile::Faults),
-    ("early-hold", Canary::EarlyHold, Profile::Faults),
-    ("number-from-the-future", Canary::NumberFromTheFuture, Profile::Disasters),
-    ("empty-voter", Canary::EmptyVoter, Profile::Disasters),
-    ("cloned-identity", Canary::ClonedIdentity, Profile::Disasters),
+/// The injected bugs: name, and the profile in which they are looked for.
+const BUGS: [(&str, InjectedBug, Profile); 10] = [
+    ("ack-before-flush", InjectedBug::AckBeforeFlush, Profile::Faults),
+    ("skip-fence", InjectedBug::SkipFence, Profile::Faults),
+    ("forget-row", InjectedBug::ForgetRow, Profile::Faults),
+    ("ignore-lease", InjectedBug::IgnoreLease, Profile::Faults),
+    ("stale-vote", InjectedBug::StaleVote, Profile::Faults),
+    ("unflushed-copy", InjectedBug::UnflushedCopy, Profile::Faults),
+    ("early-hold", InjectedBug::EarlyHold, Profile::Faults),
+    ("ignore-newer-metadata", InjectedBug::IgnoreNewerMetadata, Profile::Disasters),
+    ("empty-voter", InjectedBug::EmptyVoter, Profile::Disasters),
+    ("cloned-identity", InjectedBug::ClonedIdentity, Profile::Disasters),
 ];
 
-/// Profile and canary of a world, from their names in any order; without a profile that of the
-/// canary.
-fn cast(names: &[&str]) -> Result<(Profile, Option<Canary>)> {
+/// Profile and bug of a world, from their names in any order; without a profile that of the
+/// bug.
+fn cast(names: &[&str]) -> Result<(Profile, Option<InjectedBug>)> {
     let mut profile = None;
     let mut planted = None;
     for name in names {
-        match CANARIES.iter().find(|(known, ..)| known == name) {
-            Some(canary) => planted = Some(canary),
+        match BUGS.iter().find(|(known, ..)| known == name) {
+            Some(bug) => planted = Some(bug),
             None => {
-                let known = CANARIES.map(|(n, ..)| n);
+                let known = BUGS.map(|(n, ..)| n);
                 let found = Profile::parse(name).with_context(|| {
-                    format!("no canary and no profile {name:?}; canaries are {known:?}")
+                    format!("no bug and no profile {name:?}; injected bugs are {known:?}")
                 })?;
                 profile = Some(found);
             }
         }
     }
     let own = planted.map_or(Profile::Faults, |(_, _, own)| *own);
-    Ok((profile.unwrap_or(own), planted.map(|(_, canary, _)| *canary)))
+    Ok((profile.unwrap_or(own), planted.map(|(_, bug, _)| *bug)))
 }
 
 /// Reads the command line and does it.
 ///
 /// # Errors
-/// A violation; a canary that was not found.
+/// A violation; a bug that was not found.
 pub(crate) fn main() -> Result<()> {
     let words: Vec<String> = std::env::args().skip(1).collect();
     if words.iter().any(|w| w == "--list") {
@@ -90,11 +90,11 @@ pub(crate) fn main() -> Result<()> {
     };
     let profile = after("--profile");
     cast(profile.as_slice())?;
-    if let Some(name) = after("--canary") {
+    if let Some(name) = after("--bug") {
         let names: Vec<&str> = [name].into_iter().chain(profile).collect();
         cast(&names)?;
         return find(&names, from, seeds, jobs)
-            .map(|seed| println!("canary {name}: found by seed {seed}"));
+            .map(|seed| println!("bug {name}: found by seed {seed}"));
     }
     let traces = many(from, seeds, jobs, profile.as_slice())?;
     if words.iter().any(|w| w == "--seeds") {
@@ -104,14 +104,14 @@ pub(crate) fn main() -> Result<()> {
     let again = start(*seed, &[])?;
     ensure!(trace_of(&again.1) == Some(*first), "seed {seed} does not repeat itself");
     many(from, DISASTERS, jobs, &[Profile::Disasters.name()])?;
-    for (name, ..) in &CANARIES {
-        println!("canary {name}: found by seed {}", find(&[name], 1, SEEDS, jobs)?);
+    for (name, ..) in &BUGS {
+        println!("bug {name}: found by seed {}", find(&[name], 1, SEEDS, jobs)?);
     }
     Ok(())
 }
 
 /// One world, in this process.
-fn one(seed: u64, (profile, canary): (Profile, Option<Canary>)) -> Result<()> {
+fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> {
     let filter = std::env::var("RUST_LOG").is_ok();
     if filter {
         tracing_subscriber::fmt()
@@ -127,7 +127,7 @@ fn one(seed: u64, (profile, canary): (Profile, Option<Canary>)) -> Result<()> {
     let thread = std::thread::Builder::new().name("sim".to_owned()).stack_size(64 << 20).spawn(
         move || {
             let mut faults = Faults::default();
-            let result = world::run(seed, profile, canary, &path, &mut faults);
+            let result = world::run(seed, profile, bug, &path, &mut faults);
             (result, faults.log)
         },
     )?;
@@ -150,7 +150,7 @@ fn one(seed: u64, (profile, canary): (Profile, Option<Canary>)) -> Result<()> {
     }
 }
 
-/// Runs a seed in a process of its own, with the named profile and canary: whether it held, and
+/// Runs a seed in a process of its own, with the named profile and bug: whether it held, and
 /// what was said.
 fn start(seed: u64, names: &[&str]) -> Result<(bool, String)> {
     let program = std::env::current_exe().context("find this program")?;
@@ -252,14 +252,13 @@ fn find(names: &[&str], from: u64, seeds: u64, jobs: u64) -> Result<u64> {
         held
     })?;
     let found = found.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let seed =
-        found.with_context(|| format!("canary {} was not found by {seeds} seeds", names[0]))?;
-    // The same profile, without the canary.
-    let profile = CANARIES
+    let seed = found.with_context(|| format!("bug {} was not found by {seeds} seeds", names[0]))?;
+    // The same profile, without the bug.
+    let profile = BUGS
         .iter()
         .find(|(known, ..)| *known == names[0])
         .map_or("faults", |(_, _, profile)| profile.name());
     let (held, text) = start(seed, &[names.get(1).copied().unwrap_or(profile)])?;
-    ensure!(held, "seed {seed} fails without the canary {} as well\n{text}", names[0]);
+    ensure!(held, "seed {seed} fails without the bug {} as well\n{text}", names[0]);
     Ok(seed)
 }

@@ -15,7 +15,7 @@ use crate::races::{Flavour, Races, Scene, Script};
 use crate::staff::{self, Desk, Errand, StaffArgs};
 use anyhow::{Context, Result, bail, ensure};
 use ogee_chunkserver::ChunkserverConfig;
-use ogee_common::sim::{self, Canary};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_mds::{MdsConfig, PeerConfig};
 use ogee_torture::admin::{self, AdminArgs};
 use ogee_torture::check_files;
@@ -249,7 +249,7 @@ impl World {
     /// A violation.
     pub(crate) fn step(&mut self) -> Result<()> {
         self.hosts.step()?;
-        for seen in sim::take_seen() {
+        for seen in sim::take_events() {
             self.hosts.net.note(crate::invariants::parts(&seen));
             self.invariants.saw(seen)?;
         }
@@ -392,7 +392,7 @@ fn faults_and_races(
 pub(crate) fn run(
     seed: u64,
     profile: Profile,
-    canary: Option<Canary>,
+    bug: Option<InjectedBug>,
     root: &Path,
     faults: &mut Faults,
 ) -> Result<Shown> {
@@ -413,8 +413,8 @@ pub(crate) fn run(
     });
     let hosts = Hosts::new(Net::new(rng.random()), root.to_owned());
     sim::set_ns(hosts.now);
-    if let Some(canary) = canary {
-        sim::plant(canary);
+    if let Some(bug) = bug {
+        sim::inject(bug);
     }
     let began = hosts.now;
     let mut world = World { hosts, stage, invariants: Invariants::default(), began };

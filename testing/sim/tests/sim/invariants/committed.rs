@@ -4,7 +4,7 @@
 //! would be filled again, by another entry.
 
 use anyhow::{Result, ensure};
-use ogee_common::sim::Seen;
+use ogee_common::sim::SimEvent;
 use std::collections::BTreeMap;
 
 /// Term and checksum of what was applied, by group and index.
@@ -16,8 +16,8 @@ impl Committed {
     ///
     /// # Errors
     /// Two different entries.
-    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
-        if let Seen::Applied { group, index, term, crc, replica } = seen {
+    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
+        if let SimEvent::Applied { group, index, term, crc, replica } = seen {
             let (first_term, first_crc, first) =
                 *self.0.entry((group, index)).or_insert((term, crc, replica));
             ensure!(

@@ -2,7 +2,7 @@
 //! moment that would lose such an entry is rare, so the logs report their flushes instead.
 
 use anyhow::{Result, ensure};
-use ogee_common::sim::{Seen, VOTERS_MAX};
+use ogee_common::sim::{SimEvent, VOTERS_MAX};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What is known of one group.
@@ -26,13 +26,13 @@ impl Flushed {
     ///
     /// # Errors
     /// An entry that was applied with one flushed copy or none.
-    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
+    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
         match seen {
-            Seen::Flushed { group, log, term, index } => {
+            SimEvent::Flushed { group, log, term, index } => {
                 let last = self.0.entry(group).or_default().flushed.entry((log, term)).or_default();
                 *last = index.max(*last);
             }
-            Seen::Members { group, index, voters } => {
+            SimEvent::Members { group, index, voters } => {
                 let copies = self.0.entry(group).or_default();
                 if index > copies.applied || copies.voters[0] == 0 {
                     // A joint membership on the way from three voters to one has the same three.
@@ -41,7 +41,7 @@ impl Flushed {
                     copies.voters = voters;
                 }
             }
-            Seen::Applied { group, index, term, replica, .. } => {
+            SimEvent::Applied { group, index, term, replica, .. } => {
                 let copies = self.0.entry(group).or_default();
                 if index > copies.applied {
                     copies.applied = index;
@@ -57,7 +57,7 @@ impl Flushed {
                     );
                 }
             }
-            Seen::Leads { .. } | Seen::Deleted { .. } => {}
+            SimEvent::Leads { .. } | SimEvent::Deleted { .. } => {}
         }
         Ok(())
     }

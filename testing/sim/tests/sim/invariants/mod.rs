@@ -17,7 +17,7 @@ pub(crate) mod needed;
 pub(crate) mod one_leader;
 
 use anyhow::Result;
-use ogee_common::sim::Seen;
+use ogee_common::sim::SimEvent;
 
 /// Those that look at every event.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ impl Invariants {
     ///
     /// # Errors
     /// The violation.
-    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
+    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
         self.leaders.saw(seen)?;
         self.committed.saw(seen)?;
         self.flushed.saw(seen)?;
@@ -49,18 +49,18 @@ impl Invariants {
 }
 
 /// An event, for the trace.
-pub(crate) fn parts(seen: &Seen) -> [u64; 4] {
+pub(crate) fn parts(seen: &SimEvent) -> [u64; 4] {
     match *seen {
-        Seen::Leads { group, term, replica } => [1, group, term, replica],
-        Seen::Members { group, index, voters } => [
+        SimEvent::Leads { group, term, replica } => [1, group, term, replica],
+        SimEvent::Members { group, index, voters } => [
             2,
             group,
             index,
             voters.iter().fold(0_u64, |all, v| all.wrapping_mul(31).wrapping_add(*v)),
         ],
-        Seen::Deleted { group, replica, damaged } => [3, group, replica, damaged.into()],
-        Seen::Flushed { group, term, index, .. } => [4, group, term, index],
-        Seen::Applied { group, index, term, crc, replica } => {
+        SimEvent::Deleted { group, replica, damaged } => [3, group, replica, damaged.into()],
+        SimEvent::Flushed { group, term, index, .. } => [4, group, term, index],
+        SimEvent::Applied { group, index, term, crc, replica } => {
             [group, index, (term << 32) | u64::from(crc), replica]
         }
     }

@@ -2,7 +2,7 @@
 //! is damaged may go first: it is rebuilt in its place.
 
 use anyhow::{Result, ensure};
-use ogee_common::sim::{Seen, VOTERS_MAX};
+use ogee_common::sim::{SimEvent, VOTERS_MAX};
 use std::collections::BTreeMap;
 
 /// By group: index and voters of the newest membership that any replica has applied.
@@ -14,22 +14,22 @@ impl Needed {
     ///
     /// # Errors
     /// The deletion of a replica that votes.
-    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
+    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
         match seen {
-            Seen::Members { group, index, voters } => {
+            SimEvent::Members { group, index, voters } => {
                 let newest = self.0.entry(group).or_default();
                 if index >= newest.0 {
                     *newest = (index, voters);
                 }
             }
-            Seen::Deleted { group, replica, damaged } => {
+            SimEvent::Deleted { group, replica, damaged } => {
                 let votes = self.0.get(&group).is_some_and(|(_, voters)| voters.contains(&replica));
                 ensure!(
                     !votes || damaged,
                     "no needed replica is deleted: replica {replica} votes in group {group}"
                 );
             }
-            Seen::Leads { .. } | Seen::Flushed { .. } | Seen::Applied { .. } => {}
+            SimEvent::Leads { .. } | SimEvent::Flushed { .. } | SimEvent::Applied { .. } => {}
         }
         Ok(())
     }

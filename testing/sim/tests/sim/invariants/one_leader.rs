@@ -1,7 +1,7 @@
 //! At most one replica of a group leads in a term (Ongaro 2014, 3.2 "Election Safety").
 
 use anyhow::{Result, ensure};
-use ogee_common::sim::Seen;
+use ogee_common::sim::SimEvent;
 use std::collections::BTreeMap;
 
 /// Who led, by group and term.
@@ -13,8 +13,8 @@ impl OneLeader {
     ///
     /// # Errors
     /// A second leader.
-    pub(crate) fn saw(&mut self, seen: Seen) -> Result<()> {
-        if let Seen::Leads { group, term, replica } = seen {
+    pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
+        if let SimEvent::Leads { group, term, replica } = seen {
             let first = *self.0.entry((group, term)).or_insert(replica);
             ensure!(
                 first == replica,
