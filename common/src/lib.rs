@@ -7,6 +7,7 @@
 
 pub mod checksum;
 pub mod clock;
+pub mod failpoint;
 pub mod file_lock;
 pub mod geometry;
 pub mod id;
@@ -17,3 +18,7 @@ pub mod rng;
 pub mod sim;
 pub mod size;
 pub mod table;
+
+/// Whether this build has the cargo feature `test-hooks`: the simulation, injected bugs, failpoints
+/// and disk faults. The program that users run lacks it.
+pub const TEST_HOOKS: bool = cfg!(feature = "test-hooks");

@@ -2,10 +2,11 @@
 //! injected bugs.
 //!
 //! A simulation runs all processes of a cluster in turn on one thread, each on its own runtime with
-//! a paused clock. Invariants: on any other thread a hook costs one thread-local read and changes
-//! nothing. Only the simulation turns the hooks on (checked by `common/tests/tidy.rs`). The network
-//! (`ogee_proto::net`) and the disk (`ogee_disk`) have similar seams of their own.
+//! a paused clock. Invariants: on any other thread the hooks change nothing. Without the feature
+//! `test-hooks`, [`running`] and [`injected`] are constant `false` and nothing can switch them on.
+//! The network (`ogee_proto::net`) and the disk (`ogee_disk`) have similar seams of their own.
 
+use crate::TEST_HOOKS;
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -102,33 +103,37 @@ thread_local! {
 
 /// Whether this thread runs a simulation.
 #[must_use]
+#[inline]
 pub fn running() -> bool {
-    NOW.get().is_some()
+    TEST_HOOKS && NOW.get().is_some()
 }
 
 /// Simulated time in nanoseconds, or `None` outside a simulation. Each call returns a later value,
 /// so that events can be ordered.
 #[must_use]
 pub fn tick_ns() -> Option<u64> {
-    let now = NOW.get()?;
+    let now = NOW.get().filter(|_| TEST_HOOKS)?;
     NOW.set(Some(now + 1));
     Some(now)
 }
 
 /// Advances simulated time, never backwards. The first call marks this thread as a simulation.
+#[cfg(feature = "test-hooks")]
 pub fn set_ns(now: u64) {
     NOW.set(Some(NOW.get().unwrap_or(0).max(now)));
 }
 
 /// Injects a bug on this thread, in a simulation only.
+#[cfg(feature = "test-hooks")]
 pub fn inject(bug: InjectedBug) {
     BUG.set(Some(bug));
 }
 
 /// Whether this bug is injected: never outside a simulation.
 #[must_use]
+#[inline]
 pub fn injected(bug: InjectedBug) -> bool {
-    BUG.get() == Some(bug) && running()
+    running() && BUG.get() == Some(bug)
 }
 
 /// Records a replica event. Does nothing outside a simulation.

@@ -23,13 +23,9 @@ use std::time::{Duration, UNIX_EPOCH};
 /// Directory for files that are still being written.
 const TEMPORARY: &str = "tmp";
 
-/// For benchmarks only: milliseconds added to each object read, to simulate a network.
-const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
-
 #[derive(Debug, Clone)]
 pub(crate) struct DirBackend {
     root: Arc<PathBuf>,
-    delay: Duration,
     mounts: Arc<MountTables>,
     /// The root, open since the first flush, which a run makes before it stores blocks. syncfs(2)
     /// on a newly opened file misses write errors that another process has already been told of.
@@ -38,11 +34,8 @@ pub(crate) struct DirBackend {
 
 impl DirBackend {
     pub(crate) fn new(root: &Path) -> Self {
-        let ms = std::env::var(DELAY).ok().and_then(|text| text.parse().ok());
-        let delay = ms.map_or(Duration::ZERO, Duration::from_millis);
         Self {
             root: Arc::new(root.to_owned()),
-            delay,
             mounts: Arc::default(),
             flushed_root: Arc::default(),
         }
@@ -122,11 +115,9 @@ impl DirBackend {
     }
 
     pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
-        if !self.delay.is_zero() {
-            tokio::time::sleep(self.delay).await;
-        }
         let key = key.to_owned();
         self.work(move |root| {
+            ogee_common::failpoint::hit("repository-read");
             let limit = u64::try_from(max).unwrap_or(u64::MAX).saturating_add(1);
             let object = look(root, "read", &key, || {
                 let mut object = Vec::new();

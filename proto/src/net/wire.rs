@@ -40,11 +40,11 @@ thread_local! {
     static WIRE: RefCell<Option<Arc<dyn Wire>>> = const { RefCell::new(None) };
 }
 
-/// Sets this thread's wire. `None` selects real sockets.
+/// Sets this thread's wire. `None` selects real sockets. Needs the feature `test-hooks`.
 pub fn use_wire(wire: Option<Arc<dyn Wire>>) {
     WIRE.set(wire);
 }
 
 pub(super) fn current() -> Option<Arc<dyn Wire>> {
-    WIRE.with_borrow(Clone::clone)
+    if ogee_common::TEST_HOOKS { WIRE.with_borrow(Clone::clone) } else { None }
 }

@@ -12,7 +12,8 @@
 //!
 //! Without the variable, a process has no plan. With it, the process logs a warning at startup and
 //! polls the file every 20 ms. A changed file replaces all rules, and a missing file clears them. A
-//! parse error is logged and keeps the current rules. Never use this in production.
+//! parse error is logged and keeps the current rules. Only a build with the feature `test-hooks`
+//! reads the variable.
 
 use crate::fault::{DiskOp, Fault, FaultPlan, FaultRule};
 use std::path::{Path, PathBuf};

@@ -7,6 +7,7 @@
 use crate::fault::FaultPlan;
 use crate::fault_file;
 use crate::meta::{MemStore, MetaStore, RocksStore, StoreError};
+use ogee_common::TEST_HOOKS;
 use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,13 +33,16 @@ pub fn simulate(disk: Option<SimulatedDisk>) {
 /// The plan of the current process: that of its simulated disk, or one from a file
 /// ([`crate::fault_file`]).
 pub(crate) fn faults() -> Option<Arc<FaultPlan>> {
+    if !TEST_HOOKS {
+        return None;
+    }
     DISK.with_borrow(|disk| disk.as_ref().map(|d| d.faults.clone())).or_else(fault_file::of_process)
 }
 
 /// Opens the metadata store of a process. Blocks during recovery. Fails like [`RocksStore::open`].
 pub fn open_meta(path: &Path) -> Result<Arc<dyn MetaStore>, StoreError> {
     match DISK.with_borrow(|disk| disk.as_ref().map(|d| d.meta.clone())) {
-        Some(meta) => Ok(meta),
-        None => Ok(Arc::new(RocksStore::open(path)?)),
+        Some(meta) if TEST_HOOKS => Ok(meta),
+        _ => Ok(Arc::new(RocksStore::open(path)?)),
     }
 }

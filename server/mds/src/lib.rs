@@ -21,7 +21,6 @@ mod error;
 pub mod fuzzing;
 mod hub;
 mod identity;
-mod last_step;
 mod liveness;
 mod log;
 mod machine;

@@ -14,7 +14,6 @@
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
 use super::retention::Keep;
-use super::step;
 use super::task::BackupTask;
 use super::upkeep::{gc_daily, remove_unless_needed};
 use crate::error::TransferError;
@@ -25,6 +24,7 @@ use crate::repository::Repository;
 use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::Throttle;
 use ogee_client::{BlockDevice, OpenMode, Volume};
+use ogee_common::failpoint;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds as m;
@@ -42,13 +42,13 @@ fn result(i: &Index) -> Value {
 pub(super) async fn make(job: &Job<'_>, task: &BackupTask) -> Result<Value> {
     let repo = job.open().await?;
     let index = publish(job, task, &repo).await?;
-    step("backup-published");
+    failpoint::hit("backup-published");
     retain(job, task, &repo, &index).await?;
-    step("backup-retained");
+    failpoint::hit("backup-retained");
     bury_and_forget(job, &repo).await?;
-    step("backup-forgotten");
+    failpoint::hit("backup-forgotten");
     delete_snapshot(job, task).await?;
-    step("backup-tidied");
+    failpoint::hit("backup-tidied");
     Ok(result(&index))
 }
 
@@ -87,7 +87,7 @@ pub(super) async fn bury_and_forget(job: &Job<'_>, repo: &Repository) -> Result<
 
 async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<Index> {
     let name = snapshot(job, task).await?;
-    step("backup-snapshot");
+    failpoint::hit("backup-snapshot");
     let mds = job.cluster.mds();
     let cluster = identity(job).await?;
     let list = mds.list_snapshots(m::ListSnapshotsRequest { path: task.volume.clone() }).await;
@@ -230,20 +230,20 @@ impl LeaseGuard<'_> {
 
 impl RunGuard for LeaseGuard<'_> {
     async fn opened(&self, run: &RunName) -> Result<(), TransferError> {
-        step("backup-run");
+        failpoint::hit("backup-run");
         let noted = self.job.lease.write_down(|note| note.runs.push(run.clone())).await;
         noted.map_err(|e| self.withdraw(Err(e)))?;
-        step("backup-noted");
+        failpoint::hit("backup-noted");
         Ok(())
     }
 
     async fn publishes(&self) -> Result<(), TransferError> {
-        step("backup-stored");
+        failpoint::hit("backup-stored");
         self.job.lease.check().await.map_err(|e| self.withdraw(Err(e)))?;
         if let Some(index) = bury(self.repo, &self.earlier).await? {
             return Err(self.withdraw(Ok(index)));
         }
-        step("backup-buried");
+        failpoint::hit("backup-buried");
         Ok(())
     }
 }

@@ -15,11 +15,11 @@ use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
 use super::retention::{CutPart, Keep};
-use super::step;
 use super::task::{BackupTask, GroupTask};
 use super::upkeep::gc_daily;
 use crate::index::Index;
 use crate::repository::Repository;
+use ogee_common::failpoint;
 use ogee_proto::MdsErrorKind::AlreadyExists;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
     // next backup fails, because a new cut would not match what is already backed up.
     if made(job) == 0 && job.lease.noted().runs.is_empty() {
         take(job, task, &cut).await?;
-        step("group-cut");
+        failpoint::hit("group-cut");
     }
     while let Some(volume) = task.volumes.get(made(job)) {
         let one = BackupTask {
@@ -71,18 +71,18 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
             keep: None,
         };
         backup::publish(job, &one, &repo).await?;
-        step("group-published");
+        failpoint::hit("group-published");
         bury_and_forget(job, &repo).await?;
         let next = made(job) + 1;
         job.lease.write_down(|note| (note.made, note.runs) = (Some(next), vec![])).await?;
-        step("group-noted");
+        failpoint::hit("group-noted");
     }
     let all = backups(job, &repo).await?;
     let done = result(task, &all, &cut)?;
     retain(job, task, &repo, &all).await?;
-    step("group-retained");
+    failpoint::hit("group-retained");
     delete_snapshots(job, task, &cut).await?;
-    step("group-tidied");
+    failpoint::hit("group-tidied");
     Ok(done)
 }
 

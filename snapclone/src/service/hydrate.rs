@@ -19,7 +19,6 @@
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::pace::{LatencySource, Pace};
-use super::step;
 use super::task::HydrateTask;
 use super::upkeep::release_claims;
 use crate::export::first_block;
@@ -30,6 +29,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
     BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
 };
+use ogee_common::failpoint;
 use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
 use ogee_proto::mds as m;
@@ -85,7 +85,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     let place = job.place_of(&parent.repository)?;
     let source = RepositoryBackup::new(place.clone(), parent.clone());
     let data = patiently(|| proved(&source)).await?;
-    step("hydrate-proved");
+    failpoint::hit("hydrate-proved");
     let layer = BackupLayer::new(job.cluster, identity, parent);
     let throttle = Throttle::new(task.throttle);
     // The profile is only a hint, so continue without it.
@@ -109,7 +109,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             Err(PassError::Failed(failure)) => return Err(failure),
             Ok(pasted) => pasted,
         };
-        step("hydrate-pass");
+        failpoint::hit("hydrate-pass");
         if pasted == 0 {
             job.lease.check().await?;
             let request = m::CompleteBackupParentRequest { layer: task.layer };
@@ -117,7 +117,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             completed.map_err(|e| {
                 TaskFailure::call(&format!("say that volume {} is complete", task.volume), &e)
             })?;
-            step("hydrate-completed");
+            failpoint::hit("hydrate-completed");
             return done();
         }
     }

@@ -13,7 +13,6 @@
 //! | `listen.rs` | the HTTP server |
 //! | `api/`, `curve/` | the REST API; Curve's API |
 //! | `metrics.rs` | metrics; repository health checks |
-//! | `step.rs` | fault injection points for tests |
 //!
 //! Invariants: an owner checks its lease with the MDS before each externally visible step, and
 //! stops at once if it is lost. Everything a step creates is named after the task or first noted in
@@ -35,7 +34,6 @@ mod metrics;
 mod pace;
 mod restore;
 mod retention;
-mod step;
 mod task;
 mod upkeep;
 mod views;
@@ -52,5 +50,3 @@ pub use task::{
     VerifyTask, Work,
 };
 pub use views::{BackupView, ScheduleView, TaskView, VolumeView};
-
-use step::step;

@@ -14,7 +14,6 @@
 use super::backup::volume_path;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
-use super::step;
 use super::task::RestoreTask;
 use super::upkeep::resolve;
 use crate::index::Index;
@@ -22,6 +21,7 @@ use crate::repository::Repository;
 use crate::restore::restore;
 use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
+use ogee_common::failpoint;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
@@ -41,12 +41,12 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     }
     let repo = job.open().await?;
     let index = resolve(job, &repo, &task.backup).await?;
-    step("restore-resolved");
+    failpoint::hit("restore-resolved");
     let temporary = temporary(job, task)?;
     create(job, task, &temporary, &index).await?;
-    step("restore-noted");
+    failpoint::hit("restore-noted");
     fill(job, &temporary, (&repo, &index), &Throttle::new(task.throttle)).await?;
-    step("restore-filled");
+    failpoint::hit("restore-filled");
     job.lease.check().await?;
     let request = m::RenameVolumeRequest {
         path: temporary.to_string(),
@@ -59,7 +59,7 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
         let failed = || TaskFailure::call(&format!("rename {temporary} to {}", task.volume), &e);
         return complete(job, task).await?.ok_or_else(failed);
     }
-    step("restore-renamed");
+    failpoint::hit("restore-renamed");
     let gone = format!("volume {} was taken away right after it was restored", task.volume);
     complete(job, task).await?.ok_or(TaskFailure::Final(gone))
 }
@@ -140,7 +140,7 @@ async fn create(
             }
         }
     };
-    step("restore-created");
+    failpoint::hit("restore-created");
     if job.lease.noted().volume == Some(id) {
         return Ok(());
     }

@@ -7,7 +7,6 @@
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
-use super::step;
 use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
 use crate::claim::BackupDependents;
 use crate::error::RepoErrorKind;
@@ -16,6 +15,7 @@ use crate::index::{BackupId, Index};
 use crate::repository::Repository;
 use crate::verify::verify;
 use ogee_common::clock;
+use ogee_common::failpoint;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -63,7 +63,7 @@ pub(super) async fn remove_unless_needed(
     id: BackupId,
 ) -> Result<Option<String>> {
     let removal = repo.begin_removal(id).await?;
-    step("remove-begun");
+    failpoint::hit("remove-begun");
     let ask = async {
         let why = repo.why_needed(id, &dependents(job).await?).await?;
         job.lease.check().await.map(|()| why)
@@ -91,7 +91,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
     if known.is_none() {
         job.lease.write_down(|note| note.backup = Some(id.to_string())).await?;
     }
-    step("remove-noted");
+    failpoint::hit("remove-noted");
     match remove_unless_needed(job, &repo, id).await {
         Ok(None) => {}
         Ok(Some(why)) => return Err(TaskFailure::Final(why)),
@@ -99,7 +99,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &OneTask) -> Result<Value> {
         Err(_) if known.is_some() && repo.is_removed(id).await? => {}
         Err(e) => return Err(e),
     }
-    step("remove-removed");
+    failpoint::hit("remove-removed");
     Ok(json!({"removed": id.to_string()}))
 }
 
@@ -131,7 +131,7 @@ pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Valu
         }
         made => made?,
     };
-    step("init-made");
+    failpoint::hit("init-made");
     Ok(json!({"id": repo.id()}))
 }
 
@@ -154,7 +154,7 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     let repo = job.open().await?;
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;
-    step("gc-collected");
+    failpoint::hit("gc-collected");
     release_claims(job).await;
     Ok(json!({
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,

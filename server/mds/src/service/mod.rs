@@ -50,7 +50,6 @@ use self::status::{CallError, Result};
 pub(crate) use self::trash::Trash;
 use crate::claims::Claims;
 use crate::hub::{CurrentAttach, Hub};
-use crate::last_step;
 use crate::liveness::Liveness;
 use crate::log::ReplicatedLog;
 use crate::machine::backups::below;
@@ -62,6 +61,7 @@ use crate::nodes::book::NodeBook;
 use crate::nodes::watch::NodeWatch;
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
+use ogee_common::failpoint;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_raft::{AddressBook as _, RaftError};
 use parking_lot::Mutex;
@@ -216,7 +216,7 @@ impl Core {
         }
         let envelope = Envelope { now_unix_ms: clock::unix_ms(), request, command };
         let reply = self.in_time("the command", self.log.propose(envelope.encode().into())).await?;
-        last_step::carried_out(&envelope.command);
+        failpoint::hit_with("mds-applied", &envelope.command);
         Ok(decode_answer(&reply)??)
     }
 

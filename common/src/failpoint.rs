@@ -1,0 +1,70 @@
+//! Failpoints: named places where a test can kill, pause or delay a real process.
+//!
+//! The environment variable `FAILPOINTS` configures them, in the syntax of the crate `fail`:
+//!
+//! | setting | effect at the failpoint `NAME` |
+//! | --- | --- |
+//! | `NAME=return(kill)` | the process sends itself SIGKILL |
+//! | `NAME=return(kill:FOLDER)` | the same, if it can delete a file in `FOLDER`; see [`hit_with`] |
+//! | `NAME=1*return(pause:FILE)` | the thread creates `FILE` and blocks until it is deleted |
+//! | `NAME=sleep(25)` | the thread sleeps for 25 ms |
+//!
+//! Invariant: without the feature `test-hooks`, a failpoint is empty and the variable is not read.
+
+use std::fmt::Debug;
+
+/// Marks that the process has reached the failpoint `name`.
+#[inline]
+pub fn hit(name: &str) {
+    hit_with(name, &());
+}
+
+/// Like [`hit`], for a failpoint that many operations pass. With `kill:FOLDER`, the process dies
+/// only if a file's name is a prefix of the `Debug` output of `operation`. Each file kills one
+/// process, even if several race for it.
+#[inline]
+#[cfg_attr(not(feature = "test-hooks"), expect(unused_variables))]
+pub fn hit_with(name: &str, operation: &dyn Debug) {
+    #[cfg(feature = "test-hooks")]
+    actions::run(name, operation);
+}
+
+#[cfg(feature = "test-hooks")]
+mod actions {
+    use rustix::process::{Signal, getpid, kill_process};
+    use std::fmt::Debug;
+    use std::path::Path;
+    use std::sync::Once;
+    use std::time::Duration;
+
+    const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+    pub(super) fn run(name: &str, operation: &dyn Debug) {
+        static SETUP: Once = Once::new();
+        // Dropping the scenario would switch all failpoints off.
+        SETUP.call_once(|| std::mem::forget(fail::FailScenario::setup()));
+        let Some(action) = fail::eval(name, Option::unwrap_or_default) else { return };
+        match action.split_once(':').unwrap_or((&action, "")) {
+            ("kill", folder) => {
+                if folder.is_empty() || take_file(Path::new(folder), &format!("{operation:?}")) {
+                    kill_process(getpid(), Signal::KILL).expect("a process may kill itself");
+                }
+            }
+            ("pause", file) => {
+                std::fs::write(file, "").expect("the test names a file that can be created");
+                while Path::new(file).exists() {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+            }
+            _ => panic!("invalid action {action:?} for the failpoint {name}"),
+        }
+    }
+
+    /// Deletes a file in `folder` whose name begins `operation`. Returns whether there was one.
+    fn take_file(folder: &Path, operation: &str) -> bool {
+        let files = std::fs::read_dir(folder).into_iter().flatten().flatten();
+        files
+            .filter(|file| operation.starts_with(&*file.file_name().to_string_lossy()))
+            .any(|file| std::fs::remove_file(file.path()).is_ok())
+    }
+}
