@@ -35,10 +35,10 @@ use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
 use crate::volume::{DetachError, OpenError, OpenMode, Volume, serial as own_serial};
 use bytes::Bytes;
+use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::name::{VolumePath, VolumeRef};
-use ogee_common::rng;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::StatVolumeRequest;
 use parking_lot::Mutex;
@@ -251,7 +251,7 @@ impl IncomingShared {
     /// Attaches, however long it takes.
     async fn attach(self: Arc<Self>, arrival: Arrival) {
         let timing = self.cluster.0.config.timing;
-        let mut pause = timing.backoff_min;
+        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
         let mut said = None;
         let mode = match arrival {
             Arrival::New => OpenMode::ReadWrite { steal: false },
@@ -275,8 +275,7 @@ impl IncomingShared {
                     }
                 }
             }
-            tokio::time::sleep(rng::jitter(pause)).await;
-            pause = (pause * 2).min(timing.backoff_max);
+            backoff.wait().await;
         }
     }
 

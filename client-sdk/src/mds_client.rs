@@ -6,11 +6,11 @@
 //! the control thread, so any runtime can await them.
 
 use crate::control::AbortOnDrop;
+use ogee_common::backoff::Backoff;
 use ogee_common::clock;
 use ogee_common::limits::{
     MDS_ATTEMPT_TIMEOUT, MDS_CALL_TIMEOUT, MDS_NODES_MAX, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
 };
-use ogee_common::rng;
 use ogee_proto::mds::mds_client::MdsClient as Grpc;
 use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
@@ -142,7 +142,7 @@ impl MdsClient {
         let deadline = clock::now() + MDS_CALL_TIMEOUT;
         let mut unknown = false;
         let mut redirects = 0;
-        let mut backoff = RETRY_BACKOFF_MIN;
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         let mut message = "no MDS node answered".to_owned();
         let mut older = 0;
         let kind = loop {
@@ -183,8 +183,7 @@ impl MdsClient {
                 }
             }
             redirects = 0;
-            tokio::time::sleep(rng::jitter(backoff)).await;
-            backoff = (backoff * 2).min(RETRY_BACKOFF_MAX);
+            backoff.wait().await;
         };
         Err(MdsCallError { kind, rpc, message, outcome_unknown: unknown })
     }

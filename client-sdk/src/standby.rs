@@ -22,9 +22,9 @@ use crate::block_device::{
 use crate::cluster::Cluster;
 use crate::volume::{OpenError, OpenMode, Volume};
 use bytes::Bytes;
+use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
 use ogee_common::name::VolumeRef;
-use ogee_common::rng;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
 
@@ -80,7 +80,7 @@ impl StandbyVolume {
     pub async fn attach(&self) -> Result<Volume, OpenError> {
         let StandbyShared { cluster, name, attached } = &*self.shared;
         let timing = cluster.0.config.timing;
-        let mut pause = timing.backoff_min;
+        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
         loop {
             if let Some(volume) = attached.get() {
                 return Ok(self.reader.with_attach_of(volume));
@@ -96,8 +96,7 @@ impl StandbyVolume {
                 }
                 Err(error) => return Err(error),
             }
-            tokio::time::sleep(rng::jitter(pause)).await;
-            pause = (pause * 2).min(timing.backoff_max);
+            backoff.wait().await;
         }
     }
 

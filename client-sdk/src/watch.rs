@@ -17,9 +17,9 @@ use crate::mds_client::{MdsClient, refusal};
 use crate::path::gate::DrainOutcome;
 use crate::path::layout::LayoutQuery;
 use crate::stats::bump;
+use ogee_common::backoff::Backoff;
 use ogee_common::clock;
 use ogee_common::limits::IO_SAMPLE_MAX;
-use ogee_common::rng;
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::mds::{
     AckHoldRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
@@ -86,11 +86,12 @@ struct AttachWatcher {
 
 impl AttachWatcher {
     async fn run(mut self) {
-        let (mut pause, pause_max) = self.backoff;
+        let (min, max) = self.backoff;
+        let mut backoff = Backoff::new(min, max);
         loop {
             match self.mds.watch_attach(self.request.clone()).await {
                 Ok(stream) => {
-                    pause = self.backoff.0;
+                    backoff = Backoff::new(min, max);
                     if self.follow(stream).await.is_break() {
                         return;
                     }
@@ -105,8 +106,7 @@ impl AttachWatcher {
             if self.at.strong_count() == 0 {
                 return;
             }
-            tokio::time::sleep(rng::jitter(pause)).await;
-            pause = (pause * 2).min(pause_max);
+            backoff.wait().await;
         }
     }
 

@@ -5,6 +5,7 @@
 //! [`rng`], so that a simulation can replace them. IO, async tasks, configuration and anything that
 //! only one crate needs belong elsewhere.
 
+pub mod backoff;
 pub mod checksum;
 pub mod clock;
 pub mod failpoint;

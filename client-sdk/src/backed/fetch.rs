@@ -30,12 +30,12 @@ use crate::cluster::ClusterInner;
 use crate::control::AbortOnDrop;
 use crate::path::attempt::{IoFailure, Result};
 use bytes::Bytes;
+use ogee_common::backoff::Backoff;
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{
     LAZY_ASK_EVERY, LAZY_ASK_TIMEOUT, LAZY_OFFERS_MAX, LAZY_OFFERS_REMEMBERED, LAZY_RETRY_MAX,
     LAZY_RETRY_MIN,
 };
-use ogee_common::rng;
 use ogee_proto::mds::{GetLayoutRequest, ListBackupParentsRequest};
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -220,7 +220,7 @@ impl LazyBackup {
         T: Send + 'static,
         F: Future<Output = Result<T, BackupError>> + Send + 'static,
     {
-        let mut pause = LAZY_RETRY_MIN;
+        let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
         let mut failures = 0u32;
         loop {
             at.gate.check()?;
@@ -262,8 +262,7 @@ impl LazyBackup {
                 tracing::warn!(target: "datapath", repository, backup, block, failures, error = why, "the backup below the volume is not read; IO waits");
             }
             failures = failures.saturating_add(1);
-            tokio::time::sleep(rng::jitter(pause)).await;
-            pause = (pause * 2).min(LAZY_RETRY_MAX);
+            backoff.wait().await;
         }
     }
 

@@ -18,18 +18,17 @@ use crate::path::request::{CopysetAction, Request};
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use ogee_common::backoff::Backoff;
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{
     CHUNK_BYTES, IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, SEGMENT_BYTES,
     ZERO_BYTES_MAX, ZERO_SPANS_PARALLEL,
 };
-use ogee_common::rng;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::PageMapReply;
 use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
-use std::time::Duration;
 
 /// Writes to a validated range.
 pub(crate) async fn write(
@@ -258,7 +257,8 @@ impl DataPath<'_> {
     async fn confirm_layout(&self, first: SegmentIndex, count: u32) -> Result<SegmentIndex> {
         let at = self.at;
         let behind = SegmentIndex(first.0 + count.min(LAYOUT_PREFETCH_SEGMENTS));
-        let mut pause = at.cluster.config.timing.backoff_min;
+        let timing = &at.cluster.config.timing;
+        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
         loop {
             at.gate.check()?;
             match at.layout.confirm(at, first.0..behind.0).await {
@@ -266,7 +266,7 @@ impl DataPath<'_> {
                     at.learn_replicas(&copysets).await;
                     return Ok(behind);
                 }
-                Err(error) => self.back_off(error, &mut pause).await?,
+                Err(error) => self.back_off(error, &mut backoff).await?,
             }
         }
     }
@@ -292,7 +292,8 @@ impl DataPath<'_> {
         unplaced: Unplaced,
     ) -> Result<Option<CopysetId>> {
         let at = self.at;
-        let mut pause = at.cluster.config.timing.backoff_min;
+        let timing = &at.cluster.config.timing;
+        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
         loop {
             at.gate.check()?;
             let asked = match at.layout.lookup(chunk, self.oldest_query) {
@@ -305,16 +306,15 @@ impl DataPath<'_> {
             };
             match asked {
                 Ok(copysets) => at.learn_replicas(&copysets).await,
-                Err(error) => self.back_off(error, &mut pause).await?,
+                Err(error) => self.back_off(error, &mut backoff).await?,
             }
         }
     }
 
     /// Backs off exponentially after a failed MDS call, or fails if the call cannot be retried.
-    async fn back_off(&self, error: MdsCallError, pause: &mut Duration) -> Result<()> {
+    async fn back_off(&self, error: MdsCallError, backoff: &mut Backoff) -> Result<()> {
         self.at.judge_mds(error)?;
-        tokio::time::sleep(rng::jitter(*pause)).await;
-        *pause = (*pause * 2).min(self.at.cluster.config.timing.backoff_max);
+        backoff.wait().await;
         Ok(())
     }
 }

@@ -29,6 +29,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_client::{
     BackupError, BackupErrorKind, BackupLayer, BackupParent, BackupSource, IoError, IoErrorKind,
 };
+use ogee_common::backoff::Backoff;
 use ogee_common::failpoint;
 use ogee_common::limits::{HYDRATE_BLOCKS_PARALLEL, LAZY_RETRY_MAX, LAZY_RETRY_MIN};
 use ogee_common::rng;
@@ -162,7 +163,7 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
 async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
     ask: impl Fn() -> F,
 ) -> Result<T> {
-    let mut pause = LAZY_RETRY_MIN;
+    let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
     loop {
         match ask().await {
             Ok(answer) => return Ok(answer),
@@ -173,8 +174,7 @@ async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
                 tracing::warn!(target: "controlpath", error = chain(&e), "a backup is not read; its hydrator waits")
             }
         }
-        tokio::time::sleep(rng::jitter(pause)).await;
-        pause = (pause * 2).min(LAZY_RETRY_MAX);
+        backoff.wait().await;
     }
 }
 

@@ -28,6 +28,7 @@ use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::logging;
 use ogee_cli_support::process::ProcessHandle;
+use ogee_common::backoff::Backoff;
 use ogee_common::name::VolumeRef;
 use ogee_nbd::client::{self, Negotiated};
 use ogee_nbd::kernel::{Attach, KernelError, KernelNbd, is_taken};
@@ -217,7 +218,7 @@ impl Keeper<'_> {
 
     /// Restarts the server and replaces dead connections until stopped or detached.
     fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit> {
-        let mut pause = START_PAUSE_MIN;
+        let mut backoff = Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX);
         loop {
             let wait = if self.server.is_none() {
                 // Never steal on a restart: another client may own the volume by now.
@@ -226,13 +227,12 @@ impl Keeper<'_> {
                     Ok(Some(server)) => {
                         tracing::info!(target: "controlpath", pid = server.child.id(), "the server runs again");
                         self.server = Some(server);
-                        pause = START_PAUSE_MIN;
+                        backoff = Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX);
                         continue;
                     }
                     Err(error) => {
                         tracing::warn!(target: "controlpath", "the server did not start: {}", error.chain());
-                        pause = (pause * 2).min(START_PAUSE_MAX);
-                        Some(pause)
+                        Some(backoff.next_delay())
                     }
                 }
             } else if self.missing() > 0 {
