@@ -251,7 +251,7 @@ impl World {
         self.hosts.step()?;
         for seen in sim::take_events() {
             self.hosts.net.note(crate::invariants::parts(&seen));
-            self.invariants.saw(seen)?;
+            self.invariants.record(seen)?;
         }
         Ok(())
     }

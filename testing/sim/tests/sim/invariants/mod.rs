@@ -34,10 +34,10 @@ impl Invariants {
     /// # Errors
     /// The violation.
     pub(crate) fn record(&mut self, seen: SimEvent) -> Result<()> {
-        self.leaders.saw(seen)?;
-        self.committed.saw(seen)?;
-        self.flushed.saw(seen)?;
-        self.needed.saw(seen)
+        self.leaders.record(seen)?;
+        self.committed.record(seen)?;
+        self.flushed.record(seen)?;
+        self.needed.record(seen)
     }
 
     /// The disks of all replicas of a group were exchanged: it has another past now.
