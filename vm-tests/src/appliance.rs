@@ -13,7 +13,7 @@
 
 use crate::vm::Vm;
 use anyhow::{Context, Result, bail, ensure};
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -86,7 +86,7 @@ fn linked(said: &str) -> BTreeSet<PathBuf> {
 
 /// Copies a module of the guest's kernel, unpacked.
 fn copy_module(name: &str, to: &Path) -> Result<()> {
-    let packages = places::cache().join("packages");
+    let packages = paths::cache().join("packages");
     let chosen = std::fs::read_to_string(packages.join("chosen"))
         .context("the guest's kernel is not there: make the image first")?;
     let kernel = packages.join(chosen.lines().next().context("no kernel was chosen")?);

@@ -5,11 +5,9 @@
 
 use crate::vm::Vm;
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use std::time::Duration;
 
-/// Timeout for any stall. Tests check their own tighter limits with [`Hammer::longest_round`].
-const GO_ON_LIMIT: Duration = Duration::from_secs(180);
 /// After this many rounds, a stall is certainly over and recorded.
 const ROUNDS: u64 = 4;
 
@@ -30,13 +28,8 @@ impl Hammer {
 
     /// Waits up to three minutes for the load to complete a few more rounds.
     pub fn goes_on(&self, vm: &mut Vm) -> Result<()> {
-        self.goes_on_within(vm, GO_ON_LIMIT)
-    }
-
-    /// Like [`Hammer::goes_on`], with a custom timeout.
-    pub fn goes_on_within(&self, vm: &mut Vm, limit: Duration) -> Result<()> {
         let from = self.rounds(vm)?;
-        wait_for("the guest's verified writes go on", limit, || {
+        wait::for_value("the guest's verified writes go on", || {
             Ok((self.rounds(vm)? >= from + ROUNDS).then_some(()))
         })
     }
@@ -66,7 +59,7 @@ impl Hammer {
     pub fn stop(&self, vm: &mut Vm) -> Result<()> {
         vm.run_ok("touch /tmp/stop")?;
         // The round may be waiting for a daemon that was killed.
-        vm.wait_until("test -f /tmp/over", 3 * GO_ON_LIMIT)
+        vm.wait_until("test -f /tmp/over")
     }
 
     /// Verifies everything that the stopped load wrote, bypassing the guest's cache.

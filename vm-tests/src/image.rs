@@ -2,7 +2,7 @@
 //! Tests never write to it; they import it into a cluster or copy it.
 
 use anyhow::{Context, Result, bail, ensure};
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -37,7 +37,7 @@ impl Image {
     /// a few seconds plus a 27 MB download the first time.
     pub fn golden() -> Result<Self> {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/mkimage.sh");
-        let folder = places::cache().join("image");
+        let folder = paths::cache().join("image");
         let output = Command::new(&script)
             .arg(&folder)
             .output()

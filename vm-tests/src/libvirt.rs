@@ -9,13 +9,12 @@
 //! and kills them through libvirt's pid files in the folder.
 
 use crate::shell::Shell;
-use crate::vm::BOOT_LIMIT;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_testkit::console::Console;
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use ogee_testkit::process::{is_alive, kill_now, run, send, tied, wait_exit};
 use ogee_testkit::reaper::Reaper;
+use ogee_testkit::wait;
 use rustix::process::{Signal, getgid, getuid};
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -23,14 +22,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
-/// libvirtd probes QEMU's capabilities on the first connection, which is slow on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(120);
-/// For one `virsh` command.
-const VIRSH_LIMIT: Duration = Duration::from_secs(120);
-/// From SIGTERM to the end of libvirtd.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
 /// The standard id of the user `nobody` and its group.
 const NOBODY: u32 = 65_534;
 /// The console of the domain that `ogee libvirt-xml` prints; the test wants it on a socket.
@@ -103,8 +95,7 @@ impl Libvirt {
     pub fn start_with(name: &str, hook: Option<&dyn Fn(&Path) -> String>) -> Result<Self> {
         let qemu =
             find("qemu-system-x86_64").context("no qemu-system-x86_64: run .ci/install-deps.sh")?;
-        let scratch =
-            Reaper::of_daemons(&places::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
+        let scratch = Reaper::of_daemons(&paths::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
         // libvirtd's user must be able to reach the sockets in this folder.
         std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
         let home = scratch.path().join("home");
@@ -126,7 +117,7 @@ impl Libvirt {
                     .with_context(|| format!("give {} away", folder.display()))?;
             }
         }
-        let said = std::fs::File::create(places::logs()?.join(format!("{name}.libvirtd")))?;
+        let said = std::fs::File::create(paths::logs()?.join(format!("{name}.libvirtd")))?;
         let mut command = Self::command("libvirtd", &home);
         if let Some(hook) = hook {
             let system = scratch.path().join("etc");
@@ -144,7 +135,7 @@ impl Libvirt {
             .spawn()
             .context("start libvirtd")?;
         let mut libvirt = Self { name: name.to_owned(), child, over: false, scratch };
-        wait_for("an answer of libvirtd", START_LIMIT, || {
+        wait::for_value("an answer of libvirtd", || {
             ensure!(libvirt.child.try_wait()?.is_none(), "libvirtd ended");
             Ok(libvirt.virsh(&["version"]).ok())
         })?;
@@ -231,7 +222,7 @@ impl Libvirt {
     pub fn virsh(&self, arguments: &[&str]) -> Result<String> {
         let mut command = Self::command("virsh", &self.home());
         command.args(["--quiet", "--connect", &self.uri()]).args(arguments);
-        run(command, &format!("virsh {}", arguments.join(" ")), VIRSH_LIMIT)
+        run(command, &format!("virsh {}", arguments.join(" ")))
     }
 
     /// Runs a program that calls `virsh`, as libvirtd's user, and returns its stdout.
@@ -239,7 +230,7 @@ impl Libvirt {
         let program = program.to_string_lossy();
         let mut command = Self::command(&program, &self.home());
         command.env("LIBVIRT_DEFAULT_URI", self.uri()).args(arguments);
-        run(command, &format!("{program} {}", arguments.join(" ")), VIRSH_LIMIT)
+        run(command, &format!("{program} {}", arguments.join(" ")))
     }
 
     /// Writes XML to a file for `virsh` and returns the path.
@@ -291,7 +282,7 @@ impl Libvirt {
         let socket = self.serial(name);
         let line = UnixStream::connect(&socket)
             .with_context(|| format!("connect to {}", socket.display()))?;
-        let log = places::logs()?.join(format!("{}-{name}.console", self.name));
+        let log = paths::logs()?.join(format!("{}-{name}.console", self.name));
         let console = Console::collect(&format!("console of {name}"), line.try_clone()?, &log)?;
         Ok(Shell::new(name, line, console))
     }
@@ -318,10 +309,10 @@ impl Libvirt {
     /// If the guest hangs in early boot, as happens under TCG (see [`crate::vm::Vm::boot`]), prints
     /// a warning and resets it once.
     pub fn wait_ready(&self, name: &str, shell: &mut Shell) -> Result<()> {
-        if let Err(error) = shell.wait_ready(BOOT_LIMIT) {
+        if let Err(error) = shell.wait_ready() {
             eprintln!("domain {name} did not boot under TCG; once more. {error:#}");
             self.virsh(&["reset", name])?;
-            shell.wait_ready(BOOT_LIMIT * 2)?;
+            shell.wait_ready()?;
         }
         Ok(())
     }
@@ -338,7 +329,7 @@ impl Libvirt {
     pub fn destroy(&self, name: &str) -> Result<()> {
         let pid = self.qemu_pid(name)?;
         self.virsh(&["destroy", name])?;
-        wait_for(&format!("end of the QEMU of {name}"), STOP_LIMIT, || {
+        wait::for_value(&format!("end of the QEMU of {name}"), || {
             Ok((!is_alive(pid)).then_some(()))
         })?;
         let state = self.virsh(&["domstate", name])?;
@@ -353,7 +344,7 @@ impl Libvirt {
             bail!("domains still run: {left:?}");
         }
         send(self.child.id(), Signal::TERM)?;
-        wait_exit(&mut self.child, "libvirtd", STOP_LIMIT)?;
+        wait_exit(&mut self.child, "libvirtd")?;
         self.over = true;
         Ok(())
     }
@@ -369,7 +360,7 @@ impl Libvirt {
 
     /// Copies the logs out of the scratch folder and returns their new location.
     fn save_logs(&self) -> Result<PathBuf> {
-        let logs = places::logs()?.join(&self.name);
+        let logs = paths::logs()?.join(&self.name);
         std::fs::create_dir_all(&logs)?;
         let own = self.home().join("libvirtd.log");
         let domains =

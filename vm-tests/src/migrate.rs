@@ -7,13 +7,11 @@
 use crate::qmp::Qmp;
 use crate::vm::Vm;
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;
 
-/// Timeout of a migration. A small guest takes only seconds on an idle machine.
-const MIGRATION_LIMIT: Duration = Duration::from_secs(240);
 /// A bandwidth that is effectively unlimited.
 pub const UNLIMITED: u64 = 1 << 40;
 /// Allowed downtime. It is high so that a migration converges even if the guest dirties memory
@@ -51,7 +49,7 @@ impl Migration {
 
     /// Waits until some guest memory has been sent. Fails if the migration ends first.
     pub fn wait_under_way(&mut self) -> Result<()> {
-        wait_for("a migration under way", MIGRATION_LIMIT, || {
+        wait::for_value("a migration under way", || {
             let info = self.info()?;
             let status = info["status"].as_str().unwrap_or_default();
             ensure!(
@@ -73,7 +71,7 @@ impl Migration {
     /// Waits for the migration to end and returns QEMU's report. Fails unless the status is
     /// `wanted`: `completed`, `failed` or `cancelled`.
     pub fn wait_end(&mut self, wanted: &str) -> Result<Value> {
-        wait_for(&format!("a migration {wanted}"), MIGRATION_LIMIT, || {
+        wait::for_value(&format!("a migration {wanted}"), || {
             let info = self.info()?;
             let status = info["status"].as_str().unwrap_or_default().to_owned();
             let over = ["completed", "failed", "cancelled"].contains(&status.as_str());
@@ -100,5 +98,5 @@ pub fn move_guest(source: &mut Vm, destination: &mut Vm, path: &Path) -> Result<
 /// Waits until the guest of this QEMU runs.
 pub fn wait_running(vm: &mut Vm) -> Result<()> {
     let mut qmp = vm.qmp()?;
-    wait_for("a running guest", MIGRATION_LIMIT, || Ok((qmp.status()? == "running").then_some(())))
+    wait::for_value("a running guest", || Ok((qmp.status()? == "running").then_some(())))
 }

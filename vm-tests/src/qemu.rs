@@ -9,7 +9,7 @@ use crate::image::{Image, PROBE_ARGUMENT, PROBE_MARKER};
 use anyhow::{Context, Result};
 use ogee_testkit::console::Console;
 use ogee_testkit::vhost::VhostBackend;
-use ogee_testkit::{places, process};
+use ogee_testkit::{paths, process};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -118,7 +118,7 @@ impl Qemu {
             "{version_line} | {}",
             std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim()
         );
-        let memo = places::cache().join("kvm-probe");
+        let memo = paths::cache().join("kvm-probe");
         if let Ok(known) = std::fs::read_to_string(&memo)
             && let Some(answer) = known.strip_prefix(&format!("{asked}\n"))
         {
@@ -133,7 +133,7 @@ impl Qemu {
     /// Whether the guest's kernel gets as far as its init under KVM.
     fn kvm_boots(&self) -> Result<bool> {
         let image = Image::golden()?;
-        let scratch = places::scratch()?;
+        let scratch = paths::scratch()?;
         let mut child = process::tied(&self.binary)
             .args([
                 "-nodefaults",
@@ -160,7 +160,7 @@ impl Qemu {
             .context("start QEMU to try KVM")?;
         let stdout = child.stdout.take().context("QEMU's output is a pipe")?;
         let works = Console::collect("KVM probe", stdout, &scratch.path().join("log"))
-            .and_then(|mut console| console.expect(PROBE_MARKER, KVM_PROBE_LIMIT))
+            .and_then(|mut console| console.expect_within(PROBE_MARKER, KVM_PROBE_LIMIT))
             .is_ok();
         process::kill_now(&mut child);
         Ok(works)

@@ -2,15 +2,11 @@
 //! specification").
 
 use anyhow::{Context, Result, bail};
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
-
-/// How long QEMU may take to listen or to answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(20);
 
 /// A connection to one QEMU's monitor.
 #[derive(Debug)]
@@ -21,9 +17,8 @@ pub struct Qmp {
 impl Qmp {
     /// Connects and completes the capabilities negotiation.
     pub fn connect(socket: &Path) -> Result<Self> {
-        let stream =
-            wait_for("QEMU's QMP socket", ANSWER_LIMIT, || Ok(UnixStream::connect(socket).ok()))?;
-        stream.set_read_timeout(Some(ANSWER_LIMIT)).context("set QMP timeout")?;
+        let stream = wait::for_value("QEMU's QMP socket", || Ok(UnixStream::connect(socket).ok()))?;
+        stream.set_read_timeout(Some(wait::WATCHDOG)).context("set QMP timeout")?;
         let mut qmp = Self { reader: BufReader::new(stream) };
         let mut greeting = qmp.receive()?;
         // An event that occurs just as we connect may overtake the greeting.

@@ -7,13 +7,11 @@
 use crate::image::READY_MARKER;
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::console::Console;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use std::fmt;
 use std::io::Write;
 use std::time::Duration;
 
-/// Default timeout of a command.
-pub const COMMAND_LIMIT: Duration = Duration::from_secs(60);
 /// Longest command line: the guest's line editor takes 1023 bytes, and the tags need some.
 const COMMAND_BYTES_MAX: usize = 900;
 
@@ -50,11 +48,11 @@ impl Shell {
     }
 
     /// Waits for the shell after a start or reboot, and returns the guest's uptime.
-    pub fn wait_ready(&mut self, limit: Duration) -> Result<Duration> {
-        self.expect(READY_MARKER, limit)?;
-        let uptime = self.expect("\r\n", limit)?;
+    pub fn wait_ready(&mut self) -> Result<Duration> {
+        self.expect(READY_MARKER)?;
+        let uptime = self.expect("\r\n")?;
         // Wait for the prompt; earlier input could be lost.
-        self.expect("/ # ", limit)?;
+        self.expect("/ # ")?;
         let seconds: f64 = uptime
             .parse()
             .with_context(|| format!("{} says its uptime is {uptime:?}", self.name))?;
@@ -62,12 +60,12 @@ impl Shell {
     }
 
     /// Waits for `text` on the console; see [`Console::expect`].
-    pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
-        self.console.expect(text, limit)
+    pub fn expect(&mut self, text: &str) -> Result<String> {
+        self.console.expect(text)
     }
 
     /// Runs a command with a timeout. A non-zero exit code is not an error; see [`Shell::run_ok`].
-    pub fn run_within(&mut self, command: &str, limit: Duration) -> Result<ShellOutput> {
+    pub fn run(&mut self, command: &str) -> Result<ShellOutput> {
         self.commands += 1;
         let tag = format!("{:04}", self.commands);
         // Each typed tag has a quote inside, so its echo does not match.
@@ -77,20 +75,18 @@ impl Shell {
             "too long for one line, use put_file: {command:?}"
         );
         self.type_keys(&line)?;
-        self.expect(&format!("BEGIN-{tag}\r\n"), limit)
-            .with_context(|| format!("run {command:?}"))?;
-        let output = self
-            .expect(&format!("END-{tag} "), limit)
-            .with_context(|| format!("run {command:?}"))?;
-        let code = self.expect("\r\n", limit)?;
+        self.expect(&format!("BEGIN-{tag}\r\n")).with_context(|| format!("run {command:?}"))?;
+        let output =
+            self.expect(&format!("END-{tag} ")).with_context(|| format!("run {command:?}"))?;
+        let code = self.expect("\r\n")?;
         let code = code.parse().with_context(|| format!("exit code of {command:?} is {code:?}"))?;
         Ok(ShellOutput { code, output: output.replace('\r', "") })
     }
 
-    /// Runs a command that must succeed within [`COMMAND_LIMIT`]. Returns its output without
+    /// Runs a command that must succeed. Returns its output without
     /// trailing whitespace.
     pub fn run_ok(&mut self, command: &str) -> Result<String> {
-        let done = self.run_within(command, COMMAND_LIMIT)?;
+        let done = self.run(command)?;
         ensure!(
             done.code == 0,
             "guest {}: {command:?} ended with {}: {}",
@@ -108,9 +104,9 @@ impl Shell {
     }
 
     /// Waits until a command succeeds.
-    pub fn wait_until(&mut self, command: &str, limit: Duration) -> Result<()> {
-        wait_for(&format!("{command:?} in guest {}", self.name.clone()), limit, || {
-            Ok((self.run_within(command, COMMAND_LIMIT)?.code == 0).then_some(()))
+    pub fn wait_until(&mut self, command: &str) -> Result<()> {
+        wait::for_value(&format!("{command:?} in guest {}", self.name.clone()), || {
+            Ok((self.run(command)?.code == 0).then_some(()))
         })
     }
 
@@ -134,7 +130,7 @@ impl Shell {
     /// Kernel messages about disk or file system errors; empty if there are none.
     pub fn disk_errors(&mut self) -> Result<String> {
         let find = "dmesg | grep -iE 'I/O error|blk_update_request|EXT4-fs (error|warning)|hung|blocked for more' | head -n 20";
-        let found = self.run_within(find, COMMAND_LIMIT)?;
+        let found = self.run(find)?;
         Ok(found.output.trim().to_owned())
     }
 

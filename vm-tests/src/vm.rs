@@ -9,7 +9,7 @@ use crate::qmp::Qmp;
 use crate::shell::Shell;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_testkit::console::Console;
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use ogee_testkit::process::{kill_now, tied, wait_exit};
 use ogee_testkit::reaper::Reaper;
 use serde_json::json;
@@ -18,11 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-pub use crate::shell::{COMMAND_LIMIT, ShellOutput};
-
-/// From power-on to the shell. 3 to 4 s under TCG on a quiet machine; many times that on a loaded
-/// one.
-pub const BOOT_LIMIT: Duration = Duration::from_secs(90);
+pub use crate::shell::ShellOutput;
 
 /// A running guest.
 #[derive(Debug)]
@@ -36,14 +32,14 @@ pub struct Vm {
 }
 
 impl Vm {
-    /// Starts a guest with `disk` and waits up to [`BOOT_LIMIT`] for its shell. `name` names the
+    /// Starts a guest with `disk` and waits for its shell. `name` names the
     /// console log, so it must be unique among the tests.
     ///
     /// Under TCG on a busy machine, about one boot in fifty hangs early in the guest's kernel, even
     /// from a plain file without our daemon. So under TCG only, we print a warning and retry once.
     pub fn boot(name: &str, disk: &QemuDisk) -> Result<Self> {
         let mut vm = Self::start(name, disk)?;
-        match (vm.wait_ready_within(BOOT_LIMIT / 2), &Qemu::find()?.accelerator) {
+        match (vm.wait_ready(), &Qemu::find()?.accelerator) {
             (Ok(_), _) => return Ok(vm),
             (Err(error), Accelerator::Kvm) => return Err(error),
             (Err(error), Accelerator::Tcg) => {
@@ -69,8 +65,8 @@ impl Vm {
 
     fn start_with(name: &str, disk: &QemuDisk, more: &[&str]) -> Result<Self> {
         let qemu = Qemu::find()?;
-        let scratch = places::scratch()?;
-        let log = places::logs()?.join(format!("{name}.console"));
+        let scratch = paths::scratch()?;
+        let log = paths::logs()?.join(format!("{name}.console"));
         let errors = File::create(Self::error_path(&scratch)).context("create QEMU's error log")?;
         let mut child = tied(&qemu.binary)
             .args(qemu.arguments(disk, &Self::qmp_path(&scratch)))
@@ -93,33 +89,24 @@ impl Vm {
         })
     }
 
-    /// Waits up to [`BOOT_LIMIT`] for the shell after a start or reboot. Returns the guest's
+    /// Waits for the shell after a start or reboot. Returns the guest's
     /// uptime.
     pub fn wait_ready(&mut self) -> Result<Duration> {
-        self.wait_ready_within(BOOT_LIMIT)
-    }
-
-    fn wait_ready_within(&mut self, limit: Duration) -> Result<Duration> {
-        self.said(|shell| shell.wait_ready(limit))
+        self.said(|shell| shell.wait_ready())
     }
 
     /// Waits for `text` on the console; see [`Console::expect`]. An error includes QEMU's stderr.
-    pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
-        self.said(|shell| shell.expect(text, limit))
+    pub fn expect(&mut self, text: &str) -> Result<String> {
+        self.said(|shell| shell.expect(text))
     }
 
-    /// Runs a shell command in the guest, within [`COMMAND_LIMIT`]. A non-zero exit code is not an
+    /// Runs a shell command in the guest. A non-zero exit code is not an
     /// error; see [`Vm::run_ok`].
     pub fn run(&mut self, command: &str) -> Result<ShellOutput> {
-        self.run_within(command, COMMAND_LIMIT)
+        self.said(|shell| shell.run(command))
     }
 
-    /// Like [`Vm::run`], with a custom timeout.
-    pub fn run_within(&mut self, command: &str, limit: Duration) -> Result<ShellOutput> {
-        self.said(|shell| shell.run_within(command, limit))
-    }
-
-    /// Runs a shell command in the guest that must succeed within [`COMMAND_LIMIT`]. Returns its
+    /// Runs a shell command in the guest that must succeed. Returns its
     /// output without trailing whitespace.
     pub fn run_ok(&mut self, command: &str) -> Result<String> {
         self.said(|shell| shell.run_ok(command))
@@ -131,8 +118,8 @@ impl Vm {
     }
 
     /// Waits until a shell command in the guest succeeds.
-    pub fn wait_until(&mut self, command: &str, limit: Duration) -> Result<()> {
-        self.said(|shell| shell.wait_until(command, limit))
+    pub fn wait_until(&mut self, command: &str) -> Result<()> {
+        self.said(|shell| shell.wait_until(command))
     }
 
     /// Writes a text file in the guest; for scripts too long for one line.
@@ -156,7 +143,7 @@ impl Vm {
     pub fn power_off(mut self) -> Result<()> {
         self.run_ok("sync; cd /; umount /mnt")?;
         self.type_keys("poweroff -f\n")?;
-        let status = wait_exit(&mut self.child, &format!("QEMU of {}", self.name), COMMAND_LIMIT)?;
+        let status = wait_exit(&mut self.child, &format!("QEMU of {}", self.name))?;
         ensure!(status.success(), "QEMU of {} ended with {status}", self.name);
         self.over = true;
         Ok(())
@@ -165,7 +152,7 @@ impl Vm {
     /// Quits QEMU through its monitor. To the guest, this is a power cut.
     pub fn quit(mut self) -> Result<()> {
         self.qmp()?.execute("quit", &json!({}))?;
-        wait_exit(&mut self.child, &format!("QEMU of {}", self.name), COMMAND_LIMIT)?;
+        wait_exit(&mut self.child, &format!("QEMU of {}", self.name))?;
         self.over = true;
         Ok(())
     }

@@ -7,9 +7,9 @@ use crate::row::Run;
 use crate::usage::Process;
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::Deadline;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -101,9 +101,12 @@ impl Bed {
     /// segment with zeros first, which a cluster in use seldom does.
     pub(crate) fn grow_logs(&self, volume: &str) -> Result<()> {
         let cluster = self.cluster()?;
-        let deadline = Deadline::after(GROWTH_LIMIT);
+        let deadline = clock::now() + GROWTH_LIMIT;
         while self.metric("ogee_wal_written_bytes_total")? < GROWN_LOG_BYTES * u64::from(REPLICAS) {
-            ensure!(!deadline.passed(), "the logs did not reach their size in {GROWTH_LIMIT:?}");
+            ensure!(
+                clock::now() < deadline,
+                "the logs did not reach their size in {GROWTH_LIMIT:?}"
+            );
             let load = ["--rw", "write", "--bs", "32KiB", "--iodepth", "32", "--runtime", "2"];
             cluster.ok(&[&["bench", volume, "--ramp", "0", "--json"][..], &load].concat())?;
         }

@@ -14,7 +14,6 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 /// RBD without its client's write-back cache: every completed write is durable on three OSDs.
 pub(crate) const CEPH_NOCACHE: &str = "ceph-nocache";
@@ -22,7 +21,6 @@ pub(crate) const CEPH_NOCACHE: &str = "ceph-nocache";
 pub(crate) const CEPH_DEFAULT: &str = "ceph-default";
 const IMAGE: &str = "bench";
 const ENGINE: [&str; 4] = ["--ioengine=rbd", "--clientname=admin", "--pool=rbd", "--rbdname=bench"];
-const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(crate) struct Ceph {
@@ -111,7 +109,7 @@ impl Group for Ceph {
         let Some(mut script) = self.script.take() else { return Ok(()) };
         self.processes.clear();
         drop(script.stdin.take());
-        let status = wait_exit(&mut script, "Ceph", STOP_LIMIT)?;
+        let status = wait_exit(&mut script, "Ceph")?;
         ensure!(status.success(), "ceph.sh ended with {status}");
         Ok(())
     }

@@ -13,8 +13,8 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::{Deadline, wait_for};
 use ogee_testkit::process::{kill_now, tied};
+use ogee_testkit::wait;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
@@ -36,8 +36,6 @@ const WORKERS: u32 = 64;
 /// Timed calls of each kind.
 const CALLS: u32 = 200;
 const SIZE_BYTES: u64 = 20 << 30;
-/// For a node to have the whole state, and for a daemon to listen.
-const LIMIT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Timed {
@@ -208,10 +206,10 @@ fn catching_up(
     std::thread::scope(|scope| {
         // The dev cluster's daemons outlive the command that starts them.
         let revived = scope.spawn(|| cluster.revive());
-        let deadline = Deadline::after(LIMIT);
+        let watchdog = wait::Watchdog::new(&format!("{node} to get the state"));
         let mut took = vec![];
         while !std::fs::read_to_string(&log)?.contains("raft snapshot installed") {
-            ensure!(!deadline.passed(), "{node} did not get the state within {LIMIT:?}");
+            watchdog.check()?;
             let start = clock::now();
             runtime.block_on(snapshot(mds, GOLDEN, &format!("meanwhile-{}", took.len())))?;
             took.push(start.elapsed());
@@ -330,7 +328,7 @@ fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
     snapclone.args(["snapclone", "--config"]).arg(&config);
     snapclone.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let mut snapclone = snapclone.spawn().context("start snapclone")?;
-    let timed = wait_for("snapclone listens", LIMIT, || Ok(TcpStream::connect(addr).ok()))
+    let timed = wait::for_value("snapclone listens", || Ok(TcpStream::connect(addr).ok()))
         .and_then(|_| {
             let of = |what: &str, calls: u32, path: &dyn Fn(u32) -> String| -> Result<Timed> {
                 let call = |n| {

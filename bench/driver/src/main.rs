@@ -54,7 +54,7 @@ use generator::{Settings, realtime_is_permitted};
 use load::SEQREAD;
 use machine::Environment;
 use ogee_common::clock;
-use ogee_testkit::{cluster, places};
+use ogee_testkit::{cluster, paths};
 use row::{FOREIGN_MAX, Row, Run};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -134,7 +134,7 @@ fn main() -> Result<()> {
         return report(&environment, &rows, &rows);
     }
     // Removed, with all data, when it is dropped or this process dies.
-    let scratch = places::scratch()?;
+    let scratch = paths::scratch()?;
     let settings = Settings {
         size: arguments.size_mib.unwrap_or(if arguments.quick { 1024 } else { 2048 }) << 20,
         ramp: 1,

@@ -35,7 +35,7 @@ pub(crate) const OGEE: Program = Program {
     replicas: 1,
     start: |settings, log, socket| {
         let file = prepare(settings, true)?;
-        VhostBackend::start(log, &settings.ogee, socket, Readiness::Says, |command| {
+        VhostBackend::start(log, &settings.ogee, socket, Readiness::ReadyLine, |command| {
             command.args(["nbd", "serve", "--file"]).arg(&file).arg("--socket").arg(socket);
         })
     },

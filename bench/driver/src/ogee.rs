@@ -64,7 +64,7 @@ impl Ogee {
                     .arg(&socket);
             };
             let program = &settings.ogee;
-            let ready = Readiness::Says;
+            let ready = Readiness::ReadyLine;
             let daemon = VhostBackend::start("bench-nbd", program, &socket, ready, configure)?;
             (NBD_SERVER, daemon, socket)
         } else {

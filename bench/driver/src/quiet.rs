@@ -2,7 +2,7 @@
 //! background.
 
 use crate::usage::{Moment, Process, Used};
-use ogee_testkit::deadline::Deadline;
+use ogee_common::clock;
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 /// Returns when the processes use little CPU, or after 30 s.
 pub(crate) fn wait_quiet(processes: &[Process]) {
-    let deadline = Deadline::after(LIMIT);
-    while !deadline.passed() {
+    let deadline = clock::now() + LIMIT;
+    while clock::now() < deadline {
         let Ok(before) = Moment::now(processes, Path::new("/")) else { return };
         // A rate needs a stretch of time.
         std::thread::sleep(LOOK);

@@ -10,13 +10,12 @@ use crate::markdown::{Column, fixed, table};
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use std::path::PathBuf;
 use std::time::Duration;
 
 /// Volumes of one cluster after the other.
 const VOLUMES: [u32; 4] = [100, 1_000, 4_000, 10_000];
-const LIMIT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Recovered {
@@ -55,7 +54,7 @@ fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let age = |file: &PathBuf| {
         std::fs::read(file).ok().and_then(|bytes| bytes.get(24..56).map(<[u8]>::to_vec))
     };
-    wait_for("a copy of the metadata on a chunkserver", LIMIT, || {
+    wait::for_value("a copy of the metadata on a chunkserver", || {
         Ok((age(&kept) == age(&backup)).then_some(()))
     })?;
     let copy_bytes = std::fs::metadata(&kept)?.len();

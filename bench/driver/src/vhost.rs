@@ -31,7 +31,7 @@ pub(crate) const OGEE_OVER_NOTHING: Program = Program {
     loads: &NULL_LOADS,
     replicas: 0,
     start: |settings, log, socket| {
-        VhostBackend::start(log, &settings.ogee, socket, Readiness::Says, |command| {
+        VhostBackend::start(log, &settings.ogee, socket, Readiness::ReadyLine, |command| {
             command.args(["vhost-blk", "--null", &NULL_BYTES.to_string()]);
             command.args(["--queues", &QUEUES.to_string(), "--socket"]).arg(socket);
         })

@@ -6,12 +6,12 @@
 //! `revive` -> `shut_down`. However the test ends, the [`Reaper`] kills the daemons and removes the
 //! folder. The daemons' logs are copied to the log folder first.
 
-use crate::deadline::wait_for;
 use crate::logs::LogCheck;
-use crate::places;
+use crate::paths;
 use crate::process::{is_alive, send, tied};
 use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
+use crate::wait;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
@@ -19,10 +19,6 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
-
-/// Timeout for a signalled process to exit. The kernel may have to finish its IO.
-const DEATH_LIMIT: Duration = Duration::from_secs(20);
 
 /// The result of an `ogee` command.
 #[derive(Debug, Clone)]
@@ -101,12 +97,12 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with extra arguments for the first `ogee dev up`.
     pub fn start_with(name: &str, chunkservers: u32, mds: u32, options: &[&str]) -> Result<Self> {
-        Self::start_in(places::scratch_folder()?, binary()?, name, [chunkservers, mds], options)
+        Self::start_in(paths::scratch_folder()?, binary()?, name, [chunkservers, mds], options)
     }
 
     /// Starts a cluster from a private copy of `program`, which [`Cluster::install`] can replace.
     pub fn start_of(program: &Path, name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
-        let folder = places::scratch_folder()?;
+        let folder = paths::scratch_folder()?;
         let binary = folder.join("ogee");
         replace_program(program, &binary)?;
         Self::start_in(folder, binary, name, [chunkservers, mds], &[])
@@ -291,8 +287,8 @@ impl Cluster {
     ) -> Result<VhostBackend> {
         self.sockets += 1;
         let log = format!("{}-vhost-{}", self.name, self.sockets);
-        self.logs.watch(places::logs()?.join(format!("{log}.log")));
-        VhostBackend::start(&log, &self.binary, socket, Readiness::Says, |command| {
+        self.logs.watch(paths::logs()?.join(format!("{log}.log")));
+        VhostBackend::start(&log, &self.binary, socket, Readiness::ReadyLine, |command| {
             command
                 .env("OGEE_MDS", &self.mds)
                 .args(["vhost-blk", volume, "--socket"])
@@ -306,7 +302,7 @@ impl Cluster {
         self.logs.begin_faults()?;
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::KILL)?;
-        wait_for(&format!("death of {daemon}"), DEATH_LIMIT, || Ok((!is_alive(pid)).then_some(())))
+        wait::for_value(&format!("death of {daemon}"), || Ok((!is_alive(pid)).then_some(())))
     }
 
     /// Sends SIGTERM to a daemon, as a service manager does, and waits for it to exit.
@@ -314,7 +310,7 @@ impl Cluster {
         self.logs.begin_faults()?;
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::TERM)?;
-        wait_for(&format!("end of {daemon}"), DEATH_LIMIT, || Ok((!is_alive(pid)).then_some(())))
+        wait::for_value(&format!("end of {daemon}"), || Ok((!is_alive(pid)).then_some(())))
     }
 
     /// Kills every daemon with SIGKILL, all before waiting for any.
@@ -324,7 +320,7 @@ impl Cluster {
             send(daemon.pid, Signal::KILL).with_context(|| format!("kill {}", daemon.name))?;
         }
         for daemon in &self.daemons {
-            wait_for(&format!("death of {}", daemon.name), DEATH_LIMIT, || {
+            wait::for_value(&format!("death of {}", daemon.name), || {
                 Ok((!is_alive(daemon.pid)).then_some(()))
             })?;
         }
@@ -404,7 +400,7 @@ impl Cluster {
 
     /// Copies the daemons' logs to the log folder; the scratch folder is about to be removed.
     fn save_logs(&self) -> Result<PathBuf> {
-        let logs = places::logs()?.join(&self.name);
+        let logs = paths::logs()?.join(&self.name);
         std::fs::create_dir_all(&logs)?;
         for daemon in &self.daemons {
             std::fs::copy(&daemon.log, logs.join(format!("{}.log", daemon.name)))

@@ -4,8 +4,9 @@
 //! Invariants: no text is lost between two waits. The end of the stream ends every wait. A stream
 //! that exceeds [`CONSOLE_BYTES_MAX`] counts as ended, which bounds memory.
 
-use crate::deadline::Deadline;
+use crate::wait::WATCHDOG;
 use anyhow::{Context, Result, bail};
+use ogee_common::clock;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::Path;
@@ -22,12 +23,12 @@ const TAIL_BYTES: usize = 3000;
 pub struct Console {
     name: String,
     shared: Arc<ConsoleBuffer>,
-    taken: usize,
+    consumed: usize,
 }
 
 #[derive(Debug, Default)]
 struct ConsoleBuffer {
-    heard: Mutex<ConsoleOutput>,
+    output: Mutex<ConsoleOutput>,
     more: Condvar,
 }
 
@@ -39,7 +40,7 @@ struct ConsoleOutput {
 
 impl ConsoleBuffer {
     fn lock(&self) -> MutexGuard<'_, ConsoleOutput> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        self.output.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -55,53 +56,59 @@ impl Console {
             while let Ok(length @ 1..) = stream.read(&mut buffer) {
                 // A full disk must not stop the test from reading the output.
                 drop(log.write_all(&buffer[..length]));
-                let mut heard = ours.lock();
-                heard.bytes.extend_from_slice(&buffer[..length]);
+                let mut output = ours.lock();
+                output.bytes.extend_from_slice(&buffer[..length]);
                 ours.more.notify_all();
-                if heard.bytes.len() > CONSOLE_BYTES_MAX {
+                if output.bytes.len() > CONSOLE_BYTES_MAX {
                     break;
                 }
             }
             ours.lock().ended = true;
             ours.more.notify_all();
         });
-        Ok(Self { name: name.to_owned(), shared, taken: 0 })
+        Ok(Self { name: name.to_owned(), shared, consumed: 0 })
     }
 
     /// Waits for `text` in the unconsumed output, consumes it, and returns the output before it.
     ///
     /// # Errors
-    /// The stream ends or `limit` passes first. The error includes the tail of the output.
-    pub fn expect(&mut self, text: &str, limit: Duration) -> Result<String> {
-        let deadline = Deadline::after(limit);
-        let mut searched = self.taken;
-        let mut heard = self.shared.lock();
+    /// The stream ends or [`WATCHDOG`] passes first. The error includes the tail of the output.
+    pub fn expect(&mut self, text: &str) -> Result<String> {
+        self.expect_within(text, WATCHDOG)
+    }
+
+    /// Like [`Console::expect`], for a probe whose timeout is an answer and not a failure.
+    pub fn expect_within(&mut self, text: &str, limit: Duration) -> Result<String> {
+        let began = clock::now();
+        let mut searched = self.consumed;
+        let mut output = self.shared.lock();
         loop {
-            if let Some(at) = find(&heard.bytes[searched..], text.as_bytes()) {
-                let before =
-                    String::from_utf8_lossy(&heard.bytes[self.taken..searched + at]).into_owned();
-                self.taken = searched + at + text.len();
+            if let Some(at) = find(&output.bytes[searched..], text.as_bytes()) {
+                let before = String::from_utf8_lossy(&output.bytes[self.consumed..searched + at])
+                    .into_owned();
+                self.consumed = searched + at + text.len();
                 return Ok(before);
             }
             // A match may start in the last bytes received so far.
-            searched = self.taken.max((heard.bytes.len() + 1).saturating_sub(text.len()));
-            if heard.ended || deadline.passed() {
-                let why = if heard.ended {
+            searched = self.consumed.max((output.bytes.len() + 1).saturating_sub(text.len()));
+            let left = limit.saturating_sub(began.elapsed());
+            if output.ended || left.is_zero() {
+                let why = if output.ended {
                     "the stream ended".to_owned()
                 } else {
                     format!("nothing within {limit:?}")
                 };
-                drop(heard);
+                drop(output);
                 bail!(
-                    "{}: waiting for {text:?}: {why}; the last it said:\n{}",
+                    "{}: waiting for {text:?}: {why}; its last output:\n{}",
                     self.name,
                     self.tail()
                 );
             }
-            heard = self
+            output = self
                 .shared
                 .more
-                .wait_timeout(heard, deadline.left())
+                .wait_timeout(output, left)
                 .unwrap_or_else(PoisonError::into_inner)
                 .0;
         }
@@ -109,7 +116,7 @@ impl Console {
 
     /// Whether `text` appears anywhere in the output, consumed or not.
     #[must_use]
-    pub fn has_heard(&self, text: &str) -> bool {
+    pub fn contains(&self, text: &str) -> bool {
         find(&self.shared.lock().bytes, text.as_bytes()).is_some()
     }
 
@@ -122,9 +129,9 @@ impl Console {
     /// The last few thousand bytes of output, for error messages.
     #[must_use]
     pub fn tail(&self) -> String {
-        let heard = self.shared.lock();
-        let from = heard.bytes.len().saturating_sub(TAIL_BYTES);
-        String::from_utf8_lossy(&heard.bytes[from..]).into_owned()
+        let output = self.shared.lock();
+        let from = output.bytes.len().saturating_sub(TAIL_BYTES);
+        String::from_utf8_lossy(&output.bytes[from..]).into_owned()
     }
 }
 
@@ -148,12 +155,12 @@ mod tests {
     fn text_split_over_reads_is_found_once_and_in_order() {
         let (mut console, mut stream, dir) = console();
         stream.write_all(b"one MAR").unwrap();
-        assert!(console.expect("MARK", Duration::from_millis(50)).is_err());
+        assert!(console.expect_within("MARK", Duration::ZERO).is_err());
         stream.write_all(b"K two MARK").unwrap();
-        assert_eq!(console.expect("MARK", Duration::from_secs(5)).unwrap(), "one ");
-        assert_eq!(console.expect("MARK", Duration::from_secs(5)).unwrap(), " two ");
-        assert!(console.expect("MARK", Duration::from_millis(50)).is_err());
-        assert!(console.has_heard("one MARK"));
+        assert_eq!(console.expect("MARK").unwrap(), "one ");
+        assert_eq!(console.expect("MARK").unwrap(), " two ");
+        assert!(console.expect_within("MARK", Duration::ZERO).is_err());
+        assert!(console.contains("one MARK"));
         assert_eq!(std::fs::read(dir.path().join("log")).unwrap(), b"one MARK two MARK");
     }
 
@@ -162,7 +169,7 @@ mod tests {
         let (mut console, mut stream, _dir) = console();
         stream.write_all(b"last words").unwrap();
         drop(stream);
-        let error = console.expect("never", Duration::from_secs(60)).unwrap_err().to_string();
+        let error = console.expect("never").unwrap_err().to_string();
         assert!(error.contains("ended") && error.contains("last words"), "{error}");
     }
 
@@ -171,13 +178,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut console =
             Console::collect("zeros", std::io::repeat(0), &dir.path().join("log")).unwrap();
-        assert!(
-            console
-                .expect("never", Duration::from_secs(60))
-                .unwrap_err()
-                .to_string()
-                .contains("ended")
-        );
+        assert!(console.expect("never").unwrap_err().to_string().contains("ended"));
         assert!(console.shared.lock().bytes.len() <= CONSOLE_BYTES_MAX + (16 << 10));
     }
 }

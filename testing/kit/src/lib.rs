@@ -3,8 +3,8 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | [`cluster`] | a running Ogee cluster from the real binary: commands, kill, stop, restart |
-//! | [`flips`] | corrupts single bytes on a chunkserver's disk |
-//! | [`gate`] | a pausable proxy in front of one server |
+//! | [`corrupt`] | corrupts single bytes on a chunkserver's disk |
+//! | [`proxy`] | a pausable proxy in front of one server |
 //! | [`load`] | verified load through the SDK |
 //! | [`logs`] | finds warnings and errors that a test did not expect |
 //! | [`metrics`] | reads a daemon's metrics |
@@ -16,22 +16,22 @@
 //! This is test support, so it uses blocking IO, threads and `anyhow`. Crate-wide invariants:
 //! - No process outlives the test process, however that ends. The kernel kills children, and
 //!   [`reaper`] kills detached daemons.
-//! - Every wait has a deadline. Its error says what it waited for and what it saw.
+//! - Every wait runs under the watchdog of [`wait`]. Its error says what it waited for.
 //! - Runs share no fixed port or path, except the image cache, which has a lock.
 
 pub mod cluster;
 pub mod console;
-pub mod deadline;
-pub mod flips;
-pub mod gate;
+pub mod corrupt;
+pub mod driver;
 pub mod load;
 pub mod logs;
 pub mod metrics;
 pub mod nbd;
 pub mod nbd_device;
 pub mod net;
-pub mod places;
+pub mod paths;
 pub mod process;
+pub mod proxy;
 pub mod reaper;
 pub mod stall;
 pub mod vhost;

@@ -6,6 +6,7 @@
 //! content once it is acknowledged. So a write interrupted by a crash may be missing, but an
 //! acknowledged one must not.
 
+use crate::wait::Watchdog;
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ogee_client::BlockDevice;
@@ -22,8 +23,6 @@ const SECTOR: usize = 512;
 const OPERATION_SECTORS: usize = 128;
 /// Pages of the largest write of [`Load::with_large_writes`].
 const LARGE_PAGES: usize = 160;
-/// Timeout for the load to make progress.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The write number that stands for zeros.
 const ZERO: u64 = 0;
 
@@ -142,13 +141,13 @@ impl Load {
         Running { workers: workers.collect(), stop, longest }
     }
 
-    /// Waits up to a minute for `count` more operations. Fails if any operation has failed.
+    /// Waits for `count` more operations. Fails if any operation has failed.
     pub async fn goes_on(&self, running: &Running, count: u64) -> Result<()> {
         let target = self.operations.load(Ordering::Relaxed) + count;
-        let patience = clock::now() + PATIENCE;
+        let mut watchdog = Watchdog::new("the load to make progress");
         while self.operations.load(Ordering::Relaxed) < target {
             ensure!(!running.has_failed(), "an operation failed");
-            ensure!(clock::now() < patience, "the load stands still for {PATIENCE:?}");
+            watchdog.check_progress(self.operations.load(Ordering::Relaxed))?;
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(())
@@ -187,7 +186,7 @@ impl Running {
     }
 
     /// Aborts the workers mid-operation, like a crash. Returns any earlier IO error or mismatch.
-    pub async fn cut_off(self) -> Result<()> {
+    pub async fn abort(self) -> Result<()> {
         for worker in &self.workers {
             worker.abort();
         }

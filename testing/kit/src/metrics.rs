@@ -16,6 +16,6 @@ pub fn scrape(addr: &str) -> Result<String> {
 
 /// The value of one line of a page. `name` includes the labels.
 #[must_use]
-pub fn figure(page: &str, name: &str) -> Option<u64> {
+pub fn value(page: &str, name: &str) -> Option<u64> {
     page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }

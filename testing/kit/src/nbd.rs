@@ -1,22 +1,16 @@
 //! `ogee nbd serve` for one test, and the clients that talk to it.
 //!
-//! A client that hangs is killed at its timeout. If a client fails, the error includes its output.
+//! A client that hangs is killed by the watchdog. If a client fails, the error includes its output.
 
 use crate::cluster::Cluster;
 use crate::console::Console;
-use crate::deadline::wait_for;
 use crate::process::{run, tied};
 use crate::vhost::{Readiness, VhostBackend};
+use crate::wait;
 use anyhow::{Context, Result};
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::path::PathBuf;
-use std::time::Duration;
-
-/// Timeout for the rest of the line after the word "ready".
-const LINE_LIMIT: Duration = Duration::from_secs(5);
-/// For one run of a client.
-const CLIENT_LIMIT: Duration = Duration::from_secs(120);
 
 /// A running server.
 #[derive(Debug)]
@@ -33,7 +27,7 @@ impl NbdServer {
             name,
             &crate::cluster::binary()?,
             &socket,
-            Readiness::Says,
+            Readiness::ReadyLine,
             |command| {
                 command
                     .env("OGEE_MDS", cluster.mds().join(","))
@@ -41,7 +35,7 @@ impl NbdServer {
                 command.args(["127.0.0.1:0", "--socket"]).arg(&socket).args(arguments);
             },
         )?;
-        cluster.logs().watch(crate::places::logs()?.join(format!("{name}.log")));
+        cluster.logs().watch(crate::paths::logs()?.join(format!("{name}.log")));
         let ready = first_line(process.output())?;
         Ok(Self { process, ready })
     }
@@ -95,7 +89,7 @@ impl NbdServer {
 
 /// The JSON document that a server prints first.
 fn first_line(output: &Console) -> Result<Value> {
-    let line = wait_for("the line that says ready", LINE_LIMIT, || {
+    let line = wait::for_value("the line that says ready", || {
         Ok(output.text().split_once('\n').map(|(line, _)| line.to_owned()))
     })?;
     serde_json::from_str(&line).with_context(|| format!("the server said {line:?}"))
@@ -103,20 +97,11 @@ fn first_line(output: &Console) -> Result<Value> {
 
 /// Runs a client to completion and returns its stdout. `.ci/install-deps.sh` installs the clients.
 pub fn client<S: AsRef<OsStr> + std::fmt::Debug>(program: &str, arguments: &[S]) -> Result<String> {
-    client_within(CLIENT_LIMIT, program, arguments)
-}
-
-/// Like [`client`], with a custom timeout.
-pub fn client_within<S: AsRef<OsStr> + std::fmt::Debug>(
-    limit: Duration,
-    program: &str,
-    arguments: &[S],
-) -> Result<String> {
     let mut command = tied(program);
     // Debian's python3 has the module nbd; another one earlier in the path may not.
     let path = std::env::var("PATH").unwrap_or_default();
     command.args(arguments).env("PATH", format!("/usr/bin:/usr/sbin:{path}"));
-    run(command, &format!("{program} {arguments:?}"), limit)
+    run(command, &format!("{program} {arguments:?}"))
 }
 
 /// A script of this crate.

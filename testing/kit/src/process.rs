@@ -4,13 +4,12 @@
 //! that started it ends, so a child must not be handed to a thread that lives longer than the one
 //! that started it (libtest runs every test on its own thread).
 
-use crate::deadline::wait_for;
+use crate::wait;
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::Duration;
 
 /// A command for `program` whose process dies with the calling thread, in a process group of its
 /// own (Ctrl-C at a terminal goes to the test, which cleans up).
@@ -21,16 +20,16 @@ pub fn tied(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Waits up to `limit` for `child` to exit.
-pub fn wait_exit(child: &mut Child, what: &str, limit: Duration) -> Result<ExitStatus> {
-    wait_for(&format!("end of {what}"), limit, || {
+/// Waits for `child` to exit.
+pub fn wait_exit(child: &mut Child, what: &str) -> Result<ExitStatus> {
+    wait::for_value(&format!("end of {what}"), || {
         child.try_wait().with_context(|| format!("wait for {what}"))
     })
 }
 
-/// Runs `command` (see [`tied`]) to completion and returns its stdout. Kills it after `limit`. An
-/// error includes `what` and all of the output.
-pub fn run(mut command: Command, what: &str, limit: Duration) -> Result<String> {
+/// Runs `command` (see [`tied`]) to completion and returns its stdout. Kills it if it neither ends
+/// nor prints before the watchdog fires. An error includes `what` and all of the output.
+pub fn run(mut command: Command, what: &str) -> Result<String> {
     let stdout = tempfile::NamedTempFile::new()?;
     let stderr = tempfile::NamedTempFile::new()?;
     let mut child = command
@@ -39,7 +38,10 @@ pub fn run(mut command: Command, what: &str, limit: Duration) -> Result<String> 
         .stderr(stderr.reopen()?)
         .spawn()
         .with_context(|| format!("start {what}"))?;
-    let ended = wait_exit(&mut child, what, limit);
+    let ended = wait::with_progress(&format!("end of {what}"), || {
+        let printed = stdout.as_file().metadata()?.len() + stderr.as_file().metadata()?.len();
+        Ok((child.try_wait()?, printed))
+    });
     kill_now(&mut child);
     let said = std::fs::read_to_string(stdout.path())?;
     let complained = std::fs::read_to_string(stderr.path())?;
@@ -87,15 +89,14 @@ threading.Thread(target=time.sleep, args=(600,)).start()
 ctypes.CDLL(None).pthread_exit(None)";
         let mut child = tied("python3").args(["-c", program]).spawn().unwrap();
         let pid = child.id();
-        let limit = Duration::from_secs(30);
-        wait_for("the main thread's end", limit, || {
+        wait::for_value("the main thread's end", || {
             let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
             Ok(stat.contains(") Z").then_some(()))
         })
         .unwrap();
         assert!(is_alive(pid));
         child.kill().unwrap();
-        wait_for("the last thread's end", limit, || Ok((!is_alive(pid)).then_some(()))).unwrap();
+        wait::for_value("the last thread's end", || Ok((!is_alive(pid)).then_some(()))).unwrap();
         child.wait().unwrap();
     }
 
@@ -105,7 +106,7 @@ ctypes.CDLL(None).pthread_exit(None)";
             let mut child = tied("sleep").arg("600").spawn().unwrap();
             // The parent-death signal is set before `sleep` is executed, so wait for that.
             let pid = child.id();
-            wait_for("sleep runs", Duration::from_secs(10), || {
+            wait::for_value("sleep runs", || {
                 Ok(std::fs::read_to_string(format!("/proc/{pid}/comm"))?
                     .starts_with("sleep")
                     .then_some(()))
@@ -116,15 +117,14 @@ ctypes.CDLL(None).pthread_exit(None)";
         })
         .join()
         .unwrap();
-        wait_for("its death", Duration::from_secs(10), || Ok((!is_alive(pid)).then_some(())))
-            .unwrap();
+        wait::for_value("its death", || Ok((!is_alive(pid)).then_some(()))).unwrap();
     }
 
     #[test]
     fn signals_reach_a_child() {
         let mut child = tied("sleep").arg("600").spawn().unwrap();
         send(child.id(), Signal::TERM).unwrap();
-        assert!(!wait_exit(&mut child, "sleep", Duration::from_secs(10)).unwrap().success());
+        assert!(!wait_exit(&mut child, "sleep").unwrap().success());
         assert!(!is_alive(child.id()));
         assert!(send(0, Signal::TERM).is_err());
     }

@@ -10,7 +10,6 @@ use anyhow::{Context, Result};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 /// File in the folder that lists the registered process ids, one per line.
 const PIDS: &str = ".reaper-pids";
@@ -87,7 +86,7 @@ impl Reaper {
 impl Drop for Reaper {
     fn drop(&mut self) {
         drop(self.shell.stdin.take());
-        if let Err(error) = wait_exit(&mut self.shell, "the reaper", Duration::from_secs(20)) {
+        if let Err(error) = wait_exit(&mut self.shell, "the reaper") {
             eprintln!("{error:#}; {} stays", self.folder.display());
         }
     }
@@ -110,8 +109,8 @@ mod tests {
         std::fs::write(folder.join("old.pid"), "1").unwrap();
         reaper.register([ours.id(), foreign.id()]).unwrap();
         drop(reaper);
-        wait_exit(&mut ours, "the registered process", Duration::from_secs(10)).unwrap();
-        wait_exit(&mut noted, "the process of the file", Duration::from_secs(10)).unwrap();
+        wait_exit(&mut ours, "the registered process").unwrap();
+        wait_exit(&mut noted, "the process of the file").unwrap();
         assert!(is_alive(foreign.id()));
         assert!(!folder.exists());
         kill_now(&mut foreign);

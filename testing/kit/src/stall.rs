@@ -13,7 +13,7 @@ const DEAD_FOR: Duration = Duration::from_secs(5);
 
 /// The fault to inject into a chunkserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Strike {
+pub enum Fault {
     /// It is killed with SIGKILL, and started again later.
     Killed,
     /// It keeps its connections but does not respond for this long (SIGSTOP, SIGCONT).
@@ -28,12 +28,12 @@ pub enum Strike {
 pub async fn longest(
     cluster: &mut Cluster,
     victim: &str,
-    strike: Strike,
+    fault: Fault,
     (load, running): (&Load, &Running),
 ) -> Result<Duration> {
     let _ = running.take_longest();
-    match strike {
-        Strike::Killed => {
+    match fault {
+        Fault::Killed => {
             cluster.kill(victim)?;
             tokio::time::sleep(DEAD_FOR).await;
             load.goes_on(running, 100).await?;
@@ -42,7 +42,7 @@ pub async fn longest(
             load.goes_on(running, 500).await?;
             Ok(longest)
         }
-        Strike::Stopped(time) => {
+        Fault::Stopped(time) => {
             cluster.pause(victim)?;
             tokio::time::sleep(time).await;
             load.goes_on(running, 100).await?;

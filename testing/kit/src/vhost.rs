@@ -2,26 +2,20 @@
 //! such as `qemu-storage-daemon` against which the harness itself is tested.
 
 use crate::console::Console;
-use crate::deadline::wait_for;
-use crate::places;
+use crate::paths;
 use crate::process::{kill_now, send, tied, wait_exit};
+use crate::wait;
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
-
-/// Timeout for the socket to become ready.
-const START_LIMIT: Duration = Duration::from_secs(30);
-/// Timeout for the process to exit.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// How a back end signals that its socket is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Readiness {
     /// It prints a line with the word `ready`.
-    Says,
+    ReadyLine,
     /// The socket exists.
     Socket,
 }
@@ -56,11 +50,11 @@ impl VhostBackend {
             .spawn()
             .with_context(|| format!("start {}", program.display()))?;
         drop(command); // it holds the pipe's writing end, which must close with the child
-        let output = Console::collect(name, reader, &places::logs()?.join(format!("{name}.log")))?;
+        let output = Console::collect(name, reader, &paths::logs()?.join(format!("{name}.log")))?;
         let mut backend = Self { name: name.to_owned(), child, output, socket: socket.to_owned() };
         match readiness {
-            Readiness::Says => drop(backend.output.expect("ready", START_LIMIT)?),
-            Readiness::Socket => wait_for(&format!("socket of {name}"), START_LIMIT, || {
+            Readiness::ReadyLine => drop(backend.output.expect("ready")?),
+            Readiness::Socket => wait::for_value(&format!("socket of {name}"), || {
                 ensure!(
                     backend.child.try_wait()?.is_none(),
                     "{name} ended: {}",
@@ -111,14 +105,14 @@ impl VhostBackend {
     /// Sends SIGTERM and waits for it to exit with code 0.
     pub fn stop(mut self) -> Result<()> {
         send(self.child.id(), Signal::TERM)?;
-        let status = wait_exit(&mut self.child, &self.name, STOP_LIMIT)?;
+        let status = wait_exit(&mut self.child, &self.name)?;
         ensure!(status.success(), "{} ended with {status}: {}", self.name, self.output.tail());
         Ok(())
     }
 
     /// Waits for it to exit with code 0 after a hand-over to a new daemon.
     pub fn handed_over(mut self) -> Result<()> {
-        let status = wait_exit(&mut self.child, &self.name, STOP_LIMIT)?;
+        let status = wait_exit(&mut self.child, &self.name)?;
         ensure!(status.success(), "{} ended with {status}: {}", self.name, self.output.tail());
         Ok(())
     }

@@ -8,18 +8,14 @@
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::console::Console;
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::nbd::{NbdServer, script};
 use ogee_testkit::process::{kill_now, run, tied, wait_exit};
-use ogee_testkit::{places, reaper::Reaper};
+use ogee_testkit::wait;
+use ogee_testkit::{paths, reaper::Reaper};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::time::Duration;
 
-/// For whatever must happen: a file system made and a cluster initialised on a busy machine, IO
-/// that goes on after a kill.
-const PATIENCE: Duration = Duration::from_secs(300);
 /// Transactions that must be committed after each fault: more than were under way.
 const MORE: u64 = 40;
 const CLIENTS: &str = "4";
@@ -48,7 +44,7 @@ struct Postgres {
 
 impl Postgres {
     fn start(socket: &Path, export: &str) -> Result<Self> {
-        let folder = places::scratch()?;
+        let folder = paths::scratch()?;
         let mut command = tied("unshare");
         command.args([
             "--mount",
@@ -66,9 +62,9 @@ impl Postgres {
         let mut child = command.spawn().context("start PostgreSQL's namespaces")?;
         drop(command);
         let mut output =
-            Console::collect("PostgreSQL", reader, &places::logs()?.join("postgres.log"))?;
+            Console::collect("PostgreSQL", reader, &paths::logs()?.join("postgres.log"))?;
         let input = child.stdin.take().context("its input is a pipe")?;
-        output.expect("ready to accept connections", PATIENCE)?;
+        output.expect("ready to accept connections")?;
         Ok(Self { child, output, input, programs: programs()?, folder })
     }
 
@@ -85,7 +81,7 @@ impl Postgres {
     fn run(&self, program: &str, arguments: &[&str]) -> Result<String> {
         let mut command = self.client(program);
         command.args(arguments);
-        run(command, program, PATIENCE)
+        run(command, program)
     }
 
     fn ask(&self, query: &str) -> Result<String> {
@@ -99,7 +95,7 @@ impl Postgres {
         let committed =
             || -> Result<u64> { Ok(self.ask("select count(*) from pgbench_history")?.parse()?) };
         let before = committed()?;
-        wait_for("further transactions", PATIENCE, || {
+        wait::for_value("further transactions", || {
             bench.is_well()?;
             Ok((committed()? >= before + MORE).then_some(()))
         })
@@ -108,8 +104,8 @@ impl Postgres {
     /// Ends it, in order, and has everything checked.
     fn finish(mut self) -> Result<()> {
         writeln!(self.input, "stop")?;
-        self.output.expect("ALL-CLEAN", PATIENCE)?;
-        let status = wait_exit(&mut self.child, "PostgreSQL's namespaces", PATIENCE)?;
+        self.output.expect("ALL-CLEAN")?;
+        let status = wait_exit(&mut self.child, "PostgreSQL's namespaces")?;
         ensure!(status.success(), "they ended with {status}");
         Ok(())
     }

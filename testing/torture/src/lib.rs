@@ -32,7 +32,7 @@ use faults::Faults;
 use fleet::Fleet;
 use ogee_common::clock;
 use ogee_history::{Checked, History, Layer, Target, check, parse};
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use ogee_testkit::reaper::Reaper;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -103,7 +103,7 @@ fn volume_of(client: &str) -> &'static str {
 /// A consistency violation or any unexpected failure. The message names the kept folder and the
 /// command that repeats the run.
 pub fn run(options: Options) -> Result<TortureReport> {
-    let folder = places::scratch_folder()?;
+    let folder = paths::scratch_folder()?;
     let reaper = Reaper::of_folder(&folder)?;
     let mut faults = Faults::new(StdRng::seed_from_u64(options.seed));
     let result = direct(options, &folder, &mut faults);
@@ -121,7 +121,7 @@ pub fn run(options: Options) -> Result<TortureReport> {
                 }
                 _ => error,
             };
-            let kept = places::logs()?.join(format!(
+            let kept = paths::logs()?.join(format!(
                 "torture-{}-{}",
                 options.seed,
                 ogee_common::clock::unix_ms()

@@ -6,12 +6,11 @@
 //! broken network does: the sender's neighbour entry points to an unused Ethernet address.
 
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::process::{kill_now, tied};
+use ogee_testkit::wait;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
 /// The member that has the bridge; it reaches all others.
 pub(super) const HUB: &str = "hub";
@@ -181,7 +180,7 @@ impl Drop for Network {
 
 /// Waits up to 30 s for a process to exit.
 pub(super) fn wait_gone(pid: u32) -> Result<()> {
-    wait_for(&format!("the end of process {pid}"), Duration::from_secs(30), || {
+    wait::for_value(&format!("the end of process {pid}"), || {
         Ok((!ogee_testkit::process::is_alive(pid)).then_some(()))
     })
 }

@@ -4,14 +4,14 @@
 
 use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
+use ogee_testkit::driver::{
+    AVAIL, EVENT_IDX, Guest, MEMORY_BYTES, Ring, UNANSWERED, USED, VERSION_1, WRITE, connect_with,
+};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use support::driver::{
-    AVAIL, EVENT_IDX, Guest, MEMORY_BYTES, Ring, UNANSWERED, USED, VERSION_1, WRITE, connect_with,
-};
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::vhost_user::Frontend;

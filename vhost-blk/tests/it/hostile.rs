@@ -4,15 +4,15 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
+use ogee_testkit::driver::{
+    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, NEXT, QUEUE_SIZE, Ring, VERSION_1, WRITE,
+    connect, connect_with, negotiate, share_memory,
+};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use rustix::fs::SealFlags;
 use std::sync::atomic::{AtomicBool, Ordering};
 use support::TestServer;
-use support::driver::{
-    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, NEXT, QUEUE_SIZE, Ring, VERSION_1, WRITE,
-    connect, connect_with, negotiate, share_memory,
-};
 use vhost::VhostBackend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
 use virtio_queue::desc::RawDescriptor;

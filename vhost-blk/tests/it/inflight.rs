@@ -4,15 +4,15 @@
 
 use crate::support;
 use ogee_client::{Arrival, MemoryDevice};
+use ogee_testkit::driver::{
+    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE,
+    config, connect, connect_with, negotiate, region,
+};
 use ogee_vhost_blk::RequestKind;
 use std::io::Read;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
-use support::driver::{
-    EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE,
-    config, connect, connect_with, negotiate, region,
-};
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::vhost_user::message::{

@@ -3,11 +3,11 @@
 
 use crate::support;
 use ogee_client::{IoErrorKind, MemoryDevice};
-use ogee_vhost_blk::{RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, serve};
-use std::time::Duration;
-use support::driver::{
+use ogee_testkit::driver::{
     EVENT_IDX, Guest, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
 };
+use ogee_vhost_blk::{RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, serve};
+use std::time::Duration;
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::VhostBackend;

@@ -4,10 +4,10 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
-use std::time::Duration;
-use support::driver::{
+use ogee_testkit::driver::{
     EVENT_IDX, Guest, Inflight, QUEUE_SIZE, Ring, SLOTS, VERSION_1, WRITE, connect, connect_with,
 };
+use std::time::Duration;
 use support::fault::FaultDevice;
 use support::{TestServer, wait_until};
 use vhost::VhostBackend;

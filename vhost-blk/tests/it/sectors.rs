@@ -3,9 +3,9 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
+use ogee_testkit::driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
 use ogee_vhost_blk::RequestKind;
 use support::TestServer;
-use support::driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
 use vhost::vhost_user::VhostUserFrontend;
 use vhost::vhost_user::message::VhostUserConfigFlags;
 

@@ -4,6 +4,10 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
+use ogee_testkit::driver::{
+    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
+    connect_with, negotiate, region,
+};
 use ogee_vhost_blk::{
     HandOverError, HandOverRefusal, HandOverTerms, ServeEnd, ServeError, StopHandle, TakenOver,
     Upgrade, VhostBlkConfig, VhostBlkServer, VhostBlkStats, WireError,
@@ -15,10 +19,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
-use support::driver::{
-    EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
-    connect_with, negotiate, region,
-};
 use support::fault::FaultDevice;
 use support::wait_until;
 use tempfile::TempDir;
@@ -353,7 +353,7 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
             // What ends while the rings stand still is not answered until they go on.
             device.hold(false);
             std::thread::sleep(Duration::from_millis(20));
-            assert_eq!(guest.get::<u8>(status), support::driver::UNANSWERED);
+            assert_eq!(guest.get::<u8>(status), ogee_testkit::driver::UNANSWERED);
         }
         drop(dying);
         device.hold(false);

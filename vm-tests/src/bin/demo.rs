@@ -12,7 +12,7 @@ use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
 use ogee_vm_tests::qemu::QemuDisk;
-use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
+use ogee_vm_tests::vm::Vm;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ fn main() -> Result<()> {
     steps.run("let the guest wipe its boot disk and reboot: it cannot", || {
         vm.run_ok(&format!("dd if=/dev/zero of=/dev/vda bs=1M count={BOOT_MIB} conv=fsync 2>&1"))?;
         vm.type_keys("reboot -f\n")?;
-        vm.expect("No bootable device", BOOT_LIMIT)?;
+        vm.expect("No bootable device")?;
         vm.quit()?;
         backend.stop()?;
         Ok(((), String::new()))

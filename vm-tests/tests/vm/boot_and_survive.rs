@@ -7,10 +7,6 @@ use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
-use std::time::Duration;
-
-/// After all daemons were killed under a guest: their restart, elections, and the client's retries.
-const RECOVERY_LIMIT: Duration = Duration::from_secs(60);
 
 #[test]
 fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
@@ -22,7 +18,7 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
 
     let backend = cluster.serve("vm1")?;
     let mut vm = Vm::boot("boot-and-survive-1", &QemuDisk::of(&backend))?;
-    assert!(vm.console().has_heard("SYSLINUX") && vm.console().has_heard(DATA_MARKER));
+    assert!(vm.console().contains("SYSLINUX") && vm.console().contains(DATA_MARKER));
     let first = write_file(&mut vm, "first")?;
     vm.reboot()?;
     ensure!(
@@ -32,7 +28,7 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
 
     // Every daemon dies while the guest writes; the guest waits and notices no error.
     vm.spawn("dd if=/dev/urandom of=/mnt/flight bs=4k count=1500 oflag=direct conv=fsync; echo $? >/tmp/flight")?;
-    vm.wait_until("test -s /mnt/flight", RECOVERY_LIMIT)?;
+    vm.wait_until("test -s /mnt/flight")?;
     cluster.kill_all()?;
     ensure!(
         vm.run("test -e /tmp/flight")?.code == 1,
@@ -42,9 +38,9 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     // The limit is for each MiB, because a busy machine may need longer for all of them.
     for kib in (1024..6000).step_by(1024) {
         let grown = format!("test -s /tmp/flight || test $(du -k /mnt/flight | cut -f1) -ge {kib}");
-        vm.wait_until(&grown, RECOVERY_LIMIT)?;
+        vm.wait_until(&grown)?;
     }
-    vm.wait_until("test -s /tmp/flight", RECOVERY_LIMIT)?;
+    vm.wait_until("test -s /tmp/flight")?;
     assert_eq!(
         vm.run_ok("cat /tmp/flight")?,
         "0",

@@ -3,27 +3,27 @@
 //! test is to blame.
 
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use ogee_testkit::process::is_alive;
 use ogee_testkit::vhost::VhostBackend;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{BOOT_MIB, DATA_MARKER, Image};
 use ogee_vm_tests::qemu::QemuDisk;
-use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
+use ogee_vm_tests::vm::Vm;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 #[test]
 fn a_guest_runs_commands_reboots_and_powers_off_on_a_vhost_user_disk() -> Result<()> {
-    let scratch = places::scratch()?;
+    let scratch = paths::scratch()?;
     let file = scratch.path().join("disk.raw");
     let socket = scratch.path().join("disk.sock");
     Image::golden()?.copy_raw(&file)?;
     let backend =
         VhostBackend::storage_daemon("selftest-qsd", &file, &socket, ogee_vm_tests::qemu::CPUS)?;
     let mut vm = Vm::boot("selftest-vhost", &QemuDisk::of(&backend))?;
-    assert!(vm.console().has_heard(DATA_MARKER));
-    assert!(vm.console().has_heard("SYSLINUX"), "the guest did not come through the boot loader");
+    assert!(vm.console().contains(DATA_MARKER));
+    assert!(vm.console().contains("SYSLINUX"), "the guest did not come through the boot loader");
     assert_eq!(vm.qmp()?.status()?, "running");
 
     // Exit codes, both output streams, quotes, and output that does not end its line.
@@ -45,7 +45,7 @@ fn a_guest_runs_commands_reboots_and_powers_off_on_a_vhost_user_disk() -> Result
 
 #[test]
 fn a_guest_waits_for_its_back_end_and_goes_on() -> Result<()> {
-    let scratch = places::scratch()?;
+    let scratch = paths::scratch()?;
     let file = scratch.path().join("disk.raw");
     let socket = scratch.path().join("disk.sock");
     Image::golden()?.copy_raw(&file)?;
@@ -83,7 +83,7 @@ fn a_guest_waits_for_its_back_end_and_goes_on() -> Result<()> {
 
 #[test]
 fn the_image_boots_from_a_plain_file_and_not_after_its_boot_area_is_wiped() -> Result<()> {
-    let scratch = places::scratch()?;
+    let scratch = paths::scratch()?;
     let file = scratch.path().join("disk.raw");
     let image = Image::golden()?;
     image.copy_raw(&file)?;
@@ -91,7 +91,7 @@ fn the_image_boots_from_a_plain_file_and_not_after_its_boot_area_is_wiped() -> R
     let mut vm = Vm::boot("selftest-raw", &QemuDisk::Raw(file))?;
     vm.run_ok(&format!("dd if=/dev/zero of=/dev/vda bs=1M count={BOOT_MIB} conv=fsync 2>&1"))?;
     vm.type_keys("reboot -f\n")?;
-    vm.expect("No bootable device", BOOT_LIMIT)?;
+    vm.expect("No bootable device")?;
     let pid = vm.pid();
     drop(vm);
     ensure!(!is_alive(pid), "QEMU outlived the guest that was dropped");

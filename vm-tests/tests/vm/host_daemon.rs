@@ -3,14 +3,12 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::vhost::{Readiness, VhostBackend};
+use ogee_testkit::wait;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{self, Libvirt};
 use std::path::Path;
-use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(60);
 /// As it is installed.
 const HOOK: &str = include_str!("../../../packaging/libvirt/ogee");
 
@@ -31,7 +29,7 @@ impl Host<'_> {
             &format!("{}-{}", self.name, self.starts),
             &binary()?,
             &control,
-            Readiness::Says,
+            Readiness::ReadyLine,
             |command| {
                 command
                     .env("OGEE_MDS", self.cluster.mds().join(","))
@@ -70,7 +68,7 @@ impl Host<'_> {
     }
 
     fn wait_given_back(&self, volume: &str) -> Result<()> {
-        wait_for(&format!("{volume} to be given back"), PATIENCE, || {
+        wait::for_value(&format!("{volume} to be given back"), || {
             Ok((!self.is_attached(volume)?).then_some(()))
         })
     }
@@ -104,7 +102,7 @@ fn ends_with_its_host(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vhost
     let daemon = host.daemon()?;
     host.wait_given_back("vm1")?;
     host.wait_given_back("team/data")?;
-    wait_for("an empty state file", PATIENCE, || {
+    wait::for_value("an empty state file", || {
         Ok((!std::fs::read_to_string(&state)?.contains("vm1")).then_some(()))
     })?;
     Ok(daemon)
@@ -168,7 +166,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     ensure!(host.plug(&["team/typo"]).is_err(), "a disk without a volume");
     host.plug(&["team/data"])?;
     let mut guest = libvirt.start_domain("one")?;
-    ensure!(guest.console().has_heard(DATA_MARKER), "the guest does not see its data");
+    ensure!(guest.console().contains(DATA_MARKER), "the guest does not see its data");
     ensure!(
         host.is_attached("vm1")? && host.is_attached("team/data")?,
         "a disk is served and not attached"
@@ -201,7 +199,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     ensure!(!host.is_attached("extra")?, "a refused disk stays attached");
     host.plug(&["extra"])?;
     ensure!(host.plug(&["extra"]).is_err() && host.is_attached("extra")?, "plugged in twice");
-    guest.wait_until("test -e /sys/block/vdc", PATIENCE)?;
+    guest.wait_until("test -e /sys/block/vdc")?;
     drop(guest);
     libvirt.destroy("one")?;
     for volume in ["vm1", "team/data", "extra"] {

@@ -5,9 +5,9 @@
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use ogee_testkit::process::{kill_now, tied};
+use ogee_testkit::wait;
 use ogee_vm_tests::image::{Image, READY_MARKER};
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::qemu::{Accelerator, Qemu};
@@ -22,8 +22,6 @@ use std::time::Duration;
 const SLOWER: Duration = Duration::from_secs(25);
 /// How long the repository is away.
 const OUTAGE: Duration = Duration::from_secs(30);
-/// For the guest to read its boot disk, and for the hydrate task.
-const LIMIT: Duration = Duration::from_secs(180);
 
 fn text(path: &Path) -> Result<&str> {
     path.to_str().context("a path that is no text")
@@ -63,7 +61,7 @@ fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
 fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let image = Image::golden()?;
     // Removed when the guard is dropped.
-    let folder = places::scratch_folder()?;
+    let folder = paths::scratch_folder()?;
     let _guard = ogee_testkit::reaper::Reaper::of_folder(&folder)?;
     let repo = folder.join("repo");
     let away = folder.join("away");
@@ -130,11 +128,11 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
         "all of the disk was read without the repository"
     );
     std::fs::rename(&away, &repo).context("bring the repository back")?;
-    vm.wait_until("test -e /tmp/read", LIMIT)?;
+    vm.wait_until("test -e /tmp/read")?;
     assert_eq!(vm.disk_errors()?, "");
 
     // The volume is filled under the guest, and needs the repository no more.
-    let log = std::fs::File::create(places::logs()?.join("lazy-restore-snapclone.log"))
+    let log = std::fs::File::create(paths::logs()?.join("lazy-restore-snapclone.log"))
         .context("make a log")?;
     let mut snapclone = tied(binary()?);
     snapclone
@@ -152,7 +150,7 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
             .filter(|state| ["done", "failed", "cancelled"].contains(state))
             .map(str::to_owned))
     };
-    let ended = wait_for("the hydrate task", LIMIT, state);
+    let ended = wait::for_value("the hydrate task", state);
     kill_now(&mut snapclone);
     ensure!(ended? == "done", "the hydrate task failed: {}", cluster.ok(&["task", "show", &task])?);
     vm.reboot()?;

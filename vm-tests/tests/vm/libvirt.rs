@@ -4,16 +4,12 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::vhost::VhostBackend;
+use ogee_testkit::wait;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
 use ogee_vm_tests::libvirt::{self, Libvirt};
 use ogee_vm_tests::shell::Shell;
-use std::time::Duration;
 
-/// For what the guest notices by itself: a disk that comes, grows or goes; IO that goes on after a
-/// daemon's restart.
-const PATIENCE: Duration = Duration::from_secs(120);
 /// Writes in the guest until told to stop: rounds that were durable, and any that failed.
 const WRITER: &str = "while test ! -e /tmp/stop; do dd if=/dev/urandom of=/mnt/flight bs=4k count=20 oflag=direct conv=fsync \
     && echo >>/tmp/rounds || echo >>/tmp/bad; done; touch /tmp/over";
@@ -78,7 +74,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
         .xml(&cluster, &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?;
     libvirt.define("vm1", &domain)?;
     let mut guest = libvirt.start_domain("vm1")?;
-    ensure!(guest.console().has_heard(DATA_MARKER), "the guest does not see its data");
+    ensure!(guest.console().contains(DATA_MARKER), "the guest does not see its data");
 
     guest.run_ok("echo written >/mnt/note && sync")?;
     libvirt.virsh(&["reset", "vm1"])?;
@@ -120,7 +116,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     more_rounds(&mut guest)?;
     page_survives(&mut guest, 1, "after the daemons died")?;
     guest.run_ok("touch /tmp/stop")?;
-    guest.wait_until("test -e /tmp/over", PATIENCE)?;
+    guest.wait_until("test -e /tmp/over")?;
     ensure!(
         guest.run_ok("test ! -e /tmp/bad; echo $?")? == "0",
         "a write failed when the daemons died"
@@ -128,8 +124,8 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     ensure!(guest.disk_errors()?.is_empty(), "{}", guest.disk_errors()?);
 
     libvirt.virsh(&["detach-device", "vm1", &element, "--live", "--config"])?;
-    guest.wait_until("test ! -e /sys/block/vdb", PATIENCE)?;
-    wait_for("libvirt's disk to go", PATIENCE, || {
+    guest.wait_until("test ! -e /sys/block/vdb")?;
+    wait::for_value("libvirt's disk to go", || {
         Ok((!libvirt.virsh(&["domblklist", "vm1"])?.contains("vdb")).then_some(()))
     })?;
     data.stop()?;
@@ -148,10 +144,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
 
 /// Waits until the guest sees its second disk with that many sectors.
 fn sees_sectors(guest: &mut Shell, sectors: u64) -> Result<()> {
-    guest.wait_until(
-        &format!("test \"$(cat /sys/block/vdb/size 2>/dev/null)\" = {sectors}"),
-        PATIENCE,
-    )
+    guest.wait_until(&format!("test \"$(cat /sys/block/vdb/size 2>/dev/null)\" = {sectors}"))
 }
 
 /// Writes a page of the second disk, durably, and reads it back from the disk.
@@ -170,7 +163,7 @@ fn page_survives(guest: &mut Shell, page: u64, text: &str) -> Result<()> {
 /// Waits until the writer has made two rounds from now on: one that began now.
 fn more_rounds(guest: &mut Shell) -> Result<()> {
     let before: u64 = guest.run_ok("cat /tmp/rounds 2>/dev/null | wc -l")?.parse()?;
-    guest.wait_until(&format!("test $(cat /tmp/rounds | wc -l) -ge {}", before + 2), PATIENCE)
+    guest.wait_until(&format!("test $(cat /tmp/rounds | wc -l) -ge {}", before + 2))
 }
 
 /// Reads pages of the volume `data` without any guest.

@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::binary;
-use ogee_testkit::places;
+use ogee_testkit::paths;
 use ogee_vm_tests::appliance::{Appliance, MOUNT};
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
@@ -14,10 +14,7 @@ use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use serde_json::Value;
 use std::path::Path;
-use std::time::Duration;
 
-/// Everything is translated, and a whole cluster runs in the guest.
-const PATIENCE: Duration = Duration::from_secs(300);
 /// Each may cost [`RESEND`].
 const KILLS: u32 = 2;
 /// When the kernel sends a request again: longer than any takes here, as a shorter time would keep
@@ -32,7 +29,7 @@ struct Guest(Vm);
 impl Guest {
     /// Runs `ogee`, which must succeed, and gives what it printed.
     fn ogee(&mut self, arguments: &str) -> Result<String> {
-        let done = self.0.run_within(&format!("ogee {arguments}"), PATIENCE)?;
+        let done = self.0.run(&format!("ogee {arguments}"))?;
         ensure!(done.code == 0, "ogee {arguments} ended with {}: {}", done.code, done.output);
         Ok(done.output.trim().to_owned())
     }
@@ -46,7 +43,7 @@ impl Guest {
 
     /// Runs `ogee`, which must refuse with this exit code and one line, and gives that.
     fn refused(&mut self, arguments: &str, code: i32) -> Result<String> {
-        let done = self.0.run_within(&format!("ogee {arguments}"), PATIENCE)?;
+        let done = self.0.run(&format!("ogee {arguments}"))?;
         ensure!(
             done.code == code && done.output.trim().lines().count() == 1,
             "ogee {arguments}: {done:?}"
@@ -55,7 +52,7 @@ impl Guest {
     }
 
     fn unmount(&mut self) -> Result<()> {
-        let done = self.0.run_within("umount /mnt", PATIENCE)?;
+        let done = self.0.run("umount /mnt")?;
         ensure!(done.code == 0, "{done:?}");
         Ok(())
     }
@@ -69,7 +66,7 @@ impl Guest {
 
     /// Waits until the mapping is whole, with another server than `before`.
     fn until_mapped(&mut self, before: Option<u64>) -> Result<Value> {
-        ogee_testkit::deadline::wait_for("all connections are there", PATIENCE, || {
+        ogee_testkit::wait::for_value("all connections are there", || {
             let now = self.mapping()?;
             let is_whole =
                 now["state"] == "mapped" && now["live_connections"] == now["connections"];
@@ -94,7 +91,7 @@ fn boot(folder: &Path) -> Result<Guest> {
 #[test]
 fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_the_table()
 -> Result<()> {
-    let scratch = places::scratch()?;
+    let scratch = paths::scratch()?;
     let mut guest = boot(scratch.path())?;
     let said = guest.refused("nbd map disk --mds 127.0.0.1:1", 1)?;
     ensure!(said.contains("modprobe nbd"), "{said}");
@@ -116,8 +113,7 @@ fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_t
     );
     let seen = guest.0.run_ok("cat /sys/block/nbd0/size /sys/block/nbd0/backend")?;
     ensure!(seen == "131072\nogee:disk", "{seen}");
-    let made =
-        guest.0.run_within("mkfs.ext4 -q /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt", PATIENCE)?;
+    let made = guest.0.run("mkfs.ext4 -q /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt")?;
     ensure!(made.code == 0, "{made:?}");
     let said = guest.refused("nbd unmap disk", 4)?;
     ensure!(said.contains("mounted on /mnt"), "{said}");
@@ -154,7 +150,7 @@ fn rolled_back_under_the_device(guest: &mut Guest) -> Result<()> {
     let server = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
     guest.ogee("rollback disk@good --detach")?;
     guest.0.run_ok(&format!("kill -KILL {server}"))?;
-    guest.0.wait_until("grep -q 'nbd unmap disk --force' /run/ogee/nbd/*.log", PATIENCE)?;
+    guest.0.wait_until("grep -q 'nbd unmap disk --force' /run/ogee/nbd/*.log")?;
     guest.ogee("nbd unmap disk --force")?;
     guest.ogee("nbd map disk")?;
     guest.ogee("nbd unmap disk").map(drop)
@@ -166,26 +162,24 @@ fn under_kills(guest: &mut Guest) -> Result<Hammer> {
     let hammer = Hammer::start(&mut guest.0, "nbd-map")?;
     guest.0.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
     guest.0.spawn("sh /tmp/flood.sh 1")?;
-    guest.0.wait_until("test -f /tmp/flood.0", PATIENCE)?;
+    guest.0.wait_until("test -f /tmp/flood.0")?;
     for kill in 0..=KILLS {
         let before = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
         let signal = if kill == KILLS { "TERM" } else { "KILL" };
         guest.0.run_ok(&format!("kill -{signal} {before}"))?;
         guest.until_mapped(Some(before)).with_context(|| format!("after kill {kill}"))?;
-        hammer
-            .goes_on_within(&mut guest.0, PATIENCE)
-            .with_context(|| format!("after kill {kill}"))?;
+        hammer.goes_on(&mut guest.0).with_context(|| format!("after kill {kill}"))?;
     }
     let keeper = guest.mapping()?["keeper_pid"].as_u64().context("a keeper runs")?;
     guest.0.run_ok(&format!("kill -KILL {keeper}"))?;
-    hammer.goes_on_within(&mut guest.0, PATIENCE).context("without a keeper")?;
+    hammer.goes_on(&mut guest.0).context("without a keeper")?;
     let left = guest.mapping()?;
     ensure!(left["state"] == "unattended", "{left}");
     guest.says(&format!("nbd map disk {RESEND}"), "/dev/nbd0").context("the same device")?;
     guest.until_mapped(None)?;
-    hammer.goes_on_within(&mut guest.0, PATIENCE).context("with a new keeper")?;
+    hammer.goes_on(&mut guest.0).context("with a new keeper")?;
     guest.0.run_ok("touch /tmp/flood.stop")?;
-    guest.0.wait_until("test -f /tmp/flood.over.0", PATIENCE)?;
+    guest.0.wait_until("test -f /tmp/flood.over.0")?;
     let bad = guest.0.run("cat /tmp/flood.bad")?;
     ensure!(bad.code != 0, "{}", bad.output);
     let rounds = guest.0.run_ok("cat /tmp/flood.0")?;

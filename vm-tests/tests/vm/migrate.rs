@@ -6,7 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::migrate::{Migration, move_guest, wait_running};
@@ -14,10 +14,7 @@ use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 use serde_json::json;
 use std::path::PathBuf;
-use std::time::Duration;
 
-/// A test waits at most this long for something that must happen.
-const PATIENCE: Duration = Duration::from_secs(120);
 /// Slow enough that a migration of the guest's memory is not over before it is interfered with.
 const SLOW: u64 = 4 << 20;
 const INCOMING: [&str; 1] = ["--incoming"];
@@ -49,7 +46,7 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
     let hammer = Hammer::start(&mut vm, "migrate")?;
     vm.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
     vm.spawn("sh /tmp/flood.sh 3")?;
-    vm.wait_until("test -f /tmp/flood.0 -a -f /tmp/flood.1 -a -f /tmp/flood.2", PATIENCE)?;
+    vm.wait_until("test -f /tmp/flood.0 -a -f /tmp/flood.1 -a -f /tmp/flood.2")?;
     let mut stopped = Vec::new();
     for turn in 1..=moves {
         let next = cluster.serve_with("vm1", &socket(&cluster, turn), &INCOMING)?;
@@ -64,10 +61,7 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
         backend = next;
     }
     vm.run_ok("touch /tmp/flood.stop")?;
-    vm.wait_until(
-        "test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2",
-        PATIENCE,
-    )?;
+    vm.wait_until("test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2")?;
     ensure!(vm.run("cat /tmp/flood.bad")?.code != 0, "{}", vm.run("cat /tmp/flood.bad")?.output);
     let rounds = vm.run_ok("cat /tmp/flood.0 /tmp/flood.1 /tmp/flood.2")?;
     let longest = hammer.finish(&mut vm)?;
@@ -106,7 +100,7 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     unwanted.kill();
     hammer.goes_on(&mut vm).context("after a migration that was cancelled")?;
     ensure!(
-        !daemon.output().has_heard("volume attached"),
+        !daemon.output().contains("volume attached"),
         "the volume was taken by a migration that failed"
     );
 
@@ -120,7 +114,7 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     hammer.goes_on(&mut vm).context("stopped and continued without an MDS")?;
     let mut there = Vm::start_incoming("migrate-fails-3", &QemuDisk::of(&daemon))?;
     move_guest(&mut vm, &mut there, &stream)?;
-    ensure!(!daemon.output().has_heard("volume attached"), "attached without an MDS");
+    ensure!(!daemon.output().contains("volume attached"), "attached without an MDS");
     cluster.revive()?;
     hammer.goes_on(&mut there).context("with the MDS again")?;
 
@@ -128,10 +122,10 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     // and must not be served.
     source_daemon.kill();
     let stale = cluster.serve_with("vm1", &socket(&cluster, 0), &INCOMING)?;
-    wait_for("the stopped source to be refused", PATIENCE, || {
-        Ok(stale.output().has_heard("is not attached").then_some(()))
+    wait::for_value("the stopped source to be refused", || {
+        Ok(stale.output().contains("is not attached").then_some(()))
     })?;
-    ensure!(!stale.output().has_heard("volume attached"), "a stopped source took the volume back");
+    ensure!(!stale.output().contains("volume attached"), "a stopped source took the volume back");
     hammer.goes_on(&mut there).context("with the source's daemon back")?;
 
     // The destination's daemon dies and is stopped under its guest, and the next one goes on.

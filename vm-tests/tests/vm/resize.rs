@@ -6,10 +6,6 @@ use ogee_testkit::cluster::Cluster;
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
-use std::time::Duration;
-
-/// From `ogee volume resize` to the guest's new size; far more than the message takes.
-const SEEN_LIMIT: Duration = Duration::from_secs(20);
 
 #[test]
 fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
@@ -24,7 +20,7 @@ fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
         let before: u64 = vm.run_ok("cat /sys/block/vda/size")?.parse()?;
         ensure!(before < sectors, "the disk has {before} sectors already");
         cluster.ok(&["volume", "resize", "vm1", "--size", &format!("{gib}G")])?;
-        vm.wait_until(&format!("test $(cat /sys/block/vda/size) = {sectors}"), SEEN_LIMIT)?;
+        vm.wait_until(&format!("test $(cat /sys/block/vda/size) = {sectors}"))?;
         let last = sectors / 8 - 1;
         vm.run_ok(&format!("echo at {gib} GiB >/tmp/page; dd if=/tmp/page of=/dev/vda bs=4k seek={last} conv=sync,fsync 2>&1"))?;
         vm.run_ok("echo 3 >/proc/sys/vm/drop_caches")?;

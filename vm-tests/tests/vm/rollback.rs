@@ -4,12 +4,10 @@
 use anyhow::{Result, ensure};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
 use ogee_vm_tests::qemu::QemuDisk;
-use ogee_vm_tests::vm::{BOOT_LIMIT, Vm};
-
-use crate::vhost_killed::PATIENCE;
+use ogee_vm_tests::vm::Vm;
 
 #[test]
 fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
@@ -27,7 +25,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     vm.run_ok("echo late >/mnt/after && sync")?;
     vm.run_ok(&format!("dd if=/dev/zero of=/dev/vda bs=1M count={BOOT_MIB} conv=fsync 2>&1"))?;
     vm.type_keys("reboot -f\n")?;
-    vm.expect("No bootable device", BOOT_LIMIT)?;
+    vm.expect("No bootable device")?;
     vm.quit()?;
     backend.stop()?;
     ensure!(
@@ -78,8 +76,8 @@ fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
 
     let backend = cluster.serve_on("vm1", &socket)?;
     vm.type_keys("echo stale >/mnt/after; sync; echo written\n")?;
-    wait_for("the guest to be refused", PATIENCE, || {
-        Ok(backend.output().has_heard("boot it again").then_some(()))
+    wait::for_value("the guest to be refused", || {
+        Ok(backend.output().contains("boot it again").then_some(()))
     })?;
     ensure!(cluster.checksum("vm1")? == good, "a guest wrote what it remembered over the snapshot");
     vm.kill();

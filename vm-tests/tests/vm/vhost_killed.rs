@@ -11,6 +11,7 @@
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::wait::WATCHDOG;
 use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::qemu::QemuDisk;
@@ -25,12 +26,10 @@ use std::time::Duration;
 use vhost::vhost_user::Frontend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
 
-#[allow(dead_code, reason = "a part of it is used here")]
-use crate::driver;
 use driver::{EVENT_IDX, Guest, Inflight, Ring, VERSION_1, WRITE};
+#[allow(dead_code, reason = "a part of it is used here")]
+use ogee_testkit::driver;
 
-/// A test waits at most this long for something that must happen.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// From a kill to the last answer of what was in flight, in the median: the start of a daemon on a
 /// busy machine, and less than the 5 s after which the MDS gives up a client that nobody follows.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
@@ -192,7 +191,7 @@ impl<'a> Recorder<'a> {
     }
 
     fn drain(&mut self) -> Result<()> {
-        let deadline = clock::now() + PATIENCE;
+        let deadline = clock::now() + WATCHDOG;
         while self.in_flight() > 0 {
             ensure!(
                 clock::now() < deadline,
@@ -328,7 +327,7 @@ impl Load {
     /// Waits for some more answers.
     fn goes_on(&self) -> Result<()> {
         let from = self.answered.load(Ordering::SeqCst);
-        let deadline = clock::now() + PATIENCE;
+        let deadline = clock::now() + WATCHDOG;
         while self.answered.load(Ordering::SeqCst) < from + 200 {
             ensure!(
                 clock::now() < deadline && !self.end.load(Ordering::SeqCst),
@@ -407,7 +406,7 @@ fn every_request_is_answered_once_and_in_effect_once_over_upgrades_without_a_rec
             load.goes_on()?;
             pauses.push(load.longest());
             resubmitted +=
-                u32::from(backend.output().has_heard("requests in flight submitted again"));
+                u32::from(backend.output().contains("requests in flight submitted again"));
             load.goes_on()?;
             // As much time without an upgrade, to tell what the cluster and the disk below it do by
             // themselves.
@@ -456,7 +455,7 @@ fn frame(version: u16, kind: u16, body: &[u8]) -> Result<Vec<u8>> {
 
 /// What the daemon answers to a visitor: kind and first byte of the body.
 fn answer(stream: &mut UnixStream) -> Result<(u16, u8)> {
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(WATCHDOG))?;
     let mut header = [0; 16];
     stream.read_exact(&mut header)?;
     let mut body = vec![0; usize::from(u16::from_le_bytes([header[8], header[9]]))];
@@ -543,7 +542,7 @@ fn a_verifying_guest_sees_no_error_over_kills_of_the_daemon() -> Result<()> {
     let hammer = Hammer::start(&mut vm, "vhost-killed")?;
     vm.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
     vm.spawn("sh /tmp/flood.sh 3")?;
-    vm.wait_until("test -f /tmp/flood.0 -a -f /tmp/flood.1 -a -f /tmp/flood.2", PATIENCE)?;
+    vm.wait_until("test -f /tmp/flood.0 -a -f /tmp/flood.1 -a -f /tmp/flood.2")?;
     let mut resubmitted = 0;
     // The guest computes most of the time: more kills until one has met a request.
     for kill in 0..kills * 6 {
@@ -553,14 +552,11 @@ fn a_verifying_guest_sees_no_error_over_kills_of_the_daemon() -> Result<()> {
         backend.kill();
         backend = cluster.serve_on("vm1", &socket).with_context(|| format!("after kill {kill}"))?;
         hammer.goes_on(&mut vm)?;
-        resubmitted += u32::from(backend.output().has_heard("requests in flight submitted again"));
+        resubmitted += u32::from(backend.output().contains("requests in flight submitted again"));
     }
     ensure!(resubmitted > 0, "no kill met a request in flight: nothing was tested");
     vm.run_ok("touch /tmp/flood.stop")?;
-    vm.wait_until(
-        "test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2",
-        PATIENCE,
-    )?;
+    vm.wait_until("test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2")?;
     let rounds = vm.run_ok("cat /tmp/flood.0 /tmp/flood.1 /tmp/flood.2")?;
     ensure!(vm.run("cat /tmp/flood.bad")?.code != 0, "{}", vm.run("cat /tmp/flood.bad")?.output);
     let longest = hammer.finish(&mut vm)?;
@@ -589,7 +585,7 @@ fn a_verifying_guest_sees_no_error_over_upgrades() -> Result<()> {
             .with_context(|| format!("upgrade {upgrade}"))?;
         std::mem::replace(&mut backend, next).handed_over()?;
         hammer.goes_on(&mut vm)?;
-        ensure!(!backend.output().has_heard("front end left"), "QEMU has connected anew");
+        ensure!(!backend.output().contains("front end left"), "QEMU has connected anew");
     }
     let longest = hammer.finish(&mut vm)?;
     eprintln!("{upgrades} upgrades under a guest: longest round {longest:?}");

@@ -13,9 +13,8 @@ use crate::load::RANDWRITE_D32;
 use crate::row::Run;
 use crate::system::Point;
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::{id_of, wait_whole};
-use std::time::Duration;
+use ogee_testkit::corrupt::{id_of, wait_rebuilt};
+use ogee_testkit::wait;
 
 /// Nothing beside the writes.
 pub(super) const PLAIN: &str = "scale-rebuild-plain";
@@ -27,8 +26,6 @@ const VOLUME: &str = "rebuild";
 /// What is copied beside it: bytes.
 const BULK: u64 = 3 << 30;
 const VICTIM: u64 = 4;
-/// For the first replica to be on its way.
-const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
 /// Replicas that are being rebuilt or wait for it, and whether any is on its way.
 fn moves(bed: &Bed) -> Result<(u64, bool)> {
@@ -61,13 +58,13 @@ fn run(bed: &mut Bed, settings: &Settings, point: &Point, seed: u64) -> Result<R
     let cluster = bed.cluster()?;
     let victim = id_of(cluster, VICTIM)?.to_string();
     cluster.ok(&["cluster", "out", &victim])?;
-    wait_for("the rebuild to begin", BEGIN_LIMIT, || Ok(moves(bed)?.1.then_some(())))?;
+    wait::for_value("the rebuild to begin", || Ok(moves(bed)?.1.then_some(())))?;
     let mut run = bed.bench(&settings, &point.load, seed, &volumes)?;
     let (left, _) = moves(bed)?;
     ensure!(left > 0, "the rebuild was over before the load");
     run.figures.insert(MOVES_LEFT.to_owned(), left as f64);
     // For another try.
     cluster.ok(&["cluster", "in", &victim])?;
-    wait_whole(cluster)?;
+    wait_rebuilt(cluster)?;
     Ok(run)
 }

@@ -12,9 +12,9 @@ use crate::row::Run;
 use crate::system::Point;
 use anyhow::{Context, Result};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::flips::id_of;
+use ogee_testkit::corrupt::id_of;
 use ogee_testkit::load::Load;
-use ogee_testkit::stall::{Strike, longest};
+use ogee_testkit::stall::{Fault, longest};
 use std::time::Duration;
 
 pub(super) const FOLLOWER: &str = "scale-stalls-follower-killed";
@@ -41,14 +41,14 @@ fn victim(cluster: &Cluster, leads: bool) -> Result<String> {
     anyhow::bail!("nobody leads {copysets}")
 }
 
-async fn strike(cluster: &mut Cluster, volume: &str, system: &str, seed: u64) -> Result<Duration> {
+async fn fault(cluster: &mut Cluster, volume: &str, system: &str, seed: u64) -> Result<Duration> {
     let (_sdk, volume) = attach(cluster, volume).await?;
     let load = Load::new(VOLUME_BYTES, WORKERS, seed);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 500).await?;
     let victim = victim(cluster, system != FOLLOWER)?;
-    let strike = if system == HANG { Strike::Stopped(HANG_FOR) } else { Strike::Killed };
-    let longest = longest(cluster, &victim, strike, (&load, &running)).await?;
+    let fault = if system == HANG { Fault::Stopped(HANG_FOR) } else { Fault::Killed };
+    let longest = longest(cluster, &victim, fault, (&load, &running)).await?;
     running.finish().await?;
     load.verify(&volume).await?;
     volume.detach().await?;
@@ -70,7 +70,7 @@ fn run(bed: &mut Bed, _: &Settings, point: &Point, seed: u64) -> Result<Run> {
     let volume = format!("{VOLUME}-{}", bed.named);
     let cluster = bed.cluster_mut()?;
     cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
-    let longest = runtime()?.block_on(strike(cluster, &volume, point.system, seed))?.as_secs_f64();
+    let longest = runtime()?.block_on(fault(cluster, &volume, point.system, seed))?.as_secs_f64();
     let figures = [(LONGEST_S.to_owned(), longest)].into();
     Ok(Run { max_us: longest * 1e6, figures, ..Run::default() })
 }

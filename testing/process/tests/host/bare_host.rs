@@ -4,12 +4,9 @@
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::nbd::{NbdServer, client_within, script};
+use ogee_testkit::nbd::{NbdServer, client, script};
 use std::path::Path;
-use std::time::Duration;
 
-/// For one file system: some seconds on a quiet machine.
-const LIMIT: Duration = Duration::from_secs(600);
 /// How nbdfuse says that it met its own race.
 const NBDFUSE_FAULT: &str = "completion->thread->in_flight >= 1";
 
@@ -35,7 +32,7 @@ fn file_system(cluster: &Cluster, kind: &str, uri: &str, certificates: &str) -> 
     let mut tries = 3;
     let said = loop {
         tries -= 1;
-        match client_within(LIMIT, "bash", &arguments) {
+        match client("bash", &arguments) {
             // nbdfuse 1.14 counts a request that is answered before it was counted, and ends: its
             // fault, seen on a busy machine.
             Err(error) if tries > 0 && format!("{error:#}").contains(NBDFUSE_FAULT) => {

@@ -5,16 +5,13 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::nbd::{NbdServer, client, script};
+use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const MIB: usize = 1 << 20;
-/// For a line of the server's log.
-const LOG_LIMIT: Duration = Duration::from_secs(60);
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("scratch paths are plain")
@@ -194,13 +191,13 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
         "TLS handshake: ",
         "the client began no TLS, which is demanded here",
     ] {
-        wait_for(&format!("{reason:?} in the log"), LOG_LIMIT, || {
+        wait::for_value(&format!("{reason:?} in the log"), || {
             Ok(server.output().text().contains(reason).then_some(()))
         })?;
     }
     // Three strangers and one that knows nothing of TLS; what was sent behind STARTTLS counts as
     // one or the other.
-    wait_for("failures by stage", LOG_LIMIT, || {
+    wait::for_value("failures by stage", || {
         let page = server.metrics()?;
         let failed = |stage: &str| {
             figure(&page, &format!("ogee_nbd_connections_failed_total{{stage=\"{stage}\"}}"))

@@ -10,8 +10,8 @@ use ogee_client::{
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::nbd::client;
+use ogee_testkit::wait;
 use ogee_torture::replicas;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -151,7 +151,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
         large.write(at * PIECE as u64, piece.clone()).await?;
     }
     let written = fill(&large, SNAPPED * PIECE as u64, &piece).await?;
-    wait_for("the word of the full disk", LIMIT, || Ok((full(&cluster)? == 1).then_some(())))?;
+    wait::for_value("the word of the full disk", || Ok((full(&cluster)? == 1).then_some(())))?;
     for round in 2..=ROUNDS {
         overwrite(&kept, round).await?;
     }
@@ -161,7 +161,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     );
 
     cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
-    wait_for("space from a deleted snapshot", LIMIT, || Ok((full(&cluster)? == 0).then_some(())))?;
+    wait::for_value("space from a deleted snapshot", || Ok((full(&cluster)? == 0).then_some(())))?;
     patiently(&large, written, &piece).await?;
     let written = fill(&large, written + PIECE as u64, &piece).await?;
     for at in (0..written).step_by(PIECE) {
@@ -173,7 +173,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
 
     large.detach().await?;
     cluster.ok(&["volume", "rm", "large", "--now"])?;
-    wait_for("space from a deleted volume", LIMIT, || Ok((full(&cluster)? == 0).then_some(())))?;
+    wait::for_value("space from a deleted volume", || Ok((full(&cluster)? == 0).then_some(())))?;
     cluster.ok(&["volume", "create", "next", "--size", "64M"])?;
     let next = open(&sdk, "next").await?;
     for at in 0..64 {

@@ -7,9 +7,8 @@ use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::limits::SEGMENT_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use std::path::Path;
-use std::time::Duration;
 
 const SEGMENTS: u64 = 64;
 
@@ -69,7 +68,7 @@ async fn clone_and_rollback_cost_the_same_for_any_size() -> Result<()> {
     volume.detach().await?;
     cluster.ok(&["snapshot", "create", "big@s"])?;
     // A follower hears a moment later that the last write is committed, and applies it then.
-    let before = wait_for("the writes in all chunk files", Duration::from_secs(10), || {
+    let before = wait::for_value("the writes in all chunk files", || {
         let bytes = chunk_bytes(&cluster)?;
         Ok((bytes >= SEGMENTS * 3 * 4096).then_some(bytes))
     })?;

@@ -54,7 +54,7 @@ async fn acknowledged_writes_survive_the_death_of_every_process() -> Result<()> 
         cluster.kill_all()?;
         let client_dies = round % 3 == 2;
         if client_dies {
-            running.cut_off().await?;
+            running.abort().await?;
             drop(volume);
             let start = clock::now();
             cluster.revive()?;

@@ -7,16 +7,14 @@ use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_disk::fault_file::FAULTS_VARIABLE;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::{id_of, log_of};
+use ogee_testkit::corrupt::{id_of, log_of};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
+use ogee_testkit::wait;
 use ogee_torture::replicas;
-use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 const VICTIM: u64 = 2;
-const LIMIT: Duration = Duration::from_secs(60);
 /// What fails (`server/disk/src/fault_file.rs`), and what the process must say of it before it
 /// ends.
 const FAULTS: [(&str, &str); 4] = [
@@ -58,14 +56,14 @@ async fn a_failed_operation_takes_out_its_disk_only() -> Result<()> {
         // does not.
         cluster.kill(&name)?;
         cluster.revive_with(&[(FAULTS_VARIABLE, &plan.display().to_string())])?;
-        wait_for("the MDS to see it up", LIMIT, || {
+        wait::for_value("the MDS to see it up", || {
             Ok((state_of(&cluster, id)? == "up").then_some(()))
         })?;
         let pid = cluster.daemon(&name)?.pid;
         let before = log_of(&cluster, VICTIM)?.len();
         std::fs::write(plan.with_extension("new"), format!("{fault}\n"))?;
         std::fs::rename(plan.with_extension("new"), &plan)?;
-        wait_for(&format!("the end of the chunkserver after {fault:?}"), LIMIT, || {
+        wait::for_value(&format!("the end of the chunkserver after {fault:?}"), || {
             Ok((!is_alive(pid)).then_some(()))
         })?;
         std::fs::remove_file(&plan)?;
@@ -76,12 +74,12 @@ async fn a_failed_operation_takes_out_its_disk_only() -> Result<()> {
             "after {fault:?} {says:?} is not in what it says: {}",
             &log[before..]
         );
-        wait_for("the MDS to see it fail", LIMIT, || {
+        wait::for_value("the MDS to see it fail", || {
             Ok((state_of(&cluster, id)? != "up").then_some(()))
         })?;
         eprintln!("{fault}: longest operation {:?}", running.take_longest());
         cluster.revive()?;
-        wait_for("the MDS to see it up", LIMIT, || {
+        wait::for_value("the MDS to see it up", || {
             Ok((state_of(&cluster, id)? == "up").then_some(()))
         })?;
         load.goes_on(&running, 300).await?;

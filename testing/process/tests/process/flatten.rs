@@ -6,11 +6,10 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::load::Load;
+use ogee_testkit::wait;
 use ogee_torture::replicas;
 use serde_json::Value;
-use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 /// Slow enough to be struck in the middle.
@@ -39,7 +38,7 @@ fn progress(cluster: &Cluster) -> Result<(u64, u64)> {
 }
 
 pub(super) fn no_tasks(cluster: &Cluster) -> Result<()> {
-    wait_for("the end of all layer tasks", Duration::from_secs(60), || {
+    wait::for_value("the end of all layer tasks", || {
         let status: Value = cluster.json(&["status", "--json"])?;
         Ok((status["tasks"].as_u64().context("tasks")? == 0).then_some(()))
     })

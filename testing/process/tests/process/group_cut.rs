@@ -11,7 +11,7 @@ use ogee_common::clock;
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::gate::Gate;
+use ogee_testkit::proxy::Proxy;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -149,9 +149,9 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
     for name in ["db/data", "db/log"] {
         cluster.ok(&["volume", "create", name, "--size", &SIZE.to_string()])?;
     }
-    let gates = [Gate::before(mds.clone()).await?, Gate::before(mds.clone()).await?];
-    let of_data = connect(gates[0].addr.clone()).await?;
-    let of_log = connect(gates[1].addr.clone()).await?;
+    let proxies = [Proxy::start(mds.clone()).await?, Proxy::start(mds.clone()).await?];
+    let of_data = connect(proxies[0].addr.clone()).await?;
+    let of_log = connect(proxies[1].addr.clone()).await?;
     let data = open(&of_data, "db/data", OpenMode::ReadWrite { steal: false }).await?;
     let log = open(&of_log, "db/log", OpenMode::ReadWrite { steal: false }).await?;
     let counted = Arc::new(AtomicU64::new(0));
@@ -175,14 +175,14 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
     for round in 0..BYPASSED_ROUNDS {
         let name = format!("bypassed-{round}");
         let at = (round % 2) as usize;
-        gates[at].shut(true);
+        proxies[at].set_paused(true);
         let answer = take(&cluster, &name).await?;
         ensure!(holds(&answer)[at] == "bypassed" && holds(&answer)[1 - at] == "held", "{answer}");
         more(&counted, 20).await?;
-        gates[at].shut(false);
+        proxies[at].set_paused(false);
         names.push(name);
     }
-    gates.iter().for_each(|gate| gate.shut(true));
+    proxies.iter().for_each(|proxy| proxy.set_paused(true));
     let said = {
         let cluster = cluster.clone();
         tokio::task::spawn_blocking(move || {
@@ -191,7 +191,7 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         .await??
     };
     ensure!(said.contains("the clients of \"db/data\", \"db/log\" do not answer"), "{said}");
-    gates.iter().for_each(|gate| gate.shut(false));
+    proxies.iter().for_each(|proxy| proxy.set_paused(false));
     more(&counted, 20).await?;
     stop.store(true, Ordering::Relaxed);
     for writer in writers {

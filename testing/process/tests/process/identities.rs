@@ -6,19 +6,17 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::{data, wait_whole};
+use ogee_testkit::corrupt::{data, wait_rebuilt};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::{kill_now, tied, wait_exit};
+use ogee_testkit::wait;
 use ogee_torture::replicas;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// A chunkserver that the test starts by hand, as an operator would.
 struct ByHand {
@@ -45,14 +43,14 @@ impl ByHand {
 
     /// Waits until it says `text`.
     fn says(&self, text: &str) -> Result<()> {
-        wait_for(&format!("a chunkserver to say {text:?}"), LIMIT, || {
+        wait::for_value(&format!("a chunkserver to say {text:?}"), || {
             Ok(self.said()?.contains(text).then_some(()))
         })
     }
 
     /// Its last line, after it has ended by itself with an error.
     fn refusal(&mut self) -> Result<String> {
-        let status = wait_exit(&mut self.child, "the refused chunkserver", LIMIT)
+        let status = wait_exit(&mut self.child, "the refused chunkserver")
             .with_context(|| self.said().unwrap_or_default())?;
         ensure!(!status.success(), "it ended as if all were well: {}", self.said()?);
         Ok(self.said()?.lines().last().context("not a word")?.to_owned())
@@ -104,7 +102,7 @@ fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
 /// promised.
 fn wait_heard(cluster: &Cluster, id: u32) -> Result<()> {
     let since = ogee_common::clock::now();
-    wait_for("a heartbeat", LIMIT, || {
+    wait::for_value("a heartbeat", || {
         let asked = since.elapsed().as_millis();
         let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
         let server =
@@ -208,7 +206,7 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     copy(&disk, &old)?;
     cluster.revive()?;
     load.goes_on(&running, 500).await?;
-    let id = u32::try_from(ogee_testkit::flips::id_of(&cluster, 2)?)?;
+    let id = u32::try_from(ogee_testkit::corrupt::id_of(&cluster, 2)?)?;
     let before = replicas_on(&sdk, id).await?;
 
     wait_heard(&cluster, id)?;
@@ -216,7 +214,7 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     copy(&old, &disk)?;
     cluster.revive()?;
     load.goes_on(&running, 200).await?;
-    wait_whole(&cluster)?;
+    wait_rebuilt(&cluster)?;
     let after = replicas_on(&sdk, id).await?;
     ensure!(
         after.is_disjoint(&before) && after.len() == before.len(),
@@ -262,7 +260,7 @@ fn when_all_disks_are_older_copies_one_word_brings_them_back() -> Result<()> {
         server.says("chunkserver serves")?;
         accepted.push(server);
     }
-    wait_whole(&cluster)?;
+    wait_rebuilt(&cluster)?;
     ensure!(cluster.checksum("disk")? == old, "it is not what the copies held");
     drop(accepted);
     cluster.revive()?;
@@ -297,10 +295,10 @@ fn a_disk_that_knows_more_than_the_accepted_copies_takes_over_their_content() ->
 
     let third = ByHand::start(&config_of(&cluster, 3), &[])?;
     third.says("chunkserver serves")?;
-    wait_whole(&cluster)?;
+    wait_rebuilt(&cluster)?;
     drop((accepted, third));
     cluster.revive()?;
-    wait_whole(&cluster)?;
+    wait_rebuilt(&cluster)?;
     // Without each of them in turn, so that the third one leads as well.
     for n in 1..=3 {
         cluster.kill(&format!("cs-{n}"))?;
@@ -309,7 +307,7 @@ fn a_disk_that_knows_more_than_the_accepted_copies_takes_over_their_content() ->
             "without chunkserver {n} the content is another one"
         );
         cluster.revive()?;
-        wait_whole(&cluster)?;
+        wait_rebuilt(&cluster)?;
     }
     cluster.shut_down()
 }

@@ -6,9 +6,9 @@ use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
+use ogee_testkit::wait;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,8 +16,6 @@ use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 const WORKERS: usize = 4;
-/// For everything to move; on a quiet machine it takes seconds.
-const REBUILD_MAX: Duration = Duration::from_secs(180);
 
 fn data(cluster: &Cluster, daemon: &str) -> Result<PathBuf> {
     let log = &cluster.daemon(daemon)?.log;
@@ -62,9 +60,9 @@ fn leads(cluster: &Cluster) -> Result<Vec<u64>> {
 
 /// Waits until nothing is left to move and nobody is on `gone`; what the rest of the cluster looks
 /// like then is checked.
-fn wait_whole(cluster: &Cluster, gone: u64) -> Result<Duration> {
+fn wait_rebuilt(cluster: &Cluster, gone: u64) -> Result<Duration> {
     let start = clock::now();
-    wait_for("the rebuild", REBUILD_MAX, || {
+    wait::for_value("the rebuild", || {
         let status = cluster.json(&["status", "--json"])?;
         let left = status["moves"].as_u64().context("moves")?
             + status["moves_waiting"].as_u64().context("waiting")?;
@@ -80,7 +78,7 @@ fn wait_whole(cluster: &Cluster, gone: u64) -> Result<Duration> {
 /// Waits until every disk has its share of replicas.
 fn wait_balanced(cluster: &Cluster) -> Result<Duration> {
     let start = clock::now();
-    wait_for("the balance of replicas", REBUILD_MAX, || {
+    wait::for_value("the balance of replicas", || {
         let balance = cluster.json(&["cluster", "rebalance", "--json"])?;
         let shares: Option<Vec<u64>> = balance["disks"]
             .as_array()
@@ -146,12 +144,12 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     let lost = id_of(&cluster, "cs-2")?;
     let pid = cluster.daemon("cs-2")?.pid;
     std::fs::remove_dir_all(data(&cluster, "cs-2")?)?;
-    wait_for("the end of a chunkserver without a disk", Duration::from_secs(30), || {
+    wait::for_value("the end of a chunkserver without a disk", || {
         Ok((!is_alive(pid)).then_some(()))
     })?;
     load.goes_on(&running, 200).await?;
     cluster.ok(&["cluster", "out", &lost.to_string()])?;
-    let rebuilt = wait_whole(&cluster, lost)?;
+    let rebuilt = wait_rebuilt(&cluster, lost)?;
     load.goes_on(&running, 200).await?;
 
     // A new disk in its place is a new chunkserver. The old one can be forgotten.
@@ -163,21 +161,21 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     let drained = id_of(&cluster, "cs-3")?;
     cluster.refused(&["cluster", "rm", &drained.to_string()])?;
     cluster.ok(&["cluster", "out", &drained.to_string()])?;
-    let moved = wait_whole(&cluster, drained)?;
+    let moved = wait_rebuilt(&cluster, drained)?;
     let folder = data(&cluster, "cs-3")?;
     let new = data(&cluster, "cs-2")?;
     let plain = |f: &Path| -> Result<usize> {
         Ok(std::fs::read_dir(f)?.filter(|e| e.as_ref().is_ok_and(|e| e.path().is_file())).count())
     };
     let gone = || Ok((data_files(&folder)? == plain(&folder)?).then_some(()));
-    wait_for("the data of a drained chunkserver to go", REBUILD_MAX, gone)?;
+    wait::for_value("the data of a drained chunkserver to go", gone)?;
     ensure!(data_files(&new)? > plain(&new)?, "no data is where it should have gone");
     load.goes_on(&running, 200).await?;
 
     // And back again: a disk that had a replica of a copyset gets another one of it.
     cluster.ok(&["cluster", "in", &drained.to_string()])?;
     cluster.ok(&["cluster", "out", &fresh.to_string()])?;
-    let back = wait_whole(&cluster, fresh)?;
+    let back = wait_rebuilt(&cluster, fresh)?;
     load.goes_on(&running, 200).await?;
 
     // An empty disk gets its share without being asked for.
@@ -190,7 +188,7 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     load.goes_on(&running, 200).await?;
 
     // Whoever is in leads about as much as the others, and nobody notices how that came about.
-    let even = wait_for("leads to be even", REBUILD_MAX, || {
+    let even = wait::for_value("leads to be even", || {
         let leads = leads(&cluster)?;
         let least = leads.iter().min().context("some")?;
         let most = leads.iter().max().context("some")?;
@@ -201,7 +199,7 @@ async fn a_lost_disk_is_rebuilt_and_a_good_one_drained() -> Result<()> {
     // The new replicas are as good as the old ones: the only other one of many chunks is killed.
     let first = id_of(&cluster, "cs-1")?.to_string();
     let may_stop = || Ok(cluster.ok(&["cluster", "ok-to-stop", &first]).is_ok().then_some(()));
-    wait_for("one to be allowed to stop", REBUILD_MAX, may_stop)?;
+    wait::for_value("one to be allowed to stop", may_stop)?;
     cluster.kill("cs-1")?;
     load.goes_on(&running, 200).await?;
     running.finish().await?;

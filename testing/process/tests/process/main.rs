@@ -1,16 +1,6 @@
 //! Real processes killed with kill -9 and stopped, without guests. One at a time: they share two
 //! cores with what they test.
 
-#[allow(
-    dead_code,
-    clippy::unwrap_used,
-    missing_docs,
-    unreachable_pub,
-    reason = "test code, of which each tree uses a part"
-)]
-#[path = "../../../../vhost-blk/tests/it/support/driver.rs"]
-mod driver;
-
 mod byte_flips;
 mod cancelled;
 mod clone_cost;

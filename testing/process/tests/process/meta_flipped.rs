@@ -8,16 +8,15 @@ use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::{data, files, flip, id_of, log_of, scrub, wait_whole};
+use ogee_testkit::corrupt::{data, files, flip, id_of, log_of, scrub, wait_rebuilt};
 use ogee_testkit::load::Load;
 use ogee_testkit::process::is_alive;
+use ogee_testkit::wait;
 use ogee_torture::replicas;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 const SEED: u64 = 9;
@@ -78,9 +77,7 @@ fn start_flipped(cluster: &mut Cluster) -> Result<End> {
         ensure!(scrubbed[1] == 0, "pages are bad though only metadata was flipped: {scrubbed:?}");
         return Ok(End::MeantNothing);
     }
-    wait_for("the end of the damaged chunkserver", Duration::from_secs(60), || {
-        Ok((!is_alive(pid)).then_some(()))
-    })?;
+    wait::for_value("the end of the damaged chunkserver", || Ok((!is_alive(pid)).then_some(())))?;
     says(cluster)?;
     Ok(End::MetLater)
 }
@@ -91,7 +88,7 @@ fn rebuild(cluster: &mut Cluster, id: u64) -> Result<()> {
     std::fs::remove_dir_all(data(cluster, VICTIM))?;
     cluster.ok(&["cluster", "out", &id.to_string()])?;
     cluster.revive_on_new_disks()?;
-    wait_whole(cluster)
+    wait_rebuilt(cluster)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

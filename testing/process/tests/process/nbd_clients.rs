@@ -5,16 +5,15 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::nbd::{NbdServer, client, script};
 use ogee_testkit::process::{is_alive, kill_now, send, tied, wait_exit};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
+use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use rustix::process::Signal;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 
@@ -179,15 +178,13 @@ fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
         let info = cluster.json(&["volume", "info", "disk", "--json"])?;
         info["allocated_segments"].as_u64().context("allocated_segments")
     };
-    wait_for("the first write of fio", Duration::from_secs(20), || {
-        Ok((written()? > 0).then_some(()))
-    })?;
+    wait::for_value("the first write of fio", || Ok((written()? > 0).then_some(())))?;
     for victim in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(victim)?;
         ensure!(fio.try_wait()?.is_none(), "fio ended when {victim} was killed");
         cluster.revive()?;
     }
-    let status = wait_exit(&mut fio, "fio", Duration::from_secs(90));
+    let status = wait_exit(&mut fio, "fio");
     kill_now(&mut fio);
     let report = std::fs::read_to_string(out.path())?;
     ensure!(status?.success(), "fio failed: {report}");
@@ -216,11 +213,11 @@ fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
     let mut writer = tied("/usr/bin/python3");
     writer.arg(&file).args(["write", &server.tcp("disk")?]).arg(&acknowledged).stdin(Stdio::null());
     let mut writer = writer.stdout(out.reopen()?).spawn().context("start the writer")?;
-    wait_for("a thousand acknowledged writes", Duration::from_secs(20), || {
+    wait::for_value("a thousand acknowledged writes", || {
         Ok(std::fs::read_to_string(out.path())?.contains("begun").then_some(()))
     })?;
     server.stop()?;
-    let status = wait_exit(&mut writer, "the writer", Duration::from_secs(20));
+    let status = wait_exit(&mut writer, "the writer");
     kill_now(&mut writer);
     ensure!(status?.success(), "{}", std::fs::read_to_string(out.path())?);
     // The volume was given back: nothing has to be stolen.
@@ -243,7 +240,7 @@ fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
         "nbd-activation",
         Path::new("/usr/bin/python3"),
         &socket,
-        Readiness::Says,
+        Readiness::ReadyLine,
         |command| {
             command
                 .env("OGEE_MDS", cluster.mds().join(","))
@@ -282,11 +279,7 @@ fn refusals_are_one_line_that_says_what_to_do() -> Result<()> {
     // Killed, it leaves its volume attached; the next one takes it after a moment.
     let pid = server.pid();
     send(pid, Signal::KILL)?;
-    wait_for(
-        "death of the server",
-        Duration::from_secs(10),
-        || Ok((!is_alive(pid)).then_some(())),
-    )?;
+    wait::for_value("death of the server", || Ok((!is_alive(pid)).then_some(())))?;
     drop(server);
     NbdServer::start(&cluster, "nbd-refusals-2", &["disk", "--steal"])?.stop()?;
     cluster.shut_down()

@@ -7,17 +7,15 @@ use ogee_common::checksum::crc32c;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::{CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest};
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::data;
+use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
 use ogee_testkit::process::{kill_now, tied};
+use ogee_testkit::wait;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
-use std::time::Duration;
 
 const SIZE: u64 = 16 << 20;
-const WAIT: Duration = Duration::from_secs(120);
 
 /// The folder of the only MDS node.
 fn metadata(cluster: &Cluster) -> Result<PathBuf> {
@@ -50,7 +48,7 @@ pub(crate) fn wait_for_copies(cluster: &Cluster) -> Result<()> {
     let kept = metadata(cluster)?.join("../../cs-1/data/metadata-copy");
     // Behind magic and cluster: lead, tag and version, and so how new it is.
     let mark = 24..56;
-    wait_for("a copy of the metadata on a chunkserver", WAIT, || {
+    wait::for_value("a copy of the metadata on a chunkserver", || {
         let copy = std::fs::read(&kept).unwrap_or_default();
         Ok((copy.get(mark.clone()) == newest.get(mark.clone())).then_some(()))
     })
@@ -102,7 +100,7 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     // Every replica moves elsewhere, and volumes are made that the copy does not know.
     for host in hosts(&cluster)? {
         cluster.ok(&["cluster", "out", &host])?;
-        wait_for("a drained chunkserver", WAIT, || {
+        wait::for_value("a drained chunkserver", || {
             Ok((!hosts(&cluster)?.contains(&host)).then_some(()))
         })?;
     }
@@ -227,7 +225,7 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     ensure!(contents(&sdk, &names).await? == before, "contents have changed");
     cluster.revive()?;
     // The guest's client holds its writes for an exact snapshot, as before.
-    wait_for("an exact snapshot of the guest", WAIT, || {
+    wait::for_value("an exact snapshot of the guest", || {
         let done = cluster.json(&["snapshot", "create", "guest@after", "--json"])?;
         cluster.ok(&["snapshot", "rm", "guest@after", "--now"])?;
         Ok((done["hold"] == "held").then_some(()))
@@ -248,7 +246,7 @@ fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -
         cluster.kill(&format!("cs-{n}"))?;
         std::fs::write(data(&cluster, n).join("metadata-copy"), "")?;
         let open = || Ok(ogee_disk::open_meta(&data(&cluster, n).join("meta")).ok());
-        let store = wait_for("the last thread of the chunkserver to end", WAIT, open)?;
+        let store = wait::for_value("the last thread of the chunkserver to end", open)?;
         store.replace_all(&[ogee_disk::meta::Table::new(42, "catalog")], vec![])?;
     }
     lose_metadata(&mut cluster)?;
@@ -326,7 +324,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     for round in 0..5 {
         let nodes = start(&[1, 2, 3])?;
         let volume = format!("after-{round}");
-        wait_for("a volume", WAIT, || {
+        wait::for_value("a volume", || {
             Ok(cluster.ok(&["volume", "create", &volume, "--size", "16M"]).ok())
         })?;
         if round == 4 {
@@ -339,7 +337,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
         std::fs::rename(data(node)?.with_extension("old"), data(node)?)?;
     }
     let mut hands = start(&[1, 2])?;
-    wait_for("the metadata to be known as old", WAIT, || {
+    wait::for_value("the metadata to be known as old", || {
         let status = cluster.json(&["status", "--json"]).unwrap_or_default();
         Ok(status["outdated_by"].as_u64().filter(|by| *by > 0))
     })?;
@@ -352,7 +350,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     ensure!(roles == ["leader", "removed", "standby"], "{nodes}");
 
     let (mut third, log) = ByHand::start(&cluster, 3)?;
-    wait_for("the third node to end", WAIT, || Ok(third.0.try_wait()?)).with_context(|| {
+    wait::for_value("the third node to end", || Ok(third.0.try_wait()?)).with_context(|| {
         format!(
             "{}{}",
             std::fs::read_to_string(&log).unwrap_or_default(),
@@ -367,7 +365,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     let text = std::fs::read_to_string(&config)?.replace("bootstrap = false", "bootstrap = true");
     std::fs::write(&config, text)?;
     hands.push(ByHand::start(&cluster, 3)?.0);
-    wait_for("three voters again", WAIT, || {
+    wait::for_value("three voters again", || {
         let nodes = cluster.json(&["mds", "ls", "--json"]).unwrap_or_default();
         let votes = |n: &&Value| n["up"] == true && (n["role"] == "voter" || n["role"] == "leader");
         Ok((nodes.as_array().into_iter().flatten().filter(votes).count() == 3).then_some(()))

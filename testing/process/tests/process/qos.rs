@@ -19,9 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-#[allow(dead_code, reason = "a part of it is used here")]
-use crate::driver;
 use driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
+#[allow(dead_code, reason = "a part of it is used here")]
+use ogee_testkit::driver;
 
 /// For anything that must happen.
 const PATIENCE: Duration = Duration::from_secs(120);
@@ -225,13 +225,19 @@ async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
 
 fn serve(cluster: &Cluster, volume: &str, socket: &Path, more: &[&str]) -> Result<VhostBackend> {
     let name = socket.file_stem().and_then(|name| name.to_str()).context("a name")?;
-    VhostBackend::start(&format!("qos-{name}"), &binary()?, socket, Readiness::Says, |command| {
-        command
-            .env("OGEE_MDS", cluster.mds().join(","))
-            .args(["vhost-blk", volume, "--socket"])
-            .arg(socket)
-            .args(more);
-    })
+    VhostBackend::start(
+        &format!("qos-{name}"),
+        &binary()?,
+        socket,
+        Readiness::ReadyLine,
+        |command| {
+            command
+                .env("OGEE_MDS", cluster.mds().join(","))
+                .args(["vhost-blk", volume, "--socket"])
+                .arg(socket)
+                .args(more);
+        },
+    )
 }
 
 /// IOs that ended, and in how many seconds.

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, IoErrorKind, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::nbd::{NbdServer, client};
 use ogee_testkit::process::{tied, wait_exit};
+use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::io::Read as _;
@@ -99,7 +99,7 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
     let mut backup = backup
         .args(["backup", "create", "disk@s", "--repo", repo, "--throttle", "4MiB"])
         .spawn()?;
-    wait_for("the first blocks of the backup", LIMIT, || {
+    wait::for_value("the first blocks of the backup", || {
         ensure!(backup.try_wait()?.is_none(), "the backup has ended");
         Ok((stored(&folder) > MIB).then_some(()))
     })?;
@@ -111,7 +111,7 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
         client("qemu-io", &["-r", "-f", "raw", "-c", "read 0 1M", &uri]).is_err(),
         "an NBD client got something"
     );
-    let status = wait_exit(&mut backup, "the backup", LIMIT)?;
+    let status = wait_exit(&mut backup, "the backup")?;
     let mut said = String::new();
     backup.stderr.take().context("stderr")?.read_to_string(&mut said)?;
     ensure!(

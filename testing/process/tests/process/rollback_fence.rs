@@ -8,7 +8,7 @@ use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::gate::Gate;
+use ogee_testkit::proxy::Proxy;
 use std::time::Duration;
 
 const CHUNKS: u64 = 8;
@@ -44,8 +44,8 @@ async fn a_client_that_hears_of_no_mds_is_fenced_by_a_rollback() -> Result<()> {
         "--size",
         &(CHUNKS * u64::from(CHUNK_BYTES)).to_string(),
     ])?;
-    let gate = Gate::before(mds.clone()).await?;
-    let lost = open(gate.addr.clone()).await?;
+    let proxy = Proxy::start(mds.clone()).await?;
+    let lost = open(proxy.addr.clone()).await?;
     let place = |chunk: u64| chunk * u64::from(CHUNK_BYTES);
     // The first half of the chunks, so that the client has a fence in some copysets only.
     for chunk in 0..CHUNKS / 2 {
@@ -55,7 +55,7 @@ async fn a_client_that_hears_of_no_mds_is_fenced_by_a_rollback() -> Result<()> {
     cluster.ok(&["snapshot", "create", "disk@first"])?;
     lost.write(place(0), block(2)).await?;
     cluster.ok(&["snapshot", "create", "disk@second"])?;
-    gate.shut(true);
+    proxy.set_paused(true);
     lost.write(place(0), block(3)).await.context("a client without an MDS goes on")?;
     lost.write(place(1), block(3)).await.context("a client without an MDS goes on")?;
     cluster.ok(&["rollback", "disk@first", "--detach"])?;
@@ -80,7 +80,7 @@ async fn a_client_that_hears_of_no_mds_is_fenced_by_a_rollback() -> Result<()> {
         );
         now.write(place(chunk), block(5)).await?;
     }
-    gate.shut(false);
+    proxy.set_paused(false);
     now.detach().await?;
     cluster.shut_down()
 }

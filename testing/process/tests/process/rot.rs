@@ -5,14 +5,13 @@
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Volume};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::{data, files, flip};
+use ogee_testkit::corrupt::{data, files, flip};
 use ogee_testkit::load::Load;
-use ogee_testkit::metrics::{figure, scrape};
+use ogee_testkit::metrics;
 use ogee_testkit::process::{kill_now, tied};
+use ogee_testkit::wait;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 const PAGE: usize = 4096;
@@ -52,15 +51,16 @@ fn figures(cluster: &Cluster, name: &str) -> Result<Vec<u64>> {
     let of = |number| {
         let file = data(cluster, number).with_file_name("chunkserver.toml");
         let config: toml::Table = std::fs::read_to_string(file)?.parse()?;
-        let page = scrape(config["metrics"].as_str().context("the address of the metrics")?)?;
-        Ok(figure(&page, name).unwrap_or(0))
+        let page =
+            metrics::scrape(config["metrics"].as_str().context("the address of the metrics")?)?;
+        Ok(metrics::value(&page, name).unwrap_or(0))
     };
     (1..=3).map(of).collect()
 }
 
 /// Waits until all replicas have applied the same entries and repaired what they know to be bad.
 fn wait_settled(cluster: &Cluster) -> Result<()> {
-    wait_for("all replicas catch up and repair", Duration::from_secs(120), || {
+    wait::for_value("all replicas catch up and repair", || {
         let applied = figures(cluster, "ogee_raft_applied_entries_total")?;
         let replaying = figures(cluster, "ogee_raft_groups_replaying")?;
         let queued = figures(cluster, "ogee_store_rows_awaiting_repair")?;

@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use ogee_client::BlockDevice;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::flips::{data, files};
+use ogee_testkit::corrupt::{data, files};
 use std::fs::File;
 
 /// Kills a daemon, truncates its only log segment, and returns what it says at its next start.

@@ -6,16 +6,13 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, Volume};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 48 * MIB;
 const REPLICAS: u64 = 3;
-/// Within minutes.
-const LIMIT: Duration = Duration::from_secs(240);
 
 async fn fill(disk: &Volume, byte: u8) -> Result<()> {
     for at in 0..SIZE / MIB {
@@ -48,7 +45,7 @@ fn shrinks_to(cluster: &Cluster, copies: u64, what: &str) -> Result<()> {
     let wanted = (copies * SIZE + SIZE / 4) * REPLICAS;
     let began = clock::now();
     let before = stored(cluster.folder(), false) / MIB;
-    wait_for(what, LIMIT, || Ok((stored(cluster.folder(), false) <= wanted).then_some(())))?;
+    wait::for_value(what, || Ok((stored(cluster.folder(), false) <= wanted).then_some(())))?;
     eprintln!(
         "{what}: {before} MiB became {} in {:?}",
         stored(cluster.folder(), false) / MIB,
@@ -66,7 +63,7 @@ fn accounted(cluster: &Cluster, trash: u64, what: &str) -> Result<()> {
         Ok(parts.map(|part| view["space"][part].as_u64().unwrap_or(0)))
     };
     let mut seen = None;
-    let looked = wait_for(what, LIMIT, || {
+    let looked = wait::for_value(what, || {
         let all = told(&["status", "--json"])?;
         let same = told(&["volume", "info", "disk", "--json"])? == all;
         let right = is_about(all[0], SIZE * REPLICAS)

@@ -10,7 +10,7 @@ use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
-use ogee_testkit::stall::{Strike, longest};
+use ogee_testkit::stall::{Fault, longest};
 use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
@@ -57,11 +57,11 @@ async fn a_killed_or_hung_chunkserver_costs_a_short_stall_and_nothing_else() -> 
     let runs = if bars { RUNS } else { RUNS_WITHOUT_BARS };
     let victim = |run| format!("cs-{}", run % 3 + 1);
     for run in 0..runs {
-        killed.push(longest(&mut cluster, &victim(run), Strike::Killed, (&load, &running)).await?);
+        killed.push(longest(&mut cluster, &victim(run), Fault::Killed, (&load, &running)).await?);
     }
     for run in 0..runs {
         stopped.push(
-            longest(&mut cluster, &victim(run), Strike::Stopped(STOP_FOR), (&load, &running))
+            longest(&mut cluster, &victim(run), Fault::Stopped(STOP_FOR), (&load, &running))
                 .await?,
         );
     }

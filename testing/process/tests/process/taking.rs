@@ -12,14 +12,12 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
+use ogee_testkit::wait;
 use std::net::TcpListener;
 use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(30);
 /// Writes after each command by which the client shows that it goes on.
 const GOES_ON: u64 = 3;
 
@@ -66,7 +64,7 @@ impl Writer {
     /// It writes on.
     fn goes_on(&self) -> Result<()> {
         let before = self.written.load(Ordering::SeqCst);
-        wait_for("the client to write on", PATIENCE, || {
+        wait::for_value("the client to write on", || {
             ensure!(!self.task.is_finished(), "a write of the client failed");
             Ok((self.written.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()))
         })
@@ -215,7 +213,7 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     cluster.ok(&["snapshot", "rm", "guest@s"])?;
     writer.goes_on()?;
     cluster.ok(&["volume", "rm", "guest", "--force", "--owner", "ann"])?;
-    wait_for("the client to lose its volume", PATIENCE, || {
+    wait::for_value("the client to lose its volume", || {
         Ok(writer.task.is_finished().then_some(()))
     })?;
     ensure!(writer.stop().await.is_err(), "its writes fail");

@@ -7,21 +7,19 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
 use ogee_testkit::load::{Load, Running};
 use ogee_testkit::nbd_device::NbdDevice;
 use ogee_testkit::process::is_alive;
 use ogee_testkit::vhost::{Readiness, VhostBackend};
+use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::time::Duration;
 
 const SIZE: u64 = 32 << 20;
-const WAIT: Duration = Duration::from_secs(120);
 const CHUNKSERVERS: u32 = 4;
 const NODES: u32 = 3;
 
@@ -128,14 +126,14 @@ impl Upgrade {
     fn finalise(&mut self) -> Result<()> {
         self.restart("cs-1", false)?;
         self.install(true)?;
-        wait_for("the old chunkserver to be named", WAIT, || {
+        wait::for_value("the old chunkserver to be named", || {
             let refused = self.cluster.refused(&["cluster", "upgrade", "--finalize"])?;
             Ok(refused.contains("older version").then_some(()))
         })?;
         let refused = self.cluster.refused(&["volume", "rm", "v-last"])?;
         ensure!(refused.contains("ogee cluster upgrade"), "{refused}");
         self.restart("cs-1", true)?;
-        wait_for("the upgrade to be finalised", WAIT, || {
+        wait::for_value("the upgrade to be finalised", || {
             Ok(self.cluster.ok(&["cluster", "upgrade", "--finalize"]).is_ok().then_some(()))
         })?;
         let versions = self.cluster.json(&["cluster", "upgrade", "--json"])?;
@@ -151,7 +149,7 @@ impl Upgrade {
             // Two nodes of the MDS are enough, so the command may well succeed.
             drop(self.cluster.revive());
             let pid = self.cluster.daemon(daemon)?.pid;
-            wait_for(&format!("the old {daemon} to refuse"), WAIT, || {
+            wait::for_value(&format!("the old {daemon} to refuse"), || {
                 Ok((!is_alive(pid)).then_some(()))
             })?;
             self.install(true)?;
@@ -181,9 +179,10 @@ async fn a_cluster_is_upgraded_in_any_order_and_goes_back_until_that_is_finalise
     let socket = upgrade.cluster.folder().join("guest.nbd");
     let mds = upgrade.cluster.mds().join(",");
     // The client keeps the old program until the end.
-    let server = VhostBackend::start("upgrade-nbd", &old, &socket, Readiness::Says, |command| {
-        command.env("OGEE_MDS", &mds).args(["nbd", "serve", "guest", "--socket"]).arg(&socket);
-    })?;
+    let server =
+        VhostBackend::start("upgrade-nbd", &old, &socket, Readiness::ReadyLine, |command| {
+            command.env("OGEE_MDS", &mds).args(["nbd", "serve", "guest", "--socket"]).arg(&socket);
+        })?;
     let device = NbdDevice::connect(&socket, "guest").await?;
     let load = Load::new(SIZE, 2, seed);
     let running = load.start(&device, 0);

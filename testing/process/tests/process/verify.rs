@@ -6,7 +6,7 @@ use ogee_chunkserver::store::row::Row;
 use ogee_client::BlockDevice;
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore};
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::flips::data;
+use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
 
 /// A cluster with one copyset, and a volume whose first row holds data.

@@ -7,9 +7,9 @@
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_testkit::cluster::{Cluster, binary};
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::metrics::{figure, scrape};
+use ogee_testkit::metrics;
 use ogee_testkit::vhost::{Readiness, VhostBackend};
+use ogee_testkit::wait;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
@@ -25,9 +25,9 @@ use vhost::vhost_user::message::VhostUserProtocolFeatures;
 use virtio_queue::desc::RawDescriptor;
 use virtio_queue::desc::split::Descriptor;
 
-#[allow(dead_code, reason = "a part of it is used here")]
-use crate::driver;
 use driver::{EVENT_IDX, Guest, Inflight, NEXT, Ring, VERSION_1, WRITE, config};
+#[allow(dead_code, reason = "a part of it is used here")]
+use ogee_testkit::driver;
 
 /// For anything that must happen.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -63,7 +63,7 @@ impl<'a> Many<'a> {
     pub(crate) fn start(&mut self) -> Result<VhostBackend> {
         self.starts += 1;
         let name = format!("{}-{}", self.name, self.starts);
-        VhostBackend::start(&name, &binary()?, &self.control, Readiness::Says, |command| {
+        VhostBackend::start(&name, &binary()?, &self.control, Readiness::ReadyLine, |command| {
             command.env("OGEE_MDS", self.cluster.mds().join(",")).args([
                 "vhost-blk",
                 "serve",
@@ -108,7 +108,7 @@ impl<'a> Many<'a> {
     }
 
     fn wait_listed(&self, volume: &str, field: &str, value: &Value) -> Result<()> {
-        wait_for(&format!("{volume}: {field} {value}"), PATIENCE, || {
+        wait::for_value(&format!("{volume}: {field} {value}"), || {
             Ok((self.listed(volume)?[field] == *value).then_some(()))
         })
     }
@@ -231,7 +231,7 @@ impl<'a> Disk<'a> {
     }
 
     fn drain(&mut self) -> Result<()> {
-        wait_for(&format!("answers of volume {}", self.number), PATIENCE, || {
+        wait::for_value(&format!("answers of volume {}", self.number), || {
             self.reap()?;
             Ok(self.open.iter().all(Option::is_none).then_some(()))
         })
@@ -292,7 +292,7 @@ fn all_go_on(posts: &[Post]) -> Result<()> {
     for (number, (post, before)) in posts.iter().zip(before).enumerate() {
         let goes_on =
             || Ok((post.answered.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()));
-        wait_for(&format!("volume {number} to go on"), PATIENCE, goes_on)?;
+        wait::for_value(&format!("volume {number} to go on"), goes_on)?;
     }
     Ok(())
 }
@@ -312,7 +312,7 @@ fn metrics(daemon: &VhostBackend) -> Result<String> {
         .nth(1)
         .and_then(|rest| rest.split('/').next())
         .context("the address of the metrics")?;
-    scrape(addr)
+    metrics::scrape(addr)
 }
 
 /// A front end whose ring makes no sense.
@@ -366,7 +366,7 @@ fn hostile_lines(many: &Many<'_>) -> Result<()> {
     // gone. One of those above may still be counted when these come, and leave its place to the
     // next one; then more of them take it.
     let mut open = vec![];
-    let refused = wait_for("no room for a connection", PATIENCE, || {
+    let refused = wait::for_value("no room for a connection", || {
         for _ in 0..40 {
             open.push(UnixStream::connect(&many.control)?);
         }
@@ -375,7 +375,7 @@ fn hostile_lines(many: &Many<'_>) -> Result<()> {
     })?;
     ensure!(refused.code == 5 && refused.stderr.contains("limit"), "{refused:?}");
     drop(open);
-    wait_for("room for a connection", PATIENCE, || {
+    wait::for_value("room for a connection", || {
         Ok((many.cluster.ogee(&many.arguments(&["ls"]))?.code == 0).then_some(()))
     })
 }
@@ -470,17 +470,22 @@ fn daemon_under_load(
     all_go_on(posts)?;
     let page = metrics(&daemon)?;
     for number in 0..VOLUMES {
-        let writes =
-            figure(&page, &format!("ogee_volume_ios_total{{volume=\"v{number}\",kind=\"write\"}}"));
+        let writes = metrics::value(
+            &page,
+            &format!("ogee_volume_ios_total{{volume=\"v{number}\",kind=\"write\"}}"),
+        );
         ensure!(writes.is_some_and(|writes| writes > 0), "v{number}: {page}");
         many.wait_listed(&format!("v{number}"), "connected", &json!(true))?;
     }
     ensure!(
-        figure(&page, "ogee_vhost_volumes{state=\"serving\"}") == Some(VOLUMES as u64),
+        metrics::value(&page, "ogee_vhost_volumes{state=\"serving\"}") == Some(VOLUMES as u64),
         "{page}"
     );
-    ensure!(figure(&page, "ogee_vhost_connections_total{volume=\"v0\"}") == Some(1), "{page}");
-    ensure!(figure(&page, "ogee_vhost_front_ends{volume=\"v0\"}") == Some(1), "{page}");
+    ensure!(
+        metrics::value(&page, "ogee_vhost_connections_total{volume=\"v0\"}") == Some(1),
+        "{page}"
+    );
+    ensure!(metrics::value(&page, "ogee_vhost_front_ends{volume=\"v0\"}") == Some(1), "{page}");
     let stats = many.json(&["stats"])?;
     let writes = &stats[0]["kinds"][1];
     let timed: u64 = writes["latency_us_log2"]
@@ -541,7 +546,10 @@ fn daemon_under_load(
     ensure!(again > 0, "nothing was in flight at the kill: nothing was tested");
     let page = metrics(&daemon)?;
     let shown = (0..VOLUMES).filter_map(|number| {
-        figure(&page, &format!("ogee_vhost_resubmitted_requests_total{{volume=\"v{number}\"}}"))
+        metrics::value(
+            &page,
+            &format!("ogee_vhost_resubmitted_requests_total{{volume=\"v{number}\"}}"),
+        )
     });
     ensure!(shown.sum::<u64>() == again, "{page}");
     Ok(daemon)
@@ -560,7 +568,7 @@ fn read_status(socket: &Path) -> u8 {
 /// A daemon with one volume, which it takes from whoever has it.
 fn thief(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
     let socket = cluster.folder().join("thief.sock");
-    VhostBackend::start(name, &binary()?, &socket, Readiness::Says, |command| {
+    VhostBackend::start(name, &binary()?, &socket, Readiness::ReadyLine, |command| {
         command
             .env("OGEE_MDS", cluster.mds().join(","))
             .args(["vhost-blk", volume, "--steal", "--socket"])
@@ -735,7 +743,7 @@ fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()>
         let is_noted = || {
             Ok(std::fs::read_to_string(&claim)?.contains(&format!("guest {pid} ")).then_some(()))
         };
-        wait_for("the guest in the claim", PATIENCE, is_noted)
+        wait::for_value("the guest in the claim", is_noted)
     };
     let is_attached = |cluster: &Cluster| -> Result<bool> {
         Ok(cluster.json(&["volume", "info", "vm1", "--json"])?["attached"] == true)

@@ -102,7 +102,7 @@ pub async fn run(plan: Plan) -> Result<Report> {
     };
     let outcome = operator.work().await;
     // Save the history on success too, for comparison with failed runs.
-    let history = ogee_testkit::places::logs()?.join(format!("operator-{}.history", plan.seed));
+    let history = ogee_testkit::paths::logs()?.join(format!("operator-{}.history", plan.seed));
     std::fs::write(&history, operator.said.join("\n"))?;
     let told = operator.said.len().saturating_sub(TOLD);
     outcome.with_context(|| {

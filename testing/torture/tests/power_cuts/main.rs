@@ -13,10 +13,10 @@ use disks::VolatileDisks;
 use ogee_client::{ClusterConfig, Volume};
 use ogee_proto::mds::CreateVolumeRequest;
 use ogee_testkit::cluster::Cluster;
-use ogee_testkit::deadline::wait_for;
-use ogee_testkit::flips::files;
+use ogee_testkit::corrupt::files;
 use ogee_testkit::load::Load;
 use ogee_testkit::process::{self, is_alive, send, tied};
+use ogee_testkit::wait;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -64,7 +64,7 @@ fn run(words: &str, paths: &[&Path]) -> Result<()> {
     let mut arguments = words.split(' ');
     let mut command = tied(arguments.next().context("a program")?);
     command.args(arguments).args(paths);
-    process::run(command, words, WATCHDOG).map(drop)
+    process::run(command, words).map(drop)
 }
 
 /// A cluster on volatile disks, and all that it has acknowledged.
@@ -145,14 +145,14 @@ impl Site {
             drop(send(daemon.pid, Signal::KILL));
         }
         creating.abort();
-        running.cut_off().await?;
+        running.abort().await?;
         drop(volume);
-        wait_for("the end of all daemons", WATCHDOG, || {
+        wait::for_value("the end of all daemons", || {
             Ok(self.cluster.daemons().iter().all(|daemon| !is_alive(daemon.pid)).then_some(()))
         })?;
         for mount in &self.mounts {
             // The kernel closes the files of a dead process's io_uring a little later.
-            wait_for("unmount", WATCHDOG, || Ok(run("umount", &[mount]).ok()))?;
+            wait::for_value("unmount", || Ok(run("umount", &[mount]).ok()))?;
         }
         self.disks.power_on()?;
         for (number, mount) in self.mounts.iter().enumerate() {

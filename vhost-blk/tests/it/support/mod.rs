@@ -1,6 +1,5 @@
-//! What the end-to-end tests share: a server in a thread, a device with faults, and a small driver.
+//! What the end-to-end tests share: a server in a thread, and a device with faults.
 
-pub mod driver;
 pub mod fault;
 
 use ogee_client::BlockDevice;

@@ -1,12 +1,14 @@
 //! A small virtio-blk driver over the `vhost` crate's front end. It drives each protocol step by
 //! itself, so that tests can do what a well-behaved driver would not.
 
+#![allow(clippy::unwrap_used, reason = "a protocol step that fails must fail the test")]
+
+use crate::wait::WATCHDOG;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 use vhost::vhost_user::message::{
     VhostUserConfigFlags, VhostUserHeaderFlag, VhostUserInflight, VhostUserProtocolFeatures,
 };
@@ -18,23 +20,31 @@ use vm_memory::{Bytes, FileOffset, GuestAddress, GuestMemoryMmap};
 use vmm_sys_util::eventfd::{EFD_NONBLOCK, EventFd};
 use vmm_sys_util::poll::PollContext;
 
-/// A request may wait for a cluster that has just lost a process.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Descriptor flag: the chain continues.
 pub const NEXT: u16 = 1;
+/// Descriptor flag: the device writes the buffer.
 pub const WRITE: u16 = 2;
+/// Descriptor flag: the buffer is a table of descriptors.
 pub const INDIRECT: u16 = 4;
+/// The feature `VIRTIO_F_EVENT_IDX`.
 pub const EVENT_IDX: u64 = 1 << 29;
+/// The feature `VIRTIO_F_VERSION_1`.
 pub const VERSION_1: u64 = 1 << 32;
 /// Where a front end sees guest memory; only the translation of ring addresses uses it.
 const USER_BASE: u64 = 0x7000_0000_0000;
+/// Size of guest memory.
 pub const MEMORY_BYTES: u64 = 16 << 20;
 /// Each ring has a mebibyte: descriptors, available ring, used ring, then headers, tables and data.
 const RING_BYTES: u64 = 1 << 20;
+/// Offset of the available ring from [`Ring::base`].
 pub const AVAIL: u64 = 0x4000;
+/// Offset of the used ring from [`Ring::base`].
 pub const USED: u64 = 0x6000;
 const HEADERS: u64 = 0x8000;
 const TABLES: u64 = 0x2_0000;
+/// Offset of the data area from [`Ring::base`].
 pub const DATA: u64 = 0x4_0000;
+/// Default number of entries in a ring.
 pub const QUEUE_SIZE: u16 = 128;
 /// Rings that need more room have their parts here, a mebibyte each; their headers, tables and data
 /// are where all have them.
@@ -48,11 +58,19 @@ pub const UNANSWERED: u8 = 0xee;
 
 /// Guest memory with a mapping of its own, that outlives connections.
 pub struct Guest {
+    /// The mapping in this process.
     pub memory: GuestMemoryMmap,
     file: File,
 }
 
+impl Default for Guest {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Guest {
+    /// Creates memory that is sealed like QEMU's.
     pub fn new() -> Self {
         Self::sealed(SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)
     }
@@ -72,20 +90,24 @@ impl Guest {
         Self { memory, file }
     }
 
+    /// Reads a value at a guest-physical address.
     pub fn get<T: vm_memory::ByteValued>(&self, at: u64) -> T {
         self.memory.read_obj(GuestAddress(at)).unwrap()
     }
 
+    /// Writes a value at a guest-physical address.
     pub fn put<T: vm_memory::ByteValued>(&self, at: u64, value: T) {
         self.memory.write_obj(value, GuestAddress(at)).unwrap();
     }
 
+    /// Reads bytes at a guest-physical address.
     pub fn bytes(&self, at: u64, len: usize) -> Vec<u8> {
         let mut out = vec![0; len];
         self.memory.read_slice(&mut out, GuestAddress(at)).unwrap();
         out
     }
 
+    /// Writes bytes at a guest-physical address.
     pub fn put_bytes(&self, at: u64, bytes: &[u8]) {
         self.memory.write_slice(bytes, GuestAddress(at)).unwrap();
     }
@@ -145,7 +167,9 @@ pub fn region(guest: &Guest, start: u64, memory_size: u64) -> VhostUserMemoryReg
 
 /// In-flight memory as a front end keeps it while no back end lives.
 pub struct Inflight {
+    /// Its layout.
     pub message: VhostUserInflight,
+    /// The shared memory.
     pub file: File,
 }
 
@@ -183,13 +207,16 @@ pub fn config(front: &mut Frontend, offset: u32, len: u32) -> vhost::Result<Vec<
 /// One started ring.
 pub struct Ring<'a> {
     guest: &'a Guest,
+    /// The number of the queue.
     pub index: usize,
     base: u64,
     size: u16,
     descriptors: u64,
     avail: u64,
     used: u64,
+    /// Notifies the device.
     pub kick: EventFd,
+    /// Interrupts the driver.
     pub call: EventFd,
     next_slot: u16,
     seen_used: u16,
@@ -341,14 +368,17 @@ impl<'a> Ring<'a> {
         self.set_avail_idx(idx.wrapping_add(1));
     }
 
+    /// Stores the index of the available ring.
     pub fn set_avail_idx(&self, idx: u16) {
         self.guest.memory.store(idx, GuestAddress(self.avail + 2), Ordering::SeqCst).unwrap();
     }
 
+    /// Notifies the device, whether or not it asked for that.
     pub fn kick(&self) {
         self.kick.write(1).unwrap();
     }
 
+    /// Loads the index of the used ring.
     pub fn used_idx(&self) -> u16 {
         self.guest.memory.load(GuestAddress(self.used + 2), Ordering::SeqCst).unwrap()
     }
@@ -372,7 +402,7 @@ impl<'a> Ring<'a> {
 
     /// The next entry of the used ring (head, bytes); waits for interrupts.
     pub fn wait_used(&mut self) -> (u32, u32) {
-        let deadline = ogee_common::clock::now() + PATIENCE;
+        let deadline = ogee_common::clock::now() + WATCHDOG;
         let poll = PollContext::<u32>::new().unwrap();
         poll.add(&self.call, 0).unwrap();
         while self.used_idx() == self.seen_used {

@@ -3,13 +3,12 @@
 //! Invariant: a flip XORs one byte in place, so repeating the call undoes it.
 
 use crate::cluster::Cluster;
-use crate::deadline::wait_for;
+use crate::wait;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// The data directory of a chunkserver, by its number in `ogee dev up`.
 #[must_use]
@@ -69,9 +68,9 @@ pub fn log_of(cluster: &Cluster, number: u64) -> Result<String> {
     Ok(std::fs::read_to_string(&cluster.daemon(&format!("cs-{number}"))?.log)?)
 }
 
-/// Waits up to two minutes until every copyset has all its replicas.
-pub fn wait_whole(cluster: &Cluster) -> Result<()> {
-    wait_for("the rebuild", Duration::from_secs(120), || {
+/// Waits until every copyset has all its replicas.
+pub fn wait_rebuilt(cluster: &Cluster) -> Result<()> {
+    wait::for_value("the rebuild", || {
         let status = cluster.json(&["status", "--json"])?;
         let left = status["moves"].as_u64().context("moves")?
             + status["moves_waiting"].as_u64().context("waiting")?;

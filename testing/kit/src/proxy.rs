@@ -1,6 +1,6 @@
 //! A TCP proxy that can be paused, to cut a client off from one server only.
 //!
-//! Invariant: no connection breaks, and held data is delivered in order when the gate reopens.
+//! Invariant: no connection breaks, and held data is delivered in order when the proxy resumes.
 
 use anyhow::Result;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,20 +9,24 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// A proxy, typically in front of the MDS. While shut, it keeps connections but forwards nothing.
+/// A proxy, typically in front of the MDS. While paused, it keeps connections but forwards nothing.
 #[derive(Debug)]
-pub struct Gate {
+pub struct Proxy {
     /// The address for clients.
     pub addr: String,
-    shut: watch::Sender<bool>,
+    paused: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
-async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut shut: watch::Receiver<bool>) {
+async fn forward(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    mut paused: watch::Receiver<bool>,
+) {
     let mut buffer = vec![0; 16 << 10];
     while let Ok(n) = from.read(&mut buffer).await {
         if n == 0
-            || shut.wait_for(|shut| !*shut).await.is_err()
+            || paused.wait_for(|paused| !*paused).await.is_err()
             || to.write_all(&buffer[..n]).await.is_err()
         {
             return;
@@ -30,32 +34,32 @@ async fn pass(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut shut: watch::
     }
 }
 
-impl Gate {
-    /// Starts an open gate in front of `target`.
-    pub async fn before(target: String) -> Result<Self> {
+impl Proxy {
+    /// Starts a proxy in front of `target`.
+    pub async fn start(target: String) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let addr = listener.local_addr()?.to_string();
-        let shut = watch::Sender::new(false);
-        let state = shut.clone();
+        let paused = watch::Sender::new(false);
+        let state = paused.clone();
         let task = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 let Ok(far) = TcpStream::connect(&target).await else { continue };
                 let (from_near, to_near) = near.into_split();
                 let (from_far, to_far) = far.into_split();
-                tokio::spawn(pass(from_near, to_far, state.subscribe()));
-                tokio::spawn(pass(from_far, to_near, state.subscribe()));
+                tokio::spawn(forward(from_near, to_far, state.subscribe()));
+                tokio::spawn(forward(from_far, to_near, state.subscribe()));
             }
         });
-        Ok(Self { addr, shut, task })
+        Ok(Self { addr, paused, task })
     }
 
     /// Pauses or resumes forwarding.
-    pub fn shut(&self, shut: bool) {
-        self.shut.send_replace(shut);
+    pub fn set_paused(&self, paused: bool) {
+        self.paused.send_replace(paused);
     }
 }
 
-impl Drop for Gate {
+impl Drop for Proxy {
     fn drop(&mut self) {
         self.task.abort();
     }
