@@ -224,7 +224,7 @@ struct StatusCounts {
     capacity_bytes: u64,
     free_bytes: u64,
     /// What all volumes would take if they were full, replicas included.
-    promised_bytes: u64,
+    provisioned_bytes: u64,
 }
 
 impl StatusView {
@@ -259,10 +259,11 @@ impl StatusView {
     }
 
     fn capacity(&self) -> String {
-        let m::ClusterStatusReply { capacity_bytes, free_bytes, promised_bytes, .. } = self.counts;
+        let m::ClusterStatusReply { capacity_bytes, free_bytes, provisioned_bytes, .. } =
+            self.counts;
         let used = ByteLen(capacity_bytes.saturating_sub(free_bytes));
-        let [all, free, promised] = [capacity_bytes, free_bytes, promised_bytes].map(ByteLen);
-        format!("{used} of {all} used, {free} free; {promised} promised to volumes")
+        let [all, free, provisioned] = [capacity_bytes, free_bytes, provisioned_bytes].map(ByteLen);
+        format!("{used} of {all} used, {free} free; {provisioned} provisioned to volumes")
     }
 
     fn degraded(&self) -> String {

@@ -82,13 +82,13 @@ struct SnapshotView {
     seq: u64,
     ready: bool,
     clones: u32,
-    /// How consistency was ensured: `held`, `detached` or `bypassed`.
-    hold: String,
-    /// Snapshots with the same number were taken as one cut.
+    /// How consistency was ensured: `quiesced`, `detached` or `bypassed`.
+    consistency: String,
+    /// Snapshots with the same number were taken at one consistency point.
     group: Option<u64>,
 }
 
-/// JSON output for the snapshots of one cut.
+/// JSON output for the snapshots of one group.
 #[derive(Debug, Serialize)]
 struct GroupView {
     group: u64,
@@ -97,8 +97,8 @@ struct GroupView {
 
 impl SnapshotView {
     fn how(&self) -> &str {
-        match &self.hold[..] {
-            "held" => "its client paused writes",
+        match &self.consistency[..] {
+            "quiesced" => "its client paused writes",
             "detached" => "not attached",
             "bypassed" => "its client did not answer; as after a power cut",
             other => other,
@@ -118,7 +118,7 @@ impl From<m::Snapshot> for SnapshotView {
             seq: s.seq,
             ready: s.ready,
             clones: s.children,
-            hold: s.hold,
+            consistency: s.consistency,
             group: Some(s.group).filter(|g| *g != 0),
         }
     }
@@ -179,9 +179,9 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             let request = m::DeleteSnapshotRequest { path, name };
             let start = clock::now();
             let done = if now {
-                mds.delete_snapshot(request).await.map(|()| m::Discarded::default())
+                mds.delete_snapshot(request).await.map(|()| m::Trashed::default())
             } else {
-                mds.discard_snapshot(request).await
+                mds.trash_snapshot(request).await
             };
             let until = done.doing(format!("delete snapshot {snapshot}"))?.until_unix_ms;
             let result =
@@ -201,14 +201,14 @@ fn first_names(snapshots: &[SnapshotRef]) -> String {
     joined(snapshots.iter().take(SHOWN), ", ") + if snapshots.len() > SHOWN { ", ..." } else { "" }
 }
 
-/// One line per snapshot, and one about the cut.
+/// One line per snapshot, and one about the group.
 fn created(snapshots: &[SnapshotRef], timed: &Timed<GroupView>) -> String {
     let GroupView { group, snapshots: made } = &timed.result;
     let line =
         |(name, made): (&SnapshotRef, &SnapshotView)| format!("created {name} ({})\n", made.how());
     let lines: String = snapshots.iter().zip(made).map(line).collect();
     let all = counted(made.len(), "snapshot");
-    format!("{lines}{all} as one cut, group {group}, in {:.1} ms", timed.elapsed_ms)
+    format!("{lines}{all} at one consistency point, group {group}, in {:.1} ms", timed.elapsed_ms)
 }
 
 pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<()> {

@@ -184,7 +184,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
             let m::PurgeTrashReply { purged, kept } = done.doing("empty the trash")?;
             out.result(&serde_json::json!({"deleted": purged, "kept": kept}), |_| match kept {
                 0 => format!("the trash is empty; {purged} deleted for good"),
-                _ => format!("{purged} deleted for good; {kept} stay, because clones stand on them (ogee trash ls)"),
+                _ => format!("{purged} deleted for good; {kept} stay, because clones depend on them (ogee trash ls)"),
             })
         }
     }

@@ -244,7 +244,7 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Hydrate { volume, throttle } => {
             let path = volume.to_string();
             let (task, text) = match stat(&mds, &volume).await?.backup {
-                None => (0, format!("{path} stands on no backup")),
+                None => (0, format!("{path} has no backing backup")),
                 Some(parent) => {
                     let task =
                         task::leave_hydrate(&mds, &path, &parent, throttle.unwrap_or(0)).await?;
@@ -293,10 +293,10 @@ async fn remove(mds: &MdsClient, out: Output, args: RmArgs) -> Result<()> {
     let take = args.force;
     // Use a single request, so that a refused delete does not detach the client.
     let request = m::DeleteVolumeRequest { path: path.clone(), owner: owner.clone() };
-    let for_good = |()| m::Discarded::default();
+    let for_good = |()| m::Trashed::default();
     let done = match (args.now, take) {
         (false, _) => {
-            mds.discard_volume(m::DiscardVolumeRequest { path: path.clone(), owner, take }).await
+            mds.trash_volume(m::TrashVolumeRequest { path: path.clone(), owner, take }).await
         }
         (true, false) => mds.delete_volume(request).await.map(for_good),
         (true, true) => mds.take_and_delete_volume(request).await.map(for_good),
@@ -331,7 +331,7 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()>
     let text = match (volume.flatten_total, args.cancel, volume.depth) {
         (1.., _, _) => format!("{path} is being flattened; see: ogee volume info {path}"),
         (0, true, _) => format!("{path} is not being flattened"),
-        (0, false, 0) => format!("{path} stands on nothing"),
+        (0, false, 0) => format!("{path} has no parent"),
         (0, false, _) => format!("{path} is not being flattened any more"),
     };
     out.result(&VolumeDetails::from(volume), |_| text)
@@ -370,7 +370,7 @@ pub(crate) fn describe(v: &VolumeDetails) -> String {
     };
     let backup = match v.backup.as_str() {
         "" => "-".to_owned(),
-        id => format!("stands on {id} of {}, until its hydrate task is done", v.backup_repository),
+        id => format!("depends on {id} of {}, until its hydrate task is done", v.backup_repository),
     };
     fields(&[
         ("name", v.view.path.clone()),

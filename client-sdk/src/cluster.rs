@@ -53,10 +53,10 @@ pub struct Timing {
     pub backoff_min: Duration,
     /// Longest pause between retries.
     pub backoff_max: Duration,
-    /// In-flight writes must drain within this time for a hold to be acknowledged.
-    pub hold_timeout: Duration,
-    /// An unacknowledged hold is released after this time.
-    pub hold_release_after: Duration,
+    /// In-flight writes must drain within this time for a quiesce to be acknowledged.
+    pub quiesce_timeout: Duration,
+    /// An unacknowledged quiesce is released after this time.
+    pub quiesce_release_after: Duration,
     /// How often replica addresses are refreshed from the MDS, even without IO.
     pub replicas_interval: Duration,
 }
@@ -69,8 +69,8 @@ impl Default for Timing {
             status_timeout: l::STATUS_TIMEOUT,
             backoff_min: l::RETRY_BACKOFF_MIN,
             backoff_max: l::RETRY_BACKOFF_MAX,
-            hold_timeout: l::HOLD_TIMEOUT,
-            hold_release_after: l::HOLD_RELEASE_AFTER,
+            quiesce_timeout: l::QUIESCE_TIMEOUT,
+            quiesce_release_after: l::QUIESCE_RELEASE_AFTER,
             replicas_interval: l::REPLICAS_INTERVAL,
         }
     }

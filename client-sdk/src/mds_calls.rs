@@ -69,8 +69,8 @@ rpcs! {
     pub detach_volume(m::DetachVolumeRequest) -> m::Empty;
     /// The event stream of an attach.
     pub(crate) watch_attach(m::WatchAttachRequest) -> tonic::Streaming<m::AttachEvent>;
-    /// Reports that all writes are held and drained.
-    pub(crate) ack_hold(m::AckHoldRequest) -> m::Empty;
+    /// Reports that all writes are paused and drained.
+    pub(crate) ack_quiesce(m::AckQuiesceRequest) -> m::Empty;
     /// The placement of a range of segments.
     pub get_layout(m::GetLayoutRequest) -> m::Layout;
     /// Gives a segment its placement, if it has none.
@@ -168,14 +168,14 @@ slow_rpcs! {
     /// Errors: `already-exists`, `not-found` (pool), `invalid-argument` (also from an older MDS),
     /// `no-space`, `unavailable`.
     pub create_lazy_volume(m::CreateLazyVolumeRequest) -> m::Volume;
-    /// Takes an exact snapshot; may hold the writes of an attached client for some milliseconds.
+    /// Takes an exact snapshot; may pause the writes of an attached client for some milliseconds.
     /// Errors: `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
     pub create_snapshot(m::CreateSnapshotRequest) -> m::Snapshot;
-    /// Snapshots several volumes atomically, as one cut. May hold the writes of all their clients
-    /// until the slowest has drained. If the cut contains a write, it also contains every write
-    /// acknowledged before that one began.
-    /// Errors: `not-found`, `already-exists`, `invalid-argument` (a volume named twice), `limit`,
-    /// `in-use` (two or more clients do not answer), `unavailable`.
+    /// Snapshots several volumes atomically, at one consistency point. May pause the writes of all
+    /// their clients until the slowest has drained. If the group contains a write, it also contains
+    /// every write acknowledged before that one began. Errors: `not-found`, `already-exists`,
+    /// `invalid-argument` (a volume named twice), `limit`, `in-use` (two or more clients do not
+    /// answer), `unavailable`.
     pub create_snapshot_group(m::CreateSnapshotGroupRequest) -> m::SnapshotGroup;
     /// Makes a lazy clone of a snapshot, or of the live volume when no snapshot is named.
     /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
@@ -186,11 +186,11 @@ slow_rpcs! {
     /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
     /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument`
     /// from an MDS of an older build.
-    pub discard_volume(m::DiscardVolumeRequest) -> m::Discarded;
+    pub trash_volume(m::TrashVolumeRequest) -> m::Trashed;
     /// Deletes a snapshot, which can be brought back for a time if the cluster has a trash.
     /// Errors: `not-found`, `in-use`, `unavailable`; `invalid-argument` from an MDS of an older
     /// build.
-    pub discard_snapshot(m::DeleteSnapshotRequest) -> m::Discarded;
+    pub trash_snapshot(m::DeleteSnapshotRequest) -> m::Trashed;
     /// Recovers a volume or snapshot from the trash.
     /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
     pub recover_trash(m::RecoverTrashRequest) -> m::RecoverTrashReply;

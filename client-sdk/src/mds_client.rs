@@ -122,8 +122,8 @@ impl MdsClient {
         ask: impl Fn(Client) -> F + Send + 'static,
     ) -> MdsResult<T> {
         let this = self.clone();
-        // The call ends when its caller is dropped. Otherwise a retry could acknowledge a hold that
-        // has already ended.
+        // The call ends when its caller is dropped. Otherwise a retry could acknowledge a quiesce
+        // that has already ended.
         let mut task =
             AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, attempt, ask).await }));
         (&mut task.0).await.unwrap_or_else(|_| {

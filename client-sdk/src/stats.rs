@@ -76,8 +76,8 @@ pub struct VolumeStats {
     pub unknown_outcomes: u64,
     /// Read replies and writes whose checksums did not match.
     pub checksum_mismatches: u64,
-    /// Times that writes were held for a volume snapshot.
-    pub holds: u64,
+    /// Times that writes were quiesced for a volume snapshot.
+    pub quiesces: u64,
     /// IOs that waited for the volume's limits before they began.
     pub throttled: u64,
     /// Microseconds that IOs waited for the volume's limits.
@@ -120,7 +120,7 @@ pub(crate) struct Stats {
     pub(crate) redirects: AtomicU64,
     pub(crate) unknown_outcomes: AtomicU64,
     pub(crate) checksum_mismatches: AtomicU64,
-    pub(crate) holds: AtomicU64,
+    pub(crate) quiesces: AtomicU64,
     pub(crate) throttled: AtomicU64,
     limit_micros: AtomicU64,
     retry_micros: AtomicU64,
@@ -218,7 +218,7 @@ impl Stats {
             redirects: get(&self.redirects),
             unknown_outcomes: get(&self.unknown_outcomes),
             checksum_mismatches: get(&self.checksum_mismatches),
-            holds: get(&self.holds),
+            quiesces: get(&self.quiesces),
             throttled: get(&self.throttled),
             limit_micros: get(&self.limit_micros),
             retry_micros: get(&self.retry_micros),

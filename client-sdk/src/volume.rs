@@ -62,7 +62,7 @@ impl BlockDevice for Volume {
         let len = data.len() as u64;
         let io = async {
             self.check_write(offset, len, LEN_MAX)?;
-            // Waits while a snapshot holds writes. Flush, hold and detach wait for the ticket.
+            // Waits while a snapshot pauses writes. Flush, quiesce and detach wait for the ticket.
             let ticket = self.at.gate.enter_write().await?;
             // Waits for earlier overlapping writes, so that their retries cannot undo this one.
             let queued = self.at.order.enter(offset..offset + len);

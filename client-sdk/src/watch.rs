@@ -1,13 +1,13 @@
-//! The control task of a write attach. It watches the MDS for holds, new seqs, sizes and limits,
+//! The control task of a write attach. It watches the MDS for quiesces, new seqs, sizes and limits,
 //! the completion of a lazy restore, and the end of the attach.
 //!
 //! It runs on the control thread and has a weak reference to the `Attachment` that owns it.
-//! Invariants: IO waits for this task only during a hold. When the stream ends, the task keeps
-//! reconnecting to the MDS leader. The task that acknowledges a hold is aborted when the hold ends,
-//! so it never acknowledges late.
+//! Invariants: IO waits for this task only during a quiesce. When the stream ends, the task keeps
+//! reconnecting to the MDS leader. The task that acknowledges a quiesce is aborted when the quiesce
+//! ends, so it never acknowledges late.
 //!
-//! The MDS must start every stream with the current state. That state releases any hold, so on a
-//! new stream the MDS must discard a pending acknowledgement and bypass the client instead. Hold
+//! The MDS must start every stream with the current state. That state releases any quiesce, so on a
+//! new stream the MDS must discard a pending acknowledgement and bypass the client instead. Quiesce
 //! tokens must not repeat across MDS leaders.
 
 use crate::attachment::Attachment;
@@ -22,7 +22,7 @@ use ogee_common::clock;
 use ogee_common::limits::IO_SAMPLE_MAX;
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::mds::{
-    AckHoldRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
+    AckQuiesceRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
 };
 use ogee_proto::{BUILD_VERSION, MdsErrorKind, volume_limits};
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -49,7 +49,7 @@ pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
         request,
         resubscribe: at.resubscribe.clone(),
         backoff: (at.cluster.config.timing.backoff_min, at.cluster.config.timing.backoff_max),
-        holding: None,
+        quiescing: None,
     };
     at.spawn(watcher.run());
 }
@@ -80,8 +80,8 @@ struct AttachWatcher {
     request: WatchAttachRequest,
     resubscribe: Arc<Notify>,
     backoff: (Duration, Duration),
-    /// The task that drains and acknowledges the present hold.
-    holding: Option<AbortOnDrop<()>>,
+    /// The task that drains and acknowledges the present quiesce.
+    quiescing: Option<AbortOnDrop<()>>,
 }
 
 impl AttachWatcher {
@@ -144,8 +144,8 @@ impl AttachWatcher {
         let Some(at) = self.at.upgrade() else { return Break(()) };
         match event {
             Event::State(state) => {
-                // Abort the task first, so that it cannot acknowledge a hold that has ended.
-                self.holding = None;
+                // Abort the task first, so that it cannot acknowledge a quiesce that has ended.
+                self.quiescing = None;
                 at.gate.release(ogee_common::id::VolumeSeq(state.seq));
                 if let Some(backup) = self.backup.upgrade().filter(|_| state.complete) {
                     backup.complete();
@@ -156,12 +156,12 @@ impl AttachWatcher {
                     at.cluster.mds.learn(&state.mds);
                 }
             }
-            Event::Hold(token) => {
-                self.holding = None;
-                bump(&at.stats.holds);
-                at.gate.hold(token);
-                let hold = drain_and_acknowledge(Arc::downgrade(&at), token);
-                self.holding = Some(AbortOnDrop(tokio::spawn(hold)));
+            Event::Quiesce(token) => {
+                self.quiescing = None;
+                bump(&at.stats.quiesces);
+                at.gate.quiesce(token);
+                let quiesce = drain_and_acknowledge(Arc::downgrade(&at), token);
+                self.quiescing = Some(AbortOnDrop(tokio::spawn(quiesce)));
             }
             Event::Sample(order) => {
                 let stats = at.stats.clone();
@@ -183,20 +183,20 @@ impl AttachWatcher {
     }
 }
 
-/// One hold from its announcement to its end. See the drawing in `path/gate.rs`.
+/// One quiesce from its announcement to its end. See the drawing in `path/gate.rs`.
 async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let Some(strong) = at.upgrade() else { return };
     let timing = strong.cluster.config.timing;
     let began = clock::now();
-    let drained = tokio::time::timeout(timing.hold_timeout, strong.gate.drained(token)).await;
+    let drained = tokio::time::timeout(timing.quiesce_timeout, strong.gate.drained(token)).await;
     if let Ok(DrainOutcome::Yes) = drained {
         let request =
-            AckHoldRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
+            AckQuiesceRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
         let mds = strong.cluster.mds.clone();
         drop(strong);
-        match mds.ack_hold(request).await {
+        match mds.ack_quiesce(request).await {
             Err(error) if error.kind != MdsErrorKind::Unavailable && !error.outcome_unknown => {
-                tracing::debug!(target: "controlpath", token, %error, "the MDS does not count on this hold");
+                tracing::debug!(target: "controlpath", token, %error, "the MDS does not count on this quiesce");
                 let Some(at) = at.upgrade() else { return };
                 at.gate.ack_refused(token);
                 at.gate.release_unacknowledged(token);
@@ -208,14 +208,14 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         drop(strong);
     }
     loop {
-        let until = began + timing.hold_release_after;
+        let until = began + timing.quiesce_release_after;
         let wait = until.saturating_duration_since(clock::now()).max(timing.backoff_max);
         tokio::time::sleep(wait).await;
         let Some(at) = at.upgrade() else { return };
         if !at.gate.release_unacknowledged(token) {
             return;
         }
-        // The hold is acknowledged but the MDS has not released it: ask for the current state.
+        // The quiesce is acknowledged but the MDS has not released it: ask for the current state.
         at.resubscribe.notify_one();
     }
 }

@@ -42,7 +42,7 @@ id_type!(
     VolumeSnapshotId, u64, "snap-"
 );
 id_type!(
-    /// Volume snapshots of several volumes that were taken as one cut.
+    /// Volume snapshots of several volumes that were taken at one consistency point.
     SnapshotGroupId, u64, "group-"
 );
 id_type!(

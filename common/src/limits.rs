@@ -90,14 +90,14 @@ pub const RETRY_BACKOFF_MAX: Duration = Duration::from_millis(500);
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A chunkserver that was silent this long is shown as down.
 pub const HEARTBEAT_DOWN_AFTER: Duration = Duration::from_secs(5);
-/// The MDS waits this long for an attached client to hold its writes, then bypasses it.
-pub const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
-/// A client releases an unacknowledged hold after this time, so a dead MDS cannot block it; the
-/// snapshot then relies on a seal. Only the MDS releases an acknowledged hold, so in that case the
-/// client asks the MDS again.
-pub const HOLD_RELEASE_AFTER: Duration = Duration::from_secs(5);
+/// The MDS waits this long for an attached client to quiesce, then bypasses it.
+pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A client releases an unacknowledged quiesce after this time, so a dead MDS cannot block it; the
+/// snapshot then relies on a seal. Only the MDS releases an acknowledged quiesce, so in that case
+/// the client asks the MDS again.
+pub const QUIESCE_RELEASE_AFTER: Duration = Duration::from_secs(5);
 
-/// Volumes in one group snapshot. All their clients hold writes until the slowest has drained.
+/// Volumes in one group snapshot. All their clients stay quiesced until the slowest has drained.
 pub const SNAPSHOT_GROUP_VOLUMES_MAX: usize = 64;
 
 /// Highest IOPS limit of a volume: more than any client can reach.
@@ -116,7 +116,7 @@ const _: () = assert!(REQUEST_BYTES_MAX <= CHUNK_BYTES);
 const _: () = assert!(FRAME_BODY_BYTES_MAX >= 4 * REQUEST_BYTES_MAX);
 const _: () = assert!(IO_BYTES_MAX as usize <= INFLIGHT_BYTES_MAX);
 const _: () = assert!(VOLUME_BYTES_MAX / (CHUNK_BYTES as u64) <= u32::MAX as u64);
-const _: () = assert!(HOLD_TIMEOUT.as_millis() < HOLD_RELEASE_AFTER.as_millis());
+const _: () = assert!(QUIESCE_TIMEOUT.as_millis() < QUIESCE_RELEASE_AFTER.as_millis());
 
 /// Virtqueues of one vhost-user-blk device: the back end assigns queues to threads by a 64-bit
 /// mask.
@@ -285,7 +285,7 @@ const _: () = assert!(RAFT_COMMAND_BYTES_MAX <= RAFT_PROPOSAL_BYTES_MAX);
 
 /// Timeout for one attempt of an MDS call. The SDK then tries another node.
 pub const MDS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for one attempt of an MDS call that may hold a client's writes or build a pool.
+/// Timeout for one attempt of an MDS call that may quiesce a client or build a pool.
 pub const MDS_SLOW_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Deadline for retrying an MDS call.
 pub const MDS_CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -319,7 +319,7 @@ pub const ZERO_SPANS_PARALLEL: usize = 32;
 /// Retries after a checksum mismatch before a request fails.
 pub const CORRUPT_RETRIES_MAX: u32 = 4;
 
-const _: () = assert!(MDS_SLOW_ATTEMPT_TIMEOUT.as_millis() > HOLD_TIMEOUT.as_millis());
+const _: () = assert!(MDS_SLOW_ATTEMPT_TIMEOUT.as_millis() > QUIESCE_TIMEOUT.as_millis());
 const _: () = assert!(MDS_CALL_TIMEOUT.as_millis() > MDS_SLOW_ATTEMPT_TIMEOUT.as_millis());
 
 /// Metadata rows of chunk versions kept clean in memory per chunkserver: about 80 MiB, they

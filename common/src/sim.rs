@@ -22,8 +22,8 @@ pub enum InjectedBug {
     ForgetRow,
     /// A leader serves reads without looking at its lease.
     IgnoreLease,
-    /// A hold is acknowledged before the writes in flight are done.
-    EarlyHold,
+    /// A quiesce is acknowledged before the writes in flight are done.
+    EarlyQuiesceAck,
     /// The MDS ignores that chunkservers have seen newer metadata than its own.
     IgnoreNewerMetadata,
     /// An MDS node that lost its data votes under its old number.

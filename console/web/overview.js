@@ -46,14 +46,14 @@ function Outage() {
     <//><//>`;
 }
 
-function Capacity({ capacity_bytes: all, free_bytes: free, promised_bytes: promised }) {
+function Capacity({ capacity_bytes: all, free_bytes: free, provisioned_bytes: provisioned }) {
   const share = (part) => `${number(Math.round((100 * part) / (all || Infinity)))} %`;
   const used = all - free;
   return html`
     <${Card} title="Capacity" aside="replicas included">
-      <${Facts} big of=${{ Used: bytes(used), Free: bytes(free), Promised: bytes(promised) }} />
+      <${Facts} big of=${{ Used: bytes(used), Free: bytes(free), Provisioned: bytes(provisioned) }} />
       <${Bar} value=${used} max=${all}
-        label="${share(used)} of ${bytes(all)} used; full volumes would take ${share(promised)}" />
+        label="${share(used)} of ${bytes(all)} used; full volumes would take ${share(provisioned)}" />
     <//>`;
 }
 

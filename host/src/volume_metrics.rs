@@ -49,7 +49,7 @@ const OF_VOLUME: [Counter<VolumeStats>; 6] = [
     ("volume_checksum_mismatches", "Replies and writes whose checksums did not match", |s| {
         s.checksum_mismatches
     }),
-    ("volume_holds", "Times that writes were held for a volume snapshot", |s| s.holds),
+    ("volume_quiesces", "Times that writes were quiesced for a volume snapshot", |s| s.quiesces),
     ("volume_throttled_ios", "IOs that waited for the volume's limits before they began", |s| {
         s.throttled
     }),

@@ -5,7 +5,7 @@
 //! | --: | --- |
 //! | 8 | magic `OGEEMDC`, version 1 |
 //! | 16 | cluster |
-//! | 8, 16, 8 | mark: lead, its tag, version |
+//! | 8, 16, 8 | version: lead, its tag, revision |
 //! | 8 | when it was taken, milliseconds since 1970 |
 //! | 4 | number of pages |
 //! | 4 + n each | length of a page, page |
@@ -14,7 +14,7 @@
 //! Integers are little-endian. Only the MDS interprets the pages. Invariant: a copy that decodes is
 //! complete.
 
-use crate::mds::MetadataMark;
+use crate::mds::MetadataVersion;
 use bytes::Bytes;
 use ogee_common::checksum::crc32c;
 
@@ -28,7 +28,7 @@ pub struct MetadataCopy {
     /// The cluster's identity.
     pub cluster: [u8; 16],
     /// Identifies the state of the metadata that was copied.
-    pub mark: MetadataMark,
+    pub version: MetadataVersion,
     /// Milliseconds since 1970.
     pub taken_unix_ms: u64,
     /// Rows, as the MDS encodes them.
@@ -54,12 +54,12 @@ impl MetadataCopy {
         );
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&self.cluster);
-        out.extend_from_slice(&self.mark.lead.to_le_bytes());
+        out.extend_from_slice(&self.version.lead.to_le_bytes());
         let mut tag = [0; 16];
-        let len = self.mark.tag.len().min(16);
-        tag[..len].copy_from_slice(&self.mark.tag[..len]);
+        let len = self.version.tag.len().min(16);
+        tag[..len].copy_from_slice(&self.version.tag[..len]);
         out.extend_from_slice(&tag);
-        out.extend_from_slice(&self.mark.version.to_le_bytes());
+        out.extend_from_slice(&self.version.revision.to_le_bytes());
         out.extend_from_slice(&self.taken_unix_ms.to_le_bytes());
         let count = |n: usize| u32::try_from(n).expect("pages have megabytes and are few");
         out.extend_from_slice(&count(self.pages.len()).to_le_bytes());
@@ -100,16 +100,16 @@ impl MetadataCopy {
         let (cluster, rest) = rest.split_first_chunk::<16>().ok_or(Damaged)?;
         let (lead, rest) = rest.split_first_chunk::<8>().ok_or(Damaged)?;
         let (tag, rest) = rest.split_first_chunk::<16>().ok_or(Damaged)?;
-        let (version, rest) = rest.split_first_chunk::<8>().ok_or(Damaged)?;
+        let (revision, rest) = rest.split_first_chunk::<8>().ok_or(Damaged)?;
         let (taken, _) = rest.split_first_chunk::<8>().ok_or(Damaged)?;
-        let mark = MetadataMark {
+        let version = MetadataVersion {
             lead: u64::from_le_bytes(*lead),
             tag: Bytes::copy_from_slice(tag),
-            version: u64::from_le_bytes(*version),
+            revision: u64::from_le_bytes(*revision),
         };
         Ok(Self {
             cluster: *cluster,
-            mark,
+            version,
             taken_unix_ms: u64::from_le_bytes(*taken),
             pages: vec![],
         })
@@ -121,9 +121,9 @@ mod tests {
     use super::*;
 
     fn copy() -> MetadataCopy {
-        let mark = MetadataMark { lead: 3, tag: Bytes::from_static(&[7; 16]), version: 500 };
+        let version = MetadataVersion { lead: 3, tag: Bytes::from_static(&[7; 16]), revision: 500 };
         let pages = vec![Bytes::from_static(b"one"), Bytes::new(), Bytes::from_static(b"three")];
-        MetadataCopy { cluster: [1; 16], mark, taken_unix_ms: 9, pages }
+        MetadataCopy { cluster: [1; 16], version, taken_unix_ms: 9, pages }
     }
 
     #[test]

@@ -81,7 +81,7 @@ impl Repository {
     pub async fn why_needed(&self, id: BackupId, own: &BackupDependents) -> Result<Option<String>> {
         if let Some(what) = own.first.get(&id) {
             return Ok(Some(format!(
-                "{what} stands on backup {id}; wait until its hydrate task is done: \
+                "{what} depends on backup {id}; wait until its hydrate task is done: \
                  ogee task ls --open"
             )));
         }

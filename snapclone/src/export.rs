@@ -341,7 +341,7 @@ mod tests {
             Some((5, 6)),
             "not the one behind it, nor that of another cluster"
         );
-        assert_eq!(chosen(&all[..1], &seen), Some((4, 3)), "what it stands on");
+        assert_eq!(chosen(&all[..1], &seen), Some((4, 3)), "what it depends on");
         assert_eq!(chosen(&[index("c", 4, 4), index("c", 0, 0), index("c", 9, 1)], &seen), None);
         assert_eq!(chosen(&all, &[]), None, "nothing is known of the snapshot");
     }

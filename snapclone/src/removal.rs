@@ -1,7 +1,7 @@
 //! Removes a backup without racing a lazy restore of it.
 //!
 //! ```text
-//!   begun (a record) ──> asked: nothing stands on it ──> decided: "go" ──> marked as removed ──> over (no record)
+//!   begun (a record) ──> asked: nothing depends on it ──> decided: "go" ──> marked as removed ──> over (no record)
 //!     │                    └── something does: taken back (no record)
 //!     └── the remover died: a collection decides "given up" ──> no record
 //! ```
@@ -130,7 +130,7 @@ impl Repository {
     /// [`RepoErrorKind::NotFound`] if it is removed, [`RepoErrorKind::Abandoned`] while it is being
     /// removed.
     pub async fn refuse_removed(&self, id: BackupId) -> Result<()> {
-        let refused = |kind, why| RepoError::new(kind, "stand on", id.to_string(), why);
+        let refused = |kind, why| RepoError::new(kind, "depend on", id.to_string(), why);
         let until = clock::now() + REMOVAL_WAIT;
         loop {
             let begun = self.backend.list(&RemovalKey::of(id.0), RemovalKey::parse_record).await?;

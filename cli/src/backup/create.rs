@@ -1,8 +1,8 @@
 //! `ogee backup create`.
 //!
 //! The source must not change during the copy, so a volume named without a snapshot gets a
-//! temporary one. Several such volumes are snapshotted as one cut. After `kill -9` these snapshots
-//! (named `backup-*`) remain until the user deletes them.
+//! temporary one. Several such volumes are snapshotted at one consistency point. After `kill -9`
+//! these snapshots (named `backup-*`) remain until the user deletes them.
 
 use super::place::{RepoArgs, transfer_failed};
 use crate::connect::{Context, end_reading};
@@ -150,8 +150,8 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     task::leave(context, &work, repository).await
 }
 
-/// Snapshots, as one cut, all sources that name no snapshot. Returns all snapshots to copy, and the
-/// temporary ones among them.
+/// Snapshots, at one consistency point, all sources that name no snapshot. Returns all snapshots to
+/// copy, and the temporary ones among them.
 async fn snapshots_of(
     cluster: &Cluster,
     sources: &[VolumeRef],

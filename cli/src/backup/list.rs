@@ -155,7 +155,7 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     removal.carry_out().await.map_err(repo_failed)?;
     if cluster.is_none() && !*force {
         context.out.warn(
-            "no cluster is named, so none was asked whether a volume stands on the backup (--mds)",
+            "no cluster is named, so none was asked whether a volume depends on the backup (--mds)",
         );
     }
     context.out.result(&serde_json::json!({"removed": id.to_string()}), |_| format!("removed {id}"))
@@ -167,7 +167,7 @@ async fn refuse_needed(repo: &Repository, mds: Option<&MdsClient>, id: BackupId)
         Some(mds) => BackupDependents::ask(mds).await,
         None => Ok(BackupDependents::default()),
     };
-    let own = own.doing("ask whether a volume stands on the backup");
+    let own = own.doing("ask whether a volume depends on the backup");
     let advice = "nothing was removed; without asking: ogee backup rm --force";
     let own = own.map_err(|e| e.with_advice(advice))?;
     let why = repo.why_needed(id, &own).await.map_err(repo_failed)?;

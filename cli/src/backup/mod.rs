@@ -56,7 +56,7 @@ pub(crate) enum BackupCommand {
     #[command(
         after_help = "Examples:\n  ogee backup drill vm1 --repo file:///srv/backup --report /var/log/drills/vm1.json\n  \
         ogee backup drill vm1 --repo main --repo-config /etc/ogee/snapclone.toml --boot --expect 'login:'\n\n\
-        The volume is there at once and stands on the backup; all of it is read through the cluster and compared with what was\n\
+        The volume is there at once and depends on the backup; all of it is read through the cluster and compared with what was\n\
         backed up. It is removed whatever happens; only kill -9 leaves it, as drill-...: ogee volume rm --force."
     )]
     Drill(Box<drill::DrillArgs>),

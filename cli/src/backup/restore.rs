@@ -251,7 +251,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
         let who = if task == 0 { "nobody".to_owned() } else { format!("task {task}") };
         let size = ByteLen(r.size_bytes);
         let before = and_replaced(r.replaced.as_ref());
-        format!("{} stands on backup {}: {size}; {who} fills it{before}", r.volume, r.backup)
+        format!("{} depends on backup {}: {size}; {who} fills it{before}", r.volume, r.backup)
     })
 }
 

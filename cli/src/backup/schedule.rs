@@ -20,7 +20,7 @@ pub(crate) enum ScheduleCommand {
         Backups are due at the multiples of the interval (6h: 0, 6, 12 and 18 o'clock UTC), one for each; none while the last one\n\
         runs. Those that are not to be kept are removed after each backup; ogee backup gc frees their space. Backups that were not\n\
         made by the schedule stay.\n\n\
-        The volumes of a group are backed up from one exact cut through all of them, and its backups stay or go together."
+        The volumes of a group are backed up from one consistency point, and its backups stay or go together."
     )]
     Set(SetArgs),
     /// List the schedules

@@ -71,9 +71,9 @@ pub(super) async fn backup(context: &Context, file: &Path) -> Result<()> {
         pages.push(mds.copy_metadata(request).await.doing(doing)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
-    let mark = first.mark.unwrap_or_default();
+    let version = first.version.unwrap_or_default();
     let taken_unix_ms = first.taken_unix_ms;
-    let copy = MetadataCopy { cluster, mark, taken_unix_ms, pages };
+    let copy = MetadataCopy { cluster, version, taken_unix_ms, pages };
     may_replace(file, &copy)?;
     let bytes = copy.encode();
     let partial = PartialFile::create(file, Replace::Yes)?;
@@ -97,7 +97,10 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<()> {
     match MetadataCopy::decode_head(&old) {
         Err(_) => refuse("exists and is no copy of metadata"),
         Ok(old) if old.cluster != copy.cluster => refuse("is a copy of another cluster's metadata"),
-        Ok(old) if (old.mark.lead, old.mark.version) > (copy.mark.lead, copy.mark.version) => {
+        Ok(old)
+            if (old.version.lead, old.version.revision)
+                > (copy.version.lead, copy.version.revision) =>
+        {
             refuse("is a newer copy")
         }
         Ok(_) => Ok(()),

@@ -1,5 +1,5 @@
 //! Lazy restore with real processes: an image is backed up, its cluster destroyed, and a volume of
-//! a new cluster stands on the backup at once.
+//! a new cluster depends on the backup at once.
 //!
 //! One life for a folder and one for an S3 server (moto's), because a cluster takes seconds to
 //! start; their steps are functions. The volume is read and written by the SDK in this process, as
@@ -595,11 +595,11 @@ async fn complete(
 }
 
 #[test]
-fn a_volume_stands_on_a_backup_in_a_folder() {
+fn a_volume_is_backed_by_a_backup_in_a_folder() {
     life(Place::Folder);
 }
 
 #[test]
-fn a_volume_stands_on_a_backup_in_a_bucket() {
+fn a_volume_is_backed_by_a_backup_in_a_bucket() {
     life(Place::S3(Moto::start()));
 }

@@ -27,7 +27,7 @@ fn tasks_come_to_the_same_end_whoever_dies() {
     killed_at_every_step(&cluster);
     cancelled(&cluster);
     scheduled(&cluster);
-    a_group_takes_no_second_cut(&cluster);
+    a_group_takes_no_second_snapshot(&cluster);
     every_restore_keeps_the_sector_size(&cluster);
 }
 
@@ -52,7 +52,7 @@ fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
 }
 
 /// As if an owner had failed, deleted its snapshots, and died before it ended the task.
-fn a_group_takes_no_second_cut(cluster: &Cluster) {
+fn a_group_takes_no_second_snapshot(cluster: &Cluster) {
     let mut first = cluster.snapclone("group-noted");
     let task = cluster.leave(&["backup", "create", "golden", "other"]);
     first.died("group-noted", cluster);
@@ -259,15 +259,15 @@ fn cancelled(cluster: &Cluster) {
     assert_eq!(cluster.json(&["task", "ls", "--open"]), Value::Array(vec![]));
 }
 
-/// Of the schedules' backups one of the volume and one cut are left, and everything that there was
-/// `before`.
+/// Of the schedules' backups one of the volume and one of the group are left, and everything that
+/// there was `before`.
 fn only_the_last_are_kept(cluster: &Cluster, before: &[Value]) {
     let begins = |backup: &Value, with: &str| {
         backup["snapshot"].as_str().is_some_and(|s| s.starts_with(with))
     };
     let (scheduled, others): (Vec<Value>, Vec<Value>) =
         cluster.backups().into_iter().partition(|b| begins(b, "scheduled-"));
-    let (cut, others): (Vec<Value>, Vec<Value>) =
+    let (group, others): (Vec<Value>, Vec<Value>) =
         others.into_iter().partition(|b| begins(b, "group-pair-"));
     assert_eq!(
         (scheduled.len(), others),
@@ -275,10 +275,10 @@ fn only_the_last_are_kept(cluster: &Cluster, before: &[Value]) {
         "the last one stays, and what the schedule did not make"
     );
     assert!(
-        cut.len() == 2
-            && cut[0]["snapshot"] == cut[1]["snapshot"]
-            && cut[0]["volume"] != cut[1]["volume"],
-        "the last cut stays: {cut:?}"
+        group.len() == 2
+            && group[0]["snapshot"] == group[1]["snapshot"]
+            && group[0]["volume"] != group[1]["volume"],
+        "the last group stays: {group:?}"
     );
 }
 

@@ -248,11 +248,11 @@ impl LazyBackup {
             // The backup may look damaged because it was collected after the layer became complete.
             // Only an MDS reply newer than the failure rules that out.
             let since = if is_damaged { clock::now() } else { clock::now() - LAZY_ASK_EVERY };
-            let standing = Box::pin(self.standing(at, since)).await?;
-            if standing == RestoreStatus::Complete {
+            let status = Box::pin(self.restore_status(at, since)).await?;
+            if status == RestoreStatus::Complete {
                 return Ok(BackupAnswer::Complete);
             }
-            if is_damaged && standing == RestoreStatus::OnBackup {
+            if is_damaged && status == RestoreStatus::OnBackup {
                 let why: &dyn std::error::Error = &error;
                 tracing::error!(target: "datapath", repository, backup, block, error = why, "the backup below the volume is damaged");
                 return Err(IoFailure::caused(IoErrorKind::Corrupt, error));
@@ -270,14 +270,16 @@ impl LazyBackup {
     async fn until_complete(&self, at: &Attachment) -> Result<()> {
         loop {
             tokio::time::sleep(LAZY_ASK_EVERY).await;
-            if self.standing(at, clock::now() - LAZY_ASK_EVERY).await? == RestoreStatus::Complete {
+            if self.restore_status(at, clock::now() - LAZY_ASK_EVERY).await?
+                == RestoreStatus::Complete
+            {
                 return Ok(());
             }
         }
     }
 
     /// The layer's state at `since` or later. Concurrent callers share one MDS query.
-    async fn standing(&self, at: &Attachment, since: Instant) -> Result<RestoreStatus> {
+    async fn restore_status(&self, at: &Attachment, since: Instant) -> Result<RestoreStatus> {
         let answer = async {
             let mut asked = self.asked.lock().await;
             if self.is_complete() {
@@ -287,12 +289,12 @@ impl LazyBackup {
                 return Ok(known);
             }
             let begun = clock::now();
-            let standing = self.ask(at).await?;
-            *asked = Some((begun, standing));
-            if standing == RestoreStatus::Complete {
+            let status = self.ask(at).await?;
+            *asked = Some((begun, status));
+            if status == RestoreStatus::Complete {
                 self.complete();
             }
-            Ok(standing)
+            Ok(status)
         };
         tokio::time::timeout(LAZY_ASK_TIMEOUT, answer).await.unwrap_or(Ok(RestoreStatus::Unknown))
     }
@@ -305,7 +307,7 @@ impl LazyBackup {
         let list = match mds.list_backup_parents(request).await {
             Ok(list) => list,
             Err(error) => {
-                tracing::debug!(target: "controlpath", layer = bottom, %error, "ask whether the volume stands on its backup");
+                tracing::debug!(target: "controlpath", layer = bottom, %error, "ask whether the volume depends on its backup");
                 let passes = error.kind.passes();
                 return Ok(if passes { RestoreStatus::Unknown } else { RestoreStatus::OnBackup });
             }

@@ -1,18 +1,19 @@
-//! Lazy restore (ADR 0016): a device on top of the plain one, for volumes that stand on a backup.
+//! Lazy restore (ADR 0016): a device on top of the plain one, for volumes that have a backing
+//! backup.
 //!
 //! ```text
 //!  Volume: limits, ticket, turn ──> BackedDevice ──> plain device (path/)
 //!                                        └─────────> fetch ──> block_cache, source
 //! ```
-//! # Why holds and write order stay right
+//! # Why quiesces and write order stay right
 //!
 //! 1. [`crate::Volume`] takes a write's ticket and its turn *before* it picks a device, and keeps
-//!    both until the device returns. So a hold, a flush and an overlapping write also wait for a
+//!    both until the device returns. So a quiesce, a flush and an overlapping write also wait for a
 //!    write that is still fetching from the backup.
 //! 2. [`device::BackedDevice`] passes each write to the plain device exactly once, with that
 //!    ticket. Retries, seqs and fences are the plain device's alone.
 //! 3. Its only other change is a paste, which stores what every reader of every seq already sees.
-//!    So a paste may land at any time, during a hold too, and takes no ticket.
+//!    So a paste may land at any time, during a quiesce too, and takes no ticket.
 //! 4. A complete layer stays complete. An IO that found it so needs only the plain device, and one
 //!    that began earlier checks again for each span.
 

@@ -1,35 +1,37 @@
-//! The hold gate: admits IO, counts it, and pauses writes for an exact volume snapshot.
+//! The gate: admits IO, counts it, and pauses writes for an exact volume snapshot.
 //!
 //! ```text
-//!            Hold(token)                    drained, ack about to be sent
-//!   open ─────────────────> held ───────────────────────────────────────> acknowledged
-//!    ^                       │ State, or HOLD_RELEASE_AFTER                    │ State only
+//!            Quiesce(token)                    drained, ack about to be sent
+//!   open ─────────────────> quiesced ───────────────────────────────────> acknowledged
+//!    ^                       │ State, or QUIESCE_RELEASE_AFTER                 │ State only
 //!    └───────────────────────┴────────────────────────────────────────────────┘
 //! ```
 //!
 //! Why a snapshot is exact (`docs/internals/invariants.md`): a write is counted from before its
 //! first attempt until its final outcome, and it reads the seq only while it is counted. The client
-//! acknowledges a hold only at a count of zero, so no write with the old seq is in flight or can
-//! start. Only the MDS releases an **acknowledged** hold, after it has raised the seq or abandoned
-//! the snapshot. With a timeout, a write with the old seq could follow the snapshot's commit, and
-//! no copyset would refuse it. An **unacknowledged** hold expires after `HOLD_RELEASE_AFTER`,
-//! because the MDS does not rely on it. The MDS *bypasses* the client instead: it raises the
-//! minimum seq in every copyset, and the client learns the new seq when a write is refused.
+//! acknowledges a quiesce only at a count of zero, so no write with the old seq is in flight or can
+//! start. Only the MDS releases an **acknowledged** quiesce, after it has raised the seq or
+//! abandoned the snapshot. With a timeout, a write with the old seq could follow the snapshot's
+//! commit, and no copyset would refuse it. An **unacknowledged** quiesce expires after
+//! `QUIESCE_RELEASE_AFTER`, because the MDS does not rely on it. The MDS *bypasses* the client
+//! instead: it raises the minimum seq in every copyset, and the client learns the new seq when a
+//! write is refused.
 //!
 //! After a bypass, old writes may still be in flight to copysets that are not sealed yet. They
 //! belong to the snapshot; new writes do not. Everything this client reads or writes with the new
 //! seq must come after them, so it first reopens each copyset with that seq (`fence.rs`,
 //! [`Gate::floor`]). An old attempt lands before the reopen or never. The client cannot observe the
 //! copyset in between, so the attempt counts as applied when the seq was raised. An acknowledged
-//! hold needs none of this. (A *read-only* client of the live volume opens nothing. It may see new
-//! data in one copyset, and then see old data, which belongs to the snapshot, arrive in another.)
+//! quiesce needs none of this. (A *read-only* client of the live volume opens nothing. It may see
+//! new data in one copyset, and then see old data, which belongs to the snapshot, arrive in
+//! another.)
 //!
 //! A write that is *abandoned* with an unknown outcome (IO timeout, dropped future) may still land.
-//! Until other IO has settled it (`abandoned.rs`), the gate acknowledges no hold while its seq is
-//! current. The MDS then bypasses this client, and the seal cuts off the stray attempt. A detach
+//! Until other IO has settled it (`abandoned.rs`), the gate acknowledges no quiesce while its seq
+//! is current. The MDS then bypasses this client, and the seal cuts off the stray attempt. A detach
 //! reports unsettled writes to the MDS, with the same effect on later snapshots.
 //!
-//! Used by `volume.rs` (admission), `attempt.rs` (seq) and `watch.rs` (holds and their timers).
+//! Used by `volume.rs` (admission), `attempt.rs` (seq) and `watch.rs` (quiesces and their timers).
 
 use crate::block_device::IoErrorKind;
 use crate::path::abandoned::AbandonedWrites;
@@ -54,14 +56,14 @@ const FENCED: u8 = 3;
 const GONE: u8 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Hold {
+struct Quiesce {
     token: u64,
     acknowledged: bool,
 }
 
 #[derive(Debug, Default)]
 struct GateState {
-    hold: Option<Hold>,
+    quiesce: Option<Quiesce>,
     /// Number of the next write.
     next: u64,
     /// Numbers of the writes that have no final outcome; bounded by what front ends have in flight.
@@ -70,14 +72,14 @@ struct GateState {
     watchers: usize,
 }
 
-/// Whether a hold may be acknowledged.
+/// Whether a quiesce may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrainOutcome {
-    /// From now on only the MDS can release the hold.
+    /// From now on only the MDS can release the quiesce.
     Yes,
     /// An abandoned write may still land.
     Never,
-    /// The hold is over, or another one took its place.
+    /// The quiesce is over, or another one took its place.
     Over,
 }
 
@@ -162,7 +164,7 @@ impl Gate {
         self.changed.notify_waiters();
     }
 
-    /// Admits a write, after waiting for any hold to end.
+    /// Admits a write, after waiting for any quiesce to end.
     pub(crate) async fn enter_write(&self) -> Result<WriteTicket<'_>, IoErrorKind> {
         loop {
             if let Some(ticket) = self.try_enter_write()? {
@@ -181,7 +183,7 @@ impl Gate {
         let mut state = self.state.lock();
         // Under the lock, so that a drain that began after `close` misses no write.
         self.check_new()?;
-        if state.hold.is_some() {
+        if state.quiesce.is_some() {
             return Ok(None);
         }
         let number = state.next;
@@ -190,7 +192,7 @@ impl Gate {
         Ok(Some(WriteTicket { gate: self, number }))
     }
 
-    /// Admits a read. Holds do not affect reads.
+    /// Admits a read. Quiesces do not affect reads.
     pub(crate) fn enter_read(&self) -> Result<ReadTicket<'_>, IoErrorKind> {
         self.reads.fetch_add(1, Ordering::SeqCst);
         let ticket = ReadTicket { gate: self };
@@ -223,24 +225,24 @@ impl Gate {
         .await;
     }
 
-    /// Pauses new writes. Replaces any current hold.
-    pub(crate) fn hold(&self, token: u64) {
-        self.state.lock().hold = Some(Hold { token, acknowledged: false });
+    /// Pauses new writes. Replaces any current quiesce.
+    pub(crate) fn quiesce(&self, token: u64) {
+        self.state.lock().quiesce = Some(Quiesce { token, acknowledged: false });
         self.changed.notify_waiters();
     }
 
-    /// Waits until the hold `token` may be acknowledged, and if so marks it as acknowledged in the
-    /// same step.
+    /// Waits until the quiesce `token` may be acknowledged, and if so marks it as acknowledged in
+    /// the same step.
     pub(crate) async fn drained(&self, token: u64) -> DrainOutcome {
-        self.wait(|state| match &mut state.hold {
-            Some(hold) if hold.token == token => {
-                if !state.inflight.is_empty() && !sim::injected(InjectedBug::EarlyHold) {
+        self.wait(|state| match &mut state.quiesce {
+            Some(quiesce) if quiesce.token == token => {
+                if !state.inflight.is_empty() && !sim::injected(InjectedBug::EarlyQuiesceAck) {
                     return None;
                 }
                 if self.has_strays() {
                     return Some(DrainOutcome::Never);
                 }
-                hold.acknowledged = true;
+                quiesce.acknowledged = true;
                 Some(DrainOutcome::Yes)
             }
             _ => Some(DrainOutcome::Over),
@@ -248,21 +250,22 @@ impl Gate {
         .await
     }
 
-    /// Records that the MDS refused the acknowledgement of `token` and does not rely on the hold.
+    /// Records that the MDS refused the acknowledgement of `token` and does not rely on the
+    /// quiesce.
     pub(crate) fn ack_refused(&self, token: u64) {
         let mut state = self.state.lock();
-        if let Some(hold) = state.hold.as_mut().filter(|h| h.token == token) {
-            hold.acknowledged = false;
+        if let Some(quiesce) = state.quiesce.as_mut().filter(|h| h.token == token) {
+            quiesce.acknowledged = false;
         }
     }
 
-    /// Releases the hold `token` unless it was acknowledged. Returns whether it is still active.
+    /// Releases the quiesce `token` unless it was acknowledged. Returns whether it is still active.
     pub(crate) fn release_unacknowledged(&self, token: u64) -> bool {
         let mut state = self.state.lock();
-        match state.hold {
-            Some(hold) if hold.token == token && hold.acknowledged => true,
-            Some(hold) if hold.token == token => {
-                state.hold = None;
+        match state.quiesce {
+            Some(quiesce) if quiesce.token == token && quiesce.acknowledged => true,
+            Some(quiesce) if quiesce.token == token => {
+                state.quiesce = None;
                 drop(state);
                 self.changed.notify_waiters();
                 false
@@ -271,17 +274,17 @@ impl Gate {
         }
     }
 
-    /// Applies the state from the MDS: writes carry `seq` from now on, and any hold ends.
+    /// Applies the state from the MDS: writes carry `seq` from now on, and any quiesce ends.
     pub(crate) fn release(&self, seq: VolumeSeq) {
         let mut state = self.state.lock();
-        // Before the hold ends, so that no write enters with the old seq.
-        if state.hold.is_some_and(|hold| hold.acknowledged) {
+        // Before the quiesce ends, so that no write enters with the old seq.
+        if state.quiesce.is_some_and(|quiesce| quiesce.acknowledged) {
             // No write is in flight, so the floor can stay.
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         } else {
             self.raise_seq(seq);
         }
-        state.hold = None;
+        state.quiesce = None;
         drop(state);
         self.changed.notify_waiters();
     }
@@ -431,17 +434,17 @@ mod tests {
     }
 
     #[test]
-    fn a_held_gate_drains_acknowledges_and_lets_go_with_the_new_seq() {
+    fn a_quiesced_gate_drains_acknowledges_and_lets_go_with_the_new_seq() {
         let gate = Gate::new(SEQ);
         let inflight = enter(&gate);
-        gate.hold(7);
+        gate.quiesce(7);
         let mut waiting = Box::pin(gate.enter_write());
         assert!(waiting.as_mut().now_or_never().is_none());
         let mut drained = Box::pin(gate.drained(7));
         assert!(drained.as_mut().now_or_never().is_none());
         drop(inflight);
         assert_eq!(drained.as_mut().now_or_never(), Some(DrainOutcome::Yes));
-        assert!(gate.release_unacknowledged(7), "an acknowledged hold is not let go by time");
+        assert!(gate.release_unacknowledged(7), "an acknowledged quiesce is not let go by time");
         assert!(waiting.as_mut().now_or_never().is_none());
         gate.release(VolumeSeq(4));
         let ticket =
@@ -463,15 +466,15 @@ mod tests {
     }
 
     #[test]
-    fn an_unacknowledged_hold_is_let_go_by_time() {
+    fn an_unacknowledged_quiesce_is_let_go_by_time() {
         let gate = Gate::new(SEQ);
         let inflight = enter(&gate);
-        gate.hold(7);
+        gate.quiesce(7);
         assert!(!gate.release_unacknowledged(7));
         drop(enter(&gate));
         assert_eq!(gate.drained(7).now_or_never(), Some(DrainOutcome::Over));
         drop(inflight);
-        gate.hold(8);
+        gate.quiesce(8);
         assert_eq!(gate.drained(7).now_or_never(), Some(DrainOutcome::Over));
         assert_eq!(gate.drained(8).now_or_never(), Some(DrainOutcome::Yes));
         gate.ack_refused(8);
@@ -491,7 +494,7 @@ mod tests {
         part.sending(SEQ);
         part.settled();
         drop(part);
-        gate.hold(1);
+        gate.quiesce(1);
         drop(ticket);
         assert_eq!(gate.drained(1).now_or_never(), Some(DrainOutcome::Yes));
         gate.release(SEQ);
@@ -503,10 +506,10 @@ mod tests {
         part.refused(before);
         drop(part);
         drop(ticket);
-        gate.hold(2);
+        gate.quiesce(2);
         assert_eq!(gate.drained(2).now_or_never(), Some(DrainOutcome::Never));
         gate.release(VolumeSeq(4));
-        gate.hold(3);
+        gate.quiesce(3);
         assert_eq!(gate.drained(3).now_or_never(), Some(DrainOutcome::Yes));
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  gate ──> write_order ──> io ──────────> attempt ────────────> session
-//!  holds    overlaps        splits it      sends and retries     connections
+//!  quiesces overlaps        splits it      sends and retries     connections
 //!                           └ layout       ├ request, verdict, fence, abandoned
 //!                                          └ routing, resolve
 //! ```

@@ -104,7 +104,7 @@ mod tests {
             settle(&mut part, before, next);
             drop(part);
             drop(ticket);
-            gate.hold(1);
+            gate.quiesce(1);
             gate.drained(1).now_or_never() == Some(crate::path::gate::DrainOutcome::Never)
         };
         for status in Status::ALL {

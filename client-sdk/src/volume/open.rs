@@ -61,7 +61,7 @@ pub enum OpenError {
     },
     /// The volume needs a backup in a repository that this process cannot access. The volume was
     /// not attached, or has been detached again.
-    #[error("{volume} stands on a backup that this process cannot read")]
+    #[error("{volume} has a backing backup that this process cannot read")]
     NoRepository {
         /// The requested name.
         volume: String,

@@ -92,7 +92,7 @@ async fn a_write_whose_handle_and_runtime_are_gone_does_not_undo_a_later_one() {
 }
 
 #[tokio::test]
-async fn nothing_lands_after_a_flush_so_holds_and_the_detach_are_clean() {
+async fn nothing_lands_after_a_flush_so_quiesces_and_the_detach_are_clean() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     cancel_write(&f.data, &v, 0, 4096).await;
@@ -101,7 +101,7 @@ async fn nothing_lands_after_a_flush_so_holds_and_the_detach_are_clean() {
     let flushed = read(&reader, 0, 4096).await;
     f.data.release_stalls();
     assert!(read(&reader, 0, 4096).await == flushed, "a write landed after the flush");
-    f.mds.send(Event::Hold(5));
+    f.mds.send(Event::Quiesce(5));
     eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
     within(v.detach()).await.expect("detached");
     assert_eq!(f.mds.inner().detaches, [false]);

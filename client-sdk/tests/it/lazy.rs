@@ -1,4 +1,4 @@
-//! Volumes that stand on a backup: missing pages, partial writes, zeroings, pastes, and
+//! Volumes that have a backing backup: missing pages, partial writes, zeroings, pastes, and
 //! repositories that fail.
 
 use crate::chunkserver::{Reaction, Seen};
@@ -145,7 +145,7 @@ fn parent() -> m::BackupParent {
     }
 }
 
-/// The fixture's volume stands on the backup, and its first segment is placed, as the MDS does it.
+/// The fixture's volume depends on the backup, and its first segment is placed, as the MDS does it.
 async fn lazy(change: impl FnOnce(&mut ClusterConfig)) -> (Fixture, Repo) {
     let repo = Repo::default();
     let opener: Arc<dyn BackupOpener> = Arc::new(repo.clone());

@@ -75,9 +75,9 @@ async fn a_limit_holds_from_the_attach_on_and_is_lifted_live() {
     eventually("the end of all writes", || v.stats().inflight == 0).await;
 }
 
-/// What waits for limits has not begun: a hold is acknowledged at once, and none of it is sent with
-/// the old seq. A new file system discards the whole disk first. At one request a second that took
-/// minutes.
+/// What waits for limits has not begun: a quiesce is acknowledged at once, and none of it is sent
+/// with the old seq. A new file system discards the whole disk first. At one request a second that
+/// took minutes.
 #[tokio::test]
 async fn what_was_never_written_is_discarded_without_a_limit() {
     let f = Fixture::new().await;
@@ -98,14 +98,14 @@ async fn what_was_never_written_is_discarded_without_a_limit() {
 }
 
 #[tokio::test]
-async fn a_hold_and_a_flush_do_not_wait_for_throttled_writes() {
+async fn a_quiesce_and_a_flush_do_not_wait_for_throttled_writes() {
     let f = Fixture::new().await;
     limit(&f, writes(1));
     let v = f.open_watched().await;
     let started = start(&v, 100);
     eventually("the first write", || v.stats().write.ops >= 1).await;
     within(v.flush()).await.expect("a flush");
-    f.mds.send(Event::Hold(5));
+    f.mds.send(Event::Quiesce(5));
     eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
     assert!(v.stats().write.ops < 60, "most writes still wait: it would take them a minute");
     let seq = f.mds.commit_snapshot();
@@ -144,7 +144,7 @@ async fn writers_under_changing_limits_keep_their_order() {
     };
     let writers: Vec<_> = (0..4).map(writer).collect();
     for round in 1..=5_u64 {
-        f.mds.send(Event::Hold(round));
+        f.mds.send(Event::Quiesce(round));
         eventually("the acknowledgement", || f.mds.inner().acks.last() == Some(&round)).await;
         f.mds.commit_snapshot();
         limit(&f, writes(100 * round));

@@ -4,7 +4,6 @@ mod abandoned;
 mod chunkserver;
 mod control_plane;
 mod extents;
-mod hold;
 mod incoming;
 mod io_errors;
 mod lazy;
@@ -12,6 +11,7 @@ mod limits;
 mod mds;
 mod oracle;
 mod order;
+mod quiesce;
 mod routing;
 mod standby;
 
@@ -33,8 +33,8 @@ fn timing() -> Timing {
         status_timeout: ms(60_000),
         backoff_min: ms(1),
         backoff_max: ms(20),
-        hold_timeout: ms(200),
-        hold_release_after: ms(400),
+        quiesce_timeout: ms(200),
+        quiesce_release_after: ms(400),
         replicas_interval: ms(50),
     }
 }

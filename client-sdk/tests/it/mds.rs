@@ -47,7 +47,7 @@ pub(crate) struct Inner {
     pub(crate) snapshots: Vec<Snapshot>,
     /// Of each detach, whether it gave writes up.
     pub(crate) detaches: Vec<bool>,
-    /// As if a volume had come to stand on a backup between a stat and what follows.
+    /// As if a volume had got a backing backup between a stat and what follows.
     pub(crate) stat_hides_backups: bool,
 }
 
@@ -341,11 +341,11 @@ impl Mds for Node {
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 
-    async fn ack_hold(&self, r: Request<AckHoldRequest>) -> Answer<Empty> {
-        let mut inner = self.enter("ack_hold")?;
+    async fn ack_quiesce(&self, r: Request<AckQuiesceRequest>) -> Answer<Empty> {
+        let mut inner = self.enter("ack_quiesce")?;
         self.shared.data.mark("ack");
         inner.acks.push(r.into_inner().token);
-        reply(inner, "ack_hold", Empty {})
+        reply(inner, "ack_quiesce", Empty {})
     }
 
     async fn get_layout(&self, r: Request<GetLayoutRequest>) -> Answer<Layout> {
@@ -497,10 +497,10 @@ impl Mds for Node {
     async fn create_pool(&self, _: Request<CreatePoolRequest>) -> Answer<Pool> {
         absent()
     }
-    async fn discard_volume(&self, _: Request<DiscardVolumeRequest>) -> Answer<Discarded> {
+    async fn trash_volume(&self, _: Request<TrashVolumeRequest>) -> Answer<Trashed> {
         absent()
     }
-    async fn discard_snapshot(&self, _: Request<DeleteSnapshotRequest>) -> Answer<Discarded> {
+    async fn trash_snapshot(&self, _: Request<DeleteSnapshotRequest>) -> Answer<Trashed> {
         absent()
     }
     async fn list_trash(&self, _: Request<Empty>) -> Answer<TrashList> {

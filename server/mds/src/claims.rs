@@ -1,5 +1,5 @@
 //! The leader's in-memory record of which process holds each chunkserver identity: when the holder
-//! last reported, which other processes claim the identity, and what the disk has promised.
+//! last reported, which other processes claim the identity, and the disk's high-water mark.
 //!
 //! ```text
 //!   a newcomer claims ── same address, disk as it should be ─────────────> it has the identity at once
@@ -12,8 +12,8 @@
 //!
 //! Invariants: the leader refuses a newcomer only if the holder was provably alive after the
 //! newcomer first called. It accepts one only after it has itself heard nothing from the holder for
-//! [`HEARTBEAT_DOWN_AFTER`]. It saves promises to the rows every [`SAVE_EVERY`], and as soon as a
-//! process falls silent.
+//! [`HEARTBEAT_DOWN_AFTER`]. It saves high-water marks to the rows every [`SAVE_EVERY`], and as
+//! soon as a process falls silent.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
@@ -24,7 +24,7 @@ use std::time::Duration;
 
 /// Upper bound on the time a heartbeat is in flight. Longer than the call timeout.
 const LATE: Duration = Duration::from_millis(2500);
-/// How often the disks' promises are written to the log.
+/// How often the disks' high-water marks are written to the log.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 /// Maximum newcomers remembered per chunkserver. Each process start counts as one.
 const NEWCOMERS_MAX: usize = 64;
@@ -33,8 +33,8 @@ const NEWCOMERS_MAX: usize = 64;
 struct ChunkserverClaims {
     /// When the holder last reported in this term.
     heard: Option<Instant>,
-    promised: u64,
-    /// The value of `promised` in the rows.
+    high_water_mark: u64,
+    /// The value of `high_water_mark` in the rows.
     saved: u64,
     /// Incarnations that called without holding the identity, and when each first called.
     newcomers: Vec<(u64, Instant)>,
@@ -67,12 +67,12 @@ impl Claims {
         }
     }
 
-    /// Records a report from the holder. Its disk has `promised`; the rows say `saved`.
-    pub(crate) fn heard(&self, id: ChunkserverId, promised: u64, saved: u64) {
+    /// Records a report from the holder. Its disk is at `high_water_mark`; the rows say `saved`.
+    pub(crate) fn heard(&self, id: ChunkserverId, high_water_mark: u64, saved: u64) {
         let mut state = self.0.lock();
         let known = state.known.entry(id).or_default();
         known.heard = Some(clock::now());
-        known.promised = known.promised.max(promised);
+        known.high_water_mark = known.high_water_mark.max(high_water_mark);
         known.saved = known.saved.max(saved);
     }
 
@@ -87,9 +87,9 @@ impl Claims {
         }
     }
 
-    /// The highest `promised` value that the holder has reported.
-    pub(crate) fn promised(&self, id: ChunkserverId) -> u64 {
-        self.0.lock().known.get(&id).map_or(0, |known| known.promised)
+    /// The highest `high_water_mark` value that the holder has reported.
+    pub(crate) fn high_water_mark(&self, id: ChunkserverId) -> u64 {
+        self.0.lock().known.get(&id).map_or(0, |known| known.high_water_mark)
     }
 
     /// Whether this incarnation lost the identity to the current holder.
@@ -128,25 +128,26 @@ impl Claims {
         known.heard.is_some_and(|at| at >= first + LATE)
     }
 
-    /// The promises to write to the log. Empty unless a save is due or a holder has fallen silent.
+    /// The high-water marks to write to the log. Empty unless a save is due or a holder has fallen
+    /// silent.
     pub(crate) fn unsaved(&self) -> Vec<(ChunkserverId, u64)> {
         let state = self.0.lock();
-        let news = || state.known.iter().filter(|(_, known)| known.promised > known.saved);
+        let news = || state.known.iter().filter(|(_, known)| known.high_water_mark > known.saved);
         let is_due = passed(state.saved, SAVE_EVERY)
             || news().any(|(_, known)| passed(known.heard, HEARTBEAT_DOWN_AFTER));
         let mut due: Vec<_> =
-            news().filter(|_| is_due).map(|(id, known)| (*id, known.promised)).collect();
+            news().filter(|_| is_due).map(|(id, known)| (*id, known.high_water_mark)).collect();
         due.sort_unstable();
         due
     }
 
-    /// Notes that these promises are in the log.
-    pub(crate) fn saved(&self, promised: &[(ChunkserverId, u64)]) {
+    /// Notes that these high-water marks are in the log.
+    pub(crate) fn saved(&self, marks: &[(ChunkserverId, u64)]) {
         let mut state = self.0.lock();
         state.saved = Some(clock::now());
-        for (id, promised) in promised {
+        for (id, high_water_mark) in marks {
             let known = state.known.entry(*id).or_default();
-            known.saved = known.saved.max(*promised);
+            known.saved = known.saved.max(*high_water_mark);
         }
     }
 }
@@ -170,7 +171,10 @@ mod tests {
         advance(HEARTBEAT_DOWN_AFTER).await;
         assert!(claims.is_silent(ID));
         claims.enter(Term(2));
-        assert!(!claims.is_silent(ID) && claims.promised(ID) == 0, "a new leader knows nothing");
+        assert!(
+            !claims.is_silent(ID) && claims.high_water_mark(ID) == 0,
+            "a new leader knows nothing"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -193,7 +197,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn promises_are_saved_once_a_minute_and_when_their_disk_falls_silent() {
+    async fn high_water_marks_are_saved_once_a_minute_and_when_their_disk_falls_silent() {
         let claims = Claims::default();
         claims.enter(Term(1));
         claims.heard(ID, 5, 5);

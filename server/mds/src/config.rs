@@ -14,8 +14,8 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// Maximum number of founding nodes. Five survive two failures.
-const FOUNDERS_MAX: usize = 5;
+/// Maximum number of initial nodes. Five survive two failures.
+const INITIAL_NODES_MAX: usize = 5;
 
 /// A shorter silence may just be a stall on a busy machine.
 const REBUILD_AFTER_SECONDS_MIN: u32 = 3;
@@ -24,7 +24,7 @@ const REBUILD_AFTER_SECONDS_MIN: u32 = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MdsConfig {
-    /// This node's number among the founders of a new cluster, from 1. Not needed to join an
+    /// This node's number among the initial nodes of a new cluster, from 1. Not needed to join an
     /// existing cluster, which assigns a number.
     #[serde(default)]
     pub node: u32,
@@ -34,8 +34,8 @@ pub struct MdsConfig {
     pub data_dir: PathBuf,
     /// Where this node listens, for gRPC and for the other nodes' Raft: `ip:port`.
     pub listen: SocketAddr,
-    /// Lets a node start with an empty data directory: as a founder, or with a new number if the
-    /// cluster already exists. Safe to leave set. Default: false.
+    /// Lets a node start with an empty data directory: as an initial node, or with a new number if
+    /// the cluster already exists. Safe to leave set. Default: false.
     #[serde(default)]
     pub bootstrap: bool,
     /// Where to serve `GET /metrics` for Prometheus: `ip:port`. Default: off. The endpoint is
@@ -56,8 +56,8 @@ pub struct MdsConfig {
     /// TLS with other hosts, for gRPC and for Raft; by default none. See [`TlsConfig`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls: Option<TlsConfig>,
-    /// For a new cluster: all founders, including this node; the list must be the same on each. To
-    /// join a cluster: some of its nodes. Empty for a single-node MDS.
+    /// For a new cluster: all initial nodes, including this node; the list must be the same on
+    /// each. To join a cluster: some of its nodes. Empty for a single-node MDS.
     #[serde(default)]
     pub peers: Vec<PeerConfig>,
 }
@@ -199,10 +199,10 @@ impl MdsConfig {
     }
 
     /// Why this configuration cannot form a cluster. It may still be able to join one.
-    pub(crate) fn founding_problems(&self) -> Vec<ConfigProblem> {
+    pub(crate) fn bootstrap_problems(&self) -> Vec<ConfigProblem> {
         let nodes = self.nodes();
         let mut problems = vec![];
-        if nodes.len() > FOUNDERS_MAX || nodes.len().is_multiple_of(2) {
+        if nodes.len() > INITIAL_NODES_MAX || nodes.len().is_multiple_of(2) {
             problems.push(ConfigProblem::PeerCount(nodes.len()));
         }
         if nodes.iter().any(|p| p.id == 0) {
@@ -291,12 +291,12 @@ mod tests {
         let joins = parse(&text);
         joins.validate().expect("valid");
         assert_eq!(joins.own_addr(), joins.listen);
-        assert_eq!(joins.founding_problems(), [ConfigProblem::PeerId(0)]);
-        assert_eq!(parse(GOOD).founding_problems(), []);
+        assert_eq!(joins.bootstrap_problems(), [ConfigProblem::PeerId(0)]);
+        assert_eq!(parse(GOOD).bootstrap_problems(), []);
         assert_eq!(parse(GOOD).own_addr(), parse(GOOD).peers[0].addr);
         let fourth = MdsConfig { node: 4, listen: joins.listen, ..parse(GOOD) };
         fourth.validate().expect("the others may be enough");
-        assert_eq!(fourth.founding_problems(), [ConfigProblem::OwnMissing(4)]);
+        assert_eq!(fourth.bootstrap_problems(), [ConfigProblem::OwnMissing(4)]);
     }
 
     #[test]

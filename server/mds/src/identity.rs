@@ -15,7 +15,7 @@
 //! Invariants: only the node and cluster that created a directory use it. A node is identified by
 //! its number *and* its instance. A wiped directory gets a new instance, so peers cannot mistake it
 //! for the old node, whose votes and log it has lost. The number is written last, once the roster
-//! is durable ([`crate::nodes::founding`]).
+//! is durable ([`crate::nodes::bootstrap`]).
 
 use crate::config::MdsConfig;
 use crate::error::{MdsError, MdsErrorStage};

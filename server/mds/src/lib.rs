@@ -5,22 +5,23 @@
 //!
 //! - `machine`: the replicated state machine, pure over rows. `log`: the interface to Raft.
 //! - `placement`, `segments`: planners. `service`: gRPC. `nodes`: MDS membership.
-//! - `hub`, `liveness`, `claims`: the leader's in-memory state. `duties`: its background work.
+//! - `client_registry`, `liveness`, `claims`: the leader's in-memory state. `leader_tasks`: its
+//!   background work.
 //!
 //! Invariants: every acknowledged change survives the loss of any minority of nodes. Reads run
 //! under the leader's lease, so they are never stale. Safety never depends on the leader's memory
 //! alone. This crate stores no volume data and never imports the chunkserver.
 
+mod acceptor;
 mod balance;
 mod claims;
+mod client_registry;
 mod config;
-mod door;
-mod duties;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
-mod hub;
 mod identity;
+mod leader_tasks;
 mod liveness;
 mod log;
 mod machine;

@@ -6,7 +6,7 @@
 //! is bounded by the number of chunkservers and copysets.
 
 use crate::balance::HandOver;
-use crate::slow::{LoadBook, LoadHistory};
+use crate::slow::{LoadHistories, LoadHistory};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::HEARTBEAT_DOWN_AFTER;
@@ -89,7 +89,7 @@ pub(crate) struct ReportedLeader {
 
 #[derive(Debug, Default)]
 struct LivenessState {
-    loads: LoadBook,
+    loads: LoadHistories,
     term: Term,
     since: Option<Instant>,
     seen: HashMap<ChunkserverId, (Instant, Vitals)>,

@@ -60,7 +60,7 @@ impl Figures for Metrics {
                 "Chunkservers that were registered",
                 shared.count::<ChunkserverRow>(),
             ),
-            ("mds_tasks", "Tasks under way", shared.count::<TaskRow>()),
+            ("mds_tasks", "Tasks in progress", shared.count::<TaskRow>()),
         ];
         for (name, meaning, rows) in rows {
             // Omit the metric. An unreadable store stops the node elsewhere.
@@ -102,9 +102,9 @@ impl Metrics {
         page.gauge("mds_capacity_bytes", "Bytes of all disks that are in use", capacity)?;
         page.gauge("mds_free_bytes", "Bytes that are free on them", free)?;
         page.gauge("mds_used_bytes", "Bytes that are not", capacity.saturating_sub(free))?;
-        let promised = status.promised_bytes;
+        let provisioned = status.provisioned_bytes;
         let left = self.core.moves_of(&scene).bytes_left;
-        page.gauge("mds_promised_bytes", "Sizes of all volumes, times replicas", promised)?;
+        page.gauge("mds_provisioned_bytes", "Sizes of all volumes, times replicas", provisioned)?;
         page.gauge("mds_move_left_bytes", "Bytes still to copy", left)?;
         let failing = status.schedules_failing;
         page.gauge("mds_schedules_failing", "Schedules that fail", failing.into())?;

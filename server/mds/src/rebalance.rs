@@ -60,20 +60,20 @@ impl DiskShare {
         (u128::from(own) * u128::from(b)).cmp(&(u128::from(others) * u128::from(a)))
     }
 
-    /// Whether moving a replica of this size to `taker` improves things.
+    /// Whether moving a replica of this size to `target` improves things.
     ///
     /// Above 80 %, data never moves to a fuller disk, not even a slightly fuller one. Otherwise
     /// small steps would bring back what a nearly full disk gave away. Equally full disks may
     /// trade, as they may share a file system.
-    fn should_give(&self, bytes: u64, taker: &Self) -> bool {
+    fn should_give(&self, bytes: u64, target: &Self) -> bool {
         let own = self.room.without(bytes);
-        let other = taker.room.with(bytes);
-        if !taker.room.can_take(bytes) {
+        let other = target.room.with(bytes);
+        if !target.room.can_take(bytes) {
             return false;
         }
         let has_gap = other.used_percent() + MARGIN_PERCENT <= own.used_percent();
         let relieves = self.room.is_nearly_full() && bytes > 0 && has_gap;
-        let evens = taker.cmp(taker.replicas + 1, self, self.replicas.saturating_sub(1)).is_le();
+        let evens = target.cmp(target.replicas + 1, self, self.replicas.saturating_sub(1)).is_le();
         let crowds = other.used_percent() + MARGIN_PERCENT >= NEARLY_FULL_PERCENT
             && other.used_percent() > own.used_percent();
         relieves || evens && !crowds
@@ -137,8 +137,8 @@ impl ClusterScene {
         for (copyset, row) in &self.copysets {
             let moving = self.moves.get(copyset);
             for replica in &row.replicas {
-                let place = moving.map_or(*replica, |moving| moving.successor(*replica));
-                *counts.entry(place.chunkserver).or_default() += 1;
+                let successor = moving.map_or(*replica, |moving| moving.successor(*replica));
+                *counts.entry(successor.chunkserver).or_default() += 1;
             }
         }
         counts
@@ -217,23 +217,23 @@ impl ClusterScene {
         let sizes = self.sizes();
         // A disk that receives a replica looks fuller than it is: the copied part counts twice.
         let receives = |id| self.moves.values().any(|moving| moving.added.chunkserver == id);
-        for giver in disks.iter().rev().filter(|disk| !receives(disk.id)) {
-            for taker in disks.iter().filter(|taker| taker.pool == giver.pool) {
+        for source in disks.iter().rev().filter(|disk| !receives(disk.id)) {
+            for target in disks.iter().filter(|target| target.pool == source.pool) {
                 // No replica fits if the smallest possible one does not.
-                let holds_most = taker.replicas >= u64::from(self.copysets_max);
-                if holds_most || !giver.should_give(1, taker) {
+                let holds_most = target.replicas >= u64::from(self.copysets_max);
+                if holds_most || !source.should_give(1, target) {
                     continue;
                 }
-                let own = hosted.get(&giver.id).into_iter().flatten();
+                let own = hosted.get(&source.id).into_iter().flatten();
                 let fits = own.filter(|(id, row, replica)| {
-                    giver.should_give(sizes(*id), taker) && self.may_hold(taker.id, row, replica)
+                    source.should_give(sizes(*id), target) && self.may_hold(target.id, row, replica)
                 });
                 // Prefer followers: moving the leader briefly pauses the copyset.
                 let first =
-                    fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&giver.id), *id));
+                    fits.min_by_key(|(id, ..)| (self.leaders.get(id) == Some(&source.id), *id));
                 if let Some(&(copyset, _, &ReplicaRow { replica, .. })) = first {
-                    let from = giver.id;
-                    let to = taker.id;
+                    let from = source.id;
+                    let to = target.id;
                     let bytes = sizes(copyset);
                     return Some(Transfer { copyset, replica, from, to, bytes });
                 }

@@ -13,9 +13,9 @@
 use crate::machine::command::Registration;
 use crate::machine::recovery::skip;
 use crate::machine::row::{
-    AttachRow, ChunkserverRow, CopysetRow, Counter, DeletedSnapshotRow, DeletedVolumeRow, Hold,
-    HostedRow, LayerRow, LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow, ReplicaRow, RetiredRow,
-    SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
+    AttachRow, ChunkserverRow, Consistency, CopysetRow, Counter, DeletedSnapshotRow,
+    DeletedVolumeRow, HostedRow, LayerRow, LayerSnapshotRow, MoveRow, PoolNameRow, PoolRow,
+    ReplicaRow, RetiredRow, SegmentRow, SnapshotNameRow, SnapshotRow, SnapshotState, VolumeRow,
 };
 use crate::machine::tx::Tx;
 use crate::machine::{
@@ -42,7 +42,7 @@ pub(crate) struct Replica {
     pub(crate) copyset: CopysetId,
     pub(crate) replica: ReplicaId,
     /// Leader flag, term and applied index. The report with the highest tuple wins.
-    pub(crate) standing: (bool, u64, u64),
+    pub(crate) rank: (bool, u64, u64),
     /// The committed voters and their hosts.
     pub(crate) voters: BTreeMap<ReplicaId, ChunkserverId>,
 }
@@ -170,7 +170,7 @@ fn copysets(tx: &mut Tx<'_>, facts: &[ChunkserverFacts], found: &mut RecoveryFin
     for replica in facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.voters.is_empty()) {
         skip(tx, Counter::Replica, replica.replica.0)?;
         let known = best.entry(replica.copyset).or_insert(replica);
-        if replica.standing > known.standing {
+        if replica.rank > known.rank {
             *known = replica;
         }
     }
@@ -336,7 +336,7 @@ fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
                 found.changes.push(format!("{name}: it was deleted after the copy was made"));
             } else {
                 found.unknown.push(format!(
-                    "{name}: it was deleted after the copy was made, and what stands on it as well"
+                    "{name}: it was deleted after the copy was made, and what depends on it as well"
                 ));
             }
         }
@@ -361,7 +361,7 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
         };
         let mut volume: VolumeRow = tx.expect(&row.volume)?;
         volume.attached = None;
-        let old = clones::stand_on(tx, (row.volume, volume), &snapshot)?;
+        let old = clones::rebase_head(tx, (row.volume, volume), &snapshot)?;
         tx.put(&old, &LayerRow { head: false, ..tx.expect(&old)? });
         found.unknown.push(format!(
             "{name}: it was rolled back after the copy was made; it holds what its newest snapshot holds now ({}): \
@@ -450,7 +450,7 @@ fn lost_snapshots(
             segments: row.segments + row.inherited,
             created_unix_ms: now_unix_ms,
             state: SnapshotState::Ready,
-            hold: Hold::Bypassed,
+            consistency: Consistency::Bypassed,
             hidden: false,
             clones: 0,
             rollbacks: 0,

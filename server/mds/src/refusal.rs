@@ -63,7 +63,7 @@ pub(crate) enum CommandRefusal {
     #[error("{0} lies behind the end of the volume")]
     BehindEnd(SegmentIndex),
     #[error("zone and pool of {0} cannot change while it holds copysets")]
-    PlaceFixed(ChunkserverId),
+    LocationFixed(ChunkserverId),
     #[error("attached by {by}")]
     Attached { by: String, epoch: AttachEpoch },
     #[error("attached by {by}, which was there a moment ago and may come back")]
@@ -89,7 +89,7 @@ pub(crate) enum CommandRefusal {
     #[error("the volume changed meanwhile ({layer}, {seq}); try again")]
     Moved { layer: LayerId, seq: VolumeSeq },
     #[error("a snapshot of the volume is being made; try again")]
-    SnapshotUnderWay,
+    SnapshotInProgress,
     #[error("the chunkservers changed meanwhile; try again")]
     PlanOutdated,
     #[error("{0} is not in the volume's pool")]
@@ -125,11 +125,11 @@ pub(crate) enum CommandRefusal {
     #[error("there are {SCHEDULES_MAX} schedules already")]
     TooManySchedules,
     #[error(
-        "it still stands on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls"
+        "it still depends on backup {backup:016x} of repository {repository:?}; wait until its hydrate task is done: ogee task ls"
     )]
     Hydrating { repository: String, backup: u64 },
     #[error(
-        "it stands on a backup in repository {repository:?}, and this client cannot read backups: name the repository's configuration \
+        "it has a backing backup in repository {repository:?}, and this client cannot read backups: name the repository's configuration \
          (--repo-config FILE, or OGEE_REPO_CONFIG), or use a newer ogee"
     )]
     NeedsBackup { repository: String },
@@ -193,7 +193,7 @@ impl CommandRefusal {
             | Self::BadSize { .. }
             | Self::Shrink { .. }
             | Self::BehindEnd(_)
-            | Self::PlaceFixed(_)
+            | Self::LocationFixed(_)
             | Self::ServiceTaskNotCancelled(_)
             | Self::NeedsBackup { .. }
             | Self::RecoveryGone
@@ -222,7 +222,7 @@ impl CommandRefusal {
             Self::MaybeAttached { .. }
             | Self::NotReady { .. }
             | Self::Moved { .. }
-            | Self::SnapshotUnderWay
+            | Self::SnapshotInProgress
             | Self::PlanOutdated
             | Self::ServiceTaskTaken(_)
             | Self::NotFormed => Kind::Unavailable,

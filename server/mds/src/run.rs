@@ -3,7 +3,7 @@
 //! | in the data directory | what |
 //! | --- | --- |
 //! | `identity` | node and cluster (`identity`) |
-//! | `roster` | all nodes of the MDS and where they listen (`nodes::book`) |
+//! | `roster` | all nodes of the MDS and where they listen (`nodes::roster_store`) |
 //! | `wal/` | the Raft log |
 //! | `meta/` | the rows (RocksDB) |
 //!
@@ -12,18 +12,18 @@
 //! streams, takes a checkpoint and closes its log; killing it instead loses nothing. Everything
 //! runs on the runtime that polls [`run()`], usually a current-thread one.
 
+use crate::acceptor::Acceptor;
 use crate::config::MdsConfig;
-use crate::door::Door;
-use crate::duties;
 use crate::error::{MdsError, MdsErrorStage as Stage};
 use crate::identity::Identity as NodeIdentity;
+use crate::leader_tasks;
 use crate::log::GroupLog;
 use crate::machine::row::AppliedRow;
 use crate::machine::tx::Tx;
 use crate::machine::{MdsMachine, SharedRows};
 use crate::metrics::{self, Metrics};
-use crate::nodes::book::{NodeBook, link_identity};
-use crate::nodes::{self, founding, replica};
+use crate::nodes::roster_store::{RosterStore, link_identity};
+use crate::nodes::{self, bootstrap, replica};
 use crate::service::rpc::MdsService;
 use crate::service::{Core, Trash};
 use futures_util::future::{BoxFuture, FutureExt as _};
@@ -52,7 +52,7 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 /// This many entries since the last checkpoint also trigger one.
 const CHECKPOINT_ENTRIES: u64 = 4096;
 /// How often to check whether a checkpoint is due.
-const CHECKPOINT_LOOK: Duration = Duration::from_secs(1);
+const CHECKPOINT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Ping interval and timeout for gRPC. The stream of a dead host closes within twice this time.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Grace period for calls in flight at shutdown.
@@ -87,10 +87,10 @@ fn run_node(
     config: MdsConfig,
     shutdown: BoxFuture<'_, ()>,
 ) -> BoxFuture<'_, Result<(), MdsError>> {
-    Box::pin(found_and_serve(listener, config, shutdown))
+    Box::pin(bootstrap_and_serve(listener, config, shutdown))
 }
 
-async fn found_and_serve(
+async fn bootstrap_and_serve(
     listener: Option<Listener>,
     config: MdsConfig,
     mut shutdown: BoxFuture<'_, ()>,
@@ -105,40 +105,41 @@ async fn found_and_serve(
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {
         let (config, network) = claimed;
         let dir = DataDir::open(&config.data_dir).map_err(MdsError::at(Stage::DataDir))?;
-        let (identity, book) = founding::open(&dir, &config, &network)?;
-        Ok((dir, identity, book))
+        let (identity, roster_store) = bootstrap::open(&dir, &config, &network)?;
+        Ok((dir, identity, roster_store))
     });
-    let (dir, identity, mut book) = opened.await.map_err(MdsError::at(Stage::Store))??;
+    let (dir, identity, mut roster_store) = opened.await.map_err(MdsError::at(Stage::Store))??;
     if identity.node == 0 {
-        let settled = settle(&listener, &config, &network, (&dir, identity, Arc::new(book)));
-        book = tokio::select! {
+        let settled =
+            settle(&listener, &config, &network, (&dir, identity, Arc::new(roster_store)));
+        roster_store = tokio::select! {
             () = &mut shutdown => return Ok(()),
             settled = settled => settled?,
         };
     }
-    let node = Node::start(&config, dir, Arc::new(book), network).await?;
+    let node = Node::start(&config, dir, Arc::new(roster_store), network).await?;
     let result = node.serve(listener, &config, shutdown).await;
     node.stop().await;
     result
 }
 
-/// Founds or joins a cluster with an empty data directory, and answers identity probes meanwhile.
+/// Forms or joins a cluster with an empty data directory, and answers identity probes meanwhile.
 async fn settle(
     listener: &Arc<Listener>,
     config: &MdsConfig,
     network: &Network,
-    (dir, identity, book): (&DataDir, NodeIdentity, Arc<NodeBook>),
-) -> Result<NodeBook, MdsError> {
-    let door = Door { nodes: book.clone(), raft: None, network: network.clone() };
-    let (incoming, door) = door.open(listener.clone());
+    (dir, identity, roster_store): (&DataDir, NodeIdentity, Arc<RosterStore>),
+) -> Result<RosterStore, MdsError> {
+    let acceptor = Acceptor { nodes: roster_store.clone(), raft: None, network: network.clone() };
+    let (incoming, acceptor) = acceptor.open(listener.clone());
     let (stop, stopped) = oneshot::channel::<()>();
-    let service = MdsService { core: None, nodes: book.clone() };
+    let service = MdsService { core: None, nodes: roster_store.clone() };
     let mut server = tokio::spawn(serve_calls(service, incoming, stopped));
     // Report ready now: peers may take a long time, and hosts must not block each other's startup.
     notify_ready();
     let settled = tokio::select! {
-        settled = founding::settle(identity, &book, config, dir, network) => settled,
-        () = door => unreachable!("the door stays open"),
+        settled = bootstrap::settle(identity, &roster_store, config, dir, network) => settled,
+        () = acceptor => unreachable!("the acceptor never ends"),
     };
     // Connected peers reconnect and then reach the full service.
     drop(stop);
@@ -170,7 +171,7 @@ struct Node {
     wal: Wal,
     shared: Arc<SharedRows>,
     network: Network,
-    nodes: Arc<NodeBook>,
+    nodes: Arc<RosterStore>,
     _dir: DataDir,
 }
 
@@ -178,11 +179,11 @@ impl Node {
     async fn start(
         config: &MdsConfig,
         dir: DataDir,
-        nodes: Arc<NodeBook>,
+        nodes: Arc<RosterStore>,
         network: Network,
     ) -> Result<Self, MdsError> {
-        let place = dir.path("meta");
-        let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&place)).await;
+        let path = dir.path("meta");
+        let opened = sim::spawn_blocking(move || ogee_disk::open_meta(&path)).await;
         let store: Arc<dyn MetaStore> =
             opened.map_err(MdsError::at(Stage::Store))?.map_err(|e| match e.kind() {
                 StoreErrorKind::Corrupt => MdsError::damaged(&config.data_dir, &e),
@@ -208,7 +209,7 @@ impl Node {
         let group = group.map_err(MdsError::at(Stage::Join))?;
         let known = nodes.known();
         // A node that joins gets its log, and with it the members, from the leader.
-        if known.founding {
+        if known.initial {
             let members: Members = known.nodes.keys().map(|n| (replica(*n), *n)).collect();
             group.initialize(members).await.map_err(MdsError::at(Stage::Join))?;
         }
@@ -230,11 +231,12 @@ impl Node {
         let nodes = self.nodes.clone();
         let core = Core::new(shared, log, nodes.clone(), rebuild_after, copysets_max, trash);
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, self.metrics(&core)));
-        let door = Door { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
-        let (incoming, door) = door.open(listener);
+        let acceptor =
+            Acceptor { nodes, raft: Some(self.raft.clone()), network: self.network.clone() };
+        let (incoming, acceptor) = acceptor.open(listener);
         let mut tasks = JoinSet::new();
-        tasks.spawn(door);
-        tasks.spawn(duties::run(core.clone()));
+        tasks.spawn(acceptor);
+        tasks.spawn(leader_tasks::run(core.clone()));
         tasks.spawn(checkpoints(self.group.clone(), self.raft.clone()));
         let (stop, stopped) = oneshot::channel::<()>();
         let service = MdsService { core: Some(core.clone()), nodes: self.nodes.clone() };
@@ -253,7 +255,7 @@ impl Node {
         };
         self.hand_over(&core).await;
         drop(stop);
-        core.hub.leave();
+        core.clients.leave();
         if tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err() {
             server.abort();
         }
@@ -316,7 +318,7 @@ async fn checkpoints(group: RaftGroup, raft: Arc<RaftProcess>) {
     let mut done = group.applied_index();
     let mut at = clock::now();
     loop {
-        tokio::time::sleep(CHECKPOINT_LOOK).await;
+        tokio::time::sleep(CHECKPOINT_POLL_INTERVAL).await;
         let applied = group.applied_index();
         // Each start begins a new segment. So a node that restarts often would fill its disk before
         // time or entries call for a checkpoint.

@@ -99,9 +99,9 @@ impl LoadHistory {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct LoadBook(pub(crate) HashMap<ChunkserverId, LoadHistory>);
+pub(crate) struct LoadHistories(pub(crate) HashMap<ChunkserverId, LoadHistory>);
 
-impl LoadBook {
+impl LoadHistories {
     /// Takes the totals of a heartbeat. Only peers that are `up` serve as a yardstick.
     pub(crate) fn note(
         &mut self,
@@ -145,35 +145,35 @@ mod tests {
     use super::*;
 
     /// Runs windows in which three disks read in so many ms (0: not at all). Returns the slow ones.
-    fn run(book: &mut LoadBook, windows: u32, millis: [u64; 3]) -> Vec<u32> {
+    fn run(loads: &mut LoadHistories, windows: u32, millis: [u64; 3]) -> Vec<u32> {
         for _ in 0..windows {
             for (id, millis) in (1..).map(ChunkserverId).zip(millis) {
-                let mut total = book.0.get(&id).map(|known| known.total).unwrap_or_default();
+                let mut total = loads.0.get(&id).map(|known| known.total).unwrap_or_default();
                 total.micros += WINDOW_MICROS;
                 total.reads += 10 * millis.min(1);
                 total.read_micros += 10_000 * millis;
-                book.note(id, "default", total, |_| true);
+                loads.note(id, "default", total, |_| true);
             }
         }
-        (1..=3).filter(|id| book.0[&ChunkserverId(*id)].slow().is_some()).collect()
+        (1..=3).filter(|id| loads.0[&ChunkserverId(*id)].slow().is_some()).collect()
     }
 
     #[test]
     fn only_a_disk_that_stays_slower_than_its_peers_is_slow() {
-        let book = &mut LoadBook::default();
-        assert!(run(book, 10, [50, 50, 50]).is_empty(), "all are slow");
-        assert!(run(book, 10, [1, 8, 1]).is_empty(), "nobody feels that");
-        assert!(run(book, WINDOWS - 1, [1, 50, 1]).is_empty(), "a hiccup");
-        assert_eq!(run(book, 1, [1, 50, 1]), [2]);
-        assert_eq!(run(book, WINDOWS - 1, [1, 1, 1]), [2]);
-        assert!(run(book, 1, [1, 1, 1]).is_empty(), "it has recovered");
+        let loads = &mut LoadHistories::default();
+        assert!(run(loads, 10, [50, 50, 50]).is_empty(), "all are slow");
+        assert!(run(loads, 10, [1, 8, 1]).is_empty(), "nobody feels that");
+        assert!(run(loads, WINDOWS - 1, [1, 50, 1]).is_empty(), "a hiccup");
+        assert_eq!(run(loads, 1, [1, 50, 1]), [2]);
+        assert_eq!(run(loads, WINDOWS - 1, [1, 1, 1]), [2]);
+        assert!(run(loads, 1, [1, 1, 1]).is_empty(), "it has recovered");
     }
 
     #[test]
     fn a_slow_disk_that_gets_no_reads_gets_another_chance_much_later() {
-        let book = &mut LoadBook::default();
-        assert_eq!(run(book, 10, [1, 50, 1]), [2]);
-        assert_eq!(run(book, WINDOWS_WITHOUT_EVIDENCE - 1, [1, 0, 1]), [2]);
-        assert!(run(book, 1, [1, 0, 1]).is_empty());
+        let loads = &mut LoadHistories::default();
+        assert_eq!(run(loads, 10, [1, 50, 1]), [2]);
+        assert_eq!(run(loads, WINDOWS_WITHOUT_EVIDENCE - 1, [1, 0, 1]), [2]);
+        assert!(run(loads, 1, [1, 0, 1]).is_empty());
     }
 }

@@ -184,7 +184,7 @@ pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) 
     match remove_unless_needed(job, repo, index.backup_id()).await {
         Ok(None) => {}
         Ok(Some(why)) => {
-            tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, why, "a backup stays: something stands on it");
+            tracing::warn!(target: "controlpath", task = job.lease.task(), backup = index.id, why, "a backup stays: something depends on it");
             return Ok(());
         }
         // An operator or another retention pass has already removed it.

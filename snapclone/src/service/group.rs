@@ -1,20 +1,21 @@
-//! The group task backs up several volumes from one cut. A new owner can resume it after any step.
+//! The group task backs up several volumes from one consistency point. A new owner can resume it
+//! after any step.
 //!
 //! | step | how the next owner resumes |
 //! | --- | --- |
-//! | snapshot all volumes as one cut | the snapshot name contains the task id |
+//! | snapshot all volumes at one consistency point | the snapshot name contains the task id |
 //! | back up each volume in turn (`backup.rs`) | the note has the count done and the current runs |
-//! | if scheduled, remove expired cuts | idempotent, even if interrupted |
+//! | if scheduled, remove expired consistency points | idempotent, even if interrupted |
 //! | delete the snapshots | idempotent |
 //!
-//! Invariants: a task that ends as done has made one backup of each volume, all from the same cut.
-//! It takes no second cut once it has begun a backup of the first. Deleting a volume fails the
-//! task; the finished backups remain as bases for the next one.
+//! Invariants: a task that ends as done has made one backup of each volume, all from the same
+//! consistency point. It takes no second consistency point once it has begun a backup of the first.
+//! Deleting a volume fails the task; the finished backups remain as bases for the next one.
 
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
-use super::retention::{CutPart, Keep};
+use super::retention::{Keep, PointPart};
 use super::task::{BackupTask, GroupTask};
 use super::upkeep::gc_daily;
 use crate::index::Index;
@@ -24,13 +25,13 @@ use ogee_proto::MdsErrorKind::AlreadyExists;
 use ogee_proto::mds as m;
 use serde_json::{Value, json};
 
-/// The snapshot name of a scheduled cut, which is numbered by its task id. `group-db-17.2` is cut
-/// 17 of group `db`, with two volumes.
+/// The name of a scheduled group snapshot, which is numbered by its task id. `group-db-17.2` is
+/// number 17 of group `db`, with two volumes.
 fn scheduled(group: &str, task: u64, volumes: usize) -> String {
     format!("group-{group}-{task}.{volumes}")
 }
 
-/// Parses a snapshot name of `group` into the cut number and the volume count.
+/// Parses a snapshot name of `group` into its number and the volume count.
 fn parse(group: &str, snapshot: &str) -> Option<(u64, usize)> {
     let (task, volumes) =
         snapshot.strip_prefix("group-")?.strip_prefix(group)?.strip_prefix('-')?.split_once('.')?;
@@ -55,17 +56,18 @@ fn made(job: &Job<'_>) -> usize {
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
     let repo = job.open().await?;
-    let cut = name_of(job, task);
-    // An owner that failed may have deleted the cut and died before it ended the task. Then the
-    // next backup fails, because a new cut would not match what is already backed up.
+    let point = name_of(job, task);
+    // An owner that failed may have deleted the consistency point and died before it ended the
+    // task. Then the next backup fails, because a new consistency point would not match what is
+    // already backed up.
     if made(job) == 0 && job.lease.noted().runs.is_empty() {
-        take(job, task, &cut).await?;
-        failpoint::hit("group-cut");
+        take(job, task, &point).await?;
+        failpoint::hit("group-snapshotted");
     }
     while let Some(volume) = task.volumes.get(made(job)) {
         let one = BackupTask {
             volume: volume.clone(),
-            snapshot: Some(cut.clone()),
+            snapshot: Some(point.clone()),
             throttle: task.throttle,
             full: task.full,
             keep: None,
@@ -78,10 +80,10 @@ pub(super) async fn make(job: &Job<'_>, task: &GroupTask) -> Result<Value> {
         failpoint::hit("group-noted");
     }
     let all = backups(job, &repo).await?;
-    let done = result(task, &all, &cut)?;
+    let done = result(task, &all, &point)?;
     retain(job, task, &repo, &all).await?;
     failpoint::hit("group-retained");
-    delete_snapshots(job, task, &cut).await?;
+    delete_snapshots(job, task, &point).await?;
     failpoint::hit("group-tidied");
     Ok(done)
 }
@@ -92,7 +94,7 @@ pub(super) async fn undo(
     task: &GroupTask,
     is_cancelled: bool,
 ) -> Result<Option<Value>> {
-    let cut = name_of(job, task);
+    let point = name_of(job, task);
     let note = job.lease.noted();
     let mut done = None;
     if is_cancelled && (note.made.is_some() || !note.runs.is_empty()) {
@@ -100,33 +102,33 @@ pub(super) async fn undo(
         job.lease.check().await?;
         bury_and_forget(job, &repo).await?;
         let all = backups(job, &repo).await?;
-        done = result(task, &all, &cut).ok();
+        done = result(task, &all, &point).ok();
         if done.is_none() {
-            for index in all.iter().filter(|index| index.snapshot == cut) {
+            for index in all.iter().filter(|index| index.snapshot == point) {
                 remove_old(job, &repo, index).await?;
             }
         }
     }
-    delete_snapshots(job, task, &cut).await?;
+    delete_snapshots(job, task, &point).await?;
     Ok(done)
 }
 
-/// Takes the cut, if no earlier owner has.
-async fn take(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<()> {
+/// Takes the consistency point, if no earlier owner has.
+async fn take(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {
     job.lease.check().await?;
     let member =
-        |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: cut.to_owned() };
+        |path: &String| m::CreateSnapshotRequest { path: path.clone(), name: point.to_owned() };
     let request =
         m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
     let made = job.cluster.mds().create_snapshot_group(request).await;
-    let doing = format!("take snapshots {cut} of {}", task.volumes.join(", "));
-    // The cut is atomic: if one snapshot exists, all do.
+    let doing = format!("take snapshots {point} of {}", task.volumes.join(", "));
+    // The consistency point is atomic: if one snapshot exists, all do.
     tolerate(made, AlreadyExists, &doing).map(drop)
 }
 
-async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, cut: &str) -> Result<()> {
+async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {
     for volume in &task.volumes {
-        delete_taken(job, volume, cut).await?;
+        delete_taken(job, volume, point).await?;
     }
     Ok(())
 }
@@ -138,28 +140,28 @@ async fn backups(job: &Job<'_>, repo: &Repository) -> Result<Vec<Index>> {
     Ok(all.filter(|index| index.cluster == cluster).collect())
 }
 
-/// Fails unless `all` has the whole cut.
-fn result(task: &GroupTask, all: &[Index], cut: &str) -> Result<Value> {
+/// Fails unless `all` has the whole consistency point.
+fn result(task: &GroupTask, all: &[Index], point: &str) -> Result<Value> {
     let ids: Vec<&str> =
-        all.iter().filter(|index| index.snapshot == cut).map(|index| index.id.as_str()).collect();
+        all.iter().filter(|index| index.snapshot == point).map(|index| index.id.as_str()).collect();
     if ids.len() < task.volumes.len() {
-        let why = format!("a backup of {cut} was removed or cannot be read; see: ogee backup ls");
+        let why = format!("a backup of {point} was removed or cannot be read; see: ogee backup ls");
         return Err(TaskFailure::Passing(why));
     }
-    Ok(json!({"snapshot": cut, "backups": ids}))
+    Ok(json!({"snapshot": point, "backups": ids}))
 }
 
-/// Removes the group's expired cuts.
+/// Removes the group's expired consistency points.
 async fn retain(job: &Job<'_>, task: &GroupTask, repo: &Repository, all: &[Index]) -> Result<()> {
     let Some(keep) = task.keep.filter(Keep::keeps_any) else { return Ok(()) };
     let part = |index: &Index| {
-        let (cut, volumes) = parse(&task.group, &index.snapshot)?;
+        let (point, volumes) = parse(&task.group, &index.snapshot)?;
         let taken_unix_ms = index.snapshot_unix_ms;
-        Some(CutPart { cut, volumes, volume: index.volume_id, taken_unix_ms })
+        Some(PointPart { point, volumes, volume: index.volume_id, taken_unix_ms })
     };
-    let (of_group, parts): (Vec<&Index>, Vec<CutPart>) =
+    let (of_group, parts): (Vec<&Index>, Vec<PointPart>) =
         all.iter().filter_map(|index| Some((index, part(index)?))).unzip();
-    for index in keep.cuts_go(&parts).into_iter().map(|i| of_group[i]) {
+    for index in keep.expired_parts(&parts).into_iter().map(|i| of_group[i]) {
         remove_old(job, repo, index).await?;
     }
     gc_daily(job).await;
@@ -171,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_is_known_by_its_name_and_only_to_its_group() {
+    fn a_consistency_point_is_known_by_its_name_and_only_to_its_group() {
         let name = scheduled("db-1", 17, 3);
         assert_eq!((name.as_str(), parse("db-1", &name)), ("group-db-1-17.3", Some((17, 3))));
         for other in ["db", "db-1-17", "", "db-"] {

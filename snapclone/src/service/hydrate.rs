@@ -80,7 +80,7 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
 
 /// Fills the layer, unless it no longer depends on a backup.
 async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
-    let Some((identity, parent)) = standing(job, task.layer).await? else {
+    let Some((identity, parent)) = backing_backup(job, task.layer).await? else {
         return Ok(result(task, 0));
     };
     let place = job.place_of(&parent.repository)?;
@@ -133,10 +133,10 @@ fn result(task: &HydrateTask, read_bytes: u64) -> Value {
 }
 
 /// Returns the cluster id and the layer's parent backup, if it still has one.
-async fn standing(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupParent)>> {
+async fn backing_backup(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], BackupParent)>> {
     let request = m::ListBackupParentsRequest { after: layer.saturating_sub(1) };
     let list = job.cluster.mds().list_backup_parents(request).await;
-    let list = list.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))?;
+    let list = list.map_err(|e| TaskFailure::call("ask which layers have backing backups", &e))?;
     let Some(message) = list.parents.first().filter(|parent| parent.layer == layer) else {
         return Ok(None);
     };

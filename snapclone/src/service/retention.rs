@@ -2,7 +2,7 @@
 //!
 //! Invariants: removing expired backups does not change the kept set, so an interrupted pass can be
 //! repeated. If any backup is kept, the newest is. Raising a count never drops a backup. The
-//! backups of a group's cut are kept or removed together.
+//! backups of a group's consistency point are kept or removed together.
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,12 +28,13 @@ pub struct Keep {
     pub weekly: u32,
 }
 
-/// A backup that is part of a group's cut.
+/// A backup that is part of a group's consistency point.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct CutPart {
-    /// The cut's number. Later cuts have higher numbers, regardless of the clock.
-    pub(super) cut: u64,
-    /// Number of volumes in the cut.
+pub(super) struct PointPart {
+    /// The consistency point's number. Later consistency points have higher numbers, regardless of
+    /// the clock.
+    pub(super) point: u64,
+    /// Number of volumes in the consistency point.
     pub(super) volumes: usize,
     /// This backup's volume id.
     pub(super) volume: u64,
@@ -64,24 +65,28 @@ impl Keep {
         judged.filter(|(_, stays)| !stays).map(|(i, _)| i).collect()
     }
 
-    /// Returns the indices of the expired `parts`. An incomplete cut (a part failed, was removed,
-    /// or is unreadable) never displaces another. It expires when it would if it were complete,
-    /// which finishes an interrupted removal.
-    pub(super) fn cuts_go(&self, parts: &[CutPart]) -> Vec<usize> {
-        let mut cuts: BTreeMap<u64, (BTreeSet<u64>, CutPart)> = BTreeMap::new();
+    /// Returns the indices of the expired `parts`. An incomplete consistency point (a part failed,
+    /// was removed, or is unreadable) never displaces another. It expires when it would if it were
+    /// complete, which finishes an interrupted removal.
+    pub(super) fn expired_parts(&self, parts: &[PointPart]) -> Vec<usize> {
+        let mut points: BTreeMap<u64, (BTreeSet<u64>, PointPart)> = BTreeMap::new();
         for part in parts {
-            cuts.entry(part.cut).or_insert_with(|| (BTreeSet::new(), *part)).0.insert(part.volume);
+            points
+                .entry(part.point)
+                .or_insert_with(|| (BTreeSet::new(), *part))
+                .0
+                .insert(part.volume);
         }
-        let moment = |part: &CutPart| (part.cut, part.taken_unix_ms);
+        let moment = |part: &PointPart| (part.point, part.taken_unix_ms);
         let (whole, broken): (Vec<_>, Vec<_>) =
-            cuts.values().partition(|(volumes, part)| volumes.len() >= part.volumes);
+            points.values().partition(|(volumes, part)| volumes.len() >= part.volumes);
         let whole: Vec<(u64, u64)> = whole.into_iter().map(|(_, part)| moment(part)).collect();
         let mut gone: BTreeSet<u64> = self.goes(&whole).into_iter().map(|i| whole[i].0).collect();
         for (_, part) in broken {
             let beside = [&whole[..], &[moment(part)]].concat();
-            gone.extend(self.goes(&beside).contains(&whole.len()).then_some(part.cut));
+            gone.extend(self.goes(&beside).contains(&whole.len()).then_some(part.point));
         }
-        (0..parts.len()).filter(|i| gone.contains(&parts[*i].cut)).collect()
+        (0..parts.len()).filter(|i| gone.contains(&parts[*i].point)).collect()
     }
 
     /// Returns whether to keep each backup, given times in milliseconds since 1970, newest first.
@@ -157,29 +162,30 @@ mod tests {
         assert!(kept(Keep::default()).is_empty() && !Keep::default().keeps_any());
     }
 
-    /// Builds parts from (cut, volume) pairs. Cuts are an hour apart and have two volumes.
-    fn parts(list: &[(u64, u64)]) -> Vec<CutPart> {
+    /// Builds parts from (consistency point, volume) pairs. The points are an hour apart and have
+    /// two volumes.
+    fn parts(list: &[(u64, u64)]) -> Vec<PointPart> {
         list.iter()
-            .map(|(cut, volume)| CutPart {
-                cut: *cut,
+            .map(|(point, volume)| PointPart {
+                point: *point,
                 volumes: 2,
                 volume: *volume,
-                taken_unix_ms: cut * HOUR_MS,
+                taken_unix_ms: point * HOUR_MS,
             })
             .collect()
     }
 
     #[test]
-    fn cuts_stay_or_go_as_a_whole() {
+    fn consistency_points_stay_or_go_as_a_whole() {
         let gone = |keep: Keep, list: &[(u64, u64)]| {
-            keep.cuts_go(&parts(list)).into_iter().map(|i| list[i]).collect::<Vec<_>>()
+            keep.expired_parts(&parts(list)).into_iter().map(|i| list[i]).collect::<Vec<_>>()
         };
         let three = [(1, 7), (1, 8), (2, 7), (2, 8), (3, 7), (3, 8)];
         assert_eq!(gone(keep(2, 0, 0, 0), &three), [(1, 7), (1, 8)]);
-        // The second cut is incomplete, so the first is kept too.
+        // The second consistency point is incomplete, so the first is kept too.
         let broken = [(1, 7), (1, 8), (2, 7), (3, 7), (3, 8)];
         assert_eq!(gone(keep(2, 0, 0, 0), &broken), []);
-        // Two backups of the same volume do not complete a cut.
+        // Two backups of the same volume do not complete a consistency point.
         let twice = [(1, 7), (1, 8), (2, 7), (2, 7)];
         assert_eq!(gone(keep(1, 0, 0, 0), &twice), []);
         // An interrupted removal is finished.
@@ -208,11 +214,11 @@ mod tests {
             let half: Vec<u64> = dropped.collect();
             let again: Vec<u64> = half.iter().zip(keep.stays(&half)).filter(|(_, s)| *s).map(|(t, _)| *t).collect();
             prop_assert_eq!(&again, &kept);
-            // The same holds for partly removed cuts of two volumes.
+            // The same holds for partly removed consistency points of two volumes.
             let moments = times.iter().enumerate().rev();
-            let both = moments.flat_map(|(i, t)| [1, 2].map(|volume| (i, CutPart { cut: (times.len() - i) as u64, volumes: 2, volume, taken_unix_ms: *t })));
-            let left: Vec<(usize, CutPart)> = both.filter(|(i, part)| stays[*i] || (i + more) % 3 != usize::from(part.volume == 1)).collect();
-            let gone: Vec<usize> = keep.cuts_go(&left.iter().map(|(_, part)| *part).collect::<Vec<_>>());
+            let both = moments.flat_map(|(i, t)| [1, 2].map(|volume| (i, PointPart { point: (times.len() - i) as u64, volumes: 2, volume, taken_unix_ms: *t })));
+            let left: Vec<(usize, PointPart)> = both.filter(|(i, part)| stays[*i] || (i + more) % 3 != usize::from(part.volume == 1)).collect();
+            let gone: Vec<usize> = keep.expired_parts(&left.iter().map(|(_, part)| *part).collect::<Vec<_>>());
             for (at, (i, part)) in left.iter().enumerate() {
                 prop_assert_eq!(gone.contains(&at), !stays[*i], "{:?} of {:?}", part, left);
             }

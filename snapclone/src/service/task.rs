@@ -36,7 +36,7 @@ pub struct BackupTask {
     pub keep: Option<Keep>,
 }
 
-/// Back up several volumes from one cut, made when the task is first taken.
+/// Back up several volumes from one consistency point, made when the task is first taken.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GroupTask {
@@ -51,7 +51,7 @@ pub struct GroupTask {
     /// Read all data, even if it is unchanged since the last backups.
     #[serde(default)]
     pub full: bool,
-    /// For a scheduled task: the retention to apply afterwards to the group's cuts.
+    /// For a scheduled task: the retention to apply afterwards to the group's consistency points.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep: Option<Keep>,
 }

@@ -35,7 +35,7 @@ pub(super) async fn resolve(job: &Job<'_>, repo: &Repository, name: &str) -> Res
 
 async fn dependents(job: &Job<'_>) -> Result<BackupDependents> {
     let asked = BackupDependents::ask(job.cluster.mds()).await;
-    asked.map_err(|e| TaskFailure::call("ask which layers stand on backups", &e))
+    asked.map_err(|e| TaskFailure::call("ask which layers have backing backups", &e))
 }
 
 /// Deletes this cluster's claims on backups that it no longer needs. A failure is only logged,

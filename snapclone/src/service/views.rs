@@ -174,7 +174,7 @@ impl From<m::ServiceTask> for TaskView {
 pub struct ScheduleView {
     /// The volume's path, or the group's name.
     pub volume: String,
-    /// The volumes to back up. A group's volumes share one cut.
+    /// The volumes to back up. A group's volumes share one consistency point.
     pub volumes: Vec<String>,
     /// The repository's name.
     pub repository: String,

@@ -80,7 +80,7 @@ async fn a_removal_that_slept_removes_nothing() {
     let sleeps = repo.begin_removal(id).await.expect("begun");
     assert_eq!(collect(&repo, HOUR).await.expect("collected").removals_given_up, 0, "it is young");
     assert_eq!(collect(&repo, Duration::ZERO).await.expect("collected").removals_given_up, 1);
-    repo.refuse_removed(id).await.expect("a volume may stand on it");
+    repo.refuse_removed(id).await.expect("a volume may depend on it");
     assert_eq!(sleeps.carry_out().await.expect_err("given up").kind, RepoErrorKind::Abandoned);
     assert!(shows(&repo, id).await);
     repo.remove(id).await.expect("removed");
@@ -125,7 +125,7 @@ async fn a_removal_may_die_anywhere() {
     leaves_nothing(&repo, folder.path()).await;
 }
 
-/// A cluster of one bit: whether a volume stands on the backup.
+/// A cluster of one bit: whether a volume depends on the backup.
 async fn remover(repo: &Repository, id: BackupId, stands: &Cell<bool>) -> bool {
     let removal = repo.begin_removal(id).await.expect("begun");
     tokio::task::yield_now().await;

@@ -1,12 +1,12 @@
 //! [`check`] verifies a whole history layer by layer, forks before their parents.
 //!
-//! Invariants: reads of a snapshot and of a fork's initial content yield one demand per cut and
-//! sector. A layer is checked only when all demands on its cuts are known. Adjacent registers with
-//! identical requests are checked once.
+//! Invariants: reads of a snapshot and of a fork's initial content yield one demand per snapshot
+//! and sector. A layer is checked only when all demands on its snapshots are known. Adjacent
+//! registers with identical requests are checked once.
 
-use super::cuts::{CutFailure, Register, Window, instants};
 use super::demands::Demands;
 use super::register::{Effect, RegisterAccess, RegisterValue, SearchFailure};
+use super::snapshots::{Register, SnapshotFailure, Window, instants};
 use super::violation::{Violation, ViolationKind as Kind, at, list};
 use super::{Action, History, HistoryOp, Layer, Run, Target, Value};
 use std::collections::{HashMap, HashSet};
@@ -24,9 +24,9 @@ pub struct Checked {
     /// Sectors, across all layers, that a request or a demand covers.
     pub registers: usize,
     /// Snapshots whose content was observed.
-    pub cuts: usize,
+    pub snapshots: usize,
     /// Snapshots whose instant was constrained by concurrent requests.
-    pub cuts_under_load: usize,
+    pub snapshots_under_load: usize,
 }
 
 /// Checks the history against the consistency model. On failure, returns the first few violations.
@@ -48,11 +48,11 @@ pub(super) struct Checker<'a> {
     pub(super) by_id: HashMap<u64, &'a HistoryOp>,
     /// Start time of the history.
     pub(super) start: u64,
-    /// When each cut was first observed. It must have been taken by then.
-    pub(super) cut_seen: HashMap<u64, u64>,
-    /// Layer of each cut.
-    pub(super) cut_layer: HashMap<u64, u64>,
-    /// The values that each cut must contain, each with a witness request.
+    /// When each snapshot was first observed. It must have been taken by then.
+    pub(super) snapshot_seen: HashMap<u64, u64>,
+    /// Layer of each snapshot.
+    pub(super) snapshot_layer: HashMap<u64, u64>,
+    /// The values that each snapshot must contain, each with a witness request.
     pub(super) demands: Demands,
     /// (request, sector) pairs already reported as violations. The search skips them.
     pub(super) reported: HashSet<(u64, u32)>,
@@ -63,8 +63,8 @@ pub(super) struct Checker<'a> {
 impl<'a> Checker<'a> {
     fn new(history: &'a History) -> Self {
         let by_id: HashMap<u64, &HistoryOp> = history.ops.iter().map(|op| (op.id, op)).collect();
-        let cut_layer = history.ops.iter().filter(|op| op.action == Action::Cut);
-        let cut_layer = cut_layer
+        let snapshot_layer = history.ops.iter().filter(|op| op.action == Action::Snapshot);
+        let snapshot_layer = snapshot_layer
             .filter_map(|op| {
                 if let Target::Layer(layer) = op.target { Some((op.id, layer)) } else { None }
             })
@@ -74,8 +74,8 @@ impl<'a> Checker<'a> {
             history,
             by_id,
             start: history.ops.first().map_or(0, |op| op.invoked),
-            cut_seen: HashMap::new(),
-            cut_layer,
+            snapshot_seen: HashMap::new(),
+            snapshot_layer,
             demands: Demands::default(),
             reported: HashSet::new(),
             checked: Checked { operations: history.ops.len(), unknown, ..Checked::default() },
@@ -93,7 +93,7 @@ impl<'a> Checker<'a> {
     pub(super) fn layer_of(&self, target: Target) -> Option<u64> {
         match target {
             Target::Layer(layer) => Some(layer),
-            Target::Cut(cut) => self.cut_layer.get(&cut).copied(),
+            Target::Snapshot(snapshot) => self.snapshot_layer.get(&snapshot).copied(),
         }
     }
 
@@ -103,7 +103,7 @@ impl<'a> Checker<'a> {
 
     /// The layer and its ancestors. The length is bounded in case the layers form a cycle.
     pub(super) fn lineage(&self, layer: u64) -> Vec<u64> {
-        let below = |layer: &u64| self.cut_layer.get(&self.parent_of(*layer)?).copied();
+        let below = |layer: &u64| self.snapshot_layer.get(&self.parent_of(*layer)?).copied();
         std::iter::successors(Some(layer), below).take(self.history.layers.len() + 1).collect()
     }
 
@@ -130,15 +130,15 @@ impl<'a> Checker<'a> {
     }
 
     fn windows(&self, layer: u64) -> Vec<Window> {
-        let cuts = self
+        let snapshots = self
             .history
             .ops
             .iter()
-            .filter(|op| op.action == Action::Cut && op.target == Target::Layer(layer));
-        let seen = cuts.filter_map(|op| {
-            let seen = *self.cut_seen.get(&op.id)?;
+            .filter(|op| op.action == Action::Snapshot && op.target == Target::Layer(layer));
+        let seen = snapshots.filter_map(|op| {
+            let seen = *self.snapshot_seen.get(&op.id)?;
             Some(Window {
-                cut: op.id,
+                snapshot: op.id,
                 from: op.invoked,
                 to: op.completed.map_or(seen, |done| done.min(seen)),
             })
@@ -150,14 +150,14 @@ impl<'a> Checker<'a> {
         let layer = self.history.layers[&id];
         let windows = self.windows(id);
         if let Some(window) = windows.iter().find(|w| w.to < w.from) {
-            let text = format!("snapshot #{} was seen before it was taken", window.cut);
+            let text = format!("snapshot #{} was seen before it was taken", window.snapshot);
             return self.report(Kind::NeverWritten, id, 0, text);
         }
-        self.checked.cuts += windows.len();
+        self.checked.snapshots += windows.len();
         let touches = self.touches(id, layer);
         let mut different: Vec<Register> = vec![];
         for (sector, touched) in (0u32..).zip(&touches) {
-            let shown = windows.iter().any(|w| self.demands.get(w.cut, sector).is_some());
+            let shown = windows.iter().any(|w| self.demands.get(w.snapshot, sector).is_some());
             if touched.is_empty() && !shown {
                 continue;
             }
@@ -183,10 +183,10 @@ impl<'a> Checker<'a> {
                 self.demand_zeros(layer, &register, initial);
             }
         }
-        self.check_cuts(id, &windows, &tight, &touches);
+        self.check_snapshots(id, &windows, &tight, &touches);
     }
 
-    /// If a register's unknown initial value had to be zeros, demands zeros of the parent cut.
+    /// If a register's unknown initial value had to be zeros, demands zeros of the parent snapshot.
     fn demand_zeros(&mut self, layer: Layer, register: &Register, initial: RegisterValue) {
         let Some(parent) = layer.parent.filter(|_| register.open && initial == RegisterValue::Zero)
         else {
@@ -211,7 +211,7 @@ impl<'a> Checker<'a> {
             self.history.ops.iter().enumerate().filter(|(_, op)| op.target == Target::Layer(id))
         {
             match op.action {
-                Action::Cut => {}
+                Action::Snapshot => {}
                 Action::Read => {
                     let sound = sectors(op)
                         .filter(|(sector, _)| !self.reported.contains(&(op.id, *sector)));
@@ -238,7 +238,7 @@ impl<'a> Checker<'a> {
             Value::Zero => RegisterValue::Zero,
             _ => RegisterValue::Base,
         };
-        let shown = |(i, w): (usize, &Window)| Some((i, self.demands.get(w.cut, sector)?));
+        let shown = |(i, w): (usize, &Window)| Some((i, self.demands.get(w.snapshot, sector)?));
         let shown: Vec<(usize, (Value, u64))> =
             windows.iter().enumerate().filter_map(shown).collect();
         let reported = self.violations.len();
@@ -289,7 +289,7 @@ impl<'a> Checker<'a> {
         register: &Register,
         windows: &[Window],
     ) -> Option<RegisterValue> {
-        let entries = register.with_cuts(windows, &[]);
+        let entries = register.with_snapshots(windows, &[]);
         if let Some(early) = entries.iter().find(|entry| entry.to < entry.from) {
             let text = format!(
                 "write #{} was seen before it was made{}",
@@ -330,7 +330,7 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Formats the requests and cuts on a sector for a report.
+    /// Formats the requests and snapshots on a sector for a report.
     fn requests(
         &self,
         touched: &[Touch],
@@ -343,15 +343,15 @@ impl<'a> Checker<'a> {
         };
         let mut ops: Vec<(&HistoryOp, String)> =
             touched.iter().map(|(i, value)| (&self.history.ops[*i], remark(value))).collect();
-        let cuts = register.shown.iter().filter_map(|(i, seen)| {
-            Some((*self.by_id.get(&windows[*i].cut)?, format!(", shows {}", seen_name(*seen))))
+        let snapshots = register.shown.iter().filter_map(|(i, seen)| {
+            Some((*self.by_id.get(&windows[*i].snapshot)?, format!(", shows {}", seen_name(*seen))))
         });
-        ops.extend(cuts);
+        ops.extend(snapshots);
         ops.sort_by_key(|(op, _)| op.invoked);
         self.lines(ops.into_iter(), centre)
     }
 
-    fn check_cuts(
+    fn check_snapshots(
         &mut self,
         id: u64,
         windows: &[Window],
@@ -360,15 +360,15 @@ impl<'a> Checker<'a> {
     ) {
         let loaded: HashSet<usize> =
             tight.iter().flat_map(|r| r.shown.iter().map(|(i, _)| *i)).collect();
-        self.checked.cuts_under_load += loaded.len();
-        let requests = |sector: u32, cut: u64| {
+        self.checked.snapshots_under_load += loaded.len();
+        let requests = |sector: u32, snapshot: u64| {
             let touched = usize::try_from(sector)
                 .ok()
                 .and_then(|s| touches.get(s))
                 .map_or(&[][..], Vec::as_slice);
             let register = tight.iter().find(|r| r.sector == sector);
             register.map_or_else(String::new, |r| {
-                format!("\n  sector {sector}:{}", self.requests(touched, r, windows, cut))
+                format!("\n  sector {sector}:{}", self.requests(touched, r, windows, snapshot))
             })
         };
         let (kind, sector, text) = match instants(windows, tight) {
@@ -381,21 +381,21 @@ impl<'a> Checker<'a> {
                 }
                 return;
             }
-            Err(CutFailure::Undecided { sector }) => (
+            Err(SnapshotFailure::Undecided { sector }) => (
                 Kind::Undecided,
                 sector,
                 "no instants of all snapshots were found that agree".to_owned(),
             ),
-            Err(CutFailure::Cut { cut, sector, against }) => {
-                let cut = windows[cut].cut;
+            Err(SnapshotFailure::Snapshot { snapshot, sector, against }) => {
+                let snapshot = windows[snapshot].snapshot;
                 let others =
                     against.map_or_else(|| "others together".to_owned(), |s| format!("sector {s}"));
-                let more = against.map_or_else(String::new, |s| requests(s, cut));
+                let more = against.map_or_else(String::new, |s| requests(s, snapshot));
                 let text = format!(
-                    "snapshot #{cut} shows no single instant: what it shows of this sector and of {others} was never there at once{}{more}",
-                    requests(sector, cut)
+                    "snapshot #{snapshot} shows no single instant: what it shows of this sector and of {others} was never there at once{}{more}",
+                    requests(sector, snapshot)
                 );
-                (Kind::CutNotExact, sector, text)
+                (Kind::SnapshotNotExact, sector, text)
             }
         };
         self.report(kind, id, sector, text);
@@ -410,7 +410,7 @@ impl Register {
             && self.shown == other.shown
     }
 
-    /// Whether a request starts or ends within the window of a cut that shows this register.
+    /// Whether a request starts or ends within the window of a snapshot that shows this register.
     fn is_tight(&self, windows: &[Window]) -> bool {
         let mut shown = self.shown.iter().map(|(i, _)| windows[*i]);
         shown.any(|w| {

@@ -1,7 +1,7 @@
-//! The value that each cut must show in each sector. A long run has hundreds of cuts with a hundred
-//! thousand sectors each, so a demand is packed into eight bytes.
+//! The value that each snapshot must show in each sector. A long run has hundreds of snapshots with
+//! a hundred thousand sectors each, so a demand is packed into eight bytes.
 //!
-//! Used by `check.rs` and `reads.rs`. Invariant: the first demand on a sector of a cut wins.
+//! Used by `check.rs` and `reads.rs`. Invariant: the first demand on a sector of a snapshot wins.
 
 use super::Value;
 use std::collections::HashMap;
@@ -37,14 +37,15 @@ impl<T> Default for Interner<T> {
 pub(super) struct Demands {
     values: Interner<Value>,
     witnesses: Interner<u64>,
-    /// Per cut and sector, the indices of the value and of the witness.
-    cuts: HashMap<u64, Vec<(u32, u32)>>,
+    /// Per snapshot and sector, the indices of the value and of the witness.
+    snapshots: HashMap<u64, Vec<(u32, u32)>>,
 }
 
 impl Demands {
-    /// The value that `cut` must show in `sector`, and the request that observed it.
-    pub(super) fn get(&self, cut: u64, sector: u32) -> Option<(Value, u64)> {
-        let (value, witness) = *self.cuts.get(&cut)?.get(usize::try_from(sector).ok()?)?;
+    /// The value that `snapshot` must show in `sector`, and the request that observed it.
+    pub(super) fn get(&self, snapshot: u64, sector: u32) -> Option<(Value, u64)> {
+        let (value, witness) =
+            *self.snapshots.get(&snapshot)?.get(usize::try_from(sector).ok()?)?;
         Some((
             *self.values.things.get(value as usize)?,
             *self.witnesses.things.get(witness as usize)?,
@@ -54,15 +55,15 @@ impl Demands {
     /// Adds the demand unless one exists. Returns the demand now in effect.
     pub(super) fn put(
         &mut self,
-        cut: u64,
+        snapshot: u64,
         sector: u32,
         (value, witness): (Value, u64),
     ) -> (Value, u64) {
-        if let Some(before) = self.get(cut, sector) {
+        if let Some(before) = self.get(snapshot, sector) {
             return before;
         }
         let numbers = (self.values.of(value), self.witnesses.of(witness));
-        let list = self.cuts.entry(cut).or_default();
+        let list = self.snapshots.entry(snapshot).or_default();
         let place = sector as usize;
         if list.len() <= place {
             list.resize(place + 1, (NONE, NONE));

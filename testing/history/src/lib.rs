@@ -6,11 +6,11 @@
 //! | `stamp.rs` | sector contents that identify layer, sector and write, and reveal torn writes |
 //! | `recorder.rs` | [`Recorder`] (one per client) and [`Recorded`], a device that records its IO |
 //! | `log.rs` | events as lines of text, so that client processes can be killed |
-//! | `check.rs` | [`check`]: splits the history by layer and sector, and links forks to cuts |
+//! | `check.rs` | [`check`]: splits the history by layer and sector, and links forks to snapshots |
 //! | `reads.rs` | checks of individual values |
 //! | `demands.rs` | the values that each snapshot must show |
 //! | `register.rs` | whether one sector of one layer is a linearizable register |
-//! | `cuts.rs` | whether each snapshot shows all sectors at one instant |
+//! | `snapshots.rs` | whether each snapshot shows all sectors at one instant |
 //! | `violation.rs` | readable counterexamples |
 //!
 //! # The consistency model
@@ -22,9 +22,9 @@
 //! a fence limits this: once a request of a later attach epoch has taken effect in a sector, no
 //! write of an earlier epoch does.
 //!
-//! A snapshot is a *cut*: it shows all registers of the layer at one instant between its invocation
-//! and the time it is ready. A clone or a rollback is a *fork*: a layer whose registers start with
-//! the values of a cut. A new volume starts with zeros.
+//! A snapshot is a consistency point: it shows all registers of the layer at one instant between
+//! its invocation and the time it is ready. A clone or a rollback is a *fork*: a layer whose
+//! registers start with the values of a snapshot. A new volume starts with zeros.
 //!
 //! # Algorithm
 //!
@@ -41,18 +41,17 @@
 //! applied only when a read of zeros needs it, lowest epoch first. This loses no solution, because
 //! applying it earlier, or applying one of a later epoch, allows nothing more.
 //!
-//! A cut is a read of every register at one unknown instant. The checker finds the possible
+//! A snapshot is a read of every register at one unknown instant. The checker finds the possible
 //! instants for each register by trying every gap between its events within the snapshot's window,
-//! and intersects these sets. If a layer has several cuts, it computes each set with the other cuts
-//! anywhere in their windows (a necessary condition). It then chooses instants and checks all
-//! registers with them (a sufficient condition). If a bounded number of choices all fail, it
+//! and intersects these sets. If a layer has several snapshots, it computes each set with the other
+//! snapshots anywhere in their windows (a necessary condition). It then chooses instants and checks
+//! all registers with them (a sufficient condition). If a bounded number of choices all fail, it
 //! reports [`ViolationKind::Undecided`]; it never passes silently. A fork is checked before its
-//! parent, and its observed initial values become demands on the parent's cut.
+//! parent, and its observed initial values become demands on the parent's snapshot.
 //!
 //! Not modelled: flushes (a completed write is already durable), resizes, and failed reads.
 
 mod check;
-mod cuts;
 mod demands;
 mod log;
 mod reads;
@@ -60,6 +59,7 @@ mod recorder;
 mod register;
 #[cfg(test)]
 mod simulate;
+mod snapshots;
 mod stamp;
 #[cfg(test)]
 mod tests;
@@ -120,8 +120,8 @@ pub enum Action {
     Zero,
     /// Reads.
     Read,
-    /// Takes a snapshot. The operation's id identifies the cut.
-    Cut,
+    /// Takes a snapshot. The operation's id identifies the snapshot.
+    Snapshot,
 }
 
 /// The layer or snapshot that a request accesses.
@@ -130,7 +130,7 @@ pub enum Target {
     /// The live layer with this id.
     Layer(u64),
     /// The snapshot taken by the operation with this id.
-    Cut(u64),
+    Snapshot(u64),
 }
 
 /// One request from its invocation to its completion. Times are nanoseconds of the machine's
@@ -145,7 +145,8 @@ pub struct HistoryOp {
     pub action: Action,
     /// The layer or snapshot it accesses.
     pub target: Target,
-    /// The attach epoch it carries; 0 for readers that are not attached for writing, and for cuts.
+    /// The attach epoch it carries; 0 for readers that are not attached for writing, and for
+    /// snapshots.
     pub epoch: u64,
     /// First sector.
     pub first: u32,
@@ -177,7 +178,7 @@ pub struct Layer {
     pub volume: u64,
     /// Its size.
     pub sectors: u32,
-    /// The cut it was forked from; `None` if it started as zeros.
+    /// The snapshot it was forked from; `None` if it started as zeros.
     pub parent: Option<u64>,
 }
 
@@ -252,7 +253,7 @@ impl History {
         if let Some(op) = ends.keys().next() {
             bail!("operation {op} ended but was never made (or twice)");
         }
-        ops.retain(|op| op.count > 0 || op.action == Action::Cut);
+        ops.retain(|op| op.count > 0 || op.action == Action::Snapshot);
         ops.sort_by_key(|op| (op.invoked, op.id));
         Ok(Self { ops, layers })
     }

@@ -2,8 +2,8 @@
 //! continues, so its log is complete even if it is killed.
 //!
 //! ```text
-//! L <layer> <volume> <sectors> <parent cut or ->
-//! I <time> <op> <client> <w|z|r|c> <l layer|c cut> <epoch> <first> <count>
+//! L <layer> <volume> <sectors> <parent snapshot or ->
+//! I <time> <op> <client> <w|z|r|c> <l layer|c snapshot> <epoch> <first> <count>
 //! C <time> <op> ok [<count>:<value>,...] | unknown | void
 //! values: 0 | w<layer>.<op> | e<layer>.<op>.<sector> | t<op>
 //! ```
@@ -29,7 +29,8 @@ fn value_text(value: Value) -> String {
 pub(super) fn line(event: &Event) -> String {
     match event {
         Event::Layer { id, layer } => {
-            let parent = layer.parent.map_or_else(|| "-".to_owned(), |cut| cut.to_string());
+            let parent =
+                layer.parent.map_or_else(|| "-".to_owned(), |snapshot| snapshot.to_string());
             format!("L {id} {} {} {parent}\n", layer.volume, layer.sectors)
         }
         Event::Invoke(op) => {
@@ -37,11 +38,11 @@ pub(super) fn line(event: &Event) -> String {
                 Action::Write => 'w',
                 Action::Zero => 'z',
                 Action::Read => 'r',
-                Action::Cut => 'c',
+                Action::Snapshot => 'c',
             };
             let target = match op.target {
                 Target::Layer(layer) => format!("l {layer}"),
-                Target::Cut(cut) => format!("c {cut}"),
+                Target::Snapshot(snapshot) => format!("c {snapshot}"),
             };
             let HistoryOp { id, client, epoch, first, count, invoked, .. } = op;
             format!("I {invoked} {id} {client} {action} {target} {epoch} {first} {count}\n")
@@ -102,12 +103,12 @@ fn event(line: &str) -> Result<Event> {
                 Some("w") => Action::Write,
                 Some("z") => Action::Zero,
                 Some("r") => Action::Read,
-                Some("c") => Action::Cut,
+                Some("c") => Action::Snapshot,
                 other => bail!("no action: {other:?}"),
             };
             let target = match words.next() {
                 Some("l") => Target::Layer(number(words.next())?),
-                Some("c") => Target::Cut(number(words.next())?),
+                Some("c") => Target::Snapshot(number(words.next())?),
                 other => bail!("no target: {other:?}"),
             };
             let epoch = number(words.next())?;

@@ -1,5 +1,5 @@
-//! Checks that need only one or two requests: a read returns data that was written there, a cut
-//! never changes, and a fenced writer never succeeds.
+//! Checks that need only one or two requests: a read returns data that was written there, a
+//! snapshot never changes, and a fenced writer never succeeds.
 //!
 //! `check.rs` runs them before and after the register checks. Invariant: a value that is reported
 //! here is excluded from the search.
@@ -10,7 +10,7 @@ use super::{Action, HistoryOp, Target, Value};
 use std::collections::HashMap;
 
 impl Checker<'_> {
-    /// Checks each read value in isolation, and collects the observations of cuts.
+    /// Checks each read value in isolation, and collects the observations of snapshots.
     pub(super) fn look_at_reads(&mut self) {
         let history = self.history;
         for op in &history.ops {
@@ -26,16 +26,20 @@ impl Checker<'_> {
             };
             let lineage = self.lineage(layer);
             let parents = lineage.iter().filter_map(|layer| self.parent_of(*layer));
-            let cut = if let Target::Cut(cut) = op.target { Some(cut) } else { None };
-            for cut in parents.chain(cut).collect::<Vec<_>>() {
-                self.cut_seen.entry(cut).and_modify(|time| *time = done.min(*time)).or_insert(done);
+            let snapshot =
+                if let Target::Snapshot(snapshot) = op.target { Some(snapshot) } else { None };
+            for snapshot in parents.chain(snapshot).collect::<Vec<_>>() {
+                self.snapshot_seen
+                    .entry(snapshot)
+                    .and_modify(|time| *time = done.min(*time))
+                    .or_insert(done);
             }
             for (sector, value) in sectors(op) {
                 if let Err((kind, text)) = self.judge(op, &lineage, sector, value) {
                     self.reported.insert((op.id, sector));
                     self.report(kind, layer, sector, text);
-                } else if let Some(cut) = cut {
-                    self.demand(cut, sector, value, op.id);
+                } else if let Some(snapshot) = snapshot {
+                    self.demand(snapshot, sector, value, op.id);
                 }
             }
         }
@@ -105,15 +109,16 @@ impl Checker<'_> {
         }
     }
 
-    /// Requires `cut` to show `value` in `sector`, and reports a conflict with an earlier demand.
-    pub(super) fn demand(&mut self, cut: u64, sector: u32, value: Value, witness: u64) {
-        let (before, first) = self.demands.put(cut, sector, (value, witness));
+    /// Requires `snapshot` to show `value` in `sector`, and reports a conflict with an earlier
+    /// demand.
+    pub(super) fn demand(&mut self, snapshot: u64, sector: u32, value: Value, witness: u64) {
+        let (before, first) = self.demands.put(snapshot, sector, (value, witness));
         if before == value {
             return;
         }
-        let layer = self.cut_layer.get(&cut).copied().unwrap_or_default();
+        let layer = self.snapshot_layer.get(&snapshot).copied().unwrap_or_default();
         let text = format!(
-            "snapshot #{cut} shows {} and {}:{}",
+            "snapshot #{snapshot} shows {} and {}:{}",
             self.name(before),
             self.name(value),
             self.lines(
@@ -124,7 +129,7 @@ impl Checker<'_> {
                 witness
             )
         );
-        self.report(Kind::CutChanged, layer, sector, text);
+        self.report(Kind::SnapshotChanged, layer, sector, text);
     }
 
     /// Checks that no write succeeds after a request from a later attach of the same volume has

@@ -1,6 +1,6 @@
 //! Checks that the requests on one sector of one layer are linearizable.
 //!
-//! Used by `check.rs` and `cuts.rs`; `mod.rs` describes the algorithm. A search state has:
+//! Used by `check.rs` and `snapshots.rs`; `mod.rs` describes the algorithm. A search state has:
 //!
 //! ```text
 //!   value   the register's value

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, HashSet};
 pub(super) struct Size {
     pub sectors: u32,
     pub ops: usize,
-    pub cuts: usize,
+    pub snapshots: usize,
     pub forks: usize,
     /// Requests start within this time span.
     pub span: u64,
@@ -26,7 +26,7 @@ pub(super) struct Size {
 /// A request before it is carried out.
 struct PlannedOp {
     op: HistoryOp,
-    /// Instant per sector; for a cut the one instant. `u64::MAX`: never.
+    /// Instant per sector; for a snapshot the one instant. `u64::MAX`: never.
     instants: Vec<u64>,
     known: bool,
 }
@@ -35,25 +35,25 @@ struct PlannedOp {
 struct RegisterMachine {
     layers: BTreeMap<u64, Vec<Value>>,
     fences: BTreeMap<(u64, u32), u64>,
-    cuts: BTreeMap<u64, Vec<Value>>,
+    snapshots: BTreeMap<u64, Vec<Value>>,
 }
 
-/// Generates a valid random history. Layer 1 is the root; the others are forked from cuts.
+/// Generates a valid random history. Layer 1 is the root; the others are forked from snapshots.
 pub(super) fn history(seed: u64, size: Size) -> History {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut layers = vec![(1u64, 0u64, None)];
     let mut plans = vec![];
-    for cut in 0..size.cuts as u64 {
-        plans.push(plan_cut(&mut rng, size, 1_000_000 + cut, 1));
+    for snapshot in 0..size.snapshots as u64 {
+        plans.push(plan_snapshot(&mut rng, size, 1_000_000 + snapshot, 1));
     }
-    for fork in 0..size.forks.min(size.cuts) {
-        let cut = plans[fork].op.id;
+    for fork in 0..size.forks.min(size.snapshots) {
+        let snapshot = plans[fork].op.id;
         let ready = plans[fork].op.completed.unwrap_or(0);
         let layer = 2 + fork as u64;
-        layers.push((layer, ready, Some(cut)));
-        // Add a cut of the fork.
+        layers.push((layer, ready, Some(snapshot)));
+        // Add a snapshot of the fork.
         let late = Size { span: size.span.max(ready + 1), ..size };
-        let mut nested = plan_cut(&mut rng, late, 2_000_000 + layer, layer);
+        let mut nested = plan_snapshot(&mut rng, late, 2_000_000 + layer, layer);
         let shift = ready;
         nested.op.invoked += shift;
         nested.op.completed = nested.op.completed.map(|t| t + shift);
@@ -67,13 +67,13 @@ pub(super) fn history(seed: u64, size: Size) -> History {
     run(&mut rng, size, plans, &layers)
 }
 
-fn plan_cut(rng: &mut StdRng, size: Size, id: u64, layer: u64) -> PlannedOp {
+fn plan_snapshot(rng: &mut StdRng, size: Size, id: u64, layer: u64) -> PlannedOp {
     let invoked = rng.random_range(0..size.span);
     let end = invoked + rng.random_range(0..size.longest);
     let op = HistoryOp {
         id,
         client: 99,
-        action: Action::Cut,
+        action: Action::Snapshot,
         target: Target::Layer(layer),
         epoch: 0,
         first: 0,
@@ -159,16 +159,16 @@ fn run(
         if let Some(value) = machine.step(plan, sector) {
             found[p].insert(sector, value);
         }
-        if plan.op.action == Action::Cut {
-            let state = machine.cuts[&plan.op.id].clone();
+        if plan.op.action == Action::Snapshot {
+            let state = machine.snapshots[&plan.op.id].clone();
             for (layer, _, _) in layers.iter().filter(|(_, _, parent)| *parent == Some(plan.op.id))
             {
                 machine.layers.insert(*layer, state.clone());
             }
         }
     }
-    let reads: Vec<HistoryOp> = (0..size.cuts * 4)
-        .filter_map(|i| read_cut(rng, size, &machine, 3_000_000 + i as u64))
+    let reads: Vec<HistoryOp> = (0..size.snapshots * 4)
+        .filter_map(|i| read_snapshot(rng, size, &machine, 3_000_000 + i as u64))
         .collect();
     let mut events = vec![];
     for (id, _, parent) in layers {
@@ -197,15 +197,20 @@ fn push(events: &mut Vec<Event>, op: HistoryOp, known: bool, found: Vec<Run>) {
     events.push(Event::Complete { op: id, time, outcome });
 }
 
-fn read_cut(rng: &mut StdRng, size: Size, machine: &RegisterMachine, id: u64) -> Option<HistoryOp> {
-    let cuts: Vec<_> = machine.cuts.iter().collect();
-    let (cut, state) = cuts.get(rng.random_range(0..cuts.len().max(1)))?;
+fn read_snapshot(
+    rng: &mut StdRng,
+    size: Size,
+    machine: &RegisterMachine,
+    id: u64,
+) -> Option<HistoryOp> {
+    let snapshots: Vec<_> = machine.snapshots.iter().collect();
+    let (snapshot, state) = snapshots.get(rng.random_range(0..snapshots.len().max(1)))?;
     let first = rng.random_range(0..size.sectors);
     let invoked = size.span * 9;
     let count = size.sectors - first;
     let found =
         state[first as usize..].iter().map(|value| Run { count: 1, value: *value }).collect();
-    let target = Target::Cut(**cut);
+    let target = Target::Snapshot(**snapshot);
     Some(HistoryOp {
         id,
         client: 98,
@@ -224,9 +229,9 @@ impl RegisterMachine {
     fn step(&mut self, plan: &mut PlannedOp, sector: u32) -> Option<Value> {
         let Target::Layer(layer) = plan.op.target else { return None };
         let op = plan.op.id;
-        let state = self.layers.get_mut(&layer).expect("forks begin after their cut");
-        if plan.op.action == Action::Cut {
-            self.cuts.insert(op, state.clone());
+        let state = self.layers.get_mut(&layer).expect("forks begin after their snapshot");
+        if plan.op.action == Action::Snapshot {
+            self.snapshots.insert(op, state.clone());
             return None;
         }
         let fence = self.fences.entry((layer, sector)).or_default();
@@ -246,7 +251,7 @@ impl RegisterMachine {
     }
 }
 
-/// One sector's part of a request, or a cut.
+/// One sector's part of a request, or a snapshot.
 struct Piece {
     from: u64,
     to: u64,
@@ -254,7 +259,7 @@ struct Piece {
     epoch: u64,
     sector: usize,
     effect: Option<Result<Value, Value>>,
-    /// For cuts: what it shows.
+    /// For snapshots: what it shows.
     shows: Vec<Option<Value>>,
 }
 
@@ -287,10 +292,10 @@ pub(super) fn any_order_explains(history: &History, sectors: usize) -> bool {
             }
             (Action::Zero, _) => pieces
                 .extend((0..op.count).map(|i| piece((op.first + i) as usize, Ok(Value::Zero)))),
-            (Action::Cut, _) => {
+            (Action::Snapshot, _) => {
                 let mut shows = vec![None; sectors];
                 let mut seen = u64::MAX;
-                for read in history.ops.iter().filter(|r| r.target == Target::Cut(op.id)) {
+                for read in history.ops.iter().filter(|r| r.target == Target::Snapshot(op.id)) {
                     let Some(done) = read.completed else { continue };
                     seen = done.min(seen);
                     for (i, run) in read.found.iter().enumerate() {
@@ -312,7 +317,7 @@ pub(super) fn any_order_explains(history: &History, sectors: usize) -> bool {
                     });
                 }
             }
-            (Action::Read | Action::Write, Target::Cut(_)) => {}
+            (Action::Read | Action::Write, Target::Snapshot(_)) => {}
         }
     }
     assert!(pieces.len() <= 64, "too many for the oracle");

@@ -7,10 +7,11 @@ use ogee_client::MemoryDevice;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-const BIG: Size = Size { sectors: 12, ops: 300, cuts: 3, forks: 2, span: 20_000, longest: 400 };
+const BIG: Size =
+    Size { sectors: 12, ops: 300, snapshots: 3, forks: 2, span: 20_000, longest: 400 };
 /// Much at once.
-const DENSE: Size = Size { sectors: 4, ops: 60, cuts: 2, forks: 1, span: 1_000, longest: 150 };
-const SMALL: Size = Size { sectors: 2, ops: 7, cuts: 1, forks: 0, span: 60, longest: 40 };
+const DENSE: Size = Size { sectors: 4, ops: 60, snapshots: 2, forks: 1, span: 1_000, longest: 150 };
+const SMALL: Size = Size { sectors: 2, ops: 7, snapshots: 1, forks: 0, span: 60, longest: 40 };
 
 fn kinds(history: &History) -> Vec<ViolationKind> {
     check(history).err().unwrap_or_default().into_iter().map(|v| v.kind).collect()
@@ -19,19 +20,20 @@ fn kinds(history: &History) -> Vec<ViolationKind> {
 #[test]
 fn histories_that_keep_the_promises_pass() {
     let mut registers = 0;
-    let mut cuts = 0;
+    let mut snapshots = 0;
     for seed in 0..400 {
         let size = if seed % 2 == 0 { BIG } else { DENSE };
         match check(&history(seed, size)) {
             Ok(checked) => {
-                (registers, cuts) = (registers + checked.registers, cuts + checked.cuts_under_load)
+                (registers, snapshots) =
+                    (registers + checked.registers, snapshots + checked.snapshots_under_load)
             }
             Err(bad) => panic!("seed {seed}: {}", bad[0]),
         }
     }
     assert!(
-        registers > 5_000 && cuts > 500,
-        "the histories are too easy: {registers} registers, {cuts} cuts"
+        registers > 5_000 && snapshots > 500,
+        "the histories are too easy: {registers} registers, {snapshots} snapshots"
     );
 }
 
@@ -58,7 +60,7 @@ fn it_agrees_with_an_oracle_that_tries_every_order() {
         let mut rng = StdRng::seed_from_u64(!seed);
         let mut history = history(
             seed,
-            Size { cuts: usize::from(seed % 3 > 0) + usize::from(seed % 3 > 1), ..SMALL },
+            Size { snapshots: usize::from(seed % 3 > 0) + usize::from(seed % 3 > 1), ..SMALL },
         );
         if seed % 4 > 0 {
             spoil(&mut history, &mut rng);
@@ -129,12 +131,12 @@ impl Script {
         self.find(Target::Layer(1), 9, sector, Value::Write { layer: 1, op });
     }
 
-    fn cut(&mut self, lasts: u64) -> u64 {
-        self.op(Action::Cut, Target::Layer(1), 0, (0, 0), Some(self.time + lasts))
+    fn snapshot(&mut self, lasts: u64) -> u64 {
+        self.op(Action::Snapshot, Target::Layer(1), 0, (0, 0), Some(self.time + lasts))
     }
 
-    fn shows(&mut self, cut: u64, sector: u32, op: u64) {
-        self.find(Target::Cut(cut), 0, sector, Value::Write { layer: 1, op });
+    fn shows(&mut self, snapshot: u64, sector: u32, op: u64) {
+        self.find(Target::Snapshot(snapshot), 0, sector, Value::Write { layer: 1, op });
     }
 
     /// The kind that is found; the text must name the operation.
@@ -258,11 +260,11 @@ fn foreign_misplaced_and_torn_sectors_are_found() {
     assert_eq!(decode(4, &a), Value::Elsewhere { layer: 1, op: 70, sector: 3 });
     assert_eq!(decode(4, &[0; SECTOR_BYTES]), Value::Zero);
     // The first eight bytes are the layer, which is the same.
-    for cut in (16..SECTOR_BYTES).step_by(8) {
-        let torn = [&a[..cut], &b[cut..]].concat();
-        assert_eq!(decode(3, &torn), Value::Torn { op: 70 }, "torn at {cut}");
-        let zeroed = [&a[..cut], &vec![0; SECTOR_BYTES - cut][..]].concat();
-        assert!(matches!(decode(3, &zeroed), Value::Torn { .. }), "zeros from {cut}");
+    for split in (16..SECTOR_BYTES).step_by(8) {
+        let torn = [&a[..split], &b[split..]].concat();
+        assert_eq!(decode(3, &torn), Value::Torn { op: 70 }, "torn at {split}");
+        let zeroed = [&a[..split], &vec![0; SECTOR_BYTES - split][..]].concat();
+        assert!(matches!(decode(3, &zeroed), Value::Torn { .. }), "zeros from {split}");
     }
     for byte in 0..SECTOR_BYTES {
         let mut flipped = a;
@@ -285,56 +287,56 @@ fn foreign_misplaced_and_torn_sectors_are_found() {
 fn a_snapshot_with_a_later_write_or_without_an_earlier_one_is_found() {
     planted(ViolationKind::NotLinearizable, |s| {
         s.write(3);
-        let cut = s.cut(50);
+        let snapshot = s.snapshot(50);
         let later = s.write(3);
-        s.shows(cut, 3, later);
+        s.shows(snapshot, 3, later);
         later
     });
     planted(ViolationKind::NotLinearizable, |s| {
         let old = s.write(3);
         let new = s.write(3);
-        let cut = s.cut(50);
-        s.shows(cut, 3, old);
+        let snapshot = s.snapshot(50);
+        s.shows(snapshot, 3, old);
         new
     });
 }
 
-/// Write `a` completes before write `b` begins, both while the snapshot is taken. Returns the cut
-/// and the writes with those before.
-fn two_writes_under_a_cut(s: &mut Script) -> (u64, [u64; 4]) {
+/// Write `a` completes before write `b` begins, both while the snapshot is taken. Returns the
+/// snapshot and the writes with those before.
+fn two_writes_under_a_snapshot(s: &mut Script) -> (u64, [u64; 4]) {
     let a0 = s.write(3);
     let b0 = s.write(5);
     let begin = s.time;
-    let cut = s.cut(1_000);
+    let snapshot = s.snapshot(1_000);
     s.time = begin + 10;
     let a = s.write(3);
     let b = s.write(5);
     s.time = begin + 2_000;
-    (cut, [a0, a, b0, b])
+    (snapshot, [a0, a, b0, b])
 }
 
 #[test]
 fn a_snapshot_is_one_instant_for_all_sectors() {
     for (shows_a, shows_b) in [(0, 0), (1, 0), (1, 1), (0, 1)] {
         let mut s = Script::after(6);
-        let (cut, w) = two_writes_under_a_cut(&mut s);
-        s.shows(cut, 3, w[shows_a]);
-        s.shows(cut, 5, w[2 + shows_b]);
+        let (snapshot, w) = two_writes_under_a_snapshot(&mut s);
+        s.shows(snapshot, 3, w[shows_a]);
+        s.shows(snapshot, 5, w[2 + shows_b]);
         let impossible = shows_a == 0 && shows_b == 1;
         assert_eq!(
             kinds(&s.history),
-            if impossible { vec![ViolationKind::CutNotExact] } else { vec![] }
+            if impossible { vec![ViolationKind::SnapshotNotExact] } else { vec![] }
         );
     }
     // The same, seen only through a clone, and with an unknown end of the snapshot.
     let mut s = Script::after(6);
-    let (cut, w) = two_writes_under_a_cut(&mut s);
-    s.history.ops.iter_mut().filter(|op| op.id == cut).for_each(|op| op.completed = None);
-    s.history.layers.insert(77, Layer { volume: 77, sectors: 12, parent: Some(cut) });
+    let (snapshot, w) = two_writes_under_a_snapshot(&mut s);
+    s.history.ops.iter_mut().filter(|op| op.id == snapshot).for_each(|op| op.completed = None);
+    s.history.layers.insert(77, Layer { volume: 77, sectors: 12, parent: Some(snapshot) });
     s.find(Target::Layer(77), 1, 3, Value::Write { layer: 1, op: w[0] });
     assert_eq!(kinds(&s.history), []);
     s.find(Target::Layer(77), 1, 5, Value::Write { layer: 1, op: w[3] });
-    assert_eq!(kinds(&s.history), [ViolationKind::CutNotExact]);
+    assert_eq!(kinds(&s.history), [ViolationKind::SnapshotNotExact]);
 }
 
 #[test]
@@ -342,22 +344,22 @@ fn a_fork_that_changes_or_differs_from_its_snapshot_is_found() {
     let forked = |s: &mut Script| {
         let a = s.write(3);
         let b = s.write(3);
-        let cut = s.cut(10);
-        s.history.layers.insert(77, Layer { volume: 1, sectors: 12, parent: Some(cut) });
-        (a, b, cut)
+        let snapshot = s.snapshot(10);
+        s.history.layers.insert(77, Layer { volume: 1, sectors: 12, parent: Some(snapshot) });
+        (a, b, snapshot)
     };
     let mut s = Script::after(8);
-    let (a, b, cut) = forked(&mut s);
-    s.shows(cut, 3, b);
+    let (a, b, snapshot) = forked(&mut s);
+    s.shows(snapshot, 3, b);
     s.find(Target::Layer(77), 10, 3, Value::Write { layer: 1, op: b });
     assert_eq!(kinds(&s.history), []);
     s.find(Target::Layer(77), 10, 3, Value::Write { layer: 1, op: a });
-    assert_eq!(kinds(&s.history), [ViolationKind::CutChanged]);
+    assert_eq!(kinds(&s.history), [ViolationKind::SnapshotChanged]);
     // Zeros where the snapshot has data: nothing of the fork explains them.
     let mut s = Script::after(8);
-    let (_, b, cut) = forked(&mut s);
+    let (_, b, snapshot) = forked(&mut s);
     s.find(Target::Layer(77), 10, 3, Value::Zero);
-    s.shows(cut, 3, b);
+    s.shows(snapshot, 3, b);
     assert!(!kinds(&s.history).is_empty());
     // A write to the old layer, after the rolled back volume was used by its next holder.
     let mut s = Script::after(8);

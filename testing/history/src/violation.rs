@@ -25,9 +25,9 @@ pub enum ViolationKind {
     /// its fence.
     NotLinearizable,
     /// Two reads of the same sector of a snapshot, or of a fork's initial content, differ.
-    CutChanged,
+    SnapshotChanged,
     /// There is no instant at which all sectors held what the snapshot shows.
-    CutNotExact,
+    SnapshotNotExact,
     /// A write succeeded although a later attach of the volume had fenced its client.
     FencedSuccess,
     /// There was too much concurrency to decide. This does not prove a violation.
@@ -68,11 +68,11 @@ pub(super) fn describe(op: &HistoryOp, start: u64) -> String {
         Action::Write => "write",
         Action::Zero => "zero",
         Action::Read => "read",
-        Action::Cut => "snapshot",
+        Action::Snapshot => "snapshot",
     };
     let target = match op.target {
         Target::Layer(layer) => format!("layer {layer}"),
-        Target::Cut(cut) => format!("snapshot #{cut}"),
+        Target::Snapshot(snapshot) => format!("snapshot #{snapshot}"),
     };
     let end = op
         .completed

@@ -13,7 +13,7 @@ const ABOUT_THE_MACHINE: [&str; 9] = [
     "a chunkserver is slow",
     "peer does not answer, connecting anew",
     "no heartbeat reached the MDS",
-    "the hold broke; sealing instead",
+    "the quiesce broke; sealing instead",
     "task lost",
     "io_uring refused",
     "a new MDS node waits",

@@ -86,7 +86,7 @@ impl AdminArgs {
 #[derive(Debug, Clone)]
 struct Snap {
     name: String,
-    cut: u64,
+    snapshot_op: u64,
     clones: u32,
 }
 
@@ -97,8 +97,8 @@ struct Vol {
     head: u64,
     snaps: Vec<Snap>,
     clone: bool,
-    /// The cut of the snapshot that is the parent of its head layer.
-    stands_on: Option<u64>,
+    /// The operation id of the snapshot that is the parent of its head layer.
+    parent_op: Option<u64>,
 }
 
 struct Admin {
@@ -107,7 +107,7 @@ struct Admin {
     rng: StdRng,
     volumes: Vec<Vol>,
     names: u32,
-    /// `volume cut old-layer new-layer` of each rollback, for layers that only clients saw.
+    /// `volume snapshot old-layer new-layer` of each rollback, for layers that only clients saw.
     rollbacks: std::fs::File,
     stop: Arc<AtomicBool>,
 }
@@ -220,12 +220,12 @@ impl Admin {
         let sectors = u32::try_from(volume.size_bytes / 512).context("a small volume")?;
         self.recorder.layer(volume.layer, Layer { volume: volume.id, sectors, parent })?;
         match self.volumes.iter_mut().find(|v| v.id == volume.id) {
-            Some(known) => (known.head, known.stands_on) = (volume.layer, parent),
+            Some(known) => (known.head, known.parent_op) = (volume.layer, parent),
             None => {
                 let path = volume.path.clone();
                 let id = volume.id;
                 let head = volume.layer;
-                self.volumes.push(Vol { path, id, head, snaps: vec![], clone, stands_on: parent });
+                self.volumes.push(Vol { path, id, head, snaps: vec![], clone, parent_op: parent });
             }
         }
         Ok(())
@@ -258,7 +258,7 @@ impl Admin {
         let path = self.volumes[v].path.clone();
         let head = self.volumes[v].head;
         let name = self.new_name("s");
-        let cut = self.recorder.invoke(Action::Cut, Target::Layer(head), 0, (0, 0))?;
+        let snapshot_op = self.recorder.invoke(Action::Snapshot, Target::Layer(head), 0, (0, 0))?;
         let request = m::CreateSnapshotRequest { path: path.clone(), name: name.clone() };
         let Ok(taken) = self.cluster.mds().create_snapshot(request).await else { return Ok(()) };
         ensure!(
@@ -278,8 +278,8 @@ impl Admin {
             ready = list.is_ok_and(|l| l.snapshots.iter().any(|s| s.name == name && s.ready));
         }
         if ready {
-            self.recorder.complete(cut, Outcome::Ok(vec![]))?;
-            self.volumes[v].snaps.push(Snap { name, cut, clones: 0 });
+            self.recorder.complete(snapshot_op, Outcome::Ok(vec![]))?;
+            self.volumes[v].snaps.push(Snap { name, snapshot_op, clones: 0 });
             if self.rng.random_bool(0.5) {
                 let last = self.volumes[v].snaps.len() - 1;
                 return self.read_snapshot(v, last).await;
@@ -299,7 +299,7 @@ impl Admin {
         let disk = Recorded {
             device,
             recorder: self.recorder.clone(),
-            target: Target::Cut(snap.cut),
+            target: Target::Snapshot(snap.snapshot_op),
             epoch: 0,
         };
         read_all(&disk).await.map(drop)
@@ -314,11 +314,14 @@ impl Admin {
         let source_snapshot = s.map_or_else(String::new, |s| self.volumes[v].snaps[s].name.clone());
         // Cloning a live volume takes an implicit snapshot whose readiness is not reported. The
         // first read of the clone bounds its time.
-        let cut = match s {
-            Some(s) => self.volumes[v].snaps[s].cut,
-            None => {
-                self.recorder.invoke(Action::Cut, Target::Layer(self.volumes[v].head), 0, (0, 0))?
-            }
+        let snapshot_op = match s {
+            Some(s) => self.volumes[v].snaps[s].snapshot_op,
+            None => self.recorder.invoke(
+                Action::Snapshot,
+                Target::Layer(self.volumes[v].head),
+                0,
+                (0, 0),
+            )?,
         };
         let request =
             m::CloneVolumeRequest { path, source_snapshot, new_path, ..Default::default() };
@@ -326,7 +329,7 @@ impl Admin {
             self.volumes[v].snaps[s].clones += 1;
         }
         let Ok(made) = self.cluster.mds().clone_volume(request).await else { return Ok(()) };
-        self.note(&made, Some(cut), true)
+        self.note(&made, Some(snapshot_op), true)
     }
 
     async fn use_clone(&mut self) -> Result<()> {
@@ -380,10 +383,10 @@ impl Admin {
             match self.cluster.mds().rollback_volume(request).await {
                 Ok(volume) => {
                     let new = volume.layer;
-                    writeln!(self.rollbacks, "{id} {} {old} {new}", snap.cut)
+                    writeln!(self.rollbacks, "{id} {} {old} {new}", snap.snapshot_op)
                         .context("note a rollback")?;
                     self.volumes[v].snaps[s].clones += 1;
-                    return self.note(&volume, Some(snap.cut), self.volumes[v].clone);
+                    return self.note(&volume, Some(snap.snapshot_op), self.volumes[v].clone);
                 }
                 Err(error) if clock::now() > patience => {
                     bail!("{path} cannot be rolled back to {}: {error}", snap.name)
@@ -402,10 +405,12 @@ impl Admin {
         let Ok(volume) = self.cluster.mds().flatten_volume(request).await else { return Ok(()) };
         if volume.depth == 0
             && volume.layer == self.volumes[v].head
-            && let Some(cut) = self.volumes[v].stands_on.take()
+            && let Some(snapshot_op) = self.volumes[v].parent_op.take()
         {
             let snaps = self.volumes.iter_mut().flat_map(|v| &mut v.snaps);
-            snaps.filter(|s| s.cut == cut).for_each(|s| s.clones = s.clones.saturating_sub(1));
+            snaps
+                .filter(|s| s.snapshot_op == snapshot_op)
+                .for_each(|s| s.clones = s.clones.saturating_sub(1));
         }
         Ok(())
     }

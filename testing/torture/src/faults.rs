@@ -294,7 +294,7 @@ impl Faults {
         Ok(())
     }
 
-    /// Cuts a client off from the MDS only, so it misses holds, takeovers and rollbacks.
+    /// Cuts a client off from the MDS only, so it misses quiesces, takeovers and rollbacks.
     fn lose_mds(&mut self, fleet: &mut Fleet, clients: &[String]) -> Result<()> {
         let Some(victim) = clients.choose(&mut self.rng).cloned() else { return Ok(()) };
         let ways: Vec<_> =

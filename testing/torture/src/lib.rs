@@ -276,7 +276,8 @@ pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
     })
 }
 
-/// Adds layers that only a client saw. A retried rollback can create one, forked from the same cut.
+/// Adds layers that only a client saw. A retried rollback can create one, forked from the same
+/// snapshot.
 fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
     let numbers = |path: PathBuf| -> Result<Vec<Vec<u64>>> {
         let text = std::fs::read_to_string(path).unwrap_or_default();

@@ -29,7 +29,7 @@ fn main() -> Result<()> {
     let outcome = run(options)?;
     println!("{:?}\nfaults: {:?}\n{:?}", outcome.checked, outcome.faults, outcome.said);
     ensure!(outcome.checked.operations > 500, "the load did not get going");
-    ensure!(outcome.checked.cuts > 0, "no snapshot was seen");
+    ensure!(outcome.checked.snapshots > 0, "no snapshot was seen");
     ensure!(outcome.faults.values().sum::<u32>() > 5, "hardly any fault was injected");
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! A golden image is backed up, its cluster goes away for ever, and a guest boots at once from a
-//! volume of a new cluster that stands on the backup. The repository goes away for a while under
+//! volume of a new cluster that depends on the backup. The repository goes away for a while under
 //! the running guest; then snapclone fills the volume and the backup is needed no more.
 
 use anyhow::{Context, Result, ensure};

@@ -2,7 +2,7 @@
 //! a snapshot is taken.
 //!
 //! A run on a clone begins with the clone's first write: it has no ramp, and neither has the run
-//! that it is compared with. The clone stands on a volume that was written in full, so that each
+//! that it is compared with. The clone depends on a volume that was written in full, so that each
 //! page written is one that its parent has.
 
 use super::experiment::Experiment;

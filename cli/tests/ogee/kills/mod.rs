@@ -25,7 +25,7 @@ const BACKUP: [&str; 9] = [
     "forgotten",
     "tidied",
 ];
-const GROUP: [&str; 5] = ["cut", "published", "noted", "retained", "tidied"];
+const GROUP: [&str; 5] = ["snapshotted", "published", "noted", "retained", "tidied"];
 const RESTORE: [&str; 5] = ["resolved", "created", "noted", "filled", "renamed"];
 const HYDRATE: [&str; 3] = ["proved", "pass", "completed"];
 const REMOVE: [&str; 3] = ["noted", "begun", "removed"];

@@ -101,7 +101,7 @@ mod tests {
     fn copy(volumes: impl Iterator<Item = u32>) -> Vec<u8> {
         let rows: String = volumes.map(|n| format!("tenant/vm-{n} layer {}\n", n * 7)).collect();
         let pages = vec![rows.into()];
-        MetadataCopy { cluster: [1; 16], mark: Default::default(), taken_unix_ms: 1, pages }
+        MetadataCopy { cluster: [1; 16], version: Default::default(), taken_unix_ms: 1, pages }
             .encode()
     }
 

@@ -11,7 +11,7 @@
 use super::config::ChunkserverConfig;
 use super::error::{Cause, DaemonError, DaemonErrorKind, DaemonErrorReason, Result};
 use super::mds_channel::MdsChannel;
-use super::older_copy::Promises;
+use super::older_copy::HighWaterMark;
 use super::superblock::Superblock;
 use bytes::Bytes;
 use ogee_common::id::ChunkserverId;
@@ -74,7 +74,7 @@ enum ClaimReply {
 struct IdentityGrant {
     id: ChunkserverId,
     cluster: [u8; 16],
-    /// Nonzero if the disk is an older copy: the promise count that the MDS remembers.
+    /// Nonzero if the disk is an older copy: the high-water mark that the MDS remembers.
     older_than: u64,
     /// Copysets whose replicas may be used although the disk is older.
     accepted: Vec<u32>,
@@ -115,7 +115,7 @@ impl IdentityClaim {
             capacity_bytes: config.capacity_bytes.unwrap_or(0),
             cluster: Bytes::copy_from_slice(cluster),
             incarnation: rng::nonzero_u64(),
-            promised: 0,
+            high_water_mark: 0,
             new_disk: options.new_disk,
             ask_only: false,
             accept_older: options.accept_older_copy && !is_new,
@@ -125,8 +125,8 @@ impl IdentityClaim {
         Self { request, config: config.clone(), options, mds }
     }
 
-    /// Adds the opened disk's capacity and metadata mark to the request.
-    pub(super) fn measure(&mut self, dir: &DataDir, seen: Option<mds::MetadataMark>) {
+    /// Adds the opened disk's capacity and metadata version to the request.
+    pub(super) fn measure(&mut self, dir: &DataDir, seen: Option<mds::MetadataVersion>) {
         self.request.seen = seen;
         if self.config.capacity_bytes.is_none() {
             self.request.capacity_bytes = dir.usage().map_or(0, |u| u.total_bytes);
@@ -170,7 +170,7 @@ impl IdentityClaim {
         }
         let cluster = reply.cluster[..].try_into().unwrap_or_default();
         let id = ChunkserverId(reply.id);
-        let older_than = reply.promised;
+        let older_than = reply.high_water_mark;
         let accepted = reply.accepted;
         Ok(ClaimReply::Granted(IdentityGrant { id, cluster, older_than, accepted }))
     }
@@ -219,8 +219,8 @@ impl IdentityClaim {
 /// The identity of a running process, and whether the MDS has confirmed it.
 pub(super) struct Identity {
     claim: IdentityClaim,
-    promises: Promises,
-    /// The disk's promise count when this process started.
+    high_water_mark: HighWaterMark,
+    /// The disk's high-water mark when this process started.
     started: u64,
     /// The MDS has validated the disk since this process started.
     is_seen: AtomicBool,
@@ -234,13 +234,13 @@ impl Identity {
     /// Fails with [`DaemonErrorKind::Identity`] if another process holds the identity.
     pub(super) async fn establish(
         claim: IdentityClaim,
-        promises: Promises,
+        high_water_mark: HighWaterMark,
         home: Option<SocketAddr>,
     ) -> Result<Self> {
-        let started = promises.at_start().map_err(|e| disk(&claim, e))?;
+        let started = high_water_mark.at_start().map_err(|e| disk(&claim, e))?;
         let identity = Self {
             claim,
-            promises,
+            high_water_mark,
             started,
             is_seen: AtomicBool::new(false),
             lost: Mutex::default(),
@@ -255,7 +255,7 @@ impl Identity {
             Err(status) if refuses(&status) => return Err(claim.refused(&status)),
             Err(status) if may_go_on => {
                 tracing::warn!(%status, "not registered with the MDS now; starting with the known identity");
-                identity.promises.note_unseen(started).map_err(|e| disk(claim, e))?;
+                identity.high_water_mark.note_unseen(started).map_err(|e| disk(claim, e))?;
                 return Ok(identity);
             }
             Ok(ClaimReply::Wait) | Err(_) => claim.ask_until_known(&request).await?,
@@ -269,8 +269,8 @@ impl Identity {
 
     pub(super) fn request(&self) -> Request {
         let accept_older = self.claim.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
-        let promised = self.promised();
-        Request { promised, accept_older, ..self.claim.request.clone() }
+        let high_water_mark = self.high_water_mark();
+        Request { high_water_mark, accept_older, ..self.claim.request.clone() }
     }
 
     /// Persists the MDS's verdict on the disk. Must run before any replica opens.
@@ -278,23 +278,23 @@ impl Identity {
         let command = &self.claim.options.command;
         let used = grant.accepted.len();
         if grant.older_than > 0 {
-            let aside = self.promises.put_aside(grant.older_than, &grant.accepted)?;
+            let quarantined = self.high_water_mark.quarantine(grant.older_than, &grant.accepted)?;
             tracing::error!(
-                aside,
+                quarantined,
                 used,
-                "the disk was restored from an older copy: replicas that are aside answer nobody and are rebuilt from the others. If the others \
+                "the disk was restored from an older copy: quarantined replicas answer nobody and are rebuilt from the others. If the others \
                  were restored too, nobody can rebuild them; then stop this chunkserver and type: {command} --accept-older-copy. Whatever \
                  was written after the copies were made is lost then"
             );
         } else if self.claim.options.accept_older_copy {
-            let aside = self.promises.accept(&grant.accepted)?;
+            let quarantined = self.high_water_mark.accept(&grant.accepted)?;
             tracing::warn!(
-                aside,
+                quarantined,
                 used,
                 "older replicas are used where no majority of others works; the rest is rebuilt"
             );
         }
-        self.promises.note_seen()?;
+        self.high_water_mark.note_seen()?;
         self.is_seen.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -310,10 +310,10 @@ impl Identity {
         }
     }
 
-    /// The promise count to report. It stays at the startup value until the MDS has validated that
-    /// value. If the MDS remembered a higher one, it would mistake the disk for an older copy.
-    pub(super) fn promised(&self) -> u64 {
-        if self.is_seen.load(Ordering::Relaxed) { self.promises.now() } else { self.started }
+    /// The high-water mark to report. It stays at the startup value until the MDS has validated
+    /// that value. If the MDS remembered a higher one, it would mistake the disk for an older copy.
+    pub(super) fn high_water_mark(&self) -> u64 {
+        if self.is_seen.load(Ordering::Relaxed) { self.high_water_mark.now() } else { self.started }
     }
 
     /// Called when the MDS knows this process. Registers again if its verdict never arrived.
@@ -337,14 +337,14 @@ impl Identity {
     pub(super) async fn register_again(&self) {
         match self.claim.ask(self.request()).await {
             Ok(ClaimReply::Granted(grant)) if grant.older_than > 0 => {
-                // The stale replicas are already serving. Put them aside and exit.
-                let why = match self.promises.put_aside(grant.older_than, &[]) {
+                // The stale replicas are already serving. Quarantine them and exit.
+                let why = match self.high_water_mark.quarantine(grant.older_than, &[]) {
                     Ok(_) => self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy),
                     Err(error) => disk(&self.claim, error),
                 };
                 self.end(why);
             }
-            Ok(ClaimReply::Granted(_)) => match self.promises.note_seen() {
+            Ok(ClaimReply::Granted(_)) => match self.high_water_mark.note_seen() {
                 Ok(()) => self.is_seen.store(true, Ordering::Relaxed),
                 Err(error) => self.end(disk(&self.claim, error)),
             },
@@ -366,7 +366,7 @@ impl Identity {
 }
 
 fn disk(claim: &IdentityClaim, error: StoreError) -> DaemonError {
-    DaemonErrorKind::Disk.error("note what was promised in", &claim.config.data_dir, error)
+    DaemonErrorKind::Disk.error("note the high-water mark in", &claim.config.data_dir, error)
 }
 
 #[cfg(test)]
@@ -377,13 +377,13 @@ mod tests {
     use ogee_raft::{Wal, WalOptions};
 
     /// If a registration reply is lost, the MDS still accepts the process's heartbeats. It
-    /// remembers their promise counts and checks the next registration against them.
+    /// remembers their high-water marks and checks the next registration against them.
     #[tokio::test]
-    async fn the_mds_hears_of_no_promise_before_it_has_judged_the_disk() {
+    async fn the_mds_hears_of_no_higher_mark_before_it_has_judged_the_disk() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(tmp.path()).expect("open");
         let wal = Wal::open(&dir, "wal", WalOptions::default()).await.expect("log");
-        let promises = Promises::load(Arc::new(MemStore::new()), wal).expect("load");
+        let high_water_mark = HighWaterMark::load(Arc::new(MemStore::new()), wal).expect("load");
         let text = r#"data_dir = "/d"
             listen = "127.0.0.1:7100"
             mds = ["127.0.0.1:1"]
@@ -394,12 +394,12 @@ mod tests {
         let mds =
             Arc::new(MdsChannel::new(config.mds.clone(), Network::new(None).expect("without TLS")));
         let claim = IdentityClaim::new(&config, StartOptions::default(), &superblock, mds);
-        let identity = Identity::establish(claim, promises, Some(config.listen))
+        let identity = Identity::establish(claim, high_water_mark, Some(config.listen))
             .await
             .expect("the MDS is away");
-        identity.promises.put_aside(500, &[]).expect("it promises more");
-        assert_eq!((identity.promised(), identity.request().promised), (0, 0));
+        identity.high_water_mark.quarantine(500, &[]).expect("the mark rises");
+        assert_eq!((identity.high_water_mark(), identity.request().high_water_mark), (0, 0));
         identity.is_seen.store(true, Ordering::Relaxed);
-        assert!(identity.promised() > 500 && identity.request().promised > 500);
+        assert!(identity.high_water_mark() > 500 && identity.request().high_water_mark > 500);
     }
 }

@@ -181,7 +181,7 @@ impl Control {
     }
 
     /// Accepts an MDS reply unless its metadata is older than what this disk has seen. Persists the
-    /// reply's mark before the caller acts on it.
+    /// reply's version before the caller acts on it.
     async fn believe(
         self: &Arc<Self>,
         reply: Result<mds::HeartbeatReply, tonic::Status>,
@@ -193,8 +193,8 @@ impl Control {
                 "its metadata is older than the cluster; nothing it says is done: ogee mds recover",
             ));
         }
-        if let Some(mark) = &reply.mark {
-            self.keeper.remember(mark).await?;
+        if let Some(version) = &reply.version {
+            self.keeper.remember(version).await?;
             self.store.write_for_older(!self.keeper.is_finalised());
         }
         if reply.keep_copy {
@@ -232,7 +232,7 @@ impl Control {
             copy: self.keeper.copy(),
             cluster: registered.cluster,
             incarnation: registered.incarnation,
-            promised: self.identity.promised(),
+            high_water_mark: self.identity.high_water_mark(),
             space: self.space.report(),
             version: BUILD_VERSION.to_owned(),
             level: FEATURE_LEVEL,

@@ -11,7 +11,7 @@
 //!   and the MDS has it deleted and rebuilt under a new id.
 
 use super::error::{Cause, DaemonError, DaemonErrorKind, Result};
-use super::older_copy::{self, TABLE_ASIDE};
+use super::older_copy::{self, TABLE_QUARANTINED};
 use crate::copyset::{CopysetFetch, CopysetMachine};
 use crate::store::error::with_causes;
 use crate::store::{ChunkStore, ChunkStoreError, ChunkStoreErrorKind, CopysetStore, ReplicaFault};
@@ -176,22 +176,22 @@ impl Copysets {
             let (copyset, replica) = decode_row(&key, &value).ok_or_else(bad_row)?;
             self.delete(copyset, replica).await?;
         }
-        let aside = older_copy::aside(&*self.meta)
-            .map_err(|e| self.fail("list replicas that are aside in", e))?;
+        let quarantined = older_copy::quarantined(&*self.meta)
+            .map_err(|e| self.fail("list quarantined replicas in", e))?;
         for (key, value) in rows(TABLE_REPLICA, "list replicas in")? {
             let (copyset, replica) = decode_row(&key, &value).ok_or_else(bad_row)?;
-            if aside.get(&copyset) == Some(&value) {
+            if quarantined.get(&copyset) == Some(&value) {
                 let why = "the disk was restored from an older copy".to_owned();
                 self.table.lock().broken.insert(copyset, BrokenReplica { replica, why });
             } else if let Err(error) = self.open(copyset, replica).await {
-                self.set_aside(copyset, replica, error)?;
+                self.quarantine(copyset, replica, error)?;
             }
         }
         Ok(())
     }
 
     /// Skips a replica with damaged records. A failed disk or damaged metadata store is fatal.
-    fn set_aside(&self, copyset: CopysetId, replica: ReplicaId, error: DaemonError) -> Result<()> {
+    fn quarantine(&self, copyset: CopysetId, replica: ReplicaId, error: DaemonError) -> Result<()> {
         if self.store.damage().borrow().is_some() || !is_damage(&error) {
             return Err(error);
         }
@@ -387,7 +387,7 @@ impl Copysets {
         let (key, _) = encode_row(copyset, replica);
         let mut batch = Batch::new();
         batch.delete(TABLE_DROPPING, &key);
-        batch.delete(TABLE_ASIDE, &key);
+        batch.delete(TABLE_QUARANTINED, &key);
         self.write(batch, "record deleted replica in")
     }
 

@@ -1,14 +1,14 @@
-//! Keeps the newest metadata mark and a copy of the cluster's metadata on this disk.
+//! Keeps the newest metadata version and a copy of the cluster's metadata on this disk.
 //!
 //! | file | content | written |
 //! | --- | --- | --- |
-//! | `metadata-mark` | the MDS's newest mark ([`encode_mark`]) | before acting on a newer reply |
+//! | `metadata-version` | the MDS's newest version ([`encode_version`]) | before acting on a newer reply |
 //! | `metadata-copy` | [`ogee_proto::metadata_copy`] | when the MDS asks, at most every 2 s |
 //!
-//! The mark detects an MDS whose metadata was rolled back, and the copy restores it. Invariants: a
-//! mark is durable before the process acts on its reply, unless the disk is full. The mark of an
-//! MDS that reports itself outdated is never stored. The copy is replaced atomically. If its file
-//! is lost, the [`Catalog`] is used instead.
+//! The version detects an MDS whose metadata was rolled back, and the copy restores it. Invariants:
+//! a version is durable before the process acts on its reply, unless the disk is full. The version
+//! of an MDS that reports itself outdated is never stored. The copy is replaced atomically. If its
+//! file is lost, the [`Catalog`] is used instead.
 
 use super::catalog::Catalog;
 use super::mds_channel::MdsChannel;
@@ -23,49 +23,49 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Status;
 
-const MARK_FILE: &str = "metadata-mark";
+const VERSION_FILE: &str = "metadata-version";
 const COPY_FILE: &str = "metadata-copy";
 const MAGIC: [u8; 8] = *b"OGEEMRK\x01";
-const MARK_BYTES: usize = 8 + 8 + 16 + 8 + 4;
+const VERSION_BYTES: usize = 8 + 8 + 16 + 8 + 4;
 /// Maximum size of a copy, more than any cluster needs.
 const COPY_BYTES_MAX: u64 = 16 << 30;
 
-/// Magic, lead, tag, version, CRC32C; integers little-endian.
-fn encode_mark(mark: &mds::MetadataMark) -> Vec<u8> {
+/// Magic, lead, tag, revision, CRC32C; integers little-endian.
+fn encode_version(version: &mds::MetadataVersion) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&mark.lead.to_le_bytes());
+    out.extend_from_slice(&version.lead.to_le_bytes());
     let mut tag = [0; 16];
-    let len = mark.tag.len().min(16);
-    tag[..len].copy_from_slice(&mark.tag[..len]);
+    let len = version.tag.len().min(16);
+    tag[..len].copy_from_slice(&version.tag[..len]);
     out.extend_from_slice(&tag);
-    out.extend_from_slice(&mark.version.to_le_bytes());
+    out.extend_from_slice(&version.revision.to_le_bytes());
     let crc = crc32c(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     out
 }
 
-fn decode_mark(bytes: &[u8]) -> Option<mds::MetadataMark> {
-    let bytes: &[u8; MARK_BYTES] = bytes.try_into().ok()?;
+fn decode_version(bytes: &[u8]) -> Option<mds::MetadataVersion> {
+    let bytes: &[u8; VERSION_BYTES] = bytes.try_into().ok()?;
     let (body, crc) = bytes.split_last_chunk::<4>()?;
     let rest = body.strip_prefix(&MAGIC).filter(|_| crc32c(body) == u32::from_le_bytes(*crc))?;
     let (lead, rest) = rest.split_first_chunk::<8>()?;
-    let (tag, version) = rest.split_first_chunk::<16>()?;
-    Some(mds::MetadataMark {
+    let (tag, revision) = rest.split_first_chunk::<16>()?;
+    Some(mds::MetadataVersion {
         lead: u64::from_le_bytes(*lead),
         tag: Bytes::copy_from_slice(tag),
-        version: u64::from_le_bytes(version.try_into().ok()?),
+        revision: u64::from_le_bytes(revision.try_into().ok()?),
     })
 }
 
 #[derive(Debug, Default)]
-struct MetadataMarks {
-    seen: Option<mds::MetadataMark>,
-    copy: Option<mds::MetadataMark>,
+struct MetadataVersions {
+    seen: Option<mds::MetadataVersion>,
+    copy: Option<mds::MetadataVersion>,
 }
 
 pub(super) struct MetadataKeeper {
     dir: DataDir,
-    known: Mutex<MetadataMarks>,
+    known: Mutex<MetadataVersions>,
     fetching: AtomicBool,
     /// `None` until the store is open.
     catalog: Arc<Mutex<Option<Catalog>>>,
@@ -78,58 +78,59 @@ impl MetadataKeeper {
             Err(error) if error.kind() == DiskErrorKind::Corrupt => Ok(None),
             other => other,
         };
-        let mark = read(MARK_FILE, MARK_BYTES as u64)?;
-        let seen = mark.as_deref().and_then(decode_mark);
-        if mark.is_some() && seen.is_none() {
+        let version = read(VERSION_FILE, VERSION_BYTES as u64)?;
+        let seen = version.as_deref().and_then(decode_version);
+        if version.is_some() && seen.is_none() {
             tracing::warn!(
-                file = MARK_FILE,
-                "what this disk knew of the metadata's age is damaged; it learns it anew"
+                file = VERSION_FILE,
+                "what this disk knew of the metadata version is damaged; it learns it anew"
             );
         }
         let copy = read(COPY_FILE, COPY_BYTES_MAX)?;
-        let copy =
-            copy.and_then(|bytes| MetadataCopy::decode(&bytes.into()).ok()).map(|copy| copy.mark);
-        let known = Mutex::new(MetadataMarks { seen, copy });
+        let copy = copy
+            .and_then(|bytes| MetadataCopy::decode(&bytes.into()).ok())
+            .map(|copy| copy.version);
+        let known = Mutex::new(MetadataVersions { seen, copy });
         Ok(Arc::new(Self { dir, known, fetching: AtomicBool::new(false), catalog: Arc::default() }))
     }
 
     /// Opens the catalog in `meta`. If it does not match the copy, the copy is fetched again.
     pub(super) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
         let mut catalog = Catalog::new(meta);
-        let mark =
-            catalog.read().and_then(|bytes| Some(MetadataCopy::decode_head(&bytes).ok()?.mark));
-        self.known.lock().copy.take_if(|copy| Some(&*copy) != mark.as_ref());
+        let version =
+            catalog.read().and_then(|bytes| Some(MetadataCopy::decode_head(&bytes).ok()?.version));
+        self.known.lock().copy.take_if(|copy| Some(&*copy) != version.as_ref());
         *self.catalog.lock() = Some(catalog);
     }
 
-    /// The newest mark that this disk has seen.
-    pub(super) fn seen(&self) -> Option<mds::MetadataMark> {
+    /// The newest version that this disk has seen.
+    pub(super) fn seen(&self) -> Option<mds::MetadataVersion> {
         self.known.lock().seen.clone()
     }
 
     /// Whether this disk knows that the cluster's upgrade to this build is finalised. Until then,
-    /// the metadata has no mark.
+    /// the metadata has no version.
     pub(super) fn is_finalised(&self) -> bool {
-        self.known.lock().seen.as_ref().is_some_and(|mark| mark.lead > 0)
+        self.known.lock().seen.as_ref().is_some_and(|version| version.lead > 0)
     }
 
-    pub(super) fn copy(&self) -> Option<mds::MetadataMark> {
+    pub(super) fn copy(&self) -> Option<mds::MetadataVersion> {
         self.known.lock().copy.clone()
     }
 
-    /// Persists a mark. Any write error except a full disk returns `Unavailable`, and the caller
+    /// Persists a version. Any write error except a full disk returns `Unavailable`, and the caller
     /// must then ignore the MDS reply.
-    pub(super) async fn remember(&self, mark: &mds::MetadataMark) -> Result<(), Status> {
-        if self.known.lock().seen.as_ref() == Some(mark) {
+    pub(super) async fn remember(&self, version: &mds::MetadataVersion) -> Result<(), Status> {
+        if self.known.lock().seen.as_ref() == Some(version) {
             return Ok(());
         }
         let dir = self.dir.clone();
-        let bytes = encode_mark(mark);
+        let bytes = encode_version(version);
         let written =
-            ogee_common::sim::spawn_blocking(move || dir.write_small(MARK_FILE, &bytes)).await;
+            ogee_common::sim::spawn_blocking(move || dir.write_small(VERSION_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
-            Ok(()) => self.known.lock().seen = Some(mark.clone()),
-            // The reply may carry orders that free space. Other chunkservers keep the mark.
+            Ok(()) => self.known.lock().seen = Some(version.clone()),
+            // The reply may carry orders that free space. Other chunkservers keep the version.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
                 tracing::warn!(%error, "the disk has no room to remember how new the metadata is; tried again with the next heartbeat");
             }
@@ -148,7 +149,7 @@ impl MetadataKeeper {
             return;
         }
         match self.try_fetch(&mds).await {
-            Ok(mark) => self.known.lock().copy = mark,
+            Ok(version) => self.known.lock().copy = version,
             Err(error) => {
                 tracing::info!(%error, "a copy of the metadata was not fetched; tried again later")
             }
@@ -156,7 +157,7 @@ impl MetadataKeeper {
         self.fetching.store(false, Ordering::Release);
     }
 
-    async fn try_fetch(&self, mds: &MdsChannel) -> Result<Option<mds::MetadataMark>, Status> {
+    async fn try_fetch(&self, mds: &MdsChannel) -> Result<Option<mds::MetadataVersion>, Status> {
         let ask = |copy, page| async move {
             let request = mds::CopyMetadataRequest { copy, page };
             mds.call(&request, |mut mds, r| async move { mds.copy_metadata(r).await }).await
@@ -169,8 +170,8 @@ impl MetadataKeeper {
         let cluster = first.cluster[..]
             .try_into()
             .map_err(|_| Status::data_loss("a copy without cluster"))?;
-        let mark = first.mark.clone().unwrap_or_default();
-        let copy = MetadataCopy { cluster, mark, taken_unix_ms: first.taken_unix_ms, pages };
+        let version = first.version.clone().unwrap_or_default();
+        let copy = MetadataCopy { cluster, version, taken_unix_ms: first.taken_unix_ms, pages };
         let dir = self.dir.clone();
         let catalog = self.catalog.clone();
         let write = move || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -183,7 +184,7 @@ impl MetadataKeeper {
         let written = ogee_common::sim::spawn_blocking(write).await;
         let written = written.map_err(|e| Status::unavailable(e.to_string()))?;
         written.map_err(|e| Status::unavailable(format!("keep a copy of the metadata: {e}")))?;
-        Ok(first.mark)
+        Ok(first.version)
     }
 
     /// Reads the copy, falling back to the catalog; `None` if neither is intact.
@@ -203,13 +204,13 @@ impl MetadataKeeper {
 mod tests {
     use super::*;
 
-    fn mark(version: u64) -> mds::MetadataMark {
-        mds::MetadataMark { lead: 3, tag: Bytes::from_static(&[7; 16]), version }
+    fn version(revision: u64) -> mds::MetadataVersion {
+        mds::MetadataVersion { lead: 3, tag: Bytes::from_static(&[7; 16]), revision }
     }
 
     #[test]
-    fn marks_are_pinned_and_damage_is_noticed() {
-        let bytes = encode_mark(&mark(0x0102));
+    fn versions_are_pinned_and_damage_is_noticed() {
+        let bytes = encode_version(&version(0x0102));
         let golden = concat!(
             "4f4745454d524b01",
             "0300000000000000",
@@ -218,11 +219,11 @@ mod tests {
         );
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex[..golden.len()], *golden);
-        assert_eq!(decode_mark(&bytes), Some(mark(0x0102)));
+        assert_eq!(decode_version(&bytes), Some(version(0x0102)));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert_eq!(decode_mark(&damaged), None, "byte {at}");
+            assert_eq!(decode_version(&damaged), None, "byte {at}");
         }
     }
 
@@ -233,9 +234,9 @@ mod tests {
             let keeper =
                 MetadataKeeper::open(DataDir::open(tmp.path()).expect("open")).expect("empty");
             assert_eq!(keeper.seen(), None);
-            keeper.remember(&mark(9)).await.expect("written");
+            keeper.remember(&version(9)).await.expect("written");
         }
         let keeper = MetadataKeeper::open(DataDir::open(tmp.path()).expect("open")).expect("read");
-        assert_eq!(keeper.seen(), Some(mark(9)));
+        assert_eq!(keeper.seen(), Some(version(9)));
     }
 }

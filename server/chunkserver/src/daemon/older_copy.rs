@@ -1,14 +1,15 @@
 //! Detects a disk that was restored from an older copy.
 //!
-//! The log's batch count, the *promise count*, grows with every acknowledged entry and vote. The
+//! The log's batch count, the *high-water mark*, grows with every acknowledged entry and vote. The
 //! MDS remembers the highest count that it has seen. A disk that starts with less is an older copy.
 //! Its replicas may have forgotten what they acknowledged, so they must neither reply nor vote.
-//! They are put *aside*, reported as failed and rebuilt as new ones. Their data is kept until then.
+//! They are *quarantined*, reported as failed and rebuilt as new ones. Their data is kept until
+//! then.
 //!
-//! Invariants: the aside rows are durable before any replica of such a disk opens. The same batch
-//! raises the count above all earlier ones, so the MDS never has to lower its value. A disk that
-//! starts without the MDS persists its starting count. The MDS later checks that count, however
-//! much the disk has written since.
+//! Invariants: the quarantined rows are durable before any replica of such a disk opens. The same
+//! batch raises the count above all earlier ones, so the MDS never has to lower its value. A disk
+//! that starts without the MDS persists its starting count. The MDS later checks that count,
+//! however much the disk has written since.
 
 use super::copysets::TABLE_REPLICA;
 use ogee_common::id::CopysetId;
@@ -19,9 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Replicas that are not to be opened, rows as in [`TABLE_REPLICA`].
-pub(super) const TABLE_ASIDE: Table = Table::new(40, "aside");
+pub(super) const TABLE_QUARANTINED: Table = Table::new(40, "quarantined");
 /// Numbers of 8 bytes, little endian, by name.
-const TABLE_PROMISES: Table = Table::new(41, "promises");
+const TABLE_HIGH_WATER_MARK: Table = Table::new(41, "high_water_mark");
 /// Offset added to the log's batch count.
 const RAISED: &[u8] = b"raised";
 /// The count at which the disk started without the MDS.
@@ -32,19 +33,19 @@ const LEAP: u64 = 1 << 32;
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
 
-/// The disk's promise count.
-pub(super) struct Promises {
+/// The disk's high-water mark.
+pub(super) struct HighWaterMark {
     meta: Arc<dyn MetaStore>,
     wal: Wal,
     raised: AtomicU64,
 }
 
 fn number(meta: &dyn MetaStore, key: &[u8]) -> Result<Option<u64>, StoreError> {
-    let bytes = meta.get(TABLE_PROMISES, key)?;
+    let bytes = meta.get(TABLE_HIGH_WATER_MARK, key)?;
     Ok(bytes.and_then(|b| b[..].try_into().ok()).map(u64::from_le_bytes))
 }
 
-impl Promises {
+impl HighWaterMark {
     pub(super) fn load(meta: Arc<dyn MetaStore>, wal: Wal) -> Result<Self, StoreError> {
         let raised = AtomicU64::new(number(&*meta, RAISED)?.unwrap_or(0));
         Ok(Self { meta, wal, raised })
@@ -63,7 +64,7 @@ impl Promises {
     /// Records that the disk starts at count `started` without validation by the MDS.
     pub(super) fn note_unseen(&self, started: u64) -> Result<(), StoreError> {
         let mut batch = Batch::new();
-        batch.put(TABLE_PROMISES, UNSEEN, &started.to_le_bytes());
+        batch.put(TABLE_HIGH_WATER_MARK, UNSEEN, &started.to_le_bytes());
         self.meta.write(batch, Durability::Synced)
     }
 
@@ -73,43 +74,43 @@ impl Promises {
             return Ok(());
         }
         let mut batch = Batch::new();
-        batch.delete(TABLE_PROMISES, UNSEEN);
+        batch.delete(TABLE_HIGH_WATER_MARK, UNSEEN);
         self.meta.write(batch, Durability::Synced)
     }
 
-    /// Handles an older copy of a disk whose count had reached `known`. Puts all replicas aside
-    /// except those of `accepted` copysets, and returns how many are aside.
-    pub(super) fn put_aside(&self, known: u64, accepted: &[u32]) -> Result<usize, StoreError> {
+    /// Handles an older copy of a disk whose count had reached `known`. Quarantines all replicas
+    /// except those of `accepted` copysets, and returns how many are quarantined.
+    pub(super) fn quarantine(&self, known: u64, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
-        let mut aside = 0;
+        let mut quarantined = 0;
         for (key, value) in self.meta.scan_prefix(TABLE_REPLICA, &[], ROWS_MAX)? {
             if accepted.iter().any(|copyset| copyset.to_be_bytes()[..] == key[..]) {
-                batch.delete(TABLE_ASIDE, &key);
+                batch.delete(TABLE_QUARANTINED, &key);
             } else {
-                aside += 1;
-                batch.put(TABLE_ASIDE, &key, &value);
+                quarantined += 1;
+                batch.put(TABLE_QUARANTINED, &key, &value);
             }
         }
         let raised = known.saturating_add(LEAP).saturating_sub(self.wal.durable_batches());
-        batch.put(TABLE_PROMISES, RAISED, &raised.to_le_bytes());
-        batch.delete(TABLE_PROMISES, UNSEEN);
+        batch.put(TABLE_HIGH_WATER_MARK, RAISED, &raised.to_le_bytes());
+        batch.delete(TABLE_HIGH_WATER_MARK, UNSEEN);
         self.meta.write(batch, Durability::Synced)?;
         self.raised.store(raised, Ordering::Relaxed);
-        Ok(aside)
+        Ok(quarantined)
     }
 
-    /// Returns the replicas of `accepted` copysets to service. Returns how many stay aside.
+    /// Returns the replicas of `accepted` copysets to service. Returns how many stay quarantined.
     pub(super) fn accept(&self, accepted: &[u32]) -> Result<usize, StoreError> {
         let mut batch = Batch::new();
-        accepted.iter().for_each(|copyset| batch.delete(TABLE_ASIDE, &copyset.to_be_bytes()));
+        accepted.iter().for_each(|copyset| batch.delete(TABLE_QUARANTINED, &copyset.to_be_bytes()));
         self.meta.write(batch, Durability::Synced)?;
-        Ok(self.meta.scan_prefix(TABLE_ASIDE, &[], ROWS_MAX)?.len())
+        Ok(self.meta.scan_prefix(TABLE_QUARANTINED, &[], ROWS_MAX)?.len())
     }
 }
 
-/// The rows of replicas that are aside, by copyset.
-pub(super) fn aside(meta: &dyn MetaStore) -> Result<HashMap<CopysetId, Vec<u8>>, StoreError> {
-    let rows = meta.scan_prefix(TABLE_ASIDE, &[], ROWS_MAX)?;
+/// The rows of quarantined replicas, by copyset.
+pub(super) fn quarantined(meta: &dyn MetaStore) -> Result<HashMap<CopysetId, Vec<u8>>, StoreError> {
+    let rows = meta.scan_prefix(TABLE_QUARANTINED, &[], ROWS_MAX)?;
     let copyset = |key: &[u8]| key.try_into().ok().map(|key| CopysetId(u32::from_be_bytes(key)));
     Ok(rows.into_iter().filter_map(|(key, value)| Some((copyset(&key)?, value.to_vec()))).collect())
 }
@@ -121,7 +122,7 @@ mod tests {
     use ogee_raft::WalOptions;
 
     #[tokio::test]
-    async fn an_older_copy_goes_on_above_what_it_had_promised() {
+    async fn an_older_copy_goes_on_above_its_high_water_mark() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(tmp.path()).expect("open");
         let wal = Wal::open(&dir, "wal", WalOptions::default()).await.expect("log");
@@ -131,17 +132,17 @@ mod tests {
             batch.put(TABLE_REPLICA, &copyset.to_be_bytes(), &[1; 9]);
         }
         meta.write(batch, Durability::Synced).expect("rows");
-        let promises = Promises::load(meta.clone(), wal.clone()).expect("load");
-        assert_eq!((promises.now(), promises.at_start().expect("read")), (0, 0));
-        promises.note_unseen(0).expect("noted");
-        assert_eq!(promises.put_aside(500, &[2]).expect("written"), 2);
-        assert!(promises.now() > 500);
-        let again = Promises::load(meta.clone(), wal).expect("load");
+        let high_water_mark = HighWaterMark::load(meta.clone(), wal.clone()).expect("load");
+        assert_eq!((high_water_mark.now(), high_water_mark.at_start().expect("read")), (0, 0));
+        high_water_mark.note_unseen(0).expect("noted");
+        assert_eq!(high_water_mark.quarantine(500, &[2]).expect("written"), 2);
+        assert!(high_water_mark.now() > 500);
+        let again = HighWaterMark::load(meta.clone(), wal).expect("load");
         assert_eq!(
             (again.now(), again.at_start().expect("read")),
-            (promises.now(), promises.now())
+            (high_water_mark.now(), high_water_mark.now())
         );
-        let mut known: Vec<CopysetId> = aside(&*meta).expect("read").into_keys().collect();
+        let mut known: Vec<CopysetId> = quarantined(&*meta).expect("read").into_keys().collect();
         known.sort_unstable();
         assert_eq!(known, [CopysetId(1), CopysetId(3)]);
         assert_eq!(again.accept(&[3, 9]).expect("written"), 1);
@@ -152,11 +153,11 @@ mod tests {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(tmp.path()).expect("open");
         let wal = Wal::open(&dir, "wal", WalOptions::default()).await.expect("log");
-        let promises = Promises::load(Arc::new(MemStore::new()), wal).expect("load");
-        promises.put_aside(500, &[]).expect("written");
-        promises.note_unseen(3).expect("noted");
-        assert_eq!(promises.at_start().expect("read"), 3, "whatever it has written since");
-        promises.note_seen().expect("noted");
-        assert_eq!(promises.at_start().expect("read"), promises.now());
+        let high_water_mark = HighWaterMark::load(Arc::new(MemStore::new()), wal).expect("load");
+        high_water_mark.quarantine(500, &[]).expect("written");
+        high_water_mark.note_unseen(3).expect("noted");
+        assert_eq!(high_water_mark.at_start().expect("read"), 3, "whatever it has written since");
+        high_water_mark.note_seen().expect("noted");
+        assert_eq!(high_water_mark.at_start().expect("read"), high_water_mark.now());
     }
 }

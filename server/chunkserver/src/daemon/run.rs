@@ -16,7 +16,7 @@ use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
 use super::metadata_keeper::MetadataKeeper;
 use super::metrics::{self, Metrics};
-use super::older_copy::Promises;
+use super::older_copy::HighWaterMark;
 use super::scrub::{Depth, Scrub};
 use super::superblock::Superblock;
 use super::upkeep::{Upkeep, checkpoint, load_book};
@@ -104,9 +104,10 @@ impl Process {
         let (meta, wal) = open_stores(&dir, &path).await?;
         let book = Arc::new(PeerBook::default());
         book.restore(load_book(&*meta));
-        let promises = Promises::load(meta.clone(), wal.clone())
-            .map_err(|e| Kind::DataDir.error("read what was promised from", &path, e))?;
-        let identity = Arc::new(DiskIdentity::establish(claim, promises, book.addr(own)).await?);
+        let high_water_mark = HighWaterMark::load(meta.clone(), wal.clone())
+            .map_err(|e| Kind::DataDir.error("read the high-water mark from", &path, e))?;
+        let identity =
+            Arc::new(DiskIdentity::establish(claim, high_water_mark, book.addr(own)).await?);
         let in_raft =
             Identity { process: own, role: Role::Chunkserver, cluster, network: network.clone() };
         let raft = RaftProcess::new(in_raft, wal.clone(), book.clone(), RaftTuning::default());

@@ -12,8 +12,9 @@ use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow, Volume
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
-    Halt, Step, age, attach, backups, clones, flatten, groups, identity, level, moves, namespace,
-    nodes, options, recovery, schedules, service_tasks, snapshots, taking, tasks, topology, trash,
+    Halt, Step, attach, backups, clones, flatten, groups, identity, level, moves, namespace, nodes,
+    options, recovery, schedules, service_tasks, snapshots, taking, tasks, topology, trash,
+    version,
 };
 use ogee_common::id::PoolId;
 
@@ -31,7 +32,7 @@ pub(crate) fn apply(tx: &mut Tx<'_>, envelope: &Envelope) -> Result<Answer, RowE
     match run(tx, &envelope.command, envelope.now_unix_ms) {
         Ok(outcome) => {
             if tx.changed() > 0 {
-                age::advance(tx)?;
+                version::advance(tx)?;
             }
             let answer = Ok(outcome);
             if let Some(request) = envelope.request {
@@ -59,7 +60,7 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
-    age::admit(tx, command)?;
+    version::admit(tx, command)?;
     let empty_volume = |path, &size_bytes, owner: &String, &create_parents, options| NewVolume {
         path,
         create_parents,
@@ -101,9 +102,9 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             namespace::rename(tx, path, new_path, *create_parents)
         }
         Command::ExtendVolume { path, size_bytes } => namespace::extend(tx, path, *size_bytes),
-        &Command::CreateSnapshot { volume, ref name, expected, hold } => {
+        &Command::CreateSnapshot { volume, ref name, expected, consistency } => {
             let name = name.as_deref();
-            snapshots::create(tx, &NewSnapshot { volume, name, expected, hold, now_unix_ms })
+            snapshots::create(tx, &NewSnapshot { volume, name, expected, consistency, now_unix_ms })
         }
         Command::CreateGroup { parts } => groups::create(tx, parts, now_unix_ms),
         Command::ConfirmGroup { group } => groups::confirm(tx, *group),
@@ -155,9 +156,9 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::Schedule(command) => schedules::run(tx, command, now_unix_ms),
         Command::ServiceTask(command) => service_tasks::run(tx, command, now_unix_ms),
         Command::EndMove { copyset, added } => moves::end_cancelled(tx, *copyset, *added),
-        Command::BeginLead { tag } => age::begin_lead(tx, *tag),
+        Command::BeginLead { tag } => version::begin_lead(tx, *tag),
         Command::NoteOutdated { chunkserver, seen } => {
-            age::note_outdated(tx, *chunkserver, *seen, now_unix_ms)
+            version::note_outdated(tx, *chunkserver, *seen, now_unix_ms)
         }
         Command::DeleteOrphan { chunkserver, copyset, replica } => {
             moves::delete_orphan(tx, *chunkserver, *copyset, *replica)

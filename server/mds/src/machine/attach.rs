@@ -177,7 +177,7 @@ pub(crate) fn placed(tx: &Tx<'_>, wanted: WantedSegment) -> Step<Option<SegmentR
     let mut rows = layers::placement(tx, wanted.layer, &layer, wanted.index, 1)?;
     match rows.remove(&wanted.index) {
         Some(row) => Ok(Some(row)),
-        None if layer.confirming > 0 => Err(CommandRefusal::SnapshotUnderWay.into()),
+        None if layer.confirming > 0 => Err(CommandRefusal::SnapshotInProgress.into()),
         None => Ok(None),
     }
 }

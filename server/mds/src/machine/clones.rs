@@ -93,7 +93,7 @@ pub(crate) fn rollback(
         }
         volume.epoch = AttachEpoch(volume.epoch.0 + 1);
     }
-    let old = stand_on(tx, (volume_id, volume), &snapshot)?;
+    let old = rebase_head(tx, (volume_id, volume), &snapshot)?;
     if ends.is_some() {
         layers::fence_head(tx, old)?;
     }
@@ -103,7 +103,7 @@ pub(crate) fn rollback(
 
 /// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the
 /// caller must retire. Fails with `Limit` or `Unavailable`.
-pub(crate) fn stand_on(
+pub(crate) fn rebase_head(
     tx: &mut Tx<'_>,
     (id, mut volume): (VolumeId, VolumeRow),
     snapshot: &SnapshotRow,

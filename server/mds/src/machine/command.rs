@@ -7,7 +7,9 @@
 use super::identity::IdentityCommand;
 use super::nodes::NodeCommand;
 use super::recovery::RecoveryCommand;
-use super::row::{BackupRow, Hold, Mark, OutReason, ServiceTaskRow, VolumeOptionsRow};
+use super::row::{
+    BackupRow, Consistency, MetadataVersion, OutReason, ServiceTaskRow, VolumeOptionsRow,
+};
 use super::schedules::ScheduleCommand;
 use super::service_tasks::ServiceTaskCommand;
 use super::taking::TakingCommand;
@@ -37,7 +39,7 @@ pub(crate) struct ExpectedHead {
     /// The head layer.
     pub(crate) layer: LayerId,
     pub(crate) seq: VolumeSeq,
-    /// The attach that was held or bypassed; `None` if the volume is detached.
+    /// The attach that was quiesced or bypassed; `None` if the volume is detached.
     pub(crate) attached: Option<AttachEpoch>,
 }
 
@@ -46,7 +48,7 @@ pub(crate) struct GroupPart {
     pub(crate) volume: VolumeId,
     pub(crate) name: String,
     pub(crate) expected: ExpectedHead,
-    pub(crate) hold: Hold,
+    pub(crate) consistency: Consistency,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,10 +88,15 @@ pub(crate) enum Command {
     /// Grows a volume.
     ExtendVolume { path: String, size_bytes: u64 },
     /// Creates a snapshot. Without a name it is a hidden snapshot for a clone.
-    CreateSnapshot { volume: VolumeId, name: Option<String>, expected: ExpectedHead, hold: Hold },
-    /// The hold lasted until the snapshot was committed.
+    CreateSnapshot {
+        volume: VolumeId,
+        name: Option<String>,
+        expected: ExpectedHead,
+        consistency: Consistency,
+    },
+    /// The quiesce lasted until the snapshot was committed.
     ConfirmSnapshot { snapshot: VolumeSnapshotId },
-    /// The hold may have broken, so seal the layer instead.
+    /// The quiesce may have broken, so seal the layer instead.
     SealSnapshot { snapshot: VolumeSnapshotId },
     /// Deletes a snapshot by name.
     DeleteSnapshot { path: String, name: String },
@@ -126,11 +133,11 @@ pub(crate) enum Command {
     CreatePool { name: String, replicas: u32, copysets: Vec<Vec<ChunkserverId>> },
     /// Ends an attach whose client abandoned writes with an unknown outcome.
     DetachUnclean { volume: VolumeId, epoch: AttachEpoch },
-    /// Atomically snapshots several volumes as one cut.
+    /// Atomically snapshots several volumes at one consistency point.
     CreateGroup { parts: Vec<GroupPart> },
-    /// Confirms that a group's cut is exact.
+    /// Confirms that a group snapshot is exact.
     ConfirmGroup { group: SnapshotGroupId },
-    /// Deletes a group whose cut may not be exact. A no-op for a confirmed group.
+    /// Deletes a group snapshot that may not be exact. A no-op for a confirmed group.
     DropGroup { group: SnapshotGroupId },
     /// Marks a chunkserver out, or back in with `None`.
     SetOut { chunkserver: ChunkserverId, reason: Option<OutReason> },
@@ -175,10 +182,10 @@ pub(crate) enum Command {
     },
     /// A layer no longer needs its backup.
     CompleteBackup { layer: LayerId },
-    /// A node became leader. Its marks carry this random tag; see [`super::age`].
+    /// A node became leader. Its metadata versions carry this random tag; see [`super::version`].
     BeginLead { tag: [u8; 16] },
     /// A chunkserver has seen newer metadata than this.
-    NoteOutdated { chunkserver: ChunkserverId, seen: Mark },
+    NoteOutdated { chunkserver: ChunkserverId, seen: MetadataVersion },
     /// The operator allows an orphan replica to be deleted.
     DeleteOrphan { chunkserver: ChunkserverId, copyset: CopysetId, replica: ReplicaId },
     /// See [`super::recovery`].
@@ -226,7 +233,7 @@ pub(crate) enum CommandOutcome {
     /// The service task as it is now.
     ServiceTask(Box<(ServiceTaskId, ServiceTaskRow)>),
     /// The chunkserver and its cluster. If the disk was restored from an older copy, `older_than`
-    /// is what it had promised before; otherwise 0.
+    /// is the high-water mark that it had reached; otherwise 0.
     Claimed { id: ChunkserverId, cluster: [u8; 16], older_than: u64 },
     /// The number of the MDS node.
     MdsNode(u32),
@@ -265,7 +272,7 @@ pub(crate) struct SnapshotInfo {
     pub(crate) ready: bool,
     pub(crate) confirming: bool,
     pub(crate) children: u32,
-    pub(crate) hold: Hold,
+    pub(crate) consistency: Consistency,
     /// The group snapshot that it belongs to.
     pub(crate) group: Option<SnapshotGroupId>,
 }

@@ -108,17 +108,17 @@ impl Dump {
     }
 }
 
-/// Dumps a consistent view of `tables` into pages. Calls `look` for each row.
+/// Dumps a consistent view of `tables` into pages. Calls `visit` for each row.
 pub(crate) fn pages(
     store: &dyn MetaStore,
     tables: &[Table],
-    look: &mut dyn FnMut(u8, &[u8]),
+    visit: &mut dyn FnMut(u8, &[u8]),
 ) -> Result<Vec<Bytes>, RowError> {
     let mut pages = vec![];
     let mut page = vec![];
     let mut bytes = 0;
     store.dump(tables, &mut |table, key, value| {
-        look(table, value);
+        visit(table, value);
         bytes += key.len() + value.len() + 16;
         page.push(DumpRow { table, key: key.to_vec(), value: value.to_vec() });
         if bytes >= PAGE_BYTES {

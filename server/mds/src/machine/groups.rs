@@ -1,22 +1,23 @@
-//! Group snapshots: snapshots of several volumes that form one cut.
+//! Group snapshots: snapshots of several volumes that share one consistency point.
 //!
 //! ```text
 //!            CreateGroup               ConfirmGroup
-//!   (none) ──────────────> under way ───────────────> its snapshots are ready, or become so by their seals
+//!   (none) ──────────────> in progress ───────────────> its snapshots are ready, or become so by their seals
 //!                              └────────────────────> its snapshots are gone
 //!                               DropGroup
 //! ```
 //!
-//! **Exactness (INV).** If a cut contains a write, it also contains every write, on any of the
-//! volumes, that was acknowledged before that write began. The commit alone is such a cut if every
-//! attached client held its writes while it was applied.
+//! **Exactness (INV).** If a group snapshot contains a write, it also contains every write, on any
+//! of the volumes, that was acknowledged before that write began. The commit alone is such a point
+//! if every attached client was quiesced while it was applied.
 //!
 //! Copysets accept old-seq writes from a bypassed client until its layer is sealed, so the **other
-//! clients must hold until then**. Otherwise one of them could write outside the cut, and the
-//! bypassed client could see that write and then write inside the cut. Two bypassed clients are
-//! refused, because nothing stops one while the other is being sealed. For the same reason a
-//! detached volume must stay detached until the seal is done; its `AttachEpoch` shows whether it
-//! did. The leader checks the holds (`service::groups`); this module checks seals and epochs.
+//! clients must stay quiesced until then**. Otherwise one of them could write outside the group
+//! snapshot, and the bypassed client could see that write and then write inside the group snapshot.
+//! Two bypassed clients are refused, because nothing stops one while the other is being sealed. For
+//! the same reason a detached volume must stay detached until the seal is done; its `AttachEpoch`
+//! shows whether it did. The leader checks the quiesces (`service::groups`); this module checks
+//! seals and epochs.
 //!
 //! Abandoned writes, and writes from an attach that was taken over, are unordered even within one
 //! volume. So only the individual snapshots wait for those seals.
@@ -26,8 +27,8 @@
 
 use super::command::{CommandOutcome, GroupPart, SnapshotInfo};
 use super::row::{
-    Counter, GroupMember, GroupedRow, Hold, SnapshotGroupRow, SnapshotRow, SnapshotState, TaskRow,
-    VolumeRow,
+    Consistency, Counter, GroupMember, GroupedRow, SnapshotGroupRow, SnapshotRow, SnapshotState,
+    TaskRow, VolumeRow,
 };
 use super::snapshots::{self, NewSnapshot, PendingSnapshot};
 use super::{CommandRefusal, Step, Tx, info, namespace};
@@ -48,8 +49,8 @@ pub(crate) fn create(tx: &mut Tx<'_>, parts: &[GroupPart], now_unix_ms: u64) -> 
 }
 
 fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMember> {
-    let &GroupPart { volume, ref name, expected, hold } = part;
-    let new = NewSnapshot { volume, name: Some(name), expected, hold, now_unix_ms };
+    let &GroupPart { volume, ref name, expected, consistency } = part;
+    let new = NewSnapshot { volume, name: Some(name), expected, consistency, now_unix_ms };
     let PendingSnapshot { id, mut row, mut layer } = snapshots::begin(tx, &new)?;
     let sealing = match row.state {
         SnapshotState::Sealing(task) => Some(task),
@@ -60,7 +61,7 @@ fn commit(tx: &mut Tx<'_>, part: &GroupPart, now_unix_ms: u64) -> Step<GroupMemb
     tx.put(&row.layer, &layer);
     snapshots::put(tx, id, &row)?;
     let epoch = tx.expect::<VolumeRow>(&volume)?.epoch;
-    Ok(GroupMember { snapshot: id, hold, epoch, sealing })
+    Ok(GroupMember { snapshot: id, consistency, epoch, sealing })
 }
 
 fn infos(tx: &Tx<'_>, members: &[GroupMember]) -> Step<Vec<SnapshotInfo>> {
@@ -68,7 +69,10 @@ fn infos(tx: &Tx<'_>, members: &[GroupMember]) -> Step<Vec<SnapshotInfo>> {
 }
 
 /// The snapshot's group, if that group is neither confirmed nor dropped.
-pub(crate) fn under_way(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Option<SnapshotGroupId>> {
+pub(crate) fn in_progress(
+    tx: &Tx<'_>,
+    snapshot: VolumeSnapshotId,
+) -> Step<Option<SnapshotGroupId>> {
     let Some(GroupedRow(group)) = tx.get(&snapshot)? else { return Ok(None) };
     Ok(tx.get::<SnapshotGroupRow>(&group)?.map(|_| group))
 }
@@ -76,7 +80,7 @@ pub(crate) fn under_way(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Option<
 /// Whether the layers of a group's bypassed clients are sealed. True if the group is gone.
 pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<bool> {
     let Some(row) = tx.get::<SnapshotGroupRow>(&group)? else { return Ok(true) };
-    for member in row.members.iter().filter(|m| m.hold == Hold::Bypassed) {
+    for member in row.members.iter().filter(|m| m.consistency == Consistency::Bypassed) {
         if let Some(task) = member.sealing
             && tx.has::<TaskRow>(&task)?
         {
@@ -86,21 +90,21 @@ pub(crate) fn bypassed_are_sealed(tx: &Tx<'_>, group: SnapshotGroupId) -> Step<b
     Ok(true)
 }
 
-/// Confirms that the cut is exact. The snapshots become ready, unless they still wait for a seal
-/// against an older attach. Fails with `NotFound` if the group or one of its snapshots is gone, or
-/// with `Unavailable` if a bypassed client is not sealed off or a volume was attached meanwhile.
-/// The caller must then drop the group.
+/// Confirms that the group snapshot is exact. The snapshots become ready, unless they still wait
+/// for a seal against an older attach. Fails with `NotFound` if the group or one of its snapshots
+/// is gone, or with `Unavailable` if a bypassed client is not sealed off or a volume was attached
+/// meanwhile. The caller must then drop the group.
 pub(crate) fn confirm(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step {
     let row: SnapshotGroupRow = tx.get(&group)?.ok_or(CommandRefusal::SnapshotGone)?;
     if !bypassed_are_sealed(tx, group)? {
-        return Err(CommandRefusal::SnapshotUnderWay.into());
+        return Err(CommandRefusal::SnapshotInProgress.into());
     }
-    let bypasses = row.members.iter().any(|m| m.hold == Hold::Bypassed);
+    let bypasses = row.members.iter().any(|m| m.consistency == Consistency::Bypassed);
     for member in &row.members {
         let mut snapshot: SnapshotRow =
             tx.get(&member.snapshot)?.ok_or(CommandRefusal::SnapshotGone)?;
         let volume: VolumeRow = tx.get(&snapshot.volume)?.ok_or(CommandRefusal::VolumeGone)?;
-        if bypasses && member.hold == Hold::Detached && volume.epoch != member.epoch {
+        if bypasses && member.consistency == Consistency::Detached && volume.epoch != member.epoch {
             let seq = namespace::head_seq(tx, &volume)?;
             return Err(CommandRefusal::Moved { layer: volume.layer, seq }.into());
         }

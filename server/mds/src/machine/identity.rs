@@ -1,8 +1,8 @@
-//! Which process holds a chunkserver's identity, and how much its disk has promised.
+//! Which process holds a chunkserver's identity, and its disk's high-water mark.
 //!
 //! A chunkserver process picks a random *incarnation* at each start. The last one to register holds
-//! the identity. *Promised* counts its log batches, and grows with every acknowledgement or vote.
-//! [`crate::claims`] decides whether a process may claim at all. Invariants:
+//! the identity. The *high-water mark* counts its log batches, and grows with every acknowledgement
+//! or vote. [`crate::claims`] decides whether a process may claim at all. Invariants:
 //! - The stored count never decreases, so a lower one reveals a disk restored from an older copy.
 //! - An empty folder at a known address becomes a new chunkserver only if the operator says so.
 //! - A claim has no effect if the holder changed after the leader checked it.
@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Claim {
     pub(crate) registration: Registration,
     pub(crate) incarnation: u64,
-    /// What its disk had promised when it started.
-    pub(crate) promised: u64,
-    /// The highest `promised` value that the leader has in memory for this disk.
+    /// Its disk's high-water mark when it started.
+    pub(crate) high_water_mark: u64,
+    /// The highest `high_water_mark` value that the leader has in memory for this disk.
     pub(crate) remembered: u64,
     /// The incarnation that held the identity when the leader checked the claim; 0 if none.
     pub(crate) instead_of: u64,
@@ -33,8 +33,8 @@ pub(crate) struct Claim {
 pub(crate) enum IdentityCommand {
     /// A process takes an identity.
     Claim(Claim),
-    /// Saves what these disks have promised.
-    Promised { promised: Vec<(ChunkserverId, u64)> },
+    /// Saves the high-water marks of these disks.
+    SaveHighWaterMarks { marks: Vec<(ChunkserverId, u64)> },
 }
 
 /// Carries out a command.
@@ -45,11 +45,11 @@ pub(crate) enum IdentityCommand {
 pub(crate) fn run(tx: &mut Tx<'_>, command: &IdentityCommand, now_unix_ms: u64) -> Step {
     match command {
         IdentityCommand::Claim(claim) => take(tx, claim, now_unix_ms),
-        IdentityCommand::Promised { promised } => {
-            for (id, promised) in promised {
+        IdentityCommand::SaveHighWaterMarks { marks } => {
+            for (id, high_water_mark) in marks {
                 let row = of(tx, *id)?;
-                if *promised > row.promised {
-                    tx.put(id, &IdentityRow { promised: *promised, ..row });
+                if *high_water_mark > row.high_water_mark {
+                    tx.put(id, &IdentityRow { high_water_mark: *high_water_mark, ..row });
                 }
             }
             Ok(CommandOutcome::Done)
@@ -72,10 +72,10 @@ fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step {
     if row.incarnation != claim.instead_of && row.incarnation != claim.incarnation {
         return Err(CommandRefusal::PlanOutdated.into());
     }
-    let known = row.promised.max(claim.remembered);
-    let older_than = if claim.promised < known { known } else { 0 };
-    let promised = known.max(claim.promised);
-    tx.put(&id, &IdentityRow { incarnation: claim.incarnation, promised });
+    let known = row.high_water_mark.max(claim.remembered);
+    let older_than = if claim.high_water_mark < known { known } else { 0 };
+    let high_water_mark = known.max(claim.high_water_mark);
+    tx.put(&id, &IdentityRow { incarnation: claim.incarnation, high_water_mark });
     Ok(CommandOutcome::Claimed { id, cluster, older_than })
 }
 

@@ -90,7 +90,7 @@ fn snapshot_of(
         ready: row.state == SnapshotState::Ready,
         confirming: row.state == SnapshotState::Confirming,
         children: row.clones + row.rollbacks,
-        hold: row.hold,
+        consistency: row.consistency,
         group: tx.get::<GroupedRow>(&id)?.map(|GroupedRow(group)| group),
     })
 }

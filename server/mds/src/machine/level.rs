@@ -3,7 +3,7 @@
 //! | level | build | what it adds |
 //! | --- | --- | --- |
 //! | 0 | 2026-12-23 | |
-//! | 1 | 2026-12-24 | age and recovery of the metadata, MDS nodes that join, identities of chunkservers, the trash |
+//! | 1 | 2026-12-24 | version and recovery of the metadata, MDS nodes that join, identities of chunkservers, the trash |
 //!
 //! A new cluster starts at the level of its build. An existing one keeps its level until the
 //! operator finalises the upgrade ([`crate::service`], `upgrades`). Invariants: the leader proposes

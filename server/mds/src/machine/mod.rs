@@ -12,7 +12,7 @@
 //! | --- | --- |
 //! | `namespace` | folders, names, volumes |
 //! | `layers` | ancestry, placement by reference, garbage collection |
-//! | `snapshots`, `groups`, `clones` | exactness, cuts across volumes, parents, rollback |
+//! | `snapshots`, `groups`, `clones` | exactness, group snapshots, parents, rollback |
 //! | `flatten` | making layers independent of their parents |
 //! | `options` | sector sizes and limits |
 //! | `backups` | layers based on a backup |
@@ -22,11 +22,10 @@
 //! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
 //! | `topology` | chunkservers, pools, copysets, replica ids |
 //! | `level` | compatibility with older builds |
-//! | `age`, `recovery` | detecting and replacing outdated metadata |
-//! | `identity` | which process holds a chunkserver identity, and what its disk has promised |
+//! | `version`, `recovery` | detecting and replacing outdated metadata |
+//! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
 //! | `nodes` | MDS membership |
 
-pub(crate) mod age;
 pub(crate) mod apply;
 pub(crate) mod attach;
 pub(crate) mod backups;
@@ -56,10 +55,11 @@ pub(crate) mod tests;
 pub(crate) mod topology;
 pub(crate) mod trash;
 pub(crate) mod tx;
+pub(crate) mod version;
 
 use self::command::{CommandOutcome, Envelope, encode_answer};
 use self::dump::Dump;
-use self::row::{AppliedRow, ClusterRow, CounterRow, LeadRow, Mark, Row, VersionRow};
+use self::row::{AppliedRow, ClusterRow, CounterRow, LeadRow, MetadataVersion, Row, VersionRow};
 use self::tx::{RowError, Tx, decode_row};
 use crate::refusal::CommandRefusal;
 use bytes::Bytes;
@@ -113,19 +113,19 @@ pub(crate) fn unless_refused<T>(step: Step<T>) -> Result<Option<T>, RowError> {
 pub(crate) struct SharedRows {
     store: Arc<dyn MetaStore>,
     /// Held for writing while a command changes the store.
-    gate: RwLock<()>,
+    lock: RwLock<()>,
     /// The last snapshot that was too large for one frame.
     dump: Mutex<Option<Dump>>,
 }
 
 impl SharedRows {
     pub(crate) fn new(store: Arc<dyn MetaStore>) -> Arc<Self> {
-        Arc::new(Self { store, gate: RwLock::new(()), dump: Mutex::new(None) })
+        Arc::new(Self { store, lock: RwLock::new(()), dump: Mutex::new(None) })
     }
 
     /// Reads rows as they are between two commands. `read` must not block or wait.
     pub(crate) fn read<T>(&self, read: impl FnOnce(&Tx<'_>) -> T) -> T {
-        let _gate = self.gate.read();
+        let _guard = self.lock.read();
         read(&Tx::new(&*self.store))
     }
 
@@ -135,17 +135,17 @@ impl SharedRows {
         let (dump, applied) = blocking("dump metadata", move || Dump::take(&*shared.store)).await?;
         let manifest = dump.manifest();
         *self.dump.lock() = dump.keep();
-        Ok(RaftSnapshot { applied: applied.told(), manifest })
+        Ok(RaftSnapshot { applied: applied.to_raft(), manifest })
     }
 
-    /// A point-in-time copy of the metadata: cluster id, mark, and pages of rows. Omits this node's
-    /// log position and the cached answers.
+    /// A point-in-time copy of the metadata: cluster id, version, and pages of rows. Omits this
+    /// node's log position and the cached answers.
     pub(crate) async fn copy(
         self: Arc<Self>,
-    ) -> Result<([u8; 16], Mark, Vec<Bytes>), StateMachineError> {
+    ) -> Result<([u8; 16], MetadataVersion, Vec<Bytes>), StateMachineError> {
         blocking("copy metadata", move || {
-            let told = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
-            let is_copied = |t: &Table| recovery::is_taken(t.number) || told.contains(t);
+            let extra = [ClusterRow::TABLE, LeadRow::TABLE, VersionRow::TABLE, CounterRow::TABLE];
+            let is_copied = |t: &Table| recovery::is_taken(t.number) || extra.contains(t);
             let tables: Vec<Table> = row::TABLES.iter().copied().filter(is_copied).collect();
             let mut cluster = None;
             let mut lead = None;
@@ -162,8 +162,8 @@ impl SharedRows {
             })?;
             let cluster = decode_found::<ClusterRow>(cluster)?.map_or([0; 16], |row| row.cluster);
             let tag = decode_found::<LeadRow>(lead)?.map_or([0; 16], |row| row.tag);
-            let VersionRow { lead, version } = decode_found(version)?.unwrap_or_default();
-            Ok((cluster, Mark { lead, tag, version }, pages))
+            let VersionRow { lead, revision } = decode_found(version)?.unwrap_or_default();
+            Ok((cluster, MetadataVersion { lead, tag, revision }, pages))
         })
         .await
     }
@@ -193,7 +193,7 @@ impl FetchHandler for SharedRows {
 }
 
 impl AppliedRow {
-    fn told(&self) -> Applied {
+    fn to_raft(&self) -> Applied {
         let pos = self.pos.map(|(term, index)| LogPos { term: Term(term), index });
         Applied { pos, membership: Bytes::from(self.membership.clone()) }
     }
@@ -244,7 +244,7 @@ impl MdsMachine {
         tx.put(&(), &applied);
         let batch = tx.into_batch();
         {
-            let _gate = shared.gate.write();
+            let _guard = shared.lock.write();
             shared.store.write(batch, Durability::Deferred)?;
         }
         self.applied = applied;
@@ -275,7 +275,7 @@ impl StateMachine for MdsMachine {
         if let Some(row) = row.await? {
             self.applied = row;
         }
-        Ok(self.applied.told())
+        Ok(self.applied.to_raft())
     }
 
     async fn apply(&mut self, entries: Vec<ApplyEntry>) -> Result<Vec<Bytes>, StateMachineError> {
@@ -288,7 +288,7 @@ impl StateMachine for MdsMachine {
     async fn checkpoint(&mut self) -> Result<Applied, StateMachineError> {
         let shared = self.shared.clone();
         blocking("checkpoint metadata", move || Ok(shared.store.sync()?)).await?;
-        Ok(self.applied.told())
+        Ok(self.applied.to_raft())
     }
 
     async fn snapshot(&mut self) -> Result<RaftSnapshot, StateMachineError> {
@@ -309,7 +309,7 @@ impl StateMachine for MdsMachine {
         let rows = dump::receive(snapshot.manifest, source).await?;
         let shared = self.shared.clone();
         let row = blocking("install metadata", move || {
-            let _gate = shared.gate.write();
+            let _guard = shared.lock.write();
             shared.store.replace_all(row::TABLES, rows)?;
             Tx::new(&*shared.store).expect::<AppliedRow>(&())
         });

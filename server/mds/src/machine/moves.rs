@@ -169,7 +169,11 @@ pub(crate) enum ReplicaStatus {
 }
 
 /// Looks up a replica's status. Only a retired replica may be deleted.
-pub(crate) fn standing(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<ReplicaStatus> {
+pub(crate) fn replica_status(
+    tx: &Tx<'_>,
+    copyset: CopysetId,
+    replica: ReplicaId,
+) -> Step<ReplicaStatus> {
     let in_group = tx
         .get::<CopysetRow>(&copyset)?
         .is_some_and(|row| row.replicas.iter().any(|r| r.replica == replica));
@@ -188,7 +192,7 @@ pub(crate) fn delete_orphan(
     copyset: CopysetId,
     replica: ReplicaId,
 ) -> Step {
-    match standing(tx, copyset, replica)? {
+    match replica_status(tx, copyset, replica)? {
         ReplicaStatus::Needed => Err(CommandRefusal::ReplicaNeeded { copyset, replica }.into()),
         ReplicaStatus::Retired => Ok(CommandOutcome::Done),
         ReplicaStatus::Unknown => {

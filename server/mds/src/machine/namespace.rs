@@ -57,7 +57,7 @@ fn subfolder(tx: &Tx<'_>, at: DirectoryId, parts: &[&str], depth: usize) -> Step
 
 /// The folder and name for a volume at `path`. With `create_parents`, creates missing folders.
 /// Refuses a path that is taken.
-fn free_place(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(DirectoryId, String)> {
+fn free_name(tx: &mut Tx<'_>, path: &str, create_parents: bool) -> Step<(DirectoryId, String)> {
     let (parents, name) = split(path);
     let mut at = ROOT;
     for (depth, name) in parents.iter().enumerate() {
@@ -157,7 +157,7 @@ pub(crate) fn insert(
     new: NewVolume<'_>,
     layer: impl FnOnce(VolumeId) -> LayerRow,
 ) -> Step<(VolumeId, LayerId)> {
-    let (directory, name) = free_place(tx, new.path, new.create_parents)?;
+    let (directory, name) = free_name(tx, new.path, new.create_parents)?;
     let id = VolumeId(tx.next_id(Counter::Volume)?);
     let layer_id = LayerId(tx.next_id(Counter::Layer)?);
     tx.put(&layer_id, &layer(id));
@@ -260,7 +260,7 @@ pub(crate) fn name_again(
     create_parents: bool,
 ) -> Step<()> {
     let row = tx.expect(&id)?;
-    let (directory, name) = free_place(tx, path, create_parents)?;
+    let (directory, name) = free_name(tx, path, create_parents)?;
     tx.put(&(directory, name.clone()), &EntryRow::Volume(id));
     tx.put(&id, &VolumeRow { directory, name, ..row });
     Ok(())

@@ -4,7 +4,7 @@
 //! stages them page by page, and a final command installs them atomically on every node.
 //!
 //! Invariants: nothing changes before [`RecoveryCommand::Install`], so an interrupted recovery can
-//! start over. Counters only grow, so ids are never reused. The new version and lead are higher
+//! start over. Counters only grow, so ids are never reused. The new revision and lead are higher
 //! than any that a chunkserver has seen.
 
 use super::row::{
@@ -23,8 +23,8 @@ pub(crate) enum RecoveryCommand {
     /// everything staged before. `page` holds rows as [`dump`] writes them.
     Stage { recovery: u64, part: u32, page: Vec<u8> },
     /// Replaces the metadata with the `parts` staged pages. It gets a new lead, with this number
-    /// and tag, and a new version.
-    Install { recovery: u64, parts: u32, lead: u64, tag: [u8; 16], version: u64 },
+    /// and tag, and a new revision.
+    Install { recovery: u64, parts: u32, lead: u64, tag: [u8; 16], revision: u64 },
 }
 
 /// Tables that a recovery does not clear: log position, roster, level, staged pages and counters.
@@ -53,7 +53,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
             }
             tx.put(&(*recovery, *part), &StagedRow { page: page.clone() });
         }
-        RecoveryCommand::Install { recovery, parts, lead, tag, version } => {
+        RecoveryCommand::Install { recovery, parts, lead, tag, revision } => {
             let mut rows = vec![];
             for part in 0..*parts {
                 let staged: StagedRow =
@@ -62,8 +62,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
                 rows.extend(page.map_err(|_| CommandRefusal::RecoveryGone)?);
             }
             install(tx, rows)?;
-            tx.put(lead, &LeadRow { tag: *tag, version: *version });
-            tx.put(&(), &VersionRow { lead: *lead, version: *version });
+            tx.put(lead, &LeadRow { tag: *tag, revision: *revision });
+            tx.put(&(), &VersionRow { lead: *lead, revision: *revision });
             tx.clear_table(StagedRow::TABLE)?;
         }
     }

@@ -69,7 +69,7 @@ tables! {
     HostedRow = 21 "copysets by chunkserver" key (ChunkserverId, CopysetId),
     RequestRow = 22 "requests" key [u8; 16],
     RequestOrderRow = 23 "requests in order" key u64,
-    SnapshotGroupRow = 24 "snapshot groups under way" key SnapshotGroupId,
+    SnapshotGroupRow = 24 "snapshot groups in progress" key SnapshotGroupId,
     GroupedRow = 25 "groups of snapshots" key VolumeSnapshotId,
     MoveRow = 26 "moves" key CopysetId,
     OutRow = 27 "chunkservers out" key ChunkserverId,
@@ -256,9 +256,9 @@ impl SegmentRow {
 
 /// How a snapshot was made exact.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Hold {
-    /// The client held its writes.
-    Held,
+pub(crate) enum Consistency {
+    /// The client was quiesced.
+    Quiesced,
     /// No client was attached.
     Detached,
     /// Older writes are refused by every copyset.
@@ -269,14 +269,14 @@ pub(crate) enum Hold {
 ///
 /// ```text
 ///            CreateSnapshot             ConfirmSnapshot
-///   (none) ──── held ────> Confirming ───────────────────> Ready
+///   (none) ── quiesced ──> Confirming ───────────────────> Ready
 ///      ├─── detached ──────────│───────────────────────────> ^
 ///      └─── bypassed ──> Sealing <─ SealSnapshot             │
 ///                           └──────── seal task done ────────┘
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SnapshotState {
-    /// Committed, but the leader has not yet confirmed the hold or the group.
+    /// Committed, but the leader has not yet confirmed the quiesce or the group.
     Confirming,
     /// This seal task must be done first.
     Sealing(u64),
@@ -298,7 +298,7 @@ pub(crate) struct SnapshotRow {
     pub(crate) segments: u32,
     pub(crate) created_unix_ms: u64,
     pub(crate) state: SnapshotState,
-    pub(crate) hold: Hold,
+    pub(crate) consistency: Consistency,
     /// Not listed; removed when nothing refers to it.
     pub(crate) hidden: bool,
     /// Number of child layers in other volumes.
@@ -513,7 +513,7 @@ pub(crate) struct IdentityRow {
     /// The process that registered last; 0 for older builds, which send no incarnation.
     pub(crate) incarnation: u64,
     /// The highest value that the disk has reported. Up to a minute stale while the process runs.
-    pub(crate) promised: u64,
+    pub(crate) high_water_mark: u64,
 }
 
 /// Bytes per second for all moves together, except rebuilds. 0 means no limit.
@@ -533,8 +533,8 @@ pub(crate) struct SnapshotGroupRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct GroupMember {
     pub(crate) snapshot: VolumeSnapshotId,
-    /// Whether the volume's client held its writes during the commit.
-    pub(crate) hold: Hold,
+    /// Whether the volume's client was quiesced during the commit.
+    pub(crate) consistency: Consistency,
     /// The volume's last attach epoch at the commit.
     pub(crate) epoch: AttachEpoch,
     /// The task that seals the layer after the snapshot, if one is needed.
@@ -581,15 +581,15 @@ pub(crate) struct BackupRow {
     pub(crate) block_bytes: u32,
 }
 
-// The metadata's version. See `machine::age`.
+// The metadata's version. See `machine::version`.
 
 /// A lead: one period in which an MDS node was leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeadRow {
     /// Random, so that diverged copies of the metadata have different tags.
     pub(crate) tag: [u8; 16],
-    /// The first metadata version that contains this row.
-    pub(crate) version: u64,
+    /// The first revision that contains this row.
+    pub(crate) revision: u64,
 }
 
 /// The metadata's version. Every command that changes a row raises it.
@@ -598,20 +598,20 @@ pub(crate) struct VersionRow {
     /// Number of the last lead; 0 before the first.
     pub(crate) lead: u64,
     /// Number of commands that changed something.
-    pub(crate) version: u64,
+    pub(crate) revision: u64,
 }
 
 /// The feature level that every node must support. See [`crate::machine::level`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LevelRow(pub(crate) u32);
 
-/// Identifies a state of the metadata. Chunkservers store the newest mark that they receive.
+/// Identifies a state of the metadata. Chunkservers store the newest version that they receive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mark {
-    /// The lead that issued the mark.
+pub(crate) struct MetadataVersion {
+    /// The lead that issued this version.
     pub(crate) lead: u64,
     pub(crate) tag: [u8; 16],
-    pub(crate) version: u64,
+    pub(crate) revision: u64,
 }
 
 /// A chunkserver has seen newer metadata. The MDS refuses unsafe commands until an operator runs a
@@ -619,7 +619,7 @@ pub(crate) struct Mark {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OutdatedRow {
     pub(crate) chunkserver: ChunkserverId,
-    pub(crate) seen: Mark,
+    pub(crate) seen: MetadataVersion,
     pub(crate) since_unix_ms: u64,
 }
 

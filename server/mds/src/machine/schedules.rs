@@ -67,9 +67,10 @@ pub(crate) fn follow(tx: &mut Tx<'_>, path: &str, new_path: &str) -> Step<()> {
         let Ok(mut arguments) = serde_json::from_str::<Value>(&row.arguments) else { continue };
         let mut is_changed = false;
         let many = arguments.get("volumes").and_then(Value::as_array).map_or(0, Vec::len);
-        let places = (0..many).map(|i| format!("/volumes/{i}")).chain(["/volume".to_owned()]);
-        for place in places {
-            if let Some(volume) = arguments.pointer_mut(&place).filter(|v| v.as_str() == Some(path))
+        let pointers = (0..many).map(|i| format!("/volumes/{i}")).chain(["/volume".to_owned()]);
+        for pointer in pointers {
+            if let Some(volume) =
+                arguments.pointer_mut(&pointer).filter(|v| v.as_str() == Some(path))
             {
                 *volume = new_path.into();
                 is_changed = true;

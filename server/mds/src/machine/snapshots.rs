@@ -2,12 +2,12 @@
 //!
 //! **Exactness (INV).** Once the snapshot at seq `s` is ready, no copyset of the layer accepts a
 //! write with a seq up to `s`. These clients could still send one:
-//! - The attached client, unless it held its writes until the commit.
+//! - The attached client, unless it was quiesced until the commit.
 //! - An earlier client of this head that never detached or that abandoned writes. It may use any
 //!   seq, because it can learn newer ones from refusals.
 //!
 //! Without such a client, the snapshot is ready at once (volume detached) or when the leader
-//! confirms that the hold lasted. Otherwise every copyset is first sealed at `s + 1`, which cuts
+//! confirms that the quiesce lasted. Otherwise every copyset is first sealed at `s + 1`, which cuts
 //! each client's writes consistently with their order. **A layer sealed at `m` stays sealed at
 //! `m`**: new segments are sealed before a writer sees them (`attach::allocate`). No segment is
 //! placed while a snapshot awaits confirmation, because its data could belong to either side.
@@ -19,8 +19,8 @@
 
 use super::command::{CommandOutcome, ExpectedHead};
 use super::row::{
-    Counter, DeletedSnapshotRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SnapshotNameRow,
-    SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
+    Consistency, Counter, DeletedSnapshotRow, GroupedRow, LayerRow, LayerSnapshotRow,
+    SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
 };
 use super::{Step, Tx, groups, info, layers, level, namespace, tasks, trash};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
@@ -31,7 +31,7 @@ pub(crate) struct NewSnapshot<'a> {
     /// `None`: hidden.
     pub(crate) name: Option<&'a str>,
     pub(crate) expected: ExpectedHead,
-    pub(crate) hold: Hold,
+    pub(crate) consistency: Consistency,
     pub(crate) now_unix_ms: u64,
 }
 
@@ -47,8 +47,8 @@ pub(crate) struct PendingSnapshot {
 /// with `Unavailable` when the volume is not as the leader expected.
 pub(crate) fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
     let PendingSnapshot { id, mut row, mut layer } = begin(tx, new)?;
-    // A seal has changed the hold to `Bypassed`, and needs no confirmation.
-    if row.hold == Hold::Held {
+    // A seal has changed the consistency to `Bypassed`, and needs no confirmation.
+    if row.consistency == Consistency::Quiesced {
         row.state = SnapshotState::Confirming;
         layer.confirming += 1;
     }
@@ -65,9 +65,9 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
     let mut volume: VolumeRow = tx.get(&new.volume)?.ok_or(CommandRefusal::VolumeGone)?;
     let mut layer: LayerRow = tx.expect(&volume.layer)?;
     let attached = volume.attached.as_ref().map(|a| a.epoch);
-    let hold_fits = (new.hold == Hold::Detached) == attached.is_none();
+    let consistency_fits = (new.consistency == Consistency::Detached) == attached.is_none();
     let head = ExpectedHead { layer: volume.layer, seq: layer.seq, attached };
-    if new.expected != head || !hold_fits {
+    if new.expected != head || !consistency_fits {
         return Err(CommandRefusal::Moved { layer: volume.layer, seq: layer.seq }.into());
     }
     if layer.snapshots >= SNAPSHOTS_PER_VOLUME_MAX || volume.snapshots >= SNAPSHOTS_PER_VOLUME_MAX {
@@ -95,14 +95,14 @@ pub(crate) fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnaps
         segments: layer.segments + layer.inherited,
         created_unix_ms: new.now_unix_ms,
         state: SnapshotState::Ready,
-        hold: new.hold,
+        consistency: new.consistency,
         hidden: new.name.is_none(),
         clones: 0,
         rollbacks: 0,
     };
     tx.put(&(new.volume, name), &SnapshotNameRow(id));
     tx.put(&(volume.layer, seq), &LayerSnapshotRow(id));
-    if new.hold == Hold::Bypassed || layer.unclean || layer.seals > 0 {
+    if new.consistency == Consistency::Bypassed || layer.unclean || layer.seals > 0 {
         seal_layer(tx, &mut layer, id, &mut row)?;
     }
     Ok(PendingSnapshot { id, row, layer })
@@ -117,7 +117,7 @@ fn seal_layer(
 ) -> Step<()> {
     let bound = VolumeSeq(row.seq.0 + 1);
     layer.min_seq = layer.min_seq.max(bound);
-    row.hold = Hold::Bypassed;
+    row.consistency = Consistency::Bypassed;
     let copysets = layers::copysets(tx, row.layer, layer)?;
     let effect = TaskEffect::SnapshotReady(id);
     row.state = match tasks::create(tx, row.layer, TaskKind::Seal(bound), effect, &copysets)? {
@@ -160,22 +160,22 @@ pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> 
     Ok(row)
 }
 
-/// Marks a snapshot ready because the hold lasted. Idempotent; a no-op for group members. Fails
+/// Marks a snapshot ready because the quiesce lasted. Idempotent; a no-op for group members. Fails
 /// with `NotFound`.
 pub(crate) fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
-    if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
+    if row.state == SnapshotState::Confirming && groups::in_progress(tx, id)?.is_none() {
         end_confirming(tx, row.layer)?;
         row.state = SnapshotState::Ready;
     }
     finish(tx, id, &row)
 }
 
-/// Seals the layer because the hold may have broken. Idempotent; a no-op for group members. Fails
-/// with `NotFound`.
+/// Seals the layer because the quiesce may have broken. Idempotent; a no-op for group members.
+/// Fails with `NotFound`.
 pub(crate) fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
-    if row.state == SnapshotState::Confirming && groups::under_way(tx, id)?.is_none() {
+    if row.state == SnapshotState::Confirming && groups::in_progress(tx, id)?.is_none() {
         let mut layer = end_confirming(tx, row.layer)?;
         seal_layer(tx, &mut layer, id, &mut row)?;
         tx.put(&row.layer, &layer);
@@ -260,7 +260,7 @@ pub(crate) fn forget(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
 /// Removes a childless snapshot and everything that only it kept alive.
 pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
     let mut layer = forget(tx, id, row)?;
-    if row.state == SnapshotState::Confirming && row.hold == Hold::Held {
+    if row.state == SnapshotState::Confirming && row.consistency == Consistency::Quiesced {
         // The client may not know the new seq. After the merge, newer versions would shadow
         // anything that it writes with the old one.
         seal_layer(tx, &mut layer, id, &mut row.clone())?;

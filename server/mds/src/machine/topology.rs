@@ -42,7 +42,7 @@ pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) ->
         && (old.zone != new.zone || old.pool != new.pool)
         && tx.has_under::<HostedRow>(&id)?
     {
-        return Err(CommandRefusal::PlaceFixed(id).into());
+        return Err(CommandRefusal::LocationFixed(id).into());
     }
     put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms));
     Ok(CommandOutcome::Registered { id, cluster: cluster.cluster })

@@ -2,20 +2,20 @@
 //! contents from before a rollback.
 //!
 //! ```text
-//!              Discard*                       Purge*, when their time is over
+//!              Trash*                       Purge*, when their time is over
 //!   (seen) ──────────────> in the trash ──────────────────────────────────────> deleted as ever
 //!      ^                        │
 //!      └────── Recover* ────────┘
 //! ```
 //!
 //! A volume in the trash has no name, so it cannot be looked up, read or attached. A snapshot in
-//! the trash is hidden. Invariants: discarding fails with the same errors as deleting. A clone in
-//! the trash does not block discarding its parent, which is then purged after the clone. Everything
+//! the trash is hidden. Invariants: trashing fails with the same errors as deleting. A clone in
+//! the trash does not block trashing its parent, which is then purged after the clone. Everything
 //! that keeps data for the trash has a row here, so it is eventually purged.
 
 use super::row::{
-    ChildRow, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow, Hold, LayerRow,
-    SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
+    ChildRow, Consistency, DeletedSnapshotRow, DeletedVolumeRow, DeletedWhy, DirectoryRow,
+    LayerRow, SnapshotNameRow, SnapshotRow, TrashTimeRow, VolumeRow,
 };
 use super::snapshots::NewSnapshot;
 use super::{CommandOutcome, Step, Tx, attach, clones, info, namespace, snapshots, unless_refused};
@@ -32,9 +32,9 @@ const TRASH_NAME: &str = "(in the trash)";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum TrashCommand {
     /// Moves a volume to the trash; with `takes`, even if attached. Deletes an empty folder.
-    DiscardVolume { path: String, owner: String, takes: bool, until_unix_ms: u64 },
+    TrashVolume { path: String, owner: String, takes: bool, until_unix_ms: u64 },
     /// Moves a snapshot to the trash.
-    DiscardSnapshot { path: String, name: String, until_unix_ms: u64 },
+    TrashSnapshot { path: String, name: String, until_unix_ms: u64 },
     /// Like `RollbackForReaders`, but keeps the volume's previous contents in the trash.
     Rollback { path: String, snapshot: String, ends: Option<AttachEpoch>, until_unix_ms: u64 },
     /// Recovers a volume to `path`, or to its old path if that is empty.
@@ -56,13 +56,13 @@ pub(crate) enum TrashCommand {
 /// `AlreadyExists`.
 pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
     match command {
-        TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms } => {
+        TrashCommand::TrashVolume { path, owner, takes, until_unix_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
-            discard_volume(tx, (path, owner, *takes), time)
+            trash_volume(tx, (path, owner, *takes), time)
         }
-        TrashCommand::DiscardSnapshot { path, name, until_unix_ms } => {
+        TrashCommand::TrashSnapshot { path, name, until_unix_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
-            discard_snapshot(tx, (path, name), time)
+            trash_snapshot(tx, (path, name), time)
         }
         TrashCommand::Rollback { path, snapshot, ends, until_unix_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
@@ -128,7 +128,7 @@ pub(crate) fn has_clones(tx: &Tx<'_>, row: &SnapshotRow) -> Step<bool> {
 }
 
 /// Returns the volume's previous state, or `Done` after deleting a folder.
-fn discard_volume(
+fn trash_volume(
     tx: &mut Tx<'_>,
     (path, owner, takes): (&str, &str, bool),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
@@ -150,7 +150,7 @@ fn discard_volume(
     Ok(CommandOutcome::Volume(Box::new(before)))
 }
 
-fn discard_snapshot(
+fn trash_snapshot(
     tx: &mut Tx<'_>,
     (path, name): (&str, &str),
     (deleted_unix_ms, until_unix_ms): (u64, u64),
@@ -181,9 +181,12 @@ fn keep_head(
     }
     let expected = attach::expected(tx, &row)?;
     // An attached client may keep writing until every copyset refuses it.
-    let hold = if expected.attached.is_some() { Hold::Bypassed } else { Hold::Detached };
-    let made =
-        snapshots::create(tx, &NewSnapshot { volume, name: None, expected, hold, now_unix_ms })?;
+    let consistency =
+        if expected.attached.is_some() { Consistency::Bypassed } else { Consistency::Detached };
+    let made = snapshots::create(
+        tx,
+        &NewSnapshot { volume, name: None, expected, consistency, now_unix_ms },
+    )?;
     let CommandOutcome::Snapshot(kept) = made else { return Ok(()) };
     let name = format!("before-{to}-{}", now_unix_ms / 1000);
     let why = DeletedWhy::RolledBack { to: to.to_owned() };

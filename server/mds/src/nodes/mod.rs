@@ -2,8 +2,8 @@
 //!
 //! | file | subject |
 //! | --- | --- |
-//! | `founding` | bootstrapping an empty data directory |
-//! | `book` | the durable roster and node addresses |
+//! | `bootstrap` | bootstrapping an empty data directory |
+//! | `roster_store` | the durable roster and node addresses |
 //! | `callers` | calls between nodes |
 //! | `plan` | choosing the voters (pure) |
 //! | `watch` | the leader's view of node liveness |
@@ -14,10 +14,10 @@
 //! runs an older build, which could not read those log entries. A removed node serves until it has
 //! left the group, and then exits.
 
-pub(crate) mod book;
+pub(crate) mod bootstrap;
 pub(crate) mod callers;
-pub(crate) mod founding;
 pub(crate) mod plan;
+pub(crate) mod roster_store;
 pub(crate) mod watch;
 
 use self::callers::ProbeResult;
@@ -97,26 +97,26 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
 
 /// Adopts the roster from the rows, and reports this node's address if it has changed.
 async fn follow(core: &Arc<Core>, group: &RaftGroup, rows: &Roster) -> Result<(), MdsError> {
-    let book = &core.nodes;
-    if book.keep(rows).await.map_err(MdsError::at(MdsErrorStage::Identity))? {
+    let roster_store = &core.nodes;
+    if roster_store.keep(rows).await.map_err(MdsError::at(MdsErrorStage::Identity))? {
         core.tell_addresses();
     }
     if let Some((voters, learners)) = group.settled_members() {
         let is_member = |id| voters.contains_key(&id) || learners.contains_key(&id);
         let gone = rows.iter().filter(|(n, row)| row.removed && !is_member(replica(**n)));
-        book.expel(gone.map(|(n, _)| *n).collect());
+        roster_store.expel(gone.map(|(n, _)| *n).collect());
     }
-    let own = &book.own;
+    let own = &roster_store.own;
     let is_elsewhere =
         rows.get(&own.number).is_some_and(|row| !row.removed && row.addr != own.addr.to_string());
     if is_elsewhere {
         let request = JoinMdsRequest { cluster: own.cluster.clone(), node: Some(own.message()) };
-        let told = if core.log.lead().borrow().here {
+        let reported = if core.log.lead().borrow().here {
             core.join_mds(request).await.map(drop).map_err(tonic::Status::from)
         } else {
-            book.callers.join(book.everywhere(), &request).await.map(drop)
+            roster_store.callers.join(roster_store.everywhere(), &request).await.map(drop)
         };
-        if let Err(status) = told {
+        if let Err(status) = reported {
             tracing::warn!(target: "controlpath", addr = %own.addr, %status, "the MDS does not know yet that this node listens here");
         }
     }
@@ -128,27 +128,29 @@ async fn is_forgotten(core: &Core) -> bool {
     if sim::injected(InjectedBug::EmptyVoter) {
         return false;
     }
-    let book = &core.nodes;
+    let roster_store = &core.nodes;
     let own = &core.nodes.own;
-    let answers =
-        join_all(book.everywhere().into_iter().map(|addr| book.callers.meet(addr, own))).await;
+    let answers = join_all(
+        roster_store.everywhere().into_iter().map(|addr| roster_store.callers.meet(addr, own)),
+    )
+    .await;
     let mut forgotten = false;
     for meeting in answers {
         let ProbeResult::Met(reply) = meeting else { continue };
         if let Some(node) = reply.own.as_ref().filter(|_| reply.member) {
-            book.learn(node);
+            roster_store.learn(node);
         }
-        book.hear(&reply);
+        roster_store.hear(&reply);
         let other = |n: &MdsNode| n.id == own.number && n.instance[..] != own.instance[..];
         forgotten |=
-            reply.gone.contains(&own.number) || (!reply.founding && reply.nodes.iter().any(other));
+            reply.gone.contains(&own.number) || (!reply.initial && reply.nodes.iter().any(other));
     }
     forgotten
 }
 
 /// One round on the leader: probes the nodes, seeds a missing roster, and plans the next change.
 async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<MembershipStep, CallError> {
-    core.lead_at_any_age().await?;
+    core.lead_even_if_outdated().await?;
     core.nodes.belongs();
     let rows = core.read(|tx| Ok(roster(tx)?))?;
     let known = if rows.is_empty() { core.nodes.known().nodes } else { rows.clone() };
@@ -202,11 +204,11 @@ async fn take(group: &RaftGroup, step: MembershipStep) -> Result<(), MembershipE
 impl Core {
     /// Probes a node and records its answer.
     async fn ask_node(&self, node: u32) {
-        let book = &self.nodes;
-        let Some(addr) = book.addr(node) else { return };
-        match book.callers.meet(addr, &book.own).await {
+        let roster_store = &self.nodes;
+        let Some(addr) = roster_store.addr(node) else { return };
+        match roster_store.callers.meet(addr, &roster_store.own).await {
             ProbeResult::Met(reply) => {
-                let known = book.known();
+                let known = roster_store.known();
                 let row = known.nodes.get(&node);
                 let is_it = |own: &MdsNode| own.id == node && row.is_some_and(|row| row.is(own));
                 if reply.member && reply.own.as_ref().is_some_and(is_it) {
@@ -217,7 +219,7 @@ impl Core {
                         protocol_max: reply.protocol_max,
                         ..Default::default()
                     };
-                    self.watch.answered(node, book::roster_of(&reply.nodes), build);
+                    self.watch.answered(node, roster_store::roster_of(&reply.nodes), build);
                 }
             }
             ProbeResult::Older => self.watch.is_older(node),
@@ -229,9 +231,9 @@ impl Core {
     pub(crate) fn node_scene(&self, group: &RaftGroup, rows: &Roster) -> NodeScene {
         let own = self.nodes.own.number;
         let short_logs = group.short_logs();
-        let standing = |node: u32| {
+        let health = |node: u32| {
             if node == own {
-                let informed = book::covers(&self.nodes.known().nodes, rows);
+                let informed = roster_store::covers(&self.nodes.known().nodes, rows);
                 return NodeHealth { up: true, lost: false, caught_up: true, informed };
             }
             let seen = self.watch.seen(node);
@@ -242,14 +244,17 @@ impl Core {
                 up: seen.is_up() && !short,
                 lost: seen.is_lost() || short,
                 caught_up: behind.is_some_and(|n| n <= CAUGHT_UP_ENTRIES),
-                informed: seen.knows.as_ref().is_some_and(|known| book::covers(known, rows)),
+                informed: seen
+                    .knows
+                    .as_ref()
+                    .is_some_and(|known| roster_store::covers(known, rows)),
             }
         };
         let numbers = |members: Members| members.into_values().collect::<BTreeSet<u32>>();
         let staying = rows.iter().filter(|(_, row)| !row.removed);
         NodeScene {
             own,
-            nodes: staying.map(|(n, _)| (*n, standing(*n))).collect(),
+            nodes: staying.map(|(n, _)| (*n, health(*n))).collect(),
             voters: numbers(group.members()),
             quorums: group.quorum_sets(),
             learners: numbers(group.learners()),

@@ -257,7 +257,7 @@ mod tests {
     }
 
     prop_compose! {
-        fn any_standing()(up: bool, lost: bool, caught_up: bool, informed: bool) -> NodeHealth {
+        fn any_health()(up: bool, lost: bool, caught_up: bool, informed: bool) -> NodeHealth {
             NodeHealth { up, lost: lost && !up, caught_up, informed }
         }
     }
@@ -265,7 +265,7 @@ mod tests {
     prop_compose! {
         /// A live leader, and other nodes in arbitrary states.
         fn any_scene()(
-            others in prop::collection::btree_map(2u32..12, (any_standing(), 0u8..3, prop::bool::weighted(0.2)), 0..8),
+            others in prop::collection::btree_map(2u32..12, (any_health(), 0u8..3, prop::bool::weighted(0.2)), 0..8),
             own_removed in prop::bool::weighted(0.2),
         ) -> NodeScene {
             let role = |wanted| others.iter().filter(move |(_, o)| o.1 == wanted).map(|(n, _)| *n);

@@ -1,7 +1,7 @@
 //! Calls of attached clients: attach, detach, watch, acknowledge, layout, segments.
 
 use super::{CallError, Core, Result, convert, names};
-use crate::hub::EventStream;
+use crate::client_registry::EventStream;
 use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};
 use crate::machine::namespace::{self, VolumeSelector};
@@ -108,7 +108,7 @@ impl Core {
             attempts -= 1;
             match self.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
-                    self.hub.attached(grant.volume.id, grant.epoch);
+                    self.clients.attached(grant.volume.id, grant.epoch);
                     let is_as_expected = match own {
                         Some(own) => own.is_continued_by(&grant),
                         None => r.after_epoch.is_none_or(|after| grant.epoch.0 == after + 1),
@@ -116,7 +116,7 @@ impl Core {
                     let error = if !is_as_expected {
                         // A rollback or another writer came between the check and the command.
                         // Only `Resume` refuses that by itself.
-                        CallError::NotHeld
+                        CallError::NotAttached
                     } else if let Some(refusal) = unreadable(&grant, r.reads_backups) {
                         // Another volume took this name after the check above.
                         refusal.into()
@@ -126,7 +126,7 @@ impl Core {
                     let volume = grant.volume.id;
                     let epoch = grant.epoch;
                     self.propose(Command::DetachVolume { volume, epoch }).await?;
-                    self.hub.detached(volume, epoch);
+                    self.clients.detached(volume, epoch);
                     return Err(error);
                 }
                 Ok(_) => return Err(CallError::OTHER_OUTCOME),
@@ -152,7 +152,7 @@ impl Core {
                 Ok(OwnAttach { volume, layer: row.layer, epoch: attached.epoch, next })
             }
             Some(attached) => Err(attached.refusal().into()),
-            None => Err(CallError::NotHeld),
+            None => Err(CallError::NotAttached),
         }
     }
 
@@ -170,10 +170,10 @@ impl Core {
     ) -> Result<Option<AttachEpoch>> {
         let (volume, row) = self.read(|tx| which.find(tx))?;
         let Some(attached) = row.attached else { return Ok(None) };
-        if steal || attached.client == client || !self.hub.is_alive(volume, attached.epoch) {
+        if steal || attached.client == client || !self.clients.is_alive(volume, attached.epoch) {
             return Ok(Some(attached.epoch));
         }
-        if self.hub.is_connected(volume, attached.epoch) {
+        if self.clients.is_connected(volume, attached.epoch) {
             return Err(attached.refusal().into());
         }
         // The holder's host may have died. A retry succeeds after the grace period, so no lock
@@ -187,7 +187,7 @@ impl Core {
         let unclean = Command::DetachUnclean { volume, epoch };
         let clean = Command::DetachVolume { volume, epoch };
         self.propose(if r.unclean { unclean } else { clean }).await?;
-        self.hub.detached(volume, epoch);
+        self.clients.detached(volume, epoch);
         Ok(mds::Empty {})
     }
 
@@ -196,7 +196,7 @@ impl Core {
     async fn lead_for_guest(&self) -> Result<()> {
         self.lead().await?;
         let is_used = self.read(|tx| Ok(tx.has_under::<ChunkserverRow>(&())?))?;
-        if is_used { Ok(()) } else { Err(CallError::AgeUnknown) }
+        if is_used { Ok(()) } else { Err(CallError::FreshnessUnknown) }
     }
 
     pub(crate) async fn watch_attach(&self, r: mds::WatchAttachRequest) -> Result<EventStream> {
@@ -209,16 +209,17 @@ impl Core {
             return Err(CommandRefusal::Fenced { given: epoch, current: row.epoch }.into());
         }
         // The attach or the leadership may have ended since the check. The retry finds out which.
-        let stream = self.hub.watch(volume, epoch, || self.current(volume));
+        let stream = self.clients.watch(volume, epoch, || self.current(volume));
         let stream = stream.ok_or(CallError::Raft(ogee_raft::RaftError::Unknown))?;
-        self.hub.note_build(volume, r.build.filter(|b| names::description(&b.version).is_ok()));
+        self.clients.note_build(volume, r.build.filter(|b| names::description(&b.version).is_ok()));
         Ok(stream)
     }
 
-    pub(crate) async fn ack_hold(&self, r: mds::AckHoldRequest) -> Result<mds::Empty> {
+    pub(crate) async fn ack_quiesce(&self, r: mds::AckQuiesceRequest) -> Result<mds::Empty> {
         self.lead_for_guest().await?;
-        let is_pending = self.hub.acknowledge(VolumeId(r.volume), AttachEpoch(r.epoch), r.token);
-        if is_pending { Ok(mds::Empty {}) } else { Err(CallError::NoSuchHold) }
+        let is_pending =
+            self.clients.acknowledge(VolumeId(r.volume), AttachEpoch(r.epoch), r.token);
+        if is_pending { Ok(mds::Empty {}) } else { Err(CallError::NoSuchQuiesce) }
     }
 
     pub(crate) async fn get_layout(&self, r: mds::GetLayoutRequest) -> Result<mds::Layout> {

@@ -144,13 +144,13 @@ impl Core {
     /// Notifies the writers of this layer and its descendants. This is only an optimization: a
     /// client that misses it asks the MDS when it finds the backup gone.
     fn tell_complete(&self, layer: LayerId) {
-        for volume in self.hub.watched() {
+        for volume in self.clients.watched() {
             let stands = self.read(|tx| match tx.get::<VolumeRow>(&volume)? {
                 Some(row) => Ok(backups::bottom(tx, row.layer)? == Some(layer)),
                 None => Ok(false),
             });
             if stands.unwrap_or(false) {
-                self.hub.refresh(volume, || self.current(volume));
+                self.clients.refresh(volume, || self.current(volume));
             }
         }
     }

@@ -10,31 +10,31 @@ use crate::machine::flatten;
 use crate::machine::row::LayerRow;
 
 /// Layers scanned per call. With 100,000 snapshots a full pass takes a few minutes.
-const LAYERS_PER_TURN: usize = 512;
+const LAYERS_PER_ROUND: usize = 512;
 
 impl Core {
     /// Scans the next layers and flattens those that are due. After an error, the next pass
     /// retries.
-    pub(crate) async fn cut_long_chains(&self) -> Result<()> {
+    pub(crate) async fn shorten_long_chains(&self) -> Result<()> {
         if self.level()? == 0 {
             return Ok(());
         }
         let after = *self.chain_scan.lock();
         let (last, due) = self.read(|tx| {
-            let page = tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_TURN)?;
+            let page = tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_ROUND)?;
             let mut due = vec![];
             for (id, _) in &page {
                 if flatten::is_due(tx, *id)? {
                     due.push(*id);
                 }
             }
-            let is_full = page.len() == LAYERS_PER_TURN;
+            let is_full = page.len() == LAYERS_PER_ROUND;
             Ok((page.last().map(|(id, _)| *id).filter(|_| is_full), due))
         })?;
         *self.chain_scan.lock() = last;
         for layer in due {
             self.propose(Command::FlattenLayer { layer }).await?;
-            tracing::info!(target: "controlpath", %layer, "a long chain of layers is cut: this one is flattened");
+            tracing::info!(target: "controlpath", %layer, "a long chain of layers is shortened: this one is flattened");
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 use super::backups::message;
 use crate::machine::command::{Grant, SnapshotInfo, VolumeInfo};
 use crate::machine::info::ListingEntry;
-use crate::machine::row::{Hold, ReplicaRow, VolumeOptionsRow};
+use crate::machine::row::{Consistency, ReplicaRow, VolumeOptionsRow};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, SegmentIndex, VolumeSeq};
 use ogee_proto::mds;
 use std::collections::HashMap;
@@ -53,10 +53,10 @@ impl From<ListingEntry> for mds::Volume {
 
 impl From<SnapshotInfo> for mds::Snapshot {
     fn from(s: SnapshotInfo) -> Self {
-        let hold = match s.hold {
-            Hold::Held => "held",
-            Hold::Detached => "detached",
-            Hold::Bypassed => "bypassed",
+        let consistency = match s.consistency {
+            Consistency::Quiesced => "quiesced",
+            Consistency::Detached => "detached",
+            Consistency::Bypassed => "bypassed",
         };
         Self {
             id: s.id.0,
@@ -69,7 +69,7 @@ impl From<SnapshotInfo> for mds::Snapshot {
             created_unix_ms: s.created_unix_ms,
             ready: s.ready,
             children: s.children,
-            hold: hold.to_owned(),
+            consistency: consistency.to_owned(),
             group: s.group.map_or(0, |g| g.0),
         }
     }

@@ -5,8 +5,8 @@
 //! the leader's time, however many volumes there are.
 
 use super::convert::count_of;
-use super::{CallError, Core, Result, age};
-use crate::machine::row::Mark;
+use super::{CallError, Core, Result, freshness};
+use crate::machine::row::MetadataVersion;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::ChunkserverId;
@@ -30,7 +30,7 @@ const OTHERS_SLOWER: u32 = 20;
 pub(crate) struct Copy {
     pub(crate) id: u64,
     pub(crate) cluster: [u8; 16],
-    pub(crate) mark: Mark,
+    pub(crate) version: MetadataVersion,
     pub(crate) taken_unix_ms: u64,
     pub(crate) pages: Vec<Bytes>,
 }
@@ -48,7 +48,13 @@ pub(crate) struct Copies(Mutex<CopiesState>);
 
 impl Copies {
     /// Whether a chunkserver should fetch a copy now. `rank` is its position in its pool, by id.
-    pub(super) fn is_due(&self, id: ChunkserverId, rank: usize, has: Mark, now: Mark) -> bool {
+    pub(super) fn is_due(
+        &self,
+        id: ChunkserverId,
+        rank: usize,
+        has: MetadataVersion,
+        now: MetadataVersion,
+    ) -> bool {
         let mut state = self.0.lock();
         let slower = if rank < KEEPERS { 1 } else { OTHERS_SLOWER };
         let interval = INTERVAL_MIN.max(state.took * SHARE) * slower;
@@ -78,7 +84,7 @@ impl Core {
             copy: copy.id,
             pages: count_of(copy.pages.len()),
             page,
-            mark: Some(age::message(copy.mark)),
+            version: Some(freshness::message(copy.version)),
             cluster: copy.cluster.to_vec().into(),
             taken_unix_ms: copy.taken_unix_ms,
         })
@@ -86,14 +92,20 @@ impl Core {
 
     /// A copy of the metadata as it is now. Fails with `Unavailable`.
     pub(super) async fn newest_copy(&self) -> Result<Arc<Copy>> {
-        let now = self.read(crate::machine::age::mark)?;
-        if let Some(copy) = self.copies.0.lock().last.clone().filter(|copy| copy.mark == now) {
+        let now = self.read(crate::machine::version::current)?;
+        if let Some(copy) = self.copies.0.lock().last.clone().filter(|copy| copy.version == now) {
             return Ok(copy);
         }
         let began = clock::now();
-        let (cluster, mark, pages) = self.shared.clone().copy().await.map_err(CallError::Copy)?;
-        let copy =
-            Copy { id: rng::nonzero_u64(), cluster, mark, taken_unix_ms: clock::unix_ms(), pages };
+        let (cluster, version, pages) =
+            self.shared.clone().copy().await.map_err(CallError::Copy)?;
+        let copy = Copy {
+            id: rng::nonzero_u64(),
+            cluster,
+            version,
+            taken_unix_ms: clock::unix_ms(),
+            pages,
+        };
         let copy = Arc::new(copy);
         let mut state = self.copies.0.lock();
         state.took = began.elapsed();

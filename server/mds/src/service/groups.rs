@@ -1,33 +1,35 @@
-//! Group snapshots: hold every attached client, commit all snapshots in one command, release the
+//! Group snapshots: quiesce every attached client, commit all snapshots in one command, release the
 //! clients, confirm. Runs on the leader, under the operation locks of all the volumes.
 //!
 //! ```text
-//!   all hold, or nobody is attached ─> CreateGroup ─────────────> let go ─> ConfirmGroup
-//!   one does not hold ───────────────> CreateGroup ─> its seal ─> let go ─> ConfirmGroup     (at most HOLD_RELEASE_AFTER)
-//!   two do not hold ─────────────────> let go: refused
-//!   a hold broke, or a volume changed, before the end ─────────> let go ─> DropGroup, once more
+//!   all quiesce, or nobody is attached ─> CreateGroup ─────────────> release ─> ConfirmGroup
+//!   one does not quiesce ───────────────> CreateGroup ─> its seal ─> release ─> ConfirmGroup
+//!   two do not quiesce ────────────────────────────────────────────> release: refused
+//!   a quiesce broke, or a volume changed, before the end ──────────> release ─> DropGroup, retry
 //! ```
 //!
-//! [`crate::machine::groups`] explains why the cut is exact. Invariants:
-//! - Holds last until the commit and, if a client was bypassed, until its seal is done. The group
-//!   is confirmed only if no hold broke before then. All clients are released, even on failure.
+//! [`crate::machine::groups`] explains why the group snapshot is exact. Invariants:
+//! - Quiesces last until the commit and, if a client was bypassed, until its seal is done. The
+//!   group is confirmed only if no quiesce broke before then. All clients are released, even on
+//!   failure.
 //! - Locks are taken in volume id order, so two groups cannot deadlock.
-//! - If the leader dies before it confirms, the next leader's `duties` or the next snapshot of one
-//!   of the volumes drops the group. An unfinished group is never mistaken for a complete one.
+//! - If the leader dies before it confirms, the next leader's `leader_tasks` or the next snapshot
+//!   of one of the volumes drops the group. An unfinished group is never mistaken for a complete
+//!   one.
 
-use super::hold::{ATTEMPTS, Held};
 use super::ops::VolumeOpGuard;
+use super::quiesce::{ATTEMPTS, Quiesced};
 use super::snapshots::detached;
 use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::command::{Command, CommandOutcome, GroupPart, SnapshotInfo};
-use crate::machine::row::{Hold, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
+use crate::machine::row::{Consistency, LayerRow, SnapshotRow, UnsettledRow, VolumeRow};
 use crate::machine::tx::Tx;
 use crate::machine::{attach, groups};
 use crate::refusal::CommandRefusal;
 use futures_util::future::join_all;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{SnapshotGroupId, VolumeId};
-use ogee_common::limits::{HOLD_RELEASE_AFTER, HOLD_TIMEOUT};
+use ogee_common::limits::{QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT};
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -39,11 +41,11 @@ struct GroupVolume {
     name: String,
 }
 
-/// An attached client and its hold, if it acknowledged one.
+/// An attached client and its quiesce, if it acknowledged one.
 #[derive(Debug, Clone, Copy)]
 struct GroupClient {
     volume: VolumeId,
-    held: Option<Held>,
+    quiesced: Option<Quiesced>,
 }
 
 type Group = (SnapshotGroupId, Vec<SnapshotInfo>);
@@ -60,7 +62,7 @@ fn group(outcome: CommandOutcome) -> Result<Group> {
 fn may_start_again(error: &CallError) -> bool {
     let changed =
         |r: &CommandRefusal| matches!(r, CommandRefusal::Moved { .. } | CommandRefusal::VolumeGone);
-    matches!(error, CallError::HoldBroken) || error.is_refusal(changed)
+    matches!(error, CallError::QuiesceBroken) || error.is_refusal(changed)
 }
 
 impl Core {
@@ -98,7 +100,7 @@ impl Core {
         turns: &[VolumeOpGuard],
     ) -> Result<Group> {
         let mut attempts = ATTEMPTS;
-        let until = clock::now() + HOLD_RELEASE_AFTER;
+        let until = clock::now() + QUIESCE_RELEASE_AFTER;
         loop {
             self.lead().await?;
             self.drop_leftovers(turns).await?;
@@ -124,35 +126,39 @@ impl Core {
                 self.read(|tx| attach::expected(tx, &tx.get(volume)?.ok_or_else(missing)?))?;
             let volume = *volume;
             let name = name.clone();
-            parts.push(GroupPart { volume, name, expected, hold: Hold::Detached });
+            parts.push(GroupPart { volume, name, expected, consistency: Consistency::Detached });
         }
         let attached = parts.iter().filter_map(|p| Some((p.volume, p.expected.attached?)));
         let clients = join_all(attached.map(|(volume, epoch)| async move {
-            GroupClient { volume, held: self.hold_client(volume, epoch).await }
+            GroupClient { volume, quiesced: self.quiesce_client(volume, epoch).await }
         }));
         let clients = clients.await;
         let attached = parts.iter_mut().filter(|p| p.expected.attached.is_some());
         for (part, client) in attached.zip(&clients) {
-            part.hold = if client.held.is_some() { Hold::Held } else { Hold::Bypassed };
+            part.consistency = if client.quiesced.is_some() {
+                Consistency::Quiesced
+            } else {
+                Consistency::Bypassed
+            };
         }
-        let cut = self.cut(wanted, parts, &clients).await;
-        // Release the clients even if the cut failed.
+        let committed = self.commit_group(wanted, parts, &clients).await;
+        // Release the clients even if the commit failed.
         for client in &clients {
             self.let_go(client.volume);
         }
-        self.end_group(request, cut?).await
+        self.end_group(request, committed?).await
     }
 
-    /// Commits the group and waits until the cut is complete. All but a bypassed client hold
-    /// throughout.
-    async fn cut(
+    /// Commits the group and waits until the consistency point is reached. All but a bypassed
+    /// client stay quiesced throughout.
+    async fn commit_group(
         &self,
         wanted: &[GroupVolume],
         parts: Vec<GroupPart>,
         clients: &[GroupClient],
-    ) -> Result<Cut> {
+    ) -> Result<CommittedGroup> {
         let bypassed: Vec<VolumeId> =
-            clients.iter().filter(|c| c.held.is_none()).map(|c| c.volume).collect();
+            clients.iter().filter(|c| c.quiesced.is_none()).map(|c| c.volume).collect();
         if bypassed.len() > 1 {
             let of = |w: &&GroupVolume| bypassed.contains(&w.volume);
             return Err(CallError::Unreachable {
@@ -161,28 +167,31 @@ impl Core {
         }
         let (group, _) = group(self.propose(Command::CreateGroup { parts }).await?)?;
         let Some(bypassed) = bypassed.first() else {
-            return Ok(Cut { group, sound: self.all_hold(clients) });
+            return Ok(CommittedGroup { group, sound: self.all_quiesced(clients) });
         };
-        // The bypassed client is not holding, so send it the new seq right away.
+        // The bypassed client is not quiesced, so send it the new seq right away.
         self.let_go(*bypassed);
-        let latest = clock::now() + (HOLD_RELEASE_AFTER - HOLD_TIMEOUT);
-        let until =
-            clients.iter().filter_map(|c| c.held).map(Held::lasts_until).fold(latest, Instant::min);
+        let latest = clock::now() + (QUIESCE_RELEASE_AFTER - QUIESCE_TIMEOUT);
+        let until = clients
+            .iter()
+            .filter_map(|c| c.quiesced)
+            .map(Quiesced::lasts_until)
+            .fold(latest, Instant::min);
         let limit = until.saturating_duration_since(clock::now());
-        let what = "sealing off a client that does not answer, while the others hold,";
+        let what = "sealing off a client that does not answer, while the others are quiesced,";
         let sealed = |tx: &Tx<'_>| Ok(groups::bypassed_are_sealed(tx, group)?.then_some(()));
         if let Err(error) = self.wait_for_tasks(what, limit, sealed).await {
             self.drop_group(group).await;
             return Err(error);
         }
-        Ok(Cut { group, sound: self.all_hold(clients) })
+        Ok(CommittedGroup { group, sound: self.all_quiesced(clients) })
     }
 
-    async fn end_group(&self, request: RequestId, cut: Cut) -> Result<Group> {
-        let Cut { group: id, sound } = cut;
+    async fn end_group(&self, request: RequestId, committed: CommittedGroup) -> Result<Group> {
+        let CommittedGroup { group: id, sound } = committed;
         if !sound {
             self.drop_group(id).await;
-            return Err(CallError::HoldBroken);
+            return Err(CallError::QuiesceBroken);
         }
         let confirmed = self.propose_once(request, Command::ConfirmGroup { group: id }).await;
         if matches!(confirmed, Err(CallError::Refused(_))) {
@@ -191,17 +200,19 @@ impl Core {
         group(confirmed?)
     }
 
-    /// Whether every acknowledged hold is still unbroken. Ignores a bypassed client.
-    fn all_hold(&self, clients: &[GroupClient]) -> bool {
-        let mut holds = clients.iter().filter_map(|c| Some((c.volume, c.held?)));
-        holds.all(|(volume, h)| self.hub.is_held(volume, h.token) && clock::now() < h.lasts_until())
+    /// Whether every acknowledged quiesce is still unbroken. Ignores a bypassed client.
+    fn all_quiesced(&self, clients: &[GroupClient]) -> bool {
+        let mut quiesces = clients.iter().filter_map(|c| Some((c.volume, c.quiesced?)));
+        quiesces.all(|(volume, h)| {
+            self.clients.is_quiesced(volume, h.token) && clock::now() < h.lasts_until()
+        })
     }
 
     fn let_go(&self, volume: VolumeId) {
-        self.hub.release(volume, || self.current(volume));
+        self.clients.release(volume, || self.current(volume));
     }
 
-    /// Best effort: `duties` drops the group later if this fails.
+    /// Best effort: `leader_tasks` drops the group later if this fails.
     async fn drop_group(&self, group: SnapshotGroupId) {
         if let Err(error) = self.propose(Command::DropGroup { group }).await {
             tracing::info!(target: "controlpath", %group, error = %error, "a group is left to be dropped later");
@@ -215,8 +226,8 @@ impl Core {
             let mut left = BTreeSet::new();
             let mut may_be = false;
             for volume in &volumes {
-                // Fast check: the head counts unconfirmed snapshots. `duties` cleans up former
-                // heads.
+                // Fast check: the head counts unconfirmed snapshots. `leader_tasks` cleans up
+                // former heads.
                 if let Some(row) = tx.get::<VolumeRow>(volume)? {
                     may_be |= tx.expect::<LayerRow>(&row.layer)?.confirming > 0;
                 }
@@ -227,7 +238,7 @@ impl Core {
             for (id, UnsettledRow) in tx.all::<UnsettledRow>()? {
                 let of_ours =
                     tx.get::<SnapshotRow>(&id)?.is_some_and(|row| volumes.contains(&row.volume));
-                left.extend(if of_ours { groups::under_way(tx, id)? } else { None });
+                left.extend(if of_ours { groups::in_progress(tx, id)? } else { None });
             }
             Ok(left)
         })?;
@@ -240,8 +251,8 @@ impl Core {
 
 /// A committed group.
 #[derive(Debug, Clone, Copy)]
-struct Cut {
+struct CommittedGroup {
     group: SnapshotGroupId,
-    /// Every hold was unbroken until the cut was made.
+    /// Every quiesce was unbroken until the consistency point.
     sound: bool,
 }

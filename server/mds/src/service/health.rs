@@ -48,13 +48,13 @@ fn recorded(tx: &Tx<'_>) -> Step<mds::ClusterStatusReply> {
     let pools: HashMap<_, _> = tx.all::<PoolRow>()?.into_iter().collect();
     let mut volumes = tx.all::<VolumeRow>()?;
     volumes.retain(|(id, _)| !deleted.contains_key(id));
-    let promised = volumes.iter().map(|(_, volume)| {
+    let provisioned = volumes.iter().map(|(_, volume)| {
         volume.size_bytes * u64::from(pools.get(&volume.pool).map_or(1, |pool| pool.replicas))
     });
     Ok(mds::ClusterStatusReply {
         cluster: cluster.cluster.to_vec().into(),
         volumes: count_of(volumes.len()),
-        promised_bytes: promised.fold(0, u64::saturating_add),
+        provisioned_bytes: provisioned.fold(0, u64::saturating_add),
         tasks: count_of(tx.all::<TaskRow>()?.len()),
         outdated_by: tx.get::<OutdatedRow>(&())?.map_or(0, |row| row.chunkserver.0),
         ..mds::ClusterStatusReply::default()
@@ -89,7 +89,7 @@ impl Core {
     }
 
     pub(crate) async fn cluster_status(&self) -> Result<mds::ClusterStatusReply> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         self.known_status(&self.scene()?)
     }
 

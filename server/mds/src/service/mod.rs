@@ -3,23 +3,24 @@
 //! [`Core`] is the state that all calls share. Invariants: every call first checks that this node
 //! leads and has applied everything acknowledged so far (a lease read), so no answer is stale.
 //! Every change goes through the log. Names are validated here, before the state machine sees them.
-//! A call may be cancelled at any point, so work that must finish (holds, clones of live volumes)
-//! runs in its own task.
+//! A call may be cancelled at any point, so work that must finish (quiesces, clones of live
+//! volumes) runs in its own task.
 
-pub(crate) mod age;
 pub(crate) mod attach;
 mod backups;
 mod chains;
 pub(crate) mod convert;
 mod copies;
+pub(crate) mod freshness;
 pub(crate) mod groups;
 mod health;
-pub(crate) mod hold;
 pub(crate) mod leases;
 pub(crate) mod moves;
 pub(crate) mod names;
 pub(crate) mod nodes;
+mod observed_replicas;
 pub(crate) mod ops;
+pub(crate) mod quiesce;
 mod recovery;
 mod registration;
 pub(crate) mod rpc;
@@ -27,7 +28,6 @@ mod samples;
 pub(crate) mod schedules;
 mod scrubs;
 pub(crate) mod service_tasks;
-mod sightings;
 pub(crate) mod snapshots;
 mod space;
 pub(crate) mod status;
@@ -39,17 +39,17 @@ mod trash;
 mod upgrades;
 pub(crate) mod volumes;
 
-use self::age::AgeWatch;
 use self::copies::Copies;
+use self::freshness::Freshness;
 use self::leases::Leases;
+use self::observed_replicas::ObservedReplicas;
 use self::ops::VolumeOps;
 use self::recovery::Recovery;
-use self::sightings::Sightings;
 use self::space::Spaces;
 use self::status::{CallError, Result};
 pub(crate) use self::trash::Trash;
 use crate::claims::Claims;
-use crate::hub::{CurrentAttach, Hub};
+use crate::client_registry::{ClientRegistry, CurrentAttach};
 use crate::liveness::Liveness;
 use crate::log::ReplicatedLog;
 use crate::machine::backups::below;
@@ -57,7 +57,7 @@ use crate::machine::command::{Command, CommandOutcome, Envelope, decode_answer};
 use crate::machine::row::{AttachRow, RequestRow, Row, VolumeRow};
 use crate::machine::tx::Tx;
 use crate::machine::{SharedRows, Step, level, namespace, options};
-use crate::nodes::book::NodeBook;
+use crate::nodes::roster_store::RosterStore;
 use crate::nodes::watch::NodeWatch;
 use futures_util::future::BoxFuture;
 use ogee_common::clock;
@@ -80,10 +80,10 @@ type RequestId = Option<[u8; 16]>;
 pub(crate) struct Core {
     pub(crate) shared: Arc<SharedRows>,
     pub(crate) log: Arc<dyn ReplicatedLog>,
-    pub(crate) nodes: Arc<NodeBook>,
+    pub(crate) nodes: Arc<RosterStore>,
     /// Liveness of the other MDS nodes.
     pub(crate) watch: NodeWatch,
-    pub(crate) hub: Arc<Hub>,
+    pub(crate) clients: Arc<ClientRegistry>,
     pub(crate) live: Liveness,
     /// Which process holds each chunkserver identity.
     pub(crate) claims: Claims,
@@ -96,7 +96,7 @@ pub(crate) struct Core {
     /// Copysets that one chunkserver may hold.
     pub(crate) copysets_max: u32,
     /// Whether the metadata is as new as the cluster.
-    pub(crate) age: AgeWatch,
+    pub(crate) freshness: Freshness,
     /// Metadata copies for chunkservers and operators.
     pub(crate) copies: Copies,
     pub(crate) recovery: Recovery,
@@ -106,7 +106,7 @@ pub(crate) struct Core {
     /// Disk usage reports from chunkservers.
     pub(crate) spaces: Spaces,
     /// Reported replica locations, used while the metadata is outdated.
-    sightings: Sightings,
+    observed_replicas: ObservedReplicas,
     /// Each move's share of the operator's limit, in bytes per second; 0 means no limit.
     move_limit: AtomicU64,
 }
@@ -115,32 +115,32 @@ impl Core {
     pub(crate) fn new(
         shared: Arc<SharedRows>,
         log: Arc<dyn ReplicatedLog>,
-        nodes: Arc<NodeBook>,
+        nodes: Arc<RosterStore>,
         rebuild_after: Duration,
         copysets_max: u32,
         trash: Trash,
     ) -> Arc<Self> {
-        let hub = Arc::new(Hub::default());
-        hub.name_nodes(nodes.addrs());
+        let clients = Arc::new(ClientRegistry::default());
+        clients.name_nodes(nodes.addrs());
         Arc::new(Self {
             shared,
             log,
             nodes,
             watch: NodeWatch::default(),
-            hub,
+            clients,
             live: Liveness::default(),
             claims: Claims::default(),
             ops: VolumeOps::default(),
             leases: Leases::default(),
             progress: watch::Sender::new(0),
-            sightings: Sightings::default(),
+            observed_replicas: ObservedReplicas::default(),
             move_limit: AtomicU64::new(0),
             spaces: Spaces::default(),
             trash,
             chain_scan: Mutex::new(None),
             rebuild_after,
             copysets_max,
-            age: AgeWatch::default(),
+            freshness: Freshness::default(),
             copies: Copies::default(),
             recovery: Recovery::default(),
         })
@@ -149,19 +149,19 @@ impl Core {
     /// Checks that this node leads, that its reads are linearizable, and that its metadata is
     /// current. Fails with `NotLeader`, `Outdated` or `Unavailable`.
     pub(crate) async fn lead(&self) -> Result<()> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         self.wait_until_current().await
     }
 
     /// Like [`Core::lead`], but accepts outdated metadata. For chunkservers and status calls. Fails
     /// with `NotLeader` or `Unavailable`.
-    pub(crate) async fn lead_at_any_age(&self) -> Result<()> {
+    pub(crate) async fn lead_even_if_outdated(&self) -> Result<()> {
         let term = self.in_time("the check who leads", self.log.read_barrier()).await?;
-        self.hub.enter(term);
+        self.clients.enter(term);
         self.live.enter(term);
         self.claims.enter(term);
         self.leases.enter(term);
-        self.age.enter(term);
+        self.freshness.enter(term);
         Ok(())
     }
 
@@ -207,7 +207,7 @@ impl Core {
 
     /// Like [`Core::propose`], but a retry of the request gets the original answer.
     async fn propose_once(&self, request: RequestId, command: Command) -> Result<CommandOutcome> {
-        if crate::machine::age::is_of_client(&command) {
+        if crate::machine::version::is_of_client(&command) {
             self.lead().await?;
         }
         let needed = level::needed(&command);

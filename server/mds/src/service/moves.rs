@@ -1,6 +1,6 @@
 //! Marks lost chunkservers out and drives replica moves.
 //!
-//! The leader plans once a second ([`Core::look_after_replicas`], [`crate::rebuild`]); the rest
+//! The leader plans once a second ([`Core::manage_replicas`], [`crate::rebuild`]); the rest
 //! happens in heartbeats. The MDS tells the target to create a replica, and the copyset's leader to
 //! add it and remove the old one. It then adopts the membership that this leader reports as
 //! committed. Any step may be repeated or lost. Invariant: the MDS orders a replica deleted only if
@@ -10,7 +10,7 @@ use super::convert::count_of;
 use super::{CallError, Core, Result, convert, names};
 use crate::balance::{self, LedCopyset};
 use crate::machine::command::Command;
-use crate::machine::moves::{ReplicaStatus, standing};
+use crate::machine::moves::{ReplicaStatus, replica_status};
 use crate::machine::row::{
     BackupRow, ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
     RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
@@ -76,7 +76,7 @@ impl Core {
     }
 
     /// Marks silent chunkservers out and returning ones in, then starts and cancels moves.
-    pub(crate) async fn look_after_replicas(&self) -> Result<()> {
+    pub(crate) async fn manage_replicas(&self) -> Result<()> {
         let mut scene = self.scene()?;
         let out: HashMap<_, _> = self.rows::<OutRow>()?.into_iter().collect();
         let ids: Vec<ChunkserverId> = scene.chunkservers.keys().copied().collect();
@@ -251,7 +251,7 @@ impl Core {
             let copyset = CopysetId(held.copyset);
             let replica = ReplicaId(held.replica);
             let is_rebuilt = rebuilt.contains(&(held.copyset, held.replica));
-            if is_rebuilt || standing(tx, copyset, replica)? == ReplicaStatus::Retired {
+            if is_rebuilt || replica_status(tx, copyset, replica)? == ReplicaStatus::Retired {
                 orders.drop.push(*held);
             } else {
                 orphans.push((copyset, replica));
@@ -278,7 +278,7 @@ impl Core {
     }
 
     pub(crate) async fn list_orphans(&self) -> Result<mds::OrphanList> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let orphan = |(chunkserver, copyset, replica): (ChunkserverId, CopysetId, ReplicaId)| {
             mds::Orphan { chunkserver: chunkserver.0, copyset: copyset.0, replica: replica.0 }
         };
@@ -311,7 +311,7 @@ impl Core {
     }
 
     pub(crate) async fn show_rebalance(&self) -> Result<mds::Rebalance> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let scene = self.scene()?;
         let preview = sim::spawn_blocking(move || (scene.rebalance_preview(), scene));
         let (planned, scene) = preview.await.map_err(|_| CallError::Ending)?;
@@ -350,7 +350,7 @@ impl Core {
     }
 
     pub(crate) async fn list_moves(&self) -> Result<mds::MoveList> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         Ok(self.moves_of(&self.scene()?))
     }
 

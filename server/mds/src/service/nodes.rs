@@ -8,10 +8,10 @@ use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::nodes::{NodeCommand, Roster, roster};
 use crate::machine::row::MdsNodeRow;
-use crate::nodes::book::{NodeBook, messages};
 use crate::nodes::callers::ProbeResult;
 use crate::nodes::plan::{self, NodeScene};
 use crate::nodes::replica;
+use crate::nodes::roster_store::{RosterStore, messages};
 use ogee_common::clock;
 use ogee_proto::mds;
 use ogee_raft::RaftGroup;
@@ -21,17 +21,20 @@ use std::time::Duration;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for the voters to change and a standby to catch up.
 const GROUP_TIMEOUT: Duration = Duration::from_secs(20);
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-fn check_cluster(book: &NodeBook, cluster: &str) -> Result<()> {
+fn check_cluster(roster_store: &RosterStore, cluster: &str) -> Result<()> {
     let wanted = "this MDS node belongs to another cluster";
-    names::require(cluster == book.own.cluster, "cluster", wanted)
+    names::require(cluster == roster_store.own.cluster, "cluster", wanted)
 }
 
 /// Answers an identity probe, even before this node is a member.
-pub(crate) fn meet(book: &NodeBook, r: &mds::MeetMdsRequest) -> Result<mds::MeetMdsReply> {
-    check_cluster(book, &r.cluster)?;
-    Ok(book.meet(r))
+pub(crate) fn meet(
+    roster_store: &RosterStore,
+    r: &mds::MeetMdsRequest,
+) -> Result<mds::MeetMdsReply> {
+    check_cluster(roster_store, &r.cluster)?;
+    Ok(roster_store.meet(r))
 }
 
 /// The roster. Empty if an older build has led so far, or while the cluster is being formed.
@@ -48,7 +51,7 @@ impl Core {
         let instance =
             instance.ok_or(CallError::Argument { what: "instance", wanted: "16 random bytes" })?;
         let addr = names::addr(&asking.addr)?;
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let is_asking =
             |(n, row): &(u32, MdsNodeRow)| row.instance == instance && [0, *n].contains(&asking.id);
         let id = match rows_of(self)?.into_iter().find(is_asking) {
@@ -81,8 +84,8 @@ impl Core {
         self.log.group().map(|group| self.node_scene(group, rows))
     }
 
-    /// All nodes including removed ones, and how many more may fail. Call [`Core::lead_at_any_age`]
-    /// first.
+    /// All nodes including removed ones, and how many more may fail. Call
+    /// [`Core::lead_even_if_outdated`] first.
     pub(crate) fn mds_nodes(&self) -> Result<(Vec<mds::MdsPeer>, u32)> {
         let rows = rows_of(self)?;
         let rows = if rows.is_empty() { self.nodes.known().nodes } else { rows };
@@ -119,14 +122,14 @@ impl Core {
 
     /// Also works on outdated metadata, so that the operator can see which nodes are left.
     pub(crate) async fn list_mds_nodes(&self) -> Result<mds::MdsNodeList> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let (nodes, may_fail) = self.mds_nodes()?;
         Ok(mds::MdsNodeList { nodes, may_fail })
     }
 
     pub(crate) async fn remove_mds_node(&self, r: mds::RemoveMdsNodeRequest) -> Result<mds::Empty> {
         let node = names::id("MDS node", r.id)?;
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let rows = rows_of(self)?;
         let stays = rows.get(&node).is_some_and(|row| !row.removed);
         if let Some(scene) = self.scene_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
@@ -154,7 +157,7 @@ impl Core {
         };
         let deadline = clock::now() + ANSWER_TIMEOUT;
         while others.iter().any(is_unsure) && clock::now() < deadline {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let absent: Vec<u32> =
             others.into_iter().filter(|node| !self.watch.seen(*node).is_up()).collect();
@@ -180,17 +183,17 @@ impl Core {
                 let what = "the change of the MDS nodes";
                 return Err(CallError::TimedOut { what, limit: GROUP_TIMEOUT });
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Pushes changed MDS addresses to attached clients. Others get them when they ask.
     pub(crate) fn tell_addresses(&self) {
-        if !self.hub.name_nodes(self.nodes.addrs()) {
+        if !self.clients.name_nodes(self.nodes.addrs()) {
             return;
         }
-        for volume in self.hub.watched() {
-            self.hub.refresh(volume, || self.current(volume));
+        for volume in self.clients.watched() {
+            self.clients.refresh(volume, || self.current(volume));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Per-volume locks for multi-command operations: snapshots, clones of live volumes, rollbacks.
 //!
 //! Invariants: while a [`VolumeOpGuard`] exists, no other operation runs on the volume, and the
-//! leader's duties skip its unfinished snapshots. An idle volume uses no memory. The state machine
+//! leader tasks skip its unfinished snapshots. An idle volume uses no memory. The state machine
 //! does not rely on these locks, because each command carries its preconditions.
 
 use ogee_common::id::VolumeId;
@@ -12,7 +12,7 @@ use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 type Locks = Arc<Mutex<HashMap<VolumeId, Arc<AsyncMutex<()>>>>>;
 
-/// The volumes with an operation under way.
+/// The volumes with an operation in progress.
 #[derive(Debug, Default)]
 pub(crate) struct VolumeOps(Locks);
 
@@ -30,20 +30,20 @@ impl VolumeOps {
         locks.entry(volume).or_default().clone()
     }
 
-    fn turn(&self, volume: VolumeId, guard: OwnedMutexGuard<()>) -> VolumeOpGuard {
+    fn op_guard(&self, volume: VolumeId, guard: OwnedMutexGuard<()>) -> VolumeOpGuard {
         VolumeOpGuard { locks: self.0.clone(), volume, guard: Some(guard) }
     }
 
     /// Acquires the volume's lock. The timeouts of earlier operations bound the wait.
     pub(crate) async fn wait(&self, volume: VolumeId) -> VolumeOpGuard {
         let guard = self.of(volume).lock_owned().await;
-        self.turn(volume, guard)
+        self.op_guard(volume, guard)
     }
 
     /// Acquires the volume's lock if it is free.
     pub(crate) fn try_now(&self, volume: VolumeId) -> Option<VolumeOpGuard> {
         let guard = self.of(volume).try_lock_owned().ok()?;
-        Some(self.turn(volume, guard))
+        Some(self.op_guard(volume, guard))
     }
 }
 

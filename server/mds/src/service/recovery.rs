@@ -7,13 +7,13 @@
 //! command of [`crate::machine::recovery`], so after any crash the operator can simply retry.
 
 use super::convert::count_of;
-use super::{CallError, Core, Result, age, names};
+use super::{CallError, Core, Result, freshness, names};
 use crate::identity::random_id;
 use crate::machine::command::{Command, Registration};
 use crate::machine::recovery::{RecoveryCommand, is_taken};
 use crate::machine::row::{
-    ChunkserverRow, CopysetRow, CounterRow, Mark, OutRow, OutdatedRow, Row as _, SnapshotRow,
-    TABLES, VolumeRow,
+    ChunkserverRow, CopysetRow, CounterRow, MetadataVersion, OutRow, OutdatedRow, Row as _,
+    SnapshotRow, TABLES, VolumeRow,
 };
 use crate::machine::tx::{RowError, Tx};
 use crate::machine::{Step, dump};
@@ -35,14 +35,14 @@ use std::sync::Arc;
 const COPY_BYTES_MAX: u64 = 16 << 30;
 /// How many leads to skip, because a chunkserver that did not report may have seen later ones.
 const LEADS_SKIPPED: u64 = 1000;
-/// How many versions to skip, for the same reason.
-const VERSIONS_SKIPPED: u64 = 1 << 32;
+/// How many revisions to skip, for the same reason.
+const REVISIONS_SKIPPED: u64 = 1 << 32;
 
 /// The newest copy that was offered.
 struct OfferedCopy {
     /// The chunkserver that offered it; 0 for a file.
     from: u32,
-    mark: Mark,
+    version: MetadataVersion,
     taken_unix_ms: u64,
     rows: Vec<Row>,
     /// Chunkservers that it names.
@@ -61,7 +61,7 @@ struct RecoveryReports {
 }
 
 impl RecoveryReports {
-    /// Whether the recovery with this number is under way. 0 stands for none.
+    /// Whether the recovery with this number is in progress. 0 stands for none.
     const fn is(&self, number: u64) -> bool {
         number != 0 && number == self.number
     }
@@ -71,7 +71,7 @@ impl RecoveryReports {
     }
 }
 
-/// The recovery that is under way in this leader's memory.
+/// The recovery that is in progress in this leader's memory.
 #[derive(Default)]
 pub(crate) struct Recovery {
     gathering: Mutex<RecoveryReports>,
@@ -97,7 +97,7 @@ impl Core {
         &self,
         r: mds::GatherRecoveryRequest,
     ) -> Result<mds::RecoveryState> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let own = self.read(members_of)?;
         let outdated = self.row::<OutdatedRow>(&())?.is_some();
         let met = self.recovery.met.lock().clone();
@@ -124,7 +124,7 @@ impl Core {
     }
 
     pub(crate) async fn report_to_recovery(&self, r: mds::RecoveryFacts) -> Result<mds::Empty> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let id = ChunkserverId(r.identity.as_ref().map_or(0, |i| i.id));
         let mut gathering = self.recovery.gathering.lock();
         if !gathering.is(r.recovery) || id.0 == 0 {
@@ -141,7 +141,7 @@ impl Core {
     }
 
     pub(crate) async fn offer_copy(&self, r: mds::CopyPiece) -> Result<mds::OfferCopyReply> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let whole = {
             let mut gathering = self.recovery.gathering.lock();
             if !gathering.is(r.recovery) {
@@ -149,8 +149,9 @@ impl Core {
             }
             if r.offset == 0 {
                 let head = MetadataCopy::decode_head(&r.bytes).map_err(CallError::BadCopy)?;
-                let known = gathering.copy.as_ref().map(|copy| (copy.mark.lead, copy.mark.version));
-                if known >= Some((head.mark.lead, head.mark.version)) {
+                let known =
+                    gathering.copy.as_ref().map(|copy| (copy.version.lead, copy.version.revision));
+                if known >= Some((head.version.lead, head.version.revision)) {
                     return Ok(mds::OfferCopyReply { wanted: false });
                 }
                 gathering.pieces.insert(r.chunkserver, BytesMut::new());
@@ -169,7 +170,7 @@ impl Core {
             let offered = sim::spawn_blocking(move || read_copy(from, &bytes)).await;
             let offered = offered.map_err(|_| CallError::Ending)??;
             let mut gathering = self.recovery.gathering.lock();
-            let order = |copy: &OfferedCopy| (copy.mark.lead, copy.mark.version);
+            let order = |copy: &OfferedCopy| (copy.version.lead, copy.version.revision);
             if gathering.copy.as_deref().map(order) < Some(order(&offered)) {
                 gathering.copy = Some(Arc::new(offered));
             }
@@ -181,7 +182,7 @@ impl Core {
         &self,
         r: mds::FinishRecoveryRequest,
     ) -> Result<mds::RecoveryResult> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let (copy, reports) = {
             let gathering = self.recovery.gathering.lock();
             if let Some((number, result)) = &gathering.finished
@@ -195,8 +196,8 @@ impl Core {
             let done = gathering.reports.values().filter(|(_, done)| *done);
             (gathering.copy.clone(), done.map(|(parts, _)| parts.clone()).collect::<Vec<_>>())
         };
-        let (outdated, own) =
-            self.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::age::mark(tx)?)))?;
+        let (outdated, own) = self
+            .read(|tx| Ok((tx.get::<OutdatedRow>(&())?, crate::machine::version::current(tx)?)))?;
         // Current metadata is newer than any copy.
         let outdated = outdated.ok_or(CommandRefusal::NotOutdated)?;
         // Without a copy, start from this node's rows.
@@ -207,17 +208,18 @@ impl Core {
                 read_pages(&pages)?
             }
         };
-        let seen = reports.iter().flatten().map(|part| age::mark(part.seen.as_ref()));
-        let marks = seen.chain(copy.iter().map(|c| c.mark)).chain([outdated.seen, own]);
-        // `u64::MAX` is the placeholder from `age::beyond`, not a real version.
-        let versions = marks.filter(|m| m.version != u64::MAX);
-        let (lead, version) = versions.fold((0, 0), |(l, v), m| (m.lead.max(l), m.version.max(v)));
+        let seen = reports.iter().flatten().map(|part| freshness::from_message(part.seen.as_ref()));
+        let versions = seen.chain(copy.iter().map(|c| c.version)).chain([outdated.seen, own]);
+        // `u64::MAX` is the placeholder from `freshness::beyond`, not a real revision.
+        let versions = versions.filter(|m| m.revision != u64::MAX);
+        let (lead, revision) =
+            versions.fold((0, 0), |(l, v), m| (m.lead.max(l), m.revision.max(v)));
         let now = clock::unix_ms();
         let built = sim::spawn_blocking(move || build(base, &reports, now)).await;
         let (pages, result) = built.map_err(|_| CallError::Ending)??;
         if !r.dry_run {
             self.retire_absent_nodes().await?;
-            self.install(r.recovery, pages, lead + LEADS_SKIPPED, version + VERSIONS_SKIPPED)
+            self.install(r.recovery, pages, lead + LEADS_SKIPPED, revision + REVISIONS_SKIPPED)
                 .await?;
             let finished = Some((r.recovery, result.clone()));
             *self.recovery.gathering.lock() =
@@ -231,21 +233,22 @@ impl Core {
         recovery: u64,
         pages: Vec<Bytes>,
         lead: u64,
-        version: u64,
+        revision: u64,
     ) -> Result<()> {
         let parts = count_of(pages.len());
         for (part, page) in (0..).zip(pages) {
             let stage = RecoveryCommand::Stage { recovery, part, page: page.to_vec() };
             self.propose(Command::Recovery(stage)).await?;
         }
-        let install = RecoveryCommand::Install { recovery, parts, lead, tag: random_id(), version };
+        let install =
+            RecoveryCommand::Install { recovery, parts, lead, tag: random_id(), revision };
         self.propose(Command::Recovery(install)).await?;
-        tracing::warn!(target: "controlpath", lead, version, "the metadata was recovered");
+        tracing::warn!(target: "controlpath", lead, revision, "the metadata was recovered");
         self.recovery.met.lock().clear();
-        self.age.confirm();
+        self.freshness.confirm();
         self.live.begin_again();
         // Make clients reconnect and fetch the new state.
-        self.hub.begin_again();
+        self.clients.begin_again();
         Ok(())
     }
 }
@@ -262,8 +265,8 @@ fn read_copy(from: u32, bytes: &Bytes) -> Result<OfferedCopy> {
     let copy = MetadataCopy::decode(bytes).map_err(CallError::BadCopy)?;
     let rows = read_pages(&copy.pages)?;
     let members = members_of(&Tx::new(&store_of(rows.clone())?))?;
-    let mark = age::mark(Some(&copy.mark));
-    Ok(OfferedCopy { from, mark, taken_unix_ms: copy.taken_unix_ms, rows, members })
+    let version = freshness::from_message(Some(&copy.version));
+    Ok(OfferedCopy { from, version, taken_unix_ms: copy.taken_unix_ms, rows, members })
 }
 
 /// The addresses of the chunkservers that are not out.
@@ -326,7 +329,7 @@ fn facts(parts: &[mds::RecoveryFacts]) -> Option<ChunkserverFacts> {
     let replica = |r: &mds::ReplicaFacts| Replica {
         copyset: CopysetId(r.copyset),
         replica: ReplicaId(r.replica),
-        standing: (r.leads, r.term, r.applied),
+        rank: (r.leads, r.term, r.applied),
         voters: r.voters.iter().map(voter).collect(),
     };
     let layer = |l: &mds::LayerFacts| Layer {

@@ -1,16 +1,16 @@
 //! Chunkserver registration, and identity checks on heartbeats.
 //!
 //! [`crate::claims`] decides which process may hold an identity; [`crate::machine::identity`]
-//! tracks what its disk has promised. If a process does not hold the identity, the MDS sends it no
+//! tracks its disk's high-water mark. If a process does not hold the identity, the MDS sends it no
 //! orders, ignores its reports, and gives its address to no other chunkserver.
 
-use super::age::{self, Witness};
+use super::freshness::{self, Witness};
 use super::{CallError, Core, Result, names};
 use crate::machine::command::{Command, CommandOutcome, Registration};
 use crate::machine::identity::{self, Claim, IdentityCommand};
 use crate::machine::row::{
-    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow, Mark,
-    ReplicaRow,
+    ChunkserverRow, ChunkserverUuidRow, ClusterRow, CopysetRow, Counter, IdentityRow,
+    MetadataVersion, ReplicaRow,
 };
 use crate::machine::topology;
 use crate::refusal::CommandRefusal;
@@ -22,7 +22,7 @@ use ogee_proto::mds::{
 };
 use std::collections::BTreeMap;
 
-/// More than a disk can promise while it is out of contact.
+/// More than a high-water mark can rise while its disk is out of contact.
 const LEAP: u64 = 1 << 32;
 
 /// The holder of an identity at the time a claim is checked.
@@ -47,7 +47,7 @@ impl Core {
             host: names::name("host", &r.host)?,
             capacity_bytes: r.capacity_bytes,
         };
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let level = self.level()?;
         if r.level < level {
             return Err(CallError::OlderBuild);
@@ -84,12 +84,16 @@ impl Core {
         self.claim(new, &holder, &r).await
     }
 
-    /// The mark that a disk has seen. If this metadata never issued the disk's id, newer metadata
-    /// did.
-    fn seen_of_disk(&self, id: u32, seen: Option<&mds::MetadataMark>) -> Result<Mark> {
+    /// The metadata version that a disk has seen. If this metadata never issued the disk's id,
+    /// newer metadata did.
+    fn seen_of_disk(
+        &self,
+        id: u32,
+        seen: Option<&mds::MetadataVersion>,
+    ) -> Result<MetadataVersion> {
         let last = self.read(|tx| Ok(tx.last_id(Counter::Chunkserver)?))?;
-        let seen = age::mark(seen);
-        Ok(if u64::from(id) <= last { seen } else { age::beyond(seen) })
+        let seen = freshness::from_message(seen);
+        Ok(if u64::from(id) <= last { seen } else { freshness::beyond(seen) })
     }
 
     /// Returns the reply for a claim that must wait or is refused; `None` if it may proceed.
@@ -113,9 +117,11 @@ impl Core {
         if sim::injected(InjectedBug::ClonedIdentity) {
             return Ok(None);
         }
-        // `promised` never decreases across a restart. A lower value means a copy of the disk.
+        // `high_water_mark` never decreases across a restart. A lower value means a copy of the
+        // disk.
         let is_as_left = r.incarnation == 0
-            || r.promised >= holder.identity.promised.max(self.claims.promised(id));
+            || r.high_water_mark
+                >= holder.identity.high_water_mark.max(self.claims.high_water_mark(id));
         let is_restart =
             row.addr == new.addr && is_as_left && !self.claims.was_replaced(id, r.incarnation);
         if (r.incarnation != 0 && r.incarnation == incarnation)
@@ -149,26 +155,26 @@ impl Core {
     ) -> Result<Reply> {
         let id = holder.id;
         let identity = holder.identity;
-        let remembered = self.claims.promised(id);
+        let remembered = self.claims.high_water_mark(id);
         let is_known =
             holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
         let accepted = if r.accept_older { self.without_majority(id)? } else { vec![] };
         self.go_on_without_absent(id, &accepted).await?;
         if is_known
             && identity.incarnation == r.incarnation
-            && r.promised >= identity.promised.max(remembered)
+            && r.high_water_mark >= identity.high_water_mark.max(remembered)
         {
             // A keepalive, or a retry after a lost reply. There is nothing to write.
-            self.claims.heard(id, r.promised, identity.promised);
+            self.claims.heard(id, r.high_water_mark, identity.high_water_mark);
             let cluster = self.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster;
             return Ok(Reply { accepted, ..granted(id, cluster) });
         }
         let is_cloned = sim::injected(InjectedBug::ClonedIdentity);
-        let promised = if is_cloned { identity.promised.max(remembered) } else { 0 };
+        let high_water_mark = if is_cloned { identity.high_water_mark.max(remembered) } else { 0 };
         let claim = Claim {
             registration: new,
             incarnation: r.incarnation,
-            promised: r.promised.max(promised),
+            high_water_mark: r.high_water_mark.max(high_water_mark),
             remembered,
             instead_of: identity.incarnation,
             new_disk: r.new_disk,
@@ -185,14 +191,14 @@ impl Core {
             return Err(CallError::OTHER_OUTCOME);
         };
         if older_than > 0 {
-            let promised = r.promised;
+            let high_water_mark = r.high_water_mark;
             let addr = &r.addr;
-            tracing::warn!(target: "controlpath", chunkserver = %id, promised, older_than, addr, "a disk was restored from an older copy");
+            tracing::warn!(target: "controlpath", chunkserver = %id, high_water_mark, older_than, addr, "a disk was restored from an older copy");
         }
         self.claims.taken(id, r.incarnation, identity.incarnation);
         self.displace_others(id)?;
         self.confirmed_by(id)?;
-        Ok(Reply { promised: older_than, accepted, ..granted(id, cluster) })
+        Ok(Reply { high_water_mark: older_than, accepted, ..granted(id, cluster) })
     }
 
     /// Registers without an incarnation: the chunkserver sent none, or the cluster is at level 0.
@@ -229,16 +235,16 @@ impl Core {
                 others.partition(|other| self.live.is_up(*other));
             if accepted.contains(&copyset.0) && 2 * (working.len() + 1) > row.replicas.len() {
                 for other in away {
-                    let saved = self.read(|tx| identity::of(tx, other))?.promised;
-                    let promised = saved.max(self.claims.promised(other));
-                    absent.insert(other, promised.saturating_add(LEAP));
+                    let saved = self.read(|tx| identity::of(tx, other))?.high_water_mark;
+                    let high_water_mark = saved.max(self.claims.high_water_mark(other));
+                    absent.insert(other, high_water_mark.saturating_add(LEAP));
                 }
             }
         }
         if !absent.is_empty() {
             tracing::warn!(target: "controlpath", away = ?absent.keys(), accepted = %id, "older copies are accepted: these disks are rebuilt when they come back");
-            let promised = absent.into_iter().collect();
-            self.propose(Command::Identity(IdentityCommand::Promised { promised })).await?;
+            let marks = absent.into_iter().collect();
+            self.propose(Command::Identity(IdentityCommand::SaveHighWaterMarks { marks })).await?;
         }
         Ok(())
     }
@@ -301,7 +307,7 @@ impl Core {
             }
             return Ok(Some(mds::HeartbeatReply { register: true, ..Default::default() }));
         }
-        self.claims.heard(id, r.promised, known.promised);
+        self.claims.heard(id, r.high_water_mark, known.high_water_mark);
         Ok(None)
     }
 
@@ -314,16 +320,16 @@ impl Core {
         self.propose(Command::RegisterChunkserver(registration)).await.map(|_| ())
     }
 
-    /// Writes the disks' promises to the log, if a save is due.
-    pub(crate) async fn save_promises(&self) -> Result<()> {
+    /// Writes the disks' high-water marks to the log, if a save is due.
+    pub(crate) async fn save_high_water_marks(&self) -> Result<()> {
         if self.level()? == 0 {
             return Ok(());
         }
-        let promised = self.claims.unsaved();
-        if !promised.is_empty() {
-            let command = IdentityCommand::Promised { promised: promised.clone() };
+        let marks = self.claims.unsaved();
+        if !marks.is_empty() {
+            let command = IdentityCommand::SaveHighWaterMarks { marks: marks.clone() };
             self.propose(Command::Identity(command)).await?;
-            self.claims.saved(&promised);
+            self.claims.saved(&marks);
         }
         Ok(())
     }

@@ -2,8 +2,8 @@
 //! maps their errors.
 
 use super::{Core, names, nodes};
-use crate::hub::EventStream;
-use crate::nodes::book::NodeBook;
+use crate::client_registry::EventStream;
+use crate::nodes::roster_store::RosterStore;
 use ogee_proto::mds::mds_server::Mds;
 use ogee_proto::mds::{self as m};
 use ogee_proto::net::Peer;
@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 pub(crate) struct MdsService {
     /// `None` until the node is a member. Until then it only answers identity probes.
     pub(crate) core: Option<Arc<Core>>,
-    pub(crate) nodes: Arc<NodeBook>,
+    pub(crate) nodes: Arc<RosterStore>,
 }
 
 impl MdsService {
@@ -94,8 +94,8 @@ calls! {
         create_pool(CreatePoolRequest) -> Pool;
         create_lazy_volume(CreateLazyVolumeRequest) -> Volume;
         take_and_delete_volume(DeleteVolumeRequest) -> Empty;
-        discard_volume(DiscardVolumeRequest) -> Discarded;
-        discard_snapshot(DeleteSnapshotRequest) -> Discarded;
+        trash_volume(TrashVolumeRequest) -> Trashed;
+        trash_snapshot(DeleteSnapshotRequest) -> Trashed;
         recover_trash(RecoverTrashRequest) -> RecoverTrashReply;
     }
     plain {
@@ -106,7 +106,7 @@ calls! {
         flatten_volume(FlattenVolumeRequest) -> Volume;
         attach_volume(AttachVolumeRequest) -> AttachGrant;
         detach_volume(DetachVolumeRequest) -> Empty;
-        ack_hold(AckHoldRequest) -> Empty;
+        ack_quiesce(AckQuiesceRequest) -> Empty;
         get_layout(GetLayoutRequest) -> Layout;
         allocate_segment(AllocateSegmentRequest) -> Layout;
         get_copysets(GetCopysetsRequest) -> CopysetList;

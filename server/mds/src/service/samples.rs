@@ -20,7 +20,7 @@ impl Core {
         let total = |id: u32| self.live.load(ChunkserverId(id)).map(|load| load.total);
         let mut chunkservers = self.list_chunkservers().await?.chunkservers;
         let before: HashMap<u32, _> = chunkservers.iter().map(|c| (c.id, total(c.id))).collect();
-        let client = match self.hub.sample(VolumeId(volume.id), r.millis) {
+        let client = match self.clients.sample(VolumeId(volume.id), r.millis) {
             Some(report) => {
                 tokio::time::timeout(time + REPORT_GRACE, report).await.ok().and_then(Result::ok)
             }
@@ -36,8 +36,8 @@ impl Core {
     }
 
     pub(crate) async fn report_io(&self, sample: mds::ClientSample) -> Result<mds::Empty> {
-        self.lead_at_any_age().await?;
-        self.hub.sampled(sample);
+        self.lead_even_if_outdated().await?;
+        self.clients.sampled(sample);
         Ok(mds::Empty {})
     }
 }

@@ -1,4 +1,4 @@
-//! Calls about schedules, and the leader's duty to create the tasks that are due.
+//! Calls about schedules, and the leader task that creates the tasks that are due.
 //!
 //! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
 //! machine creates one task per due time ([`crate::machine::schedules`]).

@@ -1,7 +1,7 @@
 //! Calls about snapshots, clones and rollback. Multi-command operations run in their own task,
 //! under the volume's operation lock.
 
-use super::hold::snapshot;
+use super::quiesce::snapshot;
 use super::{CallError, Core, RequestId, Result, names, volumes};
 use crate::machine::command::{Command, VolumeInfo};
 use crate::machine::row::{SnapshotRow, SnapshotState, UnsettledRow, VolumeRow};
@@ -42,8 +42,8 @@ impl Core {
         let volume = self.volume_at(&path)?;
         let core = self.clone();
         let info = detached(async move {
-            let turn = core.ops.wait(volume).await;
-            core.snapshot_head(id, &turn, Some(&name)).await
+            let op_guard = core.ops.wait(volume).await;
+            core.snapshot_head(id, &op_guard, Some(&name)).await
         });
         Ok(info.await?.into())
     }
@@ -66,7 +66,7 @@ impl Core {
         let path = names::path("path", &r.path)?;
         let name = names::snapshot(&r.name)?;
         self.lead().await?;
-        let _turn = self.ops.wait(self.volume_at(&path)?).await;
+        let _op_guard = self.ops.wait(self.volume_at(&path)?).await;
         self.propose_once(id, Command::DeleteSnapshot { path, name }).await?;
         Ok(mds::Empty {})
     }
@@ -96,8 +96,8 @@ impl Core {
         self.refuse_taken(&new_path)?;
         let core = self.clone();
         let info = detached(async move {
-            let turn = core.ops.wait(volume).await;
-            let hidden = core.snapshot_head(None, &turn, None).await?;
+            let op_guard = core.ops.wait(volume).await;
+            let hidden = core.snapshot_head(None, &op_guard, None).await?;
             core.wait_ready(hidden.id).await?;
             let command =
                 Command::CloneVolume { snapshot: hidden.id, new_path, owner, create_parents };
@@ -136,7 +136,7 @@ impl Core {
                 return core.finish_rollback(volumes::volume(done)?, r.detach).await;
             }
             let volume = core.volume_at(&path)?;
-            let _turn = core.ops.wait(volume).await;
+            let _op_guard = core.ops.wait(volume).await;
             let snapshot = core.read(|tx| Ok(snapshots::named(tx, volume, &path, &name)?.0))?;
             core.wait_ready(snapshot).await?;
             let row: VolumeRow = core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
@@ -159,7 +159,7 @@ impl Core {
     /// Waits until a client that the rollback detached can no longer write.
     async fn finish_rollback(&self, info: VolumeInfo, detaches: bool) -> Result<VolumeInfo> {
         if detaches {
-            self.hub.ended(info.id, info.epoch);
+            self.clients.ended(info.id, info.epoch);
             let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
             let what = "fencing the detached client (the rollback is done)";
             self.wait_for_tasks(what, READY_TIMEOUT, fenced).await?;
@@ -174,11 +174,11 @@ impl Core {
         for (id, UnsettledRow) in unsettled {
             let Some(row) = self.row::<SnapshotRow>(&id)? else { continue };
             // An operation that is still taking the snapshot holds this lock.
-            let Some(_turn) = self.ops.try_now(row.volume) else { continue };
+            let Some(_op_guard) = self.ops.try_now(row.volume) else { continue };
             let Some(row) = self.row::<SnapshotRow>(&id)? else { continue };
             if row.hidden && row.clones + row.rollbacks == 0 {
                 self.propose(Command::ReapSnapshot { snapshot: id }).await?;
-            } else if let Some(group) = self.read(|tx| groups::under_way(tx, id))? {
+            } else if let Some(group) = self.read(|tx| groups::in_progress(tx, id))? {
                 self.propose(Command::DropGroup { group }).await?;
             } else if row.state == SnapshotState::Confirming {
                 snapshot(self.propose(Command::SealSnapshot { snapshot: id }).await?)?;

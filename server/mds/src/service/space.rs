@@ -117,9 +117,9 @@ impl SpaceAccounts {
         let row: SnapshotRow = tx.expect(&id)?;
         let chain = self.chain(tx, row.volume)?;
         let gone = chain.is_none();
-        let stands_on_it = chain.is_some_and(|chain| chain.contains(&row.as_parent()));
+        let depends_on_it = chain.is_some_and(|chain| chain.contains(&row.as_parent()));
         Ok(match () {
-            () if stands_on_it => SpaceOwner::Volume,
+            () if depends_on_it => SpaceOwner::Volume,
             () if has_clones(tx, &row)? => SpaceOwner::Snapshots,
             () if has_snapshot(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
             () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),

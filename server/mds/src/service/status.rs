@@ -62,16 +62,16 @@ pub(crate) enum CallError {
     Raft(#[source] RaftError),
     #[error("{what} took longer than {limit:?}; it may still happen")]
     TimedOut { what: &'static str, limit: Duration },
-    /// Two or more clients of a group did not hold their writes, so no exact cut is possible.
+    /// Two or more clients of a group did not quiesce, so they have no consistency point.
     #[error(
         "the clients of {} do not answer; a group can go round one such client only: stop or restart the others, or \
          leave their volumes out",
         list(volumes.iter().map(|path| format!("{path:?}")))
     )]
     Unreachable { volumes: Vec<String> },
-    /// A hold in a group broke before the cut was complete.
-    #[error("a client came back or went away while it held its writes; try again")]
-    HoldBroken,
+    /// A quiesce in a group broke before the consistency point.
+    #[error("a client came back or went away while it was quiesced; try again")]
+    QuiesceBroken,
     /// These chunkservers run an older build, which would skip writes of a lazily restored volume.
     #[error(
         "a volume on a backup needs version {PASTE_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
@@ -118,11 +118,11 @@ pub(crate) enum CallError {
         numbers(missing), if missing.len() == 1 { "it" } else { "these" }
     )]
     NeedsMdsNode { node: u32, missing: Vec<u32> },
-    #[error("this hold is not under way")]
-    NoSuchHold,
+    #[error("this quiesce is not in progress")]
+    NoSuchQuiesce,
     /// The client tried to resume an attach that has ended.
     #[error("this client does not have the volume attached any more")]
-    NotHeld,
+    NotAttached,
     #[error("read metadata")]
     Rows(#[source] Box<RowError>),
     /// The state machine's answer cannot be decoded. Mixed versions can cause this.
@@ -135,7 +135,7 @@ pub(crate) enum CallError {
     #[error(
         "it is not known yet whether this metadata is as new as the cluster; ask again in a moment"
     )]
-    AgeUnknown,
+    FreshnessUnknown,
     #[error("this copy of the metadata is not there any more; begin again")]
     CopyGone,
     #[error("copy the metadata")]
@@ -196,19 +196,19 @@ impl CallError {
                 MdsErrorKind::NoSpace
             }
             Self::NotLeader { .. } => MdsErrorKind::NotLeader,
-            Self::NoSuchHold | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
-            Self::NotHeld => MdsErrorKind::Fenced,
+            Self::NoSuchQuiesce | Self::NoSuchOrphan { .. } => MdsErrorKind::NotFound,
+            Self::NotAttached => MdsErrorKind::Fenced,
             Self::Unreachable { .. }
             | Self::NeedsMdsNode { .. }
             | Self::OlderDaemons { .. }
             | Self::SilentDaemons { .. } => MdsErrorKind::InUse,
             Self::NoCopyset
             | Self::UnreachableNode { .. }
-            | Self::AgeUnknown
+            | Self::FreshnessUnknown
             | Self::CopyGone
             | Self::Copy(_)
             | Self::Unheard { .. }
-            | Self::HoldBroken
+            | Self::QuiesceBroken
             | Self::Raft(_)
             | Self::TimedOut { .. }
             | Self::Rows(_)

@@ -4,11 +4,11 @@
 use super::Core;
 use super::rpc::MdsService;
 use super::status::CallError;
-use crate::duties;
+use crate::leader_tasks;
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::log::{Lead, ReplicatedLog};
 use crate::machine::command::{Command, CommandOutcome, Envelope};
-use crate::machine::row::{ClusterRow, Hold, SnapshotRow, SnapshotState};
+use crate::machine::row::{ClusterRow, Consistency, SnapshotRow, SnapshotState};
 use crate::machine::tests::{Bench, GIB};
 use crate::machine::{MdsMachine, SharedRows, attach, namespace};
 use bytes::Bytes;
@@ -81,7 +81,7 @@ fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
     let next = AtomicU64::new(bench.log.len() as u64);
     let machine = Arc::new(Mutex::new(bench.machine));
     let log = Arc::new(LocalLog { machine, next, lead: watch::Sender::new(leads()) });
-    let nodes = Arc::new(crate::nodes::book::tests::book(1, &[1, 2]));
+    let nodes = Arc::new(crate::nodes::roster_store::tests::roster_store(1, &[1, 2]));
     let core = Core::new(
         bench.shared,
         log.clone(),
@@ -91,14 +91,14 @@ fn service(bench: Bench) -> (Arc<Core>, Arc<LocalLog>) {
         super::Trash::new(std::time::Duration::ZERO),
     );
     // The chunkservers of a bench report nothing.
-    core.age.enter(Term(1));
-    core.age.confirm();
+    core.freshness.enter(Term(1));
+    core.freshness.confirm();
     (core, log)
 }
 
-/// Lets the duties run until they wait for the next round.
+/// Lets the leader tasks run until they wait for the next round.
 async fn round(core: &Arc<Core>) {
-    let task = tokio::spawn(duties::run(core.clone()));
+    let task = tokio::spawn(leader_tasks::run(core.clone()));
     tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     task.abort();
 }
@@ -114,18 +114,18 @@ async fn a_leader_finishes_what_another_left_half_made() {
     bench.create("a", GIB).expect("create");
     bench.attach("a", 1);
     bench.allocate("a", 0, 1).expect("placed");
-    let held = bench.snapshot("a", Some("held"), Hold::Held).expect("snapshot");
-    assert!(held.confirming);
+    let quiesced = bench.snapshot("a", Some("quiesced"), Consistency::Quiesced).expect("snapshot");
+    assert!(quiesced.confirming);
     bench.create("b", GIB).expect("create");
-    bench.snapshot("b", None, Hold::Held).expect("hidden, without a clone");
+    bench.snapshot("b", None, Consistency::Quiesced).expect("hidden, without a clone");
     let (core, _) = service(bench);
     {
-        let _turn = core.ops.wait(held.volume).await;
+        let _op_guard = core.ops.wait(quiesced.volume).await;
         round(&core).await;
         let states = states(&core);
         assert_eq!(
             states,
-            [("held".to_owned(), SnapshotState::Confirming)],
+            [("quiesced".to_owned(), SnapshotState::Confirming)],
             "somebody is at it; the hidden one is gone"
         );
     }
@@ -177,7 +177,9 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
             bench.create(path, GIB).expect("create");
         }
         bench.attach("a", 1);
-        bench.group(&[("a", "s", Hold::Held), ("b", "s", Hold::Held)]).expect("group");
+        bench
+            .group(&[("a", "s", Consistency::Quiesced), ("b", "s", Consistency::Quiesced)])
+            .expect("group");
         let volume = bench.row("b").0;
         (service(bench).0, volume)
     };
@@ -190,7 +192,7 @@ async fn a_group_that_another_leader_left_is_dropped_whole() {
     }
     round(&core).await;
     assert!(states(&core).is_empty());
-    // Who comes before the duty is not told of a name that nobody has.
+    // Who comes before the leader task is not told of a name that nobody has.
     let (core, _) = half_made();
     let single = |path: &str| CreateSnapshotRequest { path: path.into(), name: "s".into() };
     let made = core.create_snapshot(None, single("b")).await.expect("snapshot");
@@ -234,7 +236,7 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
         })
         .await
         .expect("watch");
-    let duties = tokio::spawn(duties::run(core.clone()));
+    let leader_tasks = tokio::spawn(leader_tasks::run(core.clone()));
     log.lead.send_replace(Lead { node: 2, term: Term(2), here: false, stopped: false });
     use tokio_stream::StreamExt as _;
     assert!(stream.next().await.is_some());
@@ -246,7 +248,7 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
     let delete = Command::DeleteVolume { path: "a".into(), owner: String::new() };
     assert!(matches!(core.propose(delete).await, Err(CallError::NotLeader { .. })));
     log.lead.send_replace(Lead { stopped: true, ..Lead::default() });
-    duties.await.expect("the duties end with the replica");
+    leader_tasks.await.expect("the leader tasks end with the replica");
 }
 
 #[tokio::test(start_paused = true)]
@@ -265,20 +267,24 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
         takes_over: None,
     };
     assert!(matches!(core.propose(attached).await, Ok(CommandOutcome::Attached(_))));
-    let stale =
-        Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Detached };
+    let stale = Command::CreateSnapshot {
+        volume,
+        name: Some("s".into()),
+        expected,
+        consistency: Consistency::Detached,
+    };
     assert!(
         core.propose(stale)
             .await
             .expect_err("moved")
             .is_refusal(|r| r.kind() == MdsErrorKind::Unavailable)
     );
-    let turn = core.ops.wait(volume).await;
-    let info = core.snapshot_head(None, &turn, Some("s")).await.expect("snapshot");
-    assert_eq!(info.hold, Hold::Bypassed, "the client never opened a stream");
+    let op_guard = core.ops.wait(volume).await;
+    let info = core.snapshot_head(None, &op_guard, Some("s")).await.expect("snapshot");
+    assert_eq!(info.consistency, Consistency::Bypassed, "the client never opened a stream");
 }
 
-/// The oldest cannot go, because a clone that came back stands on it.
+/// The oldest cannot go, because a clone that came back depends on it.
 #[tokio::test(start_paused = true)]
 async fn a_full_disk_empties_the_trash_step_by_step() {
     use crate::liveness::Vitals;
@@ -288,17 +294,17 @@ async fn a_full_disk_empties_the_trash_step_by_step() {
     for path in ["a", "b", "d"] {
         bench.create(path, GIB).expect("create");
     }
-    let info = bench.snapshot("a", None, Hold::Detached).expect("hidden");
+    let info = bench.snapshot("a", None, Consistency::Detached).expect("hidden");
     bench.clone_of(&info, "c").expect("clone");
     let clone = bench.row("c").0;
     for path in ["c", "a", "b", "d"] {
-        let discard = TrashCommand::DiscardVolume {
+        let to_trash = TrashCommand::TrashVolume {
             path: path.into(),
             owner: String::new(),
             takes: false,
             until_unix_ms: u64::MAX,
         };
-        bench.run(Command::Trash(discard)).expect("deleted");
+        bench.run(Command::Trash(to_trash)).expect("deleted");
     }
     bench
         .run(Command::Trash(TrashCommand::RecoverVolume { volume: clone, path: String::new() }))
@@ -383,7 +389,7 @@ async fn only_a_retry_gets_a_snapshot_or_group_that_exists() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_hold_of_a_retry_does_not_confirm_an_earlier_commit() {
+async fn the_quiesce_of_a_retry_does_not_confirm_an_earlier_commit() {
     use ogee_proto::mds::{WatchAttachRequest, attach_event::Event};
     use tokio_stream::StreamExt as _;
     let mut bench = Bench::with_pool(1);
@@ -392,17 +398,21 @@ async fn the_hold_of_a_retry_does_not_confirm_an_earlier_commit() {
     bench.allocate("a", 0, 1).expect("placed");
     let (volume, row) = bench.row("a");
     let expected = bench.read(|tx| attach::expected(tx, &row));
-    let command =
-        Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold: Hold::Held };
+    let command = Command::CreateSnapshot {
+        volume,
+        name: Some("s".into()),
+        expected,
+        consistency: Consistency::Quiesced,
+    };
     bench.apply(&Envelope { now_unix_ms: 1, request: Some([1; 16]), command }).expect("committed");
     let (core, _) = service(bench);
     let watch = WatchAttachRequest { build: None, volume: volume.0, epoch: epoch.0, client: 1 };
     let mut events = core.watch_attach(watch).await.expect("watch");
-    let hub = core.hub.clone();
+    let clients = core.clients.clone();
     tokio::spawn(async move {
         while let Some(Ok(message)) = events.next().await {
-            if let Some(Event::Hold(token)) = message.event {
-                hub.acknowledge(volume, epoch, token);
+            if let Some(Event::Quiesce(token)) = message.event {
+                clients.acknowledge(volume, epoch, token);
             }
         }
     });
@@ -415,7 +425,7 @@ async fn the_hold_of_a_retry_does_not_confirm_an_earlier_commit() {
 fn attached_with_snapshot() -> (Arc<Core>, Arc<LocalLog>) {
     let mut bench = Bench::with_pool(1);
     bench.create("a", GIB).expect("create");
-    bench.snapshot("a", Some("s"), Hold::Detached).expect("snapshot");
+    bench.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     bench.attach("a", 1);
     bench.allocate("a", 0, 1).expect("placed");
     service(bench)
@@ -478,13 +488,13 @@ async fn a_clock_that_is_ahead_does_not_empty_the_trash_at_once() {
         [("hour", 3_600_000), ("week", 168 * 3_600_000), ("later", u64::MAX)]
     {
         bench.create(path, GIB).expect("create");
-        let discard = TrashCommand::DiscardVolume {
+        let to_trash = TrashCommand::TrashVolume {
             path: path.into(),
             owner: String::new(),
             takes: false,
             until_unix_ms,
         };
-        bench.run(Command::Trash(discard)).expect("deleted");
+        bench.run(Command::Trash(to_trash)).expect("deleted");
     }
     let (core, _) = service(bench);
     for (minutes, left) in [(0, 3), (59, 3), (1, 2), (22 * 60, 2), (60, 1)] {

@@ -1,8 +1,8 @@
 //! Calls about chunkservers, pools and copysets, and the heartbeats by which chunkservers learn
 //! what to do.
 
-use super::age::{self, Witness};
 use super::convert::count_of;
+use super::freshness::{self, Witness};
 use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::machine::command::Command;
@@ -67,12 +67,12 @@ impl Core {
         let id = ChunkserverId(names::id("chunkserver", r.chunkserver)?);
         let uuid = names::uuid("uuid", &r.uuid)?;
         names::at_most(REPORTS_MAX, "copyset reports", r.copysets.len().max(r.failed.len()))?;
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         self.begin_lead().await?;
-        let seen = age::mark(r.seen.as_ref());
+        let seen = freshness::from_message(r.seen.as_ref());
         let witness = Witness { id, addr: &r.addr, cluster: &r.cluster, seen };
         if !self.may_order(&witness).await? {
-            self.sightings.note(&r);
+            self.observed_replicas.note(&r);
             if r.cluster.is_empty() {
                 // An older build would mistake the empty reply for orders.
                 return Err(CommandRefusal::Outdated { chunkserver: id }.into());
@@ -80,7 +80,7 @@ impl Core {
             let recovery = self.recovery.wanted_from(id);
             return Ok(mds::HeartbeatReply { outdated: true, recovery, ..Default::default() });
         }
-        self.sightings.clear();
+        self.observed_replicas.clear();
         let row = self.read(|tx| topology::identified(tx, id, uuid))?;
         if let Some(reply) = self.refuse_stranger(id, &row, &r).await? {
             return Ok(reply);
@@ -198,7 +198,7 @@ impl Core {
             let orders = self.move_orders(tx, id, &hosted, r, &addrs)?;
             let hand_overs = self.live.hand_overs_of(id).into_iter();
             let full = self.live.full();
-            let mark = crate::machine::age::mark(tx)?;
+            let version = crate::machine::version::current(tx)?;
             let rank = addrs.keys().filter(|other| **other < id).count();
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
             let is_full =
@@ -211,9 +211,14 @@ impl Core {
                 hand_over: hand_overs
                     .map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 })
                     .collect(),
-                mark: Some(age::message(mark)),
+                version: Some(freshness::message(version)),
                 keep_copy: is_final
-                    && self.copies.is_due(id, rank, age::mark(r.copy.as_ref()), mark),
+                    && self.copies.is_due(
+                        id,
+                        rank,
+                        freshness::from_message(r.copy.as_ref()),
+                        version,
+                    ),
                 recovery: self.recovery.wanted_from(id),
                 reclaim,
                 scrub: self.live.scrub_order(id),
@@ -265,7 +270,7 @@ impl Core {
         r: mds::GetCopysetsRequest,
     ) -> Result<mds::CopysetList> {
         names::at_most(COPYSETS_ASKED_MAX, "copysets", r.ids.len())?;
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         if let Err(refused) = self.wait_until_current().await {
             return self.sighted(&r.ids, refused);
         }
@@ -280,7 +285,7 @@ impl Core {
     }
 
     pub(crate) async fn list_copysets(&self) -> Result<mds::CopysetList> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let scene = self.scene()?;
         let mut list = self.copysets(&scene.copysets)?;
         for (copyset, health) in list.copysets.iter_mut().zip(self.copyset_health(&scene)) {
@@ -290,7 +295,7 @@ impl Core {
     }
 
     pub(crate) async fn list_chunkservers(&self) -> Result<mds::ChunkserverList> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let rows = self.read(|tx| {
             let mut rows = vec![];
             for (id, row) in tx.all::<ChunkserverRow>()? {
@@ -384,7 +389,7 @@ impl Core {
     }
 
     pub(crate) async fn list_pools(&self) -> Result<mds::PoolList> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         Ok(mds::PoolList { pools: self.pools()? })
     }
 }

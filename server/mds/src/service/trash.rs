@@ -1,4 +1,4 @@
-//! Calls about the trash, and the duty of emptying it.
+//! Calls about the trash, and the leader task that empties it.
 //!
 //! A wall clock can be wrong, and a purge is final. So an item expires only when the monotonic
 //! clock agrees: this process has known it for its whole retention, or has seen it overdue for
@@ -22,7 +22,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 /// How often to check the trash for expired items.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum items purged per check.
 const PURGED_MAX: usize = 64;
 /// While a disk is full, one item is purged early per this interval. Freeing its space takes time.
@@ -128,11 +128,11 @@ impl Core {
     }
 
     /// Moves a volume to the trash, or deletes it if the trash is disabled.
-    pub(crate) async fn discard_volume(
+    pub(crate) async fn trash_volume(
         &self,
         id: RequestId,
-        r: mds::DiscardVolumeRequest,
-    ) -> Result<mds::Discarded> {
+        r: mds::TrashVolumeRequest,
+    ) -> Result<mds::Trashed> {
         let path = names::path("path", &r.path)?;
         let owner = names::owner(&r.owner)?;
         let takes = r.take;
@@ -144,41 +144,41 @@ impl Core {
             } else {
                 self.delete_volume(id, request).await
             };
-            return done.map(|_| mds::Discarded::default());
+            return done.map(|_| mds::Trashed::default());
         };
         self.check_trash()?;
-        let command = TrashCommand::DiscardVolume { path, owner, takes, until_unix_ms };
+        let command = TrashCommand::TrashVolume { path, owner, takes, until_unix_ms };
         match self.propose_once(id, Command::Trash(command)).await? {
             CommandOutcome::Volume(info) => {
                 if info.attached_by.is_some() {
-                    self.hub.ended(info.id, info.epoch);
+                    self.clients.ended(info.id, info.epoch);
                 }
                 // Read the stored expiry: a retry cannot look up the volume's retention by path.
                 let row = self.row::<DeletedVolumeRow>(&info.id)?;
-                Ok(mds::Discarded { until_unix_ms: row.map_or(0, |row| row.until_unix_ms) })
+                Ok(mds::Trashed { until_unix_ms: row.map_or(0, |row| row.until_unix_ms) })
             }
             // A folder.
-            _ => Ok(mds::Discarded::default()),
+            _ => Ok(mds::Trashed::default()),
         }
     }
 
     /// Moves a snapshot to the trash, or deletes it if the trash is disabled.
-    pub(crate) async fn discard_snapshot(
+    pub(crate) async fn trash_snapshot(
         &self,
         id: RequestId,
         r: mds::DeleteSnapshotRequest,
-    ) -> Result<mds::Discarded> {
+    ) -> Result<mds::Trashed> {
         let path = names::path("path", &r.path)?;
         let name = names::snapshot(&r.name)?;
         self.lead().await?;
         let Some(until_unix_ms) = self.trash_until(&path)? else {
-            return self.delete_snapshot(id, r).await.map(|_| mds::Discarded::default());
+            return self.delete_snapshot(id, r).await.map(|_| mds::Trashed::default());
         };
         self.check_trash()?;
-        let _turn = self.ops.wait(self.volume_at(&path)?).await;
-        let command = TrashCommand::DiscardSnapshot { path, name, until_unix_ms };
+        let _op_guard = self.ops.wait(self.volume_at(&path)?).await;
+        let command = TrashCommand::TrashSnapshot { path, name, until_unix_ms };
         self.propose_once(id, Command::Trash(command)).await?;
-        Ok(mds::Discarded { until_unix_ms })
+        Ok(mds::Trashed { until_unix_ms })
     }
 
     pub(crate) async fn list_trash(&self) -> Result<mds::TrashList> {
@@ -285,7 +285,7 @@ impl Core {
         if !self.trash.is_due() {
             return Ok(());
         }
-        self.trash.rest(LOOK);
+        self.trash.rest(POLL_INTERVAL);
         let all = self.read(everything)?;
         self.trash.observe(all.iter().map(|&(deleted, until, _)| (deleted, until)));
         let (due, early): (Vec<_>, Vec<_>) = all

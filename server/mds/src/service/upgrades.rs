@@ -85,7 +85,7 @@ impl Core {
         &self,
         r: mds::UpgradeClusterRequest,
     ) -> Result<mds::ClusterVersions> {
-        self.lead_at_any_age().await?;
+        self.lead_even_if_outdated().await?;
         let daemons = self.daemon_versions()?;
         if r.finalize && self.level()? < FEATURE_LEVEL {
             if let Some(objection) = objection(&daemons, r.without_silent) {
@@ -105,11 +105,11 @@ impl Core {
     /// The processes that have volumes attached for writing and are connected.
     fn client_versions(&self) -> Result<Vec<mds::ClientVersion>> {
         let mut clients = BTreeMap::new();
-        for volume in self.hub.watched() {
+        for volume in self.clients.watched() {
             let row = self.row::<VolumeRow>(&volume)?;
             let Some(attach) = row.and_then(|row| row.attached) else { continue };
             let client = attach.description;
-            let build = self.hub.build(volume);
+            let build = self.clients.build(volume);
             let new = mds::ClientVersion { client: client.clone(), build, volumes: 0 };
             clients.entry(client).or_insert(new).volumes += 1;
         }

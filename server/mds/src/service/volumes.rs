@@ -99,7 +99,7 @@ impl Core {
         let owner = names::owner(&r.owner)?;
         let command = Command::Taking(TakingCommand::Delete { path, owner });
         if let CommandOutcome::Volume(info) = self.propose_once(id, command).await? {
-            self.hub.ended(info.id, info.epoch);
+            self.clients.ended(info.id, info.epoch);
         }
         Ok(mds::Empty {})
     }
@@ -130,14 +130,14 @@ impl Core {
     }
 
     pub(crate) async fn stat_volume(&self, r: mds::StatVolumeRequest) -> Result<mds::Volume> {
-        self.look_at(&VolumeSelector::Path(names::path("path", &r.path)?)).await
+        self.describe(&VolumeSelector::Path(names::path("path", &r.path)?)).await
     }
 
     pub(crate) async fn find_volume(&self, r: mds::FindVolumeRequest) -> Result<mds::Volume> {
-        self.look_at(&VolumeSelector::Number(VolumeId(names::id("volume", r.volume)?))).await
+        self.describe(&VolumeSelector::Number(VolumeId(names::id("volume", r.volume)?))).await
     }
 
-    async fn look_at(&self, which: &VolumeSelector) -> Result<mds::Volume> {
+    async fn describe(&self, which: &VolumeSelector) -> Result<mds::Volume> {
         self.lead().await?;
         let (layer, volume) = self.read(|tx| {
             let (id, row) = which.find(tx)?;
@@ -183,7 +183,7 @@ impl Core {
     /// Changes a volume and sends the new state to its client.
     async fn change_and_tell(&self, id: RequestId, command: Command) -> Result<mds::Volume> {
         let info = self.change_volume(id, command).await?;
-        self.hub.refresh(info.id, || self.current(info.id));
+        self.clients.refresh(info.id, || self.current(info.id));
         self.described(info)
     }
 }

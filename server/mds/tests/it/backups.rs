@@ -1,4 +1,5 @@
-//! Volumes that stand on backups, over gRPC: who may attach, what the grant says, and that it ends.
+//! Volumes that have backing backups, over gRPC: who may attach, what the grant says, and that it
+//! ends.
 
 use crate::cluster;
 use cluster::{Client, Cluster, Fleet, GIB, attach, create, poll, refused, snapshot_of, watch};
@@ -118,7 +119,7 @@ async fn who_cannot_read_backups_is_refused_until_the_layer_is_complete() {
 }
 
 /// Whether the next event of a stream says that what is attached is complete.
-async fn told_complete(stream: &mut tonic::Streaming<m::AttachEvent>) -> bool {
+async fn next_is_complete(stream: &mut tonic::Streaming<m::AttachEvent>) -> bool {
     let message =
         tokio::time::timeout(cluster::DEADLINE, stream.message()).await.expect("an event in time");
     match message.expect("a stream").and_then(|e| e.event) {
@@ -128,7 +129,7 @@ async fn told_complete(stream: &mut tonic::Streaming<m::AttachEvent>) -> bool {
 }
 
 #[tokio::test]
-async fn clients_that_stand_on_the_layer_hear_that_it_is_complete() {
+async fn clients_that_depend_on_the_layer_hear_that_it_is_complete() {
     let (_cluster, _fleet, mut c) = started().await;
     let made = [("a", parent()), ("b", m::BackupParent { backup: 8, ..parent() })];
     for (path, backup) in made {
@@ -145,23 +146,23 @@ async fn clients_that_stand_on_the_layer_hear_that_it_is_complete() {
     for (path, client) in [("a", 1), ("b", 2), ("c", 3)] {
         let grant = c.attach_volume(reader(path, client)).await.expect("attach").into_inner();
         let mut stream = c.watch_attach(watch(&grant, client)).await.expect("watch").into_inner();
-        assert!(!told_complete(&mut stream).await, "{path}");
+        assert!(!next_is_complete(&mut stream).await, "{path}");
         streams.push(stream);
     }
     let layer = backup_of(&mut c, "a").await.expect("a backup").layer;
     c.complete_backup_parent(m::CompleteBackupParentRequest { layer }).await.expect("complete");
     assert!(
-        told_complete(&mut streams[0]).await && told_complete(&mut streams[2]).await,
+        next_is_complete(&mut streams[0]).await && next_is_complete(&mut streams[2]).await,
         "the volume and its clone"
     );
     c.extend_volume(m::ExtendVolumeRequest { path: "b".into(), size_bytes: 5 * GIB })
         .await
         .expect("extend");
-    assert!(!told_complete(&mut streams[1]).await, "another backup");
+    assert!(!next_is_complete(&mut streams[1]).await, "another backup");
 }
 
 #[tokio::test]
-async fn no_volume_stands_on_a_backup_while_a_chunkserver_would_skip_its_entries() {
+async fn no_volume_is_backed_by_a_backup_while_a_chunkserver_would_skip_its_entries() {
     let (_cluster, fleet, mut c) = started().await;
     let request =
         m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };

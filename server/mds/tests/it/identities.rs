@@ -9,8 +9,8 @@ use ogee_proto::mds as m;
 #[derive(Clone)]
 struct Process {
     claim: m::RegisterChunkserverRequest,
-    /// What its disk has promised by now.
-    promised: u64,
+    /// Its disk's high-water mark by now.
+    high_water_mark: u64,
     failed: Vec<m::FailedReplica>,
     held: Vec<(u32, u64)>,
 }
@@ -23,7 +23,7 @@ impl Process {
         let reply = c.register_chunkserver(new.clone()).await.expect("an answer").into_inner();
         assert!(reply.id > 0, "{reply:?}");
         let claim = m::RegisterChunkserverRequest { id: reply.id, cluster: reply.cluster, ..new };
-        Self { claim, promised: 0, failed: vec![], held: vec![] }
+        Self { claim, high_water_mark: 0, failed: vec![], held: vec![] }
     }
 
     /// Another start with the same disk, or with a copy of it.
@@ -32,7 +32,7 @@ impl Process {
         let claim = m::RegisterChunkserverRequest {
             incarnation,
             addr,
-            promised: self.promised,
+            high_water_mark: self.high_water_mark,
             ..self.claim.clone()
         };
         Self { claim, ..self.clone() }
@@ -63,7 +63,7 @@ impl Process {
             failed: self.failed.clone(),
             protocol: PROTOCOL_MAX.into(),
             incarnation: self.claim.incarnation,
-            promised: self.promised,
+            high_water_mark: self.high_water_mark,
             ..Default::default()
         };
         let reply = c.heartbeat(request).await.expect("an answer").into_inner();
@@ -132,7 +132,7 @@ async fn an_original_that_comes_after_its_copy_is_the_newcomer() {
         async move { Some(copy.register(&mut c).await).filter(|reply| !reply.wait) }
     });
     let granted = granted.await;
-    assert_eq!((granted.id, granted.promised), (original.claim.id, 0), "{granted:?}");
+    assert_eq!((granted.id, granted.high_water_mark), (original.claim.id, 0), "{granted:?}");
     assert_eq!(addr_of(&mut c, original.claim.id).await, ELSEWHERE);
     let refused = poll("the original to be refused", || {
         let mut copy = copy.clone();
@@ -178,9 +178,9 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
     let mut cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
     let mut process = Process::first(&mut c, 1).await;
-    process.promised = 500;
+    process.high_water_mark = 500;
     process.beat(&mut c).await;
-    let older = Process { promised: 400, ..process.clone() }.again(7, None);
+    let older = Process { high_water_mark: 400, ..process.clone() }.again(7, None);
     let known = async |process: &Process, c: &Client| {
         poll("an answer", || {
             let process = process.clone();
@@ -189,17 +189,17 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
         })
         .await
     };
-    assert_eq!(known(&older, &c).await.promised, 500);
-    assert_eq!(known(&older, &c).await.promised, 500, "the first answer may have been lost");
+    assert_eq!(known(&older, &c).await.high_water_mark, 500);
+    assert_eq!(known(&older, &c).await.high_water_mark, 500, "the first answer may have been lost");
     assert_eq!(
-        known(&older.again(8, None), &c).await.promised,
+        known(&older.again(8, None), &c).await.high_water_mark,
         500,
         "it may have crashed before it took note"
     );
     // It goes on above that, and falls silent: then the log has the number.
-    let mut process = Process { promised: 1000, ..older }.again(9, None);
-    assert_eq!(known(&process, &c).await.promised, 0);
-    process.promised = 1100;
+    let mut process = Process { high_water_mark: 1000, ..older }.again(9, None);
+    assert_eq!(known(&process, &c).await.high_water_mark, 0);
+    process.high_water_mark = 1100;
     process.beat(&mut c).await;
     let applied = async |mut c: Client| {
         c.cluster_status(m::Empty {}).await.expect("status").into_inner().applied
@@ -214,9 +214,9 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
     cluster.restart(0);
     cluster.leader().await;
     let c = client(cluster.addr(0));
-    let older = Process { promised: 1099, ..process.clone() }.again(10, None);
-    assert_eq!(known(&older, &c).await.promised, 1100);
-    assert_eq!(known(&process.again(11, None), &c).await.promised, 0);
+    let older = Process { high_water_mark: 1099, ..process.clone() }.again(10, None);
+    assert_eq!(known(&older, &c).await.high_water_mark, 1100);
+    assert_eq!(known(&process.again(11, None), &c).await.high_water_mark, 0);
 }
 
 #[tokio::test]
@@ -264,7 +264,7 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
         .await
         .expect("pool");
     for process in &mut all {
-        process.promised = 500;
+        process.high_water_mark = 500;
         process.beat(&mut c).await;
         process.beat(&mut c).await;
         assert_eq!(process.held.len(), 1);
@@ -272,7 +272,7 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
     let accepts = async |older: &Process, others: &[Process]| {
         let mut older = older.again(older.claim.incarnation + 1, None);
         older.claim.accept_older = true;
-        older.claim.promised = 400;
+        older.claim.high_water_mark = 400;
         poll("an answer", || {
             let older = older.clone();
             let mut others = others.to_vec();
@@ -288,10 +288,14 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
     };
     let copyset = all[0].held[0].0;
     let reply = accepts(&all[0], &all[1..]).await;
-    assert_eq!((reply.promised, &reply.accepted[..]), (500, &[][..]), "the others can rebuild it");
-    let aside =
+    assert_eq!(
+        (reply.high_water_mark, &reply.accepted[..]),
+        (500, &[][..]),
+        "the others can rebuild it"
+    );
+    let quarantined =
         |p: &Process| m::FailedReplica { copyset, replica: p.held[0].1, why: "older".into() };
-    all[1].failed = vec![aside(&all[1])];
+    all[1].failed = vec![quarantined(&all[1])];
     let first = all[0].again(all[0].claim.incarnation + 1, None);
     let reply = accepts(&first, &all[1..]).await;
     assert_eq!(reply.accepted, [copyset], "one of three is no majority");
@@ -309,7 +313,7 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
     let pool = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 1 };
     c.create_pool(pool).await.expect("pool");
     for process in &mut all {
-        process.promised = 500;
+        process.high_water_mark = 500;
         process.beat(&mut c).await;
         process.beat(&mut c).await;
     }
@@ -328,7 +332,7 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
 
     let mut older = all[1].again(all[1].claim.incarnation + 1, None);
     older.claim.accept_older = true;
-    older.claim.promised = 400;
+    older.claim.high_water_mark = 400;
     let reply = poll("an answer", || {
         let mut first = all[0].clone();
         let older = older.clone();

@@ -17,7 +17,8 @@ async fn listed(cluster: &Cluster) -> Option<m::MdsNodeList> {
     c.list_mds_nodes(m::Empty {}).await.ok().map(tonic::Response::into_inner)
 }
 
-/// Waits until so many nodes vote and so many stand by, all of them up, and no change is under way.
+/// Waits until so many nodes vote and so many stand by, all of them up, and no change is in
+/// progress.
 async fn until(cluster: &Cluster, voters: usize, standbys: usize) -> m::MdsNodeList {
     poll(&format!("{voters} voters and {standbys} standbys"), || async {
         let list = listed(cluster).await?;
@@ -265,7 +266,7 @@ async fn all_nodes_are_replaced_one_after_the_other_while_volumes_are_made() {
     assert_eq!(load.nodes.lock().expect("lock").iter().copied().collect::<BTreeSet<_>>(), now);
     for server in &fleet.servers {
         poll("the chunkservers to know the new nodes", || async {
-            let told = server.told_mds.lock().expect("lock").clone();
+            let told = server.known_mds.lock().expect("lock").clone();
             (told.into_iter().collect::<BTreeSet<_>>() == now).then_some(())
         })
         .await;

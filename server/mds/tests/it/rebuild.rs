@@ -180,9 +180,9 @@ impl Play {
         c: &mut Client,
         done: impl AsyncFn(&Self, &mut Client) -> bool,
     ) {
-        let patience = clock::now() + DEADLINE;
+        let deadline = clock::now() + DEADLINE;
         while !done(self, c).await {
-            assert!(clock::now() < patience, "waited in vain for {what}");
+            assert!(clock::now() < deadline, "waited in vain for {what}");
             self.round(c).await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -208,9 +208,9 @@ async fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
     let others: Vec<u32> = play.players.iter().map(|p| p.id).filter(|id| *id != victim).collect();
     assert_eq!(play.check_stop(&mut c, &[]).await, (8, false), "nobody has been up for long");
     assert_eq!(play.check_stop(&mut c, &others).await, (8, true), "no reason to say yes");
-    let patience = clock::now() + DEADLINE;
+    let deadline = clock::now() + DEADLINE;
     while play.check_stop(&mut c, &[victim]).await != (0, false) {
-        assert!(clock::now() < patience, "waited in vain for everybody to be up for a while");
+        assert!(clock::now() < deadline, "waited in vain for everybody to be up for a while");
     }
     assert_eq!(play.check_stop(&mut c, &others[..2]).await, (0, true), "two of four");
     let old: BTreeSet<(u32, u64)> = play.players[1].held.iter().map(|(c, r)| (*c, *r)).collect();

@@ -49,7 +49,7 @@ async fn a_golden_image_is_cloned_rolled_back_and_removed() {
     c.detach_volume(detach).await.expect("detach");
     let snapshot =
         c.create_snapshot(snapshot_of("images/golden", "v1")).await.expect("snapshot").into_inner();
-    assert_eq!((snapshot.ready, &snapshot.hold[..], snapshot.seq), (true, "detached", 1));
+    assert_eq!((snapshot.ready, &snapshot.consistency[..], snapshot.seq), (true, "detached", 1));
 
     let clone = c
         .clone_volume(clone_of("images/golden", "v1", "vms/web"))
@@ -171,7 +171,7 @@ async fn every_leader_hears_of_a_replica_on_a_full_disk() {
     let told = |n: usize| {
         let servers = &fleet.servers;
         move || async move {
-            servers.iter().all(|s| s.told_full.lock().expect("lock").len() == n).then_some(())
+            servers.iter().all(|s| s.known_full.lock().expect("lock").len() == n).then_some(())
         }
     };
     for (full, copysets) in [(true, 4), (false, 0)] {
@@ -356,7 +356,7 @@ async fn a_wrong_directory_is_refused() {
 }
 
 #[tokio::test]
-async fn a_stranger_at_the_door_does_no_harm() {
+async fn a_stranger_at_the_port_does_no_harm() {
     use std::io::{Read as _, Write as _};
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;

@@ -2,7 +2,7 @@
 //! client.
 
 use crate::cluster::{attach, create, refused, snapshot_of, watch};
-use crate::holds::{next, started};
+use crate::quiesce::{next, started};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds as m;
 use ogee_proto::mds::attach_event::Event;
@@ -17,14 +17,16 @@ async fn a_client_hears_of_a_deletion_that_takes_its_volume_and_of_no_refused_on
     let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
     let mut stream = c.watch_attach(watch(&grant, 1)).await.expect("watch").into_inner();
     next(&mut stream).await;
-    let hold = tokio::spawn({
+    let quiesce = tokio::spawn({
         let mut c = c.clone();
         async move { c.create_snapshot(snapshot_of("a", "s")).await }
     });
-    let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("a hold") };
+    let Some(Event::Quiesce(token)) = next(&mut stream).await else { panic!("a quiesce") };
     let volume = grant.volume.as_ref().expect("a volume").id;
-    c.ack_hold(m::AckHoldRequest { volume, epoch: grant.epoch, token }).await.expect("held");
-    hold.await.expect("a task").expect("snapshot");
+    c.ack_quiesce(m::AckQuiesceRequest { volume, epoch: grant.epoch, token })
+        .await
+        .expect("quiesced");
+    quiesce.await.expect("a task").expect("snapshot");
     assert!(matches!(next(&mut stream).await, Some(Event::State(_))));
 
     assert_eq!(refused(c.take_and_delete_volume(delete("")).await).0, MdsErrorKind::InUse);

@@ -104,7 +104,7 @@ pub(super) async fn delete_snapshot(
 ) -> Result<StatusCode, Problem> {
     let path = volume_path("volume", &volume)?;
     name("snapshot", &snapshot)?;
-    let gone = api.mds.discard_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
+    let gone = api.mds.trash_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
     gone.doing("delete the snapshot")?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -109,7 +109,7 @@ codes! {
     DeleteUnfinished = -12, "an unfinished snapshot cannot be deleted";
     CancelFinished = -14, "a finished snapshot cannot be cancelled";
     InvalidSnapshot = -15, "the snapshot cannot be used for this";
-    InUse = -16, "clones stand on the snapshot";
+    InUse = -16, "clones depend on the snapshot";
     CleanUnfinished = -17, "the task has not come to its end";
     SnapshotLimit = -18, "the volume has as many snapshots as it may";
     FileExists = -19, "the destination exists";

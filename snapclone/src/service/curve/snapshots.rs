@@ -98,7 +98,7 @@ impl Curve {
 
     async fn remove(&self, snapshot: m::Snapshot) -> Reply {
         let request = m::DeleteSnapshotRequest { path: snapshot.volume_path, name: snapshot.name };
-        match self.mds.discard_snapshot(request).await {
+        match self.mds.trash_snapshot(request).await {
             Err(e) if e.kind != MdsErrorKind::NotFound => Err(Code::of("delete a snapshot", &e)),
             _ => Ok(json!({})),
         }

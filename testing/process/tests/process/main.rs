@@ -7,7 +7,7 @@ mod clone_cost;
 mod crash;
 mod failed_disk;
 mod flatten;
-mod group_cut;
+mod group_snapshots;
 mod identities;
 mod lost_disk;
 mod mds_killed;

@@ -47,10 +47,10 @@ pub(crate) fn wait_for_copies(cluster: &Cluster) -> Result<()> {
     let newest = std::fs::read(&backup)?;
     let kept = metadata(cluster)?.join("../../cs-1/data/metadata-copy");
     // Behind magic and cluster: lead, tag and version, and so how new it is.
-    let mark = 24..56;
+    let version = 24..56;
     wait::for_value("a copy of the metadata on a chunkserver", || {
         let copy = std::fs::read(&kept).unwrap_or_default();
-        Ok((copy.get(mark.clone()) == newest.get(mark.clone())).then_some(()))
+        Ok((copy.get(version.clone()) == newest.get(version.clone())).then_some(()))
     })
 }
 
@@ -224,11 +224,11 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     recover(&cluster, 1 + u64::from(2 * PAIRS))?;
     ensure!(contents(&sdk, &names).await? == before, "contents have changed");
     cluster.revive()?;
-    // The guest's client holds its writes for an exact snapshot, as before.
+    // The guest's client quiesces for an exact snapshot, as before.
     wait::for_value("an exact snapshot of the guest", || {
         let done = cluster.json(&["snapshot", "create", "guest@after", "--json"])?;
         cluster.ok(&["snapshot", "rm", "guest@after", "--now"])?;
-        Ok((done["hold"] == "held").then_some(()))
+        Ok((done["consistency"] == "quiesced").then_some(()))
     })?;
     running.finish().await?;
     load.verify(&volume).await?;

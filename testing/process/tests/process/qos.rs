@@ -143,15 +143,15 @@ impl Writers {
     }
 }
 
-/// A snapshot under limits: the hold is acknowledged while writes wait, and the snapshot has what
-/// was acknowledged before.
+/// A snapshot under limits: the quiesce is acknowledged while writes wait, and the snapshot has
+/// what was acknowledged before.
 async fn snapshot_of(cluster: &Cluster, writers: &Writers, name: &str) -> Result<String> {
     let before = writers.acknowledged();
     let made = cluster.json(&["snapshot", "create", name, "--json"])?;
     let after = writers.acknowledged();
-    let hold = made["hold"].as_str().context("hold")?.to_owned();
+    let consistency = made["consistency"].as_str().context("consistency")?.to_owned();
     if made["ready"] != true {
-        return Ok(hold);
+        return Ok(consistency);
     }
     let snapshot = open(cluster, name, OpenMode::ReadOnly).await?;
     for (lane, (before, after)) in (0..).zip(before.iter().zip(after)) {
@@ -163,7 +163,7 @@ async fn snapshot_of(cluster: &Cluster, writers: &Writers, name: &str) -> Result
             "lane {lane}: {found} in the snapshot, {before} before, {after} after"
         );
     }
-    Ok(hold)
+    Ok(consistency)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -181,14 +181,14 @@ async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
     ensure!(shown["limits"] == json!({"write_iops": {"rate": 40}}), "{shown}");
     writers.stay_below(iops(40), 40, Duration::from_secs(4)).await?;
     ensure!(volume.stats().throttled > 0, "writes waited for the limit");
-    let mut hold = String::new();
+    let mut consistency = String::new();
     for attempt in 1..=10 {
-        hold = snapshot_of(&cluster, &writers, &format!("disk@s{attempt}")).await?;
-        if hold == "held" {
+        consistency = snapshot_of(&cluster, &writers, &format!("disk@s{attempt}")).await?;
+        if consistency == "quiesced" {
             break;
         }
     }
-    ensure!(hold == "held", "ten snapshots, and the client never held its writes in time");
+    ensure!(consistency == "quiesced", "ten snapshots, and the client never quiesced in time");
     set(&["--write-iops", "10000", "--write-mib", "1:2:1"])?;
     let bytes = RateLimit { rate: 1 << 20, burst: 2 << 20, burst_seconds: 1 };
     writers

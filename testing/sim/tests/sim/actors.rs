@@ -56,7 +56,7 @@ struct Actor {
     recorder: Recorder,
     rng: StdRng,
     script: Arc<Script>,
-    /// Snapshots that are ready: name and cut.
+    /// Snapshots that are ready: name and operation id.
     snaps: Vec<(String, u64)>,
 }
 
@@ -252,12 +252,12 @@ impl Actor {
         if self.script.until(|scene| scene == Scene::Run).await? == Scene::Over {
             return Ok(());
         }
-        if let Some((name, cut)) = self.take().await? {
-            self.look(&name, cut).await?;
-            self.snaps.push((name.clone(), cut));
+        if let Some((name, snapshot_op)) = self.take().await? {
+            self.look(&name, snapshot_op).await?;
+            self.snaps.push((name.clone(), snapshot_op));
             self.script.advance(Scene::Run, Scene::Shown);
             self.script.until(|scene| !matches!(scene, Scene::Run | Scene::Shown)).await?;
-            self.look(&name, cut).await?;
+            self.look(&name, snapshot_op).await?;
         }
         self.script.set(Scene::Rest);
         Ok(())
@@ -266,7 +266,7 @@ impl Actor {
     async fn take(&mut self) -> Result<Option<(String, u64)>> {
         let Some(live) = self.open(OpenMode::ReadOnly).await? else { return Ok(None) };
         let name = format!("race-{}", self.rng.random::<u32>());
-        let cut = self.recorder.invoke(Action::Cut, live.target, 0, (0, 0))?;
+        let snapshot_op = self.recorder.invoke(Action::Snapshot, live.target, 0, (0, 0))?;
         let request = m::CreateSnapshotRequest { path: VOLUME.into(), name: name.clone() };
         let Ok(taken) = self.cluster.mds().create_snapshot(request).await else { return Ok(None) };
         let patience = clock::now() + READY_LIMIT;
@@ -283,12 +283,12 @@ impl Actor {
                 .await;
             ready = list.is_ok_and(|l| l.snapshots.iter().any(|s| s.name == name && s.ready));
         }
-        self.recorder.complete(cut, Outcome::Ok(vec![]))?;
-        Ok(Some((name, cut)))
+        self.recorder.complete(snapshot_op, Outcome::Ok(vec![]))?;
+        Ok(Some((name, snapshot_op)))
     }
 
     /// Reads a snapshot, if that works now.
-    async fn look(&self, name: &str, cut: u64) -> Result<bool> {
+    async fn look(&self, name: &str, snapshot_op: u64) -> Result<bool> {
         let name = VolumeRef::parse(&format!("{VOLUME}@{name}")).context("the snapshot's name")?;
         let Ok(device) = Volume::open(&self.cluster, &name, OpenMode::ReadOnly).await else {
             return Ok(false);
@@ -296,7 +296,7 @@ impl Actor {
         let disk = Recorded {
             device,
             recorder: self.recorder.clone(),
-            target: Target::Cut(cut),
+            target: Target::Snapshot(snapshot_op),
             epoch: 0,
         };
         match disk.read(0, HOT).await? {
@@ -310,8 +310,8 @@ impl Actor {
         let disk = self.open_at_last(OpenMode::ReadOnly).await?;
         disk.read(0, HOT).await?.context("read the actors' volume")?;
         let patience = clock::now() + LIMIT;
-        for (name, cut) in &self.snaps {
-            while !self.look(name, *cut).await? {
+        for (name, snapshot_op) in &self.snaps {
+            while !self.look(name, *snapshot_op).await? {
                 ensure!(clock::now() < patience, "{VOLUME}@{name} cannot be read within {LIMIT:?}");
                 tokio::time::sleep(RETRY).await;
             }

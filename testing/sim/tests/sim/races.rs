@@ -4,7 +4,7 @@
 //! | race | what the director does | what it is for |
 //! | --- | --- | --- |
 //! | old leader | the chunkserver that serves a reader is cut off from everybody else, and the reader from all other servers; meanwhile another client attaches and writes through a new leader | leases, fences of readers that hear of no takeover |
-//! | slow writes | all that a writer sends to chunkservers is under way for long, then a snapshot is taken and read, then the writes arrive, then it is read again | holds, seals |
+//! | slow writes | all that a writer sends to chunkservers is under way for long, then a snapshot is taken and read, then the writes arrive, then it is read again | quiesces, seals |
 //!
 //! Those who read, write and take snapshots are the two actors (`actors.rs`), with a volume of
 //! their own. They and the director agree on the scene:
@@ -221,7 +221,7 @@ impl Races {
             }
             Phase::Piles { until } if now >= until => {
                 self.script.advance(Scene::Warm, Scene::Run);
-                // A hold that waits for these writes ends well when they come within its 2 s;
+                // A quiesce that waits for these writes ends well when they come within its 2 s;
                 // sometimes it is to end otherwise.
                 let longest = if rng.random_bool(0.7) {
                     rng.random_range(900..1_400)

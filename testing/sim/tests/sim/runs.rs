@@ -29,7 +29,7 @@ const BUGS: [(&str, InjectedBug, Profile); 10] = [
     ("ignore-lease", InjectedBug::IgnoreLease, Profile::Faults),
     ("stale-vote", InjectedBug::StaleVote, Profile::Faults),
     ("unflushed-copy", InjectedBug::UnflushedCopy, Profile::Faults),
-    ("early-hold", InjectedBug::EarlyHold, Profile::Faults),
+    ("early-quiesce-ack", InjectedBug::EarlyQuiesceAck, Profile::Faults),
     ("ignore-newer-metadata", InjectedBug::IgnoreNewerMetadata, Profile::Disasters),
     ("empty-voter", InjectedBug::EmptyVoter, Profile::Disasters),
     ("cloned-identity", InjectedBug::ClonedIdentity, Profile::Disasters),
@@ -135,8 +135,8 @@ fn one(seed: u64, (profile, bug): (Profile, Option<InjectedBug>)) -> Result<()> 
     match result {
         Ok(shown) => {
             println!(
-                "trace {:016x} operations {} cuts {} ms {} faults {:?}",
-                shown.trace, shown.operations, shown.cuts, shown.steps, shown.faults
+                "trace {:016x} operations {} snapshots {} ms {} faults {:?}",
+                shown.trace, shown.operations, shown.snapshots, shown.steps, shown.faults
             );
             Ok(())
         }

@@ -40,7 +40,7 @@ pub(crate) struct Shown {
     /// Operations checked.
     pub(crate) operations: usize,
     /// Snapshots checked.
-    pub(crate) cuts: usize,
+    pub(crate) snapshots: usize,
     /// Faults by kind.
     pub(crate) faults: BTreeMap<&'static str, u32>,
     /// Simulated milliseconds.
@@ -463,7 +463,7 @@ pub(crate) fn run(
     Ok(Shown {
         trace: world.hosts.net.trace(),
         operations: checked.operations,
-        cuts: checked.cuts,
+        snapshots: checked.snapshots,
         faults,
         steps,
     })

@@ -211,7 +211,7 @@ impl Operator {
         }
     }
 
-    /// Snapshots one volume, or two as one cut.
+    /// Snapshots one volume, or two at one consistency point.
     async fn snapshot(&mut self) -> Result<()> {
         let first = self.volume();
         let second = self.volume();

@@ -74,7 +74,7 @@ pub struct Layer {
     pub old_chain: Vec<(u64, u64)>,
     pub gone: bool,
     pub opened: bool,
-    /// It stands on a backup.
+    /// It has a backing backup.
     pub lazy: bool,
     /// Snapshots that are still needed.
     pub needed: BTreeSet<u64>,
@@ -109,14 +109,14 @@ impl Default for World {
 }
 
 impl World {
-    /// A world in which the first two layers stand on a backup, and so do their children.
+    /// A world in which the first two layers have a backing backup, and so do their children.
     pub fn lazy() -> Self {
         let mut world = Self::default();
         world.layers.values_mut().for_each(|layer| layer.lazy = true);
         world
     }
 
-    /// The layer at the bottom of an ancestry, if that stands on a backup.
+    /// The layer at the bottom of an ancestry, if that has a backing backup.
     pub fn lazy_bottom(&self, id: u64) -> Option<u64> {
         let bottom = self.layers[&id].chain.last().map_or(id, |(layer, _)| *layer);
         self.layers[&bottom].lazy.then_some(bottom)
@@ -171,7 +171,7 @@ impl World {
         }
     }
 
-    /// Whether a page was ever written or zeroed in a layer or in what it stood on.
+    /// Whether a page was ever written or zeroed in a layer or in what it depended on.
     pub fn ever_touched(&self, layer: u64, chunk: u32, page: u32) -> bool {
         let l = &self.layers[&layer];
         let mut parents = l.chain.iter().chain(&l.old_chain).map(|(parent, _)| *parent);
@@ -467,7 +467,7 @@ impl World {
             layer.images.entry(chunk).or_default().insert(0, image);
         }
         layer.old_chain = std::mem::take(&mut layer.chain);
-        // Its children see it as before and stand on nothing below it.
+        // Its children see it as before and depend on nothing below it.
         for child in self.layers.values_mut() {
             if let Some(at) = child.chain.iter().position(|(l, _)| *l == id) {
                 if child.old_chain.is_empty() {

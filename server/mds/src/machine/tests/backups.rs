@@ -1,8 +1,8 @@
-//! Volumes that stand on backups: what inherits it, what is refused meanwhile, and where their
+//! Volumes that have backing backups: what inherits it, what is refused meanwhile, and where their
 //! segments lie.
 
 use super::super::command::{Command, CommandOutcome, Grant};
-use super::super::row::{BackupRow, Hold, VolumeOptionsRow};
+use super::super::row::{BackupRow, Consistency, VolumeOptionsRow};
 use super::super::{attach, backups, layers};
 use super::{Bench, GIB, volume};
 use crate::refusal::CommandRefusal;
@@ -62,12 +62,12 @@ fn flatten(b: &mut Bench, path: &str) -> Result<CommandOutcome, CommandRefusal> 
 }
 
 #[test]
-fn every_segment_of_the_backup_is_placed_for_all_that_will_stand_on_it() {
+fn every_segment_of_the_backup_is_placed_for_all_that_will_depend_on_it() {
     let mut b = Bench::with_pool(3);
     let layer = lazy(&mut b, "a");
     let all = [(0, CopysetId(1)), (1, CopysetId(2)), (2, CopysetId(1))];
     assert_eq!(placed(&b, "a"), all);
-    let snapshot = b.snapshot("a", None, Hold::Detached).expect("snapshot");
+    let snapshot = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
     assert_eq!(placed(&b, "c"), all);
     // The client of a child is told the same copysets, also for what nobody has written.
@@ -87,10 +87,10 @@ fn every_segment_of_the_backup_is_placed_for_all_that_will_stand_on_it() {
 }
 
 #[test]
-fn what_stands_on_the_layer_stands_on_the_backup_until_it_is_complete() {
+fn what_depends_on_the_layer_depends_on_the_backup_until_it_is_complete() {
     let mut b = Bench::with_pool(2);
     let layer = lazy(&mut b, "a");
-    let first = b.snapshot("a", Some("s"), Hold::Detached).expect("snapshot");
+    let first = b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&first, "c").expect("clone");
     b.rollback("a", "s").expect("rollback");
     b.create("plain", GIB).expect("create");
@@ -126,7 +126,7 @@ fn the_row_goes_with_the_layer() {
     let mut b = Bench::with_pool(1);
     let placements = vec![vec![CopysetId(1); 64]];
     volume(lazy_with(&mut b, "a", backup(GIB), placements)).expect("create");
-    let snapshot = b.snapshot("a", None, Hold::Detached).expect("snapshot");
+    let snapshot = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
     b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
         .expect("rename");
@@ -165,7 +165,7 @@ fn nonsense_is_refused_and_leaves_nothing() {
     ));
 }
 
-/// What an attach of a volume would be told to stand on, by the very command.
+/// What an attach of a volume would be told about its backup, by the very command.
 fn granted(b: &mut Bench, path: &str) -> Grant {
     let takes_over = b.row(path).1.attached.map(|a| a.epoch);
     let attach = Command::AttachVolume {
@@ -184,7 +184,7 @@ fn granted(b: &mut Bench, path: &str) -> Grant {
 fn a_grant_has_ancestry_and_backup_of_one_state() {
     let mut b = Bench::with_pool(2);
     let layer = lazy(&mut b, "a");
-    let first = b.snapshot("a", Some("s"), Hold::Detached).expect("snapshot");
+    let first = b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&first, "c").expect("clone");
     b.create("plain", GIB).expect("create");
     let on = Some((layer, backup(2 * GIB + 4096)));

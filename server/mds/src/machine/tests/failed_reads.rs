@@ -64,10 +64,10 @@ fn no_deletion_goes_on_after_a_failed_read() {
     bench.create("team/db", GIB).expect("create");
     let path = || "team/db".to_owned();
     let owner = String::new;
-    let discard =
-        TrashCommand::DiscardVolume { path: path(), owner: owner(), takes: true, until_unix_ms: 9 };
+    let to_trash =
+        TrashCommand::TrashVolume { path: path(), owner: owner(), takes: true, until_unix_ms: 9 };
     for command in [
-        Command::Trash(discard),
+        Command::Trash(to_trash),
         Command::Taking(TakingCommand::Delete { path: path(), owner: owner() }),
         Command::DeleteVolume { path: path(), owner: owner() },
     ] {

@@ -131,7 +131,7 @@ fn snapshot_row() -> SnapshotRow {
         segments: 1,
         created_unix_ms: 5,
         state: SnapshotState::Sealing(6),
-        hold: Hold::Bypassed,
+        consistency: Consistency::Bypassed,
         hidden: false,
         clones: 1,
         rollbacks: 2,
@@ -193,13 +193,14 @@ fn other_rows(l: &mut Lines) {
     l.row(&(ChunkserverId(1), CopysetId(1)), &HostedRow);
     l.row(&[7; 16], &RequestRow { reply: encode_answer(&Ok(CommandOutcome::Done)) });
     l.row(&12, &RequestOrderRow([7; 16]));
-    let member = |n, hold, sealing| GroupMember {
+    let member = |n, consistency, sealing| GroupMember {
         snapshot: VolumeSnapshotId(n),
-        hold,
+        consistency,
         epoch: AttachEpoch(3),
         sealing,
     };
-    let members = vec![member(8, Hold::Held, None), member(9, Hold::Bypassed, Some(6))];
+    let members =
+        vec![member(8, Consistency::Quiesced, None), member(9, Consistency::Bypassed, Some(6))];
     l.row(&SnapshotGroupId(2), &SnapshotGroupRow { members });
     l.row(&VolumeSnapshotId(8), &GroupedRow(SnapshotGroupId(2)));
     let removed = ReplicaId(2);
@@ -215,8 +216,8 @@ fn other_rows(l: &mut Lines) {
     service_task_rows(l);
     l.row(&LayerId(9), &backup_row());
     l.row(&4, &node_row());
-    l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, promised: 300 });
-    age_rows(l);
+    l.row(&ChunkserverId(1), &IdentityRow { incarnation: 77, high_water_mark: 300 });
+    version_rows(l);
     l.row(&(), &RebalancePausedRow { since_unix_ms: 1000 });
     l.row(&(), &RebalanceLimitRow(1000));
     l.row(&VolumeId(2), &TrashTimeRow { hours: 72 });
@@ -231,13 +232,13 @@ fn other_rows(l: &mut Lines) {
     }
 }
 
-fn seen() -> Mark {
-    Mark { lead: 3, tag: [7; 16], version: 300 }
+fn seen() -> MetadataVersion {
+    MetadataVersion { lead: 3, tag: [7; 16], revision: 300 }
 }
 
-fn age_rows(l: &mut Lines) {
-    l.row(&3, &LeadRow { tag: [7; 16], version: 299 });
-    l.row(&(), &VersionRow { lead: 3, version: 300 });
+fn version_rows(l: &mut Lines) {
+    l.row(&3, &LeadRow { tag: [7; 16], revision: 299 });
+    l.row(&(), &VersionRow { lead: 3, revision: 300 });
     l.row(&(), &LevelRow(300));
     l.row(&(), &OutdatedRow { chunkserver: ChunkserverId(4), seen: seen(), since_unix_ms: 1000 });
     l.row(&(CopysetId(1), ReplicaId(300)), &RetiredRow { chunkserver: ChunkserverId(4) });
@@ -307,9 +308,13 @@ fn commands() -> Vec<Command> {
     let epoch = AttachEpoch(3);
     let layer = LayerId(9);
     let expected = ExpectedHead { layer, seq: VolumeSeq(4), attached: Some(epoch) };
-    let part =
-        |volume, hold| GroupPart { volume: VolumeId(volume), name: "g".into(), expected, hold };
-    let parts = vec![part(2, Hold::Held), part(7, Hold::Bypassed)];
+    let part = |volume, consistency| GroupPart {
+        volume: VolumeId(volume),
+        name: "g".into(),
+        expected,
+        consistency,
+    };
+    let parts = vec![part(2, Consistency::Quiesced), part(7, Consistency::Bypassed)];
     let group = SnapshotGroupId(300);
     vec![
         Command::FormCluster { cluster: [1; 16] },
@@ -323,7 +328,12 @@ fn commands() -> Vec<Command> {
         Command::DeleteVolume { path: path.clone(), owner: owner.clone() },
         Command::RenameVolume { path: path.clone(), new_path: "b".into(), create_parents: false },
         Command::ExtendVolume { path: path.clone(), size_bytes: 2 << 30 },
-        Command::CreateSnapshot { volume, name: Some(name.clone()), expected, hold: Hold::Held },
+        Command::CreateSnapshot {
+            volume,
+            name: Some(name.clone()),
+            expected,
+            consistency: Consistency::Quiesced,
+        },
         Command::ConfirmSnapshot { snapshot },
         Command::SealSnapshot { snapshot },
         Command::DeleteSnapshot { path: path.clone(), name: name.clone() },
@@ -382,7 +392,7 @@ fn commands() -> Vec<Command> {
     .chain(service_task_commands().map(Command::ServiceTask))
     .chain(schedule_commands().map(Command::Schedule))
     .chain(backup_commands())
-    .chain(age_commands())
+    .chain(version_commands())
     .chain(identity_commands().map(Command::Identity))
     .chain(node_commands().map(Command::MdsNode))
     .chain([Command::RollbackForReaders {
@@ -417,13 +427,13 @@ fn trash_commands() -> [TrashCommand; 8] {
     let name = String::from("s");
     let until_unix_ms = 2000;
     [
-        TrashCommand::DiscardVolume {
+        TrashCommand::TrashVolume {
             path: path.clone(),
             owner: "ann".into(),
             takes: true,
             until_unix_ms,
         },
-        TrashCommand::DiscardSnapshot { path: path.clone(), name: name.clone(), until_unix_ms },
+        TrashCommand::TrashSnapshot { path: path.clone(), name: name.clone(), until_unix_ms },
         TrashCommand::Rollback {
             path: path.clone(),
             snapshot: name.clone(),
@@ -462,14 +472,14 @@ fn identity_commands() -> [IdentityCommand; 2] {
     let claim = Claim {
         registration,
         incarnation: 77,
-        promised: 300,
+        high_water_mark: 300,
         remembered: 400,
         instead_of: 76,
         new_disk: true,
     };
     [
         IdentityCommand::Claim(claim),
-        IdentityCommand::Promised { promised: vec![(ChunkserverId(1), 500)] },
+        IdentityCommand::SaveHighWaterMarks { marks: vec![(ChunkserverId(1), 500)] },
     ]
 }
 
@@ -487,7 +497,7 @@ fn backup_commands() -> [Command; 2] {
     [create, Command::CompleteBackup { layer: LayerId(9) }]
 }
 
-fn age_commands() -> [Command; 5] {
+fn version_commands() -> [Command; 5] {
     let chunkserver = ChunkserverId(4);
     let copyset = CopysetId(1);
     let replica = ReplicaId(300);
@@ -501,7 +511,7 @@ fn age_commands() -> [Command; 5] {
             parts: 2,
             lead: 1003,
             tag: [8; 16],
-            version: 300,
+            revision: 300,
         }),
     ]
 }

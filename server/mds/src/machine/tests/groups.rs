@@ -1,10 +1,10 @@
 //! One test per rule of group snapshots. What they hold is tested by `oracle`; the order of writes
-//! across volumes with scripted clients (`server/mds/tests/it/group_holds.rs`) and real processes
-//! (`testing/process/tests/process/group_cut.rs`).
+//! across volumes with scripted clients (`server/mds/tests/it/group_snapshots.rs`) and real
+//! processes (`testing/process/tests/process/group_snapshots.rs`).
 
 use super::super::command::Command;
 use super::super::row::{
-    GroupedRow, Hold, LayerRow, SnapshotGroupRow, SnapshotState, UnsettledRow,
+    Consistency, GroupedRow, LayerRow, SnapshotGroupRow, SnapshotState, UnsettledRow,
 };
 use super::super::{groups, info, snapshots, tasks};
 use super::{Bench, GIB, group};
@@ -24,8 +24,8 @@ fn three() -> Bench {
     b
 }
 
-fn all(hold: Hold) -> [(&'static str, &'static str, Hold); 3] {
-    [("b", "s", hold), ("a", "s", Hold::Held), ("c", "s", hold)]
+fn all(consistency: Consistency) -> [(&'static str, &'static str, Consistency); 3] {
+    [("b", "s", consistency), ("a", "s", Consistency::Quiesced), ("c", "s", consistency)]
 }
 
 fn states(b: &Bench) -> Vec<(String, SnapshotState)> {
@@ -63,13 +63,14 @@ fn nothing_left(b: &Bench) {
 #[test]
 fn a_group_is_ready_when_confirmed_and_not_seen_before() {
     let mut b = three();
-    let (id, made) = b.group(&all(Hold::Held)).expect("group");
-    let holds: Vec<_> =
-        made.iter().map(|s| (&s.volume_path[..], s.hold, s.ready, s.group)).collect();
-    let expected = [("b", Hold::Held), ("a", Hold::Held), ("c", Hold::Detached)];
+    let (id, made) = b.group(&all(Consistency::Quiesced)).expect("group");
+    let consistencies: Vec<_> =
+        made.iter().map(|s| (&s.volume_path[..], s.consistency, s.ready, s.group)).collect();
+    let expected =
+        [("b", Consistency::Quiesced), ("a", Consistency::Quiesced), ("c", Consistency::Detached)];
     assert_eq!(
-        holds,
-        expected.map(|(path, hold)| (path, hold, false, Some(id))),
+        consistencies,
+        expected.map(|(path, consistency)| (path, consistency, false, Some(id))),
         "in the order of the command"
     );
     for path in ["a", "b", "c"] {
@@ -77,7 +78,7 @@ fn a_group_is_ready_when_confirmed_and_not_seen_before() {
         assert!(matches!(b.rollback(path, "s"), Err(CommandRefusal::NotReady { .. })));
     }
     assert!(matches!(b.clone_of(&made[0], "d"), Err(CommandRefusal::NotReady { .. })));
-    assert!(matches!(b.allocate("a", 1, 1), Err(CommandRefusal::SnapshotUnderWay)));
+    assert!(matches!(b.allocate("a", 1, 1), Err(CommandRefusal::SnapshotInProgress)));
     // The commands for single snapshots do not concern it.
     for command in [
         Command::ConfirmSnapshot { snapshot: made[0].id },
@@ -96,7 +97,7 @@ fn a_group_is_ready_when_confirmed_and_not_seen_before() {
         group(b.run(Command::ConfirmGroup { group: id })),
         Err(CommandRefusal::SnapshotGone)
     );
-    let (second, _) = b.group(&[("a", "t", Hold::Held)]).expect("a group of one");
+    let (second, _) = b.group(&[("a", "t", Consistency::Quiesced)]).expect("a group of one");
     assert_eq!(second, SnapshotGroupId(id.0 + 1));
     b.run(Command::DropGroup { group: second }).expect("dropped");
     for path in ["a", "b", "c"] {
@@ -108,12 +109,12 @@ fn a_group_is_ready_when_confirmed_and_not_seen_before() {
 #[test]
 fn a_group_is_made_whole_or_not_at_all() {
     let mut b = three();
-    let taken = b.snapshot("c", Some("s"), Hold::Held).expect("snapshot");
+    let taken = b.snapshot("c", Some("s"), Consistency::Quiesced).expect("snapshot");
     let before = b.rows();
     assert!(
-        matches!(b.group(&all(Hold::Held)), Err(CommandRefusal::SnapshotTaken { path, .. }) if path == "c")
+        matches!(b.group(&all(Consistency::Quiesced)), Err(CommandRefusal::SnapshotTaken { path, .. }) if path == "c")
     );
-    let twice = [("a", "x", Hold::Held), ("a", "y", Hold::Held)];
+    let twice = [("a", "x", Consistency::Quiesced), ("a", "y", Consistency::Quiesced)];
     assert!(matches!(b.group(&twice), Err(CommandRefusal::Moved { .. })));
     let same = |rows: &[(u8, Vec<u8>, Vec<u8>)]| {
         rows.iter().filter(|(t, _, _)| *t != 1).cloned().collect::<Vec<_>>()
@@ -127,9 +128,9 @@ fn a_dropped_group_leaves_nothing_but_higher_seqs() {
     let mut b = three();
     let seq =
         |b: &Bench, path: &str| b.read(|tx| Ok(tx.expect::<LayerRow>(&b.row(path).1.layer)?)).seq.0;
-    for hold in [Hold::Held, Hold::Bypassed] {
+    for consistency in [Consistency::Quiesced, Consistency::Bypassed] {
         let before = seq(&b, "b");
-        let (id, made) = b.group(&all(hold)).expect("group");
+        let (id, made) = b.group(&all(consistency)).expect("group");
         b.run(Command::DropGroup { group: id }).expect("dropped");
         b.run(Command::DropGroup { group: id }).expect("nothing happens");
         assert_eq!(seq(&b, "b"), before + 1);
@@ -143,30 +144,30 @@ fn a_dropped_group_leaves_nothing_but_higher_seqs() {
         let layer: LayerRow = b.read(|tx| Ok(tx.expect(&b.row("b").1.layer)?));
         assert_eq!((layer.confirming, layer.seals, layer.snapshots), (0, 0, 0));
     }
-    b.group(&all(Hold::Held)).expect("the names are free again");
+    b.group(&all(Consistency::Quiesced)).expect("the names are free again");
 }
 
 #[test]
 fn a_bypassed_client_must_be_sealed_off_first() {
     let mut b = three();
-    let (id, _) = b.group(&all(Hold::Bypassed)).expect("group");
+    let (id, _) = b.group(&all(Consistency::Bypassed)).expect("group");
     let sealed = |b: &Bench| b.read(|tx| groups::bypassed_are_sealed(tx, id));
     assert!(!sealed(&b));
-    assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotUnderWay));
+    assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotInProgress));
     do_tasks(&mut b, 2);
     assert!(sealed(&b));
     let (_, made) = group(b.run(Command::ConfirmGroup { group: id })).expect("confirmed");
     assert!(made.iter().all(|s| s.ready));
     assert_eq!(
-        made.iter().map(|s| s.hold).collect::<Vec<_>>(),
-        [Hold::Bypassed, Hold::Held, Hold::Detached]
+        made.iter().map(|s| s.consistency).collect::<Vec<_>>(),
+        [Consistency::Bypassed, Consistency::Quiesced, Consistency::Detached]
     );
 }
 
 #[test]
 fn nobody_may_attach_a_detached_volume_while_a_bypassed_client_can_write() {
     let mut b = three();
-    let (id, _) = b.group(&all(Hold::Bypassed)).expect("group");
+    let (id, _) = b.group(&all(Consistency::Bypassed)).expect("group");
     b.attach("c", 1);
     do_tasks(&mut b, 2);
     assert!(matches!(
@@ -174,9 +175,10 @@ fn nobody_may_attach_a_detached_volume_while_a_bypassed_client_can_write() {
         Err(CommandRefusal::Moved { .. })
     ));
     b.run(Command::DropGroup { group: id }).expect("dropped");
-    // Where all held, the commit was the cut: who comes later is no part of it.
+    // Where all were quiesced, the commit was the consistency point: who comes later is no part of
+    // it.
     let mut b = three();
-    let (id, _) = b.group(&all(Hold::Held)).expect("group");
+    let (id, _) = b.group(&all(Consistency::Quiesced)).expect("group");
     b.attach("c", 1);
     b.run(Command::ConfirmGroup { group: id }).expect("confirmed");
 }
@@ -187,16 +189,16 @@ fn the_seal_of_an_older_attach_is_not_waited_for() {
     // Taken over: writes of the attach before may still land in copysets that the new one has not
     // touched.
     b.attach("a", 2);
-    let (id, _) = b.group(&all(Hold::Held)).expect("group");
+    let (id, _) = b.group(&all(Consistency::Quiesced)).expect("group");
     let (_, made) = group(b.run(Command::ConfirmGroup { group: id })).expect("confirmed");
     assert_eq!(made.iter().map(|s| s.ready).collect::<Vec<_>>(), [true, false, true]);
     assert_eq!(b.read(|tx| info::snapshots(tx, "a")).len(), 1, "listed as not ready");
     do_tasks(&mut b, 1);
     assert!(states(&b).iter().all(|(_, state)| *state == SnapshotState::Ready));
-    nothing_left_under_way(&b);
+    nothing_left_in_progress(&b);
 }
 
-fn nothing_left_under_way(b: &Bench) {
+fn nothing_left_in_progress(b: &Bench) {
     let left = b.read(|tx| {
         Ok(tx.scan::<SnapshotGroupRow>(&(), None, 9)?.len()
             + tx.scan::<UnsettledRow>(&(), None, 9)?.len())
@@ -207,11 +209,11 @@ fn nothing_left_under_way(b: &Bench) {
 #[test]
 fn a_group_that_lost_a_snapshot_is_not_confirmed() {
     let mut b = three();
-    let (id, made) = b.group(&all(Hold::Held)).expect("group");
+    let (id, made) = b.group(&all(Consistency::Quiesced)).expect("group");
     let unknown = SnapshotGroupId(id.0 + 1);
     assert_eq!(b.run(Command::ConfirmGroup { group: unknown }), Err(CommandRefusal::SnapshotGone));
-    assert_eq!(b.read(|tx| groups::under_way(tx, VolumeSnapshotId(999))), None);
-    assert_eq!(b.read(|tx| groups::under_way(tx, made[0].id)), Some(id));
+    assert_eq!(b.read(|tx| groups::in_progress(tx, VolumeSnapshotId(999))), None);
+    assert_eq!(b.read(|tx| groups::in_progress(tx, made[0].id)), Some(id));
     b.run(Command::DeleteSnapshot { path: "c".into(), name: "s".into() }).expect("delete");
     assert_eq!(b.run(Command::ConfirmGroup { group: id }), Err(CommandRefusal::SnapshotGone));
     b.run(Command::DropGroup { group: id }).expect("dropped");

@@ -7,7 +7,7 @@
 //! never written anew.
 
 use super::super::command::{Command, ExpectedHead, GroupPart};
-use super::super::row::{Hold, OutReason, TaskTodoRow, VolumeOptionsRow, VolumeRow};
+use super::super::row::{Consistency, OutReason, TaskTodoRow, VolumeOptionsRow, VolumeRow};
 use super::super::schedules::ScheduleCommand;
 use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
 use super::super::{attach, namespace};
@@ -59,11 +59,11 @@ fn look(b: &Bench, path: &str) -> Option<(VolumeId, VolumeRow, ExpectedHead)> {
     })
 }
 
-fn hold(dice: &mut Dice, row: &VolumeRow) -> Hold {
+fn consistency(dice: &mut Dice, row: &VolumeRow) -> Consistency {
     match (row.attached.is_some(), dice.roll(2)) {
-        (false, _) => Hold::Detached,
-        (true, 0) => Hold::Held,
-        (true, _) => Hold::Bypassed,
+        (false, _) => Consistency::Detached,
+        (true, 0) => Consistency::Quiesced,
+        (true, _) => Consistency::Bypassed,
     }
 }
 
@@ -82,7 +82,7 @@ fn of_volume(b: &Bench, dice: &mut Dice) -> Option<Command> {
             volume,
             name: (dice.roll(4) > 0).then_some(name),
             expected,
-            hold: hold(dice, &row),
+            consistency: consistency(dice, &row),
         },
         5 | 6 => Command::DeleteSnapshot { path, name },
         7 | 8 => Command::RollbackVolume { path, snapshot: name, ends: attached },
@@ -123,7 +123,7 @@ fn of_snapshots(b: &Bench, dice: &mut Dice) -> Option<Command> {
                     volume,
                     name: dice.name(),
                     expected,
-                    hold: hold(dice, &row),
+                    consistency: consistency(dice, &row),
                 });
             }
             Command::CreateGroup { parts }

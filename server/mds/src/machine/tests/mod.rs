@@ -2,7 +2,6 @@
 //! `service_tasks`, `schedules`), against an oracle of what volumes hold (`oracle`), of replay and
 //! snapshots (`replay`), of formats (`golden`).
 
-mod age;
 mod backups;
 mod failed_reads;
 mod golden;
@@ -19,12 +18,13 @@ mod schedules;
 mod service_tasks;
 mod taking;
 mod trash;
+mod version;
 
 use super::command::{
     Command, CommandOutcome, Envelope, GroupPart, Registration, SnapshotInfo, VolumeInfo,
     decode_answer,
 };
-use super::row::{Hold, TABLES, VolumeRow};
+use super::row::{Consistency, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, SharedRows, Step, attach, namespace};
 use crate::refusal::CommandRefusal;
@@ -111,27 +111,31 @@ impl Bench {
         self.read(|tx| namespace::volume(tx, path))
     }
 
-    /// A snapshot with the hold that the volume's state asks for.
+    /// A snapshot with the consistency that the volume's state asks for.
     pub(crate) fn snapshot(
         &mut self,
         path: &str,
         name: Option<&str>,
-        attached: Hold,
+        attached: Consistency,
     ) -> Result<SnapshotInfo, CommandRefusal> {
         let (volume, row) = self.row(path);
         let expected = self.read(|tx| attach::expected(tx, &row));
-        let hold = if row.attached.is_some() { attached } else { Hold::Detached };
+        let consistency = if row.attached.is_some() { attached } else { Consistency::Detached };
         let name = name.map(str::to_owned);
-        snapshot(self.run(Command::CreateSnapshot { volume, name, expected, hold }))
+        snapshot(self.run(Command::CreateSnapshot { volume, name, expected, consistency }))
     }
 
-    /// A group snapshot with these holds of the attached clients.
-    pub(crate) fn group(&mut self, parts: &[(&str, &str, Hold)]) -> Result<Group, CommandRefusal> {
-        let part = |(path, name, attached): &(&str, &str, Hold)| {
+    /// A group snapshot with this consistency for each of the attached clients.
+    pub(crate) fn group(
+        &mut self,
+        parts: &[(&str, &str, Consistency)],
+    ) -> Result<Group, CommandRefusal> {
+        let part = |(path, name, attached): &(&str, &str, Consistency)| {
             let (volume, row) = self.row(path);
             let expected = self.read(|tx| attach::expected(tx, &row));
-            let hold = if row.attached.is_some() { *attached } else { Hold::Detached };
-            GroupPart { volume, name: (*name).to_owned(), expected, hold }
+            let consistency =
+                if row.attached.is_some() { *attached } else { Consistency::Detached };
+            GroupPart { volume, name: (*name).to_owned(), expected, consistency }
         };
         let parts = parts.iter().map(part).collect();
         group(self.run(Command::CreateGroup { parts }))

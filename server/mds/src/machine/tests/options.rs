@@ -2,7 +2,7 @@
 
 use super::super::command::{Command, CommandOutcome};
 use super::super::options;
-use super::super::row::{Hold, VolumeOptionsRow};
+use super::super::row::{Consistency, VolumeOptionsRow};
 use super::{Bench, GIB, volume};
 use crate::refusal::CommandRefusal;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
@@ -69,7 +69,7 @@ fn sectors_are_inherited_and_limits_are_not() {
     let limits = VolumeLimits::NONE
         .with(LimitKind::Bytes, RateLimit { rate: 1 << 20, burst: 2 << 20, burst_seconds: 9 });
     create_with(&mut b, "a", VolumeOptionsRow { sector_bytes: 4096, limits });
-    let snapshot = b.snapshot("a", Some("s"), Hold::Detached).expect("snapshot");
+    let snapshot = b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
     assert_eq!(of(&b, "c"), VolumeOptionsRow { sector_bytes: 4096, limits: VolumeLimits::NONE });
     b.rollback("a", "s").expect("rollback");

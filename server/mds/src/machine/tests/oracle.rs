@@ -9,7 +9,7 @@
 
 use super::super::command::{Command, CommandOutcome};
 use super::super::row::{
-    ChildRow, FlattenRow, GroupedRow, Hold, LayerRow, LayerSnapshotRow, SegmentRow,
+    ChildRow, Consistency, FlattenRow, GroupedRow, LayerRow, LayerSnapshotRow, SegmentRow,
     SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind, TaskRow, TaskTodoRow,
     UnsettledRow, VolumeRow,
 };
@@ -44,14 +44,14 @@ enum Op {
     Snapshot {
         volume: usize,
         name: usize,
-        holds: bool,
+        quiesces: bool,
     },
-    /// The volumes of the mask; the attached clients of the second one hold, the first that does
+    /// The volumes of the mask; the attached clients of the second one quiesce, the first that does
     /// not is bypassed.
     Group {
         volumes: u8,
         name: usize,
-        holds: u8,
+        quiesces: u8,
         end: GroupEnd,
     },
     DeleteSnapshot {
@@ -66,7 +66,7 @@ enum Op {
     CloneLive {
         volume: usize,
         to: usize,
-        holds: bool,
+        quiesces: bool,
     },
     Rollback {
         volume: usize,
@@ -118,12 +118,12 @@ fn op() -> impl Strategy<Value = Op> {
         1 => (v.clone(), any::<bool>()).prop_map(|(volume, takes)| Op::Delete { volume, takes }),
         1 => (v.clone(), v.clone()).prop_map(|(a, b)| Op::Rename(a, b)),
         4 => (v.clone(), n.clone(), any::<bool>())
-            .prop_map(|(volume, name, holds)| Op::Snapshot { volume, name, holds }),
+            .prop_map(|(volume, name, quiesces)| Op::Snapshot { volume, name, quiesces }),
         3 => (1u8..16, n.clone(), any::<u8>(), prop_oneof![Just(GroupEnd::Confirm), Just(GroupEnd::Drop)])
-            .prop_map(|(volumes, name, holds, end)| Op::Group { volumes, name, holds, end }),
+            .prop_map(|(volumes, name, quiesces, end)| Op::Group { volumes, name, quiesces, end }),
         2 => (v.clone(), n.clone()).prop_map(|(volume, name)| Op::DeleteSnapshot { volume, name }),
         3 => (v.clone(), n.clone(), v.clone()).prop_map(|(volume, name, to)| Op::CloneSnapshot { volume, name, to }),
-        1 => (v.clone(), v.clone(), any::<bool>()).prop_map(|(volume, to, holds)| Op::CloneLive { volume, to, holds }),
+        1 => (v.clone(), v.clone(), any::<bool>()).prop_map(|(volume, to, quiesces)| Op::CloneLive { volume, to, quiesces }),
         2 => (v.clone(), n).prop_map(|(volume, name)| Op::Rollback { volume, name }),
         3 => (v.clone(), prop::bool::weighted(0.2)).prop_map(|(volume, cancels)| Op::Flatten { volume, cancels }),
         4 => v.clone().prop_map(Op::Attach),
@@ -350,12 +350,12 @@ impl World {
         &mut self,
         path: &str,
         name: Option<&str>,
-        holds: bool,
+        quiesces: bool,
     ) -> Option<VolumeSnapshotId> {
         let (id, row) = self.find(path)?;
         let taken = name.is_some_and(|n| self.named(id, n).is_some());
-        let hold = if holds { Hold::Held } else { Hold::Bypassed };
-        match self.bench.snapshot(path, name, hold) {
+        let consistency = if quiesces { Consistency::Quiesced } else { Consistency::Bypassed };
+        match self.bench.snapshot(path, name, consistency) {
             Err(CommandRefusal::SnapshotTaken { .. }) => {
                 assert!(taken);
                 None
@@ -366,12 +366,12 @@ impl World {
                 let content = self.live[&id].clone();
                 let known = Known { content, layer: row.layer, seq: info.seq.0, ready: false };
                 self.snapshots.insert(info.id, known);
-                if holds && let Some(writer) = self.writers.get_mut(&id) {
-                    // It held, and was told the new seq.
+                if quiesces && let Some(writer) = self.writers.get_mut(&id) {
+                    // It quiesced, and was told the new seq.
                     writer.seq = info.seq.0 + 1;
                 }
                 if info.confirming {
-                    let early = self.writers.get(&id).cloned().expect("a held writer");
+                    let early = self.writers.get(&id).cloned().expect("a quiesced writer");
                     let refused =
                         self.bench.allocate_as(id, early.epoch, early.layer, SEGMENTS - 1, 1);
                     let placed = early.layout.contains_key(&(SEGMENTS - 1));
@@ -398,12 +398,16 @@ impl World {
         }
     }
 
-    fn group(&mut self, volumes: u8, name: &str, holds: u8, end: GroupEnd) {
+    fn group(&mut self, volumes: u8, name: &str, quiesces: u8, end: GroupEnd) {
         let mut parts = vec![];
         for (n, path) in PATHS.iter().enumerate().filter(|(n, _)| volumes >> n & 1 == 1) {
             if self.find(path).is_some() {
-                let hold = if holds >> n & 1 == 1 { Hold::Held } else { Hold::Bypassed };
-                parts.push((*path, name, hold));
+                let consistency = if quiesces >> n & 1 == 1 {
+                    Consistency::Quiesced
+                } else {
+                    Consistency::Bypassed
+                };
+                parts.push((*path, name, consistency));
             }
         }
         let found: Vec<_> = parts.iter().filter_map(|(path, _, _)| self.find(path)).collect();
@@ -436,7 +440,7 @@ impl World {
     fn confirm_group(&mut self, group: SnapshotGroupId, made: &[super::SnapshotInfo]) {
         while !self.bench.read(|tx| groups::bypassed_are_sealed(tx, group)) {
             // A bypassed client goes on until it meets a seal.
-            for info in made.iter().filter(|i| i.hold == Hold::Bypassed) {
+            for info in made.iter().filter(|i| i.consistency == Consistency::Bypassed) {
                 if let Some(writer) = self.writers.remove(&info.volume) {
                     let writer = self.write(writer, 0);
                     self.writers.insert(info.volume, writer);
@@ -445,8 +449,10 @@ impl World {
             assert!(self.do_tasks(1, 1), "the seals can be done");
         }
         for info in made {
-            if let Some(writer) =
-                self.writers.get_mut(&info.volume).filter(|_| info.hold == Hold::Held)
+            if let Some(writer) = self
+                .writers
+                .get_mut(&info.volume)
+                .filter(|_| info.consistency == Consistency::Quiesced)
             {
                 writer.seq = info.seq.0 + 1;
             }
@@ -587,10 +593,10 @@ impl World {
         };
         let (id, row) = before.expect("a volume");
         let layer: LayerRow = self.bench.read(|tx| tx.expect(&row.layer).map_err(Into::into));
-        let under_way = self.bench.read(|tx| Ok(tx.get::<FlattenRow>(&row.layer)?));
-        assert_eq!(under_way.is_some(), !cancels && layer.parent.is_some());
+        let in_progress = self.bench.read(|tx| Ok(tx.get::<FlattenRow>(&row.layer)?));
+        assert_eq!(in_progress.is_some(), !cancels && layer.parent.is_some());
         let progress = self.bench.read(|tx| flatten::progress(tx, id));
-        assert_eq!(progress.total > 0, under_way.is_some());
+        assert_eq!(progress.total > 0, in_progress.is_some());
         let tasks = self.bench.read(|tx| Ok(tx.scan::<TaskRow>(&(), None, 1000)?));
         assert_eq!(self.bench.run(command), Ok(answer), "asking again changes nothing");
         assert_eq!(self.bench.read(|tx| Ok(tx.scan::<TaskRow>(&(), None, 1000)?)), tasks);
@@ -652,10 +658,12 @@ impl World {
                     self.bench.run(Command::RenameVolume { path, new_path, create_parents: true });
                 assert_eq!(renamed.is_ok(), possible);
             }
-            Op::Snapshot { volume, name, holds } => {
-                self.snapshot(PATHS[volume], Some(NAMES[name]), holds);
+            Op::Snapshot { volume, name, quiesces } => {
+                self.snapshot(PATHS[volume], Some(NAMES[name]), quiesces);
             }
-            Op::Group { volumes, name, holds, end } => self.group(volumes, NAMES[name], holds, end),
+            Op::Group { volumes, name, quiesces, end } => {
+                self.group(volumes, NAMES[name], quiesces, end)
+            }
             Op::DeleteSnapshot { volume, name } => self.delete_snapshot(PATHS[volume], NAMES[name]),
             Op::CloneSnapshot { volume, name, to } => {
                 let found =
@@ -664,8 +672,8 @@ impl World {
                     self.clone_of(id, PATHS[to]);
                 }
             }
-            Op::CloneLive { volume, to, holds } => {
-                if let Some(id) = self.snapshot(PATHS[volume], None, holds) {
+            Op::CloneLive { volume, to, quiesces } => {
+                if let Some(id) = self.snapshot(PATHS[volume], None, quiesces) {
                     self.clone_of(id, PATHS[to]);
                 }
             }
@@ -763,7 +771,7 @@ fn info_of(row: &SnapshotRow) -> super::SnapshotInfo {
         ready: true,
         confirming: false,
         children: 0,
-        hold: row.hold,
+        consistency: row.consistency,
         group: None,
     }
 }

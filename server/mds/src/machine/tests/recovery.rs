@@ -1,14 +1,15 @@
 //! Recovered metadata: put together from an old copy and what chunkservers report, then put in the
 //! place of all rows.
 
-use super::super::age::{knows, mark};
 use super::super::command::{Command, Registration};
 use super::super::recovery::{RecoveryCommand, is_taken};
 use super::super::row::{
-    CopysetRow, CounterRow, DeletedVolumeRow, Hold, LayerRow, Mark, Row as _, TABLES, VolumeRow,
+    Consistency, CopysetRow, CounterRow, DeletedVolumeRow, LayerRow, MetadataVersion, Row as _,
+    TABLES, VolumeRow,
 };
 use super::super::trash::TrashCommand;
 use super::super::tx::Tx;
+use super::super::version::{current, knows};
 use super::super::{dump, info, layers};
 use super::{Bench, GIB};
 use crate::recover::{ChunkserverFacts, Layer, RecoveryFindings, Replica, reconcile};
@@ -44,7 +45,7 @@ fn reports(members: &[(u64, u32)], layers: &[Layer]) -> Vec<ChunkserverFacts> {
         replicas: vec![Replica {
             copyset: CopysetId(1),
             replica: ReplicaId(*replica),
-            standing: (*id == members[0].1, 5, 100),
+            rank: (*id == members[0].1, 5, 100),
             voters: voters.clone(),
         }],
         layers: layers.to_vec(),
@@ -153,8 +154,8 @@ fn snapshots_that_were_deleted_after_the_copy_do_not_come_back() {
     bench.create("a", GIB).expect("a volume");
     bench.attach("a", 7);
     bench.allocate("a", 0, 1).expect("placed");
-    bench.snapshot("a", Some("old"), Hold::Held).expect("snapshot");
-    bench.snapshot("a", Some("kept"), Hold::Held).expect("snapshot");
+    bench.snapshot("a", Some("old"), Consistency::Quiesced).expect("snapshot");
+    bench.snapshot("a", Some("kept"), Consistency::Quiesced).expect("snapshot");
     let layer = bench.row("a").1.layer;
     let merged = vec![(VolumeSeq(1), VolumeSeq(1)), (VolumeSeq(3), VolumeSeq(3))];
     let known = Layer {
@@ -181,7 +182,7 @@ fn snapshots_that_were_deleted_after_the_copy_do_not_come_back() {
 /// What a head held behind its last snapshot is freed after a rollback: nobody may read it as if it
 /// were still there.
 #[test]
-fn a_volume_that_was_rolled_back_after_the_copy_stands_on_its_newest_snapshot() {
+fn a_volume_that_was_rolled_back_after_the_copy_depends_on_its_newest_snapshot() {
     let mut bench = Bench::with_pool(1);
     for path in ["a", "b"] {
         bench.create(path, GIB).expect("a volume");
@@ -191,7 +192,7 @@ fn a_volume_that_was_rolled_back_after_the_copy_stands_on_its_newest_snapshot() 
     let (volume, row) = bench.row("a");
     bench.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
     for name in ["old", "new"] {
-        bench.snapshot("a", Some(name), Hold::Detached).expect("snapshot");
+        bench.snapshot("a", Some(name), Consistency::Detached).expect("snapshot");
     }
     let [a, b] = ["a", "b"].map(|path| bench.row(path).1.layer);
     let left = |layer| Layer {
@@ -225,7 +226,7 @@ fn a_volume_that_came_back_from_the_trash_after_the_copy_is_not_deleted() {
 
 fn came_back_beside(other: &str) {
     let mut bench = Bench::with_pool(1);
-    let discard = |path: &str| TrashCommand::DiscardVolume {
+    let to_trash = |path: &str| TrashCommand::TrashVolume {
         path: path.into(),
         owner: String::new(),
         takes: true,
@@ -236,7 +237,7 @@ fn came_back_beside(other: &str) {
         bench.attach(path, 7);
         bench.allocate(path, 0, 1).expect("placed");
         let layer = bench.row(path).1.layer;
-        bench.run(Command::Trash(discard(path))).expect("deleted");
+        bench.run(Command::Trash(to_trash(path))).expect("deleted");
         layer
     });
     bench.create(other, GIB).expect("another one of the name");
@@ -279,8 +280,8 @@ fn came_back_as(name: &str, taken: &[&str]) {
     let layer = bench.row(path).1.layer;
     let path = path.into();
     let owner = String::new();
-    let discard = TrashCommand::DiscardVolume { path, owner, takes: true, until_unix_ms: 1100 };
-    bench.run(Command::Trash(discard)).expect("deleted");
+    let to_trash = TrashCommand::TrashVolume { path, owner, takes: true, until_unix_ms: 1100 };
+    bench.run(Command::Trash(to_trash)).expect("deleted");
     bench.delete("team/dev").expect("an empty folder");
     let other = bench.create("team/dev", GIB).expect("a volume in its place");
     let known = Layer { copyset: CopysetId(1), layer, fence: AttachEpoch(2), ..Layer::default() };
@@ -313,13 +314,13 @@ fn recovered_rows_take_the_place_of_all_at_once() {
     newer.run(Command::BeginLead { tag: [1; 16] }).expect("begins");
     newer.create("a", GIB).expect("a volume");
     newer.create("secret", GIB).expect("a volume");
-    let told = newer.read(mark);
+    let issued = newer.read(current);
     // An MDS that began anew: nothing is left but its own log.
     let mut bench = Bench::empty();
     bench.run(Command::FormCluster { cluster: [5; 16] }).expect("form");
     bench.run(Command::BeginLead { tag: [2; 16] }).expect("begins");
     let chunkserver = ChunkserverId(1);
-    bench.run(Command::NoteOutdated { chunkserver, seen: told }).expect("noted");
+    bench.run(Command::NoteOutdated { chunkserver, seen: issued }).expect("noted");
     let parts = stage(&mut bench, &newer, 77);
     let before = bench.rows().len();
     let install = |recovery, parts| {
@@ -328,7 +329,7 @@ fn recovered_rows_take_the_place_of_all_at_once() {
             parts,
             lead: 1001,
             tag: [3; 16],
-            version: told.version + 1000,
+            revision: issued.revision + 1000,
         })
     };
     assert_eq!(
@@ -338,8 +339,8 @@ fn recovered_rows_take_the_place_of_all_at_once() {
     assert_eq!(bench.rows().len(), before, "a refused command changes nothing");
     bench.run(install(77, parts)).expect("installed");
     assert_eq!(bench.read(|tx| Ok(tx.scan::<VolumeRow>(&(), None, 9)?)).len(), 2);
-    assert!(bench.read(|tx| knows(tx, &told)), "what chunkservers have seen is of its past now");
-    assert!(!bench.read(|tx| knows(tx, &Mark { lead: 1002, ..told })));
+    assert!(bench.read(|tx| knows(tx, &issued)), "what chunkservers have seen is of its past now");
+    assert!(!bench.read(|tx| knows(tx, &MetadataVersion { lead: 1002, ..issued })));
     bench.create("b", GIB).expect("it works again");
     let layers = ["a", "secret", "b"].map(|path| bench.row(path).1.layer);
     assert!(layers[0] < layers[1] && layers[1] < layers[2], "{layers:?}");

@@ -2,7 +2,7 @@
 //! Raft snapshot.
 
 use super::super::command::{Command, Envelope};
-use super::super::row::Hold;
+use super::super::row::Consistency;
 use super::super::{MdsMachine, SharedRows};
 use super::{Bench, GIB};
 use bytes::Bytes;
@@ -28,9 +28,9 @@ fn log(seed: u64) -> Vec<ApplyEntry> {
         }
         match pick(9) {
             0 => drop(b.delete(path)),
-            1 => drop(b.snapshot(path, Some(&format!("s{step}")), Hold::Bypassed)),
+            1 => drop(b.snapshot(path, Some(&format!("s{step}")), Consistency::Bypassed)),
             2 => {
-                if let Ok(info) = b.snapshot(path, None, Hold::Held) {
+                if let Ok(info) = b.snapshot(path, None, Consistency::Quiesced) {
                     drop(b.run(Command::SealSnapshot { snapshot: info.id }));
                     drop(b.clone_of(&info, &format!("f/g/c{step}")));
                 }

@@ -3,8 +3,8 @@
 use super::super::command::{Command, CommandOutcome, Registration};
 use super::super::info::{self, Listing, ListingEntry};
 use super::super::row::{
-    CopysetRow, Hold, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind, TaskRow,
-    VolumeRow,
+    Consistency, CopysetRow, LayerRow, Row as _, SegmentRow, SnapshotState, TaskEffect, TaskKind,
+    TaskRow, VolumeRow,
 };
 use super::super::{Step, flatten, layers, snapshots, tasks, topology};
 use super::{Bench, CLUSTER, GIB, registration};
@@ -123,18 +123,18 @@ fn listings_page_in_path_order() {
 }
 
 #[test]
-fn a_held_snapshot_is_ready_when_confirmed_and_stops_placement_until_then() {
+fn a_quiesced_snapshot_is_ready_when_confirmed_and_stops_placement_until_then() {
     let mut b = Bench::with_pool(4);
     b.create("a", 4 * GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
-    let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     assert!(info.confirming && !info.ready);
-    assert!(matches!(b.allocate("a", 1, 2), Err(CommandRefusal::SnapshotUnderWay)));
+    assert!(matches!(b.allocate("a", 1, 2), Err(CommandRefusal::SnapshotInProgress)));
     b.allocate("a", 0, 3).expect("what is placed stays known");
     let confirm = Command::ConfirmSnapshot { snapshot: info.id };
     let again = super::snapshot(b.run(confirm.clone())).expect("confirmed");
-    assert!(again.ready && again.hold == Hold::Held);
+    assert!(again.ready && again.consistency == Consistency::Quiesced);
     assert_eq!(super::snapshot(b.run(confirm)), Ok(again));
     b.allocate("a", 1, 2).expect("placed");
     assert!(all_tasks(&b).is_empty());
@@ -147,11 +147,16 @@ fn a_snapshot_needs_the_state_that_the_leader_saw() {
     let (volume, row) = b.row("a");
     let expected = b.read(|tx| super::attach::expected(tx, &row));
     b.attach("a", 1);
-    let command = |hold| Command::CreateSnapshot { volume, name: Some("s".into()), expected, hold };
-    assert!(matches!(b.run(command(Hold::Detached)), Err(CommandRefusal::Moved { .. })));
-    assert!(matches!(b.run(command(Hold::Held)), Err(CommandRefusal::Moved { .. })));
+    let command = |consistency| Command::CreateSnapshot {
+        volume,
+        name: Some("s".into()),
+        expected,
+        consistency,
+    };
+    assert!(matches!(b.run(command(Consistency::Detached)), Err(CommandRefusal::Moved { .. })));
+    assert!(matches!(b.run(command(Consistency::Quiesced)), Err(CommandRefusal::Moved { .. })));
     let before = b.rows().len();
-    assert!(b.run(command(Hold::Bypassed)).is_err());
+    assert!(b.run(command(Consistency::Bypassed)).is_err());
     assert_eq!(b.rows().len(), before, "a refusal changes nothing");
 }
 
@@ -162,7 +167,7 @@ fn a_bypassed_snapshot_waits_for_every_copyset_and_new_segments_are_sealed_first
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
     b.allocate("a", 1, 2).expect("placed");
-    let info = b.snapshot("a", Some("s"), Hold::Bypassed).expect("snapshot");
+    let info = b.snapshot("a", Some("s"), Consistency::Bypassed).expect("snapshot");
     assert!(!info.ready && !info.confirming);
     assert!(matches!(b.clone_of(&info, "c"), Err(CommandRefusal::NotReady { .. })));
     assert!(matches!(b.rollback("a", "s"), Err(CommandRefusal::NotReady { .. })));
@@ -208,7 +213,7 @@ fn an_attach_that_did_not_end_makes_snapshots_seal() {
         Err(CommandRefusal::Fenced { .. })
     ));
     b.run(Command::DetachVolume { volume, epoch: second }).expect("detach");
-    let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     assert!(!info.ready, "the first client may still write");
     do_all_tasks(&mut b, 2);
     assert_eq!(
@@ -227,7 +232,7 @@ fn a_detach_that_gave_writes_up_makes_snapshots_seal() {
     b.run(Command::DetachUnclean { volume, epoch }).expect("detach");
     // The answer was lost and the client says it again; a clean one cannot take it back.
     b.run(Command::DetachVolume { volume, epoch }).expect("repeated");
-    let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     assert!(!info.ready, "a write that was given up may still land");
     do_all_tasks(&mut b, 2);
     assert_eq!(
@@ -272,7 +277,7 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
     }
     let (volume, row) = b.row("golden");
     b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
-    let snapshot = b.snapshot("golden", Some("v1"), Hold::Held).expect("snapshot");
+    let snapshot = b.snapshot("golden", Some("v1"), Consistency::Quiesced).expect("snapshot");
     let segments = SegmentRow::TABLE.number;
     let before = (b.rows().len(), b.count(segments));
     let began = ogee_common::clock::now();
@@ -285,7 +290,7 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
     for index in 0..64 {
         assert_eq!(segment(&b, clone.layer, index), segment(&b, row.layer, index));
     }
-    let mine = b.snapshot("vm/disk0", Some("s"), Hold::Held).expect("snapshot");
+    let mine = b.snapshot("vm/disk0", Some("s"), Consistency::Quiesced).expect("snapshot");
     let before = b.rows().len();
     let began = ogee_common::clock::now();
     let back = b.rollback("vm/disk0", "s").expect("rollback");
@@ -304,7 +309,7 @@ fn what_an_ancestor_places_later_is_not_seen_below() {
     b.create("a", 4 * GIB).expect("create");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
-    let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.run(Command::ConfirmSnapshot { snapshot: info.id }).expect("ready");
     let clone = b.clone_of(&info, "c").expect("clone");
     b.attach("c", 2);
@@ -335,7 +340,7 @@ fn written_volume() -> Bench {
 fn deleting_a_snapshot_merges_into_the_next_seq_that_is_needed() {
     let mut b = written_volume();
     for name in ["s1", "s2", "s3"] {
-        b.snapshot("a", Some(name), Hold::Held).expect("snapshot");
+        b.snapshot("a", Some(name), Consistency::Quiesced).expect("snapshot");
     }
     let delete = |name: &str| Command::DeleteSnapshot { path: "a".into(), name: name.into() };
     for name in ["s2", "s3", "s1"] {
@@ -360,7 +365,7 @@ fn deleting_a_snapshot_merges_into_the_next_seq_that_is_needed() {
 #[test]
 fn a_layer_goes_before_what_it_reads_through() {
     let mut b = written_volume();
-    let hidden = b.snapshot("a", None, Hold::Detached).expect("snapshot");
+    let hidden = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&hidden, "c").expect("clone");
     b.delete("c").expect("delete the clone, and with it the hidden snapshot");
     let offered = |b: &Bench| -> Vec<(u64, TaskKind)> {
@@ -395,7 +400,7 @@ fn a_layer_goes_before_what_it_reads_through() {
 #[test]
 fn a_rollback_has_the_readers_of_the_old_head_refused_and_holds_up_no_attach() {
     let mut b = written_volume();
-    b.snapshot("a", Some("s"), Hold::Detached).expect("snapshot");
+    b.snapshot("a", Some("s"), Consistency::Detached).expect("snapshot");
     let (volume, before) = b.row("a");
     b.rollback("a", "s").expect("rollback");
     let seal = |t: &TaskRow| (t.layer, t.kind) == (before.layer, TaskKind::Seal(SEALED_FOR_GOOD));
@@ -403,7 +408,7 @@ fn a_rollback_has_the_readers_of_the_old_head_refused_and_holds_up_no_attach() {
     assert!(b.read(|tx| layers::is_fenced(tx, volume)), "nobody was attached");
     b.try_attach("a", 1).expect("attach");
     let once = all_tasks(&b).len();
-    b.snapshot("a", Some("t"), Hold::Held).expect("snapshot");
+    b.snapshot("a", Some("t"), Consistency::Quiesced).expect("snapshot");
     b.rollback("a", "s").expect("rollback");
     assert!(
         all_tasks(&b).len() > once && !b.read(|tx| layers::is_fenced(tx, volume)),
@@ -419,7 +424,7 @@ fn a_rollback_has_the_readers_of_the_old_head_refused_and_holds_up_no_attach() {
 fn what_a_rollback_leaves_behind_is_freed() {
     let mut b = written_volume();
     for name in ["s", "t"] {
-        b.snapshot("a", Some(name), Hold::Detached).expect("snapshot");
+        b.snapshot("a", Some(name), Consistency::Detached).expect("snapshot");
     }
     let (_, before) = b.row("a");
     b.rollback("a", "s").expect("rollback");
@@ -453,7 +458,7 @@ fn what_a_rollback_leaves_behind_is_freed() {
 fn seals_and_deletions_do_not_wait_for_merges() {
     let mut b = written_volume();
     for name in ["s1", "s2"] {
-        b.snapshot("a", Some(name), Hold::Detached).expect("snapshot");
+        b.snapshot("a", Some(name), Consistency::Detached).expect("snapshot");
     }
     for name in ["s1", "s2"] {
         b.run(Command::DeleteSnapshot { path: "a".into(), name: name.into() }).expect("delete");
@@ -465,7 +470,7 @@ fn seals_and_deletions_do_not_wait_for_merges() {
         TaskKind::DropVersion { after: VolumeSeq(0), seq: VolumeSeq(1), next: VolumeSeq(2) };
     assert_eq!(offered(&b), [merge], "the other one waits for it");
     b.attach("a", 1);
-    b.snapshot("a", Some("s3"), Hold::Bypassed).expect("snapshot");
+    b.snapshot("a", Some("s3"), Consistency::Bypassed).expect("snapshot");
     assert_eq!(offered(&b), [merge, TaskKind::Seal(VolumeSeq(4))]);
     let (volume, row) = b.row("a");
     b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
@@ -496,7 +501,7 @@ fn seals_and_deletions_do_not_wait_for_merges() {
 fn used_things_are_not_deleted_and_say_who_uses_them() {
     let mut b = Bench::with_pool(1);
     b.create("a", GIB).expect("create");
-    let info = b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     for n in 0..USERS_SHOWN_MAX + 2 {
         b.clone_of(&info, &format!("c{n:02}")).expect("clone");
     }
@@ -522,7 +527,7 @@ fn used_things_are_not_deleted_and_say_who_uses_them() {
 fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
     let mut b = Bench::with_pool(1);
     b.create("a", GIB).expect("create");
-    let hidden = b.snapshot("a", None, Hold::Held).expect("snapshot");
+    let hidden = b.snapshot("a", None, Consistency::Quiesced).expect("snapshot");
     assert_eq!(hidden.name, format!(".clone-{}", hidden.id.0));
     b.clone_of(&hidden, "c").expect("clone");
     assert_eq!(b.row("a").1.snapshots, 0);
@@ -531,7 +536,7 @@ fn a_clone_of_a_live_volume_keeps_its_hidden_snapshot_as_long_as_it_lives() {
         matches!(b.delete("a"), Err(CommandRefusal::HasClones { volumes, .. }) if volumes == ["c"])
     );
     b.delete("c").expect("delete");
-    assert_eq!(b.snapshot("a", None, Hold::Held).expect("a second").name, ".clone-2");
+    assert_eq!(b.snapshot("a", None, Consistency::Quiesced).expect("a second").name, ".clone-2");
     b.delete("a").expect("hidden snapshots without clones go along");
     assert_eq!(b.read(|tx| Ok(tx.scan::<VolumeRow>(&(), None, 9)?.len())), 0);
     assert_eq!(b.read(|tx| Ok(tx.scan::<LayerRow>(&(), None, 9)?.len())), 0);
@@ -545,14 +550,14 @@ fn a_volume_that_was_rolled_back_can_lose_its_snapshot_and_itself() {
     b.allocate("a", 0, 2).expect("placed");
     let (volume, row) = b.row("a");
     b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
-    b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.run(Command::ExtendVolume { path: "a".into(), size_bytes: 2 * GIB }).expect("grow");
     let back = b.rollback("a", "s").expect("rollback");
     assert_eq!(back.size_bytes, GIB, "the size goes back too");
     assert_eq!(b.read(|tx| info::snapshots(tx, "a")).len(), 1, "the snapshot stays listed");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s".into() }).expect("delete");
     assert!(b.read(|tx| info::snapshots(tx, "a")).is_empty());
-    b.snapshot("a", Some("s"), Hold::Held).expect("the name is free");
+    b.snapshot("a", Some("s"), Consistency::Quiesced).expect("the name is free");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s".into() }).expect("delete");
     b.delete("a").expect("delete");
     do_all_tasks(&mut b, 2);
@@ -563,7 +568,7 @@ fn a_volume_that_was_rolled_back_can_lose_its_snapshot_and_itself() {
 fn rollback_with_a_client_needs_its_consent_and_fences_it() {
     let mut b = Bench::with_pool(1);
     b.create("a", GIB).expect("create");
-    b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     let epoch = b.attach("a", 1);
     let refused =
         b.run(Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None });
@@ -579,7 +584,7 @@ fn rollback_with_a_client_needs_its_consent_and_fences_it() {
 fn rollback_from_a_client_fences_it_in_every_copyset_of_the_old_head() {
     let mut b = Bench::with_pool(2);
     b.create("a", GIB).expect("create");
-    b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("a segment");
     let volume = b.row("a").0;
@@ -604,7 +609,7 @@ fn ancestry_has_an_end() {
     let mut refused = None;
     for n in 0..=ANCESTRY_DEPTH_MAX {
         let name = format!("s{n}");
-        b.snapshot("a", Some(&name), Hold::Held).expect("snapshot");
+        b.snapshot("a", Some(&name), Consistency::Quiesced).expect("snapshot");
         refused = b.rollback("a", &name).err();
     }
     assert_eq!(refused, Some(CommandRefusal::TooDeep { depth: 65 }));
@@ -614,7 +619,7 @@ fn ancestry_has_an_end() {
 /// Before, whoever had rolled back 64 times could use neither the volume's snapshots nor roll back
 /// any more.
 #[test]
-fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
+fn the_cluster_shortens_a_long_chain_and_every_snapshot_can_be_used_again() {
     let mut b = Bench::with_pool(2);
     b.create("a", GIB).expect("create");
     b.attach("a", 1);
@@ -623,10 +628,10 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
     b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
     let names: Vec<_> = (0..ANCESTRY_DEPTH_MAX).map(|n| format!("s{n}")).collect();
     for name in &names {
-        b.snapshot("a", Some(name), Hold::Detached).expect("snapshot");
+        b.snapshot("a", Some(name), Consistency::Detached).expect("snapshot");
         b.rollback("a", name).expect("rollback");
     }
-    b.snapshot("a", Some("last"), Hold::Detached).expect("snapshot");
+    b.snapshot("a", Some("last"), Consistency::Detached).expect("snapshot");
     assert!(matches!(b.rollback("a", "last"), Err(CommandRefusal::TooDeep { .. })));
     let due = |b: &Bench| {
         b.read(|tx| {
@@ -639,12 +644,12 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
                 .collect::<Step<Vec<_>>>()
         })
     };
-    let cut = due(&b);
-    assert_eq!(cut.len(), 1, "one place is enough");
+    let layers = due(&b);
+    assert_eq!(layers.len(), 1, "one place is enough");
     for _ in 0..2 {
-        b.run(Command::FlattenLayer { layer: cut[0] }).expect("flatten");
+        b.run(Command::FlattenLayer { layer: layers[0] }).expect("flatten");
     }
-    assert_eq!(due(&b), [], "it is under way");
+    assert_eq!(due(&b), [], "it is in progress");
     do_all_tasks(&mut b, 2);
     let deepest = b.read(|tx| {
         let layers = tx.scan::<LayerRow>(&(), None, 1000)?;
@@ -653,8 +658,8 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
     assert_eq!(deepest.into_iter().max(), Some(FLATTEN_DEPTH), "the newest layer");
     b.rollback("a", "last").expect("rollback");
     // It goes together with the volume, also while it is being flattened.
-    let cut = due(&b);
-    b.run(Command::FlattenLayer { layer: cut[0] }).expect("flatten");
+    let layers = due(&b);
+    b.run(Command::FlattenLayer { layer: layers[0] }).expect("flatten");
     for name in names.iter().map(String::as_str).chain(["last"]) {
         b.run(Command::DeleteSnapshot { path: "a".into(), name: name.into() }).expect("delete");
     }
@@ -669,11 +674,11 @@ fn the_cluster_cuts_a_long_chain_and_every_snapshot_can_be_used_again() {
 fn a_list_tells_how_deep_each_volume_stands() {
     let mut b = Bench::with_pool(1);
     b.create("t/0", GIB).expect("create");
-    // They are listed in another order than they stand on each other.
+    // They are listed in another order than they depend on each other.
     for (path, source) in
         [("t/9", "t/0"), ("t/5", "t/9"), ("s/1", "t/5"), ("t/1", "t/0"), ("t/7", "t/1")]
     {
-        let snapshot = b.snapshot(source, None, Hold::Held).expect("snapshot");
+        let snapshot = b.snapshot(source, None, Consistency::Quiesced).expect("snapshot");
         b.clone_of(&snapshot, path).expect("clone");
     }
     let listing = Listing { directory: "", recursive: true, start_after: "", limit: 100 };
@@ -731,7 +736,7 @@ fn disks_keep_their_identity() {
     let other = Registration { cluster: Some([0; 16]), ..known.clone() };
     assert_eq!(b.run(register(other)), Err(CommandRefusal::WrongCluster));
     let moved = Registration { zone: "z9".into(), ..known };
-    assert!(matches!(b.run(register(moved)), Err(CommandRefusal::PlaceFixed(_))));
+    assert!(matches!(b.run(register(moved)), Err(CommandRefusal::LocationFixed(_))));
     let new = b.run(register(registration(4))).expect("a new disk");
     assert_eq!(new, CommandOutcome::Registered { id: ChunkserverId(4), cluster: CLUSTER });
     assert!(b.shared.read(|tx| topology::identified(tx, ChunkserverId(1), [2; 16])).is_err());

@@ -1,7 +1,7 @@
 //! Commands that take a volume from its client: refused, they leave it where it is.
 
 use super::super::command::{Command, CommandOutcome};
-use super::super::row::Hold;
+use super::super::row::Consistency;
 use super::super::taking::TakingCommand;
 use super::{Bench, GIB};
 use crate::refusal::CommandRefusal;
@@ -23,7 +23,7 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
     let pool = String::new();
     b.run(Command::CreateVolume { path, size_bytes: GIB, owner, create_parents: true, pool })
         .expect("create");
-    b.snapshot("a", Some("s"), Hold::Held).expect("snapshot");
+    b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.attach("a", 1);
     let before = b.row("a");
     assert!(matches!(

@@ -2,7 +2,7 @@
 
 use super::super::command::{Command, CommandOutcome};
 use super::super::row::{
-    DeletedSnapshotRow, DeletedVolumeRow, Hold, LayerRow, SnapshotRow, TaskRow, VolumeRow,
+    Consistency, DeletedSnapshotRow, DeletedVolumeRow, LayerRow, SnapshotRow, TaskRow, VolumeRow,
 };
 use super::super::trash::TrashCommand;
 use super::super::{namespace, tasks};
@@ -16,10 +16,10 @@ fn run(b: &mut Bench, command: TrashCommand) -> Result<CommandOutcome, CommandRe
     b.run(Command::Trash(command))
 }
 
-fn discard(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome, CommandRefusal> {
+fn trash_volume(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome, CommandRefusal> {
     run(
         b,
-        TrashCommand::DiscardVolume {
+        TrashCommand::TrashVolume {
             path: path.into(),
             owner: String::new(),
             takes,
@@ -28,18 +28,10 @@ fn discard(b: &mut Bench, path: &str, takes: bool) -> Result<CommandOutcome, Com
     )
 }
 
-fn discard_snapshot(
-    b: &mut Bench,
-    path: &str,
-    name: &str,
-) -> Result<CommandOutcome, CommandRefusal> {
+fn trash_snapshot(b: &mut Bench, path: &str, name: &str) -> Result<CommandOutcome, CommandRefusal> {
     run(
         b,
-        TrashCommand::DiscardSnapshot {
-            path: path.into(),
-            name: name.into(),
-            until_unix_ms: UNTIL,
-        },
+        TrashCommand::TrashSnapshot { path: path.into(), name: name.into(), until_unix_ms: UNTIL },
     )
 }
 
@@ -78,7 +70,7 @@ fn do_all_tasks(b: &mut Bench) {
 fn empty(b: &mut Bench) {
     for _ in 0..5 {
         for volume in deleted_volumes(b) {
-            // One that something else in the trash stands on waits for that.
+            // One that something else in the trash depends on waits for that.
             let _ = run(b, TrashCommand::PurgeVolume { volume });
         }
         for (snapshot, _) in deleted_snapshots(b) {
@@ -110,10 +102,13 @@ fn written_volume() -> Bench {
 fn a_deleted_volume_comes_back_as_it_was() {
     let mut b = written_volume();
     let (volume, before) = b.row("f/a");
-    discard(&mut b, "f/a", false).expect("deleted");
+    trash_volume(&mut b, "f/a", false).expect("deleted");
     assert!(
         !exists(&b, "f/a")
-            && matches!(discard(&mut b, "f/a", false), Err(CommandRefusal::NoSuchVolume { .. }))
+            && matches!(
+                trash_volume(&mut b, "f/a", false),
+                Err(CommandRefusal::NoSuchVolume { .. })
+            )
     );
     b.delete("f").expect("its folder is empty");
     // Nobody attaches it by its number either: a daemon that knows it must not serve it on.
@@ -132,59 +127,59 @@ fn a_deleted_volume_comes_back_as_it_was() {
     assert_eq!((again, after.layer, after.size_bytes), (volume, before.layer, GIB));
     assert_eq!(run(&mut b, recover("")).err(), Some(CommandRefusal::NotInTrash));
     b.attach("g/b", 2);
-    assert!(matches!(discard(&mut b, "g/b", false), Err(CommandRefusal::Attached { .. })));
-    discard(&mut b, "g/b", true).expect("whoever has it");
-    discard(&mut b, "f/a", false).expect("deleted");
+    assert!(matches!(trash_volume(&mut b, "g/b", false), Err(CommandRefusal::Attached { .. })));
+    trash_volume(&mut b, "g/b", true).expect("whoever has it");
+    trash_volume(&mut b, "f/a", false).expect("deleted");
     empty(&mut b);
 }
 
 #[test]
-fn what_a_deleted_clone_stands_on_can_be_deleted_and_goes_after_it() {
+fn what_a_deleted_clone_depends_on_can_be_deleted_and_goes_after_it() {
     let mut b = written_volume();
-    let info = b.snapshot("f/a", Some("s"), Hold::Detached).expect("snapshot");
+    let info = b.snapshot("f/a", Some("s"), Consistency::Detached).expect("snapshot");
     b.clone_of(&info, "c").expect("clone");
-    assert!(matches!(discard_snapshot(&mut b, "f/a", "s"), Err(CommandRefusal::HasClones { .. })));
-    assert!(matches!(discard(&mut b, "f/a", false), Err(CommandRefusal::HasSnapshots { .. })));
+    assert!(matches!(trash_snapshot(&mut b, "f/a", "s"), Err(CommandRefusal::HasClones { .. })));
+    assert!(matches!(trash_volume(&mut b, "f/a", false), Err(CommandRefusal::HasSnapshots { .. })));
     let (clone, _) = b.row("c");
-    discard(&mut b, "c", false).expect("deleted");
-    discard_snapshot(&mut b, "f/a", "s").expect("its clone is in the trash");
+    trash_volume(&mut b, "c", false).expect("deleted");
+    trash_snapshot(&mut b, "f/a", "s").expect("its clone is in the trash");
     let (volume, _) = b.row("f/a");
-    discard(&mut b, "f/a", false).expect("deleted");
+    trash_volume(&mut b, "f/a", false).expect("deleted");
     assert!(matches!(
         run(&mut b, TrashCommand::PurgeVolume { volume }),
         Err(CommandRefusal::HasClones { .. })
     ));
     run(&mut b, TrashCommand::RecoverVolume { volume: clone, path: String::new() }).expect("back");
     b.attach("c", 3);
-    discard(&mut b, "c", true).expect("deleted again");
+    trash_volume(&mut b, "c", true).expect("deleted again");
     empty(&mut b);
 }
 
 #[test]
 fn a_deleted_snapshot_comes_back_and_goes_in_the_end() {
     let mut b = written_volume();
-    let info = b.snapshot("f/a", Some("s"), Hold::Detached).expect("snapshot");
-    discard_snapshot(&mut b, "f/a", "s").expect("deleted");
+    let info = b.snapshot("f/a", Some("s"), Consistency::Detached).expect("snapshot");
+    trash_snapshot(&mut b, "f/a", "s").expect("deleted");
     b.run(Command::ReapSnapshot { snapshot: info.id }).expect("nothing is reaped");
     assert_eq!(deleted_snapshots(&b), [(info.id, "s".to_owned())]);
     assert!(b.rollback("f/a", "s").is_err());
-    b.snapshot("f/a", Some("s"), Hold::Detached).expect("another one of the name");
+    b.snapshot("f/a", Some("s"), Consistency::Detached).expect("another one of the name");
     let recover =
         |name: &str| TrashCommand::RecoverSnapshot { snapshot: info.id, name: name.into() };
     assert!(matches!(run(&mut b, recover("")), Err(CommandRefusal::SnapshotTaken { .. })));
     run(&mut b, recover("t")).expect("back");
     b.rollback("f/a", "t").expect("it is as it was");
     for name in ["s", "t"] {
-        discard_snapshot(&mut b, "f/a", name).expect("deleted");
+        trash_snapshot(&mut b, "f/a", name).expect("deleted");
     }
-    discard(&mut b, "f/a", false).expect("deleted with its snapshots");
+    trash_volume(&mut b, "f/a", false).expect("deleted with its snapshots");
     empty(&mut b);
 }
 
 #[test]
 fn a_rollback_can_be_taken_back() {
     let mut b = written_volume();
-    b.snapshot("f/a", Some("good"), Hold::Detached).expect("snapshot");
+    b.snapshot("f/a", Some("good"), Consistency::Detached).expect("snapshot");
     let (_, before) = b.row("f/a");
     let rollback = || TrashCommand::Rollback {
         path: "f/a".into(),
@@ -222,8 +217,8 @@ fn a_rollback_can_be_taken_back() {
     .expect("taken");
     do_all_tasks(&mut b);
     for name in ["good", "wanted"] {
-        discard_snapshot(&mut b, "f/a", name).expect("deleted");
+        trash_snapshot(&mut b, "f/a", name).expect("deleted");
     }
-    discard(&mut b, "f/a", false).expect("deleted");
+    trash_volume(&mut b, "f/a", false).expect("deleted");
     empty(&mut b);
 }

@@ -295,7 +295,7 @@ pub struct Server {
     /// It says that its disk is full.
     pub full: AtomicBool,
     /// Copysets with a replica on a full disk, as it was told last.
-    pub told_full: Mutex<Vec<u32>>,
+    pub known_full: Mutex<Vec<u32>>,
     /// Replicas that exist here: copyset and replica.
     pub replicas: Mutex<BTreeSet<(u32, u64)>>,
     /// Replicas that the MDS allowed to be made, each time it said so.
@@ -304,11 +304,11 @@ pub struct Server {
     pub done: Mutex<Vec<m::LayerTask>>,
     pub beats: AtomicU32,
     /// The newest metadata that it was told of.
-    pub seen: Mutex<Option<m::MetadataMark>>,
+    pub seen: Mutex<Option<m::MetadataVersion>>,
     /// It was told that the metadata is outdated.
     pub warned: AtomicBool,
     /// Where the MDS said last that its nodes listen.
-    pub told_mds: Mutex<Vec<SocketAddr>>,
+    pub known_mds: Mutex<Vec<SocketAddr>>,
 }
 
 pub fn registration(n: u32) -> m::RegisterChunkserverRequest {
@@ -361,11 +361,11 @@ impl Server {
         if reply.outdated {
             return Ok(());
         }
-        *self.seen.lock().expect("lock") = reply.mark.clone();
+        *self.seen.lock().expect("lock") = reply.version.clone();
         done.clear();
-        *self.told_mds.lock().expect("lock") =
+        *self.known_mds.lock().expect("lock") =
             reply.mds.iter().map(|a| a.parse().expect("an address")).collect();
-        self.told_full.lock().expect("lock").clone_from(&reply.full);
+        self.known_full.lock().expect("lock").clone_from(&reply.full);
         for copyset in &reply.host {
             for replica in copyset.replicas.iter().filter(|r| r.chunkserver == self.id) {
                 if reply.create.contains(&replica.replica) {
@@ -409,12 +409,12 @@ impl Fleet {
                 protocol: AtomicU32::new(PROTOCOL_MAX.into()),
                 stuck: AtomicBool::new(false),
                 full: AtomicBool::new(false),
-                told_full: Mutex::default(),
+                known_full: Mutex::default(),
                 replicas: Mutex::default(),
                 created: Mutex::default(),
                 done: Mutex::default(),
                 beats: AtomicU32::new(0),
-                told_mds: Mutex::default(),
+                known_mds: Mutex::default(),
             });
             fleet.tasks.push(tokio::spawn(beat_on(server.clone(), fleet.addrs.clone())));
             fleet.servers.push(server);
@@ -453,7 +453,7 @@ async fn beat_on(server: Arc<Server>, addrs: Arc<Mutex<Vec<SocketAddr>>>) {
     let mut done = vec![];
     loop {
         let addr = {
-            let told = server.told_mds.lock().expect("lock").clone();
+            let told = server.known_mds.lock().expect("lock").clone();
             let addrs = if told.is_empty() { addrs.lock().expect("lock").clone() } else { told };
             addrs[at % addrs.len()]
         };

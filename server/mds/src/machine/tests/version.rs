@@ -1,9 +1,9 @@
 //! How metadata notices that it is older than the cluster.
 
-use super::super::age::{knows, mark};
 use super::super::command::Command;
-use super::super::moves::{ReplicaStatus, standing};
-use super::super::row::{Mark, OutdatedRow};
+use super::super::moves::{ReplicaStatus, replica_status};
+use super::super::row::{MetadataVersion, OutdatedRow};
+use super::super::version::{current, knows};
 use super::{Bench, GIB, registration};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
@@ -16,7 +16,7 @@ enum Event {
     Lead,
     /// A command changes something.
     Change,
-    /// A chunkserver is told a mark.
+    /// A chunkserver is told a version.
     Tell,
 }
 
@@ -27,10 +27,10 @@ fn events(max: usize) -> impl Strategy<Value = Vec<Event>> {
     )
 }
 
-/// Carries events out; the tags say which branch of history it is. Returns the marks that were
+/// Carries events out; the tags say which branch of history it is. Returns the versions that were
 /// told.
-fn live(bench: &mut Bench, events: &[Event], branch: u8) -> Vec<Mark> {
-    let mut told = vec![];
+fn live(bench: &mut Bench, events: &[Event], branch: u8) -> Vec<MetadataVersion> {
+    let mut issued = vec![];
     for event in events {
         match event {
             Event::Lead => {
@@ -42,10 +42,10 @@ fn live(bench: &mut Bench, events: &[Event], branch: u8) -> Vec<Mark> {
                 let path = format!("v{}", bench.log.len());
                 bench.create(&path, GIB).expect("a volume");
             }
-            Event::Tell => told.push(bench.read(mark)),
+            Event::Tell => issued.push(bench.read(current)),
         }
     }
-    told
+    issued
 }
 
 proptest! {
@@ -63,19 +63,19 @@ proptest! {
         }
         let old = live(&mut original, &before, 1);
         prop_assert_eq!(&old, &live(&mut restored, &before, 1));
-        let end = original.read(mark);
+        let end = original.read(current);
         let new = live(&mut original, &lost, 1);
-        for told in old.iter().chain(&new) {
-            prop_assert!(original.read(|tx| knows(tx, told)), "{:?}", told);
+        for issued in old.iter().chain(&new) {
+            prop_assert!(original.read(|tx| knows(tx, issued)), "{:?}", issued);
         }
         // A node that starts with the copy leads anew before anybody asks it.
         restored.run(Command::BeginLead { tag: [2; 16] }).expect("begins");
         live(&mut restored, &after, 2);
-        for told in &old {
-            prop_assert!(restored.read(|tx| knows(tx, told)), "{:?}", told);
+        for issued in &old {
+            prop_assert!(restored.read(|tx| knows(tx, issued)), "{:?}", issued);
         }
-        for told in new.iter().filter(|told| **told != end) {
-            prop_assert!(!restored.read(|tx| knows(tx, told)), "{:?}", told);
+        for issued in new.iter().filter(|issued| **issued != end) {
+            prop_assert!(!restored.read(|tx| knows(tx, issued)), "{:?}", issued);
         }
     }
 }
@@ -87,10 +87,10 @@ fn outdated_metadata_gives_no_numbers_out() {
     bench.create("a", GIB).expect("a volume");
     let epoch = bench.attach("a", 7);
     let chunkserver = ChunkserverId(2);
-    let known = bench.read(mark);
+    let known = bench.read(current);
     bench.run(Command::NoteOutdated { chunkserver, seen: known }).expect("done");
-    bench.create("b", GIB).expect("a mark of its own history changes nothing");
-    let seen = Mark { version: known.version + 100, ..known };
+    bench.create("b", GIB).expect("a version of its own history changes nothing");
+    let seen = MetadataVersion { revision: known.revision + 100, ..known };
     bench.run(Command::NoteOutdated { chunkserver, seen }).expect("noted");
     let refused = CommandRefusal::Outdated { chunkserver };
     assert_eq!(bench.create("c", GIB).expect_err("refused"), refused);
@@ -110,7 +110,8 @@ fn only_what_was_seen_to_be_replaced_is_retired() {
     let mut bench = Bench::with_pool(1);
     let chunkserver = ChunkserverId(3);
     let copyset = CopysetId(1);
-    let of = |bench: &Bench, replica| bench.read(|tx| standing(tx, copyset, ReplicaId(replica)));
+    let of =
+        |bench: &Bench, replica| bench.read(|tx| replica_status(tx, copyset, ReplicaId(replica)));
     assert_eq!((of(&bench, 3), of(&bench, 77)), (ReplicaStatus::Needed, ReplicaStatus::Unknown));
     let delete =
         |replica| Command::DeleteOrphan { chunkserver, copyset, replica: ReplicaId(replica) };

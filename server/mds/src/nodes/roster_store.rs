@@ -1,10 +1,10 @@
-//! [`NodeBook`]: this node's durable record of the MDS nodes and their addresses.
+//! [`RosterStore`]: this node's durable record of the MDS nodes and their addresses.
 //!
 //! The `roster` file in the data directory holds the magic `OGEEMDSN`, version byte 1,
-//! [`StoredRoster`] as postcard, and a CRC32C of all that. Invariants: [`NodeBook::known`] returns
-//! only durable state, so after a cluster-wide power loss the voters find each other even if they
-//! have not applied the rows. A connection names its target's instance, so it reaches the intended
-//! data directory or fails.
+//! [`StoredRoster`] as postcard, and a CRC32C of all that. Invariants: [`RosterStore::known`]
+//! returns only durable state, so after a cluster-wide power loss the voters find each other even
+//! if they have not applied the rows. A connection names its target's instance, so it reaches the
+//! intended data directory or fails.
 
 use super::callers::Callers;
 use crate::error::{MdsError, MdsErrorStage};
@@ -55,8 +55,8 @@ impl OwnNode {
 /// The contents of the `roster` file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoredRoster {
-    /// `nodes` lists the cluster's founders. Cleared once the roster comes from the rows.
-    pub(crate) founding: bool,
+    /// `nodes` lists the cluster's initial nodes. Cleared once the roster comes from the rows.
+    pub(crate) initial: bool,
     /// By number, removed ones included.
     pub(crate) nodes: Roster,
 }
@@ -139,7 +139,7 @@ pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
 }
 
 #[derive(Debug, Default)]
-struct BookState {
+struct RosterState {
     known: StoredRoster,
     /// Addresses that nodes reported themselves and that are newer than `known`.
     found: BTreeMap<u32, SocketAddr>,
@@ -156,23 +156,23 @@ struct BookState {
     is_renewed: bool,
 }
 
-impl BookState {
+impl RosterState {
     fn row(&self, node: u32) -> Option<&MdsNodeRow> {
         self.known.nodes.get(&node).or_else(|| self.heard.get(&node))
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct NodeBook {
+pub(crate) struct RosterStore {
     pub(crate) own: OwnNode,
     /// Addresses from the configuration, in case no known node answers.
     configured: Vec<SocketAddr>,
     pub(crate) callers: Callers,
     dir: Option<DataDir>,
-    state: RwLock<BookState>,
+    state: RwLock<RosterState>,
 }
 
-impl NodeBook {
+impl RosterStore {
     /// `known` must already be durable. Without `dir`, nothing is persisted.
     pub(crate) fn new(
         own: OwnNode,
@@ -181,7 +181,7 @@ impl NodeBook {
         dir: Option<DataDir>,
         known: StoredRoster,
     ) -> Self {
-        let state = BookState { known, ..BookState::default() };
+        let state = RosterState { known, ..RosterState::default() };
         Self { own, configured, callers, dir, state: RwLock::new(state) }
     }
 
@@ -196,10 +196,10 @@ impl NodeBook {
     /// are never deleted, so rows that lack a known node are stale and are ignored. With them this
     /// node might not find the peers that it needs for that election.
     pub(crate) async fn keep(&self, nodes: &Roster) -> Result<bool, DiskError> {
-        let new = StoredRoster { founding: false, nodes: nodes.clone() };
+        let new = StoredRoster { initial: false, nodes: nodes.clone() };
         let is_news = |known: &StoredRoster| {
             *known != new
-                && (known.founding || known.nodes.keys().all(|node| nodes.contains_key(node)))
+                && (known.initial || known.nodes.keys().all(|node| nodes.contains_key(node)))
         };
         if !is_news(&self.state.read().known) {
             return Ok(false);
@@ -252,7 +252,7 @@ impl NodeBook {
         let is_own = |row: &MdsNodeRow| {
             row.instance == self.own.instance && row.addr == self.own.addr.to_string()
         };
-        if reply.member && !reply.founding && theirs.get(&self.own.number).is_some_and(is_own) {
+        if reply.member && !reply.initial && theirs.get(&self.own.number).is_some_and(is_own) {
             let state = &mut *self.state.write();
             let new = theirs.into_iter().filter(|(node, _)| !state.known.nodes.contains_key(node));
             state.heard.extend(new);
@@ -279,7 +279,7 @@ impl NodeBook {
         mds::MeetMdsReply {
             own: Some(self.own.message()),
             member: self.own.number != 0,
-            founding: state.known.founding,
+            initial: state.known.initial,
             nodes: messages(&state.known.nodes),
             gone: state.gone.iter().copied().collect(),
             version: BUILD_VERSION.to_owned(),
@@ -348,7 +348,7 @@ impl NodeBook {
     }
 }
 
-impl AddressBook for NodeBook {
+impl AddressBook for RosterStore {
     fn addr(&self, process: u32) -> Option<SocketAddr> {
         let state = self.state.read();
         let row = state.row(process).filter(|_| !state.gone.contains(&process))?;
@@ -370,7 +370,7 @@ pub(crate) mod tests {
         MdsNodeRow { addr: format!("127.0.0.1:{n}"), instance: [n; 16], removed: false }
     }
 
-    pub(crate) fn book(own: u8, nodes: &[u8]) -> NodeBook {
+    pub(crate) fn roster_store(own: u8, nodes: &[u8]) -> RosterStore {
         let addr = SocketAddr::from(([127, 0, 0, 1], own.into()));
         let own = OwnNode {
             number: own.into(),
@@ -380,12 +380,12 @@ pub(crate) mod tests {
             cluster: "dev".into(),
         };
         let nodes = nodes.iter().map(|n| (u32::from(*n), row(*n))).collect();
-        NodeBook::new(
+        RosterStore::new(
             own,
             vec![],
             Callers::new(Network::default()),
             None,
-            StoredRoster { founding: true, nodes },
+            StoredRoster { initial: true, nodes },
         )
     }
 
@@ -406,7 +406,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_roster_survives_and_damage_is_found() {
-        let known = StoredRoster { founding: true, nodes: Roster::from([(1, row(1))]) };
+        let known = StoredRoster { initial: true, nodes: Roster::from([(1, row(1))]) };
         let bytes = known.encode();
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(
@@ -427,15 +427,15 @@ pub(crate) mod tests {
     fn a_lone_node_notices_the_cluster_that_it_belonged_to() {
         let asks = |from: u8, member| mds::MeetMdsRequest {
             cluster: "dev".into(),
-            from: Some(book(from, &[]).own.message()),
+            from: Some(roster_store(from, &[]).own.message()),
             member,
         };
-        let alone = book(1, &[1]);
+        let alone = roster_store(1, &[1]);
         alone.meet(&asks(2, false));
         assert_eq!(alone.rival(), None, "it wants to join");
         alone.meet(&asks(2, true));
         assert_eq!(alone.rival().as_deref(), Some("127.0.0.1:2"));
-        let three = book(1, &[1, 2, 3]);
+        let three = roster_store(1, &[1, 2, 3]);
         three.meet(&asks(2, true));
         three.meet(&asks(4, true));
         assert_eq!(three.rival(), None, "the rows may come later than the node");
@@ -443,69 +443,80 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn a_new_voter_is_found_before_the_rows_know_it() {
-        let book = book(1, &[1, 2]);
+        let roster_store = roster_store(1, &[1, 2]);
         let of = |nodes: &[u8]| mds::MeetMdsReply {
             member: true,
             nodes: messages(&nodes.iter().map(|n| (u32::from(*n), row(*n))).collect()),
             ..Default::default()
         };
-        book.meet(&mds::MeetMdsRequest {
+        roster_store.meet(&mds::MeetMdsRequest {
             cluster: "dev".into(),
-            from: Some(self::book(4, &[]).own.message()),
+            from: Some(self::roster_store(4, &[]).own.message()),
             member: true,
         });
-        assert_eq!(book.stranger().map(|addr| addr.port()), Some(4));
-        book.hear(&of(&[2, 4]));
-        assert_eq!(book.addr(4), None, "whoever does not know this node is of another cluster");
-        book.hear(&of(&[1, 2, 4]));
-        assert_eq!((book.addr(4).map(|addr| addr.port()), book.stranger()), (Some(4), None));
-        assert_eq!(book.identity(4), Some(link_identity("dev", &[4; 16])));
-        assert_eq!(book.known().nodes.len(), 2, "what is told to others is what the rows say");
-        book.keep(&book.known().nodes).await.expect("kept");
-        assert!(book.addr(4).is_some());
+        assert_eq!(roster_store.stranger().map(|addr| addr.port()), Some(4));
+        roster_store.hear(&of(&[2, 4]));
+        assert_eq!(
+            roster_store.addr(4),
+            None,
+            "whoever does not know this node is of another cluster"
+        );
+        roster_store.hear(&of(&[1, 2, 4]));
+        assert_eq!(
+            (roster_store.addr(4).map(|addr| addr.port()), roster_store.stranger()),
+            (Some(4), None)
+        );
+        assert_eq!(roster_store.identity(4), Some(link_identity("dev", &[4; 16])));
+        assert_eq!(
+            roster_store.known().nodes.len(),
+            2,
+            "what is told to others is what the rows say"
+        );
+        roster_store.keep(&roster_store.known().nodes).await.expect("kept");
+        assert!(roster_store.addr(4).is_some());
     }
 
     #[tokio::test]
     async fn rows_from_before_a_loss_of_power_take_no_node_away() {
-        let book = book(1, &[1, 2]);
+        let roster_store = roster_store(1, &[1, 2]);
         let three: Roster = [1, 2, 3].into_iter().map(|n| (u32::from(n), row(n))).collect();
-        assert!(book.keep(&three).await.expect("kept"));
+        assert!(roster_store.keep(&three).await.expect("kept"));
         let older: Roster = [1, 2].into_iter().map(|n| (u32::from(n), row(n))).collect();
-        assert!(!book.keep(&older).await.expect("no news"));
+        assert!(!roster_store.keep(&older).await.expect("no news"));
         assert!(
-            book.addr(3).is_some()
-                && covers(&book.known().nodes, &older)
+            roster_store.addr(3).is_some()
+                && covers(&roster_store.known().nodes, &older)
                 && !covers(&older, &three)
         );
     }
 
     #[tokio::test]
     async fn a_node_is_reached_where_it_says_it_listens_until_the_rows_know_better() {
-        let book = book(1, &[1, 2, 3]);
-        let at = |n: u32| book.addr(n).map(|addr| addr.port());
+        let roster_store = roster_store(1, &[1, 2, 3]);
+        let at = |n: u32| roster_store.addr(n).map(|addr| addr.port());
         let moved = |instance: u8| mds::MdsNode {
             id: 2,
             addr: "127.0.0.1:20".into(),
             instance: vec![instance; 16].into(),
             removed: false,
         };
-        book.learn(&moved(9));
+        roster_store.learn(&moved(9));
         assert_eq!(at(2), Some(2), "another data directory under its number");
-        book.learn(&moved(2));
+        roster_store.learn(&moved(2));
         assert_eq!((at(2), at(3), at(4)), (Some(20), Some(3), None));
-        let mut rows = book.known().nodes;
+        let mut rows = roster_store.known().nodes;
         rows.entry(3).and_modify(|r| r.removed = true);
-        assert!(book.keep(&rows).await.expect("kept"));
-        assert!(!book.keep(&rows).await.expect("nothing new"));
+        assert!(roster_store.keep(&rows).await.expect("kept"));
+        assert!(!roster_store.keep(&rows).await.expect("nothing new"));
         assert_eq!(
             (at(2), at(3)),
             (Some(20), Some(3)),
             "it may be needed until it is out of the group"
         );
-        book.expel(BTreeSet::from([3]));
+        roster_store.expel(BTreeSet::from([3]));
         rows.entry(2).and_modify(|r| r.addr = "127.0.0.1:21".into());
-        book.keep(&rows).await.expect("kept");
+        roster_store.keep(&rows).await.expect("kept");
         assert_eq!((at(2), at(3)), (Some(21), None));
-        assert_eq!(book.addrs(), ["127.0.0.1:1", "127.0.0.1:21"]);
+        assert_eq!(roster_store.addrs(), ["127.0.0.1:1", "127.0.0.1:21"]);
     }
 }

@@ -2,38 +2,38 @@
 //!
 //! Metadata can go back in time: an operator restores yesterday's copy, or an MDS node that lost
 //! its disk helps to elect one that missed changes. The MDS would then reuse ids and treat unknown
-//! replicas as garbage. So each chunkserver durably stores the newest [`Mark`] that it received and
-//! sends it in every heartbeat. This module checks marks against the history of *leads* (periods in
-//! which one node led).
+//! replicas as garbage. So each chunkserver durably stores the newest [`MetadataVersion`] that it
+//! received and sends it in every heartbeat. This module checks versions against the history of
+//! *leads* (periods in which one node led).
 //!
 //! ```text
 //!   lead 1 (tag a)          lead 2 (tag b)         lead 3 (tag c)
-//!   versions 1 ... 17       versions 18 ... 40     versions 41 ...      a mark (2, b, 39) is of this history,
+//!   revisions 1 ... 17      revisions 18 ... 40    revisions 41 ...      a version (2, b, 39) is of this history,
 //!                                                                       (2, b, 41), (2, x, 20) and (4, d, 50) are not
 //! ```
 //!
-//! Invariants: the MDS issues a mark only after its lead's row is committed; it never mistakes a
-//! mark from its own history for a newer one; only a recovery removes an [`OutdatedRow`].
+//! Invariants: the MDS issues a version only after its lead's row is committed; it never mistakes a
+//! version from its own history for a newer one; only a recovery removes an [`OutdatedRow`].
 
 use super::command::{Command, CommandOutcome};
-use super::row::{LeadRow, Mark, OutdatedRow, VersionRow};
+use super::row::{LeadRow, MetadataVersion, OutdatedRow, VersionRow};
 use super::tx::{RowError, Tx};
 use super::{CommandRefusal, Step, level};
 use ogee_common::id::ChunkserverId;
 
-/// Number of leads kept. A mark from an older lead cannot be checked and is accepted.
+/// Number of leads kept. A version from an older lead cannot be checked and is accepted.
 const LEADS_KEPT: u64 = 10_000;
 
-/// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its age with
-/// that of other copies.
+/// Records a new lead. Leaves outdated metadata unchanged, because a recovery compares its version
+/// with that of other copies.
 pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step {
     if tx.has::<OutdatedRow>(&())? {
         return Ok(CommandOutcome::Done);
     }
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
     let lead = now.lead + 1;
-    // This command also raises the version; see `advance`.
-    tx.put(&lead, &LeadRow { tag, version: now.version + 1 });
+    // This command also raises the revision; see `advance`.
+    tx.put(&lead, &LeadRow { tag, revision: now.revision + 1 });
     tx.put(&(), &VersionRow { lead, ..now });
     if let Some(old) = lead.checked_sub(LEADS_KEPT) {
         tx.clear::<LeadRow>(&old)?;
@@ -41,46 +41,46 @@ pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Raises the version after a command changed rows. Skipped at level 0: older builds keep no
-/// version and cannot handle the row.
+/// Raises the revision after a command changed rows. Skipped at level 0: older builds keep no
+/// revision and cannot handle the row.
 pub(crate) fn advance(tx: &mut Tx<'_>) -> Result<(), RowError> {
     if level::of(tx)? == 0 {
         return Ok(());
     }
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
-    tx.put(&(), &VersionRow { version: now.version + 1, ..now });
+    tx.put(&(), &VersionRow { revision: now.revision + 1, ..now });
     Ok(())
 }
 
-/// The current mark, for chunkservers to store.
-pub(crate) fn mark(tx: &Tx<'_>) -> Step<Mark> {
-    let VersionRow { lead, version } = tx.get(&())?.unwrap_or_default();
+/// The current version, for chunkservers to store.
+pub(crate) fn current(tx: &Tx<'_>) -> Step<MetadataVersion> {
+    let VersionRow { lead, revision } = tx.get(&())?.unwrap_or_default();
     let tag = tx.get::<LeadRow>(&lead)?.map_or([0; 16], |row| row.tag);
-    Ok(Mark { lead, tag, version })
+    Ok(MetadataVersion { lead, tag, revision })
 }
 
-/// Whether a mark is part of this metadata's history. If not, the chunkserver has seen newer or
+/// Whether a version is part of this metadata's history. If not, the chunkserver has seen newer or
 /// diverged metadata.
-pub(crate) fn knows(tx: &Tx<'_>, seen: &Mark) -> Step<bool> {
+pub(crate) fn knows(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
     if seen.lead == 0 {
         return Ok(true);
     }
-    if seen.lead > now.lead || seen.version > now.version {
+    if seen.lead > now.lead || seen.revision > now.revision {
         return Ok(false);
     }
     // Leads are numbered without a gap, so a missing one is too old to be checked, or from before a
     // recovery.
     let Some(lead) = tx.get::<LeadRow>(&seen.lead)? else { return Ok(true) };
     let ended = tx.get::<LeadRow>(&(seen.lead + 1))?;
-    Ok(lead.tag == seen.tag && ended.is_none_or(|next| seen.version < next.version))
+    Ok(lead.tag == seen.tag && ended.is_none_or(|next| seen.revision < next.revision))
 }
 
 /// Records that a chunkserver has seen newer metadata. Only the first report is kept.
 pub(crate) fn note_outdated(
     tx: &mut Tx<'_>,
     chunkserver: ChunkserverId,
-    seen: Mark,
+    seen: MetadataVersion,
     now_unix_ms: u64,
 ) -> Step {
     if !knows(tx, &seen)? && !tx.has::<OutdatedRow>(&())? {

@@ -33,13 +33,13 @@ async fn restored_metadata_gives_no_number_out_a_second_time() {
             .await
             .ok()?
             .into_inner()
-            .mark?;
+            .version?;
         (seen == now).then_some(())
     })
     .await;
 
     cluster.nodes[0].stop().expect("stops");
-    std::fs::rename(&folder, &newer).expect("aside");
+    std::fs::rename(&folder, &newer).expect("move away");
     copy(&kept, &folder);
     cluster.restart(0);
     let (_, mut c) = cluster.leader().await;

@@ -5,7 +5,7 @@
 //! [`FIRST_BYTE_TIMEOUT`]; at most [`WAITING_MAX`] connections queue for gRPC; dropping the accept
 //! loop ends all its connection tasks.
 
-use crate::nodes::book::{NodeBook, link_identity};
+use crate::nodes::roster_store::{RosterStore, link_identity};
 use ogee_proto::data::{Role, Status};
 use ogee_proto::link;
 use ogee_proto::net::{self, Accepted, Listener, Network, Plane, Stream};
@@ -26,14 +26,14 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Routes incoming connections to gRPC or Raft.
 #[derive(Clone)]
-pub(crate) struct Door {
-    pub(crate) nodes: Arc<NodeBook>,
+pub(crate) struct Acceptor {
+    pub(crate) nodes: Arc<RosterStore>,
     /// Handles Raft connections. `None` until the node is a member.
     pub(crate) raft: Option<Arc<RaftProcess>>,
     pub(crate) network: Network,
 }
 
-impl Door {
+impl Acceptor {
     /// Returns the queue of gRPC connections and the accept loop, which runs until dropped.
     pub(crate) fn open(
         self,

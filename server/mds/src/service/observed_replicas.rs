@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// A heartbeat of a chunkserver that got no orders.
 #[derive(Debug)]
-struct Sighting {
+struct Observation {
     at: Instant,
     addr: String,
     copysets: Vec<mds::CopysetReport>,
@@ -22,14 +22,14 @@ struct Sighting {
 
 /// The last heartbeat of each chunkserver, by its number.
 #[derive(Debug, Default)]
-pub(crate) struct Sightings(Mutex<BTreeMap<u32, Sighting>>);
+pub(crate) struct ObservedReplicas(Mutex<BTreeMap<u32, Observation>>);
 
-impl Sightings {
+impl ObservedReplicas {
     /// Notes the heartbeat of a chunkserver that gets no orders because the metadata is too old.
     pub(super) fn note(&self, r: &mds::HeartbeatRequest) {
-        let sighting =
-            Sighting { at: clock::now(), addr: r.addr.clone(), copysets: r.copysets.clone() };
-        self.0.lock().insert(r.chunkserver, sighting);
+        let observation =
+            Observation { at: clock::now(), addr: r.addr.clone(), copysets: r.copysets.clone() };
+        self.0.lock().insert(r.chunkserver, observation);
     }
 
     /// Discards the reports once the metadata is current again.
@@ -40,7 +40,7 @@ impl Sightings {
     /// The copyset according to recent heartbeats; `None` if none reports it.
     fn copyset(&self, id: u32) -> Option<mds::Copyset> {
         let mut found = mds::Copyset { id, ..mds::Copyset::default() };
-        let is_recent = |seen: &Sighting| seen.at.elapsed() < HEARTBEAT_DOWN_AFTER;
+        let is_recent = |seen: &Observation| seen.at.elapsed() < HEARTBEAT_DOWN_AFTER;
         for (&chunkserver, seen) in self.0.lock().iter().filter(|(_, seen)| is_recent(seen)) {
             let Some(report) = seen.copysets.iter().find(|c| c.copyset == id) else { continue };
             let addr = seen.addr.clone();
@@ -59,7 +59,8 @@ impl Core {
     /// Answers a copyset lookup from heartbeats. Fails with `refused` if they mention none of
     /// `ids`.
     pub(super) fn sighted(&self, ids: &[u32], refused: CallError) -> Result<mds::CopysetList> {
-        let copysets: Vec<_> = ids.iter().filter_map(|id| self.sightings.copyset(*id)).collect();
+        let copysets: Vec<_> =
+            ids.iter().filter_map(|id| self.observed_replicas.copyset(*id)).collect();
         if copysets.is_empty() { Err(refused) } else { Ok(mds::CopysetList { copysets }) }
     }
 }
@@ -70,7 +71,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn replicas_are_where_they_were_reported_last() {
-        let seen = Sightings::default();
+        let seen = ObservedReplicas::default();
         let beat = |chunkserver: u32, leader: u32, term: u64| mds::HeartbeatRequest {
             chunkserver,
             addr: format!("10.0.0.{chunkserver}:1"),

@@ -1,4 +1,4 @@
-//! Exact snapshots: the hold protocol seen from the MDS and the chunkservers.
+//! Exact snapshots: the quiesce protocol seen from the MDS and the chunkservers.
 
 use crate::chunkserver::{Reaction, Seen};
 use crate::mds::LAYER;
@@ -47,13 +47,13 @@ async fn no_write_with_the_old_seq_is_sent_after_the_acknowledgement() {
     for round in 1..=10u64 {
         let before = f.data.arrived(Opcode::Write);
         eventually("some writes", || f.data.arrived(Opcode::Write) > before + 20).await;
-        f.mds.send(Event::Hold(round));
+        f.mds.send(Event::Quiesce(round));
         eventually("the acknowledgement", || f.mds.inner().acks.last() == Some(&round)).await;
         let at_ack = f.data.log().len();
         let seq = f.mds.commit_snapshot();
         // Writers have every chance to misbehave here.
         tokio::time::sleep(Duration::from_millis(20)).await;
-        assert_eq!(f.data.log().len(), at_ack, "nothing is sent while the hold is acknowledged");
+        assert_eq!(f.data.log().len(), at_ack, "nothing is sent while the quiesce is acknowledged");
         f.mds.send_state();
         let new = |s: &Seen| matches!(s, Seen::Executed { opcode: Opcode::Write, seq: s, .. } if *s == seq);
         eventually("writes with the new seq", || f.data.log()[at_ack..].iter().any(new)).await;
@@ -66,11 +66,11 @@ async fn no_write_with_the_old_seq_is_sent_after_the_acknowledgement() {
     for w in writers {
         assert!(within(w).await.expect("no panic") > 0);
     }
-    assert_eq!(v.stats().holds, 10);
+    assert_eq!(v.stats().quiesces, 10);
 }
 
 #[tokio::test]
-async fn a_hold_waits_for_the_write_in_flight_and_reads_go_on() {
+async fn a_quiesce_waits_for_the_write_in_flight_and_reads_go_on() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     write(&v, 0, pattern(0, 4096)).await;
@@ -82,10 +82,10 @@ async fn a_hold_waits_for_the_write_in_flight_and_reads_go_on() {
         async move { v.write(0, pattern(1, 4096)).await }
     });
     eventually("the write", || f.data.arrived(Opcode::Write) > before).await;
-    f.mds.send(Event::Hold(5));
-    eventually("the hold", || v.stats().holds == 1).await;
+    f.mds.send(Event::Quiesce(5));
+    eventually("the quiesce", || v.stats().quiesces == 1).await;
     assert_eq!(read(&v, 0, 4096).await, pattern(0, 4096));
-    assert_eq!(f.mds.calls("ack_hold"), 0);
+    assert_eq!(f.mds.calls("ack_quiesce"), 0);
     release.notify_one();
     within(slow).await.expect("no panic").expect("the write succeeds");
     eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
@@ -96,7 +96,7 @@ async fn a_hold_waits_for_the_write_in_flight_and_reads_go_on() {
 /// The MDS bypassed a client that did not drain; it lets go by itself and learns the new seq from
 /// the copysets.
 #[tokio::test]
-async fn an_unacknowledged_hold_ends_by_itself_and_the_stale_seq_is_refreshed() {
+async fn an_unacknowledged_quiesce_ends_by_itself_and_the_stale_seq_is_refreshed() {
     let f = Fixture::with(crate::impatient).await;
     let v = f.open_watched().await;
     write(&v, 0, pattern(0, 4096)).await;
@@ -108,18 +108,18 @@ async fn an_unacknowledged_hold_ends_by_itself_and_the_stale_seq_is_refreshed() 
     let before = f.data.arrived(Opcode::Write);
     eventually("the stuck write", || f.data.arrived(Opcode::Write) > before).await;
     f.data.state().copysets.values_mut().for_each(|c| c.leader = 0);
-    f.mds.send(Event::Hold(5));
-    eventually("the hold", || v.stats().holds == 1).await;
-    let held = tokio::spawn({
+    f.mds.send(Event::Quiesce(5));
+    eventually("the quiesce", || v.stats().quiesces == 1).await;
+    let quiesced = tokio::spawn({
         let v = v.clone();
         async move { v.write(0, pattern(2, 4096)).await }
     });
     let seq = f.mds.commit_snapshot();
     f.data.seal(LAYER, seq);
-    tokio::time::sleep(crate::timing().hold_release_after * 2).await;
-    assert_eq!(f.mds.calls("ack_hold"), 0);
+    tokio::time::sleep(crate::timing().quiesce_release_after * 2).await;
+    assert_eq!(f.mds.calls("ack_quiesce"), 0);
     f.data.state().copysets.values_mut().for_each(|c| (c.leader, c.term) = (1, c.term + 1));
-    within(held).await.expect("no panic").expect("the held write succeeds");
+    within(quiesced).await.expect("no panic").expect("the quiesced write succeeds");
     within(stuck).await.expect("no panic").expect("the stuck write succeeds");
     let log = f.data.log();
     let stale = |s: &&Seen| matches!(s, Seen::Executed { status: Status::StaleSeq, .. });
@@ -175,25 +175,25 @@ async fn an_old_write_does_not_land_in_the_snapshot_after_it_was_seen_to_be_miss
     assert_eq!(read(&v, there, 4096).await, pattern(1, 4096));
 }
 
-/// Once acknowledged, a hold is not let go by time: the snapshot may be committed at any moment.
+/// Once acknowledged, a quiesce is not let go by time: the snapshot may be committed at any moment.
 #[tokio::test]
-async fn an_acknowledged_hold_waits_for_the_mds() {
+async fn an_acknowledged_quiesce_waits_for_the_mds() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     write(&v, 0, pattern(0, 4096)).await;
-    f.mds.send(Event::Hold(5));
+    f.mds.send(Event::Quiesce(5));
     eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
     f.mds.go_away();
-    let held = tokio::spawn({
+    let quiesced = tokio::spawn({
         let v = v.clone();
         async move { v.write(0, pattern(2, 4096)).await }
     });
-    tokio::time::sleep(crate::timing().hold_release_after * 3).await;
-    assert!(!held.is_finished());
+    tokio::time::sleep(crate::timing().quiesce_release_after * 3).await;
+    assert!(!quiesced.is_finished());
     assert_eq!(read(&v, 0, 4096).await, pattern(0, 4096));
     let seq = f.mds.commit_snapshot();
     f.mds.come_back();
-    within(held).await.expect("no panic").expect("the held write succeeds");
+    within(quiesced).await.expect("no panic").expect("the quiesced write succeeds");
     let log = f.data.log();
     let ack = log.iter().position(|s| *s == Seen::Mark("ack")).expect("acknowledged");
     assert_eq!(old_seq_writes(&log[ack..], seq), Vec::<&Seen>::new());
@@ -201,10 +201,10 @@ async fn an_acknowledged_hold_waits_for_the_mds() {
 
 /// The state did not come although the stream is open: the client asks for it.
 #[tokio::test]
-async fn an_acknowledged_hold_asks_for_the_state() {
+async fn an_acknowledged_quiesce_asks_for_the_state() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
-    f.mds.send(Event::Hold(5));
+    f.mds.send(Event::Quiesce(5));
     eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
     let seq = f.mds.commit_snapshot();
     write(&v, 0, pattern(1, 4096)).await;
@@ -217,9 +217,9 @@ async fn an_acknowledged_hold_asks_for_the_state() {
 async fn a_refused_acknowledgement_lets_go() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
-    f.mds.inner().fail.insert("ack_hold", MdsErrorKind::InvalidArgument);
-    f.mds.send(Event::Hold(5));
-    eventually("the acknowledgement", || f.mds.calls("ack_hold") == 1).await;
+    f.mds.inner().fail.insert("ack_quiesce", MdsErrorKind::InvalidArgument);
+    f.mds.send(Event::Quiesce(5));
+    eventually("the acknowledgement", || f.mds.calls("ack_quiesce") == 1).await;
     write(&v, 0, pattern(1, 4096)).await;
     assert_eq!(f.mds.inner().subscriptions, 1);
 }
@@ -250,12 +250,12 @@ async fn abandoned_write(io_timeout: Duration) {
     };
     let (result, ()) = within(Box::pin(async { tokio::join!(write, depose) })).await;
     assert_eq!(result.expect_err("it times out").kind, IoErrorKind::TimedOut);
-    f.mds.send(Event::Hold(5));
-    eventually("the hold", || v.stats().holds == 1).await;
-    tokio::time::sleep(crate::timing().hold_release_after * 2).await;
-    assert_eq!(f.mds.calls("ack_hold"), 0);
+    f.mds.send(Event::Quiesce(5));
+    eventually("the quiesce", || v.stats().quiesces == 1).await;
+    tokio::time::sleep(crate::timing().quiesce_release_after * 2).await;
+    assert_eq!(f.mds.calls("ack_quiesce"), 0);
     f.mds.commit_snapshot();
     f.mds.send_state();
-    f.mds.send(Event::Hold(6));
+    f.mds.send(Event::Quiesce(6));
     eventually("the acknowledgement", || f.mds.inner().acks == [6]).await;
 }

@@ -1,4 +1,4 @@
-//! The leader's side of [`crate::machine::age`]: checks that the metadata is current.
+//! The leader's side of [`crate::machine::version`]: checks that the metadata is current.
 //!
 //! ```text
 //!   a node leads ──> BeginLead ──> chunkservers report what they have seen ──> a majority knows nothing newer: it answers
@@ -9,9 +9,11 @@
 
 use super::{CallError, Core, Result};
 use crate::identity::random_id;
-use crate::machine::age;
 use crate::machine::command::Command;
-use crate::machine::row::{ChunkserverRow, ClusterRow, Mark, OutRow, OutdatedRow, VolumeRow};
+use crate::machine::row::{
+    ChunkserverRow, ClusterRow, MetadataVersion, OutRow, OutdatedRow, VolumeRow,
+};
+use crate::machine::version;
 use crate::refusal::CommandRefusal;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, Term};
@@ -39,14 +41,14 @@ struct LeadState {
 
 /// Tracks whether the metadata was confirmed as current in this term.
 #[derive(Debug, Default)]
-pub(crate) struct AgeWatch {
+pub(crate) struct Freshness {
     lead: Mutex<LeadState>,
     /// The last term in which the metadata was found to be current.
     confirmed: watch::Sender<Term>,
     beginning: tokio::sync::Mutex<()>,
 }
 
-impl AgeWatch {
+impl Freshness {
     pub(super) fn enter(&self, term: Term) {
         let mut lead = self.lead.lock();
         if term > lead.term {
@@ -65,28 +67,33 @@ impl AgeWatch {
     }
 }
 
-pub(super) fn mark(mark: Option<&mds::MetadataMark>) -> Mark {
-    let Some(mark) = mark else { return Mark::default() };
-    let tag = <[u8; 16]>::try_from(&mark.tag[..]).unwrap_or_default();
-    Mark { lead: mark.lead, tag, version: mark.version }
+pub(super) fn from_message(version: Option<&mds::MetadataVersion>) -> MetadataVersion {
+    let Some(version) = version else { return MetadataVersion::default() };
+    let tag = <[u8; 16]>::try_from(&version.tag[..]).unwrap_or_default();
+    MetadataVersion { lead: version.lead, tag, revision: version.revision }
 }
 
-pub(super) fn message(mark: Mark) -> mds::MetadataMark {
-    mds::MetadataMark { lead: mark.lead, tag: mark.tag.to_vec().into(), version: mark.version }
+pub(super) fn message(version: MetadataVersion) -> mds::MetadataVersion {
+    mds::MetadataVersion {
+        lead: version.lead,
+        tag: version.tag.to_vec().into(),
+        revision: version.revision,
+    }
 }
 
-/// A mark that this metadata cannot have issued, for a disk that proves it outdated in another way.
-pub(super) fn beyond(seen: Mark) -> Mark {
-    Mark { lead: seen.lead.max(1), version: u64::MAX, ..seen }
+/// A version that this metadata cannot have issued, for a disk that proves it outdated in another
+/// way.
+pub(super) fn beyond(seen: MetadataVersion) -> MetadataVersion {
+    MetadataVersion { lead: seen.lead.max(1), revision: u64::MAX, ..seen }
 }
 
-/// A chunkserver's identity and the newest mark that it has seen.
+/// A chunkserver's identity and the newest version that it has seen.
 pub(super) struct Witness<'r> {
     pub(super) id: ChunkserverId,
     pub(super) addr: &'r str,
     /// Empty for older builds.
     pub(super) cluster: &'r [u8],
-    pub(super) seen: Mark,
+    pub(super) seen: MetadataVersion,
 }
 
 impl Core {
@@ -94,19 +101,19 @@ impl Core {
     /// `Unavailable`.
     pub(crate) async fn begin_lead(&self) -> Result<()> {
         // Until the upgrade is finalised, older nodes may exist that cannot decode this command.
-        if self.age.lead.lock().begun || self.level()? == 0 {
+        if self.freshness.lead.lock().begun || self.level()? == 0 {
             return Ok(());
         }
-        let _one = self.age.beginning.lock().await;
+        let _one = self.freshness.beginning.lock().await;
         let term = {
-            let lead = self.age.lead.lock();
+            let lead = self.freshness.lead.lock();
             if lead.begun {
                 return Ok(());
             }
             lead.term
         };
         self.propose(Command::BeginLead { tag: random_id() }).await?;
-        let mut lead = self.age.lead.lock();
+        let mut lead = self.freshness.lead.lock();
         lead.begun |= lead.term == term;
         Ok(())
     }
@@ -114,29 +121,29 @@ impl Core {
     /// Waits until the metadata is known to be current. Fails with `Outdated` if it is older than
     /// the cluster, or with `Unavailable` if that is not known yet.
     pub(super) async fn wait_until_current(&self) -> Result<()> {
-        self.read(age::refuse_outdated)?;
-        if self.age.is_confirmed() || self.in_use()? == 0 {
+        self.read(version::refuse_outdated)?;
+        if self.freshness.is_confirmed() || self.in_use()? == 0 {
             return Ok(());
         }
         let (term, led_for) = {
-            let lead = self.age.lead.lock();
+            let lead = self.freshness.lead.lock();
             (lead.term, lead.since.map_or(Duration::ZERO, |at| at.elapsed()))
         };
         let left = HEARTBEAT_DOWN_AFTER.saturating_sub(led_for);
-        let mut confirmed = self.age.confirmed.subscribe();
+        let mut confirmed = self.freshness.confirmed.subscribe();
         let heard =
             tokio::time::timeout(left.min(WAIT), confirmed.wait_for(|known| *known >= term)).await;
         if heard.is_err() {
             if left > WAIT {
-                return Err(CallError::AgeUnknown);
+                return Err(CallError::FreshnessUnknown);
             }
             tracing::warn!(
                 target: "controlpath",
                 "most chunkservers are silent, so nobody confirms that this metadata is not older than the cluster"
             );
-            self.age.confirm();
+            self.freshness.confirm();
         }
-        self.read(age::refuse_outdated)
+        self.read(version::refuse_outdated)
     }
 
     /// Number of chunkservers that are not out.
@@ -146,8 +153,8 @@ impl Core {
         })
     }
 
-    /// Checks a chunkserver's mark against the metadata. Returns whether it may get orders. Fails
-    /// with `WrongCluster` or `Unavailable`.
+    /// Checks a chunkserver's version against the metadata. Returns whether it may get orders.
+    /// Fails with `WrongCluster` or `Unavailable`.
     pub(super) async fn may_order(&self, witness: &Witness<'_>) -> Result<bool> {
         if sim::injected(InjectedBug::IgnoreNewerMetadata) {
             return Ok(true);
@@ -162,7 +169,7 @@ impl Core {
             if foreign && is_used && !tx.has::<OutdatedRow>(&())? {
                 return Err(CommandRefusal::WrongCluster.into());
             }
-            Ok((!foreign && age::knows(tx, &witness.seen)?, foreign, cluster))
+            Ok((!foreign && version::knows(tx, &witness.seen)?, foreign, cluster))
         })?;
         if !known {
             let id = witness.id;
@@ -184,17 +191,17 @@ impl Core {
 
     /// Records that a chunkserver has seen nothing newer. A majority confirms the metadata.
     pub(super) fn confirmed_by(&self, id: ChunkserverId) -> Result<()> {
-        if self.age.is_confirmed() {
+        if self.freshness.is_confirmed() {
             return Ok(());
         }
         let in_use = self.in_use()?;
         let heard = {
-            let mut lead = self.age.lead.lock();
+            let mut lead = self.freshness.lead.lock();
             lead.confirmed_by.insert(id);
             lead.confirmed_by.len()
         };
         if 2 * heard > in_use {
-            self.age.confirm();
+            self.freshness.confirm();
         }
         Ok(())
     }

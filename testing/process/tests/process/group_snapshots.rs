@@ -1,8 +1,8 @@
-//! Group snapshots of a real cluster are one cut. Writers count in two volumes, each volume with a
-//! client of its own; a number goes to the second volume when the first has acknowledged it. So a
-//! cut that has a number in the second volume has it in the first, and the first is ahead by one at
-//! most. The same while the MDS cannot reach one of the clients, which goes on writing: then the
-//! copysets seal it off, each at another moment.
+//! Group snapshots of a real cluster share one consistency point. Writers count in two volumes,
+//! each volume with a client of its own; a number goes to the second volume when the first has
+//! acknowledged it. So a group snapshot that has a number in the second volume has it in the first,
+//! and the first is ahead by one at most. The same while the MDS cannot reach one of the clients,
+//! which goes on writing: then the copysets seal it off, each at another moment.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ const CHUNKS: u64 = 8;
 const SIZE: u64 = CHUNKS * CHUNK_BYTES as u64;
 const WRITERS: u64 = 2;
 const SLOT_BYTES: u64 = 4096;
-const HELD_ROUNDS: u32 = 25;
+const QUIESCED_ROUNDS: u32 = 25;
 const BYPASSED_ROUNDS: u32 = 3;
 /// Without an answer from a client the MDS waits 2 s, then for the seals.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -30,7 +30,7 @@ async fn connect(addr: String) -> Result<Sdk> {
     let config = ClusterConfig {
         mds: vec![addr],
         is_behind_proxy: true,
-        description: "group cut".to_owned(),
+        description: "group snapshot".to_owned(),
         ..ClusterConfig::default()
     };
     Sdk::connect(config).await.context("connect")
@@ -94,7 +94,7 @@ async fn last(volume: &Volume, writer: u64) -> Result<u64> {
     Ok(last)
 }
 
-/// Checks a cut, and says the last numbers in it.
+/// Checks a group snapshot, and says the last numbers in it.
 async fn check(sdk: &Sdk, name: &str) -> Result<Vec<(u64, u64)>> {
     let data = open(sdk, &format!("db/data@{name}"), OpenMode::ReadOnly).await?;
     let log = open(sdk, &format!("db/log@{name}"), OpenMode::ReadOnly).await?;
@@ -113,9 +113,9 @@ async fn check(sdk: &Sdk, name: &str) -> Result<Vec<(u64, u64)>> {
     Ok(seen)
 }
 
-fn holds(answer: &serde_json::Value) -> Vec<&str> {
+fn consistencies(answer: &serde_json::Value) -> Vec<&str> {
     let list = answer["snapshots"].as_array().map_or(&[][..], Vec::as_slice);
-    list.iter().filter_map(|s| s["hold"].as_str()).collect()
+    list.iter().filter_map(|s| s["consistency"].as_str()).collect()
 }
 
 async fn take(cluster: &Arc<Cluster>, name: &str) -> Result<serde_json::Value> {
@@ -131,7 +131,7 @@ fn refusals(cluster: &Cluster) -> Result<()> {
     let cases = [
         (["db/data@x", "db/data@y"], "\"db/data\" is named twice"),
         (["db/data@x", "db/nothing@x"], "there is no volume \"db/nothing\""),
-        (["db/data@x", "db/log@held-0"], "\"db/log\" has a snapshot \"held-0\" already"),
+        (["db/data@x", "db/log@quiesced-0"], "\"db/log\" has a snapshot \"quiesced-0\" already"),
     ];
     for (members, text) in cases {
         let said = cluster.refused(&["snapshot", "create", members[0], members[1]])?;
@@ -143,8 +143,8 @@ fn refusals(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
-    let cluster = Arc::new(Cluster::start("group-cut", 3, 1)?);
+async fn a_group_snapshot_has_one_consistency_point_under_load() -> Result<()> {
+    let cluster = Arc::new(Cluster::start("group-snapshots", 3, 1)?);
     let mds = cluster.mds().first().context("an address of the MDS")?.clone();
     for name in ["db/data", "db/log"] {
         cluster.ok(&["volume", "create", name, "--size", &SIZE.to_string()])?;
@@ -163,10 +163,10 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         .collect();
     more(&counted, 4 * CHUNKS).await?;
     let mut names = vec![];
-    for round in 0..HELD_ROUNDS {
-        let name = format!("held-{round}");
+    for round in 0..QUIESCED_ROUNDS {
+        let name = format!("quiesced-{round}");
         let answer = take(&cluster, &name).await?;
-        ensure!(holds(&answer) == ["held", "held"], "{answer}");
+        ensure!(consistencies(&answer) == ["quiesced", "quiesced"], "{answer}");
         ensure!(answer["group"].as_u64() > Some(0), "{answer}");
         more(&counted, 20).await?;
         names.push(name);
@@ -177,7 +177,11 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         let at = (round % 2) as usize;
         proxies[at].set_paused(true);
         let answer = take(&cluster, &name).await?;
-        ensure!(holds(&answer)[at] == "bypassed" && holds(&answer)[1 - at] == "held", "{answer}");
+        ensure!(
+            consistencies(&answer)[at] == "bypassed"
+                && consistencies(&answer)[1 - at] == "quiesced",
+            "{answer}"
+        );
         more(&counted, 20).await?;
         proxies[at].set_paused(false);
         names.push(name);
@@ -204,7 +208,7 @@ async fn a_group_snapshot_is_one_cut_under_load() -> Result<()> {
         between += seen.iter().filter(|(first, second)| first != second).count();
     }
     eprintln!(
-        "{} cuts of {} numbers, {between} of {} between the two volumes",
+        "{} group snapshots of {} numbers, {between} of {} between the two volumes",
         names.len(),
         counted.load(Ordering::Relaxed),
         names.len() * 2

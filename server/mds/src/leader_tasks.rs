@@ -2,7 +2,7 @@
 //! leader left unfinished, flattens long layer chains, empties the trash, and runs due schedules.
 //! On losing leadership it closes all client streams. One task per node, owned by [`crate::run()`].
 //!
-//! Invariant: each duty's command is a no-op when it is not needed. So it is safe to repeat a duty,
+//! Invariant: each task's command is a no-op when it is not needed. So it is safe to repeat a task,
 //! and safe if two nodes both believe that they lead.
 
 use crate::identity::random_id;
@@ -15,24 +15,24 @@ use ogee_proto::FEATURE_LEVEL;
 use std::sync::Arc;
 use std::time::Duration;
 
-const DUTY_INTERVAL: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the duties whenever this node leads, until its replica stops.
+/// Runs the leader tasks whenever this node leads, until its replica stops.
 pub(crate) async fn run(core: Arc<Core>) {
     let mut lead = core.log.lead();
     loop {
         let Lead { here, stopped, .. } = *lead.borrow_and_update();
         if !here {
-            core.hub.leave();
+            core.clients.leave();
         }
         if stopped {
             return;
         }
         let changed = if here {
-            if let Err(error) = duty(&core).await {
-                tracing::debug!(target: "controlpath", error = &error as &dyn std::error::Error, "a duty is left for later");
+            if let Err(error) = run_once(&core).await {
+                tracing::debug!(target: "controlpath", error = &error as &dyn std::error::Error, "a leader task is left for later");
             }
-            tokio::time::timeout(DUTY_INTERVAL, lead.changed()).await
+            tokio::time::timeout(INTERVAL, lead.changed()).await
         } else {
             Ok(lead.changed().await)
         };
@@ -42,8 +42,8 @@ pub(crate) async fn run(core: Arc<Core>) {
     }
 }
 
-async fn duty(core: &Core) -> Result<(), CallError> {
-    core.lead_at_any_age().await?;
+async fn run_once(core: &Core) -> Result<(), CallError> {
+    core.lead_even_if_outdated().await?;
     if core.row::<ClusterRow>(&())?.is_none() {
         let cluster = random_id();
         // Older builds cannot found a cluster together with this build.
@@ -54,13 +54,13 @@ async fn duty(core: &Core) -> Result<(), CallError> {
         tracing::info!(target: "controlpath", "the cluster was given its identity");
     }
     core.begin_lead().await?;
-    // The remaining duties must not act on outdated metadata.
+    // The remaining tasks must not act on outdated metadata.
     core.lead().await?;
-    core.save_promises().await?;
-    core.look_after_replicas().await?;
+    core.save_high_water_marks().await?;
+    core.manage_replicas().await?;
     core.balance_leads()?;
     core.settle_snapshots().await?;
-    core.cut_long_chains().await?;
+    core.shorten_long_chains().await?;
     core.empty_trash().await?;
     core.run_schedules().await
 }

@@ -1,9 +1,10 @@
 //! Checks that each snapshot of a layer shows all sectors at a single instant.
 //!
-//! `check.rs` calls this after each register has passed in isolation, with the cuts anywhere in
-//! their windows. It passes only registers with an event inside a cut's window; the others allow
-//! every instant. Invariants: an instant is rejected only if some register rules it out for all
-//! instants of the other cuts. The accepted instants are checked together against every register.
+//! `check.rs` calls this after each register has passed in isolation, with the snapshots anywhere
+//! in their windows. It passes only registers with an event inside a snapshot's window; the others
+//! allow every instant. Invariants: an instant is rejected only if some register rules it out for
+//! all instants of the other snapshots. The accepted instants are checked together against every
+//! register.
 
 use super::register::{Effect, RegisterAccess, RegisterValue, SearchFailure, explain};
 
@@ -14,7 +15,7 @@ const CHOICES_MAX: usize = 300;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Window {
     /// Id of the snapshot operation.
-    pub cut: u64,
+    pub snapshot: u64,
     /// Invocation time.
     pub from: u64,
     /// Time of its completion or first observation, whichever is earlier.
@@ -32,17 +33,17 @@ pub(super) struct Register {
     pub initial: RegisterValue,
     /// Whether the initial value is unknown. It may then be zeros, if the parent also shows zeros.
     pub open: bool,
-    /// Its requests without cuts.
+    /// Its requests without snapshots.
     pub entries: Vec<RegisterAccess>,
-    /// The cuts (by index) that show this register, and the value that each shows.
+    /// The snapshots (by index) that show this register, and the value that each shows.
     pub shown: Vec<(usize, RegisterValue)>,
 }
 
 /// Why no valid instants were found.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum CutFailure {
-    /// No instant fits `cut`. `sector` contradicts `against`, or all other registers combined.
-    Cut { cut: usize, sector: u32, against: Option<u32> },
+pub(super) enum SnapshotFailure {
+    /// No instant fits `snapshot`. `sector` contradicts `against`, or all other registers combined.
+    Snapshot { snapshot: usize, sector: u32, against: Option<u32> },
     /// The search gave up without a proof.
     Undecided { sector: u32 },
 }
@@ -51,29 +52,30 @@ pub(super) enum CutFailure {
 type Times = Vec<(u64, u64)>;
 
 impl Register {
-    /// Its requests with the cuts; `instants[i]` is when cut `i` was taken, if that is fixed.
-    pub(super) fn with_cuts(
+    /// Its requests with the snapshots; `instants[i]` is when snapshot `i` was taken, if that is
+    /// fixed.
+    pub(super) fn with_snapshots(
         &self,
         windows: &[Window],
         instants: &[Option<u64>],
     ) -> Vec<RegisterAccess> {
-        let cut = |&(i, seen): &(usize, RegisterValue)| {
+        let snapshot = |&(i, seen): &(usize, RegisterValue)| {
             let window: &Window = &windows[i];
             let (from, to) =
                 instants.get(i).copied().flatten().map_or((window.from, window.to), |t| (t, t));
-            RegisterAccess { op: window.cut, effect: Effect::Find(seen), from, to, epoch: 0 }
+            RegisterAccess { op: window.snapshot, effect: Effect::Find(seen), from, to, epoch: 0 }
         };
-        self.entries.iter().copied().chain(self.shown.iter().map(cut)).collect()
+        self.entries.iter().copied().chain(self.shown.iter().map(snapshot)).collect()
     }
 
-    /// Checks the register with its cuts and returns its initial value. If that value is unknown,
-    /// an error describes the attempt with a non-zero one.
+    /// Checks the register with its snapshots and returns its initial value. If that value is
+    /// unknown, an error describes the attempt with a non-zero one.
     pub(super) fn explain(
         &self,
         windows: &[Window],
         instants: &[Option<u64>],
     ) -> Result<RegisterValue, SearchFailure> {
-        let entries = self.with_cuts(windows, instants);
+        let entries = self.with_snapshots(windows, instants);
         match explain(self.initial, &entries) {
             Ok(()) => Ok(self.initial),
             Err(SearchFailure::At { .. })
@@ -85,14 +87,14 @@ impl Register {
         }
     }
 
-    fn shows(&self, cut: usize) -> bool {
-        self.shown.iter().any(|(i, _)| *i == cut)
+    fn shows(&self, snapshot: usize) -> bool {
+        self.shown.iter().any(|(i, _)| *i == snapshot)
     }
 
-    /// Which of `times` are possible for `cut`.
+    /// Which of `times` are possible for `snapshot`.
     fn possible(
         &self,
-        cut: usize,
+        snapshot: usize,
         windows: &[Window],
         times: &Times,
     ) -> Result<Times, SearchFailure> {
@@ -108,13 +110,13 @@ impl Register {
             marks.sort_unstable();
             marks.dedup();
             for (i, &mark) in marks.iter().enumerate() {
-                if self.allows(cut, mark, windows)? {
+                if self.allows(snapshot, mark, windows)? {
                     add(&mut result, mark, mark);
                 }
                 // No event lies between two marks, so one instant represents the gap. If it is
                 // possible, so are both marks, where more requests are pending.
                 let next = marks.get(i + 1).copied().unwrap_or(mark);
-                if next - mark > 1 && self.allows(cut, mark + 1, windows)? {
+                if next - mark > 1 && self.allows(snapshot, mark + 1, windows)? {
                     add(&mut result, mark, next);
                 }
             }
@@ -122,9 +124,14 @@ impl Register {
         Ok(result)
     }
 
-    fn allows(&self, cut: usize, instant: u64, windows: &[Window]) -> Result<bool, SearchFailure> {
+    fn allows(
+        &self,
+        snapshot: usize,
+        instant: u64,
+        windows: &[Window],
+    ) -> Result<bool, SearchFailure> {
         let mut instants = vec![None; windows.len()];
-        instants[cut] = Some(instant);
+        instants[snapshot] = Some(instant);
         match self.explain(windows, &instants) {
             Ok(_) => Ok(true),
             Err(SearchFailure::At { .. }) => Ok(false),
@@ -141,18 +148,21 @@ fn add(times: &mut Times, from: u64, to: u64) {
     }
 }
 
-/// Finds instants for all cuts at which all registers agree.
-pub(super) fn instants(windows: &[Window], registers: &[Register]) -> Result<Vec<u64>, CutFailure> {
+/// Finds instants for all snapshots at which all registers agree.
+pub(super) fn instants(
+    windows: &[Window],
+    registers: &[Register],
+) -> Result<Vec<u64>, SnapshotFailure> {
     let mut possible = vec![];
-    for (cut, window) in windows.iter().enumerate() {
+    for (snapshot, window) in windows.iter().enumerate() {
         let mut times = vec![(window.from, window.to)];
-        for register in registers.iter().filter(|r| r.shows(cut)) {
+        for register in registers.iter().filter(|r| r.shows(snapshot)) {
             let sector = register.sector;
             times = register
-                .possible(cut, windows, &times)
-                .map_err(|_| CutFailure::Undecided { sector })?;
+                .possible(snapshot, windows, &times)
+                .map_err(|_| SnapshotFailure::Undecided { sector })?;
             if times.is_empty() {
-                return Err(opponents(cut, windows, registers, register));
+                return Err(opponents(snapshot, windows, registers, register));
             }
         }
         possible.push(times);
@@ -162,19 +172,20 @@ pub(super) fn instants(windows: &[Window], registers: &[Register]) -> Result<Vec
 
 /// Finds a register that excludes what `register` allows.
 fn opponents(
-    cut: usize,
+    snapshot: usize,
     windows: &[Window],
     registers: &[Register],
     register: &Register,
-) -> CutFailure {
-    let window = windows[cut];
+) -> SnapshotFailure {
+    let window = windows[snapshot];
     let alone =
-        register.possible(cut, windows, &vec![(window.from, window.to)]).unwrap_or_default();
+        register.possible(snapshot, windows, &vec![(window.from, window.to)]).unwrap_or_default();
     let excludes = |other: &&Register| {
-        other.shows(cut) && other.possible(cut, windows, &alone).is_ok_and(|left| left.is_empty())
+        other.shows(snapshot)
+            && other.possible(snapshot, windows, &alone).is_ok_and(|left| left.is_empty())
     };
     let against = registers.iter().find(excludes).map(|r| r.sector);
-    CutFailure::Cut { cut, sector: register.sector, against }
+    SnapshotFailure::Snapshot { snapshot, sector: register.sector, against }
 }
 
 /// Tries combinations of the possible instants.
@@ -182,14 +193,15 @@ fn choose(
     windows: &[Window],
     registers: &[Register],
     possible: &[Times],
-) -> Result<Vec<u64>, CutFailure> {
+) -> Result<Vec<u64>, SnapshotFailure> {
     let candidates: Vec<Vec<u64>> = possible
         .iter()
         .map(|times| times.iter().flat_map(|(from, to)| [from.midpoint(*to), *from, *to]).collect())
         .collect();
     let mut sector = 0;
     for choice in 0..CHOICES_MAX {
-        // First use the same candidate index for all cuts, then count through the combinations.
+        // First use the same candidate index for all snapshots, then count through the
+        // combinations.
         let mut rest = choice.saturating_sub(3);
         let pick = |list: &Vec<u64>| {
             let i = if choice < 3 { choice.min(list.len() - 1) } else { rest % list.len() };
@@ -203,5 +215,5 @@ fn choose(
             Some(register) => sector = register.sector,
         }
     }
-    Err(CutFailure::Undecided { sector })
+    Err(SnapshotFailure::Undecided { sector })
 }

@@ -1,12 +1,12 @@
-//! Group snapshots with several scripted clients: nobody is let go before the cut is made, and a
-//! cut is made whole, under every hold, or not at all.
+//! Group snapshots with several scripted clients: nobody is let go before the consistency point,
+//! and a group is made whole, under every quiesce, or not at all.
 
 use crate::cluster;
 use cluster::{
     Client, Cluster, Fleet, GIB, allocate, attach, create, kind, now, poll, refused, snapshot_of,
     watch,
 };
-use ogee_common::limits::{HOLD_TIMEOUT, SNAPSHOT_GROUP_VOLUMES_MAX};
+use ogee_common::limits::{QUIESCE_TIMEOUT, SNAPSHOT_GROUP_VOLUMES_MAX};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{self as m, AttachState};
@@ -47,21 +47,25 @@ impl Scripted {
         self.grant.volume.as_ref().expect("volume").id
     }
 
-    async fn hold(&mut self) -> u64 {
+    async fn quiesce(&mut self) -> u64 {
         match event(&mut self.stream).await {
-            Some(Event::Hold(token)) => token,
-            other => panic!("{}: no hold but {other:?}", self.path),
+            Some(Event::Quiesce(token)) => token,
+            other => panic!("{}: no quiesce but {other:?}", self.path),
         }
     }
 
     async fn ack(&mut self, token: u64) -> Result<Response<m::Empty>, Status> {
         self.c
-            .ack_hold(m::AckHoldRequest { volume: self.volume(), epoch: self.grant.epoch, token })
+            .ack_quiesce(m::AckQuiesceRequest {
+                volume: self.volume(),
+                epoch: self.grant.epoch,
+                token,
+            })
             .await
     }
 
-    /// Nothing is said to the client, which so holds on.
-    async fn still_holds(&mut self) {
+    /// Nothing is said to the client, so it stays quiesced.
+    async fn stays_quiesced(&mut self) {
         let said = tokio::time::timeout(QUIET, self.stream.message()).await;
         assert!(said.is_err(), "{}: {said:?}", self.path);
     }
@@ -85,13 +89,13 @@ impl Scripted {
     }
 }
 
-/// A client that holds whenever it is asked to, until its task is ended.
+/// A client that quiesces whenever it is asked to, until its task is ended.
 fn obliging(mut client: Scripted) -> JoinHandle<()> {
     tokio::spawn(async move {
         loop {
             match event(&mut client.stream).await {
-                // A refusal means that the hold was given up meanwhile.
-                Some(Event::Hold(token)) => drop(client.ack(token).await),
+                // A refusal means that the quiesce was given up meanwhile.
+                Some(Event::Quiesce(token)) => drop(client.ack(token).await),
                 Some(_) => {}
                 None => return,
             }
@@ -134,16 +138,19 @@ async fn started(count: u32) -> (Cluster, Fleet, Client) {
 }
 
 #[tokio::test]
-async fn nobody_is_let_go_before_all_hold() {
+async fn nobody_is_let_go_before_all_are_quiesced() {
     let (_cluster, _fleet, c) = started(1).await;
     let mut a = Scripted::attach(&c, "a", 1).await;
     let mut b = Scripted::attach(&c, "b", 2).await;
     let taken = take(&c, &[("b", "s"), ("a", "s"), ("c", "other")]);
-    let of_a = a.hold().await;
-    let of_b = b.hold().await;
+    let of_a = a.quiesce().await;
+    let of_b = b.quiesce().await;
     a.ack(of_a).await.expect("ack");
-    a.still_holds().await;
-    assert!(names(&c, "a").await.is_empty(), "nothing is committed before the last client holds");
+    a.stays_quiesced().await;
+    assert!(
+        names(&c, "a").await.is_empty(),
+        "nothing is committed before the last client quiesces"
+    );
     b.ack(of_b).await.expect("ack");
     a.let_go().await;
     b.let_go().await;
@@ -151,11 +158,15 @@ async fn nobody_is_let_go_before_all_hold() {
     let made: Vec<_> = group
         .snapshots
         .iter()
-        .map(|s| (&s.volume_path[..], &s.name[..], &s.hold[..], s.ready))
+        .map(|s| (&s.volume_path[..], &s.name[..], &s.consistency[..], s.ready))
         .collect();
     assert_eq!(
         made,
-        [("b", "s", "held", true), ("a", "s", "held", true), ("c", "other", "detached", true)]
+        [
+            ("b", "s", "quiesced", true),
+            ("a", "s", "quiesced", true),
+            ("c", "other", "detached", true)
+        ]
     );
     assert!(group.group != 0);
     for (path, name) in [("a", "s"), ("b", "s"), ("c", "other")] {
@@ -190,9 +201,9 @@ async fn what_is_asked_for_is_checked_and_nothing_is_made_in_part() {
     let many: Vec<(&str, &str)> = many.iter().map(|path| (&path[..], "s")).collect();
     let (why, said) = refused(c.create_snapshot_group(group_of(&many)).await);
     assert!(why == MdsErrorKind::Limit && said.contains("64 volumes"), "{said}");
-    // Refused after the hold: the client is let go, with the seq it had.
+    // Refused after the quiesce: the client is let go, with the seq it had.
     let taken = take(&c, &[("a", "s"), ("b", "taken")]);
-    let token = a.hold().await;
+    let token = a.quiesce().await;
     a.ack(token).await.expect("ack");
     assert!(matches!(event(&mut a.stream).await, Some(Event::State(AttachState { seq: 1, .. }))));
     let (why, _) = refused(taken.await.expect("task"));
@@ -201,7 +212,7 @@ async fn what_is_asked_for_is_checked_and_nothing_is_made_in_part() {
 }
 
 #[tokio::test]
-async fn one_client_that_does_not_answer_is_sealed_off_while_the_others_hold() {
+async fn one_client_that_does_not_answer_is_sealed_off_while_the_others_are_quiesced() {
     let (_cluster, fleet, mut c) = started(1).await;
     let mut a = Scripted::attach(&c, "a", 1).await;
     let mut b = Scripted::attach(&c, "b", 2).await;
@@ -209,18 +220,18 @@ async fn one_client_that_does_not_answer_is_sealed_off_while_the_others_hold() {
     fleet.stick(true);
     let began = now();
     let taken = take(&c, &[("a", "s"), ("b", "s")]);
-    let _ = a.hold().await;
-    let of_b = b.hold().await;
+    let _ = a.quiesce().await;
+    let of_b = b.quiesce().await;
     b.ack(of_b).await.expect("ack");
     a.let_go().await;
-    assert!(began.elapsed() >= HOLD_TIMEOUT);
-    b.still_holds().await;
+    assert!(began.elapsed() >= QUIESCE_TIMEOUT);
+    b.stays_quiesced().await;
     assert!(names(&c, "b").await.is_empty(), "not yet a snapshot");
     fleet.stick(false);
     b.let_go().await;
     let group = taken.await.expect("task").expect("group").into_inner();
-    let made: Vec<_> = group.snapshots.iter().map(|s| (&s.hold[..], s.ready)).collect();
-    assert_eq!(made, [("bypassed", true), ("held", true)]);
+    let made: Vec<_> = group.snapshots.iter().map(|s| (&s.consistency[..], s.ready)).collect();
+    assert_eq!(made, [("bypassed", true), ("quiesced", true)]);
     assert!(fleet.done(a.grant.layer).contains(&m::layer_task::Kind::Seal(2)));
 }
 
@@ -232,8 +243,8 @@ async fn a_group_that_cannot_be_sealed_in_time_is_given_up_and_leaves_nothing() 
     c.allocate_segment(allocate(&a.grant, 0)).await.expect("allocate");
     fleet.stick(true);
     let taken = take(&c, &[("a", "s"), ("b", "s")]);
-    let _ = a.hold().await;
-    let of_b = b.hold().await;
+    let _ = a.quiesce().await;
+    let of_b = b.quiesce().await;
     b.ack(of_b).await.expect("ack");
     // Without being asked: before the client would ask another node, which lets it go too.
     b.let_go().await;
@@ -261,7 +272,7 @@ async fn two_clients_that_do_not_answer_are_named() {
     let mut b = Scripted::attach(&c, "b", 2).await;
     let mut third = Scripted::attach(&c, "c", 3).await;
     let taken = take(&c, &[("a", "s"), ("b", "s"), ("c", "s")]);
-    let token = third.hold().await;
+    let token = third.quiesce().await;
     third.ack(token).await.expect("ack");
     let (why, said) = refused(taken.await.expect("task"));
     assert!(
@@ -269,7 +280,7 @@ async fn two_clients_that_do_not_answer_are_named() {
         "{said}"
     );
     for client in [&mut a, &mut b] {
-        client.hold().await;
+        client.quiesce().await;
     }
     for client in [&mut a, &mut b, &mut third] {
         assert!(matches!(
@@ -281,13 +292,13 @@ async fn two_clients_that_do_not_answer_are_named() {
 }
 
 #[tokio::test]
-async fn a_client_that_comes_back_during_the_hold_starts_the_group_again() {
+async fn a_client_that_comes_back_during_the_quiesce_starts_the_group_again() {
     let (_cluster, _fleet, c) = started(1).await;
     let mut a = Scripted::attach(&c, "a", 1).await;
     let mut b = Scripted::attach(&c, "b", 2).await;
     let taken = take(&c, &[("a", "s"), ("b", "s")]);
-    let of_a = a.hold().await;
-    let of_b = b.hold().await;
+    let of_a = a.quiesce().await;
+    let of_b = b.quiesce().await;
     a.ack(of_a).await.expect("ack");
     // Its new stream lets it go with the old seq: what was acknowledged counts no more.
     a.come_back().await;
@@ -296,7 +307,7 @@ async fn a_client_that_comes_back_during_the_hold_starts_the_group_again() {
     a.let_go().await;
     b.let_go().await;
     for client in [&mut a, &mut b] {
-        let token = client.hold().await;
+        let token = client.quiesce().await;
         client.ack(token).await.expect("ack");
     }
     let group = taken.await.expect("task").expect("group").into_inner();
@@ -311,17 +322,17 @@ async fn a_client_that_comes_back_during_the_hold_starts_the_group_again() {
 }
 
 #[tokio::test]
-async fn an_attach_or_detach_during_the_hold_starts_the_group_again() {
+async fn an_attach_or_detach_during_the_quiesce_starts_the_group_again() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let mut a = Scripted::attach(&c, "a", 1).await;
     let mut b = Scripted::attach(&c, "b", 2).await;
     let taken = take(&c, &[("a", "s"), ("b", "s"), ("c", "s")]);
-    let of_a = a.hold().await;
-    let of_b = b.hold().await;
+    let of_a = a.quiesce().await;
+    let of_b = b.quiesce().await;
     let detach =
         m::DetachVolumeRequest { volume: b.volume(), epoch: b.grant.epoch, unclean: false };
     c.detach_volume(detach).await.expect("detach");
-    assert_eq!(refused(b.ack(of_b).await).0, MdsErrorKind::NotFound, "its hold is over");
+    assert_eq!(refused(b.ack(of_b).await).0, MdsErrorKind::NotFound, "its quiesce is over");
     let mut third = Scripted::attach(&c, "c", 3).await;
     a.ack(of_a).await.expect("ack");
     assert!(
@@ -329,20 +340,20 @@ async fn an_attach_or_detach_during_the_hold_starts_the_group_again() {
         "let go: the volumes changed"
     );
     for client in [&mut a, &mut third] {
-        let token = client.hold().await;
+        let token = client.quiesce().await;
         client.ack(token).await.expect("ack");
     }
     let group = taken.await.expect("task").expect("group").into_inner();
-    let holds: Vec<_> = group.snapshots.iter().map(|s| &s.hold[..]).collect();
-    assert_eq!(holds, ["held", "detached", "held"]);
+    let consistencies: Vec<_> = group.snapshots.iter().map(|s| &s.consistency[..]).collect();
+    assert_eq!(consistencies, ["quiesced", "detached", "quiesced"]);
 }
 
 #[tokio::test]
-async fn a_volume_that_is_deleted_during_the_hold_is_named() {
+async fn a_volume_that_is_deleted_during_the_quiesce_is_named() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let mut a = Scripted::attach(&c, "a", 1).await;
     let taken = take(&c, &[("a", "s"), ("c", "s")]);
-    let token = a.hold().await;
+    let token = a.quiesce().await;
     c.delete_volume(m::DeleteVolumeRequest { path: "c".into(), owner: String::new() })
         .await
         .expect("delete");
@@ -410,7 +421,7 @@ async fn a_repeated_request_makes_no_second_group() {
 }
 
 #[tokio::test]
-async fn a_leader_that_dies_during_the_hold_leaves_all_or_nothing() {
+async fn a_leader_that_dies_during_the_quiesce_leaves_all_or_nothing() {
     let (mut cluster, _fleet, _) = started(3).await;
     for (round, acknowledged) in [(0, false), (1, true), (2, true)] {
         let name = format!("s{round}");
@@ -427,7 +438,7 @@ async fn a_leader_that_dies_during_the_hold_leaves_all_or_nothing() {
         }
         let taken = take(&c, &[("a", &name), ("b", &name)]);
         for client in &mut clients {
-            let token = client.hold().await;
+            let token = client.quiesce().await;
             if acknowledged {
                 client.ack(token).await.expect("ack");
             }

@@ -1,4 +1,4 @@
-//! Bootstraps an empty data directory: it either founds a cluster or joins an existing one.
+//! Bootstraps an empty data directory: it either forms a cluster or joins an existing one.
 //! [`settle`] does the IO; the pure function [`next`] makes the decisions.
 //!
 //! ```text
@@ -7,14 +7,14 @@
 //!    └─ nobody is a member, and this is the lowest configured number ─┐  │   │
 //!                                                        list of nodes durable ──> number durable
 //! ```
-//! Invariants: only the lowest-numbered node chooses the founding directories; the others wait for
+//! Invariants: only the lowest-numbered node chooses the initial directories; the others wait for
 //! that roster. A directory that is not on it never gets a configured number, so a wiped node
 //! cannot vote under its old one. After a crash before the number is durable, the node starts over;
 //! it has not shared the roster yet. After a later crash it builds the Raft group from the stored
 //! roster.
 
-use super::book::{NodeBook, OwnNode, StoredRoster, roster_of};
 use super::callers::{Callers, ProbeResult, is_final};
+use super::roster_store::{OwnNode, RosterStore, StoredRoster, roster_of};
 use crate::config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 use crate::error::{MdsError, MdsErrorStage};
 use crate::identity::{self, Identity};
@@ -34,7 +34,7 @@ const ROUND: Duration = Duration::from_millis(100);
 
 /// The next step for a node without a number.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum FoundingStep {
+enum BootstrapStep {
     /// Become a member with this number.
     Take(u32, StoredRoster),
     /// Ask these nodes for a number.
@@ -47,7 +47,7 @@ enum FoundingStep {
 }
 
 /// Decides the next step from the peers' answers. Pure.
-fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]) -> FoundingStep {
+fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]) -> BootstrapStep {
     let met = || {
         answers.iter().filter_map(|(peer, answer)| match answer {
             ProbeResult::Met(reply) => Some((peer, reply)),
@@ -56,10 +56,10 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     };
     let mut members = BTreeSet::new();
     for (peer, reply) in met().filter(|(_, reply)| reply.member) {
-        let founding = reply.founding;
+        let initial = reply.initial;
         let nodes = roster_of(&reply.nodes);
         let number = match nodes.iter().find(|(_, row)| row.instance == own.instance) {
-            Some((number, row)) if row.removed => return FoundingStep::Removed(*number),
+            Some((number, row)) if row.removed => return BootstrapStep::Removed(*number),
             Some((number, _)) => *number,
             None if sim::injected(InjectedBug::EmptyVoter)
                 && nodes.contains_key(&own.configured) =>
@@ -72,14 +72,14 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
                 continue;
             }
         };
-        return FoundingStep::Take(number, StoredRoster { founding, nodes });
+        return BootstrapStep::Take(number, StoredRoster { initial, nodes });
     }
     if !members.is_empty() {
         members.remove(&own.addr);
-        return FoundingStep::Join(members);
+        return BootstrapStep::Join(members);
     }
     for (PeerConfig { addr, .. }, answer) in answers {
-        return FoundingStep::Wait(match answer {
+        return BootstrapStep::Wait(match answer {
             ProbeResult::Silent => format!("{addr} does not answer"),
             ProbeResult::Older => format!("{addr} runs an older version; upgrade it first"),
             ProbeResult::Refused(why) => format!("{addr} refuses: {why}"),
@@ -89,14 +89,14 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     // No peer is a member yet.
     let peers = config.nodes();
     if peers.iter().all(|p| p.id != own.configured) {
-        return FoundingStep::Wait("the nodes that it names form no cluster yet".to_owned());
+        return BootstrapStep::Wait("the nodes that it names form no cluster yet".to_owned());
     }
-    let problems = config.founding_problems();
+    let problems = config.bootstrap_problems();
     if !problems.is_empty() {
-        return FoundingStep::Hopeless(problems);
+        return BootstrapStep::Hopeless(problems);
     }
     if let Some(first) = peers.iter().min_by_key(|p| p.id).filter(|p| p.id != own.configured) {
-        return FoundingStep::Wait(format!("{} has not formed the cluster yet", first.addr));
+        return BootstrapStep::Wait(format!("{} has not formed the cluster yet", first.addr));
     }
     found(own, met().map(|(peer, m)| (peer, m.own.clone().unwrap_or_default())))
 }
@@ -109,16 +109,16 @@ fn node_row(addr: SocketAddr, instance: [u8; 16]) -> MdsNodeRow {
 fn found<'a>(
     own: &OwnNode,
     others: impl Iterator<Item = (&'a PeerConfig, MdsNode)>,
-) -> FoundingStep {
+) -> BootstrapStep {
     let mut nodes = Roster::from([(own.configured, node_row(own.addr, own.instance))]);
     for (&PeerConfig { id, addr }, node) in others {
         let Some(instance) = node.instance[..].try_into().ok().filter(|_| node.id == id) else {
             let why = format!("{addr} says that it is node {}, not {id}", node.id);
-            return FoundingStep::Wait(why);
+            return BootstrapStep::Wait(why);
         };
         nodes.insert(id, node_row(addr, instance));
     }
-    FoundingStep::Take(own.configured, StoredRoster { founding: true, nodes })
+    BootstrapStep::Take(own.configured, StoredRoster { initial: true, nodes })
 }
 
 /// Loads a directory's identity and roster. If the node number is 0, call [`settle`] next.
@@ -129,7 +129,7 @@ pub(crate) fn open(
     dir: &DataDir,
     config: &MdsConfig,
     network: &Network,
-) -> Result<(Identity, NodeBook), MdsError> {
+) -> Result<(Identity, RosterStore), MdsError> {
     let identity = identity::claim(dir, config)?;
     let known = match StoredRoster::load(dir).map_err(MdsError::at(MdsErrorStage::Identity))? {
         // The number is written after the roster, so a roster without a number is ignored.
@@ -138,20 +138,20 @@ pub(crate) fn open(
         // Older builds wrote no roster. Use the configuration until the rows have one.
         None => {
             let nodes = config.nodes().iter().map(|p| (p.id, node_row(p.addr, [0; 16]))).collect();
-            StoredRoster { founding: true, nodes }
+            StoredRoster { initial: true, nodes }
         }
     };
-    let book = book_of(&identity, dir, config, network, known);
-    Ok((identity, book))
+    let roster_store = roster_store_of(&identity, dir, config, network, known);
+    Ok((identity, roster_store))
 }
 
-fn book_of(
+fn roster_store_of(
     identity: &Identity,
     dir: &DataDir,
     config: &MdsConfig,
     network: &Network,
     known: StoredRoster,
-) -> NodeBook {
+) -> RosterStore {
     let own = OwnNode {
         number: identity.node,
         configured: identity.configured,
@@ -160,70 +160,71 @@ fn book_of(
         cluster: identity.cluster.clone(),
     };
     let configured = config.nodes().iter().map(|p| p.addr).collect();
-    NodeBook::new(own, configured, Callers::new(network.clone()), Some(dir.clone()), known)
+    RosterStore::new(own, configured, Callers::new(network.clone()), Some(dir.clone()), known)
 }
 
-/// Founds or joins a cluster. The caller must answer identity probes meanwhile. Waits until all
+/// Forms or joins a cluster. The caller must answer identity probes meanwhile. Waits until all
 /// required peers are up, and logs which one it is waiting for. Fails with `Removed` or `Config`,
 /// or with `Failed` when the cluster refuses this node or the disk fails.
 pub(crate) async fn settle(
     identity: Identity,
-    book: &NodeBook,
+    roster_store: &RosterStore,
     config: &MdsConfig,
     dir: &DataDir,
     network: &Network,
-) -> Result<NodeBook, MdsError> {
-    let mut told = String::new();
+) -> Result<RosterStore, MdsError> {
+    let mut logged = String::new();
     let (number, known) = loop {
-        let why = match next(&book.own, config, &ask(book, config).await) {
-            FoundingStep::Take(number, known) => break (number, known),
-            FoundingStep::Join(addrs) => match join(book, addrs).await? {
+        let why = match next(&roster_store.own, config, &ask(roster_store, config).await) {
+            BootstrapStep::Take(number, known) => break (number, known),
+            BootstrapStep::Join(addrs) => match join(roster_store, addrs).await? {
                 Ok(joined) => break joined,
                 Err(why) => why,
             },
-            FoundingStep::Wait(why) => why,
-            FoundingStep::Removed(node) => {
+            BootstrapStep::Wait(why) => why,
+            BootstrapStep::Removed(node) => {
                 return Err(MdsError::Removed { node, dir: dir.path("") });
             }
-            FoundingStep::Hopeless(problems) => {
+            BootstrapStep::Hopeless(problems) => {
                 return Err(MdsError::Config(ConfigError::Invalid(problems)));
             }
         };
-        if why != told {
+        if why != logged {
             tracing::warn!(target: "controlpath", %why, "a new MDS node waits");
-            told = why;
+            logged = why;
         }
         tokio::time::sleep(ROUND).await;
     };
-    tracing::info!(target: "controlpath", number, founding = known.founding, nodes = ?known.nodes.keys(), "a new MDS node has its number");
+    tracing::info!(target: "controlpath", number, initial = known.initial, nodes = ?known.nodes.keys(), "a new MDS node has its number");
     let kept = known.clone();
-    let place = dir.clone();
+    let data_dir = dir.clone();
     let written = ogee_common::sim::spawn_blocking(move || {
-        kept.store(&place).map_err(MdsError::at(MdsErrorStage::Identity))?;
-        identity.become_member(&place, number)
+        kept.store(&data_dir).map_err(MdsError::at(MdsErrorStage::Identity))?;
+        identity.become_member(&data_dir, number)
     });
     let identity = written.await.map_err(MdsError::at(MdsErrorStage::Identity))??;
-    Ok(book_of(&identity, dir, config, network, known))
+    Ok(roster_store_of(&identity, dir, config, network, known))
 }
 
-async fn ask(book: &NodeBook, config: &MdsConfig) -> Vec<(PeerConfig, ProbeResult)> {
-    let own = &book.own;
+async fn ask(roster_store: &RosterStore, config: &MdsConfig) -> Vec<(PeerConfig, ProbeResult)> {
+    let own = &roster_store.own;
     let is_other = |p: &PeerConfig| p.addr != own.addr && (p.id == 0 || p.id != own.configured);
-    let probe =
-        |peer: PeerConfig| async move { (peer.clone(), book.callers.meet(peer.addr, own).await) };
+    let probe = |peer: PeerConfig| async move {
+        (peer.clone(), roster_store.callers.meet(peer.addr, own).await)
+    };
     join_all(config.nodes().into_iter().filter(is_other).map(probe)).await
 }
 
 /// Requests a number from the cluster. The inner error is a reason to retry.
 async fn join(
-    book: &NodeBook,
+    roster_store: &RosterStore,
     addrs: BTreeSet<SocketAddr>,
 ) -> Result<Result<(u32, StoredRoster), String>, MdsError> {
-    let node = MdsNode { id: 0, ..book.own.message() };
-    let request = JoinMdsRequest { cluster: book.own.cluster.clone(), node: Some(node) };
-    match book.callers.join(addrs, &request).await {
+    let node = MdsNode { id: 0, ..roster_store.own.message() };
+    let request = JoinMdsRequest { cluster: roster_store.own.cluster.clone(), node: Some(node) };
+    match roster_store.callers.join(addrs, &request).await {
         Ok(reply) => {
-            Ok(Ok((reply.id, StoredRoster { founding: false, nodes: roster_of(&reply.nodes) })))
+            Ok(Ok((reply.id, StoredRoster { initial: false, nodes: roster_of(&reply.nodes) })))
         }
         Err(status) if is_final(&status) => {
             Err(MdsError::at(MdsErrorStage::Join)(status.message().to_owned()))
@@ -234,8 +235,8 @@ async fn join(
 
 #[cfg(test)]
 mod tests {
-    use super::super::book::messages;
-    use super::super::book::tests::{book, row};
+    use super::super::roster_store::messages;
+    use super::super::roster_store::tests::{roster_store, row};
     use super::*;
     use ogee_proto::mds::MeetMdsReply;
 
@@ -253,11 +254,11 @@ mod tests {
     }
 
     fn own(node: u8) -> OwnNode {
-        OwnNode { number: 0, ..book(node, &[]).own }
+        OwnNode { number: 0, ..roster_store(node, &[]).own }
     }
 
     /// The answer of node `n`, which is a member if it knows others.
-    fn met(n: u8, founding: bool, nodes: &Roster) -> ProbeResult {
+    fn met(n: u8, initial: bool, nodes: &Roster) -> ProbeResult {
         let own = MdsNode {
             id: n.into(),
             addr: row(n).addr,
@@ -268,7 +269,7 @@ mod tests {
         ProbeResult::Met(Box::new(MeetMdsReply {
             own: Some(own),
             member: !nodes.is_empty(),
-            founding,
+            initial,
             nodes,
             ..Default::default()
         }))
@@ -278,7 +279,7 @@ mod tests {
         nodes.iter().map(|n| (u32::from(*n), row(*n))).collect()
     }
 
-    fn decide(node: u8, config: &MdsConfig, answers: &[(u32, ProbeResult)]) -> FoundingStep {
+    fn decide(node: u8, config: &MdsConfig, answers: &[(u32, ProbeResult)]) -> BootstrapStep {
         let peer = |id: u32| config.peers.iter().find(|p| p.id == id).expect("a peer").clone();
         let answers: Vec<_> = answers.iter().map(|(id, m)| (peer(*id), m.clone())).collect();
         next(&own(node), config, &answers)
@@ -290,25 +291,25 @@ mod tests {
         let all = roster(&[1, 2, 3]);
         let first = config(1, &[1, 2, 3]);
         let second = config(2, &[1, 2, 3]);
-        let formed = StoredRoster { founding: true, nodes: all.clone() };
+        let formed = StoredRoster { initial: true, nodes: all.clone() };
         let new = |n| (u32::from(n), met(n, false, &none));
-        assert_eq!(decide(1, &first, &[new(2), new(3)]), FoundingStep::Take(1, formed.clone()));
+        assert_eq!(decide(1, &first, &[new(2), new(3)]), BootstrapStep::Take(1, formed.clone()));
         assert!(
-            matches!(decide(1, &first, &[new(2), (3, ProbeResult::Silent)]), FoundingStep::Wait(why) if why.contains("127.0.0.1:3"))
+            matches!(decide(1, &first, &[new(2), (3, ProbeResult::Silent)]), BootstrapStep::Wait(why) if why.contains("127.0.0.1:3"))
         );
         assert!(
-            matches!(decide(1, &first, &[new(2), (3, met(2, false, &none))]), FoundingStep::Wait(why) if why.contains("node 2, not 3"))
+            matches!(decide(1, &first, &[new(2), (3, met(2, false, &none))]), BootstrapStep::Wait(why) if why.contains("node 2, not 3"))
         );
         assert!(
-            matches!(decide(2, &second, &[new(1), new(3)]), FoundingStep::Wait(why) if why.contains("127.0.0.1:1"))
+            matches!(decide(2, &second, &[new(1), new(3)]), BootstrapStep::Wait(why) if why.contains("127.0.0.1:1"))
         );
         assert_eq!(
             decide(2, &second, &[(1, met(1, true, &all)), (3, ProbeResult::Silent)]),
-            FoundingStep::Take(2, formed)
+            BootstrapStep::Take(2, formed)
         );
         let alone = config(1, &[]);
         assert!(
-            matches!(decide(1, &alone, &[]), FoundingStep::Take(1, StoredRoster { founding: true, nodes }) if nodes.len() == 1)
+            matches!(decide(1, &alone, &[]), BootstrapStep::Take(1, StoredRoster { initial: true, nodes }) if nodes.len() == 1)
         );
     }
 
@@ -316,14 +317,14 @@ mod tests {
     fn an_emptied_node_never_gets_its_old_number() {
         let mut formed = roster(&[1, 2, 3]);
         formed.entry(3).and_modify(|r| r.instance = [33; 16]); // as node 3 was before
-        for founding in [true, false] {
-            let told = decide(
+        for initial in [true, false] {
+            let step = decide(
                 3,
                 &config(3, &[1, 2, 3]),
-                &[(1, ProbeResult::Silent), (2, met(2, founding, &formed))],
+                &[(1, ProbeResult::Silent), (2, met(2, initial, &formed))],
             );
             let there = ["127.0.0.1:1", "127.0.0.1:2"].map(|a| a.parse().expect("address"));
-            assert_eq!(told, FoundingStep::Join(there.into()));
+            assert_eq!(step, BootstrapStep::Join(there.into()));
         }
         // This also holds for the first node, which would otherwise form a cluster.
         formed.entry(1).and_modify(|r| r.instance = [11; 16]);
@@ -333,7 +334,7 @@ mod tests {
                 &config(1, &[1, 2, 3]),
                 &[(2, met(2, false, &formed)), (3, met(3, false, &Roster::new()))]
             ),
-            FoundingStep::Join(_)
+            BootstrapStep::Join(_)
         ));
     }
 
@@ -342,18 +343,21 @@ mod tests {
         let mut nodes = roster(&[1]);
         nodes.insert(4, row(9));
         let joins = config(0, &[1]);
-        let joined = StoredRoster { founding: false, nodes: nodes.clone() };
-        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), FoundingStep::Take(4, joined));
+        let joined = StoredRoster { initial: false, nodes: nodes.clone() };
+        assert_eq!(
+            decide(9, &joins, &[(1, met(1, false, &nodes))]),
+            BootstrapStep::Take(4, joined)
+        );
         nodes.entry(4).and_modify(|r| r.removed = true);
-        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), FoundingStep::Removed(4));
+        assert_eq!(decide(9, &joins, &[(1, met(1, false, &nodes))]), BootstrapStep::Removed(4));
         assert!(matches!(
             decide(9, &joins, &[(1, met(1, false, &Roster::new()))]),
-            FoundingStep::Wait(_)
+            BootstrapStep::Wait(_)
         ));
         let even = config(1, &[1, 2]);
         assert_eq!(
             decide(1, &even, &[(2, met(2, false, &Roster::new()))]),
-            FoundingStep::Hopeless(vec![ConfigProblem::PeerCount(2)])
+            BootstrapStep::Hopeless(vec![ConfigProblem::PeerCount(2)])
         );
     }
 }

@@ -1,11 +1,12 @@
-//! The leader's in-memory state of attached clients: their event streams and pending holds. Each
-//! node has one [`Hub`], which is used only while the node leads and is reset in each term.
+//! The leader's in-memory state of attached clients: their event streams and pending quiesces. Each
+//! node has one [`ClientRegistry`], which is used only while the node leads and is reset in each
+//! term.
 //!
 //! Invariants:
 //! - A volume has at most one session and one stream, the newest.
 //! - A state is read and sent under one lock, so a client never sees the seq go backwards.
-//! - An acknowledgement counts only for the pending hold on the same stream. A new stream or a
-//!   state event breaks the hold, because the client then resumes its writes.
+//! - An acknowledgement counts only for the pending quiesce on the same stream. A new stream or a
+//!   state event breaks the quiesce, because the client then resumes its writes.
 //! - A stream buffers [`EVENTS_MAX`] events. A client that falls further behind must reconnect.
 
 use ogee_common::clock::{self, Instant};
@@ -31,7 +32,7 @@ pub(crate) const ATTACH_GRACE: Duration = Duration::from_secs(5);
 
 pub(crate) type Item = Result<AttachEvent, Status>;
 
-struct PendingHold {
+struct PendingQuiesce {
     token: u64,
     acknowledged: Option<oneshot::Sender<()>>,
 }
@@ -42,14 +43,14 @@ struct AttachSession {
     stream: Option<(u64, mpsc::Sender<Item>)>,
     /// When the client was last known to be alive.
     seen: Instant,
-    hold: Option<PendingHold>,
+    quiesce: Option<PendingQuiesce>,
     /// `None` for a client that is too old to say.
     build: Option<Build>,
 }
 
 impl AttachSession {
     fn new(epoch: AttachEpoch) -> Self {
-        Self { epoch, stream: None, seen: clock::now(), hold: None, build: None }
+        Self { epoch, stream: None, seen: clock::now(), quiesce: None, build: None }
     }
 
     fn is_open(&self) -> bool {
@@ -62,14 +63,14 @@ impl AttachSession {
         let sent = self.stream.as_ref().is_some_and(|(_, stream)| stream.try_send(event).is_ok());
         if !sent {
             self.stream = None;
-            self.hold = None;
+            self.quiesce = None;
         }
         sent
     }
 }
 
 #[derive(Default)]
-struct HubState {
+struct RegistryState {
     term: Term,
     since: Option<Instant>,
     sessions: HashMap<VolumeId, AttachSession>,
@@ -79,8 +80,8 @@ struct HubState {
 }
 
 #[derive(Default)]
-pub(crate) struct Hub {
-    state: Mutex<HubState>,
+pub(crate) struct ClientRegistry {
+    state: Mutex<RegistryState>,
     /// Notified when a stream opens.
     opened: Notify,
     /// Addresses of the MDS nodes, included in every state event.
@@ -100,7 +101,7 @@ pub(crate) struct CurrentAttach {
     pub(crate) complete: bool,
 }
 
-impl Hub {
+impl ClientRegistry {
     /// Sets the MDS addresses sent to clients. Returns whether they changed.
     pub(crate) fn name_nodes(&self, addrs: Vec<String>) -> bool {
         let mut nodes = self.nodes.lock();
@@ -109,7 +110,7 @@ impl Hub {
         is_news
     }
 
-    fn told(&self, current: CurrentAttach) -> Event {
+    fn state_event(&self, current: CurrentAttach) -> Event {
         let mds = self.nodes.lock().clone();
         let CurrentAttach { seq, size_bytes, limits, complete, .. } = current;
         Event::State(AttachState { seq, size_bytes, limits: Some(limits.into()), complete, mds })
@@ -121,7 +122,12 @@ impl Hub {
         let mut state = self.state.lock();
         if term > state.term {
             let streams = state.streams;
-            *state = HubState { term, since: Some(clock::now()), streams, ..HubState::default() };
+            *state = RegistryState {
+                term,
+                since: Some(clock::now()),
+                streams,
+                ..RegistryState::default()
+            };
         }
     }
 
@@ -203,11 +209,11 @@ impl Hub {
             *session = AttachSession::new(current.epoch);
         }
         session.stream = Some((number, sender));
-        session.hold = None;
-        session.send(self.told(current));
+        session.quiesce = None;
+        session.send(self.state_event(current));
         drop(state);
         self.opened.notify_waiters();
-        Some(EventStream { events, hub: Arc::downgrade(self), volume, number })
+        Some(EventStream { events, registry: Arc::downgrade(self), volume, number })
     }
 
     pub(crate) async fn stream_open(&self, volume: VolumeId, epoch: AttachEpoch) {
@@ -221,8 +227,8 @@ impl Hub {
         }
     }
 
-    /// Asks the client to hold its writes. `None` when it has no stream.
-    pub(crate) fn hold(
+    /// Asks the client to quiesce. `None` when it has no stream.
+    pub(crate) fn quiesce(
         &self,
         volume: VolumeId,
         epoch: AttachEpoch,
@@ -231,49 +237,51 @@ impl Hub {
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch)?;
         let token = rng::nonzero_u64();
         let (sender, receiver) = oneshot::channel();
-        session.hold = Some(PendingHold { token, acknowledged: Some(sender) });
-        session.send(Event::Hold(token)).then_some((token, receiver))
+        session.quiesce = Some(PendingQuiesce { token, acknowledged: Some(sender) });
+        session.send(Event::Quiesce(token)).then_some((token, receiver))
     }
 
-    /// Records the client's acknowledgement. Returns `false` if this hold is not pending.
+    /// Records the client's acknowledgement. Returns `false` if this quiesce is not pending.
     pub(crate) fn acknowledge(&self, volume: VolumeId, epoch: AttachEpoch, token: u64) -> bool {
         let mut state = self.state.lock();
         let session = state.sessions.get_mut(&volume).filter(|s| s.epoch == epoch);
-        let Some(hold) = session.and_then(|s| s.hold.as_mut()).filter(|h| h.token == token) else {
+        let Some(quiesce) = session.and_then(|s| s.quiesce.as_mut()).filter(|h| h.token == token)
+        else {
             return false;
         };
-        if let Some(sender) = hold.acknowledged.take() {
+        if let Some(sender) = quiesce.acknowledged.take() {
             // An error means that the MDS timed out. The next state event releases the client.
             let _ = sender.send(());
         }
         true
     }
 
-    /// Whether a hold is still unbroken.
-    pub(crate) fn is_held(&self, volume: VolumeId, token: u64) -> bool {
+    /// Whether a quiesce is still unbroken.
+    pub(crate) fn is_quiesced(&self, volume: VolumeId, token: u64) -> bool {
         let state = self.state.lock();
         let session = state.sessions.get(&volume);
-        session.is_some_and(|s| s.is_open() && s.hold.as_ref().is_some_and(|h| h.token == token))
+        session.is_some_and(|s| s.is_open() && s.quiesce.as_ref().is_some_and(|h| h.token == token))
     }
 
-    /// Sends the client the current state, which releases any hold.
+    /// Sends the client the current state, which releases any quiesce.
     pub(crate) fn release(&self, volume: VolumeId, read: impl FnOnce() -> Option<CurrentAttach>) {
         let mut state = self.state.lock();
         let Some(current) = read() else { return };
         if let Some(session) = state.sessions.get_mut(&volume).filter(|s| s.epoch == current.epoch)
         {
-            session.hold = None;
-            session.send(self.told(current));
+            session.quiesce = None;
+            session.send(self.state_event(current));
         }
     }
 
-    /// Sends the client the current state. Does nothing during a hold, whose release will send it.
+    /// Sends the client the current state. Does nothing during a quiesce, whose release will send
+    /// it.
     pub(crate) fn refresh(&self, volume: VolumeId, read: impl FnOnce() -> Option<CurrentAttach>) {
         let mut state = self.state.lock();
         let Some(current) = read() else { return };
         let session = state.sessions.get_mut(&volume);
-        if let Some(session) = session.filter(|s| s.epoch == current.epoch && s.hold.is_none()) {
-            session.send(self.told(current));
+        if let Some(session) = session.filter(|s| s.epoch == current.epoch && s.quiesce.is_none()) {
+            session.send(self.state_event(current));
         }
     }
 
@@ -301,7 +309,7 @@ impl Hub {
     ) -> Option<oneshot::Receiver<ClientSample>> {
         let mut state = self.state.lock();
         let session = state.sessions.get(&volume).filter(|s| s.build.is_some())?;
-        // Leave room for holds: a full stream is closed.
+        // Leave room for quiesces: a full stream is closed.
         let (_, stream) = session.stream.as_ref().filter(|(_, s)| s.capacity() > EVENTS_MAX / 2)?;
         let token = rng::nonzero_u64();
         let event = Some(Event::Sample(SampleOrder { token, millis }));
@@ -326,7 +334,7 @@ impl Hub {
             && session.stream.as_ref().is_some_and(|(n, _)| *n == number)
         {
             session.stream = None;
-            session.hold = None;
+            session.quiesce = None;
             session.seen = clock::now();
         }
     }
@@ -335,7 +343,7 @@ impl Hub {
 /// The events of one attach, as gRPC sends them.
 pub(crate) struct EventStream {
     events: mpsc::Receiver<Item>,
-    hub: Weak<Hub>,
+    registry: Weak<ClientRegistry>,
     volume: VolumeId,
     number: u64,
 }
@@ -350,8 +358,8 @@ impl Stream for EventStream {
 
 impl Drop for EventStream {
     fn drop(&mut self) {
-        if let Some(hub) = self.hub.upgrade() {
-            hub.stream_ended(self.volume, self.number);
+        if let Some(registry) = self.registry.upgrade() {
+            registry.stream_ended(self.volume, self.number);
         }
     }
 }
@@ -373,112 +381,122 @@ mod tests {
         }
     }
 
-    fn state_event(current: CurrentAttach) -> Event {
-        Hub::default().told(current)
+    fn event_of(current: CurrentAttach) -> Event {
+        ClientRegistry::default().state_event(current)
     }
 
     async fn next(stream: &mut EventStream) -> Option<Event> {
         stream.next().await.and_then(|item| item.expect("an event").event)
     }
 
-    fn hub() -> Arc<Hub> {
-        let hub = Arc::new(Hub::default());
-        hub.enter(Term(1));
-        hub
+    fn registry() -> Arc<ClientRegistry> {
+        let registry = Arc::new(ClientRegistry::default());
+        registry.enter(Term(1));
+        registry
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hold_is_acknowledged_on_its_own_stream_only() {
-        let hub = hub();
-        hub.attached(V, AttachEpoch(1));
-        assert!(hub.hold(V, AttachEpoch(1)).is_none(), "no stream");
-        let mut stream = hub.watch(V, AttachEpoch(1), || Some(current(1, 5))).expect("current");
-        assert_eq!(next(&mut stream).await, Some(state_event(current(1, 5))));
-        let (token, acknowledged) = hub.hold(V, AttachEpoch(1)).expect("a stream");
-        assert_eq!(next(&mut stream).await, Some(Event::Hold(token)));
-        assert!(!hub.acknowledge(V, AttachEpoch(1), token ^ 1));
-        assert!(!hub.acknowledge(V, AttachEpoch(2), token));
-        assert!(hub.acknowledge(V, AttachEpoch(1), token));
+    async fn a_quiesce_is_acknowledged_on_its_own_stream_only() {
+        let registry = registry();
+        registry.attached(V, AttachEpoch(1));
+        assert!(registry.quiesce(V, AttachEpoch(1)).is_none(), "no stream");
+        let mut stream =
+            registry.watch(V, AttachEpoch(1), || Some(current(1, 5))).expect("current");
+        assert_eq!(next(&mut stream).await, Some(event_of(current(1, 5))));
+        let (token, acknowledged) = registry.quiesce(V, AttachEpoch(1)).expect("a stream");
+        assert_eq!(next(&mut stream).await, Some(Event::Quiesce(token)));
+        assert!(!registry.acknowledge(V, AttachEpoch(1), token ^ 1));
+        assert!(!registry.acknowledge(V, AttachEpoch(2), token));
+        assert!(registry.acknowledge(V, AttachEpoch(1), token));
         acknowledged.await.expect("acknowledged");
-        assert!(hub.is_held(V, token));
-        hub.refresh(V, || Some(current(1, 5)));
-        assert!(hub.is_held(V, token), "a change of size does not break a hold");
-        let again = hub.watch(V, AttachEpoch(1), || Some(current(1, 5))).expect("current");
-        assert!(!hub.is_held(V, token), "a new stream does");
-        assert!(!hub.acknowledge(V, AttachEpoch(1), token));
+        assert!(registry.is_quiesced(V, token));
+        registry.refresh(V, || Some(current(1, 5)));
+        assert!(registry.is_quiesced(V, token), "a change of size does not break a quiesce");
+        let again = registry.watch(V, AttachEpoch(1), || Some(current(1, 5))).expect("current");
+        assert!(!registry.is_quiesced(V, token), "a new stream does");
+        assert!(!registry.acknowledge(V, AttachEpoch(1), token));
         drop((stream, again));
     }
 
     #[tokio::test(start_paused = true)]
     async fn clients_are_alive_while_their_stream_is_open_and_a_little_longer() {
-        let hub = hub();
-        hub.attached(V, AttachEpoch(1));
-        let stream = hub.watch(V, AttachEpoch(1), || Some(current(1, 1))).expect("current");
+        let registry = registry();
+        registry.attached(V, AttachEpoch(1));
+        let stream = registry.watch(V, AttachEpoch(1), || Some(current(1, 1))).expect("current");
         tokio::time::advance(ATTACH_GRACE * 3).await;
-        assert!(hub.is_alive(V, AttachEpoch(1)));
+        assert!(registry.is_alive(V, AttachEpoch(1)));
         drop(stream);
-        assert!(hub.is_alive(V, AttachEpoch(1)));
+        assert!(registry.is_alive(V, AttachEpoch(1)));
         tokio::time::advance(ATTACH_GRACE).await;
-        assert!(!hub.is_alive(V, AttachEpoch(1)));
-        hub.enter(Term(2));
-        assert!(hub.is_alive(V, AttachEpoch(1)), "a new leader gives clients time to come back");
+        assert!(!registry.is_alive(V, AttachEpoch(1)));
+        registry.enter(Term(2));
+        assert!(
+            registry.is_alive(V, AttachEpoch(1)),
+            "a new leader gives clients time to come back"
+        );
         tokio::time::advance(ATTACH_GRACE).await;
-        assert!(!hub.is_alive(V, AttachEpoch(1)));
+        assert!(!registry.is_alive(V, AttachEpoch(1)));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_taken_attach_is_told_and_loses_its_stream() {
-        let hub = hub();
-        hub.attached(V, AttachEpoch(1));
-        let mut old = hub.watch(V, AttachEpoch(1), || Some(current(1, 1))).expect("current");
-        hub.attached(V, AttachEpoch(2));
+        let registry = registry();
+        registry.attached(V, AttachEpoch(1));
+        let mut old = registry.watch(V, AttachEpoch(1), || Some(current(1, 1))).expect("current");
+        registry.attached(V, AttachEpoch(2));
         assert!(matches!(next(&mut old).await, Some(Event::State(_))));
         assert_eq!(next(&mut old).await, Some(Event::Detached(Empty {})));
         assert_eq!(next(&mut old).await, None);
         drop(old);
-        let mut new = hub.watch(V, AttachEpoch(2), || Some(current(2, 1))).expect("current");
-        hub.release(V, || Some(current(1, 9)));
-        hub.leave();
-        assert_eq!(next(&mut new).await, Some(state_event(current(2, 1))));
+        let mut new = registry.watch(V, AttachEpoch(2), || Some(current(2, 1))).expect("current");
+        registry.release(V, || Some(current(1, 9)));
+        registry.leave();
+        assert_eq!(next(&mut new).await, Some(event_of(current(2, 1))));
         assert_eq!(
             next(&mut new).await,
             None,
             "another epoch's state is not sent, and the lead is over"
         );
-        hub.enter(Term(1));
+        registry.enter(Term(1));
         assert!(
-            hub.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_none(),
+            registry.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_none(),
             "a call that was slow to notice"
         );
-        hub.enter(Term(2));
-        assert!(hub.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_some());
+        registry.enter(Term(2));
+        assert!(registry.watch(V, AttachEpoch(2), || Some(current(2, 1))).is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_the_attach_that_is_meant_ends() {
-        let hub = hub();
-        hub.attached(V, AttachEpoch(3));
-        let mut stream = hub.watch(V, AttachEpoch(3), || Some(current(3, 1))).expect("current");
-        assert!(hub.watch(V, AttachEpoch(2), || Some(current(3, 1))).is_none(), "another epoch");
-        hub.ended(V, AttachEpoch(2));
-        hub.detached(V, AttachEpoch(2));
+        let registry = registry();
+        registry.attached(V, AttachEpoch(3));
+        let mut stream =
+            registry.watch(V, AttachEpoch(3), || Some(current(3, 1))).expect("current");
+        assert!(
+            registry.watch(V, AttachEpoch(2), || Some(current(3, 1))).is_none(),
+            "another epoch"
+        );
+        registry.ended(V, AttachEpoch(2));
+        registry.detached(V, AttachEpoch(2));
         assert!(matches!(next(&mut stream).await, Some(Event::State(_))));
-        hub.ended(V, AttachEpoch(3));
+        registry.ended(V, AttachEpoch(3));
         assert_eq!(next(&mut stream).await, Some(Event::Detached(Empty {})));
-        hub.attached(V, AttachEpoch(4));
-        let mut stream = hub.watch(V, AttachEpoch(4), || Some(current(4, 1))).expect("current");
-        hub.detached(V, AttachEpoch(4));
+        registry.attached(V, AttachEpoch(4));
+        let mut stream =
+            registry.watch(V, AttachEpoch(4), || Some(current(4, 1))).expect("current");
+        registry.detached(V, AttachEpoch(4));
         assert!(matches!(next(&mut stream).await, Some(Event::State(_))));
         assert_eq!(next(&mut stream).await, None, "who detaches is not told");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_client_that_does_not_read_loses_its_stream() {
-        let hub = hub();
-        hub.attached(V, AttachEpoch(1));
-        let mut stream = hub.watch(V, AttachEpoch(1), || Some(current(1, 1))).expect("current");
+        let registry = registry();
+        registry.attached(V, AttachEpoch(1));
+        let mut stream =
+            registry.watch(V, AttachEpoch(1), || Some(current(1, 1))).expect("current");
         for seq in 0..2 * EVENTS_MAX as u64 {
-            hub.refresh(V, || Some(current(1, seq)));
+            registry.refresh(V, || Some(current(1, seq)));
         }
         let mut events = 0;
         while next(&mut stream).await.is_some() {

@@ -1,11 +1,11 @@
-//! Exact snapshots and attaches, with clients that hold, do not answer, reconnect or are taken
+//! Exact snapshots and attaches, with clients that quiesce, do not answer, reconnect or are taken
 //! over.
 
 use crate::cluster;
 use cluster::{
     Client, Cluster, Fleet, GIB, allocate, attach, create, now, poll, refused, snapshot_of, watch,
 };
-use ogee_common::limits::HOLD_TIMEOUT;
+use ogee_common::limits::QUIESCE_TIMEOUT;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{self as m, AttachState};
@@ -29,8 +29,8 @@ fn volume(grant: &m::AttachGrant) -> u64 {
     grant.volume.as_ref().expect("volume").id
 }
 
-fn ack(grant: &m::AttachGrant, token: u64) -> m::AckHoldRequest {
-    m::AckHoldRequest { volume: volume(grant), epoch: grant.epoch, token }
+fn ack(grant: &m::AttachGrant, token: u64) -> m::AckQuiesceRequest {
+    m::AckQuiesceRequest { volume: volume(grant), epoch: grant.epoch, token }
 }
 
 async fn ready(c: &Client, name: &str) -> m::Snapshot {
@@ -49,7 +49,7 @@ async fn ready(c: &Client, name: &str) -> m::Snapshot {
 }
 
 #[tokio::test]
-async fn a_client_that_holds_gives_an_exact_snapshot_at_once() {
+async fn a_client_that_quiesces_gives_an_exact_snapshot_at_once() {
     let (cluster, _fleet, mut c) = started(1).await;
     let grant = c.attach_volume(attach("a", 7, false)).await.expect("attach").into_inner();
     let mut stream = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
@@ -65,19 +65,19 @@ async fn a_client_that_holds_gives_an_exact_snapshot_at_once() {
         }))
     };
     assert_eq!(next(&mut stream).await, state(1, 4 * GIB));
-    let mut taker = c.clone();
-    let taken = tokio::spawn(async move { taker.create_snapshot(snapshot_of("a", "s1")).await });
-    let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
+    let mut caller = c.clone();
+    let taken = tokio::spawn(async move { caller.create_snapshot(snapshot_of("a", "s1")).await });
+    let Some(Event::Quiesce(token)) = next(&mut stream).await else { panic!("no quiesce") };
     // A change of size meanwhile does not let the client go.
     c.extend_volume(m::ExtendVolumeRequest { path: "a".into(), size_bytes: 5 * GIB })
         .await
         .expect("extend");
-    c.ack_hold(ack(&grant, token)).await.expect("ack");
+    c.ack_quiesce(ack(&grant, token)).await.expect("ack");
     assert_eq!(next(&mut stream).await, state(2, 5 * GIB));
     let snapshot = taken.await.expect("task").expect("snapshot").into_inner();
-    assert_eq!((snapshot.ready, &snapshot.hold[..], snapshot.seq), (true, "held", 1));
+    assert_eq!((snapshot.ready, &snapshot.consistency[..], snapshot.seq), (true, "quiesced", 1));
     assert_eq!(
-        refused(c.ack_hold(ack(&grant, token)).await).0,
+        refused(c.ack_quiesce(ack(&grant, token)).await).0,
         MdsErrorKind::NotFound,
         "it is over"
     );
@@ -97,9 +97,9 @@ async fn a_client_that_does_not_answer_is_bypassed() {
     fleet.stick(true);
     let began = now();
     let snapshot = c.create_snapshot(snapshot_of("a", "s1")).await.expect("snapshot").into_inner();
-    assert!(began.elapsed() >= HOLD_TIMEOUT);
-    assert_eq!((snapshot.ready, &snapshot.hold[..]), (false, "bypassed"));
-    assert!(matches!(next(&mut stream).await, Some(Event::Hold(_))));
+    assert!(began.elapsed() >= QUIESCE_TIMEOUT);
+    assert_eq!((snapshot.ready, &snapshot.consistency[..]), (false, "bypassed"));
+    assert!(matches!(next(&mut stream).await, Some(Event::Quiesce(_))));
     assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, .. }))));
     // Until the copysets are sealed, the snapshot is of no use, and no segment is placed in open
     // copysets.
@@ -128,19 +128,19 @@ async fn a_client_that_does_not_answer_is_bypassed() {
 }
 
 #[tokio::test]
-async fn a_new_stream_breaks_a_hold() {
+async fn a_new_stream_breaks_a_quiesce() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let grant = c.attach_volume(attach("a", 7, false)).await.expect("attach").into_inner();
     let mut stream = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
     next(&mut stream).await;
-    let mut taker = c.clone();
-    let taken = tokio::spawn(async move { taker.create_snapshot(snapshot_of("a", "s1")).await });
-    let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
+    let mut caller = c.clone();
+    let taken = tokio::spawn(async move { caller.create_snapshot(snapshot_of("a", "s1")).await });
+    let Some(Event::Quiesce(token)) = next(&mut stream).await else { panic!("no quiesce") };
     let mut again = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
     assert!(matches!(next(&mut again).await, Some(Event::State(AttachState { seq: 1, .. }))));
-    assert_eq!(refused(c.ack_hold(ack(&grant, token)).await).0, MdsErrorKind::NotFound);
+    assert_eq!(refused(c.ack_quiesce(ack(&grant, token)).await).0, MdsErrorKind::NotFound);
     let snapshot = taken.await.expect("task").expect("snapshot").into_inner();
-    assert_eq!(&snapshot.hold[..], "bypassed");
+    assert_eq!(&snapshot.consistency[..], "bypassed");
     assert_eq!(next(&mut stream).await, None, "the old stream ended");
 }
 
@@ -256,7 +256,7 @@ async fn rollback_takes_the_volume_from_its_client() {
 }
 
 #[tokio::test]
-async fn a_clone_of_an_attached_volume_holds_its_client() {
+async fn a_clone_of_an_attached_volume_quiesces_its_client() {
     let (_cluster, _fleet, mut c) = started(1).await;
     let grant = c.attach_volume(attach("a", 7, false)).await.expect("attach").into_inner();
     c.allocate_segment(allocate(&grant, 0)).await.expect("allocate");
@@ -269,18 +269,18 @@ async fn a_clone_of_an_attached_volume_holds_its_client() {
         owner: String::new(),
         create_parents: false,
     };
-    let mut taker = c.clone();
+    let mut caller = c.clone();
     let sent = request.clone();
-    let cloned = tokio::spawn(async move { taker.clone_volume(sent).await });
-    let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
-    c.ack_hold(ack(&grant, token)).await.expect("ack");
+    let cloned = tokio::spawn(async move { caller.clone_volume(sent).await });
+    let Some(Event::Quiesce(token)) = next(&mut stream).await else { panic!("no quiesce") };
+    c.ack_quiesce(ack(&grant, token)).await.expect("ack");
     let clone = cloned.await.expect("task").expect("clone").into_inner();
     assert_eq!((clone.depth, clone.allocated_segments, &clone.parent[..]), (1, 1, "a"));
     assert!(matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, .. }))));
     assert_eq!(
         refused(c.clone_volume(request).await).0,
         MdsErrorKind::AlreadyExists,
-        "without a hold"
+        "without a quiesce"
     );
     assert!(
         c.list_snapshots(m::ListSnapshotsRequest { path: "a".into() })
@@ -292,8 +292,8 @@ async fn a_clone_of_an_attached_volume_holds_its_client() {
     );
 }
 
-/// New limits are told at once; while a hold is under way its end tells them, so that they do not
-/// let the client go.
+/// New limits are told at once; while a quiesce is in progress its end tells them, so that they do
+/// not let the client go.
 #[tokio::test]
 async fn limits_are_told_to_the_attached_client() {
     let (_cluster, _fleet, mut c) = started(1).await;
@@ -309,21 +309,21 @@ async fn limits_are_told_to_the_attached_client() {
     let volume = c.set_volume_limits(set(limits(500))).await.expect("set").into_inner();
     assert_eq!((volume.limits, volume.sector_bytes), (limits(500), 512));
     assert!(
-        matches!(next(&mut stream).await, Some(Event::State(AttachState { limits: told, .. })) if told == limits(500))
+        matches!(next(&mut stream).await, Some(Event::State(AttachState { limits: sent, .. })) if sent == limits(500))
     );
-    let mut taker = c.clone();
-    let taken = tokio::spawn(async move { taker.create_snapshot(snapshot_of("a", "s1")).await });
-    let Some(Event::Hold(token)) = next(&mut stream).await else { panic!("no hold") };
+    let mut caller = c.clone();
+    let taken = tokio::spawn(async move { caller.create_snapshot(snapshot_of("a", "s1")).await });
+    let Some(Event::Quiesce(token)) = next(&mut stream).await else { panic!("no quiesce") };
     c.set_volume_limits(set(limits(700))).await.expect("set");
-    c.ack_hold(ack(&grant, token)).await.expect("ack");
+    c.ack_quiesce(ack(&grant, token)).await.expect("ack");
     assert!(
-        matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, limits: told, .. })) if told == limits(700))
+        matches!(next(&mut stream).await, Some(Event::State(AttachState { seq: 2, limits: sent, .. })) if sent == limits(700))
     );
-    assert_eq!(taken.await.expect("task").expect("snapshot").into_inner().hold, "held");
+    assert_eq!(taken.await.expect("task").expect("snapshot").into_inner().consistency, "quiesced");
     // A client that was away hears of them first.
     let mut again = c.watch_attach(watch(&grant, 7)).await.expect("watch").into_inner();
     assert!(
-        matches!(next(&mut again).await, Some(Event::State(AttachState { limits: told, .. })) if told == limits(700))
+        matches!(next(&mut again).await, Some(Event::State(AttachState { limits: sent, .. })) if sent == limits(700))
     );
     let wrong = m::VolumeLimits { read_bytes: iops(1), ..Default::default() };
     assert_eq!(
