@@ -1,7 +1,7 @@
 //! Arguments of `ogee bench`. They use fio's names where fio has an equivalent.
 
 use super::phase::Timing;
-use super::plan::{Mix, Order, Verb};
+use super::plan::{IoKind, Mix, Order};
 use super::procs::Process;
 use clap::{Args, ValueEnum};
 use ogee_cli_support::error::{CliError, ErrorKind};
@@ -149,7 +149,7 @@ impl BenchArgs {
             Load::Randread | Load::Randwrite | Load::Randrw | Load::Randtrim => Order::Random,
         };
         let trims = matches!(self.rw, Load::Trim | Load::Randtrim);
-        let change = if trims { Verb::Discard } else { Verb::Write };
+        let change = if trims { IoKind::Discard } else { IoKind::Write };
         Mix { order, change, read_percent, flush_every: self.fsync }
     }
 
@@ -197,7 +197,7 @@ impl BenchArgs {
         } else if self.vhost_socket.is_some() && self.numjobs > self.num_queues().into() {
             let queues = self.num_queues();
             format!("{} jobs on {queues} queues; each job needs one: --num-queues", self.numjobs)
-        } else if self.verify && self.mix().change == Verb::Discard {
+        } else if self.verify && self.mix().change == IoKind::Discard {
             "--verify does not know what a discarded block holds; use a load that writes".to_owned()
         } else if self.verify && self.is_read_only() {
             "--verify of a load that only reads needs --prefill: what others wrote cannot be checked".to_owned()

@@ -9,7 +9,7 @@
 
 use super::ledger::LedgerEntry;
 use super::live::LiveCounters;
-use super::plan::{BenchOp, Blocks, IoPlan, SplitMix64, Verb};
+use super::plan::{BenchOp, Blocks, IoKind, IoPlan, SplitMix64};
 use super::tally::{Tally, Window};
 use super::target::{IoBuffer, IoResult, Target};
 use super::verifier::Verifier;
@@ -120,16 +120,16 @@ impl<T: Target> Job<T> {
 
     /// One IO, timed.
     async fn io(&self, op: BenchOp, buffer: &mut T::Buffer) -> IoResult {
-        let offset = if op.verb == Verb::Flush { 0 } else { self.region.offset_of(op.block) };
+        let offset = if op.kind == IoKind::Flush { 0 } else { self.region.offset_of(op.block) };
         let len = self.region.len_of(&op);
         let start = now();
-        let done = self.target.io(op.verb, offset, len, buffer).await;
+        let done = self.target.io(op.kind, offset, len, buffer).await;
         let end = now();
         if end >= self.window.to {
             self.over.set(true);
         }
         if done.is_ok() {
-            self.tally.borrow_mut().of(op.verb).record(start, end, &self.window);
+            self.tally.borrow_mut().of(op.kind).record(start, end, &self.window);
             self.live.done(len.into());
         }
         done
@@ -143,25 +143,25 @@ impl<T: Target> Job<T> {
         buffer: &mut T::Buffer,
         entries: &mut Vec<LedgerEntry>,
     ) -> IoResult {
-        if op.verb == Verb::Flush {
+        if op.kind == IoKind::Flush {
             return self.io(op, buffer).await;
         }
         let Some(op) = self.claim(verifier, op, entries).await else { return Ok(()) };
         let size = self.region.block_bytes;
         let place = |i: usize| self.region.offset_of(op.block) + (i * size) as u64;
-        if op.verb == Verb::Write {
+        if op.kind == IoKind::Write {
             let blocks = buffer.fill().chunks_exact_mut(size);
             for (i, (block, entry)) in blocks.zip(&*entries).enumerate() {
                 verifier.fill(block, place(i), entry.next());
             }
         }
         let done = self.io(op, buffer).await;
-        for entry in entries.iter_mut().filter(|_| op.verb == Verb::Write) {
+        for entry in entries.iter_mut().filter(|_| op.kind == IoKind::Write) {
             let generation = entry.next();
             *entry =
                 if done.is_ok() { entry.written(generation) } else { entry.uncertain(generation) };
         }
-        if op.verb == Verb::Read && done.is_ok() {
+        if op.kind == IoKind::Read && done.is_ok() {
             let blocks = buffer.contents().chunks_exact(size);
             for (i, (block, entry)) in blocks.zip(&*entries).enumerate() {
                 verifier.check(block, place(i), *entry);

@@ -51,7 +51,7 @@ use ogee_common::rng;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use phase::{PhaseOutcome, PhaseRunner};
-use plan::{Blocks, IoPlan, Order, Verb};
+use plan::{Blocks, IoKind, IoPlan, Order};
 use scrape::{Amplification, Flushes, Observation};
 use sdk_target::SdkSource;
 use std::path::PathBuf;
@@ -222,12 +222,12 @@ impl<'a, S: Source> Bench<'a, S> {
         let mut phases = PhaseRunner { quiet: self.quiet, threads: args.threads.into(), signals };
         let mut sweeps = vec![];
         if args.prefill {
-            sweeps.push(phases.sweep("prefill", self.sweep(Verb::Write)).await?);
+            sweeps.push(phases.sweep("prefill", self.sweep(IoKind::Write)).await?);
         }
         let look = || Observation::take(processes);
         let load = phases.run(&args.rw.name(), args.timing(), self.load(), look).await?;
         if args.verify {
-            sweeps.push(phases.sweep("read back", self.sweep(Verb::Read)).await?);
+            sweeps.push(phases.sweep("read back", self.sweep(IoKind::Read)).await?);
         }
         let mut report = self.report(&load, processes, replicas);
         for sweep in sweeps {
@@ -265,10 +265,10 @@ impl<'a, S: Source> Bench<'a, S> {
     }
 
     /// One job for each volume, which writes or reads every block once.
-    fn sweep(&self, verb: Verb) -> Vec<JobSpec<S>> {
+    fn sweep(&self, kind: IoKind) -> Vec<JobSpec<S>> {
         let job = |(i, device): (u64, &BenchDevice<S>)| {
             let stride = (SWEEP_BYTES / device.region.block_bytes as u64).max(1);
-            let plan = IoPlan::sweep(verb, device.region.all(), stride);
+            let plan = IoPlan::sweep(kind, device.region.all(), stride);
             let seed = self.args.seed ^ i;
             JobSpec { device: device.clone(), plan, depth: SWEEP_DEPTH, stride, seed }
         };
@@ -283,11 +283,11 @@ impl<'a, S: Source> Bench<'a, S> {
     ) -> Report {
         let all = load.tally.all().row(load.seconds);
         let mut report = Report::new(self.args, all, load.seconds);
-        let row = |verb| load.tally.row(verb, load.seconds);
-        report.read = row(Verb::Read);
-        report.write = row(Verb::Write);
-        report.discard = row(Verb::Discard);
-        report.flush = row(Verb::Flush);
+        let row = |kind| load.tally.row(kind, load.seconds);
+        report.read = row(IoKind::Read);
+        report.write = row(IoKind::Write);
+        report.discard = row(IoKind::Discard);
+        report.flush = row(IoKind::Flush);
         report.errors = load.tally.errors;
         report.first_error = load.tally.first_error.clone();
         if let Some((first, last)) = &load.observed {

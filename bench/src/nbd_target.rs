@@ -8,7 +8,7 @@
 
 mod link;
 
-use super::plan::Verb;
+use super::plan::IoKind;
 use super::target::{Cause, IoBuffer, IoResult, Source, Target, TargetError};
 use link::{Link, Request};
 use ogee_cli_support::error::{CliError, ErrorKind};
@@ -226,16 +226,16 @@ impl Target for NbdTarget {
         Ok(vec![0; len])
     }
 
-    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut Vec<u8>) -> IoResult {
-        let (kind, data) = match verb {
-            Verb::Read => (command::READ, buffer),
-            Verb::Write => (command::WRITE, buffer),
-            Verb::Flush => (command::FLUSH, &mut Vec::new()),
-            Verb::Discard => (command::TRIM, &mut Vec::new()),
+    async fn io(&self, io_kind: IoKind, offset: u64, len: u32, buffer: &mut Vec<u8>) -> IoResult {
+        let (kind, data) = match io_kind {
+            IoKind::Read => (command::READ, buffer),
+            IoKind::Write => (command::WRITE, buffer),
+            IoKind::Flush => (command::FLUSH, &mut Vec::new()),
+            IoKind::Discard => (command::TRIM, &mut Vec::new()),
         };
         self.request(Request { kind, offset, len }, data).await.map_err(|source| {
             let is_final = self.state.borrow().broken.is_some();
-            TargetError { is_final, verb: verb.as_str(), offset, len: len.into(), source }
+            TargetError { is_final, verb: io_kind.as_str(), offset, len: len.into(), source }
         })
     }
 

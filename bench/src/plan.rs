@@ -4,14 +4,14 @@
 //! uniformly. A sequential plan wraps around. A sweep visits each block once and then ends.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum IoKind {
     Read,
     Write,
     Flush,
     Discard,
 }
 
-impl Verb {
+impl IoKind {
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -25,7 +25,7 @@ impl Verb {
 /// One IO: blocks `block .. block + count` of the working set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct BenchOp {
-    pub(crate) verb: Verb,
+    pub(crate) kind: IoKind,
     pub(crate) block: u64,
     pub(crate) count: u64,
 }
@@ -40,7 +40,7 @@ pub(crate) enum Order {
 pub(crate) struct Mix {
     pub(crate) order: Order,
     /// The operation for IOs that are not reads.
-    pub(crate) change: Verb,
+    pub(crate) change: IoKind,
     pub(crate) read_percent: u32,
     /// A job flushes after this many writes; 0 means never.
     pub(crate) flush_every: u32,
@@ -69,7 +69,7 @@ pub(crate) enum IoPlan {
     },
     /// Every block once, several at a time.
     Sweep {
-        verb: Verb,
+        kind: IoKind,
         next: u64,
         /// One past the last block.
         end: u64,
@@ -83,33 +83,33 @@ impl IoPlan {
         Self::Load { mix, blocks, random: SplitMix64(seed), cursor: 0, unflushed: 0 }
     }
 
-    pub(crate) fn sweep(verb: Verb, blocks: Blocks, stride: u64) -> Self {
-        Self::Sweep { verb, next: blocks.first, end: blocks.first + blocks.count, stride }
+    pub(crate) fn sweep(kind: IoKind, blocks: Blocks, stride: u64) -> Self {
+        Self::Sweep { kind, next: blocks.first, end: blocks.first + blocks.count, stride }
     }
 
     /// The next IO; `None` at the end of a sweep.
     pub(crate) fn next(&mut self) -> Option<BenchOp> {
         match self {
-            Self::Sweep { verb, next, end, stride } => {
+            Self::Sweep { kind, next, end, stride } => {
                 let count = (*end - *next).min(*stride);
-                let op = BenchOp { verb: *verb, block: *next, count };
+                let op = BenchOp { kind: *kind, block: *next, count };
                 *next += count;
                 (count > 0).then_some(op)
             }
             Self::Load { mix, blocks, random, cursor, unflushed } => {
                 if mix.flush_every > 0 && *unflushed >= mix.flush_every {
                     *unflushed = 0;
-                    return Some(BenchOp { verb: Verb::Flush, block: blocks.first, count: 0 });
+                    return Some(BenchOp { kind: IoKind::Flush, block: blocks.first, count: 0 });
                 }
                 let is_read =
                     mix.read_percent >= 100 || random.below(100) < u64::from(mix.read_percent);
-                let verb = if is_read { Verb::Read } else { mix.change };
+                let kind = if is_read { IoKind::Read } else { mix.change };
                 let at = match mix.order {
                     Order::Random => random.below(blocks.count),
                     Order::Sequential => std::mem::replace(cursor, (*cursor + 1) % blocks.count),
                 };
-                *unflushed += u32::from(verb == Verb::Write);
-                Some(BenchOp { verb, block: blocks.first + at, count: 1 })
+                *unflushed += u32::from(kind == IoKind::Write);
+                Some(BenchOp { kind, block: blocks.first + at, count: 1 })
             }
         }
     }
@@ -143,7 +143,7 @@ mod tests {
     const BLOCKS: Blocks = Blocks { first: 10, count: 7 };
 
     fn mix(order: Order, read_percent: u32) -> Mix {
-        Mix { order, change: Verb::Write, read_percent, flush_every: 0 }
+        Mix { order, change: IoKind::Write, read_percent, flush_every: 0 }
     }
 
     fn take(plan: &mut IoPlan, n: usize) -> Vec<BenchOp> {
@@ -181,7 +181,7 @@ mod tests {
     fn the_mix_is_kept() {
         for percent in [0, 70, 100] {
             let ops = take(&mut IoPlan::load(mix(Order::Random, percent), BLOCKS, 3), 10_000);
-            let reads = ops.iter().filter(|op| op.verb == Verb::Read).count();
+            let reads = ops.iter().filter(|op| op.kind == IoKind::Read).count();
             let want = percent as usize * 100;
             assert!(
                 reads.abs_diff(want) <= if percent == 70 { 200 } else { 0 },
@@ -193,15 +193,15 @@ mod tests {
     #[test]
     fn flushes_come_after_so_many_writes() {
         let mix = Mix { flush_every: 2, ..mix(Order::Sequential, 0) };
-        let verbs: Vec<Verb> =
-            take(&mut IoPlan::load(mix, BLOCKS, 1), 6).iter().map(|op| op.verb).collect();
-        use Verb::{Flush, Write};
-        assert_eq!(verbs, vec![Write, Write, Flush, Write, Write, Flush]);
+        let kinds: Vec<IoKind> =
+            take(&mut IoPlan::load(mix, BLOCKS, 1), 6).iter().map(|op| op.kind).collect();
+        use IoKind::{Flush, Write};
+        assert_eq!(kinds, vec![Write, Write, Flush, Write, Write, Flush]);
     }
 
     #[test]
     fn a_sweep_visits_every_block_once() {
-        let mut plan = IoPlan::sweep(Verb::Read, BLOCKS, 3);
+        let mut plan = IoPlan::sweep(IoKind::Read, BLOCKS, 3);
         let ops: Vec<(u64, u64)> =
             std::iter::from_fn(|| plan.next()).map(|op| (op.block, op.count)).collect();
         assert_eq!(ops, vec![(10, 3), (13, 3), (16, 1)]);

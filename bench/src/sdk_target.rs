@@ -4,7 +4,7 @@
 //! to the buffer. A read keeps the pieces as received and joins them only on demand. Refilling a
 //! buffer reclaims its bytes, which needs no copy once the SDK has dropped its reference.
 
-use super::plan::Verb;
+use super::plan::IoKind;
 use super::target::{IoBuffer, IoResult, Source, Target, TargetError};
 use bytes::{Bytes, BytesMut};
 use ogee_cli_support::error::CliError;
@@ -90,12 +90,12 @@ impl<D: BlockDevice> Target for SdkTarget<D> {
         Ok(SdkBuffer { open: BytesMut::zeroed(len), ..SdkBuffer::default() })
     }
 
-    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut SdkBuffer) -> IoResult {
-        let done = match verb {
-            Verb::Read => self.0.read(offset, len).await.map(|data| buffer.read = data),
-            Verb::Write => self.0.write(offset, buffer.payload(len as usize)).await,
-            Verb::Flush => self.0.flush().await,
-            Verb::Discard => self.0.discard(offset, len.into()).await,
+    async fn io(&self, io_kind: IoKind, offset: u64, len: u32, buffer: &mut SdkBuffer) -> IoResult {
+        let done = match io_kind {
+            IoKind::Read => self.0.read(offset, len).await.map(|data| buffer.read = data),
+            IoKind::Write => self.0.write(offset, buffer.payload(len as usize)).await,
+            IoKind::Flush => self.0.flush().await,
+            IoKind::Discard => self.0.discard(offset, len.into()).await,
         };
         done.map_err(failed)
     }

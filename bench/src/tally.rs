@@ -4,7 +4,7 @@
 //! %. The rate counts IOs that complete inside the window. The latencies also count IOs that
 //! complete after it, so a stall at the end of the run is not missed.
 
-use super::plan::Verb;
+use super::plan::IoKind;
 use hdrhistogram::Histogram;
 use ogee_common::clock::Instant;
 use serde::Serialize;
@@ -105,8 +105,8 @@ impl Tally {
         Self { kinds: std::array::from_fn(|_| Latencies::new()), errors: 0, first_error: None }
     }
 
-    pub(crate) fn of(&mut self, verb: Verb) -> &mut Latencies {
-        &mut self.kinds[verb as usize]
+    pub(crate) fn of(&mut self, kind: IoKind) -> &mut Latencies {
+        &mut self.kinds[kind as usize]
     }
 
     pub(crate) fn failed(&mut self, error: &dyn std::error::Error) {
@@ -131,15 +131,15 @@ impl Tally {
     /// Reads, writes and discards combined, without flushes.
     pub(crate) fn all(&self) -> Latencies {
         let mut all = Latencies::new();
-        for verb in [Verb::Read, Verb::Write, Verb::Discard] {
-            all.merge(&self.kinds[verb as usize]);
+        for kind in [IoKind::Read, IoKind::Write, IoKind::Discard] {
+            all.merge(&self.kinds[kind as usize]);
         }
         all
     }
 
     /// The figures of one kind; `None` if there were none.
-    pub(crate) fn row(&self, verb: Verb, seconds: f64) -> Option<LatencyRow> {
-        let row = self.kinds[verb as usize].row(seconds);
+    pub(crate) fn row(&self, kind: IoKind, seconds: f64) -> Option<LatencyRow> {
+        let row = self.kinds[kind as usize].row(seconds);
         (row.ios > 0).then_some(row)
     }
 }
@@ -194,20 +194,20 @@ mod tests {
     #[test]
     fn threads_add_up_and_flushes_stand_apart() {
         let w = window();
-        let tally = |verb, us| {
+        let tally = |kind, us| {
             let mut t = Tally::new();
-            t.of(verb).record(w.from, w.from + Duration::from_micros(us), &w);
+            t.of(kind).record(w.from, w.from + Duration::from_micros(us), &w);
             t
         };
-        let mut sum = tally(Verb::Read, 10);
-        sum.merge(tally(Verb::Write, 30));
-        let mut failed = tally(Verb::Flush, 500);
+        let mut sum = tally(IoKind::Read, 10);
+        sum.merge(tally(IoKind::Write, 30));
+        let mut failed = tally(IoKind::Flush, 500);
         failed.failed(&std::io::Error::other("gone"));
         sum.merge(failed);
         let row = sum.all().row(1.0);
         assert_eq!((row.ios, row.max_us, row.mean_us), (2, 30.0, 20.0));
         assert_eq!((sum.errors, sum.first_error.as_deref()), (1, Some("gone")));
-        assert_eq!(sum.row(Verb::Flush, 1.0).expect("a flush").max_us, 500.0);
-        assert_eq!(sum.row(Verb::Discard, 1.0), None);
+        assert_eq!(sum.row(IoKind::Flush, 1.0).expect("a flush").max_us, 500.0);
+        assert_eq!(sum.row(IoKind::Discard, 1.0), None);
     }
 }

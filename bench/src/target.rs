@@ -5,7 +5,7 @@
 //! - Each IO in flight has one buffer, and owns it until its future completes.
 //! - Futures are not dropped before they complete, except when the process exits.
 
-use super::plan::Verb;
+use super::plan::IoKind;
 use ogee_cli_support::error::CliError;
 use std::error::Error;
 
@@ -52,7 +52,13 @@ pub(crate) trait Target: 'static {
     /// - A write takes the buffer's first `len` bytes. On error its outcome is unknown.
     /// - A flush waits until every completed write is durable. `offset` and `len` are 0.
     /// - A discard makes the range read as zeros and frees its space.
-    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut Self::Buffer) -> IoResult;
+    async fn io(
+        &self,
+        io_kind: IoKind,
+        offset: u64,
+        len: u32,
+        buffer: &mut Self::Buffer,
+    ) -> IoResult;
 
     /// Background work, such as reaping completions, that runs on the same runtime as the IO. The
     /// future must not complete; it is dropped when the load ends.

@@ -11,7 +11,7 @@
 
 mod ring;
 
-use super::plan::Verb;
+use super::plan::IoKind;
 use super::target::{Cause, IoBuffer, IoResult, Source, Target, TargetError};
 use ogee_cli_support::error::{CliError, ErrorKind};
 use ogee_common::limits::SECTOR_BYTES;
@@ -410,16 +410,22 @@ impl Target for VhostTarget {
         Ok(VhostBuffer { slot, memory, at, copy: vec![0; len], filled: true })
     }
 
-    async fn io(&self, verb: Verb, offset: u64, len: u32, buffer: &mut VhostBuffer) -> IoResult {
+    async fn io(
+        &self,
+        io_kind: IoKind,
+        offset: u64,
+        len: u32,
+        buffer: &mut VhostBuffer,
+    ) -> IoResult {
         let sector = offset / SECTOR;
-        let done = match verb {
-            Verb::Read => self.request(buffer.slot, Request::Read(len), sector).await,
-            Verb::Write => {
+        let done = match io_kind {
+            IoKind::Read => self.request(buffer.slot, Request::Read(len), sector).await,
+            IoKind::Write => {
                 buffer.settle(len as usize);
                 self.request(buffer.slot, Request::Write(len), sector).await
             }
-            Verb::Flush => self.control(Request::Flush, &[]).await,
-            Verb::Discard => {
+            IoKind::Flush => self.control(Request::Flush, &[]).await,
+            IoKind::Discard => {
                 let mut range = [0; RANGE_BYTES];
                 range[..8].copy_from_slice(&sector.to_le_bytes());
                 range[8..12].copy_from_slice(&(len / SECTOR_BYTES).to_le_bytes());
@@ -428,7 +434,7 @@ impl Target for VhostTarget {
         };
         done.map_err(|source| {
             let is_final = self.queue.borrow().broken.is_some();
-            TargetError { is_final, verb: verb.as_str(), offset, len: len.into(), source }
+            TargetError { is_final, verb: io_kind.as_str(), offset, len: len.into(), source }
         })
     }
 

@@ -1,16 +1,16 @@
 //! State shared by the handles, the IO path and the control task of one open volume.
 //!
 //! Invariant: the identity of the attach (volume, layer, epoch, ancestry) never changes. Only the
-//! gate (seq, lifecycle), the caches and the size do, and the size only grows. Sessions are not
-//! shared: each handle has its own.
+//! admission state (seq, lifecycle), the caches and the size do, and the size only grows. Sessions
+//! are not shared: each handle has its own.
 
 use crate::backed::profile::ProfileRecorder;
 use crate::block_device::{IoErrorKind, Moment};
 use crate::cluster::{ClusterInner, LimitsPolicy};
 use crate::limits::throttle::{self, Throttle};
+use crate::path::admission::Admission;
 use crate::path::attempt::IoFailure;
 use crate::path::fence::FenceTable;
-use crate::path::gate::Gate;
 use crate::path::layout::LayoutCache;
 use crate::path::write_order::WriteOrder;
 use crate::stats::Stats;
@@ -47,7 +47,7 @@ pub(crate) struct Attachment {
     pub(crate) chain: Vec<Ancestor>,
     /// Records the boot profile, if enabled.
     pub(crate) recorder: OnceLock<ProfileRecorder>,
-    pub(crate) gate: Gate,
+    pub(crate) admission: Admission,
     pub(crate) throttle: Throttle,
     pub(crate) order: Arc<WriteOrder>,
     pub(crate) layout: LayoutCache,
@@ -76,7 +76,7 @@ impl Attachment {
             info,
             chain,
             recorder: OnceLock::new(),
-            gate: Gate::new(seq),
+            admission: Admission::new(seq),
             throttle: Throttle::default(),
             order: Arc::default(),
             layout,
@@ -96,7 +96,7 @@ impl Attachment {
     }
 
     /// Runs an IO under the cluster's IO timeout.
-    pub(crate) async fn in_time<T>(
+    pub(crate) async fn with_io_timeout<T>(
         &self,
         io: impl Future<Output = Result<T, IoFailure>>,
     ) -> Result<T, IoFailure> {
@@ -117,7 +117,7 @@ impl Attachment {
     pub(crate) fn moments(&self) -> impl Iterator<Item = Moment> {
         // A writer's own seq must not be given out: later writes carry it too, and after the next
         // snapshot nothing would tell it from that snapshot's moment.
-        let seq = if self.is_read_only() { self.gate.seq() } else { LIVE_READ_SEQ };
+        let seq = if self.is_read_only() { self.admission.seq() } else { LIVE_READ_SEQ };
         let own = Moment { layer: self.info.layer, seq };
         std::iter::once(own).chain(self.chain.iter().map(|a| Moment { layer: a.layer, seq: a.seq }))
     }
@@ -125,7 +125,7 @@ impl Attachment {
     /// See [`crate::Volume::can_compare`].
     pub(crate) fn can_compare(&self, moment: Moment) -> bool {
         if moment.layer == self.info.layer && self.info.name.snapshot.is_none() {
-            return moment.seq < self.gate.seq();
+            return moment.seq < self.admission.seq();
         }
         let seen = self.moments().find(|seen| seen.layer == moment.layer);
         seen.is_some_and(|seen| moment.seq <= seen.seq)
@@ -147,9 +147,9 @@ impl Attachment {
         }
     }
 
-    /// Ends the attach: the gate refuses all IO, including IO that waits in the throttle.
+    /// Ends the attach: admission refuses all IO, including IO that waits in the throttle.
     pub(crate) fn end(&self, fenced: bool) {
-        self.gate.end(fenced);
+        self.admission.end(fenced);
         self.throttle.close();
     }
 
@@ -159,7 +159,7 @@ impl Attachment {
             self.end(false);
             return IoErrorKind::Closed;
         }
-        self.gate.lose();
+        self.admission.lose();
         self.throttle.close();
         IoErrorKind::Gone
     }

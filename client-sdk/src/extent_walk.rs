@@ -63,8 +63,8 @@ impl<D: BlockDevice> ExtentWalk<D> {
             return Ok(());
         }
         let left = self.size_bytes - self.position;
-        let told = self.device.extents(self.position, left, self.since).await?;
-        self.known.extend(told.into_iter().filter(|extent| extent.len > 0));
+        let reported = self.device.extents(self.position, left, self.since).await?;
+        self.known.extend(reported.into_iter().filter(|extent| extent.len > 0));
         if self.known.is_empty() {
             self.known.push_back(Extent { len: left, kind: ExtentKind::Data, changed: true });
         }
@@ -139,16 +139,16 @@ mod tests {
         ) -> Result<Vec<Extent>, IoError> {
             self.asked.fetch_add(1, Relaxed);
             let mut start = 0;
-            let mut told = vec![];
+            let mut reported = vec![];
             for (bytes, kind) in self.extents.iter() {
                 let end = start + bytes;
-                if end > offset && told.len() < 2 {
+                if end > offset && reported.len() < 2 {
                     let len = (end - start.max(offset)).min(len);
-                    told.push(Extent { len, kind: *kind, changed: true });
+                    reported.push(Extent { len, kind: *kind, changed: true });
                 }
                 start = end;
             }
-            Ok(told)
+            Ok(reported)
         }
 
         fn resized(&self) -> watch::Receiver<u64> {
@@ -182,11 +182,11 @@ mod tests {
         let mut walk = ExtentWalk::new(&device, None);
         assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("told"), 5 * MIB);
         assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("told"), 0);
-        let mut told = vec![];
+        let mut reported = vec![];
         while let Some(extent) = walk.next(6 * MIB).await.expect("told") {
-            told.push((extent.len, extent.kind));
+            reported.push((extent.len, extent.kind));
         }
-        assert_eq!(told, [(4096, Zero), (4096, Data), (MIB - 8192, Hole)]);
+        assert_eq!(reported, [(4096, Zero), (4096, Data), (MIB - 8192, Hole)]);
         assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("told"), 4 * MIB);
         for expected in [(8192, Hole), (MIB / 2, Data)] {
             let extent = walk.next(u64::MAX).await.expect("told").expect("one more");

@@ -299,19 +299,19 @@ impl IncomingShared {
             "a guest has started here: volume attached");
         let mut sizes = volume.resized();
         let size = self.size.clone();
-        tell(&size, *sizes.borrow_and_update());
+        publish_size(&size, *sizes.borrow_and_update());
         self.state.send_replace(IncomingState::Attached(volume));
         drop(tasks);
         // Ends with the volume.
         self.cluster.0.control().spawn(async move {
             while sizes.changed().await.is_ok() {
-                tell(&size, *sizes.borrow_and_update());
+                publish_size(&size, *sizes.borrow_and_update());
             }
         });
     }
 }
 
-fn tell(size: &watch::Sender<u64>, found: u64) {
+fn publish_size(size: &watch::Sender<u64>, found: u64) {
     size.send_if_modified(|size| std::mem::replace(size, found) != found);
 }
 

@@ -2,8 +2,9 @@
 //! [`BlockDevice`] trait that front ends are written against.
 //!
 //! Used by vhost-blk, nbd, snapclone and the command line. `docs/internals/invariants.md` lists the
-//! invariants. The arguments for them are in `path/session.rs` (order of retries), `path/gate.rs`
-//! (exact snapshots), `path/fence.rs` (one writer) and `limits/token_bucket.rs` (limits).
+//! invariants. The arguments for them are in `path/session.rs` (order of retries),
+//! `path/admission.rs` (exact snapshots), `path/fence.rs` (one writer) and `limits/token_bucket.rs`
+//! (limits).
 
 mod attachment;
 mod backed;
@@ -40,7 +41,7 @@ pub use incoming::{IncomingEnd, IncomingVolume};
 pub use mds_client::{MdsCallError, MdsClient};
 pub use memory::{MemoryCounters, MemoryDevice};
 pub use path::space::VolumeSpace;
-pub use path::write_order::{WriteOrder, WritePlace};
+pub use path::write_order::{QueuedWrite, WriteOrder};
 pub use standby::StandbyVolume;
 pub use stats::{LATENCY_BUCKETS, OpStats, VolumeStats};
 pub use volume::{DetachError, OpenError, OpenMode, Volume, serial};

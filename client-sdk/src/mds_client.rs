@@ -155,7 +155,7 @@ impl MdsClient {
                     Ok(Ok(reply)) => return Ok(reply.into_inner()),
                     Ok(Err(status)) => {
                         status.message().clone_into(&mut message);
-                        judge(&status)
+                        classify(&status)
                     }
                     Err(_) => MdsVerdict::Unknown,
                 },
@@ -207,14 +207,14 @@ impl MdsClient {
 
     /// Adopts the node addresses that the MDS reports, so that the client can still reach it after
     /// all configured nodes have been replaced.
-    pub(crate) fn learn(&self, told: &[String]) {
-        if told.is_empty() {
+    pub(crate) fn learn(&self, reported: &[String]) {
+        if reported.is_empty() {
             return;
         }
         let mut nodes = self.0.nodes.lock();
         let asked = nodes.list.get(nodes.current).map(|n| n.addr.clone());
         let mut old = std::mem::take(&mut nodes.list);
-        for addr in told.iter().chain(&self.0.configured) {
+        for addr in reported.iter().chain(&self.0.configured) {
             if nodes.list.len() < MDS_NODES_MAX && nodes.list.iter().all(|n| n.addr != *addr) {
                 let client = old.iter_mut().find(|n| n.addr == *addr).and_then(|n| n.client.take());
                 nodes.list.push(Node { addr: addr.clone(), client });
@@ -239,7 +239,7 @@ impl MdsClient {
 
 /// The kind of a refusal, `None` if asking again may help.
 pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
-    match judge(status) {
+    match classify(status) {
         MdsVerdict::Refused(kind) => Some(kind),
         MdsVerdict::Older => Some(MdsErrorKind::InvalidArgument),
         _ => None,
@@ -253,7 +253,7 @@ fn was_not_sent(status: &Status) -> bool {
 }
 
 /// What a status means for the call. Pure.
-fn judge(status: &Status) -> MdsVerdict {
+fn classify(status: &Status) -> MdsVerdict {
     let text = |key| status.metadata().get(key).and_then(|v| v.to_str().ok());
     let kind = text(ERROR_METADATA).and_then(MdsErrorKind::parse);
     let leader = text(LEADER_METADATA);
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn every_verdict_follows_from_the_status() {
-        let redirect = |s: &Status| match judge(s) {
+        let redirect = |s: &Status| match classify(s) {
             MdsVerdict::Redirect(to) => to,
             _ => panic!("not a redirect: {s:?}"),
         };
@@ -320,10 +320,10 @@ mod tests {
         );
         assert_eq!(redirect(&status(Code::FailedPrecondition, None, Some(""))), None);
         let refused = status(Code::FailedPrecondition, Some("attached"), None);
-        assert!(matches!(judge(&refused), MdsVerdict::Refused(MdsErrorKind::Attached)));
-        assert!(matches!(judge(&status(Code::Unavailable, None, None)), MdsVerdict::Unknown));
+        assert!(matches!(classify(&refused), MdsVerdict::Refused(MdsErrorKind::Attached)));
+        assert!(matches!(classify(&status(Code::Unavailable, None, None)), MdsVerdict::Unknown));
         assert!(matches!(
-            judge(&status(Code::Internal, Some("unavailable"), None)),
+            classify(&status(Code::Internal, Some("unavailable"), None)),
             MdsVerdict::Unknown
         ));
     }
@@ -334,6 +334,6 @@ mod tests {
         let dead = channel(&Network::default(), "127.0.0.1:0", MDS_ATTEMPT_TIMEOUT);
         let mut client = Grpc::new(dead.expect("an address"));
         let status = client.list_pools(ogee_proto::mds::Empty {}).await.expect_err("refused");
-        assert!(matches!(judge(&status), MdsVerdict::Redirect(None)), "{status:?}");
+        assert!(matches!(classify(&status), MdsVerdict::Redirect(None)), "{status:?}");
     }
 }

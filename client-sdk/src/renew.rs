@@ -16,12 +16,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a new client waits for the MDS.
-const PATIENCE: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reopens a read-only volume by name. Returns `None` if it is not known to have changed, and a
 /// device that fails all IO if the new content cannot be opened.
 pub(crate) async fn renewed(volume: &Volume) -> Option<Volume> {
-    let now = tokio::time::timeout(PATIENCE, look(volume)).await;
+    let now = tokio::time::timeout(CHECK_TIMEOUT, reopen_if_replaced(volume)).await;
     let name = &volume.attach_info().name;
     let now = now.unwrap_or_else(|_| {
         tracing::warn!(target: "controlpath", volume = %name, "the MDS does not say whether a volume was rolled back");
@@ -30,7 +30,7 @@ pub(crate) async fn renewed(volume: &Volume) -> Option<Volume> {
     now.or_else(|| volume.at().is_replaced.load(Ordering::Relaxed).then(|| volume.gone()))
 }
 
-async fn look(volume: &Volume) -> Option<Volume> {
+async fn reopen_if_replaced(volume: &Volume) -> Option<Volume> {
     let cluster = Cluster(volume.at().cluster.clone());
     let info = volume.attach_info();
     let request = AttachVolumeRequest {
@@ -49,7 +49,7 @@ async fn look(volume: &Volume) -> Option<Volume> {
     let found = (LayerId(grant.layer), VolumeId(grant.volume.as_ref().map_or(0, |v| v.id)));
     let is_replaced = found != (info.layer, info.volume);
     volume.at().is_replaced.store(is_replaced, Ordering::Relaxed);
-    if !is_replaced && volume.at().gate.check() != Err(IoErrorKind::Gone) {
+    if !is_replaced && volume.at().admission.check() != Err(IoErrorKind::Gone) {
         return None;
     }
     let opened = Volume::open(&cluster, &info.name, OpenMode::ReadOnly).await;

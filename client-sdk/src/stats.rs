@@ -18,7 +18,7 @@ use std::time::Duration;
 pub const LATENCY_BUCKETS: usize = 26;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum IoKind {
     Read,
     Write,
     Flush,
@@ -26,7 +26,7 @@ pub(crate) enum Verb {
     WriteZeroes,
 }
 
-impl Verb {
+impl IoKind {
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -114,7 +114,7 @@ impl OpCounters {
 
 #[derive(Debug, Default)]
 pub(crate) struct Stats {
-    verbs: [OpCounters; 5],
+    kinds: [OpCounters; 5],
     inflight: AtomicU64,
     pub(crate) retries: AtomicU64,
     pub(crate) redirects: AtomicU64,
@@ -198,21 +198,21 @@ impl Stats {
     }
 
     /// Counts an IO from now until [`OpTimer::done`]; one that is dropped counts as failed.
-    pub(crate) fn start(&self, verb: Verb) -> OpTimer<'_> {
+    pub(crate) fn start(&self, kind: IoKind) -> OpTimer<'_> {
         bump(&self.inflight);
-        OpTimer { stats: self, verb, started: clock::now(), bytes: None }
+        OpTimer { stats: self, kind, started: clock::now(), bytes: None }
     }
 
     /// Samples the counters one by one, not atomically.
     pub(crate) fn snapshot(&self) -> VolumeStats {
         let get = |a: &AtomicU64| a.load(Ordering::Relaxed);
-        let of = |verb: Verb| self.verbs[verb as usize].snapshot();
+        let of = |kind: IoKind| self.kinds[kind as usize].snapshot();
         VolumeStats {
-            read: of(Verb::Read),
-            write: of(Verb::Write),
-            flush: of(Verb::Flush),
-            discard: of(Verb::Discard),
-            write_zeroes: of(Verb::WriteZeroes),
+            read: of(IoKind::Read),
+            write: of(IoKind::Write),
+            flush: of(IoKind::Flush),
+            discard: of(IoKind::Discard),
+            write_zeroes: of(IoKind::WriteZeroes),
             inflight: get(&self.inflight),
             retries: get(&self.retries),
             redirects: get(&self.redirects),
@@ -232,7 +232,7 @@ impl Stats {
 #[derive(Debug)]
 pub(crate) struct OpTimer<'a> {
     stats: &'a Stats,
-    verb: Verb,
+    kind: IoKind,
     started: clock::Instant,
     bytes: Option<u64>,
 }
@@ -252,7 +252,7 @@ impl OpTimer<'_> {
 
 impl Drop for OpTimer<'_> {
     fn drop(&mut self) {
-        let counters = &self.stats.verbs[self.verb as usize];
+        let counters = &self.stats.kinds[self.kind as usize];
         bump(&counters.ops);
         match self.bytes {
             Some(bytes) => _ = counters.bytes.fetch_add(bytes, Ordering::Relaxed),
@@ -285,10 +285,10 @@ mod tests {
     #[test]
     fn ops_bytes_errors_and_inflight_are_counted() {
         let stats = Stats::default();
-        let timer = stats.start(Verb::Write);
+        let timer = stats.start(IoKind::Write);
         assert_eq!(stats.snapshot().inflight, 1);
         timer.done(4096);
-        drop(stats.start(Verb::Write));
+        drop(stats.start(IoKind::Write));
         let s = stats.snapshot();
         assert_eq!((s.inflight, s.write.ops, s.write.errors, s.write.bytes), (0, 2, 1, 4096));
         assert_eq!(s.write.latency_us_log2.iter().sum::<u64>(), 2);

@@ -25,7 +25,7 @@ use crate::path::layout::LayoutCache;
 use crate::path::session::ClientSession;
 use crate::path::space::VolumeSpace;
 use crate::renew;
-use crate::stats::{OpTimer, Verb, VolumeStats};
+use crate::stats::{IoKind, OpTimer, VolumeStats};
 use crate::watch as control;
 use bytes::Bytes;
 use ogee_common::id::VolumeId;
@@ -62,19 +62,19 @@ impl BlockDevice for Volume {
         let len = data.len() as u64;
         let io = async {
             self.check_write(offset, len, LEN_MAX)?;
-            // Waits while a snapshot pauses writes. Flush, quiesce and detach wait for the ticket.
-            let ticket = self.at.gate.enter_write().await?;
+            // Waits while a snapshot pauses writes. Flush, quiesce and detach wait for the permit.
+            let permit = self.at.admission.enter_write().await?;
             // Waits for earlier overlapping writes, so that their retries cannot undo this one.
             let queued = self.at.order.enter(offset..offset + len);
-            queued.turn().await;
+            queued.ready().await;
             // Only a volume in a lazy restore is backed.
             match self.backed() {
-                None => io::write(&self.path(), &ticket, offset, data).await,
-                Some(backed) => Box::pin(io::write(&backed, &ticket, offset, data)).await,
+                None => io::write(&self.path(), &permit, offset, data).await,
+                Some(backed) => Box::pin(io::write(&backed, &permit, offset, data)).await,
             }
         };
         // Waits for the volume's rate limits, then runs `io`.
-        self.timed(Verb::Write, offset, len, io).await
+        self.timed(IoKind::Write, offset, len, io).await
     }
 
     fn info(&self) -> DeviceInfo {
@@ -97,13 +97,13 @@ impl BlockDevice for Volume {
             if let Some(recorder) = self.at.recorder.get() {
                 recorder.touch(offset, len);
             }
-            let _ticket = self.at.gate.enter_read()?;
+            let _permit = self.at.admission.enter_read()?;
             match self.backed() {
                 None => io::read(&self.path(), offset, len).await,
                 Some(backed) => Box::pin(io::read(&backed, offset, len)).await,
             }
         };
-        self.timed(Verb::Read, offset, u64::from(len), io).await
+        self.timed(IoKind::Read, offset, u64::from(len), io).await
     }
 
     /// A write is durable when it completes. So this only waits for the writes of all handles that
@@ -111,19 +111,19 @@ impl BlockDevice for Volume {
     async fn flush(&self) -> IoResult<()> {
         let io = async {
             // Settling sends requests, so a detach must wait for it.
-            let _ticket = self.at.gate.enter_read()?;
-            self.at.gate.settle().await?;
+            let _permit = self.at.admission.enter_read()?;
+            self.at.admission.settle().await?;
             self.path().settle_abandoned().await
         };
-        self.timed(Verb::Flush, 0, 0, io).await
+        self.timed(IoKind::Flush, 0, 0, io).await
     }
 
     async fn discard(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.zero(Verb::Discard, offset, len).await
+        self.zero(IoKind::Discard, offset, len).await
     }
 
     async fn write_zeroes(&self, offset: u64, len: u64) -> IoResult<()> {
-        self.zero(Verb::WriteZeroes, offset, len).await
+        self.zero(IoKind::WriteZeroes, offset, len).await
     }
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
@@ -133,13 +133,13 @@ impl BlockDevice for Volume {
     async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
         let io = async {
             self.check(offset, len, u64::MAX)?;
-            let _ticket = self.at.gate.enter_read()?;
+            let _permit = self.at.admission.enter_read()?;
             match self.backed() {
                 None => extents(&self.path(), offset, len, since).await,
                 Some(backed) => Box::pin(extents(&backed, offset, len, since)).await,
             }
         };
-        self.at.in_time(io).await.map_err(|failure| failure.during("extents", offset, len))
+        self.at.with_io_timeout(io).await.map_err(|failure| failure.during("extents", offset, len))
     }
 
     /// Finds the leaders of the copysets that the layout names and connects to them.
@@ -209,16 +209,16 @@ impl Volume {
     }
 
     /// Measures the volume's space in the cluster. Sends one query per chunk (16 MiB) of every
-    /// placed segment (1 GiB), and calls `told(done, total)` after each segment. Ignores rate
-    /// limits and the IO timeout, and waits for copysets without a leader. Cancellation-safe.
+    /// placed segment (1 GiB), and calls `on_progress(done, total)` after each segment. Ignores
+    /// rate limits and the IO timeout, and waits for copysets without a leader. Cancellation-safe.
     ///
     /// # Errors
     /// A query fails permanently, or the volume was closed.
-    pub async fn space(&self, told: impl FnMut(u32, u32)) -> IoResult<VolumeSpace> {
+    pub async fn space(&self, on_progress: impl FnMut(u32, u32)) -> IoResult<VolumeSpace> {
         let size = self.info().size_bytes;
         let counted = async {
-            let _ticket = self.at.gate.enter_read()?;
-            self.path().space(size, told).await
+            let _permit = self.at.admission.enter_read()?;
+            self.path().space(size, on_progress).await
         };
         counted.await.map_err(|failure| failure.during("space", 0, size))
     }
@@ -241,14 +241,18 @@ impl Volume {
     ///
     /// On error the volume stays closed for IO, and the caller may retry.
     pub async fn detach(&self) -> Result<(), DetachError> {
-        // Close the gate first, so that it refuses the IO that the throttle releases.
-        self.at.gate.refuse_new();
+        // Close admission first, so that it refuses the IO that the throttle releases.
+        self.at.admission.refuse_new();
         self.at.throttle.close();
-        self.at.gate.close().await;
+        self.at.admission.close().await;
         if !self.at.is_read_only() && !self.is_fenced() {
             let volume = self.at.info.volume.0;
             let epoch = self.at.info.epoch.0;
-            let request = DetachVolumeRequest { volume, epoch, unclean: self.at.gate.has_strays() };
+            let request = DetachVolumeRequest {
+                volume,
+                epoch,
+                unclean: self.at.admission.has_abandoned_writes(),
+            };
             match self.at.cluster.mds.detach_volume(request).await {
                 // `Fenced` and `NotFound` mean that the attach has already ended.
                 Err(e) if !matches!(e.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
@@ -280,7 +284,7 @@ impl Volume {
     pub(crate) fn gone(&self) -> Self {
         let info = self.at.info.clone();
         let layout = LayoutCache::new(info.layer, None);
-        let seq = self.at.gate.seq();
+        let seq = self.at.admission.seq();
         let at = Attachment::new(self.at.cluster.clone(), info, vec![], layout, seq, self.size());
         at.lose();
         Self { at, backup: None, ..self.clone() }
@@ -288,7 +292,7 @@ impl Volume {
 
     /// Whether another attach has taken the volume. If so, this one never serves IO again.
     pub fn is_fenced(&self) -> bool {
-        self.at.gate.check() == Err(IoErrorKind::Fenced)
+        self.at.admission.check() == Err(IoErrorKind::Fenced)
     }
 
     pub(crate) fn at(&self) -> &Attachment {
@@ -319,29 +323,29 @@ impl Volume {
         if self.at.is_read_only() { Err(IoErrorKind::ReadOnly.into()) } else { Ok(()) }
     }
 
-    async fn zero(&self, verb: Verb, offset: u64, len: u64) -> IoResult<()> {
+    async fn zero(&self, kind: IoKind, offset: u64, len: u64) -> IoResult<()> {
         let io = async {
             self.check_write(offset, len, u64::MAX)?;
-            let ticket = self.at.gate.enter_write().await?;
+            let permit = self.at.admission.enter_write().await?;
             let queued = self.at.order.enter(offset..offset + len);
-            queued.turn().await;
+            queued.ready().await;
             match self.backed() {
-                None => io::zero(&self.path(), &ticket, offset, len).await,
-                Some(backed) => Box::pin(io::zero(&backed, &ticket, offset, len)).await,
+                None => io::zero(&self.path(), &permit, offset, len).await,
+                Some(backed) => Box::pin(io::zero(&backed, &permit, offset, len)).await,
             }
         };
-        self.timed(verb, offset, len, io).await
+        self.timed(kind, offset, len, io).await
     }
 
     /// Applies the rate limits, even to IO that will be refused. Zeroing unplaced segments is
     /// exempt: it costs nothing, and creating a file system does it to the whole disk.
-    async fn throttle(&self, timer: &OpTimer<'_>, verb: Verb, offset: u64, len: u64) {
-        let (lane, bytes) = match verb {
-            Verb::Read => (Lane::Read, len.min(LEN_MAX)),
-            Verb::Write => (Lane::Write, len.min(LEN_MAX)),
-            Verb::Flush => return,
+    async fn throttle(&self, timer: &OpTimer<'_>, kind: IoKind, offset: u64, len: u64) {
+        let (lane, bytes) = match kind {
+            IoKind::Read => (Lane::Read, len.min(LEN_MAX)),
+            IoKind::Write => (Lane::Write, len.min(LEN_MAX)),
+            IoKind::Flush => return,
             _ if self.at.layout.is_unplaced(offset..offset.saturating_add(len)) => return,
-            Verb::Discard | Verb::WriteZeroes => (Lane::Write, 0),
+            IoKind::Discard | IoKind::WriteZeroes => (Lane::Write, 0),
         };
         if self.at.throttle.enter(lane, bytes).await {
             timer.was_throttled();
@@ -351,15 +355,15 @@ impl Volume {
     /// Runs an IO under the rate limits and the timeout, counts it, and adds context to its error.
     async fn timed<T>(
         &self,
-        verb: Verb,
+        kind: IoKind,
         offset: u64,
         len: u64,
         io: impl Future<Output = Result<T, IoFailure>>,
     ) -> IoResult<T> {
-        let timer = self.at.stats.start(verb);
-        self.throttle(&timer, verb, offset, len).await;
-        let done = self.at.in_time(io).await;
-        let value = done.map_err(|failure| failure.during(verb.as_str(), offset, len))?;
+        let timer = self.at.stats.start(kind);
+        self.throttle(&timer, kind, offset, len).await;
+        let done = self.at.with_io_timeout(io).await;
+        let value = done.map_err(|failure| failure.during(kind.as_str(), offset, len))?;
         timer.done(len);
         Ok(value)
     }

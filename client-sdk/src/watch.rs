@@ -14,7 +14,7 @@ use crate::attachment::Attachment;
 use crate::backed::fetch::LazyBackup;
 use crate::control::AbortOnDrop;
 use crate::mds_client::{MdsClient, refusal};
-use crate::path::gate::DrainOutcome;
+use crate::path::admission::DrainOutcome;
 use crate::path::layout::LayoutQuery;
 use crate::stats::bump;
 use ogee_common::backoff::Backoff;
@@ -146,7 +146,7 @@ impl AttachWatcher {
             Event::State(state) => {
                 // Abort the task first, so that it cannot acknowledge a quiesce that has ended.
                 self.quiescing = None;
-                at.gate.release(ogee_common::id::VolumeSeq(state.seq));
+                at.admission.release(ogee_common::id::VolumeSeq(state.seq));
                 if let Some(backup) = self.backup.upgrade().filter(|_| state.complete) {
                     backup.complete();
                 }
@@ -159,7 +159,7 @@ impl AttachWatcher {
             Event::Quiesce(token) => {
                 self.quiescing = None;
                 bump(&at.stats.quiesces);
-                at.gate.quiesce(token);
+                at.admission.quiesce(token);
                 let quiesce = drain_and_acknowledge(Arc::downgrade(&at), token);
                 self.quiescing = Some(AbortOnDrop(tokio::spawn(quiesce)));
             }
@@ -183,12 +183,13 @@ impl AttachWatcher {
     }
 }
 
-/// One quiesce from its announcement to its end. See the drawing in `path/gate.rs`.
+/// One quiesce from its announcement to its end. See the drawing in `path/admission.rs`.
 async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let Some(strong) = at.upgrade() else { return };
     let timing = strong.cluster.config.timing;
     let began = clock::now();
-    let drained = tokio::time::timeout(timing.quiesce_timeout, strong.gate.drained(token)).await;
+    let drained =
+        tokio::time::timeout(timing.quiesce_timeout, strong.admission.drained(token)).await;
     if let Ok(DrainOutcome::Yes) = drained {
         let request =
             AckQuiesceRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
@@ -198,8 +199,8 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
             Err(error) if error.kind != MdsErrorKind::Unavailable && !error.outcome_unknown => {
                 tracing::debug!(target: "controlpath", token, %error, "the MDS does not count on this quiesce");
                 let Some(at) = at.upgrade() else { return };
-                at.gate.ack_refused(token);
-                at.gate.release_unacknowledged(token);
+                at.admission.ack_refused(token);
+                at.admission.release_unacknowledged(token);
                 return;
             }
             _ => {}
@@ -212,7 +213,7 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         let wait = until.saturating_duration_since(clock::now()).max(timing.backoff_max);
         tokio::time::sleep(wait).await;
         let Some(at) = at.upgrade() else { return };
-        if !at.gate.release_unacknowledged(token) {
+        if !at.admission.release_unacknowledged(token) {
             return;
         }
         // The quiesce is acknowledged but the MDS has not released it: ask for the current state.
@@ -222,7 +223,7 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
 
 /// Fences an attach that the MDS has ended. That is no news to a client that is detaching.
 fn end_by_mds(at: &Attachment, why: &str) {
-    if at.gate.check_new().is_ok() {
+    if at.admission.check_new().is_ok() {
         tracing::warn!(target: "controlpath", volume = %at.info.name, "{why}");
     }
     at.end(true);

@@ -250,7 +250,7 @@ const _: () = assert!(NBD_PAYLOAD_BYTES_MAX <= IO_BYTES_MAX);
 const _: () = assert!(NBD_CONNECTION_BYTES_MAX >= 2 * NBD_PAYLOAD_BYTES_MAX as usize);
 const _: () = assert!(NBD_OPTION_BYTES_MAX as usize >= 4 * NBD_STRING_BYTES_MAX);
 
-/// Bytes of one Raft command: a write of [`REQUEST_BYTES_MAX`] with its head, or a metadata batch
+/// Bytes of one Raft command: a write of [`REQUEST_BYTES_MAX`] with its header, or a metadata batch
 /// of 4 MiB.
 pub const RAFT_COMMAND_BYTES_MAX: usize = 4 << 20;
 /// Entry payload bytes of one AppendEntries frame; 512 KiB of the frame remain for headers.
@@ -389,8 +389,8 @@ const _: () = assert!(FETCH_BYTES_MAX < FRAME_BODY_BYTES_MAX as usize);
 
 /// Bytes of one write-ahead log segment (32 MiB). It is filled on creation, then overwritten.
 pub const WAL_SEGMENT_BYTES: u64 = 32 << 20;
-/// Payload bytes of one log entry. Above the largest command of a copyset (1 MiB and its head) and
-/// of the MDS.
+/// Payload bytes of one log entry. Above the largest command of a copyset (1 MiB and its header)
+/// and of the MDS.
 pub const WAL_ENTRY_BYTES_MAX: usize = 4 << 20;
 /// Record bytes at which a log batch is closed. Flushing a batch of this size takes about 10 ms.
 pub const WAL_BATCH_BYTES_MAX: usize = 4 << 20;
@@ -474,14 +474,14 @@ pub const LAZY_AHEAD_YIELDING: usize = 2;
 pub const LAZY_NEAR_MAX: usize = 32;
 /// Blocks prefetched after a sequential read. Any other read prefetches one.
 pub const LAZY_NEAR_SEQUENTIAL: u64 = 4;
-/// Blocks that wait to be pasted by an open volume; more are left to the hydrator.
+/// Blocks that wait to be copied up by an open volume; more are left to the hydrator.
 pub const LAZY_OFFERS_MAX: usize = 256;
-/// Offered blocks that a volume remembers. At the limit it forgets all, and may paste some twice.
+/// Offered blocks that a volume remembers. At the limit it forgets all, and may copy up some twice.
 pub const LAZY_OFFERS_REMEMBERED: usize = 65_536;
-/// Blocks that an open volume pastes concurrently in the background.
-pub const LAZY_PASTES_PARALLEL: usize = 4;
-/// A block that was offered must be pasted within this time.
-pub const LAZY_PASTE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Blocks that an open volume copies up concurrently in the background.
+pub const LAZY_COPY_UPS_PARALLEL: usize = 4;
+/// A block that was offered must be copied up within this time.
+pub const LAZY_COPY_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before the first retry of a failed backup read.
 pub const LAZY_RETRY_MIN: Duration = Duration::from_millis(100);
 /// Longest such pause. It bounds the time to notice that a repository is back.
@@ -494,7 +494,7 @@ pub const LAZY_ASK_TIMEOUT: Duration = Duration::from_secs(3);
 pub const BACKUP_PROFILE_BYTES_MAX: usize = 2 << 20;
 /// Bytes recorded for a boot profile: 256 MiB, more than an image reads to reach its login prompt.
 pub const BOOT_PROFILE_RECORD_BYTES: u64 = 256 << 20;
-/// Blocks that a hydrator reads and pastes at once.
+/// Blocks that a hydrator reads and copies up at once.
 pub const HYDRATE_BLOCKS_PARALLEL: usize = 8;
 /// How long a lazy restore waits for a pending removal of its backup: somewhat longer than the
 /// remover waits for its MDS.

@@ -6,7 +6,7 @@ const { useEffect, useState } = preactHooks;
 /** Pauses between polls, in ms. */
 export const OFTEN = 2000, RARELY = 15000;
 /** An answer that is this many ms overdue makes the last one stale. */
-const PATIENCE = 5000;
+const STALE_AFTER_MS = 5000;
 const GIVE_UP = 120000;
 
 /** Returns the answer, or throws an error with the server's own words. */
@@ -39,7 +39,7 @@ export function usePoll(route, pause = OFTEN, parameters = {}) {
     let timer, busy, again, due = Date.now();
     // The wall clock also counts the time that a laptop sleeps.
     const check = () =>
-      Date.now() > due + PATIENCE && setState((old) => (old.stale ? old : { ...old, stale: true }));
+      Date.now() > due + STALE_AFTER_MS && setState((old) => (old.stale ? old : { ...old, stale: true }));
     async function poll() {
       check();
       again = busy;

@@ -12,7 +12,7 @@ use crate::wire::Errno;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ogee_client::{BlockDevice, IoError, IoErrorKind, Moment, WriteOrder, WritePlace};
+use ogee_client::{BlockDevice, IoError, IoErrorKind, Moment, QueuedWrite, WriteOrder};
 use ogee_common::limits::{
     NBD_CACHE_BYTES_MAX, NBD_EXTENTS_MAX, NBD_STATUS_QUESTIONS_MAX, NBD_ZERO_WRITES_PARALLEL,
     REQUEST_BYTES_MAX,
@@ -38,7 +38,7 @@ pub(crate) struct OpenExport<D> {
 pub(crate) struct RequestWork {
     command: Command,
     payload: Bytes,
-    place: Option<WritePlace>,
+    queued: Option<QueuedWrite>,
 }
 
 impl RequestWork {
@@ -52,14 +52,14 @@ impl RequestWork {
             _ => None,
         };
         // A partial-sector write rewrites the whole sector.
-        let place =
+        let queued =
             range.map(|range| export.order.enter(odd_range::whole(range, export.sector_bytes)));
-        Self { command, payload, place }
+        Self { command, payload, queued }
     }
 
     /// Whether the request modifies the device.
     pub(crate) const fn is_change(&self) -> bool {
-        self.place.is_some()
+        self.queued.is_some()
     }
 
     /// Bytes that it keeps in memory until it is answered.
@@ -79,14 +79,14 @@ pub(crate) async fn execute<D: BlockDevice>(
     work: RequestWork,
     gone: &AtomicBool,
 ) -> RequestOutcome {
-    if let Some(place) = &work.place {
-        place.turn().await;
+    if let Some(queued) = &work.queued {
+        queued.ready().await;
     }
     call(export, work.command, work.payload, gone).await.unwrap_or_else(|error| {
         tracing::debug!(target: "datapath", %error, "request failed");
         RequestOutcome::Failed(refusal(error.kind))
     })
-    // Dropping `work.place` here unblocks overlapping writes.
+    // Dropping `work.queued` here unblocks overlapping writes.
 }
 
 async fn call<D: BlockDevice>(

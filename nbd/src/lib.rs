@@ -48,6 +48,6 @@ pub use handshake::{Agreement, ExportInfo, Framing, Handshake, HandshakeError, P
 pub use listen::{ListenError, ListenOn};
 pub use protection::TlsOffer;
 pub use reply::{Replies, ReplyTo, RequestOutcome};
-pub use request::{Command, RequestError, RequestHead, RequestRefusal, check};
+pub use request::{Command, RequestError, RequestHeader, RequestRefusal, check};
 pub use server::{Export, NbdConfig, NbdListening, NbdServer, NbdTls, ServeError, TlsMode};
 pub use stats::{CommandFigures, CommandKind, NbdFigures, NbdStats, Stage};

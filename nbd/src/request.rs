@@ -1,6 +1,6 @@
 //! Decodes and validates request headers.
 //!
-//! `transmission.rs` and the fuzz target call [`RequestHead::decode`], then [`check`] once the
+//! `transmission.rs` and the fuzz target call [`RequestHeader::decode`], then [`check`] once the
 //! payload has arrived. Invariants: no IO and no panics. `decode` bounds a length before it is used
 //! for an allocation. A request that passes `check` lies inside the export and does not modify a
 //! read-only one, but may be unaligned. Errors follow proto.md ("Error values").
@@ -15,7 +15,7 @@ use ogee_common::limits::NBD_PAYLOAD_BYTES_MAX;
 
 /// A request header, not yet validated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RequestHead {
+pub struct RequestHeader {
     /// The command flags.
     pub flags: u16,
     /// The command type.
@@ -49,7 +49,7 @@ pub enum RequestError {
     },
 }
 
-impl RequestHead {
+impl RequestHeader {
     /// The header size in bytes.
     pub const fn bytes(framing: Framing) -> usize {
         match framing {
@@ -158,25 +158,25 @@ const fn refuse<T>(errno: Errno, reason: &'static str) -> Result<T, RequestRefus
 }
 
 /// Validates a request against what the connection negotiated.
-pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, RequestRefusal> {
-    if head.kind == command::DISC {
+pub fn check(header: &RequestHeader, agreed: &Agreement) -> Result<Command, RequestRefusal> {
+    if header.kind == command::DISC {
         return Ok(Command::Disconnect);
     }
-    check_flags(head, agreed)?;
-    let RequestHead { offset, len, .. } = *head;
-    let has = |bit| head.flags & bit != 0;
-    if head.kind == command::FLUSH {
+    check_flags(header, agreed)?;
+    let RequestHeader { offset, len, .. } = *header;
+    let has = |bit| header.flags & bit != 0;
+    if header.kind == command::FLUSH {
         if (offset, len) != (0, 0) {
             return refuse(Errno::Inval, "a flush has no range");
         }
         return Ok(Command::Flush);
     }
-    let writes = matches!(head.kind, command::WRITE | command::TRIM | command::WRITE_ZEROES);
+    let writes = matches!(header.kind, command::WRITE | command::TRIM | command::WRITE_ZEROES);
     if writes && agreed.read_only {
         return refuse(Errno::Perm, "the export is read-only");
     }
-    check_range(head, agreed)?;
-    match head.kind {
+    check_range(header, agreed)?;
+    match header.kind {
         command::READ => match u32::try_from(len) {
             Ok(len) if len <= NBD_PAYLOAD_BYTES_MAX => {
                 Ok(Command::Read { offset, len, one_chunk: has(flag::DF) })
@@ -203,8 +203,8 @@ pub fn check(head: &RequestHead, agreed: &Agreement) -> Result<Command, RequestR
 }
 
 /// Checks the flags, and that the command's prerequisites were negotiated.
-fn check_flags(head: &RequestHead, agreed: &Agreement) -> Result<(), RequestRefusal> {
-    let own = match head.kind {
+fn check_flags(header: &RequestHeader, agreed: &Agreement) -> Result<(), RequestRefusal> {
+    let own = match header.kind {
         command::READ if agreed.framing != Framing::Simple => flag::DF,
         command::WRITE if agreed.framing == Framing::Extended => flag::PAYLOAD_LEN,
         command::WRITE_ZEROES => flag::NO_HOLE | flag::FAST_ZERO,
@@ -212,23 +212,24 @@ fn check_flags(head: &RequestHead, agreed: &Agreement) -> Result<(), RequestRefu
         command::READ | command::WRITE | command::FLUSH | command::TRIM | command::CACHE => 0,
         _ => return refuse(Errno::Inval, "unknown command"),
     };
-    if head.flags & !(own | flag::FUA) != 0 {
+    if header.flags & !(own | flag::FUA) != 0 {
         return refuse(Errno::Inval, "a flag that this command does not have");
     }
-    if head.kind == command::BLOCK_STATUS && agreed.contexts.is_empty() {
+    if header.kind == command::BLOCK_STATUS && agreed.contexts.is_empty() {
         return refuse(Errno::Inval, "no metadata context was agreed on");
     }
     Ok(())
 }
 
 /// Checks that the range is non-empty and inside the export.
-fn check_range(head: &RequestHead, agreed: &Agreement) -> Result<(), RequestRefusal> {
-    if head.len == 0 {
+fn check_range(header: &RequestHeader, agreed: &Agreement) -> Result<(), RequestRefusal> {
+    if header.len == 0 {
         return refuse(Errno::Inval, "an empty range");
     }
-    let is_inside = head.offset.checked_add(head.len).is_some_and(|end| end <= agreed.size_bytes);
+    let is_inside =
+        header.offset.checked_add(header.len).is_some_and(|end| end <= agreed.size_bytes);
     if !is_inside {
-        let grows = matches!(head.kind, command::WRITE | command::WRITE_ZEROES);
+        let grows = matches!(header.kind, command::WRITE | command::WRITE_ZEROES);
         let errno = if grows { Errno::NoSpc } else { Errno::Inval };
         return refuse(errno, "beyond the end of the export");
     }

@@ -22,7 +22,7 @@ use crate::connection::{ConnectionError, io_error};
 use crate::execute::{OpenExport, RequestWork, execute};
 use crate::handshake::Agreement;
 use crate::reply::{Replies, ReplyTo, RequestOutcome};
-use crate::request::{Command, RequestHead, check};
+use crate::request::{Command, RequestHeader, check};
 use crate::stats::{Counters, RequestStart};
 use crate::stream::Stream;
 use bytes::{Buf, BytesMut};
@@ -198,8 +198,8 @@ impl<'a> Transmission<'a> {
 
     /// Takes one request from the input.
     fn next<D: BlockDevice>(&mut self, export: &OpenExport<D>) -> NextRequest {
-        let head_bytes = RequestHead::bytes(self.agreed.framing);
-        let head = match RequestHead::decode(self.agreed.framing, &self.input) {
+        let head_bytes = RequestHeader::bytes(self.agreed.framing);
+        let head = match RequestHeader::decode(self.agreed.framing, &self.input) {
             Ok(Some(head)) => head,
             Ok(None) => {
                 return NextRequest::Incomplete(head_bytes.saturating_sub(self.input.len()).max(1));

@@ -7,7 +7,7 @@
 //! retries and routing.
 
 use crate::data::{
-    DecodeError, Frame, FrameReader, HelloHead, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
+    DecodeError, Frame, FrameReader, HelloHeader, HelloReply, Opcode, OutFrame, PROTOCOL_MAX,
     PROTOCOL_MIN, Role, ServiceTime, Status,
 };
 use crate::net::{Network, Peer, Plane, ReadHalf, Stream, WriteHalf};
@@ -148,7 +148,7 @@ pub struct Link(Arc<LinkInner>);
 
 impl Link {
     /// Connects, says hello and waits for the answer, at most a second.
-    pub async fn connect(network: &Network, addr: SocketAddr, hello: &HelloHead) -> Result<Self> {
+    pub async fn connect(network: &Network, addr: SocketAddr, hello: &HelloHeader) -> Result<Self> {
         let connect = |source| LinkError::Connect { addr, source };
         let attempt = async {
             let stream = network.connect(addr, Plane::Data).await.map_err(connect)?;
@@ -160,7 +160,7 @@ impl Link {
         }
     }
 
-    async fn handshake(addr: SocketAddr, stream: Stream, hello: &HelloHead) -> Result<Self> {
+    async fn handshake(addr: SocketAddr, stream: Stream, hello: &HelloHeader) -> Result<Self> {
         let connect = |source| LinkError::Connect { addr, source };
         let (read, mut write) = stream.into_split();
         let frame = OutFrame::request(Opcode::Hello, 0, &hello.encode(), Bytes::new());
@@ -171,7 +171,7 @@ impl Link {
             Status::Ok if reply.header.opcode == Opcode::Hello => {}
             status => return Err(LinkError::Refused { addr, status }),
         }
-        let HelloReply { version, process } = HelloReply::decode(reply.head())?;
+        let HelloReply { version, process } = HelloReply::decode(reply.op_header())?;
         if !(hello.version_min..=hello.version_max).contains(&version) {
             return Err(LinkError::Refused { addr, status: Status::Version });
         }
@@ -229,7 +229,7 @@ impl Link {
     pub fn call(
         &self,
         opcode: Opcode,
-        head: &[u8],
+        op_header: &[u8],
         payload: SmallVec<[Bytes; 2]>,
     ) -> impl Future<Output = Result<Frame>> + Send + 'static + use<> {
         let request = self.0.next_request.fetch_add(1, Ordering::Relaxed);
@@ -239,7 +239,7 @@ impl Link {
             None => false,
         };
         if registered {
-            self.0.queue.push(OutFrame::build(opcode, None, request, head, payload));
+            self.0.queue.push(OutFrame::build(opcode, None, request, op_header, payload));
         }
         let guard = PendingGuard { pending: self.0.pending.clone(), request };
         async move {
@@ -307,11 +307,11 @@ pub struct Responder {
 
 impl Responder {
     /// Sends the reply.
-    pub fn send(self, status: Status, head: &[u8], payload: Bytes) {
+    pub fn send(self, status: Status, op_header: &[u8], payload: Bytes) {
         let took = ServiceTime::from_micros(clock::micros(self.received.elapsed()));
         let reply = Some((status, took));
         let payload = smallvec::smallvec![payload];
-        self.queue.push(OutFrame::build(self.opcode, reply, self.request, head, payload));
+        self.queue.push(OutFrame::build(self.opcode, reply, self.request, op_header, payload));
     }
 
     /// Sends a reply that is only a status.
@@ -346,7 +346,7 @@ pub type HelloRefusal = Status;
 pub async fn serve<H: Handler>(
     stream: Stream,
     process: u32,
-    accept: impl FnOnce(&HelloHead) -> Result<H, HelloRefusal> + Send,
+    accept: impl FnOnce(&HelloHeader) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
     serve_up_to(PROTOCOL_MAX, stream, process, accept).await
 }
@@ -356,14 +356,14 @@ pub async fn serve_up_to<H: Handler>(
     version_max: u16,
     stream: Stream,
     process: u32,
-    accept: impl FnOnce(&HelloHead) -> Result<H, HelloRefusal> + Send,
+    accept: impl FnOnce(&HelloHeader) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
     let peer = stream.peer();
     let (read, mut write) = stream.into_split();
     let mut frames = FrameReader::new(read);
     let Some(first) = frames.next().await? else { return Ok(()) };
     let hello = (first.header.opcode == Opcode::Hello)
-        .then(|| HelloHead::decode(first.head()))
+        .then(|| HelloHeader::decode(first.op_header()))
         .ok_or(io::ErrorKind::InvalidData)?
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     // The highest version that both sides support.
@@ -377,8 +377,9 @@ pub async fn serve_up_to<H: Handler>(
         accept(&hello)
     };
     let status = outcome.as_ref().map_or_else(|s| *s, |_| Status::Ok);
-    let head = HelloReply { version, process }.encode();
-    let reply = OutFrame::reply(Opcode::Hello, status, first.header.request, &head, Bytes::new());
+    let op_header = HelloReply { version, process }.encode();
+    let reply =
+        OutFrame::reply(Opcode::Hello, status, first.header.request, &op_header, Bytes::new());
     write_all_vectored(&mut write, &VecDeque::from([reply])).await?;
     let Ok(handler) = outcome else { return Ok(()) };
     let queue = Arc::new(SendQueue::default());

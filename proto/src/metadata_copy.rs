@@ -20,7 +20,7 @@ use ogee_common::checksum::crc32c;
 
 const MAGIC: [u8; 8] = *b"OGEEMDC\x01";
 /// Bytes before the first page.
-const HEAD_BYTES: usize = 8 + 16 + 8 + 16 + 8 + 8 + 4;
+const HEADER_BYTES: usize = 8 + 16 + 8 + 16 + 8 + 8 + 4;
 
 /// A point-in-time copy of the metadata.
 #[derive(Debug, Clone, PartialEq)]
@@ -50,7 +50,7 @@ impl MetadataCopy {
     /// The bytes of the file.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(
-            HEAD_BYTES + self.pages.iter().map(|p| p.len() + 4).sum::<usize>() + 4,
+            HEADER_BYTES + self.pages.iter().map(|p| p.len() + 4).sum::<usize>() + 4,
         );
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&self.cluster);
@@ -75,12 +75,12 @@ impl MetadataCopy {
     /// Reads a whole file.
     pub fn decode(bytes: &Bytes) -> Result<Self, MetadataCopyError> {
         use MetadataCopyError::Damaged;
-        let mut copy = Self::decode_head(bytes)?;
+        let mut copy = Self::decode_header(bytes)?;
         let (body, crc) = bytes.split_last_chunk::<4>().ok_or(Damaged)?;
         if crc32c(body) != u32::from_le_bytes(*crc) {
             return Err(Damaged);
         }
-        let mut at = HEAD_BYTES;
+        let mut at = HEADER_BYTES;
         while at < body.len() {
             let len = body[at..]
                 .first_chunk::<4>()
@@ -94,7 +94,7 @@ impl MetadataCopy {
     }
 
     /// Reads the beginning of a file: everything but the pages.
-    pub fn decode_head(bytes: &[u8]) -> Result<Self, MetadataCopyError> {
+    pub fn decode_header(bytes: &[u8]) -> Result<Self, MetadataCopyError> {
         use MetadataCopyError::{Damaged, Foreign};
         let rest = bytes.strip_prefix(&MAGIC).ok_or(Foreign)?;
         let (cluster, rest) = rest.split_first_chunk::<16>().ok_or(Damaged)?;

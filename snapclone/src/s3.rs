@@ -1,11 +1,11 @@
 //! A repository in a bucket of any S3-compatible server that honours `If-None-Match: *`.
 //!
-//! Invariants: every request has bounded time and attempts ([`Patience`]). An object is created by
-//! one conditional put, never a multipart upload. Reads stop at the caller's size limit. A 404 may
-//! refer to the bucket, so an object is missing only if the server says `NoSuchKey` or a listing
-//! omits it. Only probes are written or deleted until the server has passed the create-if-absent
-//! test ([`S3Backend::probe`]). A listing that was cut off is an error. A put whose reply was lost
-//! may report "exists", so callers check who wrote the object.
+//! Invariants: every request has bounded time and attempts ([`RetryPolicy`]). An object is created
+//! by one conditional put, never a multipart upload. Reads stop at the caller's size limit. A 404
+//! may refer to the bucket, so an object is missing only if the server says `NoSuchKey` or a
+//! listing omits it. Only probes are written or deleted until the server has passed the
+//! create-if-absent test ([`S3Backend::probe`]). A listing that was cut off is an error. A put
+//! whose reply was lost may report "exists", so callers check who wrote the object.
 //!
 //! Credentials come from the named profile, else the environment, else the default profile.
 
@@ -68,7 +68,7 @@ pub(crate) struct S3Backend {
     client: Client,
     bucket: String,
     prefix: String,
-    patience: Patience,
+    retry_policy: RetryPolicy,
     /// Set once the server has passed the create-if-absent probe.
     is_sound: Arc<OnceCell<()>>,
 }
@@ -102,8 +102,8 @@ impl S3Backend {
         let prefix =
             if options.prefix.is_empty() { String::new() } else { format!("{}/", options.prefix) };
         let client = Client::from_conf(builder.build());
-        let (patience, is_sound) = Default::default();
-        Ok(Self { client, bucket: options.bucket.clone(), prefix, patience, is_sound })
+        let (retry_policy, is_sound) = Default::default();
+        Ok(Self { client, bucket: options.bucket.clone(), prefix, retry_policy, is_sound })
     }
 
     fn name(&self, key: &str) -> String {
@@ -127,7 +127,7 @@ impl S3Backend {
                 done => done.map_err(|e| failed("write", key, *e)),
             }
         };
-        self.patience.call("write", key, attempt).await
+        self.retry_policy.call("write", key, attempt).await
     }
 
     /// Whether one attempt finds the object. A key sorts before all keys that start with it.
@@ -148,7 +148,7 @@ impl S3Backend {
         let attempt = || async {
             self.put_once(key, body.clone(), if_absent).await.map_err(|e| failed("write", key, *e))
         };
-        self.patience.call("write", key, attempt).await
+        self.retry_policy.call("write", key, attempt).await
     }
 
     async fn put_once(
@@ -215,7 +215,7 @@ impl S3Backend {
     }
 
     pub(crate) async fn get(&self, key: &str, max: usize) -> Result<Vec<u8>> {
-        self.patience.call("read", key, || self.get_once(key, max)).await
+        self.retry_policy.call("read", key, || self.get_once(key, max)).await
     }
 
     async fn get_once(&self, key: &str, max: usize) -> Result<Vec<u8>> {
@@ -266,7 +266,7 @@ impl S3Backend {
         let mut token = None;
         loop {
             let page =
-                self.patience.call("list", prefix, || self.page(prefix, token.clone())).await?;
+                self.retry_policy.call("list", prefix, || self.page(prefix, token.clone())).await?;
             let keys = page.contents().iter().filter_map(|o| o.key()?.strip_prefix(&self.prefix));
             found.extend(keys.filter_map(&keep));
             let next = page.next_continuation_token().map(str::to_owned);
@@ -318,7 +318,7 @@ impl S3Backend {
                 _ => Ok(()),
             }
         };
-        self.patience.call("delete", key, attempt).await
+        self.retry_policy.call("delete", key, attempt).await
     }
 }
 
@@ -445,11 +445,11 @@ fn profile_keys(text: &str, profile: &str) -> Option<Credentials> {
 /// exponential, with jitter. Permanent errors are not retried. Retries outlast an outage of 30 s if
 /// the server has answered before, and take only a few seconds if it never has.
 #[derive(Debug, Clone, Default)]
-struct Patience {
+struct RetryPolicy {
     has_answered: Arc<AtomicBool>,
 }
 
-impl Patience {
+impl RetryPolicy {
     /// Retries `attempt` while it fails with [`RepoErrorKind::Unavailable`], within the budget.
     /// `verb` and `key` are for error messages. Fails with the last attempt's error, or
     /// [`RepoErrorKind::Unavailable`] on timeout.
@@ -520,32 +520,32 @@ mod tests {
     }
 
     /// Calls a server that fails for `storm`. Returns success, attempt count and elapsed time.
-    async fn in_storm(patience: &Patience, storm: Duration) -> (bool, u32, Duration) {
+    async fn in_storm(retry_policy: &RetryPolicy, storm: Duration) -> (bool, u32, Duration) {
         let start = clock::now();
         let attempts = Cell::new(0);
         let attempt = || async {
             attempts.set(attempts.get() + 1);
             if start.elapsed() < storm { Err(refused()) } else { Ok(()) }
         };
-        let done = patience.call("read", "x", attempt).await;
+        let done = retry_policy.call("read", "x", attempt).await;
         (done.is_ok(), attempts.get(), start.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_storm_is_waited_out_by_each_call_and_a_server_that_never_answered_is_not() {
-        let patience = Patience::default();
-        let (is_done, attempts, took) = in_storm(&patience, Duration::from_secs(30)).await;
+        let retry_policy = RetryPolicy::default();
+        let (is_done, attempts, took) = in_storm(&retry_policy, Duration::from_secs(30)).await;
         assert!(
             !is_done && attempts == S3_FIRST_ATTEMPTS && took < Duration::from_secs(4),
             "{attempts} attempts in {took:?}"
         );
-        assert!(in_storm(&patience, Duration::ZERO).await.0, "it answers");
+        assert!(in_storm(&retry_policy, Duration::ZERO).await.0, "it answers");
         // Enough calls to drain any shared budget.
         for _ in 0..200 {
-            let (is_done, _, took) = in_storm(&patience, Duration::from_secs(35)).await;
+            let (is_done, _, took) = in_storm(&retry_policy, Duration::from_secs(35)).await;
             assert!(is_done && took <= Duration::from_secs(35) + S3_RETRY_MAX, "{took:?}");
         }
-        let (is_done, attempts, took) = in_storm(&patience, Duration::from_secs(3600)).await;
+        let (is_done, attempts, took) = in_storm(&retry_policy, Duration::from_secs(3600)).await;
         assert!(
             !is_done && attempts == S3_ATTEMPTS && took < S3_CALL_TIMEOUT,
             "{attempts} attempts in {took:?}"
@@ -554,19 +554,19 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_cannot_pass_is_not_repeated_and_what_hangs_ends() {
-        let patience = Patience::default();
+        let retry_policy = RetryPolicy::default();
         let attempts = Cell::new(0);
         let denied = || async {
             attempts.set(attempts.get() + 1);
             Err::<(), _>(RepoError::new(RepoErrorKind::Denied, "read", "x", "no"))
         };
         assert_eq!(
-            patience.call("read", "x", denied).await.expect_err("refused").kind,
+            retry_policy.call("read", "x", denied).await.expect_err("refused").kind,
             RepoErrorKind::Denied
         );
         assert_eq!(attempts.get(), 1);
         let start = clock::now();
-        let error = patience
+        let error = retry_policy
             .call("read", "x", std::future::pending::<Result<(), RepoError>>)
             .await
             .expect_err("it hangs");

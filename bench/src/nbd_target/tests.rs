@@ -94,12 +94,12 @@ async fn what_is_written_on_one_connection_is_read_on_another() {
         }
         let want = buffer.contents().to_vec();
         let mut back = two.buffer(len).expect("memory");
-        drive(&one, one.io(Verb::Write, 4096, short(len), &mut buffer)).await.expect("written");
-        drive(&two, two.io(Verb::Read, 4096, short(len), &mut back)).await.expect("read");
+        drive(&one, one.io(IoKind::Write, 4096, short(len), &mut buffer)).await.expect("written");
+        drive(&two, two.io(IoKind::Read, 4096, short(len), &mut back)).await.expect("read");
         assert!(back.contents() == want, "{len} bytes");
-        drive(&one, one.io(Verb::Flush, 0, 0, &mut buffer)).await.expect("flushed");
-        drive(&one, one.io(Verb::Discard, 4096, 4096, &mut buffer)).await.expect("discarded");
-        drive(&two, two.io(Verb::Read, 4096, short(len), &mut back)).await.expect("read");
+        drive(&one, one.io(IoKind::Flush, 0, 0, &mut buffer)).await.expect("flushed");
+        drive(&one, one.io(IoKind::Discard, 4096, 4096, &mut buffer)).await.expect("discarded");
+        drive(&two, two.io(IoKind::Read, 4096, short(len), &mut back)).await.expect("read");
         assert!(
             back.contents()[..4096].iter().all(|byte| *byte == 0)
                 && back.contents()[4096..] == want[4096..]
@@ -120,12 +120,12 @@ async fn many_are_in_flight_and_every_one_is_answered() {
                     let value = u8::try_from((round + i) % 251).expect("small");
                     buffer.fill().fill(value);
                     target
-                        .io(Verb::Write, i * len as u64, short(len), &mut buffer)
+                        .io(IoKind::Write, i * len as u64, short(len), &mut buffer)
                         .await
                         .expect("written");
                     buffer.fill().fill(255);
                     target
-                        .io(Verb::Read, i * len as u64, short(len), &mut buffer)
+                        .io(IoKind::Read, i * len as u64, short(len), &mut buffer)
                         .await
                         .expect("read");
                     assert!(
@@ -145,13 +145,13 @@ async fn an_error_of_one_request_is_not_the_end_and_a_dead_server_is() {
     let mut server = Server::start();
     let target = server.source(512).open().await.expect("a connection");
     let mut buffer = target.buffer(512).expect("memory");
-    let error = drive(&target, target.io(Verb::Read, DEVICE_BYTES, 512, &mut buffer))
+    let error = drive(&target, target.io(IoKind::Read, DEVICE_BYTES, 512, &mut buffer))
         .await
         .expect_err("behind the end");
     assert!(!error.is_final, "{error:?}");
-    drive(&target, target.io(Verb::Read, 0, 512, &mut buffer)).await.expect("still alive");
+    drive(&target, target.io(IoKind::Read, 0, 512, &mut buffer)).await.expect("still alive");
     server.end();
-    let error = drive(&target, target.io(Verb::Read, 0, 512, &mut buffer))
+    let error = drive(&target, target.io(IoKind::Read, 0, 512, &mut buffer))
         .await
         .expect_err("nobody is there");
     assert!(error.is_final, "{error:?}");

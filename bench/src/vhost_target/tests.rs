@@ -70,14 +70,14 @@ async fn what_is_written_on_one_queue_is_read_on_another() {
     let mut buffer = one.buffer(8192).expect("a slot");
     buffer.fill().fill(7);
     let mut back = two.buffer(8192).expect("a slot");
-    drive(&one, one.io(Verb::Write, 4096, 8192, &mut buffer)).await.expect("written");
-    drive(&two, two.io(Verb::Read, 4096, 8192, &mut back)).await.expect("read");
+    drive(&one, one.io(IoKind::Write, 4096, 8192, &mut buffer)).await.expect("written");
+    drive(&two, two.io(IoKind::Read, 4096, 8192, &mut back)).await.expect("read");
     assert_eq!(back.contents(), [7; 8192]);
     buffer.fill().fill(8);
-    drive(&one, one.io(Verb::Write, 4096, 512, &mut buffer)).await.expect("written");
-    drive(&one, one.io(Verb::Flush, 0, 0, &mut buffer)).await.expect("flushed");
-    drive(&one, one.io(Verb::Discard, 8192, 4096, &mut buffer)).await.expect("discarded");
-    drive(&two, two.io(Verb::Read, 4096, 8192, &mut back)).await.expect("read");
+    drive(&one, one.io(IoKind::Write, 4096, 512, &mut buffer)).await.expect("written");
+    drive(&one, one.io(IoKind::Flush, 0, 0, &mut buffer)).await.expect("flushed");
+    drive(&one, one.io(IoKind::Discard, 8192, 4096, &mut buffer)).await.expect("discarded");
+    drive(&two, two.io(IoKind::Read, 4096, 8192, &mut back)).await.expect("read");
     let want = [[8; 512].as_slice(), &[7; 4096 - 512], &[0; 4096]].concat();
     assert_eq!(back.contents(), want);
 }
@@ -94,8 +94,8 @@ async fn many_are_in_flight_and_every_one_is_answered() {
         for round in 0..500_u64 {
             let value = u8::try_from((round + i) % 251).expect("small");
             buffer.fill().fill(value);
-            target.io(Verb::Write, i * 512, 512, buffer).await.expect("written");
-            target.io(Verb::Read, i * 512, 512, buffer).await.expect("read");
+            target.io(IoKind::Write, i * 512, 512, buffer).await.expect("written");
+            target.io(IoKind::Read, i * 512, 512, buffer).await.expect("read");
             assert_eq!(buffer.contents(), [value; 512]);
         }
     };
@@ -113,8 +113,8 @@ async fn a_queue_is_used_again_by_the_next_load() {
         let _other = source.open().await.expect("a queue");
         let mut buffer = target.buffer(512).expect("a slot");
         buffer.fill().fill(value);
-        drive(&target, target.io(Verb::Write, 0, 512, &mut buffer)).await.expect("written");
-        drive(&target, target.io(Verb::Read, 0, 512, &mut buffer)).await.expect("read");
+        drive(&target, target.io(IoKind::Write, 0, 512, &mut buffer)).await.expect("written");
+        drive(&target, target.io(IoKind::Read, 0, 512, &mut buffer)).await.expect("read");
         assert_eq!(buffer.contents(), [value; 512]);
     }
 }
@@ -125,13 +125,13 @@ async fn a_bad_status_is_an_error_and_a_dead_device_ends_it() {
     let source = VhostSource::connect(&server.options()).expect("connected");
     let target = source.open().await.expect("a queue");
     let mut buffer = target.buffer(512).expect("a slot");
-    let error = drive(&target, target.io(Verb::Read, DEVICE_BYTES, 512, &mut buffer))
+    let error = drive(&target, target.io(IoKind::Read, DEVICE_BYTES, 512, &mut buffer))
         .await
         .expect_err("behind the end");
     assert!(!error.is_final, "{error:?}");
-    drive(&target, target.io(Verb::Read, 0, 512, &mut buffer)).await.expect("still alive");
+    drive(&target, target.io(IoKind::Read, 0, 512, &mut buffer)).await.expect("still alive");
     server.end();
-    let error = drive(&target, target.io(Verb::Read, 0, 512, &mut buffer))
+    let error = drive(&target, target.io(IoKind::Read, 0, 512, &mut buffer))
         .await
         .expect_err("nobody is there");
     assert!(error.is_final, "{error:?}");

@@ -94,7 +94,7 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<()> {
         Err(e) => return Err(CliError::file("read", file, e)),
     };
     let refuse = |why| Err(fail::conflict(format!("{} {why}; give another name", file.display())));
-    match MetadataCopy::decode_head(&old) {
+    match MetadataCopy::decode_header(&old) {
         Err(_) => refuse("exists and is no copy of metadata"),
         Ok(old) if old.cluster != copy.cluster => refuse("is a copy of another cluster's metadata"),
         Ok(old)

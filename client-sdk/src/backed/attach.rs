@@ -17,7 +17,7 @@ use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, StatVolumeRequest};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
-/// The backup below an attach, and the queue of blocks offered for pasting.
+/// The backup below an attach, and the queue of blocks offered for copy-up.
 pub(crate) struct AttachedBackup {
     pub(crate) lazy: Arc<LazyBackup>,
     offers: mpsc::Receiver<u64>,
@@ -25,7 +25,7 @@ pub(crate) struct AttachedBackup {
 
 /// Checks that this process can read the volume's backup before a write attach fences the current
 /// writer. The grant is checked again later, because the name may pass to another volume.
-pub(crate) async fn look_first(
+pub(crate) async fn check_before_attach(
     cluster: &Cluster,
     number: Option<VolumeId>,
     name: &VolumeRef,
@@ -66,12 +66,12 @@ pub(crate) fn of(
 }
 
 impl AttachedBackup {
-    /// Starts pasting offered blocks in a new session. Prefetches only for writers, which are
+    /// Starts copying up offered blocks in a new session. Prefetches only for writers, which are
     /// guests; other clients read a volume once from start to end.
     pub(crate) fn start(self, at: &Arc<Attachment>, session: &ClientSession) {
         let weak = Arc::downgrade(at);
         let backup = Arc::downgrade(&self.lazy);
-        at.spawn(prefetch::paste_offers(weak.clone(), backup, session.another(), self.offers));
+        at.spawn(prefetch::copy_up_offers(weak.clone(), backup, session.another(), self.offers));
         if !at.is_read_only() {
             at.spawn(prefetch::run(weak, self.lazy, session.another()));
         }
@@ -79,7 +79,7 @@ impl AttachedBackup {
 }
 
 /// Releases an unused attach.
-pub(crate) async fn give_back(cluster: &Cluster, grant: &AttachGrant) {
+pub(crate) async fn release_grant(cluster: &Cluster, grant: &AttachGrant) {
     let Some(volume) = grant.volume.as_ref().filter(|_| grant.epoch != 0) else { return };
     let request = DetachVolumeRequest { volume: volume.id, epoch: grant.epoch, unclean: false };
     if let Err(error) = cluster.mds().detach_volume(request).await {

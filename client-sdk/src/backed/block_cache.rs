@@ -100,15 +100,15 @@ impl BlockCache {
     }
 
     /// The lock to take before fetching a block. Check the cache again after taking it.
-    pub(crate) fn turn(&self, key: &BlockKey) -> FetchLock {
+    pub(crate) fn fetch_lock(&self, key: &BlockKey) -> FetchLock {
         let mut fetching = self.fetching.lock();
-        if let Some(turn) = fetching.get(key).and_then(Weak::upgrade) {
-            return turn;
+        if let Some(fetch_lock) = fetching.get(key).and_then(Weak::upgrade) {
+            return fetch_lock;
         }
-        fetching.retain(|_, turn| turn.strong_count() > 0);
-        let turn = FetchLock::default();
-        fetching.insert(key.clone(), Arc::downgrade(&turn));
-        turn
+        fetching.retain(|_, fetch_lock| fetch_lock.strong_count() > 0);
+        let fetch_lock = FetchLock::default();
+        fetching.insert(key.clone(), Arc::downgrade(&fetch_lock));
+        fetch_lock
     }
 }
 

@@ -2,23 +2,23 @@
 //!
 //! Used by `volume.rs`; `path/pages.rs` defines *missing*. Invariants:
 //! - **A read takes effect when the chunkserver replies.** A page reported as missing had the
-//!   backup's content then. Writes and pastes during the fetch are ordered after the read.
+//!   backup's content then. Writes and copy-ups during the fetch are ordered after the read.
 //! - **A missing page is never partially changed if the backup has data there.** The copyset would
 //!   treat the rest of the page as zeros. So a partial write or zeroing is sent only once the page
-//!   is known to be present, pasted, or zero in the backup. A present page stays present
+//!   is known to be present, copied up, or zero in the backup. A present page stays present
 //!   (`ogee_chunkserver::store::write`), whatever happens in between, including retries.
 //! - Zeroing sets `masks`. Otherwise a copyset with nothing below the pages would record nothing.
 //! - If the layer becomes complete, we ask the copyset again (`fetch.rs`) and never turn a stale
 //!   "missing" into zeros. A partial write needs no second check: by then the page is present, or
 //!   zero in the backup.
-//! - Reads never depend on pasting, so background pastes may fail or be dropped.
+//! - Reads never depend on copy-up, so background copy-ups may fail or be dropped.
 
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
 use crate::block_device::{Moment, ReadPiece};
+use crate::path::admission::WritePermit;
 use crate::path::attempt::{DataPath, Result};
-use crate::path::gate::WriteTicket;
 use crate::path::io::ChunkDevice;
-use crate::path::pages::Paste;
+use crate::path::pages::CopyUp;
 use bytes::{Bytes, BytesMut};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkIndex, CopysetId};
@@ -112,18 +112,18 @@ impl ChunkDevice for BackedDevice<'_> {
 
     async fn write_span(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
         data: Bytes,
     ) -> Result<()> {
         self.make_present(copyset, &span).await?;
-        self.plain.write_span(ticket, copyset, span, data).await
+        self.plain.write_span(permit, copyset, span, data).await
     }
 
     async fn zero_span(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
     ) -> Result<()> {
@@ -131,7 +131,7 @@ impl ChunkDevice for BackedDevice<'_> {
         if masks {
             self.make_present(copyset, &span).await?;
         }
-        self.plain.send_zero(ticket, copyset, span, masks).await
+        self.plain.send_zero(permit, copyset, span, masks).await
     }
 
     async fn page_map(
@@ -141,7 +141,7 @@ impl ChunkDevice for BackedDevice<'_> {
         since: Option<Moment>,
     ) -> Result<PageMapReply> {
         // Check before fetching the map. If the layer became complete after the fetch, the map's
-        // holes would hide the pages pasted in between.
+        // holes would hide the pages copied up in between.
         let reaches = self.reaches(chunk, 0);
         let mut map = self.plain.page_map(copyset, chunk, since).await?;
         if reaches && self.add_backup_pages(chunk, &mut map).await? == BackupAnswer::Complete {
@@ -186,7 +186,8 @@ impl BackedDevice<'_> {
         Ok(BackupAnswer::Held(()))
     }
 
-    /// Pastes any missing page that `span` covers only partially. Call it before changing the span.
+    /// Copies up any missing page that `span` covers only partially. Call it before changing the
+    /// span.
     async fn make_present(&self, copyset: CopysetId, span: &ChunkSpan) -> Result<()> {
         for page in partial_pages(span.offset, span.len) {
             if self.reaches(span.chunk, page * PAGE_BYTES) {
@@ -210,24 +211,24 @@ impl BackedDevice<'_> {
         }
         let at = chunk_start(chunk) + u64::from(span.offset);
         let block = self.backup.parent.block_of(at);
-        // Zeros need no paste: the copyset treats a missing page as zeros.
+        // Zeros need no copy-up: the copyset treats a missing page as zeros.
         let BackupAnswer::Held(Some(content)) = self.backup.block(self.plain.at, block).await?
         else {
             return Ok(());
         };
-        self.paste(copyset, (block, &content), |p| p == page % PAGES_PER_ROW).await
+        self.copy_up(copyset, (block, &content), |p| p == page % PAGES_PER_ROW).await
     }
 
-    /// Pastes the pages of a block that `wanted` selects by their index in the row.
-    pub(crate) async fn paste(
+    /// Copies up the pages of a block that `wanted` selects by their index in the row.
+    pub(crate) async fn copy_up(
         &self,
         copyset: CopysetId,
         (block, content): (u64, &Bytes),
         wanted: impl Fn(u32) -> bool,
     ) -> Result<()> {
         let parent = &self.backup.parent;
-        match Paste::new(parent.block_start(block), content, wanted) {
-            Some(paste) => self.plain.paste(copyset, parent.layer, paste).await,
+        match CopyUp::new(parent.block_start(block), content, wanted) {
+            Some(copy_up) => self.plain.copy_up(copyset, parent.layer, copy_up).await,
             None => Ok(()),
         }
     }

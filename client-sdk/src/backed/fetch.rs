@@ -1,9 +1,9 @@
-//! Fetches blocks of the backup below an open volume and offers them for pasting.
+//! Fetches blocks of the backup below an open volume and offers them for copy-up.
 //!
 //! Created by `attach.rs`, used by `device.rs` and `prefetch.rs`. Invariants:
 //! - The source has verified all content. Volumes share content and fetches via `block_cache.rs`.
 //! - The front ends' IO in flight bounds the blocks in flight.
-//! - Offers are dropped when their queue is full; the hydrator pastes those blocks later.
+//! - Offers are dropped when their queue is full; the hydrator copies up those blocks later.
 //! - An unresponsive repository blocks IO until the caller's timeout, like a copyset without
 //!   quorum. A damaged block fails its read immediately.
 //!
@@ -79,7 +79,7 @@ pub(crate) struct LazyBackup {
     repository: Arc<str>,
     pub(crate) ahead: PrefetchHints,
     offers: mpsc::Sender<u64>,
-    /// Blocks that were pasted from here, or are about to be.
+    /// Blocks that were copied up from here, or are about to be.
     offered: Mutex<HashSet<u64>>,
     /// Set when the MDS reports that the layer is complete; never cleared.
     complete: AtomicBool,
@@ -88,7 +88,7 @@ pub(crate) struct LazyBackup {
 }
 
 impl LazyBackup {
-    /// Also returns the queue of blocks offered for pasting.
+    /// Also returns the queue of blocks offered for copy-up.
     pub(crate) fn new(
         parent: BackupParent,
         source: Arc<dyn BackupSource>,
@@ -144,7 +144,7 @@ impl LazyBackup {
     /// Reads a block for a guest. Retries until the repository replies.
     ///
     /// # Errors
-    /// `Corrupt` if the block is damaged; the gate's error if the volume is closed.
+    /// `Corrupt` if the block is damaged; the admission error if the volume is closed.
     pub(crate) async fn block(&self, at: &Attachment, block: u64) -> Result<BackupAnswer<Block>> {
         if let Some(content) = self.cached(block) {
             return Ok(BackupAnswer::Held(content));
@@ -161,10 +161,10 @@ impl LazyBackup {
             BackupAnswer::Complete => return Ok(BackupAnswer::Complete),
         };
         let key = self.key(block, digest);
-        let turn = self.cache.turn(&key);
+        let fetch_lock = self.cache.fetch_lock(&key);
         let _one_at_a_time = tokio::select! {
             biased;
-            mine = turn.lock() => mine,
+            mine = fetch_lock.lock() => mine,
             // Another volume fetches it, and may need the backup for longer than this one.
             complete = Box::pin(self.until_complete(at)) => {
                 complete?;
@@ -174,12 +174,12 @@ impl LazyBackup {
         if let Some(content) = self.cache.get(&key) {
             return Ok(BackupAnswer::Held(Some(content)));
         }
-        let told =
-            self.patiently(at, block, |source| async move { source.block(block).await }).await?;
-        if let BackupAnswer::Held(Some(content)) = &told {
+        let answer =
+            self.with_retries(at, block, |source| async move { source.block(block).await }).await?;
+        if let BackupAnswer::Held(Some(content)) = &answer {
             self.cache.insert(key, content.clone());
         }
-        Ok(told)
+        Ok(answer)
     }
 
     /// Whether a block has any non-zero data. Retries and fails like [`LazyBackup::block`].
@@ -198,7 +198,7 @@ impl LazyBackup {
         if let Some(digest) = self.source.known_digest(block) {
             return Ok(BackupAnswer::Held(digest));
         }
-        self.patiently(at, block, |source| async move { source.digest(block).await }).await
+        self.with_retries(at, block, |source| async move { source.digest(block).await }).await
     }
 
     /// The blocks of the boot profile, in order. Empty if the profile cannot be read.
@@ -210,7 +210,7 @@ impl LazyBackup {
         })
     }
 
-    async fn patiently<T, F>(
+    async fn with_retries<T, F>(
         &self,
         at: &Attachment,
         block: u64,
@@ -223,7 +223,7 @@ impl LazyBackup {
         let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
         let mut failures = 0u32;
         loop {
-            at.gate.check()?;
+            at.admission.check()?;
             if self.is_complete() {
                 return Ok(BackupAnswer::Complete);
             }
@@ -326,17 +326,17 @@ impl LazyBackup {
         }
     }
 
-    /// Offers a missing block that the guest has read for pasting, once. Prefetches its neighbours.
+    /// Offers a missing block that the guest has read for copy-up, once. Prefetches its neighbours.
     pub(crate) fn offer(&self, block: u64) {
-        if self.claim(block) && self.offers.try_send(block).is_err() {
-            self.disclaim(block);
+        if self.reserve(block) && self.offers.try_send(block).is_err() {
+            self.unreserve(block);
         }
         let follows = block > 0 && self.offered.lock().contains(&(block - 1));
         self.ahead.note(block, follows);
     }
 
-    /// Claims a block for pasting. Returns false if it is already claimed.
-    pub(crate) fn claim(&self, block: u64) -> bool {
+    /// Reserves a block for copy-up. Returns false if it is already reserved.
+    pub(crate) fn reserve(&self, block: u64) -> bool {
         let mut offered = self.offered.lock();
         if offered.len() >= LAZY_OFFERS_REMEMBERED {
             offered.clear();
@@ -344,8 +344,8 @@ impl LazyBackup {
         offered.insert(block)
     }
 
-    /// Releases the claim on a block that was not pasted.
-    pub(crate) fn disclaim(&self, block: u64) {
+    /// Releases the reservation of a block that was not copied up.
+    pub(crate) fn unreserve(&self, block: u64) {
         self.offered.lock().remove(&block);
     }
 }

@@ -1,10 +1,10 @@
-//! [`BackupLayer`]: lets the hydrator in `snapclone` find and paste a layer's missing blocks.
+//! [`BackupLayer`]: lets the hydrator in `snapclone` find and copy up a layer's missing blocks.
 //!
 //! It has no attach and is never fenced. It looks only at the layer's own versions up to the first
 //! seq used for writes. That is enough (ADR 0016): a page present there is present at every seq
-//! that can ever be read. A page present only at later seqs is pasted too, below them. Once the
+//! that can ever be read. A page present only at later seqs is copied up too, below them. Once the
 //! snapshot at the first seq is deleted, that seq can no longer be read. Then only the base version
-//! counts, which holds pasted and flattened pages and is never touched by a merge.
+//! counts, which holds copied-up and flattened pages and is never touched by a merge.
 
 use crate::attachment::{AttachInfo, Attachment};
 use crate::backed::source::BackupParent;
@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 use crate::path::attempt::{DataPath, IoFailure};
 use crate::path::io::{Unplaced, chunk_at};
 use crate::path::layout::LayoutCache;
-use crate::path::pages::Paste;
+use crate::path::pages::CopyUp;
 use crate::path::request::CopysetAction;
 use crate::path::session::ClientSession;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ pub struct BackupLayer {
     parent: BackupParent,
     /// Sees the pages that are present at every seq, while `FIRST_SEQ` is still readable.
     first: Arc<Attachment>,
-    /// Sees the base version. Also used for pasting.
+    /// Sees the base version. Also used for copy-up.
     base: Arc<Attachment>,
     session: Arc<ClientSession>,
 }
@@ -79,7 +79,7 @@ impl BackupLayer {
     ///
     /// # Errors
     /// `Gone` if the layer no longer exists; `TimedOut` according to the cluster's policy.
-    pub async fn lacking(&self, block: u64) -> Result<Vec<u64>, IoError> {
+    pub async fn missing_blocks(&self, block: u64) -> Result<Vec<u64>, IoError> {
         let blocks = self.neighbours(block);
         let chunk = chunk_at(self.parent.block_start(blocks.start));
         let present = match self.present_at(&self.first, chunk).await {
@@ -94,28 +94,33 @@ impl BackupLayer {
     async fn present_at(&self, at: &Attachment, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {
         let ask = async {
             let path = DataPath::new(at, &self.session);
-            at.gate.check()?;
+            at.admission.check()?;
             let copyset = self.copyset(chunk).await?;
             let map = path.ask_pages(copyset, chunk, CopysetAction::Present).await?;
             let map = map.ok_or(IoErrorKind::InvalidInput)?;
             Ok(map.data.union(&map.zero))
         };
         let len = u64::from(CHUNK_BYTES);
-        at.in_time(ask).await.map_err(|e| e.during("look at", u64::from(chunk.0) * len, len))
+        at.with_io_timeout(ask)
+            .await
+            .map_err(|e| e.during("look at", u64::from(chunk.0) * len, len))
     }
 
-    /// Pastes a backup block into the pages that the layer is missing.
+    /// Copies a backup block up into the pages that the layer is missing.
     ///
     /// # Errors
     /// `Closed` if the layer is gone; `NoSpace` and `TimedOut` according to the cluster's policy.
-    pub async fn paste(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
+    pub async fn copy_up(&self, block: u64, content: &Bytes) -> Result<(), IoError> {
         let start = self.parent.block_start(block);
-        let paste = async {
-            let Some(paste) = Paste::new(start, content, |_| true) else { return Ok(()) };
-            let copyset = self.copyset(paste.chunk).await?;
-            self.path().paste(copyset, self.parent.layer, paste).await
+        let copy_up = async {
+            let Some(copy_up) = CopyUp::new(start, content, |_| true) else { return Ok(()) };
+            let copyset = self.copyset(copy_up.chunk).await?;
+            self.path().copy_up(copyset, self.parent.layer, copy_up).await
         };
-        self.base.in_time(paste).await.map_err(|e| e.during("paste", start, content.len() as u64))
+        self.base
+            .with_io_timeout(copy_up)
+            .await
+            .map_err(|e| e.during("copy up", start, content.len() as u64))
     }
 
     fn path(&self) -> DataPath<'_> {

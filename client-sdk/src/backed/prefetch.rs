@@ -1,9 +1,11 @@
 //! Prefetches the backup blocks that the guest is likely to read next: first the boot profile, in
-//! order, then the neighbours of recent reads. A second task pastes the blocks that reads fetched.
+//! order, then the neighbours of recent reads. A second task copies up the blocks that reads
+//! fetched.
 //!
-//! `attach.rs` starts one task per writable, lazily restored volume. The task pastes each block it
-//! fetches, which saves the hydrator work and lets the cache stay small. It is best effort: reads
-//! and the hydrator cover any failure. It ends with the volume, or when the layer is complete.
+//! `attach.rs` starts one task per writable, lazily restored volume. The task copies up each block
+//! it fetches, which saves the hydrator work and lets the cache stay small. It is best effort:
+//! reads and the hydrator cover any failure. It ends with the volume, or when the layer is
+//! complete.
 //!
 //! Invariants: at most `LAZY_AHEAD_PARALLEL` blocks are in flight, or `LAZY_AHEAD_YIELDING` while a
 //! guest read waits for the repository. Blocks already in the layer are not fetched. A read of a
@@ -19,8 +21,8 @@ use crate::path::session::ClientSession;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
 use ogee_common::limits::{
-    LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
-    LAZY_PASTE_TIMEOUT, LAZY_PASTES_PARALLEL,
+    LAZY_AHEAD_PARALLEL, LAZY_AHEAD_YIELDING, LAZY_COPY_UP_TIMEOUT, LAZY_COPY_UPS_PARALLEL,
+    LAZY_NEAR_MAX, LAZY_NEAR_SEQUENTIAL,
 };
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -83,19 +85,19 @@ impl PrefetchHints {
     }
 }
 
-/// Fetches and pastes until the layer is complete. Closing the volume aborts the task.
+/// Fetches and copies up until the layer is complete. Closing the volume aborts the task.
 pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Arc<ClientSession>) {
     let mut profile: VecDeque<u64> = lazy.profile().await.into();
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     while !lazy.is_complete() {
-        let has_room = under_way.len() < lazy.ahead.most();
+        let has_room = in_flight.len() < lazy.ahead.most();
         let next = if has_room { profile.pop_front().or_else(|| lazy.ahead.next()) } else { None };
         if let Some(block) = next {
-            under_way.push(one(&at, &lazy, &session, block));
+            in_flight.push(one(&at, &lazy, &session, block));
             continue;
         }
         tokio::select! {
-            Some(()) = under_way.next() => {}
+            Some(()) = in_flight.next() => {}
             () = lazy.ahead.woken.notified() => {}
         }
     }
@@ -105,12 +107,12 @@ pub(crate) async fn run(at: Weak<Attachment>, lazy: Arc<LazyBackup>, session: Ar
 /// unused volume alive.
 async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &Arc<ClientSession>, block: u64) {
     let Some(at) = at.upgrade() else { return };
-    if block >= lazy.parent.blocks() || !lazy.claim(block) {
+    if block >= lazy.parent.blocks() || !lazy.reserve(block) {
         return;
     }
     let filled = Box::pin(fill(DataPath::new(&at, session), lazy, block));
-    if !matches!(tokio::time::timeout(LAZY_PASTE_TIMEOUT, filled).await, Ok(Ok(()))) {
-        lazy.disclaim(block);
+    if !matches!(tokio::time::timeout(LAZY_COPY_UP_TIMEOUT, filled).await, Ok(Ok(()))) {
+        lazy.unreserve(block);
         tracing::debug!(target: "datapath", block, "a block was not fetched ahead");
     }
 }
@@ -125,11 +127,11 @@ async fn fill(path: DataPath<'_>, lazy: &LazyBackup, block: u64) -> Result<()> {
     let BackupAnswer::Held(Some(content)) = lazy.fetch(path.at, block).await? else {
         return Ok(());
     };
-    BackedDevice { plain: path, backup: lazy }.paste(copyset, (block, &content), |_| true).await
+    BackedDevice { plain: path, backup: lazy }.copy_up(copyset, (block, &content), |_| true).await
 }
 
-/// Pastes the blocks that reads have offered, while the volume is open.
-pub(crate) async fn paste_offers(
+/// Copies up the blocks that reads have offered, while the volume is open.
+pub(crate) async fn copy_up_offers(
     at: Weak<Attachment>,
     backup: Weak<LazyBackup>,
     session: Arc<ClientSession>,
@@ -138,24 +140,24 @@ pub(crate) async fn paste_offers(
     let at = &at;
     let backup = &backup;
     let session = &session;
-    let paste_one = |block| async move {
+    let copy_up_one = |block| async move {
         let (Some(at), Some(backup)) = (at.upgrade(), backup.upgrade()) else { return };
         let Some(Some(content)) = backup.cached(block) else { return };
         let device = BackedDevice { plain: DataPath::new(&at, session), backup: &backup };
-        let paste = async {
+        let copy_up = async {
             let chunk = chunk_at(backup.parent.block_start(block));
             match device.plain.copyset(chunk, Unplaced::Fine).await? {
-                Some(copyset) => device.paste(copyset, (block, &content), |_| true).await,
+                Some(copyset) => device.copy_up(copyset, (block, &content), |_| true).await,
                 None => Ok(()),
             }
         };
         // The timeout stops a copyset without quorum from keeping an unused volume alive.
-        if !matches!(tokio::time::timeout(LAZY_PASTE_TIMEOUT, paste).await, Ok(Ok(()))) {
-            tracing::debug!(target: "datapath", block, "an offered block was not pasted");
+        if !matches!(tokio::time::timeout(LAZY_COPY_UP_TIMEOUT, copy_up).await, Ok(Ok(()))) {
+            tracing::debug!(target: "datapath", block, "an offered block was not copied up");
         }
     };
     let offers = stream::poll_fn(move |cx| offers.poll_recv(cx));
-    offers.for_each_concurrent(LAZY_PASTES_PARALLEL, paste_one).await;
+    offers.for_each_concurrent(LAZY_COPY_UPS_PARALLEL, copy_up_one).await;
 }
 
 #[cfg(test)]

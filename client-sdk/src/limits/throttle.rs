@@ -1,14 +1,14 @@
 //! Delays IO to enforce the rate limits of an open volume.
 //!
 //! `volume.rs` calls [`Throttle::enter`] first for reads, writes, discards and write-zeroes. It
-//! precedes the gate, so quiesces and flushes never wait for throttled IO. It also precedes the
+//! precedes admission, so quiesces and flushes never wait for throttled IO. It also precedes the
 //! write order, so a throttled write blocks no overlapping one. As without limits, concurrent
 //! overlapping writes are unordered, and a write that starts after another has completed is applied
 //! after it.
 //!
 //! Invariants: without limits, an IO costs one load and one branch. An IO allocates only its queue
 //! entry, whose memory is reused. A timer task on the control thread, started with the first limit,
-//! wakes the waiters. After [`Throttle::close`] all IO passes, and the gate refuses it. Time spent
+//! wakes the waiters. After [`Throttle::close`] all IO passes, and admission refuses it. Time spent
 //! here does not count towards the IO timeout. The limits come from the MDS (`watch.rs`), and each
 //! client of a volume enforces them separately.
 

@@ -16,13 +16,13 @@
 use crate::attachment::Attachment;
 use crate::block_device::{IoError, IoErrorKind};
 use crate::cluster::NoSpacePolicy;
-use crate::path::gate::UnsettledAttempts;
+use crate::path::admission::UnsettledAttempts;
 use crate::path::layout::LayoutQuery;
 use crate::path::request::{CopysetAction, Request, RequestOutcome, verified};
 use crate::path::resolve::resolve;
 use crate::path::routing::{HintSource, LeaderTarget};
 use crate::path::session::{ClientSession, Connection};
-use crate::path::verdict::{AttemptVerdict, judge, settle};
+use crate::path::verdict::{AttemptVerdict, classify, settle};
 use crate::stats::bump;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::fragment_crcs;
@@ -68,10 +68,10 @@ impl<'a> DataPath<'a> {
         let mut pauses = RetryBackoff::new(self.at);
         let began = clock::now();
         loop {
-            self.at.gate.check()?;
+            self.at.admission.check()?;
             // 1. On first use of the copyset, raise its fence: it then refuses earlier clients.
             //    This also settles writes that were cancelled or timed out.
-            let floor = self.at.gate.floor();
+            let floor = self.at.admission.floor();
             let round = self.fence_round(request, floor).await?;
             // 2. Find the leader.
             let Some((target, connection)) = self.connection(request.copyset).await else {
@@ -87,10 +87,10 @@ impl<'a> DataPath<'a> {
                 continue;
             }
             // 3. Send. No await from here until the request is queued; see `session.rs`.
-            let seq = self.at.gate.seq();
+            let seq = self.at.admission.seq();
             // A snapshot bypassed this client after the fence check. The copyset must learn the new
             // seq before it gets this request.
-            if self.at.gate.floor() > floor {
+            if self.at.admission.floor() > floor {
                 continue;
             }
             // `account` notes that this write may land, which a snapshot must know.
@@ -101,7 +101,7 @@ impl<'a> DataPath<'a> {
             let sent = SentAttempt { target, seq, round, answer };
             // 4. Return if the status is `Ok`. Otherwise fail for good, or try again.
             let next = match &sent.answer {
-                Some(frame) => judge(Status::parse(frame.header.status), frame.head()),
+                Some(frame) => classify(Status::parse(frame.header.status), frame.op_header()),
                 None => AttemptVerdict::Lost,
             };
             if let (Some(account), Some(before)) = (account.as_mut(), before) {
@@ -127,8 +127,8 @@ impl<'a> DataPath<'a> {
         seq: VolumeSeq,
         connection: &'b Connection,
     ) -> impl Future<Output = Option<Frame>> + Send + use<'a, 'b> {
-        let (opcode, head, payload) = request.encode(self.at, target, seq);
-        let reply = connection.link.call(opcode, &head, payload);
+        let (opcode, header, payload) = request.encode(self.at, target, seq);
+        let reply = connection.link.call(opcode, &header, payload);
         let at = self.at;
         let session = self.session;
         let chunkserver = target.chunkserver;
@@ -175,20 +175,20 @@ impl<'a> DataPath<'a> {
     /// Raises the copyset's fence if necessary and returns its round, or 0 if no fence is needed.
     async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64> {
         if self.at.is_read_only()
-            || matches!(request.action, CopysetAction::Open | CopysetAction::Paste { .. })
+            || matches!(request.action, CopysetAction::Open | CopysetAction::CopyUp { .. })
         {
             return Ok(0);
         }
         match self.at.fences.of(request.copyset).round(floor) {
-            Some(round) if self.at.gate.abandoned.of(request.copyset).is_empty() => Ok(round),
+            Some(round) if self.at.admission.abandoned.of(request.copyset).is_empty() => Ok(round),
             _ => self.open(request.copyset, floor).await,
         }
     }
 
     /// Waits until no write that was abandoned before the call can still land.
     pub(crate) async fn settle_abandoned(&self) -> Result<()> {
-        for copyset in self.at.gate.abandoned.copysets() {
-            self.open(copyset, self.at.gate.floor()).await?;
+        for copyset in self.at.admission.abandoned.copysets() {
+            self.open(copyset, self.at.admission.floor()).await?;
         }
         Ok(())
     }
@@ -200,7 +200,7 @@ impl<'a> DataPath<'a> {
         Box::pin(async move {
             let fence = path.at.fences.of(copyset);
             let mut opening = fence.opening.lock().await;
-            let abandoned = path.at.gate.abandoned.of(copyset);
+            let abandoned = path.at.admission.abandoned.of(copyset);
             if let Some(round) = fence.round(floor)
                 && abandoned.is_empty()
             {
@@ -210,11 +210,11 @@ impl<'a> DataPath<'a> {
                 path.revoke(&attempts.session, copyset).await?;
             }
             // The request below carries at least this seq.
-            let seq = path.at.gate.seq();
+            let seq = path.at.admission.seq();
             let span = ChunkSpan { chunk: Default::default(), offset: 0, len: 0, buffer_offset: 0 };
             let mut request = Request { copyset, span, action: CopysetAction::Open };
             path.run(&mut request, None).await?;
-            path.at.gate.abandoned.forget(&abandoned);
+            path.at.admission.abandoned.forget(&abandoned);
             Ok(fence.opened(&mut opening, seq))
         })
     }
@@ -223,7 +223,7 @@ impl<'a> DataPath<'a> {
     async fn revoke(&self, session: &ClientSession, copyset: CopysetId) -> Result<()> {
         let mut pauses = RetryBackoff::new(self.at);
         loop {
-            self.at.gate.check()?;
+            self.at.admission.check()?;
             if let Some(target) = resolve(&self.at.cluster, self.session, copyset).await {
                 let Err(error) = session.revoke(target.replica()).await else { return Ok(()) };
                 let chunkserver = target.chunkserver;
@@ -287,7 +287,7 @@ impl<'a> DataPath<'a> {
             AttemptVerdict::Again => pauses.pause().await,
             AttemptVerdict::Stale(minimum) => match minimum.filter(|m| *m > sent.seq) {
                 Some(minimum) => {
-                    at.gate.raise_seq(minimum);
+                    at.admission.raise_seq(minimum);
                     pauses.quick().await;
                 }
                 None => {
@@ -410,8 +410,8 @@ struct SentAttempt {
 /// Ends the attach if this final refusal requires it. Returns the error for the IO.
 fn end_by(at: &Attachment, request: &Request, kind: IoErrorKind) -> IoErrorKind {
     match kind {
-        // A paste targets the bottom layer, so its refusal says nothing about the attached layer.
-        _ if matches!(request.action, CopysetAction::Paste { .. }) => kind,
+        // A copy-up targets the bottom layer, so its refusal says nothing about the attached layer.
+        _ if matches!(request.action, CopysetAction::CopyUp { .. }) => kind,
         IoErrorKind::InvalidInput => kind,
         IoErrorKind::Closed => at.lose(),
         _ => {

@@ -119,14 +119,14 @@ mod tests {
             changed: Some(pages(0, 0b110)),
         };
         let span = |offset, len| ChunkSpan { chunk: ChunkIndex(0), offset, len, buffer_offset: 0 };
-        let told = |span: ChunkSpan, is_compared| {
+        let reported = |span: ChunkSpan, is_compared| {
             let mut runs = ExtentList::default();
             runs.push_span(&span, &map, is_compared);
             runs.0.into_iter().map(|e| (e.len, e.kind, e.changed)).collect::<Vec<_>>()
         };
         use ExtentKind::{Data, Hole, Zero};
         assert_eq!(
-            told(span(512, CHUNK_BYTES - 512), true),
+            reported(span(512, CHUNK_BYTES - 512), true),
             [
                 (3584, Data, false),
                 (4096, Data, true),
@@ -134,7 +134,7 @@ mod tests {
                 (u64::from(CHUNK_BYTES) - 12288, Hole, false)
             ]
         );
-        assert_eq!(told(span(0, 8192), false), [(8192, Data, true)], "nothing was compared");
+        assert_eq!(reported(span(0, 8192), false), [(8192, Data, true)], "nothing was compared");
         let silent = PageMapReply { changed: None, ..map.clone() };
         let mut runs = ExtentList::default();
         runs.push_span(&span(8192, 8192), &silent, true);

@@ -8,7 +8,7 @@
 //! quorum does not block the others. It does so again if the copyset reports that the layer is not
 //! open. That is always safe: if another client has taken the volume, the reply is `Fenced`.
 //! OpenLayer also sets the minimum seq for writes, so every copyset is reopened after a snapshot
-//! bypassed this client (`gate.rs` explains why).
+//! bypassed this client (`admission.rs` explains why).
 
 use ogee_common::id::{CopysetId, VolumeSeq};
 use parking_lot::Mutex;

@@ -11,8 +11,8 @@ use crate::attachment::Attachment;
 use crate::block_device::{IoErrorKind, Moment, ReadData, ReadPiece};
 use crate::cluster::NoSpacePolicy;
 use crate::mds_client::MdsCallError;
+use crate::path::admission::WritePermit;
 use crate::path::attempt::{DataPath, IoFailure, Result};
-use crate::path::gate::WriteTicket;
 use crate::path::layout::LayoutLookup;
 use crate::path::request::{CopysetAction, Request};
 use bytes::Bytes;
@@ -33,14 +33,14 @@ use smallvec::SmallVec;
 /// Writes to a validated range.
 pub(crate) async fn write(
     device: &impl ChunkDevice,
-    ticket: &WriteTicket<'_>,
+    permit: &WritePermit<'_>,
     offset: u64,
     data: Bytes,
 ) -> Result<()> {
     let part = |span: ChunkSpan, data: Bytes| async move {
         let copyset = device.plain().copyset_to_change(span.chunk).await?;
         // Adds checksums, and calls `run` in `attempt.rs`.
-        device.write_span(ticket, copyset, span, data).await
+        device.write_span(permit, copyset, span, data).await
     };
     let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);
     let Some(first) = spans.next() else { return Ok(()) };
@@ -65,7 +65,7 @@ pub(crate) async fn write(
 impl ChunkDevice for DataPath<'_> {
     async fn write_span(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
         data: Bytes,
@@ -74,7 +74,7 @@ impl ChunkDevice for DataPath<'_> {
         // This computes a checksum for each page.
         let mut request =
             Request { copyset, span, action: CopysetAction::write(span.offset, data) };
-        self.run(&mut request, Some(&mut ticket.part(self.session, copyset))).await.map(drop)
+        self.run(&mut request, Some(&mut permit.part(self.session, copyset))).await.map(drop)
     }
 
     fn plain(&self) -> DataPath<'_> {
@@ -89,11 +89,11 @@ impl ChunkDevice for DataPath<'_> {
 
     async fn zero_span(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
     ) -> Result<()> {
-        self.send_zero(ticket, copyset, span, false).await
+        self.send_zero(permit, copyset, span, false).await
     }
 
     async fn page_map(
@@ -144,7 +144,7 @@ pub(crate) trait ChunkDevice: Sync {
 
     fn write_span(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
         data: Bytes,
@@ -152,7 +152,7 @@ pub(crate) trait ChunkDevice: Sync {
 
     fn zero_span(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
     ) -> impl SpanIo<()>;
@@ -200,13 +200,13 @@ pub(crate) async fn read(device: &impl ChunkDevice, offset: u64, len: u32) -> Re
 /// is still asked about them, so that a fenced client cannot succeed here (ADR 0014).
 pub(crate) async fn zero(
     device: &impl ChunkDevice,
-    ticket: &WriteTicket<'_>,
+    permit: &WritePermit<'_>,
     offset: u64,
     len: u64,
 ) -> Result<()> {
     let plain = device.plain();
     let part = |span: ChunkSpan| async move {
-        device.zero_span(ticket, plain.copyset_to_change(span.chunk).await?, span).await
+        device.zero_span(permit, plain.copyset_to_change(span.chunk).await?, span).await
     };
     let mut parts = FuturesUnordered::new();
     let mut result = Ok(());
@@ -260,7 +260,7 @@ impl DataPath<'_> {
         let timing = &at.cluster.config.timing;
         let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
         loop {
-            at.gate.check()?;
+            at.admission.check()?;
             match at.layout.confirm(at, first.0..behind.0).await {
                 Ok(copysets) => {
                     at.learn_replicas(&copysets).await;
@@ -295,7 +295,7 @@ impl DataPath<'_> {
         let timing = &at.cluster.config.timing;
         let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
         loop {
-            at.gate.check()?;
+            at.admission.check()?;
             let asked = match at.layout.lookup(chunk, self.oldest_query) {
                 LayoutLookup::At(copyset) => return Ok(Some(copyset)),
                 LayoutLookup::Unplaced if unplaced == Unplaced::Fine => return Ok(None),

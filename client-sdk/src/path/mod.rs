@@ -1,7 +1,7 @@
 //! The plain device: the way of an IO from [`crate::Volume`] to the leader of a copyset.
 //!
 //! ```text
-//!  gate ──> write_order ──> io ──────────> attempt ────────────> session
+//!  admission ──> write_order ──> io ──────────> attempt ────────────> session
 //!  quiesces overlaps        splits it      sends and retries     connections
 //!                           └ layout       ├ request, verdict, fence, abandoned
 //!                                          └ routing, resolve
@@ -9,10 +9,10 @@
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
 
 pub(crate) mod abandoned;
+pub(crate) mod admission;
 pub(crate) mod attempt;
 pub(crate) mod extents;
 pub(crate) mod fence;
-pub(crate) mod gate;
 pub(crate) mod io;
 pub(crate) mod layout;
 pub(crate) mod pages;

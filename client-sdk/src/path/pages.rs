@@ -1,19 +1,19 @@
 //! Requests of the plain device that deal with *missing* pages: those that no version of the layer
 //! or its ancestors has as data or zeros. A plain read returns zeros for them.
 //!
-//! A device on top uses these to show other data there, and to store it. Invariant: a paste fills
-//! only missing pages and changes nothing else, so it needs no fence, no seq and no write ticket.
+//! A device on top uses these to show other data there, and to store it. Invariant: a copy-up fills
+//! only missing pages and changes nothing else, so it needs no fence, no seq and no write permit.
 
 use crate::block_device::ReadPiece;
+use crate::path::admission::WritePermit;
 use crate::path::attempt::{DataPath, Result};
-use crate::path::gate::WriteTicket;
 use crate::path::io::chunk_at;
 use crate::path::request::{CopysetAction, Request, RequestOutcome};
 use bytes::{Bytes, BytesMut};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId};
 use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, PAGES_PER_ROW};
-use ogee_proto::data::{PageMapReply, PastePages};
+use ogee_proto::data::{CopyUpPages, PageMapReply};
 
 /// A page map query counts as this many bytes in flight, for its reply.
 const PAGE_MAP_BYTES: u32 = 4096;
@@ -23,13 +23,13 @@ const fn whole(chunk: ChunkIndex) -> ChunkSpan {
 }
 
 /// Data for the missing pages of one row of a chunk.
-pub(crate) struct Paste {
+pub(crate) struct CopyUp {
     pub(crate) chunk: ChunkIndex,
-    pages: PastePages,
+    pages: CopyUpPages,
     data: Bytes,
 }
 
-impl Paste {
+impl CopyUp {
     /// The pages of `content` that `wanted` selects by their index in the row, or `None` if there
     /// are none. `start` is the content's offset in the volume.
     pub(crate) fn new(start: u64, content: &Bytes, wanted: impl Fn(u32) -> bool) -> Option<Self> {
@@ -43,7 +43,7 @@ impl Paste {
             padded.resize(padded_len, 0);
             content = padded.freeze();
         }
-        let (pages, data) = PastePages::of(row, first % PAGES_PER_ROW, &content, wanted);
+        let (pages, data) = CopyUpPages::of(row, first % PAGES_PER_ROW, &content, wanted);
         (!pages.is_empty()).then_some(Self { chunk: chunk_at(start), pages, data })
     }
 }
@@ -66,25 +66,25 @@ impl DataPath<'_> {
     /// Zeroes a span. Unless it `masks`, missing pages may stay missing.
     pub(crate) async fn send_zero(
         &self,
-        ticket: &WriteTicket<'_>,
+        permit: &WritePermit<'_>,
         copyset: CopysetId,
         span: ChunkSpan,
         masks: bool,
     ) -> Result<()> {
         let _in_flight = self.session.admit(0).await;
         let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
-        self.run(&mut request, Some(&mut ticket.part(self.session, copyset))).await.map(drop)
+        self.run(&mut request, Some(&mut permit.part(self.session, copyset))).await.map(drop)
     }
 
     /// Fills those pages of `layer` that are still missing.
-    pub(crate) async fn paste(
+    pub(crate) async fn copy_up(
         &self,
         copyset: CopysetId,
         layer: LayerId,
-        Paste { chunk, pages, data }: Paste,
+        CopyUp { chunk, pages, data }: CopyUp,
     ) -> Result<()> {
         let _in_flight = self.session.admit(u32::try_from(data.len()).unwrap_or(u32::MAX)).await;
-        let action = CopysetAction::Paste { layer, pages: Box::new(pages), data };
+        let action = CopysetAction::CopyUp { layer, pages: Box::new(pages), data };
         self.run(&mut Request { copyset, span: whole(chunk), action }, None).await.map(drop)
     }
 
@@ -111,7 +111,7 @@ mod tests {
     fn a_block_becomes_pages_of_its_row() {
         let content = Bytes::from([vec![1; 4096], vec![0; 4096], vec![2; 100]].concat());
         let start = (5 << 24) + (3 << 20) + (256 << 10);
-        let Paste { chunk, pages, data } = Paste::new(start, &content, |_| true).expect("pages");
+        let CopyUp { chunk, pages, data } = CopyUp::new(start, &content, |_| true).expect("pages");
         assert_eq!((chunk, pages.row, pages.crcs.len()), (ChunkIndex(5), 3, 2));
         assert_eq!(
             (pages.data[8], pages.zero[8]),
@@ -122,8 +122,8 @@ mod tests {
             pages.matches(&data) && data[4096 + 99] == 2 && data[4096 + 100] == 0,
             "the last page is filled up with zeros"
         );
-        let one = Paste::new(start, &content, |page| page == 65).expect("a page");
+        let one = CopyUp::new(start, &content, |page| page == 65).expect("a page");
         assert_eq!((one.pages.zero[8], one.data.len()), (0b010, 0));
-        assert!(Paste::new(start, &content, |_| false).is_none());
+        assert!(CopyUp::new(start, &content, |_| false).is_none());
     }
 }

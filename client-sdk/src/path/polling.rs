@@ -3,7 +3,7 @@
 //! A thread that sleeps must be woken, and that can cost more than the read itself. Polling pays
 //! only if replies come soon and nobody else wants the CPU, so it lives on a credit. A reply in
 //! time earns what a wake-up costs, and a miss costs all the time that it took. In debt, reads
-//! sleep and repay a little each. So useless polling wastes about [`REPAID`] per read.
+//! sleep and repay a little each. So useless polling wastes about [`CREDIT_PER_SLEEP`] per read.
 
 use ogee_common::clock;
 use ogee_common::sim;
@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
 /// Microseconds that a reply in time earns.
-const EARNED: i64 = 20;
+const CREDIT_PER_HIT: i64 = 20;
 /// Microseconds that a read repays if it sleeps.
-const REPAID: i64 = 1;
+const CREDIT_PER_SLEEP: i64 = 1;
 /// Bounds of the credit, in microseconds. It outlasts a hiccup of the host, and a debt ends after
 /// a few thousand reads.
 const CREDIT_MAX: i64 = 20_000;
@@ -76,14 +76,14 @@ impl Polling {
     fn may_poll(&self) -> bool {
         let in_debt = self.spent.load(Relaxed) > CREDIT_MAX;
         if in_debt {
-            self.add(REPAID);
+            self.add(CREDIT_PER_SLEEP);
         }
         !in_debt
     }
 
     fn account(&self, is_in_time: bool, took: Duration) {
         let lost = i64::try_from(took.as_micros()).unwrap_or(i64::MAX);
-        self.add(if is_in_time { EARNED } else { -lost });
+        self.add(if is_in_time { CREDIT_PER_HIT } else { -lost });
     }
 
     fn add(&self, credit: i64) {
@@ -129,6 +129,6 @@ mod tests {
             polling.wait(WINDOW, || true, tokio::spawn(async { 7 })).await.expect("a task"),
             7
         );
-        assert_eq!(polling.spent.load(Relaxed), 150 - EARNED);
+        assert_eq!(polling.spent.load(Relaxed), 150 - CREDIT_PER_HIT);
     }
 }

@@ -10,9 +10,9 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::geometry::{ChunkSpan, page_fragments};
 use ogee_common::id::{CopysetId, LayerId, VolumeSeq};
 use ogee_proto::data::{
-    Ancestor, Frame, LayerHead, Opcode, OpenLayerHead, PAGE_MAP_SINCE, PASTE_SINCE, PROTOCOL_MIN,
-    PageMapHead, PageMapReply, PasteHead, PastePages, ReadHead, ReadReply, ThinReply, WriteHead,
-    ZeroHead,
+    Ancestor, COPY_UP_SINCE, CopyUpHeader, CopyUpPages, Frame, LayerHeader, Opcode,
+    OpenLayerHeader, PAGE_MAP_SINCE, PROTOCOL_MIN, PageMapHeader, PageMapReply, ReadHeader,
+    ReadReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use smallvec::SmallVec;
 
@@ -34,8 +34,8 @@ pub(crate) enum CopysetAction {
     /// Read the span and report its missing pages.
     ReadThin,
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
-    Paste { layer: LayerId, pages: Box<PastePages>, data: Bytes },
-    /// Like `PageMap(None)`, but waits for a chunkserver that supports paste instead of assuming
+    CopyUp { layer: LayerId, pages: Box<CopyUpPages>, data: Bytes },
+    /// Like `PageMap(None)`, but waits for a chunkserver that supports copy-up instead of assuming
     /// "all data" for an older one.
     Present,
     /// Zero the span. `masks` is set if a backup may lie below.
@@ -48,8 +48,8 @@ impl CopysetAction {
     /// The first version of the protocol that has this action.
     pub(super) const fn version_min(&self) -> u16 {
         match self {
-            Self::ReadThin | Self::Present | Self::Paste { .. } | Self::Zero { masks: true } => {
-                PASTE_SINCE
+            Self::ReadThin | Self::Present | Self::CopyUp { .. } | Self::Zero { masks: true } => {
+                COPY_UP_SINCE
             }
             Self::PageMap(_) => PAGE_MAP_SINCE,
             Self::Open | Self::Read | Self::Write { .. } | Self::Zero { masks: false } => {
@@ -96,36 +96,37 @@ impl Request {
         let layer = attach.info.layer;
         let epoch = attach.info.epoch;
         let term = target.term;
-        let at = LayerHead { copyset, chunk, layer, seq, epoch, term, offset, len };
+        let at = LayerHeader { copyset, chunk, layer, seq, epoch, term, offset, len };
         let none = SmallVec::new();
         let chain = || if attach.is_read_only() { attach.chain.clone() } else { Vec::new() };
         match &self.action {
             CopysetAction::Read | CopysetAction::ReadThin => {
-                let tells_missing = matches!(self.action, CopysetAction::ReadThin);
-                (Opcode::Read, ReadHead { at, tells_missing, chain: chain() }.encode(), none)
+                let reports_missing = matches!(self.action, CopysetAction::ReadThin);
+                (Opcode::Read, ReadHeader { at, reports_missing, chain: chain() }.encode(), none)
             }
-            CopysetAction::Paste { layer, pages, data } => {
-                let head = PasteHead { copyset, layer: *layer, chunk, pages: (**pages).clone() };
-                (Opcode::Paste, head.encode(), smallvec::smallvec![data.clone()])
+            CopysetAction::CopyUp { layer, pages, data } => {
+                let header =
+                    CopyUpHeader { copyset, layer: *layer, chunk, pages: (**pages).clone() };
+                (Opcode::CopyUp, header.encode(), smallvec::smallvec![data.clone()])
             }
             CopysetAction::Present => {
-                (Opcode::PageMap, PageMapHead { at, since: None, chain: chain() }.encode(), none)
+                (Opcode::PageMap, PageMapHeader { at, since: None, chain: chain() }.encode(), none)
             }
             CopysetAction::PageMap(since) => {
                 let since = since.map(|moment| Ancestor { layer: moment.layer, seq: moment.seq });
-                (Opcode::PageMap, PageMapHead { at, since, chain: chain() }.encode(), none)
+                (Opcode::PageMap, PageMapHeader { at, since, chain: chain() }.encode(), none)
             }
             CopysetAction::Zero { masks } => {
-                (Opcode::Zero, ZeroHead { at, masks: *masks }.encode(), none)
+                (Opcode::Zero, ZeroHeader { at, masks: *masks }.encode(), none)
             }
             CopysetAction::Write { data, crcs } => {
-                let head = WriteHead { at, crcs: crcs.clone() };
-                (Opcode::Write, head.encode(), smallvec::smallvec![data.clone()])
+                let header = WriteHeader { at, crcs: crcs.clone() };
+                (Opcode::Write, header.encode(), smallvec::smallvec![data.clone()])
             }
             CopysetAction::Open => {
                 let chain = attach.chain.clone();
-                let head = OpenLayerHead { copyset, layer, epoch, seq, term, chain };
-                (Opcode::OpenLayer, head.encode(), none)
+                let header = OpenLayerHeader { copyset, layer, epoch, seq, term, chain };
+                (Opcode::OpenLayer, header.encode(), none)
             }
         }
     }
@@ -135,18 +136,20 @@ impl Request {
 pub(super) fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcome> {
     match request.action {
         CopysetAction::Read => {
-            read_data(request, frame, &ReadReply::decode(frame.head()).ok()?.crcs)
+            read_data(request, frame, &ReadReply::decode(frame.op_header()).ok()?.crcs)
                 .map(RequestOutcome::Read)
         }
         CopysetAction::ReadThin => {
-            let ThinReply { read, missing } = ThinReply::decode(frame.head()).ok()?;
+            let ThinReply { read, missing } = ThinReply::decode(frame.op_header()).ok()?;
             let pages = page_fragments(request.span.offset, request.span.len as usize).count();
             let piece = read_data(request, frame, &read.crcs).filter(|_| missing.len() == pages)?;
             Some(RequestOutcome::Thin(piece, missing))
         }
-        CopysetAction::PageMap(_) | CopysetAction::Present => PageMapReply::decode(frame.head())
-            .ok()
-            .map(|map| RequestOutcome::PageMap(Box::new(map))),
+        CopysetAction::PageMap(_) | CopysetAction::Present => {
+            PageMapReply::decode(frame.op_header())
+                .ok()
+                .map(|map| RequestOutcome::PageMap(Box::new(map)))
+        }
         _ => Some(RequestOutcome::Done),
     }
 }

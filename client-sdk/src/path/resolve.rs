@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
 use ogee_common::rng;
-use ogee_proto::data::{Opcode, Status, StatusHead, StatusReply};
+use ogee_proto::data::{Opcode, Status, StatusHeader, StatusReply};
 use ogee_proto::mds::GetCopysetsRequest;
 use smallvec::SmallVec;
 use std::sync::{Arc, Weak};
@@ -113,11 +113,11 @@ async fn ask(
             return None;
         }
     };
-    let head = StatusHead { copyset }.encode();
-    let reply = connection.link.call(Opcode::Status, &head, SmallVec::new());
+    let header = StatusHeader { copyset }.encode();
+    let reply = connection.link.call(Opcode::Status, &header, SmallVec::new());
     match tokio::time::timeout(limit, reply).await {
         Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => {
-            StatusReply::decode(frame.head()).ok().map(|reply| (replica.chunkserver, reply))
+            StatusReply::decode(frame.op_header()).ok().map(|reply| (replica.chunkserver, reply))
         }
         Ok(_) => None,
         Err(_) => {

@@ -37,7 +37,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, ConnectionGeneration, CopysetId, SessionId};
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX};
 use ogee_common::{rng, sim};
-use ogee_proto::data::{HelloHead, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status};
+use ogee_proto::data::{HelloHeader, PROTOCOL_MAX, PROTOCOL_MIN, Role, Status};
 use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
 use parking_lot::Mutex;
@@ -50,8 +50,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Unit of the semaphore that counts payload bytes.
 const PERMIT_BYTES: usize = 1024;
-/// Below the timeout of any attempt; see [`Metronome`].
-const BEAT: Duration = Duration::from_millis(500);
+/// Below the timeout of any attempt; see [`KeepaliveTimer`].
+const TIMER_PERIOD: Duration = Duration::from_millis(500);
 
 /// The session's connection to one chunkserver.
 #[derive(Debug, Default)]
@@ -98,13 +98,13 @@ pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
 /// wakes its thread, even if it is awake, whenever a new timer becomes the earliest. With few
 /// requests in flight, each of two timers would otherwise waste a system call and a loop iteration.
 #[derive(Debug, Default)]
-struct Metronome {
+struct KeepaliveTimer {
     beats: AtomicBool,
     /// Set by each request, cleared by each beat.
     wanted: AtomicBool,
 }
 
-impl Metronome {
+impl KeepaliveTimer {
     fn keep(self: &Arc<Self>) {
         self.wanted.store(true, Ordering::Relaxed);
         // A simulation has no system calls to save, and an extra task would change its seeded runs.
@@ -114,12 +114,12 @@ impl Metronome {
         {
             return;
         }
-        let metronome = Arc::clone(self);
+        let keepalive_timer = Arc::clone(self);
         tokio::spawn(async move {
-            while metronome.wanted.swap(false, Ordering::Relaxed) {
-                tokio::time::sleep(BEAT).await;
+            while keepalive_timer.wanted.swap(false, Ordering::Relaxed) {
+                tokio::time::sleep(TIMER_PERIOD).await;
             }
-            metronome.beats.store(false, Ordering::Relaxed);
+            keepalive_timer.beats.store(false, Ordering::Relaxed);
         });
     }
 }
@@ -133,7 +133,7 @@ pub(crate) struct ClientSession {
     rounds: Mutex<HashMap<CopysetId, Round>>,
     requests: Semaphore,
     bytes: Semaphore,
-    metronome: Arc<Metronome>,
+    keepalive_timer: Arc<KeepaliveTimer>,
     pub(crate) polling: Polling,
 }
 
@@ -161,7 +161,7 @@ impl ClientSession {
             rounds: Mutex::default(),
             requests: Semaphore::new(INFLIGHT_REQUESTS_MAX),
             bytes: Semaphore::new(INFLIGHT_BYTES_MAX / PERMIT_BYTES),
-            metronome: Arc::default(),
+            keepalive_timer: Arc::default(),
             polling: Polling::default(),
         })
     }
@@ -178,7 +178,7 @@ impl ClientSession {
     /// Waits for room for one request with `bytes` of payload. Permits are always taken in the same
     /// order, so this cannot deadlock.
     pub(crate) async fn admit(&self, bytes: u32) -> InFlight<'_> {
-        self.metronome.keep();
+        self.keepalive_timer.keep();
         let units = bytes.div_ceil(1024).max(1);
         InFlight {
             _request: self.requests.acquire().await.expect("the semaphore is never closed"),
@@ -241,7 +241,7 @@ impl ClientSession {
     async fn connect_next_generation(&self, to: ReplicaAddr) -> Result<Connection, LinkError> {
         let previous = self.slot(to.chunkserver).generation.fetch_add(1, Ordering::SeqCst);
         let generation = ConnectionGeneration(previous + 1);
-        let hello = HelloHead {
+        let hello = HelloHeader {
             version_min: PROTOCOL_MIN,
             version_max: PROTOCOL_MAX,
             role: Role::Client,
@@ -309,17 +309,17 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_timer_is_under_way_while_there_are_requests() {
-        let metronome = Arc::new(Metronome::default());
-        let beats = || metronome.beats.load(Ordering::Relaxed);
+    async fn a_timer_runs_while_there_are_requests() {
+        let keepalive_timer = Arc::new(KeepaliveTimer::default());
+        let beats = || keepalive_timer.beats.load(Ordering::Relaxed);
         for _ in 0..3 {
-            metronome.keep();
-            tokio::time::sleep(BEAT * 3 / 4).await;
+            keepalive_timer.keep();
+            tokio::time::sleep(TIMER_PERIOD * 3 / 4).await;
             assert!(beats());
         }
-        tokio::time::sleep(BEAT * 2).await;
+        tokio::time::sleep(TIMER_PERIOD * 2).await;
         assert!(!beats(), "an idle thread is left alone");
-        metronome.keep();
+        keepalive_timer.keep();
         tokio::task::yield_now().await;
         assert!(beats());
     }

@@ -37,11 +37,11 @@ impl VolumeSpace {
 }
 
 impl DataPath<'_> {
-    /// Measures a volume of `size` bytes. Calls `told(done, total)` after each segment.
+    /// Measures a volume of `size` bytes. Calls `on_progress(done, total)` after each segment.
     pub(crate) async fn space(
         &self,
         size: u64,
-        mut told: impl FnMut(u32, u32),
+        mut on_progress: impl FnMut(u32, u32),
     ) -> Result<VolumeSpace> {
         let parent: Option<Moment> = self.at.moments().nth(1);
         let segments = u32::try_from(size.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
@@ -61,7 +61,7 @@ impl DataPath<'_> {
                     space.add(&map, parent.is_some());
                 }
             }
-            told(segment + 1, segments);
+            on_progress(segment + 1, segments);
         }
         Ok(space)
     }

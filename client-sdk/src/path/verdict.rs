@@ -5,7 +5,7 @@
 //! `NotReady` show neither, because a leader can lose its leadership or quorum after proposing.
 
 use crate::block_device::IoErrorKind;
-use crate::path::gate::UnsettledAttempts;
+use crate::path::admission::UnsettledAttempts;
 use ogee_common::id::VolumeSeq;
 use ogee_proto::data::{Redirect, Status};
 
@@ -32,17 +32,17 @@ pub(crate) enum AttemptVerdict {
     Never(IoErrorKind),
 }
 
-pub(crate) fn judge(status: Status, head: &[u8]) -> AttemptVerdict {
+pub(crate) fn classify(status: Status, header: &[u8]) -> AttemptVerdict {
     match status {
         Status::Ok => AttemptVerdict::Done,
         Status::NotLeader => {
-            AttemptVerdict::Moved(Redirect::decode(head).ok().filter(|r| r.leader != 0))
+            AttemptVerdict::Moved(Redirect::decode(header).ok().filter(|r| r.leader != 0))
         }
         Status::NotReady | Status::DiskFailed | Status::Unknown => AttemptVerdict::Lost,
         Status::UnknownCopyset | Status::WrongTarget | Status::Version => AttemptVerdict::Misplaced,
         Status::Overloaded | Status::OldGeneration => AttemptVerdict::Again,
         Status::StaleSeq => {
-            AttemptVerdict::Stale(head.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
+            AttemptVerdict::Stale(header.try_into().ok().map(|b| VolumeSeq(u64::from_le_bytes(b))))
         }
         Status::LayerNotOpen => AttemptVerdict::Reopen,
         Status::NoSpace => AttemptVerdict::NoSpace,
@@ -78,16 +78,16 @@ mod tests {
     #[test]
     fn every_status_has_a_verdict_and_hints_are_read() {
         for status in Status::ALL {
-            assert_eq!(judge(*status, &[]) == AttemptVerdict::Done, *status == Status::Ok);
+            assert_eq!(classify(*status, &[]) == AttemptVerdict::Done, *status == Status::Ok);
         }
         let hint = Redirect { leader: 3, term: ogee_common::id::Term(9) };
-        assert_eq!(judge(Status::NotLeader, &hint.encode()), AttemptVerdict::Moved(Some(hint)));
-        assert_eq!(judge(Status::NotLeader, &[1]), AttemptVerdict::Moved(None));
+        assert_eq!(classify(Status::NotLeader, &hint.encode()), AttemptVerdict::Moved(Some(hint)));
+        assert_eq!(classify(Status::NotLeader, &[1]), AttemptVerdict::Moved(None));
         assert_eq!(
-            judge(Status::StaleSeq, &7u64.to_le_bytes()),
+            classify(Status::StaleSeq, &7u64.to_le_bytes()),
             AttemptVerdict::Stale(Some(VolumeSeq(7)))
         );
-        assert_eq!(judge(Status::StaleSeq, &[7]), AttemptVerdict::Stale(None));
+        assert_eq!(classify(Status::StaleSeq, &[7]), AttemptVerdict::Stale(None));
     }
 
     #[test]
@@ -97,22 +97,22 @@ mod tests {
         let session = crate::path::session::ClientSession::new([0; 16], Default::default());
         // Whether a write whose only attempt got this answer may still land.
         let may_land = |next: AttemptVerdict| {
-            let gate = crate::path::gate::Gate::new(seq);
-            let ticket = gate.enter_write().now_or_never().expect("open").expect("running");
-            let mut part = ticket.part(&session, ogee_common::id::CopysetId(1));
+            let admission = crate::path::admission::Admission::new(seq);
+            let permit = admission.enter_write().now_or_never().expect("open").expect("running");
+            let mut part = permit.part(&session, ogee_common::id::CopysetId(1));
             let before = part.sending(seq);
             settle(&mut part, before, next);
             drop(part);
-            drop(ticket);
-            gate.quiesce(1);
-            gate.drained(1).now_or_never() == Some(crate::path::gate::DrainOutcome::Never)
+            drop(permit);
+            admission.quiesce(1);
+            admission.drained(1).now_or_never() == Some(crate::path::admission::DrainOutcome::Never)
         };
         for status in Status::ALL {
             let unsure = matches!(
                 status,
                 Status::NotLeader | Status::NotReady | Status::DiskFailed | Status::Unknown
             );
-            assert_eq!(may_land(judge(*status, &4u64.to_le_bytes())), unsure, "{status:?}");
+            assert_eq!(may_land(classify(*status, &4u64.to_le_bytes())), unsure, "{status:?}");
         }
         assert!(may_land(AttemptVerdict::Lost), "no answer at all");
     }

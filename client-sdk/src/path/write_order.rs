@@ -38,26 +38,26 @@ pub struct WriteOrder(Mutex<WriteOrderState>);
 
 /// One write's position in the order. Dropping it removes the write.
 #[derive(Debug)]
-pub struct WritePlace {
+pub struct QueuedWrite {
     order: Arc<WriteOrder>,
     number: u64,
 }
 
 impl WriteOrder {
-    /// Takes the next place for a range of bytes. Never waits.
+    /// Queues a write to a range of bytes. Never waits.
     #[must_use]
-    pub fn enter(self: &Arc<Self>, range: Range<u64>) -> WritePlace {
+    pub fn enter(self: &Arc<Self>, range: Range<u64>) -> QueuedWrite {
         let mut state = self.0.lock();
         let number = state.next;
         state.next += 1;
         state.active.insert(number, OrderedWrite { range, waiters: vec![] });
-        WritePlace { order: self.clone(), number }
+        QueuedWrite { order: self.clone(), number }
     }
 }
 
-impl WritePlace {
+impl QueuedWrite {
     /// Waits until no earlier write overlaps this one. Cancellation-safe.
-    pub async fn turn(&self) {
+    pub async fn ready(&self) {
         while let Some(gone) = self.earlier() {
             // An error is the expected signal: the sender was dropped with the entry.
             let _ = gone.await;
@@ -78,7 +78,7 @@ impl WritePlace {
     }
 }
 
-impl Drop for WritePlace {
+impl Drop for QueuedWrite {
     fn drop(&mut self) {
         let entry = self.order.0.lock().active.remove(&self.number);
         drop(entry);
@@ -97,10 +97,10 @@ mod tests {
         let second = order.enter(4095..8192);
         let apart = order.enter(8192..8193);
         let third = order.enter(0..1);
-        assert!(first.turn().now_or_never().is_some());
-        assert!(apart.turn().now_or_never().is_some());
-        let mut waits_second = Box::pin(second.turn());
-        let mut waits_third = Box::pin(third.turn());
+        assert!(first.ready().now_or_never().is_some());
+        assert!(apart.ready().now_or_never().is_some());
+        let mut waits_second = Box::pin(second.ready());
+        let mut waits_third = Box::pin(third.ready());
         assert!((&mut waits_second).now_or_never().is_none());
         assert!((&mut waits_third).now_or_never().is_none());
         drop(first);
@@ -115,13 +115,13 @@ mod tests {
         let second = order.enter(5..15);
         let third = order.enter(12..20);
         assert!(
-            third.turn().now_or_never().is_none(),
+            third.ready().now_or_never().is_none(),
             "it overlaps the second, which waits for the first"
         );
         drop(first);
-        assert!(second.turn().now_or_never().is_some());
-        assert!(third.turn().now_or_never().is_none());
+        assert!(second.ready().now_or_never().is_some());
+        assert!(third.ready().now_or_never().is_none());
         drop(second);
-        assert!(third.turn().now_or_never().is_some());
+        assert!(third.ready().now_or_never().is_some());
     }
 }

@@ -145,7 +145,7 @@ impl Volume {
             volume: number.map_or(0, |number| number.0),
         };
         if mode != OpenMode::ReadOnly {
-            Box::pin(backup_attach::look_first(cluster, number, volume)).await?;
+            Box::pin(backup_attach::check_before_attach(cluster, number, volume)).await?;
         }
         let attach = cluster.mds().attach_volume(request);
         let grant =
@@ -153,14 +153,14 @@ impl Volume {
         let granted = VolumeId(grant.volume.as_ref().map_or(0, |volume| volume.id));
         if let Some(wanted) = number.filter(|wanted| *wanted != granted) {
             // An older MDS ignores the id and attaches by path.
-            backup_attach::give_back(cluster, &grant).await;
+            backup_attach::release_grant(cluster, &grant).await;
             return Err(OpenError::OtherVolume { volume: name, wanted, granted });
         }
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
         let below = backup_attach::of(cluster, &grant, &name);
         if matches!(below, Err(OpenError::NoRepository { .. })) {
-            backup_attach::give_back(cluster, &grant).await;
+            backup_attach::release_grant(cluster, &grant).await;
         }
         let below = below?;
         let mut volume = Self::with_grant(cluster, volume, mode, &grant).map_err(bad)?;

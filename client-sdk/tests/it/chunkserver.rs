@@ -10,9 +10,9 @@ use ogee_common::checksum::{PAGE, fragment_crcs};
 use ogee_common::geometry::page_fragments;
 use ogee_common::id::Term;
 use ogee_proto::data::{
-    Ancestor, ChunkPages, Command, Frame, HelloHead, LayerHead, Opcode, OpenLayerHead,
-    PROTOCOL_MAX, PageMapHead, PageMapReply, ReadHead, ReadReply, Redirect, Status, StatusHead,
-    StatusReply, ThinReply, WriteHead, ZeroHead,
+    Ancestor, ChunkPages, Command, Frame, HelloHeader, LayerHeader, Opcode, OpenLayerHeader,
+    PROTOCOL_MAX, PageMapHeader, PageMapReply, ReadHeader, ReadReply, Redirect, Status,
+    StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use ogee_proto::link::{Handler, Responder, serve_up_to};
 use ogee_proto::net;
@@ -165,7 +165,7 @@ impl Chunkservers {
     fn accept(
         self: &Arc<Self>,
         id: u32,
-        hello: &HelloHead,
+        hello: &HelloHeader,
         socket: std::net::TcpStream,
     ) -> Result<ConnHandler, Status> {
         let mut state = self.state();
@@ -326,7 +326,7 @@ impl Conn {
         match reaction {
             None => self.execute_and_reply(&frame, Some(responder), false),
             Some(Reaction::Damage) => self.execute_and_reply(&frame, Some(responder), true),
-            Some(Reaction::Reply(status, head)) => responder.send(status, &head, Bytes::new()),
+            Some(Reaction::Reply(status, header)) => responder.send(status, &header, Bytes::new()),
             Some(Reaction::Close) => self.close(),
             Some(Reaction::CloseAfter) => {
                 self.execute_and_reply(&frame, None, false);
@@ -352,7 +352,7 @@ impl Conn {
     }
 
     fn execute_and_reply(&self, frame: &Frame, responder: Option<Responder>, damage: bool) {
-        let (status, head, mut payload) = {
+        let (status, header, mut payload) = {
             let mut state = self.all.state();
             let reply = execute(&mut state, self.chunkserver, frame);
             let (_, seq, _) = summary(frame);
@@ -366,24 +366,26 @@ impl Conn {
             payload[0] ^= 1;
         }
         if let Some(responder) = responder {
-            responder.send(status, &head, Bytes::from(payload));
+            responder.send(status, &header, Bytes::from(payload));
         }
     }
 }
 
 fn summary(frame: &Frame) -> (u32, u64, u64) {
-    let of = |at: LayerHead| (at.copyset.0, at.seq.0, at.term.0);
+    let of = |at: LayerHeader| (at.copyset.0, at.seq.0, at.term.0);
     match frame.header.opcode {
-        Opcode::Write => of(WriteHead::decode(frame.head()).expect("a write head").at),
-        Opcode::Zero => of(ZeroHead::decode(frame.head()).expect("a zero head").at),
-        Opcode::Read => of(ReadHead::decode(frame.head()).expect("a read head").at),
-        Opcode::PageMap => of(PageMapHead::decode(frame.head()).expect("a page map head").at),
-        Opcode::Paste => match Command::decode(&frame.body) {
-            Ok(Command::Paste(head, _)) => (head.copyset.0, 0, 0),
+        Opcode::Write => of(WriteHeader::decode(frame.op_header()).expect("a write header").at),
+        Opcode::Zero => of(ZeroHeader::decode(frame.op_header()).expect("a zero header").at),
+        Opcode::Read => of(ReadHeader::decode(frame.op_header()).expect("a read header").at),
+        Opcode::PageMap => {
+            of(PageMapHeader::decode(frame.op_header()).expect("a page map header").at)
+        }
+        Opcode::CopyUp => match Command::decode(&frame.body) {
+            Ok(Command::CopyUp(header, _)) => (header.copyset.0, 0, 0),
             other => panic!("{other:?}"),
         },
         Opcode::OpenLayer => {
-            let h = OpenLayerHead::decode(frame.head()).expect("an open head");
+            let h = OpenLayerHeader::decode(frame.op_header()).expect("an open header");
             (h.copyset.0, h.seq.0, h.term.0)
         }
         _ => (0, 0, 0),
@@ -398,8 +400,8 @@ fn bare(status: Status) -> Reply {
 
 fn execute(state: &mut State, me: u32, frame: &Frame) -> Reply {
     if frame.header.opcode == Opcode::Status {
-        let head = StatusHead::decode(frame.head()).expect("a status head");
-        let Some(c) = state.copysets.get(&head.copyset.0) else {
+        let header = StatusHeader::decode(frame.op_header()).expect("a status header");
+        let Some(c) = state.copysets.get(&header.copyset.0) else {
             return bare(Status::UnknownCopyset);
         };
         let at = Redirect { leader: c.leader, term: Term(c.term) };
@@ -407,39 +409,39 @@ fn execute(state: &mut State, me: u32, frame: &Frame) -> Reply {
     }
     let (copyset, seq, term) = summary(frame);
     let Some(c) = state.copysets.get_mut(&copyset) else { return bare(Status::UnknownCopyset) };
-    let is_write = !matches!(frame.header.opcode, Opcode::Read | Opcode::PageMap | Opcode::Paste);
+    let is_write = !matches!(frame.header.opcode, Opcode::Read | Opcode::PageMap | Opcode::CopyUp);
     if c.leader != me || (is_write && c.term != term) {
         let redirect = Redirect { leader: c.leader, term: Term(c.term) };
         return (Status::NotLeader, redirect.encode(), Vec::new());
     }
     match frame.header.opcode {
         Opcode::OpenLayer => {
-            let head = OpenLayerHead::decode(frame.head()).expect("an open head");
-            let layer = c.layers.entry(head.layer.0).or_default();
+            let header = OpenLayerHeader::decode(frame.op_header()).expect("an open header");
+            let layer = c.layers.entry(header.layer.0).or_default();
             if layer.gone {
                 return bare(Status::LayerGone);
             }
-            if head.epoch.0 < layer.fence {
+            if header.epoch.0 < layer.fence {
                 return bare(Status::Fenced);
             }
-            layer.fence = head.epoch.0;
+            layer.fence = header.epoch.0;
             layer.min_seq = layer.min_seq.max(seq);
-            layer.chain = head.chain;
+            layer.chain = header.chain;
             bare(Status::Ok)
         }
         Opcode::Read => {
-            let head = ReadHead::decode(frame.head()).expect("a read head");
-            read(c, &head)
+            let header = ReadHeader::decode(frame.op_header()).expect("a read header");
+            read(c, &header)
         }
         Opcode::PageMap => {
-            page_map(c, &PageMapHead::decode(frame.head()).expect("a page map head"))
+            page_map(c, &PageMapHeader::decode(frame.op_header()).expect("a page map header"))
         }
-        Opcode::Paste => paste(c, frame),
+        Opcode::CopyUp => copy_up(c, frame),
         _ => change(c, frame),
     }
 }
 
-fn check(c: &Copyset, at: &LayerHead) -> Result<(), Reply> {
+fn check(c: &Copyset, at: &LayerHeader) -> Result<(), Reply> {
     match c.layers.get(&at.layer.0) {
         Some(l) if l.gone => Err(bare(Status::LayerGone)),
         Some(l) if at.epoch.0 < l.fence => Err(bare(Status::Fenced)),
@@ -449,26 +451,26 @@ fn check(c: &Copyset, at: &LayerHead) -> Result<(), Reply> {
 }
 
 /// Fills what no version with seq 0 has.
-fn paste(c: &mut Copyset, frame: &Frame) -> Reply {
-    let Ok(Command::Paste(head, data)) = Command::decode(&frame.body) else {
+fn copy_up(c: &mut Copyset, frame: &Frame) -> Reply {
+    let Ok(Command::CopyUp(header, data)) = Command::decode(&frame.body) else {
         return bare(Status::BadRequest);
     };
-    if !head.pages.matches(&data) {
+    if !header.pages.matches(&data) {
         return bare(Status::PayloadChecksum);
     }
-    let layer = c.layers.entry(head.layer.0).or_default();
+    let layer = c.layers.entry(header.layer.0).or_default();
     if layer.gone {
         return bare(Status::LayerGone);
     }
     let mut carried = data.chunks_exact(PAGE);
     for page in 0..256u32 {
         let is_in = |set: &[u8; 32]| set[page as usize / 8] >> (page % 8) & 1 == 1;
-        let key = (head.chunk.0, u32::from(head.pages.row) * 256 + page);
-        if is_in(&head.pages.data) {
+        let key = (header.chunk.0, u32::from(header.pages.row) * 256 + page);
+        if is_in(&header.pages.data) {
             let content =
                 carried.next().expect("a page for each").try_into().expect("a whole page");
             layer.pages.entry(key).or_default().entry(0).or_insert(Some(Box::new(content)));
-        } else if is_in(&head.pages.zero) {
+        } else if is_in(&header.pages.zero) {
             layer.pages.entry(key).or_default().entry(0).or_insert(None);
         }
     }
@@ -499,9 +501,9 @@ fn page_at(
         .and_then(|(_, page)| page.as_ref().map(|p| **p))
 }
 
-fn read(c: &Copyset, head: &ReadHead) -> Reply {
-    let at = &head.at;
-    let mut chain = head.chain.clone();
+fn read(c: &Copyset, header: &ReadHeader) -> Reply {
+    let at = &header.at;
+    let mut chain = header.chain.clone();
     if at.epoch.0 != 0 {
         if let Err(reply) = check(c, at) {
             return reply;
@@ -523,7 +525,7 @@ fn read(c: &Copyset, head: &ReadHead) -> Reply {
         data.clear();
     }
     let read = ReadReply { crcs: fragment_crcs(at.offset, &data).collect() };
-    if !head.tells_missing {
+    if !header.reports_missing {
         return (Status::Ok, read.encode(), data);
     }
     let pages = page_fragments(at.offset, at.len as usize).map(|f| (at.chunk.0, f.page));
@@ -533,9 +535,9 @@ fn read(c: &Copyset, head: &ReadHead) -> Reply {
 
 /// Page by page: the first version from above says what it is; a version of the moment's layer
 /// above it, or of a layer in front of that one, says that it changed.
-fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
-    let at = &head.at;
-    let mut chain = head.chain.clone();
+fn page_map(c: &Copyset, header: &PageMapHeader) -> Reply {
+    let at = &header.at;
+    let mut chain = header.chain.clone();
     if at.epoch.0 != 0 {
         if let Err(reply) = check(c, at) {
             return reply;
@@ -556,7 +558,7 @@ fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
             })
         });
         let held: Vec<_> = held.collect();
-        let moment = head
+        let moment = header
             .since
             .and_then(|m| Some((levels.iter().position(|(l, _)| *l == m.layer.0)?, m.seq.0)));
         let is_newer = |(depth, seq, _): &(usize, u64, bool)| {
@@ -578,7 +580,7 @@ fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
     let [data, zero, changed] = sets;
     (
         Status::Ok,
-        PageMapReply { data, zero, changed: head.since.map(|_| changed) }.encode(),
+        PageMapReply { data, zero, changed: header.since.map(|_| changed) }.encode(),
         Vec::new(),
     )
 }
@@ -586,16 +588,16 @@ fn page_map(c: &Copyset, head: &PageMapHead) -> Reply {
 fn change(c: &mut Copyset, frame: &Frame) -> Reply {
     let (at, data, masks) = match frame.header.opcode {
         Opcode::Write => {
-            let head = WriteHead::decode(frame.head()).expect("a write head");
+            let header = WriteHeader::decode(frame.op_header()).expect("a write header");
             let data = frame.payload();
-            if !fragment_crcs(head.at.offset, &data).eq(head.crcs.iter().copied()) {
+            if !fragment_crcs(header.at.offset, &data).eq(header.crcs.iter().copied()) {
                 return bare(Status::PayloadChecksum);
             }
-            (head.at, Some(data), true)
+            (header.at, Some(data), true)
         }
         _ => {
-            let head = ZeroHead::decode(frame.head()).expect("a zero head");
-            (head.at, None, head.masks)
+            let header = ZeroHeader::decode(frame.op_header()).expect("a zero header");
+            (header.at, None, header.masks)
         }
     };
     if let Err(reply) = check(c, &at) {

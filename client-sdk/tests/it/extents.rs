@@ -82,10 +82,10 @@ async fn space_is_what_is_written_and_comes_back_with_a_discard() {
     let f = Fixture::new().await;
     let v = f.open().await;
     let space = async |v: &Volume| {
-        let mut told = vec![];
-        let space = within(v.space(|done, of| told.push((done, of)))).await.expect("counted");
+        let mut reported = vec![];
+        let space = within(v.space(|done, of| reported.push((done, of)))).await.expect("counted");
         let segments = u32::try_from(SIZE.div_ceil(1 << 30)).expect("few");
-        assert_eq!(told, (1..=segments).map(|done| (done, segments)).collect::<Vec<_>>());
+        assert_eq!(reported, (1..=segments).map(|done| (done, segments)).collect::<Vec<_>>());
         (space.data_bytes, space.own_bytes)
     };
     assert_eq!(space(&v).await, (0, 0));
@@ -232,7 +232,7 @@ async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
 
 #[tokio::test]
 async fn trouble_is_not_felt_and_what_makes_no_sense_is_an_error() {
-    let f = Fixture::with(crate::impatient).await;
+    let f = Fixture::with(crate::short_attempts).await;
     let v = f.open().await;
     write(&v, PAGE, pattern(1, 4096)).await;
     let expected = map(&v, None).await;

@@ -1,4 +1,4 @@
-//! Volumes that have a backing backup: missing pages, partial writes, zeroings, pastes, and
+//! Volumes that have a backing backup: missing pages, partial writes, zeroings, copy-ups, and
 //! repositories that fail.
 
 use crate::chunkserver::{Reaction, Seen};
@@ -34,7 +34,7 @@ const LEAF: u64 = 1000;
 struct Store {
     fetched: BTreeMap<u64, usize>,
     /// Blocks whose digests were told.
-    told: BTreeSet<u64>,
+    reported: BTreeSet<u64>,
     profile: Vec<u64>,
     /// The next so many attempts of anything find no repository.
     away: usize,
@@ -89,13 +89,13 @@ impl Repo {
 
 impl BackupSource for Repo {
     fn known_digest(&self, block: u64) -> Option<BlockDigest> {
-        self.store().told.contains(&block).then(|| digest(block))
+        self.store().reported.contains(&block).then(|| digest(block))
     }
 
     fn digest(&self, block: u64) -> BoxFuture<'_, Result<BlockDigest, BackupError>> {
         async move {
             self.attempt(LEAF + block).await?;
-            self.store().told.insert(block);
+            self.store().reported.insert(block);
             Ok(digest(block))
         }
         .boxed()
@@ -182,9 +182,9 @@ fn executed(f: &Fixture, wanted: Opcode) -> usize {
         .count()
 }
 
-/// Pastes that were carried out.
-fn pasted(f: &Fixture) -> usize {
-    executed(f, Opcode::Paste)
+/// Copy-ups that were carried out.
+fn copied_up(f: &Fixture) -> usize {
+    executed(f, Opcode::CopyUp)
 }
 
 /// Another open of the volume, as by a process with nothing in memory.
@@ -199,7 +199,7 @@ async fn other(f: &Fixture) -> (Volume, Repo, Cluster) {
 }
 
 #[tokio::test]
-async fn missing_pages_are_read_from_the_backup_once_and_pasted() {
+async fn missing_pages_are_read_from_the_backup_once_and_copied_up() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
     let reads: Vec<_> = (0..8).map(|i| is_read(&v, i * 8192, 8192)).collect();
@@ -210,11 +210,11 @@ async fn missing_pages_are_read_from_the_backup_once_and_pasted() {
     is_read(&v, HELD - 4096, 16384).await;
     is_read(&v, 3 * BLOCK, 4096).await;
     assert_eq!(read(&v, GIB, 4096).await, [0; 4096], "behind the backup, without a placement");
-    eventually("two pastes", || pasted(&f) == 2).await;
+    eventually("two copy-ups", || copied_up(&f) == 2).await;
     let (v, repo, _cluster) = other(&f).await;
     is_read(&v, 0, 65536).await;
     is_read(&v, HELD - 4096, 4096).await;
-    assert_eq!(repo.fetched(), 0, "what was pasted is not missing any more");
+    assert_eq!(repo.fetched(), 0, "what was copied up is not missing any more");
 }
 
 #[tokio::test]
@@ -223,8 +223,8 @@ async fn volumes_of_a_process_share_what_was_fetched() {
     let v = f.open().await;
     let name = VolumeRef::parse("vol").expect("a valid name");
     let second = Volume::open(&f.cluster, &name, OpenMode::ReadOnly).await.expect("opens");
-    // Nothing is pasted, so the copyset lacks all of it each time.
-    f.data.script(Opcode::Paste, 100, Reaction::Reply(Status::LayerGone, Bytes::new()));
+    // Nothing is copied up, so the copyset lacks all of it each time.
+    f.data.script(Opcode::CopyUp, 100, Reaction::Reply(Status::LayerGone, Bytes::new()));
     Box::pin(async { tokio::join!(is_read(&v, 0, 4096), is_read(&second, 8192, 4096)) }).await;
     assert_eq!(repo.store().fetched.get(&0), Some(&1), "one fetch for two volumes that wait");
     is_read(&v, 2 * BLOCK, 4096).await;
@@ -239,12 +239,12 @@ async fn volumes_of_a_process_share_what_was_fetched() {
 }
 
 #[tokio::test]
-async fn a_profile_is_fetched_and_pasted_before_the_guest_asks() {
+async fn a_profile_is_fetched_and_copied_up_before_the_guest_asks() {
     let repo = Repo::default();
     repo.store().profile = vec![2, 0, 1, 77];
     let (f, _) = lazy(|config| config.backups = Some(Arc::new(repo.clone()))).await;
     let v = f.open().await;
-    eventually("two pastes", || pasted(&f) == 2).await;
+    eventually("two copy-ups", || copied_up(&f) == 2).await;
     is_read(&v, 0, u32::try_from(HELD - PAGE).expect("small")).await;
     let fetched = [(0, 1), (2, 1), (LEAF, 1), (LEAF + 1, 1), (LEAF + 2, 1)];
     assert_eq!(repo.store().fetched, fetched.into(), "each once, and nothing behind the end");
@@ -253,7 +253,7 @@ async fn a_profile_is_fetched_and_pasted_before_the_guest_asks() {
     let name = VolumeRef::parse("vol").expect("a valid name");
     let reader = Volume::open(&f.cluster, &name, OpenMode::ReadOnly).await.expect("opens");
     is_read(&reader, 0, 4096).await;
-    eventually("a paste", || pasted(&f) == 1).await;
+    eventually("a copy-up", || copied_up(&f) == 1).await;
     assert_eq!(repo.store().fetched.get(&2), Some(&1));
 }
 
@@ -283,23 +283,24 @@ async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
     within(v.discard(20 * PAGE, 4 * PAGE)).await.expect("discarded");
     put(20 * 4096, &[0; 16384]);
     let len = u32::try_from(3 * BLOCK).expect("small");
-    let before = pasted(&f);
+    let before = copied_up(&f);
     assert!(read(&v, 0, len).await == model);
-    eventually("the two blocks that were read to be pasted", || pasted(&f) == before + 2).await;
+    eventually("the two blocks that were read to be copied up", || copied_up(&f) == before + 2)
+        .await;
     let (v, repo, _cluster) = other(&f).await;
-    assert!(read(&v, 0, len).await == model, "and when it was pasted");
+    assert!(read(&v, 0, len).await == model, "and when it was copied up");
     assert_eq!(
         repo.store().fetched,
         [(LEAF + 1, 1)].into(),
-        "a block of zeros is neither fetched nor pasted by readers"
+        "a block of zeros is neither fetched nor copied up by readers"
     );
 }
 
 #[tokio::test]
 async fn a_write_that_was_repeated_keeps_the_rest_of_its_page() {
-    let (f, _repo) = lazy(crate::impatient).await;
+    let (f, _repo) = lazy(crate::short_attempts).await;
     let v = f.open().await;
-    f.data.script(Opcode::Paste, 1, Reaction::CloseAfter);
+    f.data.script(Opcode::CopyUp, 1, Reaction::CloseAfter);
     f.data.script(Opcode::Write, 1, Reaction::SilentAfter);
     write(&v, 3 * PAGE + 512, pattern(7, 512)).await;
     let mut page = expected(3 * PAGE, 4096);
@@ -408,12 +409,12 @@ async fn extents_tell_what_the_backup_holds() {
 }
 
 #[tokio::test]
-async fn a_paste_that_is_refused_ends_nothing() {
+async fn a_copy_up_that_is_refused_ends_nothing() {
     let (f, _repo) = lazy(|_| ()).await;
     let v = f.open().await;
-    f.data.script(Opcode::Paste, 1, Reaction::Reply(Status::LayerGone, Bytes::new()));
+    f.data.script(Opcode::CopyUp, 1, Reaction::Reply(Status::LayerGone, Bytes::new()));
     is_read(&v, 0, 4096).await;
-    eventually("a paste", || f.data.arrived(Opcode::Paste) == 1).await;
+    eventually("a copy-up", || f.data.arrived(Opcode::CopyUp) == 1).await;
     write(&v, 8192, pattern(7, 4096)).await;
     is_read(&v, 0, 4096).await;
 }
@@ -431,14 +432,14 @@ async fn chunkservers_that_cannot_tell_missing_pages_are_waited_for() {
     assert_eq!(f.data.arrived(Opcode::Read), 0);
 }
 
-/// What a hydrator does: all blocks with data are pasted, and the MDS drops the row. Nobody is
+/// What a hydrator does: all blocks with data are copied up, and the MDS drops the row. Nobody is
 /// told.
 async fn fill(f: &Fixture) {
     let layer =
         BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
     for block in [0, 2] {
         let content = Repo::default().block(block).await.expect("read").expect("data");
-        within(layer.paste(block, &content)).await.expect("pasted");
+        within(layer.copy_up(block, &content)).await.expect("copied up");
     }
     f.mds.inner().volumes.get_mut("vol").expect("the volume").backup = None;
 }
@@ -452,10 +453,13 @@ async fn a_hydrator_goes_on_when_the_first_snapshot_is_deleted_and_ends_with_the
     let layer =
         BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
     f.data.script(Opcode::PageMap, 1, Reaction::Reply(Status::LayerGone, Bytes::new()));
-    let lacking = within(layer.lacking(0)).await.expect("the layer is there");
-    assert!(lacking.contains(&0), "what a guest wrote is not what was pasted: {lacking:?}");
+    let lacking = within(layer.missing_blocks(0)).await.expect("the layer is there");
+    assert!(lacking.contains(&0), "what a guest wrote is not what was copied up: {lacking:?}");
     f.data.drop_layer(LAYER);
-    assert_eq!(within(layer.lacking(0)).await.expect_err("it is gone").kind, IoErrorKind::Gone);
+    assert_eq!(
+        within(layer.missing_blocks(0)).await.expect_err("it is gone").kind,
+        IoErrorKind::Gone
+    );
 }
 
 #[tokio::test]
@@ -530,7 +534,7 @@ async fn extents_need_no_backup_when_the_layer_is_complete() {
         (SIZE - HELD, Hole),
     ];
     let all: Vec<_> = all.iter().map(|(len, kind)| (*len, *kind, true)).collect();
-    assert_eq!(map(&v, None).await, all, "what was pasted");
+    assert_eq!(map(&v, None).await, all, "what was copied up");
 }
 
 #[tokio::test]

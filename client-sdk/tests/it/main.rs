@@ -40,7 +40,7 @@ fn timing() -> Timing {
 }
 
 /// For tests in which a chunkserver does not answer.
-fn impatient(config: &mut ClusterConfig) {
+fn short_attempts(config: &mut ClusterConfig) {
     config.timing.attempt_timeout = Duration::from_millis(200);
     config.timing.status_timeout = Duration::from_millis(100);
 }

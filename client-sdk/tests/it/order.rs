@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 /// generation to the same leader in the same term; the stalled attempt must not come back.
 #[tokio::test]
 async fn a_stalled_attempt_is_dropped_by_the_next_generation() {
-    let f = Fixture::with(crate::impatient).await;
+    let f = Fixture::with(crate::short_attempts).await;
     let v = f.open().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.script(Opcode::Write, 1, Reaction::Stall);
@@ -62,7 +62,7 @@ async fn a_write_waits_for_an_overlapping_one_that_is_being_repeated() {
 /// protects.
 #[tokio::test]
 async fn a_stalled_attempt_is_refused_for_its_term() {
-    let f = Fixture::with(crate::impatient).await;
+    let f = Fixture::with(crate::short_attempts).await;
     let v = f.open().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.state().ignores_generations = true;

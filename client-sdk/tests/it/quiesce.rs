@@ -97,7 +97,7 @@ async fn a_quiesce_waits_for_the_write_in_flight_and_reads_go_on() {
 /// the copysets.
 #[tokio::test]
 async fn an_unacknowledged_quiesce_ends_by_itself_and_the_stale_seq_is_refreshed() {
-    let f = Fixture::with(crate::impatient).await;
+    let f = Fixture::with(crate::short_attempts).await;
     let v = f.open_watched().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.script(Opcode::Write, 1, Reaction::Stall);
@@ -235,7 +235,7 @@ async fn an_abandoned_write_is_not_acknowledged_away() {
 
 async fn abandoned_write(io_timeout: Duration) {
     let f = Fixture::with(|config| {
-        crate::impatient(config);
+        crate::short_attempts(config);
         config.io_timeout = Some(io_timeout);
     })
     .await;

@@ -38,7 +38,7 @@ async fn a_leader_unknown_to_the_redirect_is_found_by_asking() {
 
 #[tokio::test]
 async fn broken_connections_and_lost_answers_are_not_felt() {
-    let f = Fixture::with(crate::impatient).await;
+    let f = Fixture::with(crate::short_attempts).await;
     let v = f.open().await;
     for (i, reaction) in
         [Reaction::Close, Reaction::CloseAfter, Reaction::SilentAfter].into_iter().enumerate()

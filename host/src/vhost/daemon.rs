@@ -134,7 +134,7 @@ impl Daemon {
                 let since = *idle.entry(attachment.spec.socket.clone()).or_insert_with(clock::now);
                 // Check again under the table lock: the VM may be restarting right now.
                 let is_gone = |one: &Attachment| {
-                    one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::PATIENCE
+                    one.is_idle() && since.max(one.guest_since()).elapsed() >= guests::IDLE_TIMEOUT
                 };
                 if !self.let_go(&attachment, is_gone) {
                     continue;

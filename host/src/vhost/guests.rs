@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// A VM counts as dead if it stays disconnected from a served socket this long. QEMU retries every
 /// second, but may have to preallocate a lot of memory before it first connects.
-pub(super) const PATIENCE: Duration = Duration::from_secs(300);
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between checks for disconnected VMs.
 pub(super) const LOOK: Duration = Duration::from_secs(5);
 /// Delay before retrying a detach.

@@ -5,7 +5,7 @@ use ogee_client::{ReadData, ReadPiece};
 use ogee_nbd::wire::{Errno, option};
 use ogee_nbd::{
     Agreement, Command, ContextExtents, Contexts, ExportInfo, Framing, Handshake, HandshakeError,
-    Progress, Replies, ReplyTo, RequestError, RequestHead, RequestOutcome, RequestRefusal,
+    Progress, Replies, ReplyTo, RequestError, RequestHeader, RequestOutcome, RequestRefusal,
     StatusExtent, TlsOffer, check,
 };
 use proptest::prelude::*;
@@ -463,8 +463,8 @@ fn agreed(framing: Framing) -> Agreement {
 #[test]
 fn heads_of_requests() {
     let compact = hex("25609513 0001 0001 0102030405060708 0000000000001000 00000200");
-    let head = RequestHead::decode(Framing::Structured, &compact).unwrap().unwrap();
-    let expected = RequestHead {
+    let head = RequestHeader::decode(Framing::Structured, &compact).unwrap().unwrap();
+    let expected = RequestHeader {
         flags: 1,
         kind: 1,
         cookie: 0x0102_0304_0506_0708,
@@ -473,28 +473,28 @@ fn heads_of_requests() {
         payload_len: 512,
     };
     assert_eq!(head, expected);
-    assert_eq!(RequestHead::decode(Framing::Structured, &compact[..27]), Ok(None));
+    assert_eq!(RequestHeader::decode(Framing::Structured, &compact[..27]), Ok(None));
     let wrong = RequestError::Magic { magic: 0x2560_9513, expected: 0x21e4_1c71 };
-    assert_eq!(RequestHead::decode(Framing::Extended, &compact), Err(wrong));
+    assert_eq!(RequestHeader::decode(Framing::Extended, &compact), Err(wrong));
     let extended = hex("21e41c71 0020 0001 0000000000000001 0000000000001000 0000000000000200");
-    let head = RequestHead::decode(Framing::Extended, &extended).unwrap().unwrap();
+    let head = RequestHeader::decode(Framing::Extended, &extended).unwrap().unwrap();
     assert_eq!((head.payload_len, head.len), (512, 512));
     let qemu = hex("21e41c71 0000 0001 0000000000000001 0000000000001000 0000000000000200");
-    let head = RequestHead::decode(Framing::Extended, &qemu).unwrap().unwrap();
+    let head = RequestHeader::decode(Framing::Extended, &qemu).unwrap().unwrap();
     assert_eq!(head.payload_len, 512, "a write has a payload with or without the flag");
     let trim = hex("21e41c71 0000 0004 0000000000000001 0000000000000000 0000010000000000");
-    let head = RequestHead::decode(Framing::Extended, &trim).unwrap().unwrap();
+    let head = RequestHeader::decode(Framing::Extended, &trim).unwrap().unwrap();
     assert_eq!((head.payload_len, head.len), (0, 1 << 40));
     let long = hex("25609513 0000 0001 0000000000000001 0000000000000000 02000001");
     assert_eq!(
-        RequestHead::decode(Framing::Simple, &long),
+        RequestHeader::decode(Framing::Simple, &long),
         Err(RequestError::PayloadTooLong { len: 0x0200_0001 })
     );
 }
 
 /// What a request of this type comes to.
 fn asked(framing: Framing, kind: u16, flags: u16, offset: u64, len: u64) -> Result<Command, Errno> {
-    let head = RequestHead { flags, kind, cookie: 1, offset, len, payload_len: 0 };
+    let head = RequestHeader { flags, kind, cookie: 1, offset, len, payload_len: 0 };
     check(&head, &agreed(framing)).map_err(|refusal| refusal.errno)
 }
 
@@ -548,7 +548,7 @@ fn requests_are_checked_before_anything_is_done() {
     assert_eq!(asked(Simple, 8, 0, 0, 512), Err(Errno::Inval));
     let read_only = Agreement { read_only: true, ..agreed(Simple) };
     for kind in [1, 4, 6] {
-        let head = RequestHead { flags: 0, kind, cookie: 1, offset: 0, len: 512, payload_len: 0 };
+        let head = RequestHeader { flags: 0, kind, cookie: 1, offset: 0, len: 512, payload_len: 0 };
         assert_eq!(check(&head, &read_only).map_err(|r| r.errno), Err(Errno::Perm));
     }
 }
@@ -567,7 +567,7 @@ fn large_sectors_are_said_and_asked_for() {
     let Ok(Progress::Transmission(agreed)) = end else { panic!("{end:?}") };
     for kind in [0, 1, 4, 5, 6] {
         let head =
-            |offset, len| RequestHead { flags: 0, kind, cookie: 1, offset, len, payload_len: 0 };
+            |offset, len| RequestHeader { flags: 0, kind, cookie: 1, offset, len, payload_len: 0 };
         assert!(check(&head(4096, 8192), &agreed).is_ok());
         // The kernel's client does not ask for block sizes, and sends 512 bytes.
         for (offset, len) in [(512, 4096), (0, 512), (4096, 4608)] {
@@ -755,7 +755,7 @@ proptest! {
                 bytes[..4].copy_from_slice(&word.to_be_bytes());
                 bytes[6..8].copy_from_slice(&kind.to_be_bytes());
             }
-            let Ok(Some(head)) = RequestHead::decode(framing, &bytes) else { continue };
+            let Ok(Some(head)) = RequestHeader::decode(framing, &bytes) else { continue };
             prop_assert!(head.payload_len <= 32 << 20);
             if let Ok(command) = check(&head, &agreed(framing)) {
                 let ends = matches!(command, Command::Disconnect | Command::Flush);

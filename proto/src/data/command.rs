@@ -1,13 +1,13 @@
-//! [`Command`]: the entries of a chunkserver's Raft log, and the heads that occur only there.
+//! [`Command`]: the entries of a chunkserver's Raft log, and the headers that occur only there.
 //!
 //! Invariant: an entry has the same effect on every replica and on replay. So a Reclaim lists its
 //! pages explicitly. A Flatten lists the pages and the ancestry, and otherwise depends only on
 //! immutable versions.
 
 use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, put_count, reject_if, whole};
+use super::copy_up::CopyUpHeader;
 use super::frame::Opcode;
-use super::heads::{Ancestor, OpenLayerHead, WriteHead, ZeroHead, put_chain, take_chain};
-use super::paste::PasteHead;
+use super::headers::{Ancestor, OpenLayerHeader, WriteHeader, ZeroHeader, put_chain, take_chain};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::ROWS_PER_CHUNK;
@@ -16,13 +16,13 @@ use ogee_common::limits::ROWS_PER_CHUNK;
 /// uses this seq.
 pub const SEALED_FOR_GOOD: VolumeSeq = VolumeSeq(u64::MAX);
 
-/// The value of `next` in a [`DropVersionHead`] if nothing after `seq` can be read: the layer is no
-/// longer a head and has no later snapshot. No write uses this seq.
+/// The value of `next` in a [`DropVersionHeader`] if nothing after `seq` can be read: the layer is
+/// no longer a head and has no later snapshot. No write uses this seq.
 pub const NOBODY_READS: VolumeSeq = VolumeSeq(u64::MAX);
 
 /// Refuse writes to a layer with a seq below `seq`, in the Raft log only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SealHead {
+pub struct SealHeader {
     /// The layer.
     pub layer: LayerId,
     /// Lowest seq that is still accepted. For DropLayer: 0.
@@ -31,7 +31,7 @@ pub struct SealHead {
 
 /// Merge versions of a layer in `(after, seq]` into the one in `(seq, next]`, in the Raft log only.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DropVersionHead {
+pub struct DropVersionHeader {
     /// The layer.
     pub layer: LayerId,
     /// The next older seq that is still needed; 0 if none.
@@ -42,7 +42,7 @@ pub struct DropVersionHead {
     pub next: VolumeSeq,
 }
 
-impl DropVersionHead {
+impl DropVersionHeader {
     fn take(r: &mut Reader<'_>) -> Result<Self> {
         Ok(Self {
             layer: LayerId(r.u64("layer")?),
@@ -57,49 +57,49 @@ impl DropVersionHead {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
     /// A client's write, with its data.
-    Write(WriteHead, Bytes),
+    Write(WriteHeader, Bytes),
     /// A client's write-zeroes or discard.
-    Zero(ZeroHead),
+    Zero(ZeroHeader),
     /// A client's fence.
-    OpenLayer(OpenLayerHead),
+    OpenLayer(OpenLayerHeader),
     /// The MDS's seal.
-    Seal(SealHead),
+    Seal(SealHeader),
     /// The MDS's order to delete a layer.
     DropLayer(LayerId),
     /// The MDS's order to merge versions.
-    DropVersion(DropVersionHead),
+    DropVersion(DropVersionHeader),
     /// The leader's order to copy pages of a layer's ancestors into it.
-    Flatten(FlattenHead),
+    Flatten(FlattenHeader),
     /// One step of a DropVersion that the leader has split up.
-    Merge(MergeHead),
+    Merge(MergeHeader),
     /// The leader's order to free pages that can no longer be read.
-    Reclaim(ReclaimHead),
+    Reclaim(ReclaimHeader),
     /// Pages from a layer's backup, with their data.
-    Paste(PasteHead, Bytes),
+    CopyUp(CopyUpHeader, Bytes),
 }
 
 impl Command {
-    /// Encodes the command for the Raft log. A received Write or Paste needs no encoding, because
+    /// Encodes the command for the Raft log. A received Write or CopyUp needs no encoding, because
     /// its frame body already has this format.
     pub fn encode(&self) -> Bytes {
         match self {
-            Self::Write(head, data) => [&head.encode()[..], &data[..]].concat().into(),
-            Self::Zero(head) => head.encode(),
-            Self::OpenLayer(head) => head.encode(),
+            Self::Write(header, data) => [&header.encode()[..], &data[..]].concat().into(),
+            Self::Zero(header) => header.encode(),
+            Self::OpenLayer(header) => header.encode(),
             Self::Seal(s) => encode_u64s(Opcode::Seal, &[s.layer.0, s.seq.0]),
             Self::DropLayer(layer) => encode_u64s(Opcode::DropLayer, &[layer.0]),
             Self::DropVersion(d) => {
                 encode_u64s(Opcode::DropVersion, &[d.layer.0, d.after.0, d.seq.0, d.next.0])
             }
-            Self::Flatten(head) => head.encode(),
-            Self::Merge(head) => head.encode(),
-            Self::Reclaim(head) => head.encode(),
-            Self::Paste(head, data) => [&head.encode()[..], &data[..]].concat().into(),
+            Self::Flatten(header) => header.encode(),
+            Self::Merge(header) => header.encode(),
+            Self::Reclaim(header) => header.encode(),
+            Self::CopyUp(header, data) => [&header.encode()[..], &data[..]].concat().into(),
         }
     }
 
-    /// Decodes a command. The data of a Write or Paste is a slice of `bytes`, and its checksums are
-    /// not verified.
+    /// Decodes a command. The data of a Write or CopyUp is a slice of `bytes`, and its checksums
+    /// are not verified.
     pub fn decode(bytes: &Bytes) -> Result<Self> {
         let opcode = Opcode::parse(*bytes.first().ok_or(DecodeError::Short("opcode"))?)?;
         let mut r = Reader(bytes);
@@ -109,25 +109,25 @@ impl Command {
         let fields = &bytes[1..];
         match opcode {
             Opcode::Write => {
-                let head = WriteHead::take(&mut r)?;
-                payload(r, head.at.len as usize).map(|data| Self::Write(head, data))
+                let header = WriteHeader::take(&mut r)?;
+                payload(r, header.at.len as usize).map(|data| Self::Write(header, data))
             }
-            Opcode::Paste => {
-                let head = PasteHead::take(&mut r)?;
-                payload(r, head.pages.data_bytes()).map(|data| Self::Paste(head, data))
+            Opcode::CopyUp => {
+                let header = CopyUpHeader::take(&mut r)?;
+                payload(r, header.pages.data_bytes()).map(|data| Self::CopyUp(header, data))
             }
-            Opcode::Zero => ZeroHead::decode(bytes).map(Self::Zero),
-            Opcode::OpenLayer => OpenLayerHead::decode(bytes).map(Self::OpenLayer),
-            Opcode::Flatten => FlattenHead::decode(bytes).map(Self::Flatten),
-            Opcode::Merge => MergeHead::decode(bytes).map(Self::Merge),
-            Opcode::Reclaim => ReclaimHead::decode(bytes).map(Self::Reclaim),
+            Opcode::Zero => ZeroHeader::decode(bytes).map(Self::Zero),
+            Opcode::OpenLayer => OpenLayerHeader::decode(bytes).map(Self::OpenLayer),
+            Opcode::Flatten => FlattenHeader::decode(bytes).map(Self::Flatten),
+            Opcode::Merge => MergeHeader::decode(bytes).map(Self::Merge),
+            Opcode::Reclaim => ReclaimHeader::decode(bytes).map(Self::Reclaim),
             Opcode::Seal => whole(fields, |r| {
                 let layer = LayerId(r.u64("layer")?);
                 let seq = VolumeSeq(r.u64("seq")?);
-                Ok(Self::Seal(SealHead { layer, seq }))
+                Ok(Self::Seal(SealHeader { layer, seq }))
             }),
             Opcode::DropLayer => whole(fields, |r| Ok(Self::DropLayer(LayerId(r.u64("layer")?)))),
-            Opcode::DropVersion => whole(fields, DropVersionHead::take).map(Self::DropVersion),
+            Opcode::DropVersion => whole(fields, DropVersionHeader::take).map(Self::DropVersion),
             other => Err(DecodeError::Opcode(other as u8)),
         }
     }
@@ -139,7 +139,7 @@ fn encode_u64s(opcode: Opcode, fields: &[u64]) -> Bytes {
 
 /// Copy pages of one row from a layer's ancestors into its base version. In the Raft log only.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FlattenHead {
+pub struct FlattenHeader {
     /// The layer.
     pub layer: LayerId,
     /// The chunk.
@@ -153,8 +153,8 @@ pub struct FlattenHead {
     pub chain: Vec<Ancestor>,
 }
 
-impl FlattenHead {
-    /// Encodes the head.
+impl FlattenHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(16 + PAGE_SET_BYTES + self.chain.len() * 16);
         b.put_u8(Opcode::Flatten as u8);
@@ -167,9 +167,9 @@ impl FlattenHead {
         b.freeze()
     }
 
-    /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes a header that fills `header`.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         reject_if(r.u8("opcode")? != Opcode::Flatten as u8, "opcode")?;
         let row = r.u8("row")?;
         let count = usize::from(r.u16("count")?);
@@ -184,11 +184,11 @@ impl FlattenHead {
 }
 
 /// Merge versions of one chunk, a row at a time. In the Raft log only. Unlike a single
-/// [`DropVersionHead`], it blocks writes for only one row, even if the merge copies gigabytes.
+/// [`DropVersionHeader`], it blocks writes for only one row, even if the merge copies gigabytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MergeHead {
+pub struct MergeHeader {
     /// The versions to merge.
-    pub order: DropVersionHead,
+    pub order: DropVersionHeader,
     /// The chunk.
     pub chunk: ChunkIndex,
     /// The row of 256 pages to copy. `None` copies the rest of the chunk and deletes the obsolete
@@ -196,21 +196,21 @@ pub struct MergeHead {
     pub row: Option<u8>,
 }
 
-impl MergeHead {
-    /// Encodes the head.
+impl MergeHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(38);
         b.put_u8(Opcode::Merge as u8);
         b.put_u8(self.row.unwrap_or(u8::MAX));
         b.put_u32_le(self.chunk.0);
-        let DropVersionHead { layer, after, seq, next } = self.order;
+        let DropVersionHeader { layer, after, seq, next } = self.order;
         [layer.0, after.0, seq.0, next.0].into_iter().for_each(|id| b.put_u64_le(id));
         b.freeze()
     }
 
-    /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes a header that fills `header`.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         reject_if(r.u8("opcode")? != Opcode::Merge as u8, "opcode")?;
         let row = match r.u8("row")? {
             u8::MAX => None,
@@ -218,7 +218,7 @@ impl MergeHead {
             _ => return Err(DecodeError::OutOfRange("row")),
         };
         let chunk = ChunkIndex(r.u32("chunk")?);
-        let order = DropVersionHead::take(&mut r)?;
+        let order = DropVersionHeader::take(&mut r)?;
         r.finish()?;
         Ok(Self { order, chunk, row })
     }
@@ -226,7 +226,7 @@ impl MergeHead {
 
 /// Free data of a chunk version. In the Raft log only.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReclaimHead {
+pub struct ReclaimHeader {
     /// The layer.
     pub layer: LayerId,
     /// The chunk.
@@ -247,8 +247,8 @@ pub enum ReclaimPages {
     Rows(Vec<(u8, [u8; PAGE_SET_BYTES])>),
 }
 
-impl ReclaimHead {
-    /// Encodes the head.
+impl ReclaimHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let rows: &[_] = if let ReclaimPages::Rows(rows) = &self.pages { rows } else { &[] };
         let mut b = BytesMut::with_capacity(22 + rows.len() * (1 + PAGE_SET_BYTES));
@@ -264,9 +264,9 @@ impl ReclaimHead {
         b.freeze()
     }
 
-    /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes a header that fills `header`.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         reject_if(r.u8("opcode")? != Opcode::Reclaim as u8, "opcode")?;
         let count = r.u8("rows")?;
         let chunk = ChunkIndex(r.u32("chunk")?);

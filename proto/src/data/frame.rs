@@ -2,7 +2,7 @@
 //!
 //! Invariants: a header is trusted only after its CRC check. A body length is checked against
 //! [`FRAME_BODY_BYTES_MAX`] before allocating. The payload is **not** checked here: its checksums
-//! travel in the head and are verified where the data is used.
+//! travel in the operation header and are verified where the data is used.
 
 use super::codec::{DecodeError, Reader};
 use super::reply::Status;
@@ -21,9 +21,9 @@ pub const PROTOCOL_MIN: u16 = 1;
 pub const PROTOCOL_MAX: u16 = 5;
 /// First version with [`Opcode::PageMap`]. An older process closes the connection on that opcode.
 pub const PAGE_MAP_SINCE: u16 = 2;
-/// First version with [`Opcode::Paste`], reads that report missing pages, and masking zero
+/// First version with [`Opcode::CopyUp`], reads that report missing pages, and masking zero
 /// requests. An older process would treat the last two as plain requests.
-pub const PASTE_SINCE: u16 = 3;
+pub const COPY_UP_SINCE: u16 = 3;
 /// First version whose chunkservers support [`Opcode::Merge`] in a Raft log.
 pub const MERGE_SINCE: u16 = 4;
 /// First version whose chunkservers support [`Opcode::Reclaim`] in a Raft log.
@@ -66,7 +66,7 @@ opcodes! {
     /// Ask which pages of a chunk hold data, and which have changed.
     PageMap = 0x07,
     /// Fill pages of a layer's base version with data from its backup.
-    Paste = 0x08,
+    CopyUp = 0x08,
     /// Only in the Raft log: refuse writes below a seq.
     Seal = 0x10,
     /// Only in the Raft log: delete a layer.
@@ -97,7 +97,7 @@ opcodes! {
 
 /// The fixed part of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct FrameHeader {
     /// The operation.
     pub opcode: Opcode,
     /// Whether this answers a request.
@@ -108,12 +108,12 @@ pub struct Header {
     pub service: ServiceTime,
     /// Chosen by the sender, unique among its pending requests on the connection.
     pub request: u64,
-    /// Bytes of the head.
-    pub head_len: u32,
+    /// Bytes of the operation header.
+    pub op_header_len: u32,
     /// Bytes of the payload.
     pub payload_len: u32,
-    /// CRC32C of the head.
-    pub head_crc: u32,
+    /// CRC32C of the operation header.
+    pub op_header_crc: u32,
 }
 
 /// A time in 16 bits: the low 12 are microseconds, shifted left by the high 4. At most 134 s.
@@ -134,7 +134,7 @@ impl ServiceTime {
     }
 }
 
-impl Header {
+impl FrameHeader {
     /// Encodes the header with its own CRC.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0u8; HEADER_BYTES];
@@ -145,9 +145,9 @@ impl Header {
         b.put_u16_le(self.status);
         b.put_u16_le(self.service.0);
         b.put_u64_le(self.request);
-        b.put_u32_le(self.head_len);
+        b.put_u32_le(self.op_header_len);
         b.put_u32_le(self.payload_len);
-        b.put_u32_le(self.head_crc);
+        b.put_u32_le(self.op_header_crc);
         let crc = crc32c(&out[..HEADER_BYTES - 4]);
         out[HEADER_BYTES - 4..].copy_from_slice(&crc.to_le_bytes());
         out
@@ -174,47 +174,47 @@ impl Header {
             status: r.u16("status")?,
             service: ServiceTime(r.u16("service time")?),
             request: r.u64("request")?,
-            head_len: r.u32("head_len")?,
+            op_header_len: r.u32("op_header_len")?,
             payload_len: r.u32("payload_len")?,
-            head_crc: r.u32("head_crc")?,
+            op_header_crc: r.u32("op_header_crc")?,
         };
-        match header.head_len.checked_add(header.payload_len) {
+        match header.op_header_len.checked_add(header.payload_len) {
             Some(body) if body <= FRAME_BODY_BYTES_MAX => Ok(header),
             _ => Err(DecodeError::OutOfRange("body length")),
         }
     }
 
     pub(super) fn body_len(&self) -> usize {
-        self.head_len as usize + self.payload_len as usize
+        self.op_header_len as usize + self.payload_len as usize
     }
 }
 
-/// A received frame: the body lies in one buffer, so that `head ++ payload` can go to the log as it
-/// is.
+/// A received frame: the body lies in one buffer, so that `op_header ++ payload` can go to the log
+/// as it is.
 #[derive(Debug, Clone)]
 pub struct Frame {
     /// The fixed part.
-    pub header: Header,
-    /// Head and payload.
+    pub header: FrameHeader,
+    /// The operation header and the payload.
     pub body: Bytes,
 }
 
 impl Frame {
     /// The fields of the operation.
-    pub fn head(&self) -> &[u8] {
-        &self.body[..self.header.head_len as usize]
+    pub fn op_header(&self) -> &[u8] {
+        &self.body[..self.header.op_header_len as usize]
     }
 
     /// The raw data.
     pub fn payload(&self) -> Bytes {
-        self.body.slice(self.header.head_len as usize..)
+        self.body.slice(self.header.op_header_len as usize..)
     }
 }
 
-/// A frame to send: header and head in one buffer, the payload apart, so that it is never copied.
+/// A frame to send: both headers in one buffer, the payload apart, so that it is never copied.
 #[derive(Debug, Clone)]
 pub struct OutFrame {
-    /// Header and head.
+    /// The frame header and the operation header.
     pub prefix: Bytes,
     /// Raw data, in pieces; may be empty.
     pub payload: SmallVec<[Bytes; 2]>,
@@ -222,8 +222,8 @@ pub struct OutFrame {
 
 impl OutFrame {
     /// A request.
-    pub fn request(opcode: Opcode, request: u64, head: &[u8], payload: Bytes) -> Self {
-        Self::build(opcode, None, request, head, smallvec![payload])
+    pub fn request(opcode: Opcode, request: u64, op_header: &[u8], payload: Bytes) -> Self {
+        Self::build(opcode, None, request, op_header, smallvec![payload])
     }
 
     /// A reply.
@@ -231,11 +231,11 @@ impl OutFrame {
         opcode: Opcode,
         status: Status,
         request: u64,
-        head: &[u8],
+        op_header: &[u8],
         payload: Bytes,
     ) -> Self {
         let reply = Some((status, ServiceTime::default()));
-        Self::build(opcode, reply, request, head, smallvec![payload])
+        Self::build(opcode, reply, request, op_header, smallvec![payload])
     }
 
     /// A request, or with `reply` a reply. The payload may lie in several buffers.
@@ -243,29 +243,29 @@ impl OutFrame {
         opcode: Opcode,
         reply: Option<(Status, ServiceTime)>,
         request: u64,
-        head: &[u8],
+        op_header: &[u8],
         payload: SmallVec<[Bytes; 2]>,
     ) -> Self {
         let payload_bytes: usize = payload.iter().map(Bytes::len).sum();
         let fits =
             |n: usize| u32::try_from(n).expect("frame parts are bounded by FRAME_BODY_BYTES_MAX");
-        let header = Header {
+        let header = FrameHeader {
             opcode,
             is_reply: reply.is_some(),
             status: reply.map_or(0, |(status, _)| status.code()),
             service: reply.map(|(_, service)| service).unwrap_or_default(),
             request,
-            head_len: fits(head.len()),
+            op_header_len: fits(op_header.len()),
             payload_len: fits(payload_bytes),
-            head_crc: crc32c(head),
+            op_header_crc: crc32c(op_header),
         };
         assert!(
             header.body_len() <= FRAME_BODY_BYTES_MAX as usize,
             "an outgoing frame exceeds the frame limit"
         );
-        let mut prefix = BytesMut::with_capacity(HEADER_BYTES + head.len());
+        let mut prefix = BytesMut::with_capacity(HEADER_BYTES + op_header.len());
         prefix.put_slice(&header.encode());
-        prefix.put_slice(head);
+        prefix.put_slice(op_header);
         Self { prefix: prefix.freeze(), payload }
     }
 

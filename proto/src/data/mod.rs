@@ -1,36 +1,36 @@
 //! The data protocol: frames between clients and chunkservers, among chunkservers, and among MDS
 //! nodes (Raft only).
 //!
-//! A frame is `header (32 B) | head | payload`. The header carries lengths and checksums, the head
-//! the fields of the operation, the payload raw data. Byte tables: `docs/internals/protocol.md`;
-//! golden files: `proto/tests/golden`.
+//! A frame is `frame header (32 B) | operation header | payload`. The frame header carries lengths
+//! and checksums, the operation header the fields of the operation, the payload raw data. Byte
+//! tables: `docs/internals/protocol.md`; golden files: `proto/tests/golden`.
 
 mod arena;
 mod buffers;
 mod codec;
 mod command;
+mod copy_up;
 mod frame;
-mod heads;
+mod headers;
 mod page_map;
-mod paste;
 mod reader;
 mod reply;
 
 pub use buffers::{release_idle_frames, use_frame_arena};
 pub use codec::DecodeError;
 pub use command::{
-    Command, DropVersionHead, FlattenHead, MergeHead, NOBODY_READS, ReclaimHead, ReclaimPages,
-    SEALED_FOR_GOOD, SealHead,
+    Command, DropVersionHeader, FlattenHeader, MergeHeader, NOBODY_READS, ReclaimHeader,
+    ReclaimPages, SEALED_FOR_GOOD, SealHeader,
 };
+pub use copy_up::{CopyUpHeader, CopyUpPages};
 pub use frame::{
-    Frame, HEADER_BYTES, Header, MAGIC, MERGE_SINCE, Opcode, OutFrame, PAGE_MAP_SINCE, PASTE_SINCE,
-    PROTOCOL_MAX, PROTOCOL_MIN, RECLAIM_SINCE, ServiceTime, VERSION,
+    COPY_UP_SINCE, Frame, FrameHeader, HEADER_BYTES, MAGIC, MERGE_SINCE, Opcode, OutFrame,
+    PAGE_MAP_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, RECLAIM_SINCE, ServiceTime, VERSION,
 };
-pub use heads::{
-    Ancestor, HelloHead, HelloReply, LIVE_READ_SEQ, LayerHead, OpenLayerHead, RaftHead, ReadHead,
-    Role, StatusHead, WriteHead, ZeroHead,
+pub use headers::{
+    Ancestor, HelloHeader, HelloReply, LIVE_READ_SEQ, LayerHeader, OpenLayerHeader, RaftHeader,
+    ReadHeader, Role, StatusHeader, WriteHeader, ZeroHeader,
 };
-pub use page_map::{ChunkPages, PageMapHead, PageMapReply};
-pub use paste::{PasteHead, PastePages};
+pub use page_map::{ChunkPages, PageMapHeader, PageMapReply};
 pub use reader::FrameReader;
 pub use reply::{ReadReply, Redirect, Status, StatusReply, ThinReply};

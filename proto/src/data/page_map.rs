@@ -1,11 +1,12 @@
-//! [`PageMapHead`] and [`PageMapReply`]: which pages of a chunk hold data, and which have changed.
+//! [`PageMapHeader`] and [`PageMapReply`]: which pages of a chunk hold data, and which have
+//! changed.
 //!
 //! Requires protocol version 2. Invariants: a reply covers the whole chunk and has one of two fixed
 //! sizes, whatever the chunk holds. No page is both data and zero.
 
 use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, reject_if};
 use super::frame::Opcode;
-use super::heads::{Ancestor, LayerHead, put_chain, take_chain};
+use super::headers::{Ancestor, LayerHeader, put_chain, take_chain};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::{CHUNK_BYTES, PAGES_PER_CHUNK};
@@ -67,9 +68,9 @@ impl ChunkPages {
 
 /// Requests a chunk's page map at one seq of a layer, including pages from its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PageMapHead {
+pub struct PageMapHeader {
     /// Address and fencing fields, as in a Read. Always covers a whole chunk.
-    pub at: LayerHead,
+    pub at: LayerHeader,
     /// The moment to compare with: a seq of the layer itself or of one of its ancestors. `None`:
     /// nothing is compared.
     pub since: Option<Ancestor>,
@@ -77,10 +78,10 @@ pub struct PageMapHead {
     pub chain: Vec<Ancestor>,
 }
 
-impl PageMapHead {
-    /// Encodes the head.
+impl PageMapHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::with_capacity(LayerHead::BYTES + 16 + self.chain.len() * 16);
+        let mut b = BytesMut::with_capacity(LayerHeader::BYTES + 16 + self.chain.len() * 16);
         self.at.put(Opcode::PageMap, self.chain.len(), &mut b);
         b[1] = u8::from(self.since.is_some());
         put_chain(self.since.as_slice(), &mut b);
@@ -88,10 +89,10 @@ impl PageMapHead {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
-        let (at, modifier, count) = LayerHead::take(Opcode::PageMap, CHUNK_BYTES, &mut r)?;
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
+        let (at, modifier, count) = LayerHeader::take(Opcode::PageMap, CHUNK_BYTES, &mut r)?;
         reject_if(at.offset != 0 || at.len != CHUNK_BYTES, "offset or len")?;
         let since = match modifier {
             0 => None,
@@ -126,7 +127,7 @@ impl PageMapReply {
         Self { data: ChunkPages::all(), zero: ChunkPages::none(), changed: Some(ChunkPages::all()) }
     }
 
-    /// Encodes the head.
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(1 + 3 * ChunkPages::BYTES);
         b.put_u8(u8::from(self.changed.is_some()));
@@ -136,9 +137,9 @@ impl PageMapReply {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         let flags = r.u8("flags")?;
         reject_if(flags > 1, "flags")?;
         let data = ChunkPages::take(&mut r, "data pages")?;

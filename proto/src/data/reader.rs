@@ -4,12 +4,12 @@
 //! own buffer. Any part of it that arrived with the previous frame must be copied, and with full
 //! reads that would be half on average. So the read after a large frame is short.
 //!
-//! Invariants: a header's CRC is checked before its length is used to allocate. The head's CRC is
-//! checked before the frame is returned. The payload is **not** checked here.
+//! Invariants: a header's CRC is checked before its length is used to allocate. The operation
+//! header's CRC is checked before the frame is returned. The payload is **not** checked here.
 
 use super::buffers::Buffer;
 use super::codec::DecodeError;
-use super::frame::{Frame, HEADER_BYTES, Header};
+use super::frame::{Frame, FrameHeader, HEADER_BYTES};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use std::io;
@@ -29,7 +29,7 @@ const _: () = assert!(HEADER_BYTES + LARGE_BYTES + ROOM_BYTES_MIN <= READ_BYTES)
 /// A large frame that is being received.
 #[derive(Debug)]
 struct Large {
-    header: Header,
+    header: FrameHeader,
     body: Buffer,
     filled: usize,
 }
@@ -118,10 +118,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     }
 
     fn cut(&mut self) -> Result<ParseStep, DecodeError> {
-        let Some(head) = self.buffer.first_chunk::<HEADER_BYTES>() else {
+        let Some(bytes) = self.buffer.first_chunk::<HEADER_BYTES>() else {
             return Ok(ParseStep::Missing(HEADER_BYTES - self.buffer.len()));
         };
-        let header = Header::decode(head)?;
+        let header = FrameHeader::decode(bytes)?;
         let total = HEADER_BYTES + header.body_len();
         if self.buffer.len() >= total {
             let body = self.buffer.split_to(total).freeze().slice(HEADER_BYTES..);
@@ -140,9 +140,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 }
 
 fn checked(frame: Frame) -> Result<Frame, DecodeError> {
-    if crc32c(frame.head()) == frame.header.head_crc {
+    if crc32c(frame.op_header()) == frame.header.op_header_crc {
         Ok(frame)
     } else {
-        Err(DecodeError::Checksum("head"))
+        Err(DecodeError::Checksum("operation header"))
     }
 }

@@ -1,4 +1,4 @@
-//! Status codes and heads of replies.
+//! Status codes and headers of replies.
 
 use super::codec::{DecodeError, Reader, Result, put_count, reject_if, whole};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -33,14 +33,14 @@ macro_rules! statuses {
 statuses! {
     /// Done.
     Ok = 0,
-    /// This replica does not lead the copyset, or not in the term named. Head: [`Redirect`].
+    /// This replica does not lead the copyset, or not in the term named. Header: [`Redirect`].
     NotLeader = 1,
     /// No such copyset here.
     UnknownCopyset = 2,
     /// The attach epoch is lower than the fence. Final.
     Fenced = 3,
     /// The seq is lower than the copyset's minimum: a snapshot was made. Refresh and send again.
-    /// Head: 8 bytes, the minimum seq.
+    /// Header: 8 bytes, the minimum seq.
     StaleSeq = 4,
     /// The layer is not open here with this epoch; send OpenLayer first.
     LayerNotOpen = 5,
@@ -82,7 +82,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Encodes the head.
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(12);
         b.put_u32_le(self.leader);
@@ -90,9 +90,9 @@ impl Redirect {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        whole(head, |r| Ok(Self { leader: r.u32("leader")?, term: Term(r.u64("term")?) }))
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        whole(header, |r| Ok(Self { leader: r.u32("leader")?, term: Term(r.u64("term")?) }))
     }
 }
 
@@ -106,7 +106,7 @@ pub struct StatusReply {
 }
 
 impl StatusReply {
-    /// Encodes the head.
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(20);
         b.put_slice(&self.at.encode());
@@ -114,15 +114,15 @@ impl StatusReply {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let (at, rest) = head.split_at_checked(12).ok_or(DecodeError::Short("redirect"))?;
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let (at, rest) = header.split_at_checked(12).ok_or(DecodeError::Short("redirect"))?;
         whole(rest, |r| Ok(Self { at: Redirect::decode(at)?, applied: r.u64("applied")? }))
     }
 }
 
-/// Head of a Read reply: one CRC32C per page fragment. An all-zero range may have neither checksums
-/// nor payload.
+/// Header of a Read reply: one CRC32C per page fragment. An all-zero range may have neither
+/// checksums nor payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadReply {
     /// Fragment checksums in page order; empty: everything reads as zero.
@@ -130,7 +130,7 @@ pub struct ReadReply {
 }
 
 impl ReadReply {
-    /// Encodes the head.
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(2 + self.crcs.len() * 4);
         put_count(&mut b, self.crcs.len());
@@ -138,9 +138,9 @@ impl ReadReply {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         let count = usize::from(r.u16("count")?);
         reject_if(count > READ_PAGES_MAX, "checksum count")?;
         let crcs = r.u32s(count, "crc")?;
@@ -149,7 +149,7 @@ impl ReadReply {
     }
 }
 
-/// The reply to a Read that asked which pages are missing: a normal head, plus those pages.
+/// The reply to a Read that asked which pages are missing: a normal header, plus those pages.
 ///
 /// Requires protocol version 3. A missing page is zeros in the payload, if there is a payload. The
 /// client must fill it in from the backup.
@@ -162,7 +162,7 @@ pub struct ThinReply {
 }
 
 impl ThinReply {
-    /// Encodes the head.
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let read = self.read.encode();
         let mut b = BytesMut::with_capacity(read.len() + self.missing.len() / 8 + 3);
@@ -175,9 +175,9 @@ impl ThinReply {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         let count = usize::from(r.u16("pages")?);
         reject_if(count > READ_PAGES_MAX, "pages")?;
         let bits = r.take(count.div_ceil(8), "missing pages")?;

@@ -9,18 +9,18 @@ use ogee_common::id::{
     AttachEpoch, ChunkIndex, ConnectionGeneration, CopysetId, LayerId, SessionId, Term, VolumeSeq,
 };
 use ogee_proto::data::{
-    Ancestor, ChunkPages, Command, DropVersionHead, FlattenHead, Frame, FrameReader, HEADER_BYTES,
-    Header, HelloHead, HelloReply, LayerHead, MergeHead, Opcode, OpenLayerHead, OutFrame,
-    PageMapHead, PageMapReply, PasteHead, PastePages, RaftHead, ReadHead, ReadReply, ReclaimHead,
-    ReclaimPages, Redirect, Role, SealHead, Status, StatusHead, StatusReply, ThinReply, WriteHead,
-    ZeroHead,
+    Ancestor, ChunkPages, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader,
+    Frame, FrameHeader, FrameReader, HEADER_BYTES, HelloHeader, HelloReply, LayerHeader,
+    MergeHeader, Opcode, OpenLayerHeader, OutFrame, PageMapHeader, PageMapReply, RaftHeader,
+    ReadHeader, ReadReply, ReclaimHeader, ReclaimPages, Redirect, Role, SealHeader, Status,
+    StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use proptest::prelude::*;
 use std::path::PathBuf;
 use tokio::io::AsyncWriteExt;
 
-fn at(offset: u32, len: u32) -> LayerHead {
-    LayerHead {
+fn at(offset: u32, len: u32) -> LayerHeader {
+    LayerHeader {
         copyset: CopysetId(0x0102_0304),
         chunk: ChunkIndex(5),
         layer: LayerId(0x1112_1314_1516_1718),
@@ -39,8 +39,8 @@ fn chain() -> Vec<Ancestor> {
     ]
 }
 
-fn hello() -> HelloHead {
-    HelloHead {
+fn hello() -> HelloHeader {
+    HelloHeader {
         version_min: 1,
         version_max: 1,
         role: Role::Chunkserver,
@@ -52,12 +52,12 @@ fn hello() -> HelloHead {
     }
 }
 
-fn raft() -> RaftHead {
-    RaftHead { group: 6, target: 42, message: Bytes::from_static(b"opaque") }
+fn raft() -> RaftHeader {
+    RaftHeader { group: 6, target: 42, message: Bytes::from_static(b"opaque") }
 }
 
-fn page_map(since: Option<Ancestor>) -> PageMapHead {
-    PageMapHead { at: at(0, 16 << 20), since, chain: chain() }
+fn page_map(since: Option<Ancestor>) -> PageMapHeader {
+    PageMapHeader { at: at(0, 16 << 20), since, chain: chain() }
 }
 
 fn page_map_reply() -> PageMapReply {
@@ -73,9 +73,9 @@ fn page_map_reply() -> PageMapReply {
 }
 
 /// Page 3 of its row is data, page 4 zeros, and page 5 is not wanted.
-fn paste() -> (Bytes, PastePages) {
+fn copy_up() -> (Bytes, CopyUpPages) {
     let content = [[0xA5; 4096], [0; 4096], [7; 4096]].concat();
-    let (pages, data) = PastePages::of(2, 3, &content, |page| page != 5);
+    let (pages, data) = CopyUpPages::of(2, 3, &content, |page| page != 5);
     (data, pages)
 }
 
@@ -89,8 +89,8 @@ fn wire(frame: &OutFrame) -> Vec<u8> {
 #[allow(clippy::too_many_lines, reason = "a table")]
 fn all_frames() -> Vec<(&'static str, OutFrame)> {
     let data = Bytes::from_static(&[0x5A; 1024]);
-    let write = WriteHead { at: at(3584, 1024), crcs: fragment_crcs(3584, &data).collect() };
-    let open = OpenLayerHead {
+    let write = WriteHeader { at: at(3584, 1024), crcs: fragment_crcs(3584, &data).collect() };
+    let open = OpenLayerHeader {
         copyset: CopysetId(6),
         layer: LayerId(12),
         epoch: AttachEpoch(2),
@@ -117,7 +117,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
             OutFrame::request(
                 Opcode::Zero,
                 3,
-                &ZeroHead { at: at(0, 16 << 20), masks: false }.encode(),
+                &ZeroHeader { at: at(0, 16 << 20), masks: false }.encode(),
                 none(),
             ),
         ),
@@ -126,7 +126,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
             OutFrame::request(
                 Opcode::Read,
                 4,
-                &ReadHead { at: at(512, 4096), tells_missing: false, chain: chain() }.encode(),
+                &ReadHeader { at: at(512, 4096), reports_missing: false, chain: chain() }.encode(),
                 none(),
             ),
         ),
@@ -156,7 +156,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
             OutFrame::request(
                 Opcode::Status,
                 6,
-                &StatusHead { copyset: CopysetId(6) }.encode(),
+                &StatusHeader { copyset: CopysetId(6) }.encode(),
                 none(),
             ),
         ),
@@ -213,13 +213,14 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
     ] {
         frames.push((name, frame));
     }
-    let (pasted, pages) = paste();
-    let head = PasteHead { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
+    let (copied_up, pages) = copy_up();
+    let header =
+        CopyUpHeader { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
     let thin = ThinReply { read: ReadReply { crcs: vec![1, 2] }, missing: vec![false, true] };
-    let missing = ReadHead { at: at(512, 4096), tells_missing: true, chain: vec![] };
-    let masks = ZeroHead { at: at(0, 4096), masks: true };
+    let missing = ReadHeader { at: at(512, 4096), reports_missing: true, chain: vec![] };
+    let masks = ZeroHeader { at: at(0, 4096), masks: true };
     for (name, frame) in [
-        ("paste", OutFrame::request(Opcode::Paste, 11, &head.encode(), pasted)),
+        ("copy_up", OutFrame::request(Opcode::CopyUp, 11, &header.encode(), copied_up)),
         ("read_missing", OutFrame::request(Opcode::Read, 12, &missing.encode(), none())),
         (
             "read_missing_reply",
@@ -236,23 +237,23 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
 
 fn all_commands() -> Vec<(&'static str, Command)> {
     let data = Bytes::from_static(&[0x5A; 512]);
-    let write = WriteHead { at: at(0, 512), crcs: fragment_crcs(0, &data).collect() };
+    let write = WriteHeader { at: at(0, 512), crcs: fragment_crcs(0, &data).collect() };
     let layer = LayerId(12);
-    let (pasted, pages) = paste();
+    let (copied_up, pages) = copy_up();
     vec![
         (
-            "command_paste",
-            Command::Paste(
-                PasteHead { copyset: CopysetId(6), layer, chunk: ChunkIndex(7), pages },
-                pasted,
+            "command_copy_up",
+            Command::CopyUp(
+                CopyUpHeader { copyset: CopysetId(6), layer, chunk: ChunkIndex(7), pages },
+                copied_up,
             ),
         ),
         ("command_write", Command::Write(write, data)),
-        ("command_seal", Command::Seal(SealHead { layer, seq: VolumeSeq(5) })),
+        ("command_seal", Command::Seal(SealHeader { layer, seq: VolumeSeq(5) })),
         ("command_drop_layer", Command::DropLayer(layer)),
         (
             "command_drop_version",
-            Command::DropVersion(DropVersionHead {
+            Command::DropVersion(DropVersionHeader {
                 layer,
                 after: VolumeSeq(1),
                 seq: VolumeSeq(2),
@@ -261,7 +262,7 @@ fn all_commands() -> Vec<(&'static str, Command)> {
         ),
         (
             "command_flatten",
-            Command::Flatten(FlattenHead {
+            Command::Flatten(FlattenHeader {
                 layer,
                 chunk: ChunkIndex(7),
                 row: 15,
@@ -274,8 +275,8 @@ fn all_commands() -> Vec<(&'static str, Command)> {
         ),
         (
             "command_merge",
-            Command::Merge(MergeHead {
-                order: DropVersionHead {
+            Command::Merge(MergeHeader {
+                order: DropVersionHeader {
                     layer,
                     after: VolumeSeq(1),
                     seq: VolumeSeq(2),
@@ -294,7 +295,7 @@ fn all_commands() -> Vec<(&'static str, Command)> {
 }
 
 fn reclaim(layer: LayerId, pages: ReclaimPages) -> Command {
-    Command::Reclaim(ReclaimHead { layer, chunk: ChunkIndex(7), seq: VolumeSeq(3), pages })
+    Command::Reclaim(ReclaimHeader { layer, chunk: ChunkIndex(7), seq: VolumeSeq(3), pages })
 }
 
 fn check_golden(name: &str, bytes: &[u8]) {
@@ -343,12 +344,12 @@ fn commands_round_trip() {
 #[test]
 fn page_maps_round_trip_and_nonsense_is_refused() {
     let since = Some(Ancestor { layer: LayerId(3), seq: VolumeSeq(0) });
-    for head in [page_map(None), page_map(since)] {
-        assert_eq!(PageMapHead::decode(&head.encode()), Ok(head));
+    for header in [page_map(None), page_map(since)] {
+        assert_eq!(PageMapHeader::decode(&header.encode()), Ok(header));
     }
     for part in [at(0, 4096), at(4096, (16 << 20) - 4096)] {
         assert!(
-            PageMapHead::decode(&PageMapHead { at: part, ..page_map(None) }.encode()).is_err(),
+            PageMapHeader::decode(&PageMapHeader { at: part, ..page_map(None) }.encode()).is_err(),
             "always a whole chunk"
         );
     }
@@ -364,13 +365,14 @@ fn page_maps_round_trip_and_nonsense_is_refused() {
 }
 
 #[test]
-fn pastes_round_trip_and_nonsense_is_refused() {
-    let (data, pages) = paste();
+fn copy_ups_round_trip_and_nonsense_is_refused() {
+    let (data, pages) = copy_up();
     assert!(pages.matches(&data) && !pages.matches(&data[..4095]) && !pages.is_empty());
     assert_eq!((pages.data[0], pages.zero[0], pages.crcs.len()), (1 << 3, 1 << 4, 1));
-    let head = PasteHead { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
-    assert_eq!(PasteHead::decode(&head.encode()), Ok(head.clone()));
-    let wrong: [fn(&mut PasteHead); 5] = [
+    let header =
+        CopyUpHeader { copyset: CopysetId(6), layer: LayerId(12), chunk: ChunkIndex(7), pages };
+    assert_eq!(CopyUpHeader::decode(&header.encode()), Ok(header.clone()));
+    let wrong: [fn(&mut CopyUpHeader); 5] = [
         |h| h.pages.row = 16,
         |h| h.layer = LayerId(0),
         |h| h.copyset = CopysetId(0),
@@ -378,18 +380,18 @@ fn pastes_round_trip_and_nonsense_is_refused() {
         |h| h.pages.data[9] = 1,
     ];
     for change in wrong {
-        let mut other = head.clone();
+        let mut other = header.clone();
         change(&mut other);
-        assert!(PasteHead::decode(&other.encode()).is_err(), "{other:?}");
+        assert!(CopyUpHeader::decode(&other.encode()).is_err(), "{other:?}");
     }
-    let short = Command::Paste(head.clone(), data.slice(..4095)).encode();
+    let short = Command::CopyUp(header.clone(), data.slice(..4095)).encode();
     assert!(Command::decode(&short).is_err(), "as many pages as it says");
     let body =
-        Bytes::from(wire(&OutFrame::request(Opcode::Paste, 1, &head.encode(), data.clone())))
+        Bytes::from(wire(&OutFrame::request(Opcode::CopyUp, 1, &header.encode(), data.clone())))
             .slice(HEADER_BYTES..);
     assert_eq!(
         Command::decode(&body),
-        Ok(Command::Paste(head, data)),
+        Ok(Command::CopyUp(header, data)),
         "the frame's body is the command"
     );
 }
@@ -407,11 +409,11 @@ fn thin_replies_round_trip_and_nonsense_is_refused() {
 #[test]
 fn a_write_frames_body_is_its_command() {
     let data = Bytes::from_static(&[1; 4096]);
-    let head = WriteHead { at: at(4096, 4096), crcs: fragment_crcs(4096, &data).collect() };
-    let frame = OutFrame::request(Opcode::Write, 1, &head.encode(), data.clone());
+    let header = WriteHeader { at: at(4096, 4096), crcs: fragment_crcs(4096, &data).collect() };
+    let frame = OutFrame::request(Opcode::Write, 1, &header.encode(), data.clone());
     let body = Bytes::from(wire(&frame)).slice(HEADER_BYTES..);
-    assert_eq!(body.len(), head.encoded_len() + data.len());
-    assert_eq!(Command::decode(&body), Ok(Command::Write(head, data)));
+    assert_eq!(body.len(), header.encoded_len() + data.len());
+    assert_eq!(Command::decode(&body), Ok(Command::Write(header, data)));
 }
 
 #[test]
@@ -440,7 +442,7 @@ async fn a_stream_of_frames_is_cut_where_it_was_joined() {
     for (frame, (name, out)) in got.iter().zip(&sent) {
         let payload: Vec<u8> = out.payload.iter().flat_map(|p| p.to_vec()).collect();
         assert_eq!(frame.payload(), payload, "{name}");
-        assert_eq!(frame.head(), &out.prefix[HEADER_BYTES..], "{name}");
+        assert_eq!(frame.op_header(), &out.prefix[HEADER_BYTES..], "{name}");
     }
 }
 
@@ -480,7 +482,7 @@ async fn frames_are_the_same_however_their_bytes_arrive() {
         sender.await.expect("no panic").expect("all was taken");
         assert_eq!(got.len(), sent.len());
         for ((i, frame), data) in (0u8..).zip(&got).zip(&sent) {
-            assert_eq!((frame.header.request, frame.head()), (i.into(), &[i; 9][..]));
+            assert_eq!((frame.header.request, frame.op_header()), (i.into(), &[i; 9][..]));
             assert!(frame.payload() == *data, "payload of frame {i}, pieces of {piece}");
         }
     }
@@ -527,19 +529,19 @@ async fn a_flipped_bit_outside_the_payload_is_noticed() {
 
 #[test]
 fn lengths_beyond_the_limit_are_refused_before_allocation() {
-    let mut header = Header {
+    let mut header = FrameHeader {
         opcode: Opcode::Write,
         is_reply: false,
         status: 0,
         service: Default::default(),
         request: 0,
-        head_len: u32::MAX,
+        op_header_len: u32::MAX,
         payload_len: u32::MAX,
-        head_crc: 0,
+        op_header_crc: 0,
     };
-    assert!(Header::decode(&header.encode()).is_err());
-    header.head_len = 0;
-    assert!(Header::decode(&header.encode()).is_err());
+    assert!(FrameHeader::decode(&header.encode()).is_err());
+    header.op_header_len = 0;
+    assert!(FrameHeader::decode(&header.encode()).is_err());
 }
 
 proptest! {
@@ -547,36 +549,36 @@ proptest! {
     fn decoders_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let shared = Bytes::from(bytes.clone());
         let _ = Command::decode(&shared);
-        let _ = RaftHead::decode(&shared);
-        let _ = HelloHead::decode(&bytes);
+        let _ = RaftHeader::decode(&shared);
+        let _ = HelloHeader::decode(&bytes);
         let _ = HelloReply::decode(&bytes);
-        let _ = WriteHead::decode(&bytes);
-        let _ = ZeroHead::decode(&bytes);
-        let _ = ReadHead::decode(&bytes);
-        let _ = OpenLayerHead::decode(&bytes);
-        let _ = StatusHead::decode(&bytes);
+        let _ = WriteHeader::decode(&bytes);
+        let _ = ZeroHeader::decode(&bytes);
+        let _ = ReadHeader::decode(&bytes);
+        let _ = OpenLayerHeader::decode(&bytes);
+        let _ = StatusHeader::decode(&bytes);
         let _ = StatusReply::decode(&bytes);
         let _ = ReadReply::decode(&bytes);
         let _ = Redirect::decode(&bytes);
-        let _ = PageMapHead::decode(&bytes);
+        let _ = PageMapHeader::decode(&bytes);
         let _ = PageMapReply::decode(&bytes);
-        let _ = PasteHead::decode(&bytes);
+        let _ = CopyUpHeader::decode(&bytes);
         let _ = ThinReply::decode(&bytes);
     }
 
     #[test]
-    fn heads_round_trip(page in 0u32..4096, sector in 0u32..8, sectors in 1u32..16, depth in 0usize..5) {
+    fn headers_round_trip(page in 0u32..4096, sector in 0u32..8, sectors in 1u32..16, depth in 0usize..5) {
         let offset = (page * 4096 + sector * 512).min((16 << 20) - sectors * 512);
         let place = at(offset, sectors * 512);
         let chain: Vec<Ancestor> = chain().into_iter().cycle().take(depth).collect();
         let data = vec![7u8; (sectors * 512) as usize];
-        let write = WriteHead { at: place, crcs: fragment_crcs(offset, &data).collect() };
-        prop_assert_eq!(WriteHead::decode(&write.encode()), Ok(write));
+        let write = WriteHeader { at: place, crcs: fragment_crcs(offset, &data).collect() };
+        prop_assert_eq!(WriteHeader::decode(&write.encode()), Ok(write));
         for flag in [false, true] {
-            let read = ReadHead { at: place, tells_missing: flag, chain: chain.clone() };
-            prop_assert_eq!(ReadHead::decode(&read.encode()), Ok(read));
-            let zero = ZeroHead { at: place, masks: flag };
-            prop_assert_eq!(ZeroHead::decode(&zero.encode()), Ok(zero));
+            let read = ReadHeader { at: place, reports_missing: flag, chain: chain.clone() };
+            prop_assert_eq!(ReadHeader::decode(&read.encode()), Ok(read));
+            let zero = ZeroHeader { at: place, masks: flag };
+            prop_assert_eq!(ZeroHeader::decode(&zero.encode()), Ok(zero));
         }
     }
 }

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use ogee_common::id::{ConnectionGeneration, SessionId};
-use ogee_proto::data::{Frame, HelloHead, Opcode, PROTOCOL_MAX, Role, Status};
+use ogee_proto::data::{Frame, HelloHeader, Opcode, PROTOCOL_MAX, Role, Status};
 use ogee_proto::link::{Handler, Link, LinkError, Responder, serve};
 use ogee_proto::net::{self, Network};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
-fn hello(version: u16) -> HelloHead {
-    HelloHead {
+fn hello(version: u16) -> HelloHeader {
+    HelloHeader {
         version_min: version,
         version_max: version,
         role: Role::Client,
@@ -35,7 +35,7 @@ impl Handler for Echo {
         if payload.is_empty() {
             self.kept.lock().expect("no panics").push(responder);
         } else {
-            responder.send(Status::Ok, frame.head(), payload);
+            responder.send(Status::Ok, frame.op_header(), payload);
         }
     }
 }
@@ -69,7 +69,7 @@ async fn calls_arrive_in_order_and_replies_find_their_caller() {
         (0..2000u32).map(|i| link.call(Opcode::Status, &i.to_le_bytes(), payload(i))).collect();
     for (i, call) in (0u32..).zip(calls) {
         let reply = call.await.expect("a reply");
-        assert_eq!(reply.head(), i.to_le_bytes());
+        assert_eq!(reply.op_header(), i.to_le_bytes());
         assert_eq!(reply.payload()[..], i.to_le_bytes());
     }
     let order: Vec<u32> = seen
@@ -141,7 +141,7 @@ async fn the_highest_common_version_is_chosen() {
         (PROTOCOL_MAX, u16::MAX, PROTOCOL_MAX),
     ] {
         let (addr, _, _t) = start(None).await;
-        let hello = HelloHead { version_min: min, version_max: max, ..hello(1) };
+        let hello = HelloHeader { version_min: min, version_max: max, ..hello(1) };
         let link = Link::connect(&Network::default(), addr, &hello).await.expect("connect");
         assert_eq!(link.version(), chosen, "{min} to {max}");
     }

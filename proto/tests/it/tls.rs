@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use ogee_common::id::{ConnectionGeneration, SessionId};
-use ogee_proto::data::{Frame, HelloHead, Opcode, Role, Status};
+use ogee_proto::data::{Frame, HelloHeader, Opcode, Role, Status};
 use ogee_proto::link::{Handler, Link, LinkError, Responder, serve};
 use ogee_proto::net::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE, Network, Peer, Plane, TlsConfig};
 use rcgen::{
@@ -63,7 +63,7 @@ struct Echo;
 
 impl Handler for Echo {
     fn handle(&self, frame: Frame, responder: Responder) {
-        responder.send(Status::Ok, frame.head(), frame.payload());
+        responder.send(Status::Ok, frame.op_header(), frame.payload());
     }
 }
 
@@ -85,8 +85,8 @@ async fn start(network: Network) -> SocketAddr {
     addr
 }
 
-fn hello(role: Role) -> HelloHead {
-    HelloHead {
+fn hello(role: Role) -> HelloHeader {
+    HelloHeader {
         version_min: 1,
         version_max: 1,
         role,
@@ -124,7 +124,7 @@ async fn many_and_large_frames_pass_both_ways() {
             .await
             .expect("in time")
             .expect("a reply");
-        assert_eq!(reply.head(), i.to_le_bytes());
+        assert_eq!(reply.op_header(), i.to_le_bytes());
         assert!(reply.payload() == payload(i), "frame {i}");
     }
 }
@@ -241,7 +241,7 @@ async fn nothing_readable_passes_the_wire() {
     ] {
         let (addr, seen) = tap(start(server).await).await;
         let link = connect(&client, addr).await.expect("connect");
-        link.call(Opcode::Status, b"head", smallvec![Bytes::from_static(SECRET)])
+        link.call(Opcode::Status, b"header", smallvec![Bytes::from_static(SECRET)])
             .await
             .expect("a reply");
         let found = seen.lock().expect("no panics").windows(SECRET.len()).any(|w| w == SECRET);

@@ -162,7 +162,7 @@ pub enum LogEngine {
 /// Writes log files, one write at a time.
 pub struct LogWriter {
     ring: Option<LogRing>,
-    told: bool,
+    has_warned: bool,
 }
 
 impl LogWriter {
@@ -179,7 +179,7 @@ impl LogWriter {
                 }
             },
         };
-        Self { ring, told: false }
+        Self { ring, has_warned: false }
     }
 
     /// Writes `buf` durably. Its length and `offset` must be multiples of [`ALIGN`]. Returns the
@@ -197,8 +197,8 @@ impl LogWriter {
             Ok(Some(late)) => tokio::time::sleep(late).await,
             Err(e) => return (Err(e), buf),
         }
-        if !self.told {
-            self.told = true;
+        if !self.has_warned {
+            self.has_warned = true;
             let ring = self.ring.is_some() && file.direct;
             tracing::info!(target: "controlpath", path = %file.path.display(), ring, direct = file.direct, "log writer");
         }

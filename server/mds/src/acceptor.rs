@@ -86,7 +86,7 @@ impl Acceptor {
         let Some(raft) = raft else { return };
         let node = nodes.own.number;
         let cluster = link_identity(&nodes.own.cluster, &nodes.own.instance);
-        let accept = |hello: &ogee_proto::data::HelloHead| {
+        let accept = |hello: &ogee_proto::data::HelloHeader| {
             if hello.role != Role::Mds
                 || hello.cluster != cluster
                 || (hello.target != 0 && hello.target != node)

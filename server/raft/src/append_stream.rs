@@ -225,7 +225,7 @@ where
             done.frame.payload.iter().for_each(|command| placer.refused(last.index, command));
         }
         let frame = self.peer.answer(result)?;
-        let reply = codec::decode_append_reply(frame.head(), done.frame.prev.as_ref())
+        let reply = codec::decode_append_reply(frame.op_header(), done.frame.prev.as_ref())
             .map_err(|e| unreachable(&e))?;
         if !matches!(reply, AppendResponse::HigherVote(_)) {
             self.peer.net.lease.answered(done.frame.term, self.peer.target, done.sent);

@@ -60,7 +60,7 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingBeat>) {
         Ok(_) => return,
         Err(_) => return links.suspect(&live),
     };
-    let refused = match codec::decode_beats_reply(frame.head(), lines.len()) {
+    let refused = match codec::decode_beats_reply(frame.op_header(), lines.len()) {
         Ok(refused) => refused,
         Err(error) => {
             tracing::warn!(target: "datapath", peer, %error, "malformed answer to a heartbeat");

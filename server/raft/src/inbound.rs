@@ -19,14 +19,14 @@ use crate::types::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
 use crate::wal::WalErrorKind;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
-use ogee_proto::data::{Opcode, RaftHead, Status};
+use ogee_proto::data::{Opcode, RaftHeader, Status};
 use ogee_proto::link::Responder;
 use std::sync::Arc;
 
 pub(crate) fn dispatch(
     replica: &Arc<Replica>,
     opcode: Opcode,
-    head: RaftHead,
+    head: RaftHeader,
     payload: Bytes,
     responder: Responder,
 ) {
@@ -51,7 +51,7 @@ pub(crate) fn dispatch(
         Opcode::RaftVote => vote(replica, &head.message, Ballot::Binding, responder),
         Opcode::RaftPreVote => vote(replica, &head.message, Ballot::Probe, responder),
         Opcode::RaftTransfer => transfer(replica, &head.message, responder),
-        Opcode::RaftSnapshot => match codec::SnapshotHead::decode(&head.message, payload) {
+        Opcode::RaftSnapshot => match codec::SnapshotHeader::decode(&head.message, payload) {
             Ok((from, snapshot)) => {
                 tokio::spawn(snapshot::receive(replica.clone(), from, snapshot, responder));
             }

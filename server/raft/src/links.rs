@@ -17,7 +17,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ConnectionGeneration, SessionId};
 use ogee_common::limits::{RAFT_LINK_STALL, RAFT_RECONNECT_MAX, RAFT_RECONNECT_MIN};
 use ogee_common::rng;
-use ogee_proto::data::{Frame, HelloHead, Opcode, Role};
+use ogee_proto::data::{Frame, HelloHeader, Opcode, Role};
 use ogee_proto::link::{Link, LinkError};
 use ogee_proto::net::Network;
 use parking_lot::Mutex;
@@ -251,7 +251,7 @@ impl Links {
         process: u32,
     ) -> Result<Link, Box<dyn std::error::Error + Send + Sync>> {
         let addr = self.book.addr(process).ok_or(PeerDown::NoAddress(process))?;
-        let hello = HelloHead {
+        let hello = HelloHeader {
             version_min: 1,
             version_max: 1,
             role: self.identity.role,

@@ -8,7 +8,7 @@
 use crate::api::{MANIFEST_BYTES_MAX, Placer};
 use crate::append_stream::AppendStream;
 use crate::catch_up::CatchUp;
-use crate::codec::{self, CodecError, SnapshotHead};
+use crate::codec::{self, CodecError, SnapshotHeader};
 use crate::lease::LeaseClock;
 use crate::links::{Links, LiveLink};
 use crate::machine::{MarkerSnapshot, SharedMachine, SnapshotMarker};
@@ -23,7 +23,7 @@ use crate::types::{
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use ogee_common::clock::{self, Instant};
-use ogee_proto::data::{Frame, Opcode, RaftHead, Status};
+use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
 use ogee_proto::link::LinkError;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::base::{BoxFuture, BoxStream};
@@ -120,7 +120,7 @@ pub(crate) struct PeerClient {
 impl PeerClient {
     /// The head of a frame with `message`.
     pub(crate) fn head(&self, message: Bytes) -> Bytes {
-        RaftHead { group: self.net.group, target: self.target, message }.encode()
+        RaftHeader { group: self.net.group, target: self.target, message }.encode()
     }
 
     /// Whether the core knows that `at` is committed.
@@ -201,12 +201,12 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
     async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
         let frame = self.ask(Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
-        decoded(codec::decode_vote_reply(frame.head()))
+        decoded(codec::decode_vote_reply(frame.op_header()))
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
         let frame = self.ask(Opcode::RaftPreVote, codec::encode_vote(&rpc)).await?;
-        let reply = decoded(codec::decode_vote_reply(frame.head()))?;
+        let reply = decoded(codec::decode_vote_reply(frame.op_header()))?;
         self.net.timer.probed(reply.vote_granted);
         Ok(reply)
     }
@@ -230,7 +230,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         _option: RPCOption,
     ) -> Result<TransferResponse> {
         let frame = self.ask(Opcode::RaftTransfer, codec::encode_transfer(&req)).await?;
-        decoded(codec::decode_transfer_reply(frame.head()))
+        decoded(codec::decode_transfer_reply(frame.op_header()))
     }
 }
 
@@ -289,7 +289,7 @@ impl PeerClient {
         })?;
         let sender_process = self.net.links.process();
         let sender_replica = self.net.replica;
-        let head = SnapshotHead { vote, sender_process, sender_replica };
+        let head = SnapshotHeader { vote, sender_process, sender_replica };
         let Some(message) = head.encode(&snapshot) else {
             return Err(ReplicationClosed::new("the state machine has nothing to send").into());
         };
@@ -309,6 +309,6 @@ impl PeerClient {
         let payload = SmallVec::from_iter([snapshot.manifest]);
         let result = live.long_call(Opcode::RaftSnapshot, &self.head(message), payload).await;
         let frame = self.answer(result)?;
-        Ok(SnapshotResponse::new(decoded(codec::decode_vote_only(frame.head()))?))
+        Ok(SnapshotResponse::new(decoded(codec::decode_vote_only(frame.op_header()))?))
     }
 }

@@ -28,7 +28,7 @@ use crate::types::{MetricsWatch, TypeConfig};
 use crate::wal::{Wal, WalError, WalErrorKind};
 use ogee_common::id::ReplicaId;
 use ogee_common::{clock, sim};
-use ogee_proto::data::{Frame, Opcode, RaftHead, Status};
+use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
 use ogee_proto::link::{Handler, Responder};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
@@ -244,11 +244,11 @@ impl RaftProcess {
     pub fn handle(&self, frame: Frame, responder: Responder) {
         let opcode = frame.header.opcode;
         if opcode == Opcode::RaftBeat {
-            return beat::receive(self, frame.head(), responder);
+            return beat::receive(self, frame.op_header(), responder);
         }
         self.appends.fetch_add(u64::from(opcode == Opcode::RaftAppend), Ordering::Relaxed);
-        let head = frame.body.slice(..frame.head().len());
-        let head = match RaftHead::decode(&head) {
+        let head = frame.body.slice(..frame.op_header().len());
+        let head = match RaftHeader::decode(&head) {
             Ok(head) => head,
             Err(error) => return responder.bad_request(&error),
         };

@@ -54,7 +54,10 @@ async fn has(peer: &PeerClient, request: &AppendRequest, entry: LogId) -> bool {
     let message = codec::encode_append(question, None).remove(0).message;
     let asked = tokio::time::timeout(ANSWER_TIMEOUT, peer.ask(Opcode::RaftAppend, message));
     let Ok(Ok(frame)) = asked.await else { return false };
-    matches!(codec::decode_append_reply(frame.head(), Some(&entry)), Ok(AppendResponse::Success))
+    matches!(
+        codec::decode_append_reply(frame.op_header(), Some(&entry)),
+        Ok(AppendResponse::Success)
+    )
 }
 
 /// Encodes a request, omitting all entries up to and including the last reference.

@@ -8,7 +8,7 @@
 //! replica runs one install at a time. [`crate::repair`] handles a crash before the confirmation.
 
 use crate::api::{RaftSnapshot, SnapshotSource, StateMachineError};
-use crate::codec::{self, SnapshotHead};
+use crate::codec::{self, SnapshotHeader};
 use crate::links::Links;
 use crate::machine::{InstallOutcome, MachineFault, SnapshotMarker};
 use crate::proposals::Proposals;
@@ -18,7 +18,7 @@ use crate::types::{SnapshotMeta, log_id_at};
 use bytes::Bytes;
 use ogee_common::id::{ReplicaId, Term};
 use ogee_common::limits::{RAFT_FETCH_REQUEST_BYTES_MAX, RAFT_FETCH_TIMEOUT};
-use ogee_proto::data::{Opcode, RaftHead, Status};
+use ogee_proto::data::{Opcode, RaftHeader, Status};
 use ogee_proto::link::Responder;
 use openraft::Snapshot;
 use smallvec::SmallVec;
@@ -51,7 +51,7 @@ impl ReplicaSource {
     /// A source that fails once the sender's term is over. Otherwise a hung, deposed leader would
     /// block this replica until [`RAFT_FETCH_TIMEOUT`], and also a new leader that needs this
     /// replica for a majority.
-    fn leader(own: &Replica, head: &SnapshotHead) -> Self {
+    fn leader(own: &Replica, head: &SnapshotHeader) -> Self {
         let reign = Some((Term(head.vote.leader_id.term), own.state.subscribe()));
         Self { reign, ..Self::new(own, ReplicaId(head.sender_replica), head.sender_process) }
     }
@@ -99,7 +99,8 @@ impl SnapshotSource for ReplicaSource {
         }
         self.proposals.keep_in_step();
         let live = self.links.acquire(self.process).await.map_err(failed)?;
-        let head = RaftHead { group: self.group, target: self.replica, message: request }.encode();
+        let head =
+            RaftHeader { group: self.group, target: self.replica, message: request }.encode();
         let call = live.long_call(Opcode::FetchPages, &head, SmallVec::new());
         let answer = tokio::select! {
             answer = tokio::time::timeout(RAFT_FETCH_TIMEOUT, call) => answer,
@@ -115,7 +116,7 @@ impl SnapshotSource for ReplicaSource {
             status => return Err(failed(FetchError::Refused(status))),
         }
         let payload = frame.payload();
-        codec::decode_fetch_reply(frame.head(), &payload).map_err(failed)?;
+        codec::decode_fetch_reply(frame.op_header(), &payload).map_err(failed)?;
         Ok(payload)
     }
 }
@@ -139,7 +140,7 @@ impl Drop for InstallGuard {
 /// Installs a leader's snapshot and replies with this replica's vote.
 pub(crate) async fn receive(
     replica: Arc<Replica>,
-    head: SnapshotHead,
+    head: SnapshotHeader,
     snapshot: RaftSnapshot,
     responder: Responder,
 ) {
@@ -183,7 +184,7 @@ enum InstallError {
 
 async fn install(
     replica: &Replica,
-    head: &SnapshotHead,
+    head: &SnapshotHeader,
     snapshot: RaftSnapshot,
 ) -> Result<Bytes, InstallError> {
     let last = snapshot.applied.pos.map(log_id_at).ok_or(InstallError::Empty)?;

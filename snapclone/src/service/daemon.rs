@@ -324,7 +324,7 @@ impl Job<'_> {
             Work::Backup(task) => backup::undo(self, task, is_cancelled).await,
             Work::Group(task) => Box::pin(group::undo(self, task, is_cancelled)).await,
             Work::Restore(task) => restore::undo(self, task).await,
-            // Nothing to undo: a removal is atomic, pasted data is valid, an empty repository is
+            // Nothing to undo: a removal is atomic, copied-up data is valid, an empty repository is
             // harmless, and the other tasks leave nothing behind.
             Work::Hydrate(_) | Work::Remove(_) | Work::Verify(_) | Work::Gc(_) | Work::Init(_) => {
                 Ok(None)

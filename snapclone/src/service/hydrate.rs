@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   all leaves read, Merkle root proved ──> pass: profile's blocks, then all in order ──> a pass that found nothing missing ──> complete
-//!                                            ^          │ something was missing, and was pasted
+//!                                            ^          │ something was missing, and was copied up
 //!                                            └──────────┘
 //! ```
 //! Invariants:
@@ -13,7 +13,7 @@
 //!
 //! The volume may be attached, cloned, rolled back or deleted meanwhile; a layer that no longer
 //! depends on a backup needs no work. Guests have priority: the hydrator backs off when latency
-//! rises (`pace.rs`), and a guest's client pastes the blocks it reads, and their neighbours,
+//! rises (`pace.rs`), and a guest's client copies up the blocks it reads, and their neighbours,
 //! itself.
 
 use super::daemon::Job;
@@ -85,7 +85,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     };
     let place = job.place_of(&parent.repository)?;
     let source = RepositoryBackup::new(place.clone(), parent.clone());
-    let data = patiently(|| proved(&source)).await?;
+    let data = with_retries(|| proved(&source)).await?;
     failpoint::hit("hydrate-proved");
     let layer = BackupLayer::new(job.cluster, identity, parent);
     let throttle = Throttle::new(task.throttle);
@@ -105,13 +105,13 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         Err(PassError::Failed(_)) | Ok(()) => {}
     }
     for _ in 0..PASSES_MAX {
-        let pasted = match filling.pass().await {
+        let copied_up = match filling.pass().await {
             Err(PassError::Gone) => return done(),
             Err(PassError::Failed(failure)) => return Err(failure),
-            Ok(pasted) => pasted,
+            Ok(copied_up) => copied_up,
         };
         failpoint::hit("hydrate-pass");
-        if pasted == 0 {
+        if copied_up == 0 {
             job.lease.check().await?;
             let request = m::CompleteBackupParentRequest { layer: task.layer };
             let completed = job.cluster.mds().complete_backup_parent(request).await;
@@ -123,7 +123,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         }
     }
     Err(TaskFailure::Final(format!(
-        "pages of volume {} went missing again after they were pasted {PASSES_MAX} times",
+        "pages of volume {} went missing again after they were copied up {PASSES_MAX} times",
         task.volume
     )))
 }
@@ -160,7 +160,7 @@ async fn proved(source: &RepositoryBackup) -> Result<DataBlocks, BackupError> {
 }
 
 /// Retries while the repository is unavailable. Losing the lease cancels the loop.
-async fn patiently<T, F: Future<Output = Result<T, BackupError>>>(
+async fn with_retries<T, F: Future<Output = Result<T, BackupError>>>(
     ask: impl Fn() -> F,
 ) -> Result<T> {
     let mut backoff = Backoff::new(LAZY_RETRY_MIN, LAZY_RETRY_MAX);
@@ -199,7 +199,7 @@ impl From<IoError> for PassError {
 }
 
 impl Hydrator<'_> {
-    /// Pastes `blocks` without checking whether they are already present.
+    /// Copies up `blocks` without checking whether they are already present.
     async fn first(&self, blocks: Vec<u64>) -> Result<(), PassError> {
         let wanted = blocks.into_iter().filter(|block| self.data.contains(*block));
         let filled =
@@ -207,20 +207,20 @@ impl Hydrator<'_> {
         filled.try_collect::<()>().await
     }
 
-    /// Checks every data block and pastes the missing ones. Returns how many it pasted.
+    /// Checks every data block and copies up the missing ones. Returns how many it copied up.
     async fn pass(&self) -> Result<u64, PassError> {
         let parent = self.layer.parent();
         self.job.lease.begin(parent.size_bytes);
         let mut block = 0;
-        let mut pasted = 0;
+        let mut copied_up = 0;
         while block < parent.blocks() {
-            pasted += self.neighbours_at_last(block).await?;
+            copied_up += self.neighbours_at_last(block).await?;
             let end = self.layer.neighbours(block).end;
             let end_byte = parent.block_start(end).min(parent.size_bytes);
             self.job.lease.advance(end_byte - parent.block_start(block));
             block = end;
         }
-        Ok(pasted)
+        Ok(copied_up)
     }
 
     /// Retries transient failures. Losing the lease cancels the loop.
@@ -236,12 +236,12 @@ impl Hydrator<'_> {
         }
     }
 
-    /// Pastes the missing blocks among `block` and its neighbours.
+    /// Copies up the missing blocks among `block` and its neighbours.
     async fn neighbours(&self, block: u64) -> Result<u64, PassError> {
         if !self.layer.neighbours(block).any(|block| self.data.contains(block)) {
             return Ok(0);
         }
-        let mut lacking = self.layer.lacking(block).await?;
+        let mut lacking = self.layer.missing_blocks(block).await?;
         lacking.retain(|block| self.data.contains(*block));
         let count = lacking.len() as u64;
         let fills = stream::iter(lacking).map(|block| self.fill(block));
@@ -254,11 +254,13 @@ impl Hydrator<'_> {
         self.throttle.pass(len).await;
         let under_way = self.pace.begin().await;
         let read =
-            self.pace.timed(LatencySource::Repository, patiently(|| self.source.block(block)));
-        // The block should hold data. If it is all zeros anyway, there is nothing to paste.
+            self.pace.timed(LatencySource::Repository, with_retries(|| self.source.block(block)));
+        // The block should hold data. If it is all zeros anyway, there is nothing to copy up.
         if let Some(content) = read.await.map_err(PassError::Failed)? {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
-            self.pace.timed(LatencySource::Chunkservers, self.layer.paste(block, &content)).await?;
+            self.pace
+                .timed(LatencySource::Chunkservers, self.layer.copy_up(block, &content))
+                .await?;
         }
         under_way.end().await;
         Ok(())

@@ -31,7 +31,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 pub(super) enum LatencySource {
     /// A block read.
     Repository,
-    /// A paste.
+    /// A copy-up.
     Chunkservers,
 }
 

@@ -3,8 +3,8 @@
 
 use bytes::{Buf, BytesMut};
 use ogee_nbd::{
-    Agreement, Command, Contexts, ExportInfo, Framing, Handshake, Progress, RequestHead, TlsOffer,
-    check,
+    Agreement, Command, Contexts, ExportInfo, Framing, Handshake, Progress, RequestHeader,
+    TlsOffer, check,
 };
 
 const SIZE: u64 = 64 << 20;
@@ -60,8 +60,8 @@ fn shake_hands(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agree
 }
 
 fn requests(input: &mut BytesMut, agreed: &Agreement) {
-    while let Ok(Some(head)) = RequestHead::decode(agreed.framing, input) {
-        let total = RequestHead::bytes(agreed.framing) + head.payload_len;
+    while let Ok(Some(head)) = RequestHeader::decode(agreed.framing, input) {
+        let total = RequestHeader::bytes(agreed.framing) + head.payload_len;
         assert!(head.payload_len <= 32 << 20);
         match check(&head, agreed) {
             Ok(Command::Disconnect | Command::Flush) | Err(_) => {}

@@ -9,7 +9,7 @@ use ogee_client::Cluster;
 use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, ConnectionGeneration, SessionId};
 use ogee_common::limits::ROWS_PER_CHUNK;
-use ogee_proto::data::{HelloHead, Opcode, RaftHead, Role, Status, VERSION};
+use ogee_proto::data::{HelloHeader, Opcode, RaftHeader, Role, Status, VERSION};
 use ogee_proto::link::Link;
 use ogee_proto::mds::{Copyset, Replica};
 use ogee_proto::net::Network;
@@ -39,7 +39,7 @@ struct Peer {
 
 impl Peer {
     async fn connect(cluster: [u8; 16], copyset: &Copyset, replica: &Replica) -> Result<Self> {
-        let hello = HelloHead {
+        let hello = HelloHeader {
             version_min: u16::from(VERSION),
             version_max: u16::from(VERSION),
             role: Role::Chunkserver,
@@ -59,8 +59,9 @@ impl Peer {
     }
 
     async fn fetch(&self, request: FetchRequest) -> Result<bytes::Bytes> {
-        let head = RaftHead { group: self.group, target: self.replica, message: request.encode() }
-            .encode();
+        let head =
+            RaftHeader { group: self.group, target: self.replica, message: request.encode() }
+                .encode();
         let frame = tokio::time::timeout(
             Duration::from_secs(20),
             self.link.call(Opcode::FetchPages, &head, Default::default()),

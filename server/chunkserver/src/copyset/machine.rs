@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::id::CopysetId;
 use ogee_common::limits::WRITEBACK_LAG_MAX;
-use ogee_proto::data::{Command, MergeHead, Status, WriteHead, ZeroHead};
+use ogee_proto::data::{Command, MergeHeader, Status, WriteHeader, ZeroHeader};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
     StateMachineError,
@@ -52,8 +52,8 @@ impl CopysetMachine {
         placed: Option<(&Placement, bool)>,
     ) -> Result<Bytes> {
         let in_place = match &command {
-            Command::Write(head, _) if placed.is_none() => Some(&head.at),
-            Command::Zero(head) => Some(&head.at),
+            Command::Write(header, _) if placed.is_none() => Some(&header.at),
+            Command::Zero(header) => Some(&header.at),
             _ => None,
         };
         // Rare: a replay would still need the data of a large write that this one overwrites.
@@ -72,20 +72,20 @@ impl CopysetMachine {
             self.store.process().guests.served();
         }
         match command {
-            Command::Write(head, data) => match placed {
+            Command::Write(header, data) => match placed {
                 Some((placement, replayed)) => {
                     self.store.turn(pos.index, placement, replayed).await?
                 }
                 // Into the chunk's file, without a flush: until a checkpoint the log has the data.
-                None => self.store.write(pos.index, &head, &data).await?,
+                None => self.store.write(pos.index, &header, &data).await?,
             },
-            Command::Zero(head) => self.store.zero(pos.index, &head).await?,
-            Command::Paste(head, data) => self.store.paste(pos.index, &head, &data).await?,
+            Command::Zero(header) => self.store.zero(pos.index, &header).await?,
+            Command::CopyUp(header, data) => self.store.copy_up(pos.index, &header, &data).await?,
             Command::DropLayer(layer) => self.store.drop_layer(layer).await,
             Command::DropVersion(order) => self.store.drop_version(pos.index, &order).await?,
-            Command::Flatten(head) => self.store.flatten(pos.index, &head).await?,
-            Command::Merge(head) => self.store.merge_part(pos.index, &head).await?,
-            Command::Reclaim(head) => self.store.reclaim(pos.index, &head).await?,
+            Command::Flatten(header) => self.store.flatten(pos.index, &header).await?,
+            Command::Merge(header) => self.store.merge_part(pos.index, &header).await?,
+            Command::Reclaim(header) => self.store.reclaim(pos.index, &header).await?,
             Command::OpenLayer(_) | Command::Seal(_) => {}
         }
         Ok(Bytes::from_static(&const { Status::Ok.code().to_le_bytes() }))
@@ -100,23 +100,23 @@ impl CopysetMachine {
             if copyset == self.store.id() { Ok(()) } else { Err(LayerRefusal::BadRequest) }
         };
         match command {
-            Command::Write(WriteHead { at, .. }, _) | Command::Zero(ZeroHead { at, .. }) => {
+            Command::Write(WriteHeader { at, .. }, _) | Command::Zero(ZeroHeader { at, .. }) => {
                 own(at.copyset).and_then(|()| state.layers.admit_write(at, pos.term))
             }
-            Command::OpenLayer(head) => {
-                own(head.copyset).and_then(|()| state.layers.open(head, pos.term))
+            Command::OpenLayer(header) => {
+                own(header.copyset).and_then(|()| state.layers.open(header, pos.term))
             }
-            Command::Seal(head) => state.layers.seal(head),
-            Command::Flatten(head) => state.layers.flatten(head.layer, &head.chain),
-            Command::Paste(head, _) => {
-                own(head.copyset).and_then(|()| state.layers.check_not_gone(head.layer))
+            Command::Seal(header) => state.layers.seal(header),
+            Command::Flatten(header) => state.layers.flatten(header.layer, &header.chain),
+            Command::CopyUp(header, _) => {
+                own(header.copyset).and_then(|()| state.layers.check_not_gone(header.layer))
             }
             Command::DropLayer(layer) => {
                 state.layers.drop_layer(*layer);
                 Ok(())
             }
-            Command::Reclaim(head) => state.layers.check_not_gone(head.layer),
-            Command::DropVersion(order) | Command::Merge(MergeHead { order, .. }) => {
+            Command::Reclaim(header) => state.layers.check_not_gone(header.layer),
+            Command::DropVersion(order) | Command::Merge(MergeHeader { order, .. }) => {
                 if state.layers.merge(order)? {
                     state.sweep_layer(order.layer);
                 }
@@ -145,7 +145,7 @@ impl CopysetMachine {
             }
             EntryKind::Placed(reference) => {
                 let placement = Placement::decode(&reference)?;
-                let command = Command::Write(placement.head.clone(), Bytes::new());
+                let command = Command::Write(placement.header.clone(), Bytes::new());
                 self.apply_command(entry.pos, command, Some((&placement, true))).await?
             }
         };

@@ -51,7 +51,7 @@ use ogee_common::limits::{
     BUSY_READ_WAIT, PAGE_BYTES, PAGES_PER_ROW, READ_REPAIR_PAUSE, READ_REPAIR_ROUNDS,
     READ_REPAIRS_MAX,
 };
-use ogee_proto::data::{LayerHead, ReadHead};
+use ogee_proto::data::{LayerHeader, ReadHeader};
 use ogee_raft::api::SnapshotSource;
 use std::error::Error;
 use std::sync::Arc;
@@ -173,11 +173,11 @@ impl CopysetStore {
     /// [`ReadError::Corrupt`] if none has a provably correct copy.
     pub async fn read_or_repair(
         self: &Arc<Self>,
-        head: &ReadHead,
+        header: &ReadHeader,
         others: &[impl SnapshotSource],
     ) -> Result<ReadAnswer, ReadError> {
         for _ in 0..READ_REPAIRS_MAX {
-            let read = self.read(head).await;
+            let read = self.read(header).await;
             let Err(ReadError::Corrupt { page, version, .. }) = read else { return read };
             // Clients retry. Without a limit, their reads would pile up behind a repair that waits.
             let turn = tokio::time::timeout(BUSY_READ_WAIT, self.repairing.lock()).await;
@@ -212,7 +212,7 @@ impl CopysetStore {
 
     /// Whether the leader must hold back a write or zero, because a read waits for a repair.
     #[must_use]
-    pub fn is_quiesced(&self, at: &LayerHead) -> bool {
+    pub fn is_quiesced(&self, at: &LayerHeader) -> bool {
         self.state().quiesced.is_some_and(|(key, until)| {
             key.version == Self::target(at)
                 && rows_touched(at).any(|row| row == key.row)

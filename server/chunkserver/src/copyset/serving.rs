@@ -67,7 +67,7 @@ use ogee_common::geometry::page_fragments;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{FETCH_BYTES_MAX, PAGE_BYTES, PAGES_PER_ROW, ROWS_PER_CHUNK};
 use ogee_proto::data::{
-    Ancestor, ChunkPages, LayerHead, PageMapHead, PageMapReply, ReadHead, Status,
+    Ancestor, ChunkPages, LayerHeader, PageMapHeader, PageMapReply, ReadHeader, Status,
 };
 use ogee_raft::api::{FetchHandler, MANIFEST_BYTES_MAX, RaftSnapshot, StateMachineError};
 use std::collections::BTreeMap;
@@ -108,16 +108,16 @@ impl ReadChain {
 
 /// The newest seq visible to a request. An attached client is the only writer and sees its whole
 /// layer. Its own seq may be merged away if a snapshot is taken and deleted during the read.
-pub(crate) const fn seq_seen(at: &LayerHead) -> VolumeSeq {
+pub(crate) const fn seq_seen(at: &LayerHeader) -> VolumeSeq {
     if at.epoch.0 == 0 { at.seq } else { VolumeSeq(u64::MAX) }
 }
 
 impl ReadRange {
     /// The range of a request.
     #[must_use]
-    pub fn of(head: &ReadHead) -> Self {
-        let at = &head.at;
-        let chain = ReadChain::of(at.epoch, &head.chain);
+    pub fn of(header: &ReadHeader) -> Self {
+        let at = &header.at;
+        let chain = ReadChain::of(at.epoch, &header.chain);
         let key = ChunkKey { layer: at.layer, chunk: at.chunk };
         Self { at: key, seq: seq_seen(at), chain, offset: at.offset, len: at.len }
     }
@@ -200,17 +200,17 @@ impl ReadError {
 
 impl CopysetStore {
     /// Serves a verified client read. The caller has just taken a read barrier on this replica.
-    pub async fn read(self: &Arc<Self>, head: &ReadHead) -> Result<ReadAnswer, ReadError> {
+    pub async fn read(self: &Arc<Self>, header: &ReadHeader) -> Result<ReadAnswer, ReadError> {
         self.process().guests.served();
-        self.process().unread.read(head.at.layer);
+        self.process().unread.read(header.at.layer);
         self.caught_up();
-        self.admit_read(&head.at).map_err(ReadError::Refused)?;
-        let range = ReadRange::of(head);
+        self.admit_read(&header.at).map_err(ReadError::Refused)?;
+        let range = ReadRange::of(header);
         let read = self.read_verified(&range).await;
         // Check again: a concurrent deletion may have left the result incomplete.
-        self.admit_read(&head.at).map_err(ReadError::Refused)?;
+        self.admit_read(&header.at).map_err(ReadError::Refused)?;
         let read = read?;
-        let missing = match head.tells_missing {
+        let missing = match header.reports_missing {
             true => read.sources.iter().map(|source| *source == PageSource::Absent).collect(),
             false => vec![],
         };
@@ -346,14 +346,18 @@ impl RowMap {
 impl CopysetStore {
     /// Serves a client's page map request. The caller has just taken a read barrier on this
     /// replica. Never returns [`ReadError::Corrupt`].
-    pub async fn page_map(self: &Arc<Self>, head: &PageMapHead) -> Result<PageMapReply, ReadError> {
+    pub async fn page_map(
+        self: &Arc<Self>,
+        header: &PageMapHeader,
+    ) -> Result<PageMapReply, ReadError> {
         self.caught_up();
-        self.admit_read(&head.at).map_err(ReadError::Refused)?;
-        let at = ChunkKey { layer: head.at.layer, chunk: head.at.chunk };
-        let view = self.view(at, seq_seen(&head.at), &ReadChain::of(head.at.epoch, &head.chain))?;
-        let map = self.page_map_of(&view, head.since).await;
+        self.admit_read(&header.at).map_err(ReadError::Refused)?;
+        let at = ChunkKey { layer: header.at.layer, chunk: header.at.chunk };
+        let view =
+            self.view(at, seq_seen(&header.at), &ReadChain::of(header.at.epoch, &header.chain))?;
+        let map = self.page_map_of(&view, header.since).await;
         // Check again: a concurrent deletion may have left the map incomplete.
-        self.admit_read(&head.at).map_err(ReadError::Refused)?;
+        self.admit_read(&header.at).map_err(ReadError::Refused)?;
         map
     }
 

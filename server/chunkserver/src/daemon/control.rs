@@ -17,7 +17,7 @@ use crate::store::{ChunkStore, FlattenOrder, SpaceState};
 use ogee_common::id::{CopysetId, LayerId, ReplicaId, VolumeSeq};
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_disk::DataDir;
-use ogee_proto::data::{Command, DropVersionHead, PROTOCOL_MAX, PROTOCOL_MIN, SealHead};
+use ogee_proto::data::{Command, DropVersionHeader, PROTOCOL_MAX, PROTOCOL_MIN, SealHeader};
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
 use ogee_raft::AddressBook;
@@ -66,7 +66,7 @@ pub(super) struct LayerTasks {
 #[derive(Clone)]
 enum LayerWork {
     Flatten(FlattenOrder),
-    Merge(DropVersionHead),
+    Merge(DropVersionHeader),
     /// A single encoded command.
     Propose(bytes::Bytes),
 }
@@ -297,7 +297,7 @@ impl Control {
 fn command_of(task: &mds::LayerTask) -> Option<Command> {
     let layer = LayerId(task.layer);
     Some(match task.kind.as_ref()? {
-        Kind::Seal(seq) => Command::Seal(SealHead { layer, seq: VolumeSeq(*seq) }),
+        Kind::Seal(seq) => Command::Seal(SealHeader { layer, seq: VolumeSeq(*seq) }),
         Kind::DropLayer(_) => Command::DropLayer(layer),
         Kind::DropVersion(order) => Command::DropVersion(drop_version(task.layer, order)),
         // Only invalid flattens get here. Valid ones take many commands and are handled earlier.
@@ -314,14 +314,14 @@ mod tests {
         let task = |kind| mds::LayerTask { id: 1, layer: 2, copysets: vec![], kind };
         let layer = LayerId(2);
         assert_eq!(command_of(&task(None)), None);
-        let seal = Command::Seal(SealHead { layer, seq: VolumeSeq(5) });
+        let seal = Command::Seal(SealHeader { layer, seq: VolumeSeq(5) });
         assert_eq!(command_of(&task(Some(Kind::Seal(5)))), Some(seal));
         assert_eq!(
             command_of(&task(Some(Kind::DropLayer(mds::Empty {})))),
             Some(Command::DropLayer(layer))
         );
         let merge =
-            DropVersionHead { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) };
+            DropVersionHeader { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) };
         let wire = mds::DropVersion { after: 1, seq: 2, next: 3, steps: false };
         assert_eq!(
             command_of(&task(Some(Kind::DropVersion(wire)))),

@@ -15,7 +15,7 @@ use crate::store::pages::PageSet;
 use crate::store::{FlattenOrder, SpaceState};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
-use ogee_proto::data::{Ancestor, Command, DropVersionHead, MergeHead, NOBODY_READS, Status};
+use ogee_proto::data::{Ancestor, Command, DropVersionHeader, MergeHeader, NOBODY_READS, Status};
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashSet;
@@ -63,13 +63,13 @@ pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
 }
 
 /// Decodes a stepwise merge task; `None` for any other task.
-pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHead> {
+pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHeader> {
     let Some(mds::layer_task::Kind::DropVersion(order)) = &task.kind else { return None };
     order.steps.then(|| drop_version(task.layer, order))
 }
 
-pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVersionHead {
-    DropVersionHead {
+pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVersionHeader {
+    DropVersionHeader {
         layer: LayerId(layer),
         after: VolumeSeq(order.after),
         seq: VolumeSeq(order.seq),
@@ -117,7 +117,7 @@ impl Copying {
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
         // This fails for a deleted layer, and the MDS then withdraws the order.
         let propose =
-            |chunk, row, pages| proposed(hosted, Command::Flatten(order.head(chunk, row, pages)));
+            |chunk, row, pages| proposed(hosted, Command::Flatten(order.header(chunk, row, pages)));
         // Once this empty entry is applied, all earlier ones are too, and the ancestors are sealed.
         if !goes_on() || !propose(ChunkIndex(0), 0, PageSet::EMPTY).await {
             return CopyOutcome::Broken;
@@ -149,7 +149,7 @@ impl Copying {
         &self,
         hosted: &HostedReplica,
         task: u64,
-        order: &DropVersionHead,
+        order: &DropVersionHeader,
     ) -> CopyOutcome {
         let _turn = self.merges.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
@@ -170,8 +170,8 @@ impl Copying {
         if order.next == NOBODY_READS {
             return self.free_behind(hosted, order, &goes_on).await;
         }
-        for head in hosted.store.merges(order) {
-            let pages = match hosted.store.merge_pages(&head).await {
+        for header in hosted.store.merges(order) {
+            let pages = match hosted.store.merge_pages(&header).await {
                 Ok(Some(pages)) => pages,
                 Ok(None) => continue,
                 Err(error) => {
@@ -179,16 +179,16 @@ impl Copying {
                     return CopyOutcome::Broken;
                 }
             };
-            if pages == 0 && head.row.is_some() {
+            if pages == 0 && header.row.is_some() {
                 continue;
             }
             let portion = self.pace.work(&hosted.store.process().guests);
-            if !goes_on() || !proposed(hosted, Command::Merge(head)).await {
+            if !goes_on() || !proposed(hosted, Command::Merge(header)).await {
                 return CopyOutcome::Broken;
             }
             drop(portion);
             self.pace.pass(pages * PAGE_BYTES as usize).await;
-            if head.row.is_none() && hosted.store.space_state() == SpaceState::Full {
+            if header.row.is_none() && hosted.store.space_state() == SpaceState::Full {
                 // Removed versions free their space only at the next checkpoint. Until then, each
                 // merged chunk uses up more of the reserve.
                 tokio::time::sleep(PAUSE).await;
@@ -201,11 +201,11 @@ impl Copying {
     async fn free_behind(
         &self,
         hosted: &HostedReplica,
-        order: &DropVersionHead,
+        order: &DropVersionHeader,
         goes_on: &impl Fn() -> bool,
     ) -> CopyOutcome {
-        for head in hosted.store.unread_behind(order) {
-            if !goes_on() || !proposed(hosted, Command::Reclaim(head)).await {
+        for header in hosted.store.unread_behind(order) {
+            if !goes_on() || !proposed(hosted, Command::Reclaim(header)).await {
                 return CopyOutcome::Broken;
             }
             tokio::task::yield_now().await;
@@ -239,8 +239,8 @@ impl Copying {
 }
 
 /// A Merge of a nonexistent chunk. It copies nothing and only records the order in the copyset.
-const fn announcement(order: &DropVersionHead) -> MergeHead {
-    MergeHead { order: *order, chunk: ChunkIndex(u32::MAX), row: None }
+const fn announcement(order: &DropVersionHeader) -> MergeHeader {
+    MergeHeader { order: *order, chunk: ChunkIndex(u32::MAX), row: None }
 }
 
 pub(super) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {

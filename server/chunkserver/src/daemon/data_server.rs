@@ -13,8 +13,9 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, Term};
 use ogee_proto::data::{
-    Command, DecodeError, Frame, HelloHead, Opcode, OpenLayerHead, PageMapHead, PasteHead,
-    ReadHead, ReadReply, Redirect, Role, Status, StatusHead, StatusReply, ThinReply, ZeroHead,
+    Command, CopyUpHeader, DecodeError, Frame, HelloHeader, Opcode, OpenLayerHeader, PageMapHeader,
+    ReadHeader, ReadReply, Redirect, Role, Status, StatusHeader, StatusReply, ThinReply,
+    ZeroHeader,
 };
 use ogee_proto::link::{Handler, Responder};
 use ogee_raft::{LeaderHint, Proposed, RaftError, RaftProcess};
@@ -53,7 +54,7 @@ impl Handler for Connection {
             (Some(_), Opcode::OpenLayer) => self.open_layer(&frame, responder),
             (Some(_), Opcode::Read) => self.read(&frame, responder),
             (Some(_), Opcode::PageMap) => self.page_map(&frame, responder),
-            (Some(_), Opcode::Paste) => self.paste(&frame, responder),
+            (Some(_), Opcode::CopyUp) => self.copy_up(&frame, responder),
             (Some(_), Opcode::Status) => self.status(&frame, responder),
             (_, opcode) => {
                 responder.bad_request(&format_args!("{opcode:?} is not for this connection"))
@@ -68,24 +69,24 @@ impl Connection {
         else {
             return;
         };
-        let Command::Write(head, data) = command else {
+        let Command::Write(header, data) = command else {
             return responder.bad_request(&"the body is not a write");
         };
-        let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
-        if !fragment_crcs(head.at.offset, &data).eq(head.crcs.iter().copied()) {
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        if !fragment_crcs(header.at.offset, &data).eq(header.crcs.iter().copied()) {
             return responder.status(Status::PayloadChecksum);
         }
-        if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&head.at) {
+        if hosted.store.space_state() == SpaceState::Full && hosted.store.needs_space(&header.at) {
             return responder.status(Status::NoSpace);
         }
-        if hosted.store.is_quiesced(&head.at) {
+        if hosted.store.is_quiesced(&header.at) {
             return responder.status(Status::Overloaded);
         }
         let counters = &hosted.store.process().counters;
         counters.writes.fetch_add(1, Relaxed);
         counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
         // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
-        Self::propose(&hosted, frame.body.clone(), Some(head.at.term), responder);
+        Self::propose(&hosted, frame.body.clone(), Some(header.at.term), responder);
     }
 
     /// Queues the proposal now (`server/raft/src/proposals.rs`) and answers when it is applied.
@@ -125,57 +126,66 @@ impl Connection {
     }
 
     fn zero(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(ZeroHead::decode(frame.head()), responder)
+        let Some((header, responder)) =
+            Self::decoded(ZeroHeader::decode(frame.op_header()), responder)
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
-        if hosted.store.is_quiesced(&head.at) {
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        if hosted.store.is_quiesced(&header.at) {
             return responder.status(Status::Overloaded);
         }
         Self::propose(
             &hosted,
-            frame.body.slice(..frame.head().len()),
-            Some(head.at.term),
+            frame.body.slice(..frame.op_header().len()),
+            Some(header.at.term),
             responder,
         );
     }
 
     fn open_layer(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(OpenLayerHead::decode(frame.head()), responder)
+        let Some((header, responder)) =
+            Self::decoded(OpenLayerHeader::decode(frame.op_header()), responder)
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(head.copyset, responder) else { return };
-        Self::propose(&hosted, frame.body.slice(..frame.head().len()), Some(head.term), responder);
+        let Some((hosted, responder)) = self.hosted(header.copyset, responder) else { return };
+        Self::propose(
+            &hosted,
+            frame.body.slice(..frame.op_header().len()),
+            Some(header.term),
+            responder,
+        );
     }
 
     fn read(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(ReadHead::decode(frame.head()), responder)
+        let Some((header, responder)) =
+            Self::decoded(ReadHeader::decode(frame.op_header()), responder)
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
-        tokio::spawn(read(hosted, head, responder));
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        tokio::spawn(read(hosted, header, responder));
     }
 
     fn page_map(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(PageMapHead::decode(frame.head()), responder)
+        let Some((header, responder)) =
+            Self::decoded(PageMapHeader::decode(frame.op_header()), responder)
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(head.at.copyset, responder) else { return };
-        tokio::spawn(page_map(hosted, head, responder));
+        let Some((hosted, responder)) = self.hosted(header.at.copyset, responder) else { return };
+        tokio::spawn(page_map(hosted, header, responder));
     }
 
-    /// Proposes without a term, because a late paste is harmless.
-    fn paste(&self, frame: &Frame, responder: Responder) {
+    /// Proposes without a term, because a late copy-up is harmless.
+    fn copy_up(&self, frame: &Frame, responder: Responder) {
         let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
         else {
             return;
         };
-        let Command::Paste(PasteHead { copyset, pages, .. }, data) = command else {
-            return responder.bad_request(&"the body is not a paste");
+        let Command::CopyUp(CopyUpHeader { copyset, pages, .. }, data) = command else {
+            return responder.bad_request(&"the body is not a copy-up");
         };
         let Some((hosted, responder)) = self.hosted(copyset, responder) else { return };
         if !pages.matches(&data) {
@@ -188,11 +198,12 @@ impl Connection {
     }
 
     fn status(&self, frame: &Frame, responder: Responder) {
-        let Some((head, responder)) = Self::decoded(StatusHead::decode(frame.head()), responder)
+        let Some((header, responder)) =
+            Self::decoded(StatusHeader::decode(frame.op_header()), responder)
         else {
             return;
         };
-        let Some((hosted, responder)) = self.hosted(head.copyset, responder) else { return };
+        let Some((hosted, responder)) = self.hosted(header.copyset, responder) else { return };
         let hint = hosted.group.leader();
         let at = Redirect { leader: hint.process, term: hint.term };
         let reply = StatusReply { at, applied: hosted.group.applied_index() };
@@ -203,8 +214,8 @@ impl Connection {
 /// The state machine's reply is the status (2 bytes) and the head of the reply.
 fn answer_applied(reply: &Bytes, responder: Responder) {
     match reply.split_first_chunk::<2>() {
-        Some((status, head)) => {
-            responder.send(Status::parse(u16::from_le_bytes(*status)), head, Bytes::new());
+        Some((status, header)) => {
+            responder.send(Status::parse(u16::from_le_bytes(*status)), header, Bytes::new());
         }
         None => responder.status(Status::Unknown),
     }
@@ -212,7 +223,7 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
 
 impl DataServer {
     /// Validates a hello and returns the connection's handler.
-    pub(super) fn accept(self: &Arc<Self>, hello: &HelloHead) -> Result<Connection, Status> {
+    pub(super) fn accept(self: &Arc<Self>, hello: &HelloHeader) -> Result<Connection, Status> {
         let wrong_target = hello.target != 0 && hello.target != self.own;
         if hello.cluster != self.cluster || wrong_target {
             return Err(Status::WrongTarget);
@@ -247,22 +258,22 @@ fn answer_error(error: RaftError, hint: LeaderHint, responder: Responder) {
     }
 }
 
-async fn read(hosted: HostedReplica, head: ReadHead, responder: Responder) {
+async fn read(hosted: HostedReplica, header: ReadHeader, responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }
     let began = clock::now();
-    let outcome = match hosted.store.read(&head).await {
+    let outcome = match hosted.store.read(&header).await {
         // Box this rare path to keep the future of a normal read small.
         Err(ReadError::Corrupt { .. }) => {
-            Box::pin(hosted.store.read_or_repair(&head, &hosted.group.others())).await
+            Box::pin(hosted.store.read_or_repair(&header, &hosted.group.others())).await
         }
         other => other,
     };
     let counters = &hosted.store.process().counters;
     counters.reads.fetch_add(1, Relaxed);
     counters.read_micros.fetch_add(clock::micros(began.elapsed()), Relaxed);
-    counters.read_bytes.fetch_add(head.at.len.into(), Relaxed);
+    counters.read_bytes.fetch_add(header.at.len.into(), Relaxed);
     match outcome {
         Ok(ReadAnswer { outcome, missing }) => {
             let (crcs, bytes) = match outcome {
@@ -270,7 +281,7 @@ async fn read(hosted: HostedReplica, head: ReadHead, responder: Responder) {
                 ReadOutcome::Data { bytes, crcs } => (crcs, bytes),
             };
             let read = ReadReply { crcs };
-            let reply = if head.tells_missing {
+            let reply = if header.reports_missing {
                 ThinReply { read, missing }.encode()
             } else {
                 read.encode()
@@ -287,11 +298,11 @@ fn refuse(hosted: &HostedReplica, error: &ReadError, responder: Responder) {
     answer_applied(&Bytes::from(error.reply()), responder);
 }
 
-async fn page_map(hosted: HostedReplica, head: PageMapHead, responder: Responder) {
+async fn page_map(hosted: HostedReplica, header: PageMapHeader, responder: Responder) {
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }
-    match hosted.store.page_map(&head).await {
+    match hosted.store.page_map(&header).await {
         Ok(map) => responder.send(Status::Ok, &map.encode(), Bytes::new()),
         Err(error) => refuse(&hosted, &error, responder),
     }

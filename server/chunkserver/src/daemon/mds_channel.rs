@@ -27,7 +27,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct MdsChannel {
     configured: Vec<SocketAddr>,
     /// The addresses that the MDS last reported.
-    told: Mutex<Vec<SocketAddr>>,
+    learned: Mutex<Vec<SocketAddr>>,
     /// The data directory, once it is open.
     dir: OnceLock<DataDir>,
     network: Network,
@@ -37,17 +37,17 @@ pub(super) struct MdsChannel {
 
 impl MdsChannel {
     pub(super) fn new(configured: Vec<SocketAddr>, network: Network) -> Self {
-        let (told, dir, current) = Default::default();
-        Self { configured, told, dir, network, current }
+        let (learned, dir, current) = Default::default();
+        Self { configured, learned, dir, network, current }
     }
 
     /// Loads the addresses that an earlier process saved in `dir`, and saves future ones there.
     pub(super) fn keep_in(&self, dir: DataDir) {
         // Fall back to the configuration if the file is missing or damaged.
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
-        let told =
+        let learned =
             String::from_utf8_lossy(&kept).lines().filter_map(|line| line.parse().ok()).collect();
-        *self.told.lock() = told;
+        *self.learned.lock() = learned;
         // Called once.
         let _ = self.dir.set(dir);
     }
@@ -55,13 +55,13 @@ impl MdsChannel {
     /// Saves and adopts the node addresses that the MDS reports.
     pub(super) async fn learn(&self, addrs: &[String]) {
         let new: Vec<SocketAddr> = addrs.iter().filter_map(|addr| addr.parse().ok()).collect();
-        if new.is_empty() || *self.told.lock() == new {
+        if new.is_empty() || *self.learned.lock() == new {
             return;
         }
         let text: String = new.iter().map(|addr| format!("{addr}\n")).collect();
         let Some(dir) = self.dir.get().cloned() else { return };
         match sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await {
-            Ok(Ok(())) => *self.told.lock() = new,
+            Ok(Ok(())) => *self.learned.lock() = new,
             Ok(Err(error)) => {
                 tracing::warn!(%error, "keep the addresses of the MDS; tried again with the next heartbeat")
             }
@@ -71,7 +71,7 @@ impl MdsChannel {
 
     /// All known addresses, without duplicates.
     fn addresses(&self) -> Vec<SocketAddr> {
-        let mut all = self.told.lock().clone();
+        let mut all = self.learned.lock().clone();
         all.extend(
             self.configured.iter().filter(|addr| !all.contains(addr)).copied().collect::<Vec<_>>(),
         );

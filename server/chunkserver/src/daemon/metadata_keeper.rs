@@ -97,8 +97,9 @@ impl MetadataKeeper {
     /// Opens the catalog in `meta`. If it does not match the copy, the copy is fetched again.
     pub(super) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
         let mut catalog = Catalog::new(meta);
-        let version =
-            catalog.read().and_then(|bytes| Some(MetadataCopy::decode_head(&bytes).ok()?.version));
+        let version = catalog
+            .read()
+            .and_then(|bytes| Some(MetadataCopy::decode_header(&bytes).ok()?.version));
         self.known.lock().copy.take_if(|copy| Some(&*copy) != version.as_ref());
         *self.catalog.lock() = Some(catalog);
     }

@@ -105,8 +105,8 @@ impl Metrics {
         page.counter("store_corrupt_pages", meaning, get(&c.corrupt_pages))?;
         let meaning = "Pages copied from ancestors into their layer";
         page.counter("store_flattened_pages", meaning, get(&c.flattened_pages))?;
-        let meaning = "Pages pasted from backups into their layer";
-        page.counter("store_pasted_pages", meaning, get(&c.pasted_pages))?;
+        let meaning = "Pages copied up from backups into their layer";
+        page.counter("store_copied_up_pages", meaning, get(&c.copied_up_pages))?;
         let meaning = "Pages of large writes, written once";
         page.counter("store_placed_pages", meaning, get(&c.placed_pages))?;
         let meaning = "Damaged pages mended from another replica";

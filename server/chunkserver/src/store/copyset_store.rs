@@ -21,7 +21,7 @@ use ogee_common::id::{CopysetId, LayerId};
 use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
 use ogee_disk::meta::KeyValue;
 use ogee_disk::{Batch, Durability, Table};
-use ogee_proto::data::{DropVersionHead, LayerHead};
+use ogee_proto::data::{DropVersionHeader, LayerHeader};
 use ogee_raft::api::Applied;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
@@ -225,13 +225,13 @@ impl CopysetStore {
     }
 
     /// Checks a read against the layer's fence and tombstone.
-    pub fn admit_read(&self, at: &LayerHead) -> Result<(), LayerRefusal> {
+    pub fn admit_read(&self, at: &LayerHeader) -> Result<(), LayerRefusal> {
         self.state().layers.admit_read(at)
     }
 
     /// Whether reads at the seqs that `order` merges away are refused. True for a deleted layer.
     #[must_use]
-    pub fn is_merged(&self, order: &DropVersionHead) -> bool {
+    pub fn is_merged(&self, order: &DropVersionHeader) -> bool {
         self.state()
             .layers
             .get(order.layer)

@@ -34,8 +34,8 @@ use ogee_common::id::{AttachEpoch, LayerId, Term, VolumeSeq};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_proto::data::{
-    Ancestor, DropVersionHead, LIVE_READ_SEQ, LayerHead, OpenLayerHead, Redirect, SEALED_FOR_GOOD,
-    SealHead, Status,
+    Ancestor, DropVersionHeader, LIVE_READ_SEQ, LayerHeader, OpenLayerHeader, Redirect,
+    SEALED_FOR_GOOD, SealHeader, Status,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -169,7 +169,7 @@ impl LayerTable {
         self.layers.get(&layer).is_some_and(|l| l.gone)
     }
 
-    /// Refuses a deleted layer. This is the only check of a paste or a reclaim: no fence applies.
+    /// Refuses a deleted layer. This is the only check of a copy-up or a reclaim: no fence applies.
     pub fn check_not_gone(&self, layer: LayerId) -> Result<(), LayerRefusal> {
         if self.is_gone(layer) { Err(LayerRefusal::LayerGone) } else { Ok(()) }
     }
@@ -188,7 +188,7 @@ impl LayerTable {
     }
 
     /// Checks a Write or Zero in an entry of `term`, and raises the minimum seq to the request's.
-    pub fn admit_write(&mut self, at: &LayerHead, term: Term) -> Result<(), LayerRefusal> {
+    pub fn admit_write(&mut self, at: &LayerHeader, term: Term) -> Result<(), LayerRefusal> {
         if at.epoch.0 == 0 {
             return Err(LayerRefusal::BadRequest);
         }
@@ -207,7 +207,7 @@ impl LayerTable {
 
     /// Checks a read. A read-only client (epoch 0) may read a layer that was never opened here.
     /// Call this both before and after reading; see the module docs.
-    pub fn admit_read(&self, at: &LayerHead) -> Result<(), LayerRefusal> {
+    pub fn admit_read(&self, at: &LayerHeader) -> Result<(), LayerRefusal> {
         if at.epoch.0 != 0 {
             return self.check_epoch(at.layer, at.epoch).map(|_| ());
         }
@@ -223,7 +223,7 @@ impl LayerTable {
 
     /// Makes the seqs that `order` merges away unreadable, even if there is no data to merge.
     /// Returns whether anything changed, or [`LayerRefusal::BadRequest`] for an invalid order.
-    pub fn merge(&mut self, order: &DropVersionHead) -> Result<bool, LayerRefusal> {
+    pub fn merge(&mut self, order: &DropVersionHeader) -> Result<bool, LayerRefusal> {
         if order.after >= order.seq || order.seq >= order.next {
             return Err(LayerRefusal::BadRequest);
         }
@@ -247,19 +247,19 @@ impl LayerTable {
     }
 
     /// Opens a layer and raises its fence.
-    pub fn open(&mut self, head: &OpenLayerHead, term: Term) -> Result<(), LayerRefusal> {
-        if head.term != term {
+    pub fn open(&mut self, header: &OpenLayerHeader, term: Term) -> Result<(), LayerRefusal> {
+        if header.term != term {
             return Err(LayerRefusal::NotLeader(term));
         }
-        self.check_not_gone(head.layer)?;
-        if self.layers.get(&head.layer).is_some_and(|l| head.epoch < l.fence) {
+        self.check_not_gone(header.layer)?;
+        if self.layers.get(&header.layer).is_some_and(|l| header.epoch < l.fence) {
             return Err(LayerRefusal::Fenced);
         }
-        let info = self.change(head.layer);
-        info.fence = head.epoch;
-        info.min_seq = info.min_seq.max(head.seq);
-        info.chain = head.chain.clone().into();
-        self.protect(&head.chain);
+        let info = self.change(header.layer);
+        info.fence = header.epoch;
+        info.min_seq = info.min_seq.max(header.seq);
+        info.chain = header.chain.clone().into();
+        self.protect(&header.chain);
         Ok(())
     }
 
@@ -283,12 +283,12 @@ impl LayerTable {
 
     /// Refuses lower seqs from now on. [`SEALED_FOR_GOOD`] fences every attach epoch: a rollback
     /// has taken the layer from its client, and only its snapshots stay readable.
-    pub fn seal(&mut self, head: &SealHead) -> Result<(), LayerRefusal> {
-        self.check_not_gone(head.layer)?;
-        if head.seq == SEALED_FOR_GOOD {
-            self.change(head.layer).fence = FENCED_FOR_GOOD;
-        } else if self.layers.get(&head.layer).is_none_or(|l| l.min_seq < head.seq) {
-            self.change(head.layer).min_seq = head.seq;
+    pub fn seal(&mut self, header: &SealHeader) -> Result<(), LayerRefusal> {
+        self.check_not_gone(header.layer)?;
+        if header.seq == SEALED_FOR_GOOD {
+            self.change(header.layer).fence = FENCED_FOR_GOOD;
+        } else if self.layers.get(&header.layer).is_none_or(|l| l.min_seq < header.seq) {
+            self.change(header.layer).min_seq = header.seq;
         }
         Ok(())
     }
@@ -355,8 +355,8 @@ mod tests {
     use super::*;
     use ogee_common::id::{ChunkIndex, CopysetId};
 
-    fn at(epoch: u64, seq: u64, term: u64) -> LayerHead {
-        LayerHead {
+    fn at(epoch: u64, seq: u64, term: u64) -> LayerHeader {
+        LayerHeader {
             copyset: CopysetId(1),
             chunk: ChunkIndex(0),
             layer: LayerId(7),
@@ -368,12 +368,12 @@ mod tests {
         }
     }
 
-    fn open(epoch: u64, seq: u64, chain: &[(u64, u64)]) -> OpenLayerHead {
+    fn open(epoch: u64, seq: u64, chain: &[(u64, u64)]) -> OpenLayerHeader {
         let chain = chain
             .iter()
             .map(|(l, s)| Ancestor { layer: LayerId(*l), seq: VolumeSeq(*s) })
             .collect();
-        OpenLayerHead {
+        OpenLayerHeader {
             copyset: CopysetId(1),
             layer: LayerId(7),
             epoch: AttachEpoch(epoch),
@@ -389,7 +389,7 @@ mod tests {
         let term = Term(1);
         t.open(&open(5, 2, &[]), term).expect("opened");
         t.admit_write(&at(5, 2, 1), term).expect("admitted");
-        let good = SealHead { layer: LayerId(7), seq: SEALED_FOR_GOOD };
+        let good = SealHeader { layer: LayerId(7), seq: SEALED_FOR_GOOD };
         for _ in 0..2 {
             t.seal(&good).expect("sealed, also twice");
             assert_eq!(t.admit_write(&at(5, 2, 1), term), Err(LayerRefusal::Fenced));
@@ -397,7 +397,7 @@ mod tests {
             assert_eq!(t.open(&open(9, 9, &[]), term), Err(LayerRefusal::Fenced));
             assert_eq!(t.admit_read(&at(0, 1, 0)), Ok(()), "a snapshot of it");
         }
-        let child = OpenLayerHead { layer: LayerId(8), ..open(6, 3, &[(7, 1)]) };
+        let child = OpenLayerHeader { layer: LayerId(8), ..open(6, 3, &[(7, 1)]) };
         t.open(&child, term).expect("a child of it");
         // A copyset that never heard of the layer refuses it as well.
         let mut empty = LayerTable::default();
@@ -435,7 +435,7 @@ mod tests {
         assert_eq!(t.admit_read(&at(0, 9, 1)), Err(LayerRefusal::LayerGone));
         assert_eq!(t.open(&open(9, 9, &[]), term), Err(LayerRefusal::LayerGone));
         assert_eq!(
-            t.seal(&SealHead { layer: LayerId(7), seq: VolumeSeq(1) }),
+            t.seal(&SealHeader { layer: LayerId(7), seq: VolumeSeq(1) }),
             Err(LayerRefusal::LayerGone)
         );
         assert_eq!(t.check_not_gone(LayerId(7)), Err(LayerRefusal::LayerGone));

@@ -8,7 +8,7 @@
 use super::error::Result;
 use super::record::FieldReader;
 use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_proto::data::{Ancestor, DropVersionHead, NOBODY_READS};
+use ogee_proto::data::{Ancestor, DropVersionHeader, NOBODY_READS};
 use std::ops::RangeInclusive;
 
 /// A layer's merged seqs, as sorted spans.
@@ -44,7 +44,7 @@ impl MergedSeqs {
     }
 
     /// Adds the seqs that `order` makes unreadable. Returns whether the set changed.
-    pub fn note(&mut self, order: &DropVersionHead) -> bool {
+    pub fn note(&mut self, order: &DropVersionHeader) -> bool {
         let is_news = !self.covers(order);
         if is_news {
             self.add(between(order));
@@ -54,7 +54,7 @@ impl MergedSeqs {
 
     /// Whether the set contains every seq that `order` makes unreadable.
     #[must_use]
-    pub fn covers(&self, order: &DropVersionHead) -> bool {
+    pub fn covers(&self, order: &DropVersionHeader) -> bool {
         let span = between(order);
         span.is_empty()
             || self.0.iter().any(|known| known.contains(span.start()) && known.contains(span.end()))
@@ -122,7 +122,7 @@ impl MergedSeqs {
 }
 
 /// The seqs that `order` makes unreadable. With [`NOBODY_READS`], `order.seq` is the layer's last.
-const fn between(order: &DropVersionHead) -> RangeInclusive<u64> {
+const fn between(order: &DropVersionHeader) -> RangeInclusive<u64> {
     let last =
         if order.next.0 == NOBODY_READS.0 { order.seq.0 } else { order.next.0.saturating_sub(1) };
     order.after.0.saturating_add(1)..=last
@@ -134,9 +134,9 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
-    fn order((after, next): (u64, u64)) -> DropVersionHead {
+    fn order((after, next): (u64, u64)) -> DropVersionHeader {
         let [after, seq, next] = [after, after + 1, next].map(VolumeSeq);
-        DropVersionHead { layer: LayerId(1), after, seq, next }
+        DropVersionHeader { layer: LayerId(1), after, seq, next }
     }
 
     proptest! {

@@ -9,7 +9,7 @@
 //! | `process`, `cache` | what all copysets of a process share |
 //! | `copyset_store`, `state` | one copyset: memory, loading |
 //! | `page_io` | verified reads; writes that wait for space |
-//! | `write` | the effects of writes, zeros and pastes |
+//! | `write` | the effects of writes, zeros and copy-ups |
 //! | `rearrange` | merges, reclaims and flattens: they change no read |
 //! | `place` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making them durable |
@@ -40,7 +40,7 @@
 //!   covers the entry (`rearrange`).
 //! - A flatten reads ancestors, immutable as above, and fills only pages that the layer's base
 //!   version lacks (`rearrange`).
-//! - A paste carries its data and fills only pages that the base version lacks. Earlier partial
+//! - A copy-up carries its data and fills only pages that the base version lacks. Earlier partial
 //!   writes read the same content with or without it (`write`).
 //! - A write whose data was placed before commit (`place`) writes nothing. No earlier entry touches
 //!   the placed data, and later entries are replayed over it.

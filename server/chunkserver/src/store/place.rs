@@ -43,7 +43,7 @@ use ogee_common::checksum::{PAGE, crc32c, crc32c_append, crc32c_append_page, fra
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES};
 use ogee_disk::DataFile;
-use ogee_proto::data::{Command, LayerHead, Opcode, WriteHead};
+use ogee_proto::data::{Command, LayerHeader, Opcode, WriteHeader};
 use ogee_raft::api::{LogPos, Placer};
 use smallvec::SmallVec;
 use std::error::Error;
@@ -58,7 +58,7 @@ const SETTLE_AFTER: Duration = Duration::from_secs(1);
 /// A write and the location of its data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Placement {
-    pub(crate) head: WriteHead,
+    pub(crate) header: WriteHeader,
     /// For each row that the write touches, the pages placed in the second plane.
     second: SmallVec<[PageSet; 2]>,
 }
@@ -123,18 +123,18 @@ impl PlacementClaim {
 
 impl Placement {
     fn version(&self) -> VersionKey {
-        CopysetStore::target(&self.head.at)
+        CopysetStore::target(&self.header.at)
     }
 
     /// Its pages in a row.
     fn pages(&self, row: u8) -> PageSet {
-        pages_in_row(&self.head.at, row)
+        pages_in_row(&self.header.at, row)
     }
 
     /// Runs of consecutive pages in the same plane.
     fn runs(&self) -> Vec<(Range<u32>, bool)> {
         let mut runs = vec![];
-        for (row, second) in rows_touched(&self.head.at).zip(&self.second) {
+        for (row, second) in rows_touched(&self.header.at).zip(&self.second) {
             runs.extend(plane_runs(row, [self.pages(row).minus(*second), *second]));
         }
         runs
@@ -142,12 +142,13 @@ impl Placement {
 
     /// Encodes the log's reference. Byte table: `docs/internals/formats/chunkserver.md`.
     pub(crate) fn encode(&self) -> Bytes {
-        let head = self.head.encode();
-        let mut out = BytesMut::with_capacity(2 + self.second.len() * PageSet::BYTES + head.len());
+        let header = self.header.encode();
+        let mut out =
+            BytesMut::with_capacity(2 + self.second.len() * PageSet::BYTES + header.len());
         out.put_u8(FORMAT);
         out.put_u8(u8::try_from(self.second.len()).expect("a chunk has 16 rows"));
         self.second.iter().for_each(|set| out.put_slice(&set.encode()));
-        out.put_slice(&head);
+        out.put_slice(&header);
         out.freeze()
     }
 
@@ -156,9 +157,9 @@ impl Placement {
         let [format, rows] = fields.array::<2>()?;
         let second: SmallVec<[PageSet; 2]> =
             (0..rows).map(|_| Ok(PageSet::decode(&fields.array()?))).collect::<Result<_>>()?;
-        let head = WriteHead::decode(fields.rest()).map_err(|_| fields.error())?;
-        let placement = Self { head, second };
-        let at = &placement.head.at;
+        let header = WriteHeader::decode(fields.rest()).map_err(|_| fields.error())?;
+        let placement = Self { header, second };
+        let at = &placement.header.at;
         let sound = rows_touched(at).count() == placement.second.len()
             && rows_touched(at)
                 .zip(&placement.second)
@@ -174,7 +175,7 @@ fn matches_crcs(data: &[u8], crcs: &[u32]) -> bool {
     data.chunks_exact(PAGE).zip(crcs).all(|(page, crc)| crc32c(page) == *crc)
 }
 
-const fn is_aligned(at: &LayerHead) -> bool {
+const fn is_aligned(at: &LayerHeader) -> bool {
     at.offset.is_multiple_of(PAGE_BYTES) && at.len.is_multiple_of(PAGE_BYTES)
 }
 
@@ -232,14 +233,14 @@ impl CopysetPlacer {
         Self { store, is_leader: AtomicBool::new(true) }
     }
 
-    /// The head of a large write of whole pages.
-    fn placeable(&self, command: &Bytes) -> Option<WriteHead> {
+    /// The header of a large write of whole pages.
+    fn placeable(&self, command: &Bytes) -> Option<WriteHeader> {
         let is_large = command.len() >= self.store.process.tuning.placed_bytes_min? as usize;
         if !is_large || command.first() != Some(&(Opcode::Write as u8)) {
             return None;
         }
-        let Ok(Command::Write(head, _)) = Command::decode(command) else { return None };
-        is_aligned(&head.at).then_some(head)
+        let Ok(Command::Write(header, _)) = Command::decode(command) else { return None };
+        is_aligned(&header.at).then_some(header)
     }
 }
 
@@ -249,13 +250,13 @@ impl Placer for CopysetPlacer {
     }
 
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool {
-        let Some(head) = self.placeable(command) else { return false };
+        let Some(header) = self.placeable(command) else { return false };
         if self.store.process.space_state() != SpaceState::Roomy {
             return false;
         }
         let mut state = self.store.state();
         // The attach epoch is not checked until the entry is applied.
-        let is_gone = state.layers.is_gone(head.at.layer);
+        let is_gone = state.layers.is_gone(header.at.layer);
         if is_gone || !state.may_place() {
             return false;
         }
@@ -272,9 +273,9 @@ impl Placer for CopysetPlacer {
     }
 
     fn checksum(&self, before: u32, command: &Bytes) -> Option<u32> {
-        let head = self.placeable(command)?;
-        let with_head = crc32c_append(before, &command[..head.encoded_len()]);
-        Some(head.crcs.into_iter().fold(with_head, crc32c_append_page))
+        let header = self.placeable(command)?;
+        let with_header = crc32c_append(before, &command[..header.encoded_len()]);
+        Some(header.crcs.into_iter().fold(with_header, crc32c_append_page))
     }
 
     fn refused(&self, index: u64, command: &Bytes) {
@@ -282,7 +283,7 @@ impl Placer for CopysetPlacer {
     }
 
     fn command_bytes(&self, reference: &Bytes) -> usize {
-        Placement::decode(reference).map_or(0, |placement| placement.head.at.len as usize)
+        Placement::decode(reference).map_or(0, |placement| placement.header.at.len as usize)
     }
 
     fn recall(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>> {
@@ -342,7 +343,7 @@ impl CopysetStore {
                 }
             }
             for PlacementJob { placement, is_cached, .. } in &mut jobs {
-                let at = &placement.head.at;
+                let at = &placement.header.at;
                 *is_cached = is_leader && self.process.unread.placed(at.layer, at.len);
             }
             self.state().places_directly = jobs.iter().any(|job| !job.is_cached);
@@ -380,8 +381,8 @@ impl CopysetStore {
     /// Whether `command` is a write that does not match its checksums. If so, this marks the
     /// replica as damaged, and the daemon soon stops it.
     fn fail_if_damaged(&self, index: u64, command: &Bytes) -> bool {
-        let Ok(Command::Write(head, data)) = Command::decode(command) else { return false };
-        let is_damaged = !fragment_crcs(head.at.offset, &data).eq(head.crcs);
+        let Ok(Command::Write(header, data)) = Command::decode(command) else { return false };
+        let is_damaged = !fragment_crcs(header.at.offset, &data).eq(header.crcs);
         if is_damaged {
             self.note(&ChunkStoreError::Entry { index });
         }
@@ -397,15 +398,15 @@ impl CopysetStore {
         command: &Bytes,
         files: &mut PlacementFiles,
     ) -> Result<Option<PlacementJob>> {
-        let Ok(Command::Write(head, data)) = Command::decode(command) else { return Ok(None) };
-        let version = Self::target(&head.at);
-        let loaded = self.rows_to_change(version, pages_of(&head.at)).await?;
+        let Ok(Command::Write(header, data)) = Command::decode(command) else { return Ok(None) };
+        let version = Self::target(&header.at);
+        let loaded = self.rows_to_change(version, pages_of(&header.at)).await?;
         {
             // A write that is sure to be refused may target a removed version. Replay may still
             // need that version, and we no longer know which of its planes are active.
             let state = self.state();
-            let layer = state.layers.get(head.at.layer);
-            let is_late = layer.is_none_or(|layer| layer.gone || head.at.seq < layer.min_seq);
+            let layer = state.layers.get(header.at.layer);
+            let is_late = layer.is_none_or(|layer| layer.gone || header.at.seq < layer.min_seq);
             if is_late
                 || state.removed.contains_key(&version)
                 || !state.may_place()
@@ -417,8 +418,8 @@ impl CopysetStore {
         self.open_to_place(gate, version, files)?;
         let mut state = self.state();
         let mut second = SmallVec::new();
-        for row in rows_touched(&head.at) {
-            let pages = pages_in_row(&head.at, row);
+        for row in rows_touched(&header.at) {
+            let pages = pages_in_row(&header.at, row);
             let known = self.known_row(&state, &loaded, version.row(row)).loaded();
             let (turned, lives_in_second) =
                 known.map(|row| (row.turned(), row.second())).unwrap_or_default();
@@ -427,7 +428,7 @@ impl CopysetStore {
             }
             second.push(pages.minus(lives_in_second));
         }
-        let placement = Arc::new(Placement { head, second });
+        let placement = Arc::new(Placement { header, second });
         let claim = PlacementClaim::Writing(Arc::clone(&placement));
         state.claims.insert((pos.index, pos.term.0), claim);
         state.spare_planes.insert(version, clock::now());
@@ -464,7 +465,7 @@ impl CopysetStore {
         }
         for job in jobs {
             let file = files.of(&job.placement);
-            let first = pages_of(&job.placement.head.at).start;
+            let first = pages_of(&job.placement.header.at).start;
             for (run, second) in job.placement.runs() {
                 let at = (run.start - first) as usize * PAGE;
                 let data = &job.data[at..][..run.len() * PAGE];
@@ -484,7 +485,7 @@ impl CopysetStore {
                 return Err(ChunkStoreError::CheckpointFailed);
             }
         }
-        let pages = jobs.iter().map(|job| job.placement.head.crcs.len() as u64).sum();
+        let pages = jobs.iter().map(|job| job.placement.header.crcs.len() as u64).sum();
         self.process.counters.placed_pages.fetch_add(pages, Ordering::Relaxed);
         Ok(())
     }
@@ -527,7 +528,7 @@ impl CopysetStore {
 
     /// Whether an in-place write or zero would destroy placed data that no checkpoint covers yet.
     #[must_use]
-    pub fn must_settle(&self, at: &LayerHead) -> bool {
+    pub fn must_settle(&self, at: &LayerHeader) -> bool {
         let version = Self::target(at);
         let state = self.state();
         // A row with a page that was turned since the last checkpoint is dirty.
@@ -545,12 +546,12 @@ impl CopysetStore {
         replayed: bool,
     ) -> Result<()> {
         let gate = self.gate.lock().await;
-        let at = &placement.head.at;
+        let at = &placement.header.at;
         let target = placement.version();
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
         self.state().ensure_version(target, VersionRecord::default());
-        let mut pages = Vec::with_capacity(placement.head.crcs.len());
-        for (page, crc) in pages_of(at).zip(&placement.head.crcs) {
+        let mut pages = Vec::with_capacity(placement.header.crcs.len());
+        for (page, crc) in pages_of(at).zip(&placement.header.crcs) {
             let (row, in_row) = row_of(page);
             let nth = usize::from(row - row_of(pages_of(at).start).0);
             let second = placement.second[nth].contains(in_row);
@@ -574,16 +575,16 @@ impl CopysetStore {
         let read = blocking(move || {
             let placement = Placement::decode(&reference)?;
             let file = store.process.dir.open_data(&placement.version().file_name(store.id))?;
-            let head = placement.head.encode();
-            let mut command = BytesMut::zeroed(head.len() + placement.head.at.len as usize);
-            command[..head.len()].copy_from_slice(&head);
-            let first = pages_of(&placement.head.at).start;
+            let header = placement.header.encode();
+            let mut command = BytesMut::zeroed(header.len() + placement.header.at.len as usize);
+            command[..header.len()].copy_from_slice(&header);
+            let first = pages_of(&placement.header.at).start;
             for (run, second) in placement.runs() {
-                let at = head.len() + (run.start - first) as usize * PAGE;
+                let at = header.len() + (run.start - first) as usize * PAGE;
                 let into = &mut command[at..at + run.len() * PAGE];
                 file.read_at(into, offset_of(run.start, second))?;
             }
-            let is_whole = matches_crcs(&command[head.len()..], &placement.head.crcs);
+            let is_whole = matches_crcs(&command[header.len()..], &placement.header.crcs);
             Ok(is_whole.then(|| command.freeze()))
         });
         read.await.unwrap_or_else(|error| {
@@ -762,7 +763,7 @@ mod tests {
     use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
 
     fn placement(first: u32, pages: u32) -> Placement {
-        let at = LayerHead {
+        let at = LayerHeader {
             copyset: CopysetId(1),
             chunk: ChunkIndex(2),
             layer: LayerId(3),
@@ -775,7 +776,7 @@ mod tests {
         let second = rows_touched(&at)
             .map(|row| pages_in_row(&at, row).minus(PageSet::range(0..9)))
             .collect();
-        Placement { head: WriteHead { at, crcs: (0..pages).collect() }, second }
+        Placement { header: WriteHeader { at, crcs: (0..pages).collect() }, second }
     }
 
     #[test]

@@ -109,8 +109,8 @@ pub struct StoreCounters {
     pub row_loads: AtomicU64,
     /// Pages that were copied from ancestors into their own layer.
     pub flattened_pages: AtomicU64,
-    /// Pages that were pasted from backups.
-    pub pasted_pages: AtomicU64,
+    /// Pages that were copied up from backups.
+    pub copied_up_pages: AtomicU64,
     /// Pages placed before commit instead of written to the log.
     pub placed_pages: AtomicU64,
     /// Pages that a scrub has read and verified.

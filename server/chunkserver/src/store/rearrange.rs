@@ -38,8 +38,9 @@
 //!   deleted.
 //! - **A reclaim** otherwise, and always for the base version, which is never merged. The entry
 //!   lists the version and pages, so its effect depends only on the log. The pages become *zero
-//!   pages*, which the version still holds. So no merge, flatten or paste refills them, no hydrator
-//!   finds the layer incomplete, and replay over a state that is ahead of the log converges.
+//!   pages*, which the version still holds. So no merge, flatten or copy-up refills them, no
+//!   hydrator finds the layer incomplete, and replay over a state that is ahead of the log
+//!   converges.
 //!
 //! **INV: hidden pages stay hidden**, so an entry may arrive late, twice or from an old leader.
 //! Merged seqs are never read again, and a version loses a page only to a newer version that the
@@ -103,7 +104,7 @@ use ogee_common::clock;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGES_PER_CHUNK, ROWS_PER_CHUNK};
 use ogee_proto::data::{
-    Ancestor, Command, DropVersionHead, FlattenHead, MergeHead, ReclaimHead, ReclaimPages,
+    Ancestor, Command, DropVersionHeader, FlattenHeader, MergeHeader, ReclaimHeader, ReclaimPages,
 };
 use ogee_raft::api::SnapshotSource;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,7 +116,7 @@ use std::sync::atomic::Ordering;
 fn merging(
     state: &CopysetState,
     at: ChunkKey,
-    order: &DropVersionHead,
+    order: &DropVersionHeader,
 ) -> Option<(Vec<VersionKey>, VersionKey)> {
     let versions = state.versions(at);
     let key = |seq| VersionKey { at, seq };
@@ -143,22 +144,26 @@ impl CopysetStore {
     pub(crate) async fn drop_version(
         self: &Arc<Self>,
         index: u64,
-        order: &DropVersionHead,
+        order: &DropVersionHeader,
     ) -> Result<()> {
         let chunks = self.state().chunks_of(order.layer);
         for at in chunks {
-            self.merge_part(index, &MergeHead { order: *order, chunk: at.chunk, row: None })
+            self.merge_part(index, &MergeHeader { order: *order, chunk: at.chunk, row: None })
                 .await?;
         }
         Ok(())
     }
 
-    pub(crate) async fn merge_part(self: &Arc<Self>, index: u64, head: &MergeHead) -> Result<()> {
-        let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
-        let merging = merging(&self.state(), at, &head.order);
+    pub(crate) async fn merge_part(
+        self: &Arc<Self>,
+        index: u64,
+        header: &MergeHeader,
+    ) -> Result<()> {
+        let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
+        let merging = merging(&self.state(), at, &header.order);
         let Some((givers, taker)) = merging else { return Ok(()) };
         for giver in givers {
-            match head.row {
+            match header.row {
                 Some(row) => self.merge_row(index, giver, taker, row).await?,
                 None => self.merge(index, giver, taker).await?,
             }
@@ -169,25 +174,25 @@ impl CopysetStore {
     /// Splits an order into a sequence of Merges. The list is complete once this replica has
     /// applied everything admitted before the order.
     #[must_use]
-    pub fn merges(&self, order: &DropVersionHead) -> Vec<MergeHead> {
+    pub fn merges(&self, order: &DropVersionHeader) -> Vec<MergeHeader> {
         let state = self.state();
-        let mut heads = vec![];
+        let mut headers = vec![];
         for at in state.chunks_of(order.layer) {
             let Some((givers, _)) = merging(&state, at, order) else { continue };
             let givers = givers.iter().filter_map(|giver| state.version(*giver));
             let rows = givers.fold(0, |mask, v| mask | v.record.rows);
-            let head = |row| MergeHead { order: *order, chunk: at.chunk, row };
-            heads.extend(rows_of(rows).map(|row| head(Some(row))).chain([head(None)]));
+            let header = |row| MergeHeader { order: *order, chunk: at.chunk, row };
+            headers.extend(rows_of(rows).map(|row| header(Some(row))).chain([header(None)]));
         }
-        heads
+        headers
     }
 
     /// How many pages a Merge of one row would copy now; `None` if the chunk has nothing to merge.
-    pub async fn merge_pages(self: &Arc<Self>, head: &MergeHead) -> Result<Option<usize>> {
-        let at = ChunkKey { layer: head.order.layer, chunk: head.chunk };
-        let merging = merging(&self.state(), at, &head.order);
+    pub async fn merge_pages(self: &Arc<Self>, header: &MergeHeader) -> Result<Option<usize>> {
+        let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
+        let merging = merging(&self.state(), at, &header.order);
         let Some((givers, taker)) = merging else { return Ok(None) };
-        let Some(row) = head.row else { return Ok(Some(0)) };
+        let Some(row) = header.row else { return Ok(Some(0)) };
         let pages = pages_of_row(row);
         let taken = self.sources_of(&ChunkView::Version(taker), pages.clone()).await?;
         let mut lacking: Vec<bool> = taken.iter().map(|s| *s == PageSource::Absent).collect();
@@ -307,11 +312,11 @@ fn covered(state: &CopysetState, at: ChunkKey) -> Vec<CoveredVersion> {
 fn reclaim_entry(version: VersionKey, pages: &[PageSet]) -> Option<Command> {
     let some = (0..).zip(pages).filter(|(_, pages)| !pages.is_empty());
     let rows: Vec<_> = some.map(|(row, pages)| (row, pages.encode())).collect();
-    (!rows.is_empty()).then(|| Command::Reclaim(reclaim_head(version, ReclaimPages::Rows(rows))))
+    (!rows.is_empty()).then(|| Command::Reclaim(reclaim_header(version, ReclaimPages::Rows(rows))))
 }
 
-fn reclaim_head(VersionKey { at, seq }: VersionKey, pages: ReclaimPages) -> ReclaimHead {
-    ReclaimHead { layer: at.layer, chunk: at.chunk, seq, pages }
+fn reclaim_header(VersionKey { at, seq }: VersionKey, pages: ReclaimPages) -> ReclaimHeader {
+    ReclaimHeader { layer: at.layer, chunk: at.chunk, seq, pages }
 }
 
 impl CopysetStore {
@@ -346,11 +351,11 @@ impl CopysetStore {
             let copied = each(&each(&data, &hidden, PageSet::minus), &held, PageSet::minus);
             if version.seq != BASE_SEQ && page_count(&copied) <= self.process.tuning.fold_pages {
                 let [after, seq] = [version.seq.0 - 1, next.seq.0 - 1].map(VolumeSeq);
-                let order = DropVersionHead { layer: at.layer, after, seq, next: next.seq };
+                let order = DropVersionHeader { layer: at.layer, after, seq, next: next.seq };
                 // First reclaim pages that only other versions hide, so the merge does not copy
                 // them.
                 entries.extend(reclaim_entry(version, &each(&hidden, &held, PageSet::minus)));
-                entries.push(Command::Merge(MergeHead { order, chunk: at.chunk, row: None }));
+                entries.push(Command::Merge(MergeHeader { order, chunk: at.chunk, row: None }));
                 taker = Some((next, each(&held, &own, PageSet::union)));
             } else {
                 entries.extend(reclaim_entry(version, &hidden));
@@ -383,22 +388,26 @@ impl CopysetStore {
 
     /// The entries that free all versions above the last seq that is still read.
     #[must_use]
-    pub fn unread_behind(&self, order: &DropVersionHead) -> Vec<ReclaimHead> {
+    pub fn unread_behind(&self, order: &DropVersionHeader) -> Vec<ReclaimHeader> {
         let state = self.state();
         let chunks = state.chunks_of(order.layer);
         let versions =
             chunks.iter().flat_map(|at| state.versions(*at).iter().map(|v| (*at, v.seq)));
-        let head = |(at, seq)| reclaim_head(VersionKey { at, seq }, ReclaimPages::Version);
-        versions.filter(|(_, seq)| *seq > order.after).map(head).collect()
+        let header = |(at, seq)| reclaim_header(VersionKey { at, seq }, ReclaimPages::Version);
+        versions.filter(|(_, seq)| *seq > order.after).map(header).collect()
     }
 
-    pub(crate) async fn reclaim(self: &Arc<Self>, index: u64, head: &ReclaimHead) -> Result<()> {
+    pub(crate) async fn reclaim(
+        self: &Arc<Self>,
+        index: u64,
+        header: &ReclaimHeader,
+    ) -> Result<()> {
         let gate = self.gate.lock().await;
-        let version = VersionKey::new(head.layer, head.chunk, head.seq);
+        let version = VersionKey::new(header.layer, header.chunk, header.seq);
         if self.state().version(version).is_none() {
             return Ok(());
         }
-        match &head.pages {
+        match &header.pages {
             ReclaimPages::Version => {
                 let mut state = self.state();
                 self.forget_version(&gate, &mut state, version);
@@ -437,10 +446,10 @@ pub struct FlattenOrder {
 impl FlattenOrder {
     /// Builds the entry for some pages of a row. An entry without pages only seals the ancestors.
     #[must_use]
-    pub fn head(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHead {
+    pub fn header(&self, chunk: ChunkIndex, row: u8, pages: PageSet) -> FlattenHeader {
         let layer = self.layer;
         let chain = self.chain.to_vec();
-        FlattenHead { layer, chunk, row, pages: pages.encode(), chain }
+        FlattenHeader { layer, chunk, row, pages: pages.encode(), chain }
     }
 }
 
@@ -507,15 +516,19 @@ impl CopysetStore {
     }
 
     /// Applies an admitted Flatten entry.
-    pub(crate) async fn flatten(self: &Arc<Self>, index: u64, head: &FlattenHead) -> Result<()> {
-        let Some(above) = ancestors_view(&head.chain, head.chunk) else { return Ok(()) };
+    pub(crate) async fn flatten(
+        self: &Arc<Self>,
+        index: u64,
+        header: &FlattenHeader,
+    ) -> Result<()> {
+        let Some(above) = ancestors_view(&header.chain, header.chunk) else { return Ok(()) };
         let gate = self.gate.lock().await;
-        let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
-        let loaded = self.rows_to_change(target, pages_of_row(head.row)).await?;
-        let known = self.loaded_row(&loaded, target.row(head.row));
+        let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
+        let loaded = self.rows_to_change(target, pages_of_row(header.row)).await?;
+        let known = self.loaded_row(&loaded, target.row(header.row));
         let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let mut pages = vec![];
-        for run in runs_of(head.row, PageSet::decode(&head.pages).minus(held)) {
+        for run in runs_of(header.row, PageSet::decode(&header.pages).minus(held)) {
             let read = self.read_pages_gated(&gate, &above, run.clone()).await?;
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {

@@ -3,22 +3,22 @@
 //! Invariant: the file is written before the in-memory row is updated, both under the gate. After a
 //! crash, replay makes them consistent again (module docs of `store`).
 //!
-//! # Paste
+//! # Copy-up
 //!
-//! Applies Paste entries, which carry pages of the backup that a layer is based on (ADR 0016).
+//! Applies CopyUp entries, which carry pages of the backup that a layer is based on (ADR 0016).
 //!
-//! A paste fills only missing pages of the layer's *base version* (seq [`BASE_SEQ`], see
+//! A copy-up fills only missing pages of the layer's *base version* (seq [`BASE_SEQ`], see
 //! [`super::rearrange`]), which writes and merges never touch. The backup is immutable and the
 //! sender has verified it, so each page has only one possible content. Therefore:
 //!
 //! - **Readers see no difference.** A base version page is visible exactly where no nearer layer
-//!   and no version up to the reader's seq holds the page. Before the paste, the reader was told
+//!   and no version up to the reader's seq holds the page. Before the copy-up, the reader was told
 //!   "missing" there and read the backup. An earlier or later write, zero or discard lies above the
-//!   pasted page and wins. A snapshot sees the page as if it had always been there.
-//! - **A paste needs no fence, seq or term.** It is idempotent, whoever sends it and however late.
-//!   Two hydrators and a guest's client may paste concurrently.
+//!   copied-up page and wins. A snapshot sees the page as if it had always been there.
+//! - **A copy-up needs no fence, seq or term.** It is idempotent, whoever sends it and however
+//!   late. Two hydrators and a guest's client may copy up concurrently.
 //! - **Deleted layers stay deleted.** Each copyset keeps a tombstone and layer ids are never
-//!   reused, so a late paste is refused ([`super::LayerRefusal::LayerGone`]).
+//!   reused, so a late copy-up is refused ([`super::LayerRefusal::LayerGone`]).
 //! - **A present page stays present** at every seq that is read. Only `DropVersion` takes a page
 //!   from a version, and it moves the page to a version that every higher needed seq reads. A
 //!   client relies on this when it makes a page present and then writes part of it.
@@ -28,7 +28,7 @@
 //! The entry carries its data. It fills the pages that the base version's rows lack at that point
 //! in the log, always with the same bytes. After a Raft snapshot install, rows may be ahead of the
 //! log. The base version then already has the page, from this entry or an equivalent one. An
-//! earlier *partial* write sees the page as absent or, with rows ahead, as pasted. Both give the
+//! earlier *partial* write sees the page as absent or, with rows ahead, as copied up. Both give the
 //! same result: a client writes part of a page only if the page is already present (then this entry
 //! changes nothing) or the backup has zeros there.
 
@@ -44,7 +44,7 @@ use super::row::{PageOrigin, PageState};
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::geometry::{PageFragment, page_fragments};
 use ogee_common::limits::{PAGE_BYTES, PAGES_PER_ROW};
-use ogee_proto::data::{LayerHead, PasteHead, WriteHead, ZeroHead};
+use ogee_proto::data::{CopyUpHeader, LayerHeader, WriteHeader, ZeroHeader};
 use smallvec::SmallVec;
 use std::ops::Range;
 use std::sync::Arc;
@@ -89,16 +89,16 @@ pub(crate) enum NewPage {
     },
 }
 
-pub(crate) fn pages_of(at: &LayerHead) -> Range<u32> {
+pub(crate) fn pages_of(at: &LayerHeader) -> Range<u32> {
     at.offset / PAGE_BYTES..(at.offset + at.len).div_ceil(PAGE_BYTES)
 }
 
-pub(crate) fn rows_touched(at: &LayerHead) -> impl Iterator<Item = u8> + use<> {
+pub(crate) fn rows_touched(at: &LayerHeader) -> impl Iterator<Item = u8> + use<> {
     let pages = pages_of(at);
     row_of(pages.start).0..=row_of(pages.end - 1).0
 }
 
-pub(crate) fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
+pub(crate) fn pages_in_row(at: &LayerHeader, row: u8) -> PageSet {
     let pages = pages_of(at);
     let first = first_page(row);
     let in_row = |page: u32| page.clamp(first, first + PAGES_PER_ROW) - first;
@@ -106,12 +106,12 @@ pub(crate) fn pages_in_row(at: &LayerHead, row: u8) -> PageSet {
 }
 
 impl CopysetStore {
-    pub(crate) fn target(at: &LayerHead) -> VersionKey {
+    pub(crate) fn target(at: &LayerHeader) -> VersionKey {
         VersionKey::new(at.layer, at.chunk, at.seq)
     }
 
     /// The view from which a partial write at `at` reads the old page.
-    fn write_view(&self, at: &LayerHead) -> ChunkView {
+    fn write_view(&self, at: &LayerHeader) -> ChunkView {
         let chain = self.state().layers.chain(at.layer);
         ChunkView::Layer { at: ChunkKey { layer: at.layer, chunk: at.chunk }, seq: at.seq, chain }
     }
@@ -120,14 +120,14 @@ impl CopysetStore {
     pub(crate) async fn write(
         self: &Arc<Self>,
         index: u64,
-        head: &WriteHead,
+        header: &WriteHeader,
         data: &[u8],
     ) -> Result<()> {
-        let at = &head.at;
+        let at = &header.at;
         let fragments: SmallVec<[PageFragment; 4]> =
             page_fragments(at.offset, data.len()).collect();
         let good = |(f, crc): (&PageFragment, &u32)| crc32c(&data[f.range.clone()]) == *crc;
-        if fragments.len() != head.crcs.len() || !fragments.iter().zip(&head.crcs).all(good) {
+        if fragments.len() != header.crcs.len() || !fragments.iter().zip(&header.crcs).all(good) {
             return Err(ChunkStoreError::Entry { index });
         }
         let gate = self.gate.lock().await;
@@ -137,7 +137,7 @@ impl CopysetStore {
             page.bytes[f.offset..f.offset + f.range.len()].copy_from_slice(&data[f.range.clone()]);
             patched.push(page);
         }
-        let whole = fragments.iter().zip(&head.crcs).filter(|(f, _)| f.is_whole_page());
+        let whole = fragments.iter().zip(&header.crcs).filter(|(f, _)| f.is_whole_page());
         let mut pages: SmallVec<[(u32, NewPage); 4]> =
             whole.map(|(f, crc)| (f.page, NewPage::Data(*crc))).collect();
         let mut pieces = SmallVec::<[(u32, &[u8]); 3]>::new();
@@ -160,8 +160,8 @@ impl CopysetStore {
 
     /// Applies an admitted Zero. Whole pages become zero pages. A partial page is written like
     /// data, unless it already reads as zeros.
-    pub(crate) async fn zero(self: &Arc<Self>, index: u64, head: &ZeroHead) -> Result<()> {
-        let at = &head.at;
+    pub(crate) async fn zero(self: &Arc<Self>, index: u64, header: &ZeroHeader) -> Result<()> {
+        let at = &header.at;
         let gate = self.gate.lock().await;
         let target = Self::target(at);
         let first_whole = at.offset.div_ceil(PAGE_BYTES);
@@ -177,7 +177,7 @@ impl CopysetStore {
                 patched.push(old);
             }
         }
-        let masks = !whole.is_empty() && (head.masks || self.must_mask(at, target));
+        let masks = !whole.is_empty() && (header.masks || self.must_mask(at, target));
         if patched.is_empty() && !masks {
             return Ok(());
         }
@@ -198,7 +198,7 @@ impl CopysetStore {
     }
 
     /// Whether zero marks are needed because this version, an older one or a parent may hold data.
-    fn must_mask(&self, at: &LayerHead, target: VersionKey) -> bool {
+    fn must_mask(&self, at: &LayerHeader, target: VersionKey) -> bool {
         let state = self.state();
         let has_chain = state.layers.get(at.layer).is_some_and(|l| !l.chain.is_empty());
         has_chain || state.versions(target.at).iter().any(|v| v.seq <= at.seq)
@@ -241,7 +241,7 @@ impl CopysetStore {
         self: &Arc<Self>,
         gate: &GateGuard<'_>,
         index: u64,
-        at: &LayerHead,
+        at: &LayerHeader,
         page: u32,
     ) -> Result<(PageSource, PatchedPage)> {
         let read = self.read_pages_gated(gate, &self.write_view(at), page..page + 1).await?;
@@ -359,7 +359,7 @@ impl CopysetStore {
     /// If so, do not propose it. This may block on a metadata read, so call it only when
     /// [`CopysetStore::space_state`] is `Full`.
     #[must_use]
-    pub fn needs_space(&self, at: &LayerHead) -> bool {
+    pub fn needs_space(&self, at: &LayerHeader) -> bool {
         let target = Self::target(at);
         rows_touched(at).any(|row| {
             let known = self.known_row(&self.state(), &LoadedRows::new(), target.row(row));
@@ -376,34 +376,34 @@ impl CopysetStore {
         })
     }
 
-    /// Applies an admitted Paste entry. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
-    pub(crate) async fn paste(
+    /// Applies an admitted CopyUp entry. Returns [`ChunkStoreError::Entry`] on a checksum mismatch.
+    pub(crate) async fn copy_up(
         self: &Arc<Self>,
         index: u64,
-        head: &PasteHead,
+        header: &CopyUpHeader,
         data: &[u8],
     ) -> Result<()> {
-        if !head.pages.matches(data) {
+        if !header.pages.matches(data) {
             return Err(ChunkStoreError::Entry { index });
         }
         let gate = self.gate.lock().await;
-        let target = VersionKey::new(head.layer, head.chunk, BASE_SEQ);
-        let row = head.pages.row;
-        let first = first_page(head.pages.row);
+        let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
+        let row = header.pages.row;
+        let first = first_page(header.pages.row);
         let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
         let held =
             self.loaded_row(&loaded, target.row(row)).map_or(PageSet::EMPTY, |row| row.held());
-        let carried = PageSet::decode(&head.pages.data)
+        let carried = PageSet::decode(&header.pages.data)
             .iter()
             .zip(data.chunks_exact(PAGE))
-            .zip(&head.pages.crcs);
+            .zip(&header.pages.crcs);
         let mut pages = vec![];
         let mut pieces = vec![];
         for ((page, bytes), crc) in carried.filter(|((page, _), _)| !held.contains(*page)) {
             pages.push((first + page, NewPage::Data(*crc)));
             pieces.push((first + page, bytes));
         }
-        let zero = PageSet::decode(&head.pages.zero).minus(held);
+        let zero = PageSet::decode(&header.pages.zero).minus(held);
         pages.extend(zero.iter().map(|page| (first + page, NewPage::Zero)));
         if pages.is_empty() {
             return Ok(());
@@ -413,7 +413,7 @@ impl CopysetStore {
             self.write_file(&gate, target, &loaded, &pieces).await?;
         }
         self.set_pages(&gate, index, target, &pages, &loaded);
-        self.process.counters.pasted_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
+        self.process.counters.copied_up_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         Ok(())
     }
 }

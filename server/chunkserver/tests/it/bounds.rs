@@ -72,9 +72,12 @@ fn reads_go_on_while_an_entry_waits() {
         while faults.struck() < 5 {
             tokio::time::sleep(tiny().no_space_pause).await;
         }
-        let head =
-            ogee_proto::data::ReadHead { at: at(1, 0, 8192), tells_missing: false, chain: vec![] };
-        match store.read(&head).await.expect("read").outcome {
+        let header = ogee_proto::data::ReadHeader {
+            at: at(1, 0, 8192),
+            reports_missing: false,
+            chain: vec![],
+        };
+        match store.read(&header).await.expect("read").outcome {
             ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => {
                 assert_eq!(bytes, [7; 8192].as_slice())
             }
@@ -190,8 +193,8 @@ fn memory_is_bounded() {
         replica.apply(&open()).await;
         for i in 0..400u32 {
             let mut command = write(1 + u64::from(i / 40), (i % 16) * (1 << 20), vec![1; 4096]);
-            if let ogee_proto::data::Command::Write(head, _) = &mut command {
-                head.at.chunk.0 = i / 16 % 5;
+            if let ogee_proto::data::Command::Write(header, _) = &mut command {
+                header.at.chunk.0 = i / 16 % 5;
             }
             replica.apply(&command).await;
             let process = &replica.parts().process;

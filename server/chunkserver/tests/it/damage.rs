@@ -8,7 +8,7 @@ use ogee_chunkserver::store::key::{
 use ogee_chunkserver::store::{ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_disk::{Batch, DiskOp, Durability, Fault, FaultRule, MetaStore};
-use ogee_proto::data::{Command, DropVersionHead, Status};
+use ogee_proto::data::{Command, DropVersionHeader, Status};
 use ogee_raft::api::StateMachine;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -87,7 +87,7 @@ fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
         replica.apply(&write(2, 4096 + 512, vec![9; 512])).await;
         assert!(is_corrupt(&replica.read_at(2, 4096, 4096).await, 1));
         replica.rot(1, 8192);
-        let order = DropVersionHead {
+        let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
             seq: VolumeSeq(1),
@@ -331,11 +331,11 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
 fn an_entry_that_does_not_match_its_checksums_ends_the_replica() {
     run(async {
         let mut replica = with_pages().await;
-        let Command::Write(mut head, data) = write(1, 0, vec![8; 4096]) else {
+        let Command::Write(mut header, data) = write(1, 0, vec![8; 4096]) else {
             unreachable!("a write")
         };
-        head.crcs[0] ^= 1;
-        replica.try_apply(&Command::Write(head, data)).await.expect_err("damaged entry");
+        header.crcs[0] ^= 1;
+        replica.try_apply(&Command::Write(header, data)).await.expect_err("damaged entry");
         assert_eq!(replica.read_at(1, 0, 4096).await.expect("old data"), [7; 4096]);
     });
 }

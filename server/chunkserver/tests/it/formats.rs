@@ -15,7 +15,7 @@ use ogee_chunkserver::store::row::{PageOrigin, Row};
 use ogee_chunkserver::store::{LayerInfo, LayerTable, MergedSeqs, VersionKey};
 use ogee_common::checksum::{ZERO_PAGE_CRC, crc32c};
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
-use ogee_proto::data::{Ancestor, DropVersionHead};
+use ogee_proto::data::{Ancestor, DropVersionHeader};
 use ogee_raft::api::{Applied, LogPos};
 use std::collections::BTreeMap;
 
@@ -107,7 +107,7 @@ fn merged() -> MergedSeqs {
     let mut merged = MergedSeqs::default();
     for (after, next) in [(2, 4), (6, 10)] {
         let [after, seq, next] = [after, after + 1, next].map(VolumeSeq);
-        merged.note(&DropVersionHead { layer: LayerId(5), after, seq, next });
+        merged.note(&DropVersionHeader { layer: LayerId(5), after, seq, next });
     }
     merged
 }

@@ -2,12 +2,12 @@
 
 mod bounds;
 mod compare;
+mod copy_up;
 mod damage;
 mod formats;
 mod install;
 mod merge;
 mod model;
-mod paste;
 mod place;
 mod readers;
 mod reclaim;

@@ -3,14 +3,14 @@
 use crate::support;
 use ogee_chunkserver::store::{ChunkKey, ReadChain, ReadRange};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_proto::data::{Ancestor, Command, DropVersionHead, FlattenHead};
+use ogee_proto::data::{Ancestor, Command, DropVersionHeader, FlattenHeader};
 use support::ops::{LAYER, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 
 fn order(after: u64, seq: u64, next: u64) -> Command {
     let [after, seq, next] = [after, seq, next].map(VolumeSeq);
-    Command::DropVersion(DropVersionHead { layer: LAYER, after, seq, next })
+    Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next })
 }
 
 fn seqs(replica: &Replica) -> Vec<u64> {
@@ -98,16 +98,16 @@ fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
         replica.apply(&write(1, 0, vec![7; 4096])).await;
         replica.apply(&zero(2, 0, 4096)).await;
         let chain = vec![Ancestor { layer: LAYER, seq: VolumeSeq(2) }];
-        let head = FlattenHead {
+        let header = FlattenHeader {
             layer: LayerId(2),
             chunk: ChunkIndex(0),
             row: 0,
             pages: [0xFF; 32],
             chain: chain.clone(),
         };
-        replica.apply(&Command::Flatten(head)).await;
+        replica.apply(&Command::Flatten(header)).await;
         replica.apply(&write(3, 4096, vec![8; 4096])).await;
-        let order = DropVersionHead {
+        let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(1),
             seq: VolumeSeq(2),
@@ -138,7 +138,7 @@ fn an_order_in_steps_is_seen_by_nobody() {
     run(async {
         let mut replica = four_versions().await;
         let mut whole = four_versions().await;
-        let order = DropVersionHead {
+        let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
             seq: VolumeSeq(3),

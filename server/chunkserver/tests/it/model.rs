@@ -97,8 +97,8 @@ proptest! {
         run(history(seed, events, World::default()));
     }
 
-    /// Clients that fill missing pages from a backup, and paste what they write in part: whatever
-    /// was pasted when, what they read is the same.
+    /// Clients that fill missing pages from a backup, and copy up what they write in part: whatever
+    /// was copied up when, what they read is the same.
     #[test]
     fn layers_on_a_backup_agree_with_the_oracle(seed in any::<u64>(), events in 1u32..80) {
         run(history(seed, events, World::lazy()));

@@ -7,7 +7,7 @@ use ogee_chunkserver::store::{CopysetPlacer, ReplicaFault, SpaceState, StoreTuni
 use ogee_common::checksum::crc32c_append;
 use ogee_common::id::{Term, VolumeSeq};
 use ogee_disk::{DataDir, DiskOp, Fault, FaultRule};
-use ogee_proto::data::{Command, DropVersionHead, Status};
+use ogee_proto::data::{Command, DropVersionHeader, Status};
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, Placer, StateMachine as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
@@ -58,7 +58,7 @@ impl Replica {
 }
 
 #[test]
-fn the_checksum_of_a_large_write_follows_from_its_head() {
+fn the_checksum_of_a_large_write_follows_from_its_header() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         let placer = &replica.parts().placer;
@@ -215,7 +215,7 @@ fn pages_that_were_turned_or_claimed_go_by_the_log_until_the_next_checkpoint() {
 fn a_late_write_touches_no_version_that_a_replay_still_needs() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
-        let drop_first = DropVersionHead {
+        let drop_first = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
             seq: VolumeSeq(1),

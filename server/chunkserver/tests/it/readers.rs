@@ -7,8 +7,8 @@ use ogee_chunkserver::store::{LayerRefusal, ReadError, ReadOutcome};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{
-    Command, DropVersionHead, LIVE_READ_SEQ, LayerHead, PageMapHead, ReadHead, SEALED_FOR_GOOD,
-    SealHead, Status,
+    Command, DropVersionHeader, LIVE_READ_SEQ, LayerHeader, PageMapHeader, ReadHeader,
+    SEALED_FOR_GOOD, SealHeader, Status,
 };
 use support::ops::{LAYER, open, write};
 use support::replica::{Replica, reader, tiny};
@@ -17,16 +17,16 @@ use support::run;
 /// Deletes the snapshot at seq 1.
 fn delete() -> Command {
     let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
-    Command::DropVersion(DropVersionHead { layer: LAYER, after, seq, next })
+    Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next })
 }
 
-fn read_head(at: LayerHead) -> ReadHead {
-    ReadHead { at, tells_missing: false, chain: vec![] }
+fn read_header(at: LayerHeader) -> ReadHeader {
+    ReadHeader { at, reports_missing: false, chain: vec![] }
 }
 
 /// The byte that the first page is full of, or the refusal.
-async fn first_page(replica: &Replica, at: LayerHead) -> Result<u8, LayerRefusal> {
-    match replica.store().read(&read_head(at)).await {
+async fn first_page(replica: &Replica, at: LayerHeader) -> Result<u8, LayerRefusal> {
+    match replica.store().read(&read_header(at)).await {
         Ok(answer) => match answer.outcome {
             ReadOutcome::AllZero => Ok(0),
             ReadOutcome::Data { bytes, .. } => Ok(bytes[0]),
@@ -60,7 +60,7 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
         );
         for what in ["at once", "after a restart"] {
             assert_eq!(first_page(&replica, reader(layer, 1)).await, Err(gone), "{what}");
-            let map = PageMapHead { at: reader(layer, 1), since: None, chain: vec![] };
+            let map = PageMapHeader { at: reader(layer, 1), since: None, chain: vec![] };
             let map = replica.store().page_map(&map).await;
             assert!(
                 matches!(map, Err(ReadError::Refused(refusal)) if refusal == gone),
@@ -68,9 +68,9 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
             );
             // Who fills a layer from its backup asks what is there for everybody, whatever was
             // deleted.
-            let base = LayerHead { len: CHUNK_BYTES, ..reader(layer, 0) };
-            let base = PageMapHead { at: base, since: None, chain: vec![] };
-            assert_eq!(PageMapHead::decode(&base.encode()).as_ref(), Ok(&base));
+            let base = LayerHeader { len: CHUNK_BYTES, ..reader(layer, 0) };
+            let base = PageMapHeader { at: base, since: None, chain: vec![] };
+            assert_eq!(PageMapHeader::decode(&base.encode()).as_ref(), Ok(&base));
             replica.store().page_map(&base).await.expect("the base version is never merged away");
             for seq in [2, 3, LIVE_READ_SEQ.0] {
                 assert_eq!(
@@ -115,8 +115,8 @@ fn a_read_that_is_overtaken_by_a_deletion_is_refused() {
                 replica.checkpoint().await;
                 replica.kill().await;
                 let store = replica.store();
-                let head = read_head(reader(LAYER.0, 1));
-                let mut reading = Box::pin(store.read(&head));
+                let header = read_header(reader(LAYER.0, 1));
+                let mut reading = Box::pin(store.read(&header));
                 // No row is in memory after a restart, but a thread may fetch it in no time.
                 if reading.as_mut().now_or_never().is_none() {
                     replica.apply(&deletion).await;
@@ -137,7 +137,7 @@ fn an_attached_client_sees_the_newest_content_whichever_seq_it_names() {
     run(async {
         let mut replica = with_snapshot().await;
         replica.apply(&delete()).await;
-        let late = LayerHead { epoch: AttachEpoch(1), ..reader(LAYER.0, 1) };
+        let late = LayerHeader { epoch: AttachEpoch(1), ..reader(LAYER.0, 1) };
         assert_eq!(first_page(&replica, late).await, Ok(2));
     });
 }
@@ -147,7 +147,7 @@ fn the_live_content_of_a_layer_that_was_left_behind_is_refused_and_its_snapshots
     run(async {
         let mut replica = with_snapshot().await;
         assert_eq!(first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await, Ok(2));
-        replica.apply(&Command::Seal(SealHead { layer: LAYER, seq: SEALED_FOR_GOOD })).await;
+        replica.apply(&Command::Seal(SealHeader { layer: LAYER, seq: SEALED_FOR_GOOD })).await;
         assert_eq!(
             first_page(&replica, reader(LAYER.0, LIVE_READ_SEQ.0)).await,
             Err(LayerRefusal::LeftBehind)

@@ -4,7 +4,7 @@
 use crate::support;
 use ogee_chunkserver::store::{BASE_SEQ, ChunkView, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
-use ogee_proto::data::{Command, DropVersionHead, NOBODY_READS, PasteHead, PastePages};
+use ogee_proto::data::{Command, CopyUpHeader, CopyUpPages, DropVersionHeader, NOBODY_READS};
 use std::os::unix::fs::MetadataExt;
 use support::ops::{LAYER, open, write};
 use support::replica::{Replica, tiny};
@@ -22,7 +22,9 @@ fn disk_bytes(replica: &Replica) -> u64 {
 /// The MDS deletes the snapshot at `seq`.
 async fn delete(replica: &mut Replica, (after, seq, next): (u64, u64, u64)) {
     let [after, seq, next] = [after, seq, next].map(VolumeSeq);
-    replica.apply(&Command::DropVersion(DropVersionHead { layer: LAYER, after, seq, next })).await;
+    replica
+        .apply(&Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }))
+        .await;
 }
 
 /// What the leader does every now and then.
@@ -108,7 +110,7 @@ fn a_replay_reads_what_was_not_hidden_yet() {
         }
         assert!(log.len() > 1, "page 0 of seq 2 is hidden, the others are needed");
         let [after, seq, next] = [0, 1, 3].map(VolumeSeq);
-        log.push(Command::DropVersion(DropVersionHead { layer: LAYER, after, seq, next }));
+        log.push(Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }));
         for entry in &log[1..] {
             replica.apply(entry).await;
         }
@@ -124,13 +126,13 @@ fn a_replay_reads_what_was_not_hidden_yet() {
 
 /// Whoever fills a layer from its backup looks at the base version alone.
 #[test]
-fn a_page_that_was_pasted_stays_present() {
+fn a_page_that_was_copied_up_stays_present() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
-        let (pages, data) = PastePages::of(0, 0, &vec![7; 6 * 4096], |_| true);
-        let head = PasteHead { copyset: COPYSET, layer: LAYER, chunk: ChunkIndex(0), pages };
-        replica.apply(&Command::Paste(head.clone(), data.clone())).await;
+        let (pages, data) = CopyUpPages::of(0, 0, &vec![7; 6 * 4096], |_| true);
+        let header = CopyUpHeader { copyset: COPYSET, layer: LAYER, chunk: ChunkIndex(0), pages };
+        replica.apply(&Command::CopyUp(header.clone(), data.clone())).await;
         replica.apply(&write(1, 0, vec![1; 4096])).await;
         sweep(&mut replica).await;
         let base = VersionKey::new(LAYER, ChunkIndex(0), BASE_SEQ);
@@ -140,7 +142,7 @@ fn a_page_that_was_pasted_stays_present() {
             map.zero.contains(0) && map.data.contains(1),
             "its data are freed, and it is there"
         );
-        replica.apply(&Command::Paste(head, data)).await;
+        replica.apply(&Command::CopyUp(header, data)).await;
         let again =
             replica.store().page_map_of(&ChunkView::Version(base), None).await.expect("a map");
         assert!(again.zero.contains(0), "nothing fills it again");
@@ -155,15 +157,15 @@ fn what_lies_behind_the_last_snapshot_of_an_old_head_is_given_back() {
         replica.apply(&open()).await;
         replica.apply(&write(1, 0, vec![1; MIB])).await;
         replica.apply(&write(2, 0, vec![2; MIB])).await;
-        let order = DropVersionHead {
+        let order = DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(1),
             seq: VolumeSeq(2),
             next: NOBODY_READS,
         };
         replica.apply(&Command::DropVersion(order)).await;
-        for head in replica.store().unread_behind(&order) {
-            replica.apply(&Command::Reclaim(head)).await;
+        for header in replica.store().unread_behind(&order) {
+            replica.apply(&Command::Reclaim(header)).await;
         }
         replica.checkpoint().await;
         assert!(

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use ogee_chunkserver::store::{CopysetPlacer, ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, Term, VolumeSeq};
 use ogee_disk::{DiskOp, Fault, FaultRule};
-use ogee_proto::data::{Command, ReadHead};
+use ogee_proto::data::{Command, ReadHeader};
 use ogee_raft::api::{LogPos, Placer as _, SnapshotSource, StateMachine, StateMachineError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -238,7 +238,7 @@ fn a_parent_version_and_a_merged_one_are_mended() {
             [[6; 4096], [7; 4096]].concat()
         );
         own.rot(1, 8192);
-        let order = ogee_proto::data::DropVersionHead {
+        let order = ogee_proto::data::DropVersionHeader {
             layer: LAYER,
             after: VolumeSeq(0),
             seq: VolumeSeq(1),
@@ -351,12 +351,12 @@ fn repairs_race_with_entries_and_checkpoints() {
             let others = [Other(Some(peer))];
             while !stopped.load(Ordering::Relaxed) {
                 for page in 0..4 {
-                    let head = ReadHead {
+                    let header = ReadHeader {
                         at: at(1, page * 4096, 4096),
-                        tells_missing: false,
+                        reports_missing: false,
                         chain: vec![],
                     };
-                    match store.read_or_repair(&head, &others).await {
+                    match store.read_or_repair(&header, &others).await {
                         Ok(_) | Err(ReadError::NotReady | ReadError::Refused(_)) => {}
                         Err(other) => panic!("{other:?}"),
                     }

@@ -6,7 +6,7 @@ use crate::support::replica::{Replica, tiny};
 use crate::support::run;
 use ogee_chunkserver::store::ReadError;
 use ogee_common::id::VolumeSeq;
-use ogee_proto::data::{Command, DropVersionHead};
+use ogee_proto::data::{Command, DropVersionHeader};
 use std::sync::atomic::Ordering;
 
 fn partial_write() -> Command {
@@ -130,7 +130,7 @@ fn a_page_stays_unverified_through_writes_snapshots_merges_and_restarts() {
         zero(1, 2048, 512),
         write(2, 3072, vec![5; 512]),
         write(3, 8192, vec![6; 4096]),
-        Command::DropVersion(DropVersionHead { layer: LAYER, after, seq, next }),
+        Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }),
     ];
     run(async {
         let mut own = replayed(Some(100)).await;

@@ -9,10 +9,10 @@
 //! The backup row belongs to the volume's first layer. Snapshots, clones and rollbacks have that
 //! layer at the bottom of their ancestry, so they depend on the backup too. Invariants:
 //! - **Every segment that the backup covers is placed when the volume is created**, with seq 0. So
-//!   all descendants use the same copysets and find the pasted pages. No copyset is added later, so
-//!   no seal, fence or deletion misses one (see [`super::layers`]).
+//!   all descendants use the same copysets and find the copied-up pages. No copyset is added later,
+//!   so no seal, fence or deletion misses one (see [`super::layers`]).
 //! - Only clients that can read backups may attach, and no descendant is flattened. Otherwise a
-//!   page that has not been pasted would read as zeros.
+//!   page that has not been copied up would read as zeros.
 //! - The hydrator removes the row, idempotently, once the layer has every page with data.
 
 use super::namespace::{self, NewVolume};

@@ -13,7 +13,7 @@ use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, SEGMENT_BYTES, VOLUME_BYTES_MAX,
 };
 use ogee_common::rng;
-use ogee_proto::data::PASTE_SINCE;
+use ogee_proto::data::COPY_UP_SINCE;
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 
@@ -90,7 +90,7 @@ impl Core {
         self.described(self.change_volume(id, command).await?)
     }
 
-    /// Refuses a pool in which a chunkserver does not support pastes and masking zeroings. As a
+    /// Refuses a pool in which a chunkserver does not support copy-ups and masking zeroings. As a
     /// follower it would silently skip them. Checks the chunkservers that have replicas of the
     /// pool, and those that are up and may get some.
     ///
@@ -116,7 +116,7 @@ impl Core {
         let members = members.into_iter().map(|(id, _)| id);
         for id in members.chain(hosts.iter().copied()).collect::<BTreeSet<_>>() {
             match self.live.vitals(id).0.map(|v| v.protocol) {
-                Some(version) if version >= u32::from(PASTE_SINCE) => {}
+                Some(version) if version >= u32::from(COPY_UP_SINCE) => {}
                 _ if !hosts.contains(&id) && !self.live.is_up(id) => {}
                 Some(_) => old.push(id),
                 None => unheard.push(id),

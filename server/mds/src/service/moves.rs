@@ -22,7 +22,7 @@ use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_common::{clock, sim};
-use ogee_proto::data::PASTE_SINCE;
+use ogee_proto::data::COPY_UP_SINCE;
 use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -41,7 +41,7 @@ impl Core {
                 copysets_max: self.copysets_max,
                 ..ClusterScene::default()
             };
-            let has_pastes = tx.has_under::<BackupRow>(&())?;
+            let has_copy_ups = tx.has_under::<BackupRow>(&())?;
             let steady = self.live.steady(STEADY_FOR);
             // Do not rebalance until the upgrade is finalised.
             scene.rebalance_paused = level::of(tx)? == 0 || tx.has::<RebalancePausedRow>(&())?;
@@ -52,8 +52,8 @@ impl Core {
                 let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
                 let up = self.live.is_up(id);
                 let vitals = self.live.vitals(id).0;
-                let understands = !has_pastes
-                    || vitals.as_ref().is_some_and(|v| v.protocol >= u32::from(PASTE_SINCE));
+                let understands = !has_copy_ups
+                    || vitals.as_ref().is_some_and(|v| v.protocol >= u32::from(COPY_UP_SINCE));
                 let room = vitals.as_ref().filter(|v| v.capacity_bytes > 0).map(|v| {
                     let used_bytes = v.capacity_bytes.saturating_sub(v.free_bytes);
                     DiskRoom {

@@ -148,7 +148,7 @@ impl Core {
                 return Err(CommandRefusal::RecoveryGone.into());
             }
             if r.offset == 0 {
-                let head = MetadataCopy::decode_head(&r.bytes).map_err(CallError::BadCopy)?;
+                let head = MetadataCopy::decode_header(&r.bytes).map_err(CallError::BadCopy)?;
                 let known =
                     gathering.copy.as_ref().map(|copy| (copy.version.lead, copy.version.revision));
                 if known >= Some((head.version.lead, head.version.revision)) {

@@ -20,7 +20,7 @@ use crate::placement::PlacementError;
 use crate::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::ChunkserverId;
 use ogee_common::name::NameError;
-use ogee_proto::data::PASTE_SINCE;
+use ogee_proto::data::COPY_UP_SINCE;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use ogee_raft::RaftError;
 use std::error::Error;
@@ -74,7 +74,7 @@ pub(crate) enum CallError {
     QuiesceBroken,
     /// These chunkservers run an older build, which would skip writes of a lazily restored volume.
     #[error(
-        "a volume on a backup needs version {PASTE_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
+        "a volume on a backup needs version {COPY_UP_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
         list(chunkservers.iter())
     )]
     OldChunkservers { chunkservers: Vec<ChunkserverId> },

@@ -4,7 +4,7 @@
 use crate::cluster;
 use cluster::{Client, Cluster, Fleet, GIB, attach, create, poll, refused, snapshot_of, watch};
 use ogee_proto::MdsErrorKind;
-use ogee_proto::data::{PASTE_SINCE, PROTOCOL_MAX};
+use ogee_proto::data::{COPY_UP_SINCE, PROTOCOL_MAX};
 use ogee_proto::mds as m;
 use ogee_proto::mds::attach_event::Event;
 use std::sync::atomic::Ordering;
@@ -167,7 +167,7 @@ async fn no_volume_is_backed_by_a_backup_while_a_chunkserver_would_skip_its_entr
     let request =
         m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };
     // One that does not say is of a build that does not know the question.
-    for version in [u32::from(PASTE_SINCE) - 1, 0] {
+    for version in [u32::from(COPY_UP_SINCE) - 1, 0] {
         speaks(&fleet, 1, version).await;
         let (kind, text) = refused(c.create_lazy_volume(request.clone()).await);
         assert_eq!(
@@ -177,6 +177,6 @@ async fn no_volume_is_backed_by_a_backup_while_a_chunkserver_would_skip_its_entr
         );
     }
     c.create_volume(create("plain", 4 * GIB)).await.expect("others need nothing new");
-    speaks(&fleet, 1, u32::from(PASTE_SINCE) + 1).await;
+    speaks(&fleet, 1, u32::from(COPY_UP_SINCE) + 1).await;
     c.create_lazy_volume(request).await.expect("all understand");
 }

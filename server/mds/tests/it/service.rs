@@ -376,7 +376,7 @@ async fn a_stranger_at_the_port_does_no_harm() {
         closed.await.expect("closed");
     }
     c.cluster_status(m::Empty {}).await.expect("the node serves");
-    let hello = ogee_proto::data::HelloHead {
+    let hello = ogee_proto::data::HelloHeader {
         version_min: 1,
         version_max: 1,
         role: ogee_proto::data::Role::Mds,

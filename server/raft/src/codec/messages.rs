@@ -108,13 +108,13 @@ pub(crate) fn decode_transfer_reply(bytes: &[u8]) -> Result<TransferResponse> {
 
 /// The sender of a snapshot and the vote that makes it leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SnapshotHead {
+pub(crate) struct SnapshotHeader {
     pub(crate) vote: Vote,
     pub(crate) sender_process: u32,
     pub(crate) sender_replica: u64,
 }
 
-impl SnapshotHead {
+impl SnapshotHeader {
     /// Encodes the head of a snapshot frame; the manifest is the payload. Returns `None` if the
     /// snapshot has no position and there is nothing to send.
     pub(crate) fn encode(&self, snapshot: &RaftSnapshot) -> Option<Bytes> {

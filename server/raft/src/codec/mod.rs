@@ -1,4 +1,4 @@
-//! Hand-written little-endian codecs for [`ogee_proto::data::RaftHead::message`]. Messages carry
+//! Hand-written little-endian codecs for [`ogee_proto::data::RaftHeader::message`]. Messages carry
 //! the CRC32C of their payload. Each file has its byte table; golden bytes are in `tests.rs`.
 //!
 //! Invariants: a decoder never panics and never allocates by an unchecked length. It accepts only

@@ -132,9 +132,9 @@ fn same(a: &AppendRequest, b: &AppendRequest) -> bool {
         == (b.vote, b.prev_log_id, b.leader_commit, &b.entries)
 }
 
-fn sample_snapshot() -> (SnapshotHead, RaftSnapshot) {
+fn sample_snapshot() -> (SnapshotHeader, RaftSnapshot) {
     let head =
-        SnapshotHead { vote: Vote::new_committed(7, 3), sender_process: 12, sender_replica: 3 };
+        SnapshotHeader { vote: Vote::new_committed(7, 3), sender_process: 12, sender_replica: 3 };
     let stored = StoredMembership::new(Some(id(2, 9)), membership());
     let applied = Applied {
         pos: Some(LogPos { term: Term(6), index: 99 }),
@@ -253,7 +253,7 @@ fn damaged_payloads_are_noticed() {
     let (head, snapshot) = sample_snapshot();
     let message = head.encode(&snapshot).expect("it has a position");
     assert_eq!(
-        SnapshotHead::decode(&message, Bytes::from_static(b"A manifest")).err(),
+        SnapshotHeader::decode(&message, Bytes::from_static(b"A manifest")).err(),
         Some(CodecError::Checksum)
     );
     assert!(decode_fetch_reply(&encode_fetch_reply(b"part"), b"part").is_ok());
@@ -292,7 +292,7 @@ fn what_no_leader_sends_is_refused() {
     head.vote = Vote::new_committed(5, 3);
     let message = head.encode(&snapshot).expect("it has a position");
     assert!(
-        SnapshotHead::decode(&message, snapshot.manifest).is_err(),
+        SnapshotHeader::decode(&message, snapshot.manifest).is_err(),
         "a snapshot from beyond the vote"
     );
 }
@@ -389,7 +389,7 @@ proptest! {
         head.vote = Vote::new_committed(term, 3);
         snapshot.manifest = Bytes::from(manifest);
         let message = head.encode(&snapshot).expect("it has a position");
-        let back = SnapshotHead::decode(&message, snapshot.manifest.clone());
+        let back = SnapshotHeader::decode(&message, snapshot.manifest.clone());
         let manifest = head;
         prop_assert_eq!(back, Ok((manifest, snapshot)));
     }
@@ -429,7 +429,7 @@ proptest! {
             let _ = decode_fetch_reply(&bytes, &payload);
             let _ = decode_stored_membership(&bytes);
             let _ = decode_membership(&bytes);
-            let _ = SnapshotHead::decode(&bytes, snapshot.manifest.clone());
+            let _ = SnapshotHeader::decode(&bytes, snapshot.manifest.clone());
         }
     }
 }

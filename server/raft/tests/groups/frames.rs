@@ -5,7 +5,7 @@ use crate::vacancies::get_busy;
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use ogee_common::id::{ConnectionGeneration, SessionId};
-use ogee_proto::data::{Frame, HelloHead, Opcode, RaftHead, Role, Status};
+use ogee_proto::data::{Frame, HelloHeader, Opcode, RaftHeader, Role, Status};
 use ogee_proto::link::Link;
 use ogee_proto::net::Network;
 use ogee_raft::AddressBook as _;
@@ -36,12 +36,18 @@ fn ask(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: By
 }
 
 fn call(cluster: &Cluster, process: u32, opcode: Opcode, target: u64, message: Bytes) -> Frame {
-    send(cluster, process, opcode, RaftHead { group: 1, target, message }, Bytes::new())
+    send(cluster, process, opcode, RaftHeader { group: 1, target, message }, Bytes::new())
 }
 
-fn send(cluster: &Cluster, process: u32, opcode: Opcode, head: RaftHead, payload: Bytes) -> Frame {
+fn send(
+    cluster: &Cluster,
+    process: u32,
+    opcode: Opcode,
+    head: RaftHeader,
+    payload: Bytes,
+) -> Frame {
     let addr = cluster.net.addr(process).expect("it runs");
-    let hello = HelloHead {
+    let hello = HelloHeader {
         version_min: 1,
         version_max: 1,
         role: Role::Chunkserver,
@@ -102,7 +108,7 @@ fn a_follower_gives_no_vote_to_a_candidate_that_lacks_what_it_has_just_acknowled
         let stale = vote_with_log(term + 1, replica(1, candidate).0, (term, pos.index - 1));
         let reply = call(&cluster, follower, Opcode::RaftVote, replica(1, follower).0, stale);
         assert_eq!(Status::parse(reply.header.status), Status::Ok);
-        assert_eq!(reply.head()[GRANTED_AT], 0, "round {round}");
+        assert_eq!(reply.op_header()[GRANTED_AT], 0, "round {round}");
     }
 }
 
@@ -120,7 +126,7 @@ fn offer_snapshot(cluster: &Cluster, process: u32, term: u64, index: u64) -> Sta
     message.put_u64_le(index);
     message.put_u32_le(crc32c(&no_parts));
     message.put_slice(&cluster.node(process).watched[&1].state().applied.membership);
-    let head = RaftHead { group: 1, target: replica(1, process).0, message: message.freeze() };
+    let head = RaftHeader { group: 1, target: replica(1, process).0, message: message.freeze() };
     Status::parse(send(cluster, process, Opcode::RaftSnapshot, head, no_parts).header.status)
 }
 

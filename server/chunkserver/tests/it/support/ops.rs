@@ -8,7 +8,9 @@ use ogee_chunkserver::store::{
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
-use ogee_proto::data::{Command, LayerHead, OpenLayerHead, ReadHead, Status, WriteHead, ZeroHead};
+use ogee_proto::data::{
+    Command, LayerHeader, OpenLayerHeader, ReadHeader, Status, WriteHeader, ZeroHeader,
+};
 use ogee_raft::api::{
     ApplyEntry, EntryKind, LogPos, SnapshotSource, StateMachine, StateMachineError,
 };
@@ -17,8 +19,8 @@ use std::sync::Arc;
 
 pub const LAYER: LayerId = LayerId(1);
 
-pub fn at(seq: u64, offset: u32, len: u32) -> LayerHead {
-    LayerHead {
+pub fn at(seq: u64, offset: u32, len: u32) -> LayerHeader {
+    LayerHeader {
         copyset: COPYSET,
         chunk: ChunkIndex(0),
         layer: LAYER,
@@ -31,7 +33,7 @@ pub fn at(seq: u64, offset: u32, len: u32) -> LayerHead {
 }
 
 pub fn open() -> Command {
-    Command::OpenLayer(OpenLayerHead {
+    Command::OpenLayer(OpenLayerHeader {
         copyset: COPYSET,
         layer: LAYER,
         epoch: AttachEpoch(1),
@@ -44,11 +46,11 @@ pub fn open() -> Command {
 pub fn write(seq: u64, offset: u32, data: Vec<u8>) -> Command {
     let len = u32::try_from(data.len()).expect("small");
     let crcs = fragment_crcs(offset, &data).collect();
-    Command::Write(WriteHead { at: at(seq, offset, len), crcs }, data.into())
+    Command::Write(WriteHeader { at: at(seq, offset, len), crcs }, data.into())
 }
 
 pub fn zero(seq: u64, offset: u32, len: u32) -> Command {
-    Command::Zero(ZeroHead { at: at(seq, offset, len), masks: false })
+    Command::Zero(ZeroHeader { at: at(seq, offset, len), masks: false })
 }
 
 pub fn entry(index: usize, command: &Command) -> ApplyEntry {
@@ -127,8 +129,8 @@ pub async fn mending_read(
     offset: u32,
     len: u32,
 ) -> Result<Vec<u8>, ReadError> {
-    let head = ReadHead { at: at(seq, offset, len), tells_missing: false, chain: vec![] };
-    match own.store().read_or_repair(&head, others).await?.outcome {
+    let header = ReadHeader { at: at(seq, offset, len), reports_missing: false, chain: vec![] };
+    match own.store().read_or_repair(&header, others).await?.outcome {
         ReadOutcome::AllZero => Ok(vec![0; len as usize]),
         ReadOutcome::Data { bytes, .. } => Ok(bytes.to_vec()),
     }

@@ -75,9 +75,9 @@ fn check_map(
             "{what}: page {page} differs and is not said to"
         );
         let held = map.data.contains(page) || map.zero.contains(page);
-        // What nobody pasted is in the backup only.
-        let told = map.data.contains(page) || (is_lazy && !held);
-        assert!(told || now[sectors].iter().all(|t| *t == 0), "{what}: page {page} has data");
+        // What nobody copied up is in the backup only.
+        let reported = map.data.contains(page) || (is_lazy && !held);
+        assert!(reported || now[sectors].iter().all(|t| *t == 0), "{what}: page {page} has data");
         assert!(
             !held || is_lazy || world.ever_touched(layer, chunk, page),
             "{what}: page {page} was never written"

@@ -13,7 +13,7 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_disk::{DataDir, FaultPlan, MemStore, MetaStore};
-use ogee_proto::data::{Ancestor, Command, LIVE_READ_SEQ, LayerHead, Status, WriteHead};
+use ogee_proto::data::{Ancestor, Command, LIVE_READ_SEQ, LayerHeader, Status, WriteHeader};
 use ogee_raft::api::{
     Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
     StateMachineError,
@@ -147,16 +147,18 @@ impl Replica {
     /// leader's entry was there before and had to go.
     async fn append(&mut self, index: usize, entry: &ApplyEntry) {
         let EntryKind::Command(command) = &entry.kind else { return };
-        let Ok(Command::Write(head, data)) = Command::decode(command) else { return };
+        let Ok(Command::Write(header, data)) = Command::decode(command) else { return };
         if index.is_multiple_of(5) {
             let lost = vec![0xEE; data.len()];
-            let crcs = fragment_crcs(head.at.offset, &lost).collect();
-            let lost = Command::Write(WriteHead { at: head.at, crcs }, lost.into()).encode();
+            let crcs = fragment_crcs(header.at.offset, &lost).collect();
+            let lost = Command::Write(WriteHeader { at: header.at, crcs }, lost.into()).encode();
             self.place(LogPos { term: Term(entry.pos.term.0 + 1000), ..entry.pos }, &lost).await;
         }
         if let Some(reference) = self.place(entry.pos, command).await {
-            let name =
-                format!("{:08x}.{:016x}.{:016x}", head.at.chunk.0, head.at.layer.0, head.at.seq.0);
+            let name = format!(
+                "{:08x}.{:016x}.{:016x}",
+                header.at.chunk.0, header.at.layer.0, header.at.seq.0
+            );
             let path = self.temp.path().join("chunks/00000007").join(name);
             self.synced.insert(path.clone(), regions_of(&path));
             self.log.flushed.insert(path);
@@ -230,8 +232,8 @@ impl Replica {
     fn must_settle(&self, entry: &ApplyEntry) -> bool {
         let EntryKind::Command(command) = &entry.kind else { return false };
         match Command::decode(command) {
-            Ok(Command::Write(head, _)) => self.store().must_settle(&head.at),
-            Ok(Command::Zero(head)) => self.store().must_settle(&head.at),
+            Ok(Command::Write(header, _)) => self.store().must_settle(&header.at),
+            Ok(Command::Zero(header)) => self.store().must_settle(&header.at),
             _ => false,
         }
     }
@@ -510,8 +512,8 @@ impl Replica {
 }
 
 /// What a read-only client sends to read the first page.
-pub fn reader(layer: u64, seq: u64) -> LayerHead {
-    LayerHead {
+pub fn reader(layer: u64, seq: u64) -> LayerHeader {
+    LayerHeader {
         copyset: COPYSET,
         chunk: ChunkIndex(0),
         layer: LayerId(layer),

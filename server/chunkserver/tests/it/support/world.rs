@@ -9,8 +9,8 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, Term, VolumeSeq};
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_proto::data::{
-    Ancestor, Command, DropVersionHead, FlattenHead, LayerHead, MergeHead, OpenLayerHead,
-    PasteHead, PastePages, SealHead, Status, WriteHead, ZeroHead,
+    Ancestor, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, FlattenHeader, LayerHeader,
+    MergeHeader, OpenLayerHeader, SealHeader, Status, WriteHeader, ZeroHeader,
 };
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos};
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,7 +147,7 @@ impl World {
         layer.epoch += 1;
         layer.opened = true;
         layer.min_seq = layer.min_seq.max(layer.seq);
-        let head = OpenLayerHead {
+        let header = OpenLayerHeader {
             copyset: COPYSET,
             layer: LayerId(id),
             epoch: AttachEpoch(layer.epoch),
@@ -156,7 +156,7 @@ impl World {
             chain: layer.ancestors(),
         };
         let status = if layer.gone { Status::LayerGone } else { Status::Ok };
-        self.command(&Command::OpenLayer(head), status);
+        self.command(&Command::OpenLayer(header), status);
     }
 
     /// What a view reads; independent of the store's structure.
@@ -183,9 +183,9 @@ impl World {
         self.layers.iter().filter(|(_, l)| !l.gone).map(|(id, _)| *id).collect()
     }
 
-    fn head(&self, id: u64, chunk: u32, offset: u32, len: u32) -> LayerHead {
+    fn header(&self, id: u64, chunk: u32, offset: u32, len: u32) -> LayerHeader {
         let l = &self.layers[&id];
-        LayerHead {
+        LayerHeader {
             copyset: COPYSET,
             chunk: ChunkIndex(chunk),
             layer: LayerId(id),
@@ -198,7 +198,7 @@ impl World {
     }
 
     /// Makes the request stale in some way, sometimes, and says what must come of it.
-    fn spoil(&self, at: &mut LayerHead, rng: &mut Rng) -> Status {
+    fn spoil(&self, at: &mut LayerHeader, rng: &mut Rng) -> Status {
         let l = &self.layers[&at.layer.0];
         match rng.below(12) {
             0 if at.epoch.0 > 1 => {
@@ -235,7 +235,7 @@ impl World {
         (from + first * SECTOR, (1 + rng.below32(max)) * SECTOR)
     }
 
-    fn change(&mut self, at: &LayerHead, mut token: impl FnMut(u32) -> u32) {
+    fn change(&mut self, at: &LayerHeader, mut token: impl FnMut(u32) -> u32) {
         let id = at.layer.0;
         let chunk = at.chunk.0;
         let seq = at.seq.0;
@@ -257,7 +257,7 @@ impl World {
 
     fn write(&mut self, id: u64, rng: &mut Rng) {
         let (offset, len) = Self::range(rng);
-        let mut at = self.head(id, rng.below32(CHUNKS), offset, len);
+        let mut at = self.header(id, rng.below32(CHUNKS), offset, len);
         let status = self.spoil(&mut at, rng);
         let mut data = vec![];
         let mut tokens = vec![];
@@ -270,7 +270,7 @@ impl World {
         }
         let crcs = fragment_crcs(offset, &data).collect();
         self.make_present(&at);
-        self.command(&Command::Write(WriteHead { at, crcs }, data.into()), status);
+        self.command(&Command::Write(WriteHeader { at, crcs }, data.into()), status);
         if status == Status::Ok {
             self.change(&at, |o| tokens[((o - offset) / SECTOR) as usize]);
         }
@@ -278,11 +278,11 @@ impl World {
 
     fn zero(&mut self, id: u64, rng: &mut Rng) {
         let (offset, len) = if rng.chance(6) { (0, CHUNK_BYTES) } else { Self::range(rng) };
-        let mut at = self.head(id, rng.below32(CHUNKS), offset, len);
+        let mut at = self.header(id, rng.below32(CHUNKS), offset, len);
         let status = self.spoil(&mut at, rng);
         self.make_present(&at);
         self.command(
-            &Command::Zero(ZeroHead { at, masks: self.lazy_bottom(id).is_some() }),
+            &Command::Zero(ZeroHeader { at, masks: self.lazy_bottom(id).is_some() }),
             status,
         );
         if status == Status::Ok {
@@ -291,7 +291,7 @@ impl World {
     }
 
     /// What a client does before it writes or zeroes a part of a page that may be missing.
-    fn make_present(&mut self, at: &LayerHead) {
+    fn make_present(&mut self, at: &LayerHeader) {
         let Some(bottom) = self.lazy_bottom(at.layer.0) else { return };
         let end = at.offset + at.len;
         let partial = [(at.offset, at.offset / 4096), (end, (end - 1) / 4096)]
@@ -300,11 +300,11 @@ impl World {
         let pages: BTreeSet<u32> = partial.map(|(_, page)| page).collect();
         pages
             .into_iter()
-            .for_each(|page| self.paste_pages(bottom, at.chunk.0, page..page + 1, |_| true));
+            .for_each(|page| self.copy_up_pages(bottom, at.chunk.0, page..page + 1, |_| true));
     }
 
-    /// Pastes pages of one row.
-    fn paste_pages(
+    /// Copies up pages of one row.
+    fn copy_up_pages(
         &mut self,
         bottom: u64,
         chunk: u32,
@@ -313,19 +313,25 @@ impl World {
     ) {
         let content: Vec<u8> = pages.clone().flat_map(|page| backup_page(chunk, page)).collect();
         let row = u8::try_from(pages.start / 256).expect("few rows");
-        let (pages, data) = PastePages::of(row, pages.start % 256, &content, wanted);
-        let head =
-            PasteHead { copyset: COPYSET, layer: LayerId(bottom), chunk: ChunkIndex(chunk), pages };
+        let (pages, data) = CopyUpPages::of(row, pages.start % 256, &content, wanted);
+        let header = CopyUpHeader {
+            copyset: COPYSET,
+            layer: LayerId(bottom),
+            chunk: ChunkIndex(chunk),
+            pages,
+        };
         let status = if self.layers[&bottom].gone { Status::LayerGone } else { Status::Ok };
-        self.command(&Command::Paste(head, data), status);
+        self.command(&Command::CopyUp(header, data), status);
     }
 
-    /// A hydrator, or a client that has read something, pastes some pages of a row.
-    fn paste(&mut self, id: u64, rng: &mut Rng) {
+    /// A hydrator, or a client that has read something, copies up some pages of a row.
+    fn copy_up(&mut self, id: u64, rng: &mut Rng) {
         let Some(bottom) = self.lazy_bottom(id) else { return };
         let (from, to) = rng.pick(&[(0, 6), (253, 256), (256, 259), (4090, 4096)]);
         let mask = rng.below32(64);
-        self.paste_pages(bottom, rng.below32(CHUNKS), from..to, |page| mask >> (page % 6) & 1 == 1);
+        self.copy_up_pages(bottom, rng.below32(CHUNKS), from..to, |page| {
+            mask >> (page % 6) & 1 == 1
+        });
     }
 
     fn snapshot(&mut self, id: u64) -> u64 {
@@ -339,8 +345,8 @@ impl World {
     fn seal(&mut self, id: u64) {
         let layer = self.layers.get_mut(&id).expect("a layer");
         layer.min_seq = layer.min_seq.max(layer.seq);
-        let head = SealHead { layer: LayerId(id), seq: VolumeSeq(layer.seq) };
-        self.command(&Command::Seal(head), Status::Ok);
+        let header = SealHeader { layer: LayerId(id), seq: VolumeSeq(layer.seq) };
+        self.command(&Command::Seal(header), Status::Ok);
     }
 
     fn clone_volume(&mut self, id: u64) {
@@ -380,7 +386,7 @@ impl World {
         let next = layer.needed.range(seq + 1..).next().copied().unwrap_or(layer.seq);
         let needed = &mut self.layers.get_mut(&id).expect("a layer").needed;
         dropped.iter().for_each(|s| assert!(needed.remove(s)));
-        let head = DropVersionHead {
+        let header = DropVersionHeader {
             layer: LayerId(id),
             after: VolumeSeq(after),
             seq: VolumeSeq(seq),
@@ -388,27 +394,31 @@ impl World {
         };
         // The MDS orders it only after the seq was sealed, so that no write below it is under way.
         self.seal(id);
-        self.merge(head, rng);
+        self.merge(header, rng);
     }
 
     /// The leader frees what it found that nobody can read.
     pub fn reclaim(&mut self, entry: &Command) {
-        let is_refused = matches!(entry, Command::Reclaim(head) if self.layers[&head.layer.0].gone);
+        let is_refused =
+            matches!(entry, Command::Reclaim(header) if self.layers[&header.layer.0].gone);
         self.command(entry, if is_refused { Status::LayerGone } else { Status::Ok });
     }
 
     /// In one entry; or in steps, as leaders make them: some are lost, some there twice, and
     /// another leader may begin anew.
-    fn merge(&mut self, order: DropVersionHead, rng: &mut Rng) {
+    fn merge(&mut self, order: DropVersionHeader, rng: &mut Rng) {
         let in_steps = rng.chance(2);
         for _ in 0..if in_steps { 1 + rng.below(2) } else { 0 } {
             for chunk in (0..CHUNKS).map(ChunkIndex) {
                 for row in [0, 1, 15, 1, 0].map(Some) {
                     if !rng.chance(3) {
-                        self.command(&Command::Merge(MergeHead { order, chunk, row }), Status::Ok);
+                        self.command(
+                            &Command::Merge(MergeHeader { order, chunk, row }),
+                            Status::Ok,
+                        );
                     }
                 }
-                self.command(&Command::Merge(MergeHead { order, chunk, row: None }), Status::Ok);
+                self.command(&Command::Merge(MergeHeader { order, chunk, row: None }), Status::Ok);
             }
         }
         if !in_steps {
@@ -429,9 +439,10 @@ impl World {
             let parent = self.layers.get_mut(&a.layer.0).expect("a parent");
             parent.min_seq = parent.min_seq.max(a.seq.0 + 1);
         }
-        let head = FlattenHead { layer: LayerId(id), chunk: ChunkIndex(chunk), row, pages, chain };
+        let header =
+            FlattenHeader { layer: LayerId(id), chunk: ChunkIndex(chunk), row, pages, chain };
         self.command(
-            &Command::Flatten(head),
+            &Command::Flatten(header),
             if self.layers[&id].gone { Status::LayerGone } else { Status::Ok },
         );
     }
@@ -439,7 +450,7 @@ impl World {
     /// Copies what ancestors show: something of it, or everything, and then the layer has no parent
     /// any more.
     fn flatten(&mut self, id: u64, rng: &mut Rng) {
-        // The MDS refuses it while the backup is needed: what nobody has pasted would be lost.
+        // The MDS refuses it while the backup is needed: what nobody has copied up would be lost.
         if self.layers[&id].chain.is_empty() || self.lazy_bottom(id).is_some() {
             return;
         }
@@ -501,8 +512,8 @@ impl World {
         }
         let chunk = ChunkIndex(rng.below32(CHUNKS));
         let row = rng.pick(&[0, 1, 15]);
-        let head = FlattenHead { layer: LayerId(id), chunk, row, pages: [0xFF; 32], chain };
-        self.command(&Command::Flatten(head), Status::Ok);
+        let header = FlattenHeader { layer: LayerId(id), chunk, row, pages: [0xFF; 32], chain };
+        self.command(&Command::Flatten(header), Status::Ok);
     }
 
     fn drop_layer(&mut self, id: u64) {
@@ -512,18 +523,18 @@ impl World {
         self.layers.get_mut(&id).expect("a layer").gone = true;
         self.command(&Command::DropLayer(LayerId(id)), Status::Ok);
         // A late client hears about it.
-        let at = self.head(id, 0, 0, 4096);
-        self.command(&Command::Zero(ZeroHead { at, masks: false }), Status::LayerGone);
+        let at = self.header(id, 0, 0, 4096);
+        self.command(&Command::Zero(ZeroHeader { at, masks: false }), Status::LayerGone);
         let chain = vec![ancestor(id + 1000, 1)];
-        let head = FlattenHead {
+        let header = FlattenHeader {
             layer: LayerId(id),
             chunk: ChunkIndex(0),
             row: 0,
             pages: [0xFF; 32],
             chain,
         };
-        self.command(&Command::Flatten(head), Status::LayerGone);
-        self.paste_pages(id, 0, 0..2, |_| true);
+        self.command(&Command::Flatten(header), Status::LayerGone);
+        self.copy_up_pages(id, 0, 0..2, |_| true);
         self.open(id);
     }
 
@@ -545,7 +556,7 @@ impl World {
             38 => self.seal(id),
             40..=43 => self.flatten(id, rng),
             44..=45 => self.late_flatten(id, rng),
-            46..=49 => self.paste(id, rng),
+            46..=49 => self.copy_up(id, rng),
             _ => {
                 self.term += 1;
                 self.append(EntryKind::Blank, Status::Ok);

@@ -1,8 +1,8 @@
-//! [`PasteHead`]: copies pages from a layer's backup into the layer's base version.
+//! [`CopyUpHeader`]: copies pages from a layer's backup into the layer's base version.
 //!
-//! Requires protocol version 3. Invariants: the head encodes its own length and the payload's, so
-//! `head ++ payload` is a self-describing [`super::Command`], like a Write. It has no seq, epoch or
-//! term, because its effect does not depend on the sender or the time
+//! Requires protocol version 3. Invariants: the header encodes its own length and the payload's, so
+//! `header ++ payload` is a self-describing [`super::Command`], like a Write. It has no seq, epoch
+//! or term, because its effect does not depend on the sender or the time
 //! (`ogee_chunkserver::store::write`). A page is data or zeros, never both.
 
 use super::codec::{PAGE_SET_BYTES, Reader, Result, put_count, reject_if, whole};
@@ -14,10 +14,10 @@ use ogee_common::limits::{PAGES_PER_ROW, ROWS_PER_CHUNK};
 
 /// Pages of one row of a chunk: bit 0 of the first byte of a set is the row's first page.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PastePages {
+pub struct CopyUpPages {
     /// The row of 256 pages in its chunk, 0 to 15.
     pub row: u8,
-    /// Pages whose data follows the head, in order.
+    /// Pages whose data follows the header, in order.
     pub data: [u8; PAGE_SET_BYTES],
     /// Pages that are zeros.
     pub zero: [u8; PAGE_SET_BYTES],
@@ -25,7 +25,7 @@ pub struct PastePages {
     pub crcs: Vec<u32>,
 }
 
-impl PastePages {
+impl CopyUpPages {
     /// Builds the bitmaps and the payload (the non-zero pages) for the pages that `wanted` selects.
     /// `content` must be whole pages that start at `first_page` and stay within the row.
     pub fn of(
@@ -53,7 +53,7 @@ impl PastePages {
         (pages, data.freeze())
     }
 
-    /// Whether there is nothing to paste.
+    /// Whether there is nothing to copy up.
     pub fn is_empty(&self) -> bool {
         self.data.iter().chain(&self.zero).all(|b| *b == 0)
     }
@@ -73,7 +73,7 @@ impl PastePages {
 /// Fill pages that a layer's base version lacks. Sent by the client that read them from the backup,
 /// and stored in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PasteHead {
+pub struct CopyUpHeader {
     /// The copyset the chunk lies in.
     pub copyset: CopysetId,
     /// The layer being restored.
@@ -81,15 +81,15 @@ pub struct PasteHead {
     /// The chunk of the layer.
     pub chunk: ChunkIndex,
     /// The pages.
-    pub pages: PastePages,
+    pub pages: CopyUpPages,
 }
 
-impl PasteHead {
-    /// Encodes the head.
+impl CopyUpHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let pages = &self.pages;
         let mut b = BytesMut::with_capacity(20 + 2 * PAGE_SET_BYTES + pages.crcs.len() * 4);
-        b.put_u8(Opcode::Paste as u8);
+        b.put_u8(Opcode::CopyUp as u8);
         b.put_u8(pages.row);
         put_count(&mut b, pages.crcs.len());
         b.put_u32_le(self.copyset.0);
@@ -101,13 +101,13 @@ impl PasteHead {
         b.freeze()
     }
 
-    /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        whole(head, Self::take)
+    /// Decodes a header that fills `header`.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        whole(header, Self::take)
     }
 
     pub(super) fn take(r: &mut Reader<'_>) -> Result<Self> {
-        reject_if(r.u8("opcode")? != Opcode::Paste as u8, "opcode")?;
+        reject_if(r.u8("opcode")? != Opcode::CopyUp as u8, "opcode")?;
         let row = r.u8("row")?;
         let count = usize::from(r.u16("count")?);
         let copyset = CopysetId(r.u32("copyset")?);
@@ -115,11 +115,11 @@ impl PasteHead {
         let layer = LayerId(r.u64("layer")?);
         let data: [u8; PAGE_SET_BYTES] = r.array("data")?;
         let zero: [u8; PAGE_SET_BYTES] = r.array("zero")?;
-        reject_if(layer.0 == 0 || copyset.0 == 0 || u32::from(row) >= ROWS_PER_CHUNK, "paste")?;
+        reject_if(layer.0 == 0 || copyset.0 == 0 || u32::from(row) >= ROWS_PER_CHUNK, "copy-up")?;
         let both = data.iter().zip(&zero).any(|(d, z)| d & z != 0);
         let pages: usize = data.iter().map(|b| b.count_ones() as usize).sum();
         reject_if(both || pages != count, "pages")?;
         let crcs = r.u32s(count, "crc")?;
-        Ok(Self { copyset, layer, chunk, pages: PastePages { row, data, zero, crcs } })
+        Ok(Self { copyset, layer, chunk, pages: CopyUpPages { row, data, zero, crcs } })
     }
 }

@@ -1,7 +1,7 @@
-//! Request heads. Each has an `encode`, and a `decode` that never panics.
+//! Request headers. Each has an `encode`, and a `decode` that never panics.
 //!
-//! Invariant: the head of a Write starts with its opcode and encodes its own length. So `head ++
-//! payload` is a self-describing [`super::Command`], which goes into the Raft log and to the
+//! Invariant: the header of a Write starts with its opcode and encodes its own length. So `header
+//! ++ payload` is a self-describing [`super::Command`], which goes into the Raft log and to the
 //! followers exactly as the client sent it.
 
 use super::codec::{DecodeError, Reader, Result, put_count, reject_if, whole};
@@ -27,7 +27,7 @@ pub enum Role {
 
 /// First frame of a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HelloHead {
+pub struct HelloHeader {
     /// Lowest protocol version the sender supports.
     pub version_min: u16,
     /// Highest protocol version the sender supports.
@@ -46,8 +46,8 @@ pub struct HelloHead {
     pub cluster: [u8; 16],
 }
 
-impl HelloHead {
-    /// Encodes the head.
+impl HelloHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(48);
         b.put_u16_le(self.version_min);
@@ -61,9 +61,9 @@ impl HelloHead {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         let v = Self {
             version_min: r.u16("version_min")?,
             version_max: r.u16("version_max")?,
@@ -84,7 +84,7 @@ impl HelloHead {
     }
 }
 
-/// Answer to [`HelloHead`].
+/// Answer to [`HelloHeader`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HelloReply {
     /// The version chosen.
@@ -94,7 +94,7 @@ pub struct HelloReply {
 }
 
 impl HelloReply {
-    /// Encodes the head.
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(6);
         b.put_u16_le(self.version);
@@ -102,9 +102,9 @@ impl HelloReply {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        whole(head, |r| Ok(Self { version: r.u16("version")?, process: r.u32("process")? }))
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        whole(header, |r| Ok(Self { version: r.u16("version")?, process: r.u32("process")? }))
     }
 }
 
@@ -119,7 +119,7 @@ pub struct Ancestor {
 
 /// The address and fencing fields shared by Write, Zero, Read and PageMap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct LayerHead {
+pub struct LayerHeader {
     /// The copyset the chunk lies in.
     pub copyset: CopysetId,
     /// The chunk of the layer.
@@ -139,7 +139,7 @@ pub struct LayerHead {
     pub len: u32,
 }
 
-impl LayerHead {
+impl LayerHeader {
     pub(super) const BYTES: usize = 52;
 
     pub(super) fn put(&self, opcode: Opcode, count: usize, b: &mut BytesMut) {
@@ -187,29 +187,29 @@ impl LayerHead {
 
 /// Write `len` bytes of payload, with one CRC32C per page fragment.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WriteHead {
+pub struct WriteHeader {
     /// Address and fencing fields.
-    pub at: LayerHead,
+    pub at: LayerHeader,
     /// Fragment checksums, in page order.
     pub crcs: Vec<u32>,
 }
 
-impl WriteHead {
-    /// Encodes the head.
+impl WriteHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::with_capacity(LayerHead::BYTES + self.crcs.len() * 4);
+        let mut b = BytesMut::with_capacity(LayerHeader::BYTES + self.crcs.len() * 4);
         self.at.put(Opcode::Write, self.crcs.len(), &mut b);
         self.crcs.iter().for_each(|c| b.put_u32_le(*c));
         b.freeze()
     }
 
-    /// Decodes a head that fills `head`.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        whole(head, Self::take)
+    /// Decodes a header that fills `header`.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        whole(header, Self::take)
     }
 
     pub(super) fn take(r: &mut Reader<'_>) -> Result<Self> {
-        let (at, modifier, count) = LayerHead::take(Opcode::Write, REQUEST_BYTES_MAX, r)?;
+        let (at, modifier, count) = LayerHeader::take(Opcode::Write, REQUEST_BYTES_MAX, r)?;
         // A later version may define this byte, and a replica must not ignore it in a log entry.
         reject_if(modifier != 0, "modifier")?;
         reject_if(count != page_fragments(at.offset, at.len as usize).count(), "checksum count")?;
@@ -217,34 +217,34 @@ impl WriteHead {
         Ok(Self { at, crcs })
     }
 
-    /// Bytes of the encoded head.
+    /// Bytes of the encoded header.
     pub fn encoded_len(&self) -> usize {
-        LayerHead::BYTES + self.crcs.len() * 4
+        LayerHeader::BYTES + self.crcs.len() * 4
     }
 }
 
 /// Make a range read as zeros; up to a whole chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ZeroHead {
+pub struct ZeroHeader {
     /// Address and fencing fields.
-    pub at: LayerHead,
+    pub at: LayerHeader,
     /// Record zero pages even if no version lies below them, because a backup may have data there.
-    /// Requires [`super::PASTE_SINCE`].
+    /// Requires [`super::COPY_UP_SINCE`].
     pub masks: bool,
 }
 
-impl ZeroHead {
-    /// Encodes the head.
+impl ZeroHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::with_capacity(LayerHead::BYTES);
+        let mut b = BytesMut::with_capacity(LayerHeader::BYTES);
         self.at.put(Opcode::Zero, 0, &mut b);
         b[1] = u8::from(self.masks);
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let (at, modifier, _) = whole(head, |r| LayerHead::take(Opcode::Zero, CHUNK_BYTES, r))?;
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let (at, modifier, _) = whole(header, |r| LayerHeader::take(Opcode::Zero, CHUNK_BYTES, r))?;
         Ok(Self { at, masks: flag(modifier)? })
     }
 }
@@ -275,41 +275,41 @@ pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancesto
 /// Read a range. A write-attached client leaves `chain` empty: the copyset knows it from OpenLayer.
 /// A read-only one (epoch 0) sends it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReadHead {
+pub struct ReadHeader {
     /// Address and fencing fields.
-    pub at: LayerHead,
+    pub at: LayerHeader,
     /// Reply with a [`super::ThinReply`], which distinguishes missing pages from zeros. Requires
-    /// [`super::PASTE_SINCE`].
-    pub tells_missing: bool,
+    /// [`super::COPY_UP_SINCE`].
+    pub reports_missing: bool,
     /// Parents to read through to, nearest first.
     pub chain: Vec<Ancestor>,
 }
 
-impl ReadHead {
-    /// Encodes the head.
+impl ReadHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
-        let mut b = BytesMut::with_capacity(LayerHead::BYTES + self.chain.len() * 16);
+        let mut b = BytesMut::with_capacity(LayerHeader::BYTES + self.chain.len() * 16);
         self.at.put(Opcode::Read, self.chain.len(), &mut b);
-        b[1] = u8::from(self.tells_missing);
+        b[1] = u8::from(self.reports_missing);
         put_chain(&self.chain, &mut b);
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
-        let (at, modifier, count) = LayerHead::take(Opcode::Read, REQUEST_BYTES_MAX, &mut r)?;
-        let tells_missing = flag(modifier)?;
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
+        let (at, modifier, count) = LayerHeader::take(Opcode::Read, REQUEST_BYTES_MAX, &mut r)?;
+        let reports_missing = flag(modifier)?;
         let chain = take_chain(count, &mut r)?;
         r.finish()?;
-        Ok(Self { at, tells_missing, chain })
+        Ok(Self { at, reports_missing, chain })
     }
 }
 
 /// Raise the fence of a layer in a copyset to `epoch`, its minimum seq to `seq`, and teach it the
 /// ancestry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct OpenLayerHead {
+pub struct OpenLayerHeader {
     /// The copyset.
     pub copyset: CopysetId,
     /// The layer.
@@ -324,8 +324,8 @@ pub struct OpenLayerHead {
     pub chain: Vec<Ancestor>,
 }
 
-impl OpenLayerHead {
-    /// Encodes the head.
+impl OpenLayerHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(40 + self.chain.len() * 16);
         b.put_u8(Opcode::OpenLayer as u8);
@@ -340,9 +340,9 @@ impl OpenLayerHead {
         b.freeze()
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        let mut r = Reader(header);
         reject_if(r.u8("opcode")? != Opcode::OpenLayer as u8 || r.u8("modifier")? != 0, "opcode")?;
         let count = usize::from(r.u16("count")?);
         let mut v = Self {
@@ -362,20 +362,20 @@ impl OpenLayerHead {
 
 /// Ask who leads a copyset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StatusHead {
+pub struct StatusHeader {
     /// The copyset.
     pub copyset: CopysetId,
 }
 
-impl StatusHead {
-    /// Encodes the head.
+impl StatusHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         Bytes::copy_from_slice(&self.copyset.0.to_le_bytes())
     }
 
-    /// Decodes the head.
-    pub fn decode(head: &[u8]) -> Result<Self> {
-        whole(head, |r| Ok(Self { copyset: CopysetId(r.u32("copyset")?) }))
+    /// Decodes the header.
+    pub fn decode(header: &[u8]) -> Result<Self> {
+        whole(header, |r| Ok(Self { copyset: CopysetId(r.u32("copyset")?) }))
     }
 }
 
@@ -383,9 +383,9 @@ impl StatusHead {
 /// range, so that the receiver can add to it without overflow.
 pub const LIVE_READ_SEQ: VolumeSeq = VolumeSeq(u64::MAX >> 1);
 
-/// Head of every Raft frame: the group, the replica, and a message that the Raft layer defines.
+/// Header of every Raft frame: the group, the replica, and a message that the Raft layer defines.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RaftHead {
+pub struct RaftHeader {
     /// The group: the copyset id, or 0 for the MDS.
     pub group: u64,
     /// The intended recipient. Any other replica refuses the frame.
@@ -394,8 +394,8 @@ pub struct RaftHead {
     pub message: Bytes,
 }
 
-impl RaftHead {
-    /// Encodes the head.
+impl RaftHeader {
+    /// Encodes the header.
     pub fn encode(&self) -> Bytes {
         let mut b = BytesMut::with_capacity(16 + self.message.len());
         b.put_u64_le(self.group);
@@ -404,11 +404,11 @@ impl RaftHead {
         b.freeze()
     }
 
-    /// Decodes the head; the message is a slice of `head`.
-    pub fn decode(head: &Bytes) -> Result<Self> {
-        let mut r = Reader(head);
+    /// Decodes the header; the message is a slice of `header`.
+    pub fn decode(header: &Bytes) -> Result<Self> {
+        let mut r = Reader(header);
         let group = r.u64("group")?;
         let target = r.u64("target")?;
-        Ok(Self { group, target, message: head.slice(16..) })
+        Ok(Self { group, target, message: header.slice(16..) })
     }
 }

@@ -1,4 +1,4 @@
-//! The gate: admits IO, counts it, and pauses writes for an exact volume snapshot.
+//! Admission control: admits IO, counts it, and pauses writes for an exact volume snapshot.
 //!
 //! ```text
 //!            Quiesce(token)                    drained, ack about to be sent
@@ -20,14 +20,14 @@
 //! After a bypass, old writes may still be in flight to copysets that are not sealed yet. They
 //! belong to the snapshot; new writes do not. Everything this client reads or writes with the new
 //! seq must come after them, so it first reopens each copyset with that seq (`fence.rs`,
-//! [`Gate::floor`]). An old attempt lands before the reopen or never. The client cannot observe the
-//! copyset in between, so the attempt counts as applied when the seq was raised. An acknowledged
-//! quiesce needs none of this. (A *read-only* client of the live volume opens nothing. It may see
-//! new data in one copyset, and then see old data, which belongs to the snapshot, arrive in
-//! another.)
+//! [`Admission::floor`]). An old attempt lands before the reopen or never. The client cannot
+//! observe the copyset in between, so the attempt counts as applied when the seq was raised. An
+//! acknowledged quiesce needs none of this. (A *read-only* client of the live volume opens nothing.
+//! It may see new data in one copyset, and then see old data, which belongs to the snapshot, arrive
+//! in another.)
 //!
 //! A write that is *abandoned* with an unknown outcome (IO timeout, dropped future) may still land.
-//! Until other IO has settled it (`abandoned.rs`), the gate acknowledges no quiesce while its seq
+//! Until other IO has settled it (`abandoned.rs`), admission acknowledges no quiesce while its seq
 //! is current. The MDS then bypasses this client, and the seal cuts off the stray attempt. A detach
 //! reports unsettled writes to the MDS, with the same effect on later snapshots.
 //!
@@ -44,7 +44,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
-/// The normal value of `Gate::life`, the lifecycle state of the attach.
+/// The normal value of `Admission::lifecycle`, the lifecycle state of the attach.
 const RUNNING: u8 = 0;
 /// New IO is refused; IO in flight may finish.
 const CLOSING: u8 = 1;
@@ -62,7 +62,7 @@ struct Quiesce {
 }
 
 #[derive(Debug, Default)]
-struct GateState {
+struct AdmissionState {
     quiesce: Option<Quiesce>,
     /// Number of the next write.
     next: u64,
@@ -84,27 +84,27 @@ pub(crate) enum DrainOutcome {
 }
 
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct Admission {
     seq: AtomicU64,
-    /// See [`Gate::floor`].
+    /// See [`Admission::floor`].
     floor: AtomicU64,
-    life: AtomicU8,
+    lifecycle: AtomicU8,
     reads: AtomicUsize,
-    state: Mutex<GateState>,
+    state: Mutex<AdmissionState>,
     changed: Notify,
-    /// A write is added before it gives up its ticket and its place in the write order.
+    /// A write is added before it gives up its permit and its position in the write order.
     pub(crate) abandoned: AbandonedWrites,
 }
 
-impl Gate {
-    /// An open gate; writes carry `seq`.
+impl Admission {
+    /// Admits all IO; writes carry `seq`.
     pub(crate) fn new(seq: VolumeSeq) -> Self {
         Self {
             seq: AtomicU64::new(seq.0),
             floor: AtomicU64::new(0),
-            life: AtomicU8::new(RUNNING),
+            lifecycle: AtomicU8::new(RUNNING),
             reads: AtomicUsize::new(0),
-            state: Mutex::new(GateState { next: 1, ..GateState::default() }),
+            state: Mutex::new(AdmissionState { next: 1, ..AdmissionState::default() }),
             changed: Notify::new(),
             abandoned: AbandonedWrites::default(),
         }
@@ -116,7 +116,7 @@ impl Gate {
     }
 
     /// The minimum seq with which a copyset must be opened before it gets any other request.
-    /// Exceeds [`Gate::seq`] only briefly.
+    /// Exceeds [`Admission::seq`] only briefly.
     pub(crate) fn floor(&self) -> VolumeSeq {
         VolumeSeq(self.floor.load(Ordering::SeqCst))
     }
@@ -132,54 +132,54 @@ impl Gate {
     }
 
     /// Whether an abandoned write may still land with the current seq.
-    pub(crate) fn has_strays(&self) -> bool {
+    pub(crate) fn has_abandoned_writes(&self) -> bool {
         self.abandoned.may_land_with(self.seq())
     }
 
     /// Whether IO that has started may go on.
     pub(crate) fn check(&self) -> Result<(), IoErrorKind> {
-        match self.life.load(Ordering::SeqCst) {
+        match self.lifecycle.load(Ordering::SeqCst) {
             RUNNING | CLOSING => Ok(()),
-            life => Err(ended(life)),
+            lifecycle => Err(ended(lifecycle)),
         }
     }
 
     /// Whether IO may start.
     pub(crate) fn check_new(&self) -> Result<(), IoErrorKind> {
-        match self.life.load(Ordering::SeqCst) {
+        match self.lifecycle.load(Ordering::SeqCst) {
             RUNNING => Ok(()),
-            life => Err(ended(life)),
+            lifecycle => Err(ended(lifecycle)),
         }
     }
 
     /// Ends the attach permanently. `Fenced` takes precedence over `Closed`.
     pub(crate) fn end(&self, fenced: bool) {
-        self.life.fetch_max(if fenced { FENCED } else { CLOSED }, Ordering::SeqCst);
+        self.lifecycle.fetch_max(if fenced { FENCED } else { CLOSED }, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
     /// Ends a read-only attach permanently because its content no longer exists.
     pub(crate) fn lose(&self) {
-        self.life.fetch_max(GONE, Ordering::SeqCst);
+        self.lifecycle.fetch_max(GONE, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
     /// Admits a write, after waiting for any quiesce to end.
-    pub(crate) async fn enter_write(&self) -> Result<WriteTicket<'_>, IoErrorKind> {
+    pub(crate) async fn enter_write(&self) -> Result<WritePermit<'_>, IoErrorKind> {
         loop {
-            if let Some(ticket) = self.try_enter_write()? {
-                return Ok(ticket);
+            if let Some(permit) = self.try_enter_write()? {
+                return Ok(permit);
             }
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(ticket) = self.try_enter_write()? {
-                return Ok(ticket);
+            if let Some(permit) = self.try_enter_write()? {
+                return Ok(permit);
             }
             changed.await;
         }
     }
 
-    fn try_enter_write(&self) -> Result<Option<WriteTicket<'_>>, IoErrorKind> {
+    fn try_enter_write(&self) -> Result<Option<WritePermit<'_>>, IoErrorKind> {
         let mut state = self.state.lock();
         // Under the lock, so that a drain that began after `close` misses no write.
         self.check_new()?;
@@ -189,14 +189,14 @@ impl Gate {
         let number = state.next;
         state.next += 1;
         state.inflight.insert(number);
-        Ok(Some(WriteTicket { gate: self, number }))
+        Ok(Some(WritePermit { admission: self, number }))
     }
 
     /// Admits a read. Quiesces do not affect reads.
-    pub(crate) fn enter_read(&self) -> Result<ReadTicket<'_>, IoErrorKind> {
+    pub(crate) fn enter_read(&self) -> Result<ReadPermit<'_>, IoErrorKind> {
         self.reads.fetch_add(1, Ordering::SeqCst);
-        let ticket = ReadTicket { gate: self };
-        self.check_new().map(|()| ticket)
+        let permit = ReadPermit { admission: self };
+        self.check_new().map(|()| permit)
     }
 
     /// Waits until every write that entered before the call has ended.
@@ -212,7 +212,7 @@ impl Gate {
 
     /// Refuses new IO. IO in flight may finish.
     pub(crate) fn refuse_new(&self) {
-        self.life.fetch_max(CLOSING, Ordering::SeqCst);
+        self.lifecycle.fetch_max(CLOSING, Ordering::SeqCst);
         self.changed.notify_waiters();
     }
 
@@ -239,7 +239,7 @@ impl Gate {
                 if !state.inflight.is_empty() && !sim::injected(InjectedBug::EarlyQuiesceAck) {
                     return None;
                 }
-                if self.has_strays() {
+                if self.has_abandoned_writes() {
                     return Some(DrainOutcome::Never);
                 }
                 quiesce.acknowledged = true;
@@ -289,8 +289,8 @@ impl Gate {
         self.changed.notify_waiters();
     }
 
-    async fn wait<T>(&self, mut ready: impl FnMut(&mut GateState) -> Option<T>) -> T {
-        let mut watcher = GateWaiter { gate: self, counted: false };
+    async fn wait<T>(&self, mut ready: impl FnMut(&mut AdmissionState) -> Option<T>) -> T {
+        let mut watcher = AdmissionWaiter { admission: self, counted: false };
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -311,22 +311,22 @@ impl Gate {
 }
 
 /// Keeps the count of waiting tasks correct if a wait is cancelled.
-struct GateWaiter<'a> {
-    gate: &'a Gate,
+struct AdmissionWaiter<'a> {
+    admission: &'a Admission,
     counted: bool,
 }
 
-impl Drop for GateWaiter<'_> {
+impl Drop for AdmissionWaiter<'_> {
     fn drop(&mut self) {
         if self.counted {
-            self.gate.state.lock().watchers -= 1;
+            self.admission.state.lock().watchers -= 1;
         }
     }
 }
 
-/// The IO error for a `life` other than `RUNNING`.
-const fn ended(life: u8) -> IoErrorKind {
-    match life {
+/// The IO error for a `lifecycle` other than `RUNNING`.
+const fn ended(lifecycle: u8) -> IoErrorKind {
+    match lifecycle {
         FENCED => IoErrorKind::Fenced,
         GONE => IoErrorKind::Gone,
         _ => IoErrorKind::Closed,
@@ -335,44 +335,44 @@ const fn ended(life: u8) -> IoErrorKind {
 
 /// A write between its start and its final outcome.
 #[derive(Debug)]
-pub(crate) struct WriteTicket<'a> {
-    gate: &'a Gate,
+pub(crate) struct WritePermit<'a> {
+    admission: &'a Admission,
     number: u64,
 }
 
-impl WriteTicket<'_> {
+impl WritePermit<'_> {
     /// Starts tracking the attempts of one part of the write.
     pub(crate) fn part<'a>(
         &'a self,
         session: &'a Arc<ClientSession>,
         copyset: CopysetId,
     ) -> UnsettledAttempts<'a> {
-        UnsettledAttempts { gate: self.gate, session, copyset, seq: VolumeSeq(0) }
+        UnsettledAttempts { admission: self.admission, session, copyset, seq: VolumeSeq(0) }
     }
 }
 
-impl Drop for WriteTicket<'_> {
+impl Drop for WritePermit<'_> {
     fn drop(&mut self) {
-        let mut state = self.gate.state.lock();
+        let mut state = self.admission.state.lock();
         state.inflight.remove(&self.number);
         let wake = state.watchers > 0;
         drop(state);
         if wake {
-            self.gate.changed.notify_waiters();
+            self.admission.changed.notify_waiters();
         }
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct ReadTicket<'a> {
-    gate: &'a Gate,
+pub(crate) struct ReadPermit<'a> {
+    admission: &'a Admission,
 }
 
-impl Drop for ReadTicket<'_> {
+impl Drop for ReadPermit<'_> {
     fn drop(&mut self) {
-        let left = self.gate.reads.fetch_sub(1, Ordering::SeqCst) - 1;
-        if left == 0 && self.gate.life.load(Ordering::SeqCst) != RUNNING {
-            self.gate.changed.notify_waiters();
+        let left = self.admission.reads.fetch_sub(1, Ordering::SeqCst) - 1;
+        if left == 0 && self.admission.lifecycle.load(Ordering::SeqCst) != RUNNING {
+            self.admission.changed.notify_waiters();
         }
     }
 }
@@ -381,7 +381,7 @@ impl Drop for ReadTicket<'_> {
 /// remain marks the write as abandoned.
 #[derive(Debug)]
 pub(crate) struct UnsettledAttempts<'a> {
-    gate: &'a Gate,
+    admission: &'a Admission,
     session: &'a Arc<ClientSession>,
     copyset: CopysetId,
     /// Highest seq of such attempts; 0 if none.
@@ -417,7 +417,7 @@ impl UnsettledAttempts<'_> {
 impl Drop for UnsettledAttempts<'_> {
     fn drop(&mut self) {
         if self.seq.0 != 0 {
-            self.gate.abandoned.add(self.copyset, self.session, self.seq);
+            self.admission.abandoned.add(self.copyset, self.session, self.seq);
         }
     }
 }
@@ -429,37 +429,40 @@ mod tests {
 
     const SEQ: VolumeSeq = VolumeSeq(3);
 
-    fn enter(gate: &Gate) -> WriteTicket<'_> {
-        gate.enter_write().now_or_never().expect("the gate is open").expect("the attach runs")
+    fn enter(admission: &Admission) -> WritePermit<'_> {
+        admission.enter_write().now_or_never().expect("admission is open").expect("the attach runs")
     }
 
     #[test]
-    fn a_quiesced_gate_drains_acknowledges_and_lets_go_with_the_new_seq() {
-        let gate = Gate::new(SEQ);
-        let inflight = enter(&gate);
-        gate.quiesce(7);
-        let mut waiting = Box::pin(gate.enter_write());
+    fn a_quiesced_admission_drains_acknowledges_and_lets_go_with_the_new_seq() {
+        let admission = Admission::new(SEQ);
+        let inflight = enter(&admission);
+        admission.quiesce(7);
+        let mut waiting = Box::pin(admission.enter_write());
         assert!(waiting.as_mut().now_or_never().is_none());
-        let mut drained = Box::pin(gate.drained(7));
+        let mut drained = Box::pin(admission.drained(7));
         assert!(drained.as_mut().now_or_never().is_none());
         drop(inflight);
         assert_eq!(drained.as_mut().now_or_never(), Some(DrainOutcome::Yes));
-        assert!(gate.release_unacknowledged(7), "an acknowledged quiesce is not let go by time");
+        assert!(
+            admission.release_unacknowledged(7),
+            "an acknowledged quiesce is not let go by time"
+        );
         assert!(waiting.as_mut().now_or_never().is_none());
-        gate.release(VolumeSeq(4));
-        let ticket =
-            waiting.now_or_never().expect("the gate is open again").expect("the attach runs");
+        admission.release(VolumeSeq(4));
+        let permit =
+            waiting.now_or_never().expect("admission is open again").expect("the attach runs");
         assert_eq!(
-            (gate.seq(), gate.floor()),
+            (admission.seq(), admission.floor()),
             (VolumeSeq(4), VolumeSeq(0)),
             "nothing was under way"
         );
-        drop(ticket);
-        gate.release(VolumeSeq(4));
-        assert_eq!(gate.floor(), VolumeSeq(0), "the same again");
-        gate.release(VolumeSeq(5));
+        drop(permit);
+        admission.release(VolumeSeq(4));
+        assert_eq!(admission.floor(), VolumeSeq(0), "the same again");
+        admission.release(VolumeSeq(5));
         assert_eq!(
-            (gate.seq(), gate.floor()),
+            (admission.seq(), admission.floor()),
             (VolumeSeq(5), VolumeSeq(5)),
             "something may have been"
         );
@@ -467,59 +470,59 @@ mod tests {
 
     #[test]
     fn an_unacknowledged_quiesce_is_let_go_by_time() {
-        let gate = Gate::new(SEQ);
-        let inflight = enter(&gate);
-        gate.quiesce(7);
-        assert!(!gate.release_unacknowledged(7));
-        drop(enter(&gate));
-        assert_eq!(gate.drained(7).now_or_never(), Some(DrainOutcome::Over));
+        let admission = Admission::new(SEQ);
+        let inflight = enter(&admission);
+        admission.quiesce(7);
+        assert!(!admission.release_unacknowledged(7));
+        drop(enter(&admission));
+        assert_eq!(admission.drained(7).now_or_never(), Some(DrainOutcome::Over));
         drop(inflight);
-        gate.quiesce(8);
-        assert_eq!(gate.drained(7).now_or_never(), Some(DrainOutcome::Over));
-        assert_eq!(gate.drained(8).now_or_never(), Some(DrainOutcome::Yes));
-        gate.ack_refused(8);
-        assert!(!gate.release_unacknowledged(8));
+        admission.quiesce(8);
+        assert_eq!(admission.drained(7).now_or_never(), Some(DrainOutcome::Over));
+        assert_eq!(admission.drained(8).now_or_never(), Some(DrainOutcome::Yes));
+        admission.ack_refused(8);
+        assert!(!admission.release_unacknowledged(8));
     }
 
     #[test]
     fn an_abandoned_write_forbids_acknowledging_until_the_seq_moved_on() {
         let session = ClientSession::new([0; 16], Default::default());
-        let gate = Gate::new(SEQ);
-        let ticket = enter(&gate);
-        let mut part = ticket.part(&session, CopysetId(1));
+        let admission = Admission::new(SEQ);
+        let permit = enter(&admission);
+        let mut part = permit.part(&session, CopysetId(1));
         let before = part.sending(SEQ);
         part.refused(before);
         drop(part);
-        let mut part = ticket.part(&session, CopysetId(1));
+        let mut part = permit.part(&session, CopysetId(1));
         part.sending(SEQ);
         part.settled();
         drop(part);
-        gate.quiesce(1);
-        drop(ticket);
-        assert_eq!(gate.drained(1).now_or_never(), Some(DrainOutcome::Yes));
-        gate.release(SEQ);
+        admission.quiesce(1);
+        drop(permit);
+        assert_eq!(admission.drained(1).now_or_never(), Some(DrainOutcome::Yes));
+        admission.release(SEQ);
 
-        let ticket = enter(&gate);
-        let mut part = ticket.part(&session, CopysetId(1));
+        let permit = enter(&admission);
+        let mut part = permit.part(&session, CopysetId(1));
         part.sending(SEQ);
         let before = part.sending(SEQ);
         part.refused(before);
         drop(part);
-        drop(ticket);
-        gate.quiesce(2);
-        assert_eq!(gate.drained(2).now_or_never(), Some(DrainOutcome::Never));
-        gate.release(VolumeSeq(4));
-        gate.quiesce(3);
-        assert_eq!(gate.drained(3).now_or_never(), Some(DrainOutcome::Yes));
+        drop(permit);
+        admission.quiesce(2);
+        assert_eq!(admission.drained(2).now_or_never(), Some(DrainOutcome::Never));
+        admission.release(VolumeSeq(4));
+        admission.quiesce(3);
+        assert_eq!(admission.drained(3).now_or_never(), Some(DrainOutcome::Yes));
     }
 
     #[test]
     fn settle_waits_for_earlier_writes_only() {
-        let gate = Gate::new(SEQ);
-        let earlier = enter(&gate);
-        let mut settle = Box::pin(gate.settle());
+        let admission = Admission::new(SEQ);
+        let earlier = enter(&admission);
+        let mut settle = Box::pin(admission.settle());
         assert!(settle.as_mut().now_or_never().is_none());
-        let later = enter(&gate);
+        let later = enter(&admission);
         drop(earlier);
         assert_eq!(settle.now_or_never(), Some(Ok(())));
         drop(later);
@@ -527,23 +530,23 @@ mod tests {
 
     #[test]
     fn close_waits_for_reads_and_writes_and_refuses_new_ones() {
-        let gate = Gate::new(SEQ);
-        let write = enter(&gate);
-        let read = gate.enter_read().expect("the attach runs");
-        let mut close = Box::pin(gate.close());
+        let admission = Admission::new(SEQ);
+        let write = enter(&admission);
+        let read = admission.enter_read().expect("the attach runs");
+        let mut close = Box::pin(admission.close());
         assert!(close.as_mut().now_or_never().is_none());
         assert_eq!(
-            gate.enter_write().now_or_never().map(|r| r.map(drop)),
+            admission.enter_write().now_or_never().map(|r| r.map(drop)),
             Some(Err(IoErrorKind::Closed))
         );
-        assert_eq!(gate.enter_read().map(drop), Err(IoErrorKind::Closed));
-        assert_eq!(gate.check(), Ok(()));
+        assert_eq!(admission.enter_read().map(drop), Err(IoErrorKind::Closed));
+        assert_eq!(admission.check(), Ok(()));
         drop(write);
         assert!(close.as_mut().now_or_never().is_none());
         drop(read);
         assert!(close.now_or_never().is_some());
-        gate.end(true);
-        gate.end(false);
-        assert_eq!(gate.check(), Err(IoErrorKind::Fenced));
+        admission.end(true);
+        admission.end(false);
+        assert_eq!(admission.check(), Err(IoErrorKind::Fenced));
     }
 }

@@ -1,6 +1,6 @@
-//! Pastes case by case: what wins over them, who sees them, and that they can come again, late, or
-//! for a layer that is gone. Random histories with crashes are in `model.rs`, with Raft snapshots
-//! in `install.rs`.
+//! Copy-ups case by case: what wins over them, who sees them, and that they can come again, late,
+//! or for a layer that is gone. Random histories with crashes are in `model.rs`, with Raft
+//! snapshots in `install.rs`.
 
 use crate::support;
 use ogee_chunkserver::store::{
@@ -8,8 +8,8 @@ use ogee_chunkserver::store::{
 };
 use ogee_common::id::{AttachEpoch, ChunkIndex, CopysetId, LayerId, VolumeSeq};
 use ogee_proto::data::{
-    Ancestor, Command, DropVersionHead, LayerHead, PasteHead, PastePages, ReadHead, Status,
-    ZeroHead,
+    Ancestor, Command, CopyUpHeader, CopyUpPages, DropVersionHeader, LayerHeader, ReadHeader,
+    Status, ZeroHeader,
 };
 use std::sync::atomic::Ordering;
 use support::ops::{LAYER, at, open, write};
@@ -17,22 +17,24 @@ use support::replica::{Replica, status_of, tiny};
 use support::run;
 use support::world::COPYSET;
 
-/// A paste of whole pages, each of one byte, from page `first` of the chunk on.
-fn paste(first: u32, bytes: &[u8]) -> Command {
-    paste_to(COPYSET, LAYER, first, bytes)
+/// A copy-up of whole pages, each of one byte, from page `first` of the chunk on.
+fn copy_up(first: u32, bytes: &[u8]) -> Command {
+    copy_up_to(COPYSET, LAYER, first, bytes)
 }
 
-fn paste_to(copyset: CopysetId, layer: LayerId, first: u32, bytes: &[u8]) -> Command {
+fn copy_up_to(copyset: CopysetId, layer: LayerId, first: u32, bytes: &[u8]) -> Command {
     let content: Vec<u8> = bytes.iter().flat_map(|byte| [*byte; 4096]).collect();
-    let (pages, data) =
-        PastePages::of(u8::try_from(first / 256).expect("few rows"), first % 256, &content, |_| {
-            true
-        });
-    Command::Paste(PasteHead { copyset, layer, chunk: ChunkIndex(0), pages }, data)
+    let (pages, data) = CopyUpPages::of(
+        u8::try_from(first / 256).expect("few rows"),
+        first % 256,
+        &content,
+        |_| true,
+    );
+    Command::CopyUp(CopyUpHeader { copyset, layer, chunk: ChunkIndex(0), pages }, data)
 }
 
 fn zero_masked(seq: u64, offset: u32, len: u32) -> Command {
-    Command::Zero(ZeroHead { at: at(seq, offset, len), masks: true })
+    Command::Zero(ZeroHeader { at: at(seq, offset, len), masks: true })
 }
 
 async fn refused(replica: &mut Replica, command: &Command) -> Status {
@@ -41,12 +43,12 @@ async fn refused(replica: &mut Replica, command: &Command) -> Status {
 
 /// What each page reads, `None` if it is missing.
 async fn thin(replica: &Replica, seq: u64, pages: std::ops::Range<u32>) -> Vec<Option<u8>> {
-    let place = LayerHead {
+    let place = LayerHeader {
         epoch: AttachEpoch(0),
         ..at(seq, pages.start * 4096, (pages.end - pages.start) * 4096)
     };
-    let head = ReadHead { at: place, tells_missing: true, chain: vec![] };
-    let answer = replica.store().read(&head).await.expect("read");
+    let header = ReadHeader { at: place, reports_missing: true, chain: vec![] };
+    let answer = replica.store().read(&header).await.expect("read");
     let bytes = replica
         .read_at(seq, pages.start * 4096, (pages.end - pages.start) * 4096)
         .await
@@ -66,23 +68,23 @@ async fn opened() -> Replica {
 }
 
 #[test]
-fn a_paste_fills_only_what_no_write_and_no_zero_has() {
+fn a_copy_up_fills_only_what_no_write_and_no_zero_has() {
     run(async {
         let mut replica = opened().await;
         assert_eq!(thin(&replica, 1, 0..4).await, [None; 4]);
         replica.apply(&write(1, 4096, vec![5; 4096])).await;
         replica.apply(&zero_masked(1, 8192, 4096)).await;
         assert_eq!(thin(&replica, 1, 0..4).await, [None, Some(5), Some(0), None]);
-        replica.apply(&paste(0, &[1, 2, 3, 0])).await;
+        replica.apply(&copy_up(0, &[1, 2, 3, 0])).await;
         assert_eq!(thin(&replica, 1, 0..5).await, [Some(1), Some(5), Some(0), Some(0), None]);
-        replica.apply(&paste(0, &[9, 9, 9, 9])).await;
+        replica.apply(&copy_up(0, &[9, 9, 9, 9])).await;
         assert_eq!(
             thin(&replica, 1, 0..4).await,
             [Some(1), Some(5), Some(0), Some(0)],
             "the first one stays"
         );
         assert_eq!(
-            replica.parts().process.counters.pasted_pages.load(Ordering::Relaxed),
+            replica.parts().process.counters.copied_up_pages.load(Ordering::Relaxed),
             4,
             "also below what has won"
         );
@@ -93,8 +95,8 @@ fn a_paste_fills_only_what_no_write_and_no_zero_has() {
 fn a_write_and_a_zero_that_come_later_win() {
     run(async {
         let mut replica = opened().await;
-        replica.apply(&paste(255, &[1])).await;
-        replica.apply(&paste(256, &[2, 3])).await;
+        replica.apply(&copy_up(255, &[1])).await;
+        replica.apply(&copy_up(256, &[2, 3])).await;
         replica.apply(&write(1, 256 * 4096 + 512, vec![7; 512])).await;
         replica.apply(&zero_masked(1, 257 * 4096, 4096)).await;
         let mut page = vec![2; 4096];
@@ -102,9 +104,9 @@ fn a_write_and_a_zero_that_come_later_win() {
         assert_eq!(
             replica.read_at(1, 256 * 4096, 4096).await.expect("read"),
             page,
-            "the rest of the page is what was pasted"
+            "the rest of the page is what was copied up"
         );
-        replica.apply(&paste(256, &[2, 3])).await;
+        replica.apply(&copy_up(256, &[2, 3])).await;
         assert_eq!(replica.read_at(1, 257 * 4096, 4096).await.expect("read"), [0; 4096]);
         assert_eq!(replica.read_at(1, 255 * 4096, 4096).await.expect("read"), [1; 4096]);
     });
@@ -116,7 +118,7 @@ fn snapshots_and_children_see_it_as_if_it_had_always_been_there() {
         let mut replica = opened().await;
         replica.apply(&write(1, 0, vec![5; 4096])).await;
         replica.apply(&write(2, 4096, vec![6; 4096])).await;
-        replica.apply(&paste(0, &[1, 2, 3])).await;
+        replica.apply(&copy_up(0, &[1, 2, 3])).await;
         assert_eq!(
             thin(&replica, 1, 0..3).await,
             [Some(5), Some(2), Some(3)],
@@ -136,56 +138,56 @@ fn snapshots_and_children_see_it_as_if_it_had_always_been_there() {
         // The snapshot goes: what it alone saw is not passed on.
         let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
         replica
-            .apply(&Command::DropVersion(DropVersionHead { layer: LAYER, after, seq, next }))
+            .apply(&Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }))
             .await;
         assert_eq!(thin(&replica, 2, 0..4).await, [Some(5), Some(6), Some(3), None]);
     });
 }
 
 #[test]
-fn sealed_fenced_and_unopened_layers_take_pastes_and_deleted_ones_do_not() {
+fn sealed_fenced_and_unopened_layers_take_copy_ups_and_deleted_ones_do_not() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
-        replica.apply(&paste(0, &[4])).await;
+        replica.apply(&copy_up(0, &[4])).await;
         replica.apply(&open()).await;
         assert_eq!(thin(&replica, 1, 0..1).await, [Some(4)], "nobody had opened it");
         let seal =
-            ogee_proto::data::SealHead { layer: LAYER, seq: ogee_proto::data::SEALED_FOR_GOOD };
+            ogee_proto::data::SealHeader { layer: LAYER, seq: ogee_proto::data::SEALED_FOR_GOOD };
         replica.apply(&Command::Seal(seal)).await;
-        replica.apply(&paste(1, &[5])).await;
+        replica.apply(&copy_up(1, &[5])).await;
         assert_eq!(thin(&replica, 1, 0..2).await, [Some(4), Some(5)]);
-        let elsewhere = paste_to(CopysetId(COPYSET.0 + 1), LAYER, 2, &[6]);
+        let elsewhere = copy_up_to(CopysetId(COPYSET.0 + 1), LAYER, 2, &[6]);
         assert_eq!(refused(&mut replica, &elsewhere).await, Status::BadRequest);
         replica.apply(&Command::DropLayer(LAYER)).await;
-        assert_eq!(refused(&mut replica, &paste(2, &[6])).await, Status::LayerGone);
+        assert_eq!(refused(&mut replica, &copy_up(2, &[6])).await, Status::LayerGone);
         assert!(replica.store().versions().is_empty());
     });
 }
 
 #[test]
-fn a_zero_that_masks_hides_what_is_pasted_later() {
+fn a_zero_that_masks_hides_what_is_copied_up_later() {
     run(async {
         let mut replica = opened().await;
         // Nothing lies below, here: without the flag nothing is recorded.
-        replica.apply(&Command::Zero(ZeroHead { at: at(1, 0, 8192), masks: false })).await;
+        replica.apply(&Command::Zero(ZeroHeader { at: at(1, 0, 8192), masks: false })).await;
         assert_eq!(thin(&replica, 1, 0..2).await, [None, None]);
         replica.apply(&zero_masked(1, 0, 8192)).await;
-        replica.apply(&paste(0, &[1, 1, 1])).await;
+        replica.apply(&copy_up(0, &[1, 1, 1])).await;
         assert_eq!(thin(&replica, 1, 0..3).await, [Some(0), Some(0), Some(1)]);
     });
 }
 
 #[test]
-fn pastes_are_there_after_a_crash_whatever_had_been_written_back() {
+fn copy_ups_are_there_after_a_crash_whatever_had_been_written_back() {
     run(async {
         let mut replica = opened().await;
-        replica.apply(&paste(0, &[1, 2])).await;
+        replica.apply(&copy_up(0, &[1, 2])).await;
         replica.checkpoint().await;
         let log = [
-            paste(2, &[3]),
+            copy_up(2, &[3]),
             write(1, 3 * 4096, vec![8; 4096]),
-            paste(2, &[3, 4]),
-            paste(0, &[1, 2, 3]),
+            copy_up(2, &[3, 4]),
+            copy_up(0, &[1, 2, 3]),
         ];
         for command in &log {
             replica.apply(command).await;
@@ -211,7 +213,7 @@ fn an_entry_of_a_newer_build_stops_the_replica_until_that_is_upgraded() {
         let write = write(1, 0, vec![5; 4096]);
         for (opcode, modifier) in [(0x7f, None), (write.encode()[0], Some(2))] {
             let mut replica = opened().await;
-            replica.apply(&paste(0, &[1, 2])).await;
+            replica.apply(&copy_up(0, &[1, 2])).await;
             let mut newer = write.encode().to_vec();
             newer[0] = opcode;
             newer[1] = modifier.unwrap_or(0);
@@ -229,7 +231,7 @@ fn an_entry_of_a_newer_build_stops_the_replica_until_that_is_upgraded() {
             assert!(again <= before);
             if again < before {
                 replica.apply(&open()).await;
-                replica.apply(&paste(0, &[1, 2])).await;
+                replica.apply(&copy_up(0, &[1, 2])).await;
             }
             replica.apply(&write).await;
             assert_eq!(thin(&replica, 1, 0..2).await, [Some(5), Some(2)]);
