@@ -21,7 +21,7 @@ pub(crate) enum ScrubCommand {
     #[command(
         after_help = "Examples:\n  ogee scrub start --watch       # every chunkserver\n  ogee scrub start 3 4\n  \
         ogee scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
-        Exit code of --watch: 1 if anything bad was found that could not be mended, replicas differ or were not compared, \
+        Exit code of --watch: 1 if anything bad was found that could not be repaired, replicas differ or were not compared, \
         or a scrub did not finish."
     )]
     Start {
@@ -63,7 +63,7 @@ pub(crate) struct ScrubView {
     total_rows: u64,
     pages: u64,
     bad_pages: u64,
-    mended_pages: u64,
+    repaired_pages: u64,
     skipped_copysets: u64,
     compared_records: u64,
     different_records: u64,
@@ -91,7 +91,7 @@ impl From<m::Scrub> for ScrubView {
             total_rows: r.total_rows,
             pages: r.pages,
             bad_pages: r.bad,
-            mended_pages: r.mended,
+            repaired_pages: r.repaired,
             skipped_copysets: r.skipped,
             compared_records: r.compared,
             different_records: r.different,
@@ -123,7 +123,7 @@ pub(crate) fn text(list: &[ScrubView]) -> String {
         .column("DONE", |s| s.percent())
         .column("PAGES", |s| s.pages)
         .column("BAD", |s| s.bad_pages)
-        .column("MENDED", |s| s.mended_pages)
+        .column("REPAIRED", |s| s.repaired_pages)
         .column("DIFFER", |s| s.different_records)
         .column("UNCOMPARED", |s| s.uncompared_records)
         .column("SKIPPED", |s| s.skipped_copysets)
@@ -141,7 +141,7 @@ async fn list(mds: &Mds) -> Result<Vec<ScrubView>> {
 pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<()> {
     let sum = |of: fn(&ScrubView) -> u64| views.iter().map(of).sum::<u64>();
     let counts = [
-        (sum(|s| s.bad_pages.saturating_sub(s.mended_pages)), "bad pages could not be mended"),
+        (sum(|s| s.bad_pages.saturating_sub(s.repaired_pages)), "bad pages could not be repaired"),
         (sum(|s| s.different_records), "records differ from another replica's"),
         (sum(|s| s.uncompared_records), "records were not compared with all replicas"),
         (sum(|s| s.skipped_copysets), "replicas were not in order"),

@@ -24,9 +24,9 @@ pub(crate) enum VerifyCommand {
     #[command(
         after_help = "Examples:\n  ogee verify volume vm1\n  ogee verify volume vm1@before-upgrade --json\n  \
         ogee verify volume vm1 --cancel\n\n\
-        It may be in use meanwhile. What is bad is mended from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
+        It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
         when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later order takes the place of an earlier one.\n\
-        Exit code: 1 if anything bad was found that could not be mended, replicas differ, or a replica could not be read or compared."
+        Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared."
     )]
     Volume {
         /// What to verify

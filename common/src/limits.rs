@@ -378,9 +378,9 @@ pub const READ_REPAIR_PAUSE: Duration = Duration::from_millis(50);
 /// Row digests per reply when replicas are compared.
 pub const COMPARE_ROWS_MAX: usize = 512;
 /// Rows queued for repair per copyset. Further ones are left to reads and the daily comparison.
-pub const FOUND_ROWS_MAX: usize = 65_536;
+pub const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
 /// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
-pub const MEND_ROWS: usize = 4;
+pub const REPAIR_BATCH_ROWS: usize = 4;
 /// Attempts to fetch a column whose versions are deleted during the fetch. Then the install fails.
 pub const COLUMN_FETCH_ATTEMPTS: usize = 8;
 
@@ -406,8 +406,8 @@ pub const WAL_GROUPS_MAX: usize = 4096;
 pub const WAL_SPARE_SEGMENTS: usize = 16;
 /// Pause before the log retries on a full disk.
 pub const WAL_NO_SPACE_RETRY: Duration = Duration::from_millis(500);
-/// How long a chunk version keeps the blocks of its unused plane after its last placed write.
-pub const PLANE_KEPT: Duration = Duration::from_secs(60);
+/// How long a chunk version keeps the blocks of its inactive slots after its last shadow write.
+pub const SPARE_SLOT_RETENTION: Duration = Duration::from_secs(60);
 /// Pages that may be copied to free a chunk version that is no longer read on its own: 1 MiB.
 pub const FOLD_PAGES: usize = 256;
 /// A log that was idle this long marks its end.

@@ -45,7 +45,7 @@ enum Step {
 const SECTOR: u64 = 512;
 
 /// Places near chunk and segment bounds and at the ends.
-fn place(len_max: u64) -> impl Strategy<Value = (u64, u64)> {
+fn range(len_max: u64) -> impl Strategy<Value = (u64, u64)> {
     let base = prop_oneof![
         Just(0),
         Just(16 << 20),
@@ -64,14 +64,14 @@ fn small(n: u64) -> u32 {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let io = || place(3 << 20);
+    let io = || range(3 << 20);
     prop_oneof![
         4 => io().prop_map(|(offset, len)| Step::Read { offset, len: small(len) }),
         4 => (io(), any::<u8>()).prop_map(|((offset, len), tag)| Step::Write { offset, len: small(len), tag }),
-        1 => place(40 << 20).prop_map(|(offset, len)| Step::Discard { offset, len }),
-        1 => place(40 << 20).prop_map(|(offset, len)| Step::WriteZeroes { offset, len }),
+        1 => range(40 << 20).prop_map(|(offset, len)| Step::Discard { offset, len }),
+        1 => range(40 << 20).prop_map(|(offset, len)| Step::WriteZeroes { offset, len }),
         1 => Just(Step::Flush),
-        2 => place(40 << 20).prop_map(|(offset, len)| Step::Extents { offset, len }),
+        2 => range(40 << 20).prop_map(|(offset, len)| Step::Extents { offset, len }),
         2 => (prop_oneof![Just(Opcode::Read), Just(Opcode::Write), Just(Opcode::OpenLayer), Just(Opcode::Zero), Just(Opcode::PageMap)], 1usize..4, 0u8..6)
             .prop_map(|(opcode, times, which)| Step::Trouble { opcode, times, which }),
         1 => Just(Step::MoveLeaders),

@@ -126,7 +126,7 @@ fn stamps(dir: &Path) -> FileStamps {
 struct ReloadState<T> {
     loaded: Arc<T>,
     stamps: FileStamps,
-    looked: Instant,
+    checked_at: Instant,
 }
 
 /// A value built from a directory's certificate files, and rebuilt when they change.
@@ -149,15 +149,15 @@ impl<T> Watched<T> {
     ) -> Result<Self, TlsError> {
         // Take the timestamps first, so that a change during the read triggers a reload.
         let stamps = stamps(dir);
-        let state = ReloadState { loaded: Arc::new(read(dir)?), stamps, looked: clock::now() };
+        let state = ReloadState { loaded: Arc::new(read(dir)?), stamps, checked_at: clock::now() };
         Ok(Self { dir: dir.to_owned(), read, state: Mutex::new(state) })
     }
 
     /// The value to use for a new connection.
     pub(super) fn current(&self) -> Arc<T> {
         let mut state = self.state.lock();
-        if state.looked.elapsed() >= RELOAD_INTERVAL {
-            state.looked = clock::now();
+        if state.checked_at.elapsed() >= RELOAD_INTERVAL {
+            state.checked_at = clock::now();
             self.reload(&mut state);
         }
         state.loaded.clone()

@@ -569,15 +569,15 @@ proptest! {
     #[test]
     fn headers_round_trip(page in 0u32..4096, sector in 0u32..8, sectors in 1u32..16, depth in 0usize..5) {
         let offset = (page * 4096 + sector * 512).min((16 << 20) - sectors * 512);
-        let place = at(offset, sectors * 512);
+        let location = at(offset, sectors * 512);
         let chain: Vec<Ancestor> = chain().into_iter().cycle().take(depth).collect();
         let data = vec![7u8; (sectors * 512) as usize];
-        let write = WriteHeader { at: place, crcs: fragment_crcs(offset, &data).collect() };
+        let write = WriteHeader { at: location, crcs: fragment_crcs(offset, &data).collect() };
         prop_assert_eq!(WriteHeader::decode(&write.encode()), Ok(write));
         for flag in [false, true] {
-            let read = ReadHeader { at: place, reports_missing: flag, chain: chain.clone() };
+            let read = ReadHeader { at: location, reports_missing: flag, chain: chain.clone() };
             prop_assert_eq!(ReadHeader::decode(&read.encode()), Ok(read));
-            let zero = ZeroHeader { at: place, masks: flag };
+            let zero = ZeroHeader { at: location, masks: flag };
             prop_assert_eq!(ZeroHeader::decode(&zero.encode()), Ok(zero));
         }
     }

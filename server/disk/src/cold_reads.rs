@@ -11,7 +11,7 @@
 
 use crate::data_file::DataFile;
 use crate::error::DiskError;
-use crate::io::{rung, watched_uring};
+use crate::io::{signalled, watched_uring};
 use bytes::BytesMut;
 use io_uring::{IoUring, opcode, types};
 use ogee_common::sim;
@@ -273,7 +273,7 @@ impl Drop for WatcherGuard {
 }
 
 async fn watch(ring: WatcherGuard, event: AsyncFd<File>) {
-    while rung(&event).await.is_ok() {
+    while signalled(&event).await.is_ok() {
         ring.0.lock().reap();
     }
 }

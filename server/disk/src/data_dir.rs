@@ -320,7 +320,7 @@ mod tests {
             dir.read_small("superblock", 4).expect_err("too long").kind(),
             DiskErrorKind::Corrupt
         );
-        assert_eq!(plan.struck(), 2);
+        assert_eq!(plan.fired(), 2);
     }
 
     #[test]

@@ -70,7 +70,7 @@ pub struct FaultPlan {
     rules: Mutex<Vec<FaultRule>>,
     unflushed: Mutex<Option<UnflushedPages>>,
     dead: AtomicBool,
-    struck: AtomicU64,
+    fired: AtomicU64,
 }
 
 impl FaultPlan {
@@ -95,8 +95,8 @@ impl FaultPlan {
     }
 
     /// Number of faults injected so far.
-    pub fn struck(&self) -> u64 {
-        self.struck.load(Ordering::Relaxed)
+    pub fn fired(&self) -> u64 {
+        self.fired.load(Ordering::Relaxed)
     }
 
     /// Starts saving the data that unflushed data file writes overwrite. Costs a read per write.
@@ -124,7 +124,7 @@ impl FaultPlan {
                 rule.skip -= 1;
             } else if rule.times > 0 {
                 rule.times -= 1;
-                self.struck.fetch_add(1, Ordering::Relaxed);
+                self.fired.fetch_add(1, Ordering::Relaxed);
                 if !matches!(rule.fault, Fault::Delay(_)) {
                     tracing::warn!(target: "controlpath", ?op, %path, fault = ?rule.fault, "planted disk fault");
                 }

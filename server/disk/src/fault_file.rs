@@ -23,7 +23,7 @@ use std::time::Duration;
 /// The environment variable that names the fault file.
 pub const FAULTS_VARIABLE: &str = "OGEE_DISK_FAULTS";
 
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The plan of this process, if the variable is set.
 pub(crate) fn of_process() -> Option<Arc<FaultPlan>> {
@@ -36,18 +36,18 @@ fn follow(path: PathBuf) -> Arc<FaultPlan> {
     tracing::warn!(target: "controlpath", path = %path.display(), "disk faults are planted from a file ({FAULTS_VARIABLE}): this process is being tested");
     let plan = FaultPlan::new();
     let mut known = String::new();
-    look(&path, &mut known, &plan);
+    reload(&path, &mut known, &plan);
     let followed = Arc::clone(&plan);
     std::thread::spawn(move || {
         loop {
-            std::thread::sleep(LOOK_PAUSE);
-            look(&path, &mut known, &followed);
+            std::thread::sleep(POLL_INTERVAL);
+            reload(&path, &mut known, &followed);
         }
     });
     plan
 }
 
-fn look(path: &Path, known: &mut String, plan: &FaultPlan) {
+fn reload(path: &Path, known: &mut String, plan: &FaultPlan) {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     if text == *known {
         return;
@@ -159,14 +159,14 @@ mod tests {
                 if file.sync_data().map_err(|e| e.kind()) == wanted {
                     return;
                 }
-                std::thread::sleep(LOOK_PAUSE);
+                std::thread::sleep(POLL_INTERVAL);
             }
             panic!("never {wanted:?}");
         };
         std::fs::write(&path, "sync - 0 always errno:5\n").expect("plant");
         until(Err(DiskErrorKind::Io));
         std::fs::write(&path, "nonsense").expect("plant");
-        std::thread::sleep(LOOK_PAUSE * 5);
+        std::thread::sleep(POLL_INTERVAL * 5);
         assert_eq!(file.sync_data().expect_err("the rules stay").kind(), DiskErrorKind::Io);
         std::fs::remove_file(&path).expect("heal");
         until(Ok(()));
@@ -174,7 +174,7 @@ mod tests {
         let slow = (0..500).any(|_| {
             let began = ogee_common::clock::now();
             file.sync_data().expect("slow, not failed");
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
             began.elapsed() >= Duration::from_millis(300)
         });
         assert!(slow, "no flush was slow");

@@ -117,7 +117,7 @@ pub(crate) fn watched_uring(entries: u32) -> io::Result<(IoUring, AsyncFd<File>)
 
 /// Waits for the eventfd. Later completions signal it again; the caller must reap the earlier ones.
 /// Its counter is never read, because tokio's edge-triggered epoll reports every signal anyway.
-pub(crate) async fn rung(event: &AsyncFd<File>) -> io::Result<()> {
+pub(crate) async fn signalled(event: &AsyncFd<File>) -> io::Result<()> {
     event.readable().await?.clear_ready();
     Ok(())
 }
@@ -188,7 +188,7 @@ impl LogRing {
             if let Some(done) = self.ring.completion().next() {
                 return Ok(done.result());
             }
-            rung(&self.event).await?;
+            signalled(&self.event).await?;
         }
     }
 

@@ -23,7 +23,7 @@ fn exports() -> Vec<ExportInfo> {
 
 /// Runs the handshake and returns the agreement, if any. With `waits`, the client sends only as
 /// many bytes as the server needs, so it can start TLS. Later bytes count as sent over TLS.
-fn shake_hands(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agreement> {
+fn run_handshake(all: &mut BytesMut, offer: TlsOffer, waits: bool) -> Option<Agreement> {
     let exports = exports();
     let mut handshake = Handshake::new(offer);
     let mut out = BytesMut::new();
@@ -89,7 +89,7 @@ pub(super) fn run(bytes: &[u8]) {
     let framing =
         [Framing::Simple, Framing::Structured, Framing::Extended][usize::from(choice % 3)];
     let agreed = if choice & 0x80 == 0 {
-        let Some(agreed) = shake_hands(&mut input, offer, choice & 4 != 0) else { return };
+        let Some(agreed) = run_handshake(&mut input, offer, choice & 4 != 0) else { return };
         agreed
     } else {
         let read_only = choice & 0x40 != 0;

@@ -32,7 +32,7 @@ pub struct Checked {
 /// Checks the history against the consistency model. On failure, returns the first few violations.
 pub fn check(history: &History) -> Result<Checked, Vec<Violation>> {
     let mut checker = Checker::new(history);
-    checker.look_at_reads();
+    checker.check_reads();
     for id in checker.layers_children_first() {
         checker.check_layer(id);
     }

@@ -12,15 +12,15 @@ const NONE: u32 = u32::MAX;
 /// Interns values as `u32` indices.
 #[derive(Debug)]
 struct Interner<T> {
-    things: Vec<T>,
+    items: Vec<T>,
     numbers: HashMap<T, u32>,
 }
 
 impl<T: Copy + Eq + std::hash::Hash> Interner<T> {
     fn of(&mut self, thing: T) -> u32 {
         *self.numbers.entry(thing).or_insert_with(|| {
-            self.things.push(thing);
-            u32::try_from(self.things.len() - 1)
+            self.items.push(thing);
+            u32::try_from(self.items.len() - 1)
                 .expect("a history has fewer than four billion requests")
         })
     }
@@ -28,7 +28,7 @@ impl<T: Copy + Eq + std::hash::Hash> Interner<T> {
 
 impl<T> Default for Interner<T> {
     fn default() -> Self {
-        Self { things: vec![], numbers: HashMap::new() }
+        Self { items: vec![], numbers: HashMap::new() }
     }
 }
 
@@ -47,8 +47,8 @@ impl Demands {
         let (value, witness) =
             *self.snapshots.get(&snapshot)?.get(usize::try_from(sector).ok()?)?;
         Some((
-            *self.values.things.get(value as usize)?,
-            *self.witnesses.things.get(witness as usize)?,
+            *self.values.items.get(value as usize)?,
+            *self.witnesses.items.get(witness as usize)?,
         ))
     }
 
@@ -64,11 +64,11 @@ impl Demands {
         }
         let numbers = (self.values.of(value), self.witnesses.of(witness));
         let list = self.snapshots.entry(snapshot).or_default();
-        let place = sector as usize;
-        if list.len() <= place {
-            list.resize(place + 1, (NONE, NONE));
+        let index = sector as usize;
+        if list.len() <= index {
+            list.resize(index + 1, (NONE, NONE));
         }
-        list[place] = numbers;
+        list[index] = numbers;
         (value, witness)
     }
 }

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 impl Checker<'_> {
     /// Checks each read value in isolation, and collects the observations of snapshots.
-    pub(super) fn look_at_reads(&mut self) {
+    pub(super) fn check_reads(&mut self) {
         let history = self.history;
         for op in &history.ops {
             let Some(done) = op.completed else { continue };

@@ -60,7 +60,7 @@ pub fn scrub(cluster: &Cluster, id: u64) -> Result<[u64; 3]> {
         "the scrub did not come to its end: {view}"
     );
     let number = |key: &str| view[key].as_u64().with_context(|| format!("no {key} in {view}"));
-    Ok([number("pages")?, number("bad_pages")?, number("mended_pages")?])
+    Ok([number("pages")?, number("bad_pages")?, number("repaired_pages")?])
 }
 
 /// The contents of a chunkserver's log.

@@ -464,11 +464,11 @@ impl Admin {
                 let sum = |of: fn(&m::ScrubReport) -> u64| reports.iter().map(of).sum::<u64>();
                 let pages = sum(|r| r.pages);
                 let bad = sum(|r| r.bad);
-                let mended = sum(|r| r.mended);
+                let repaired = sum(|r| r.repaired);
                 let skipped = sum(|r| r.skipped);
                 ensure!(
-                    bad == mended && skipped == 0,
-                    "scrubbed, {bad} pages bad, {mended} mended, {skipped} copysets skipped"
+                    bad == repaired && skipped == 0,
+                    "scrubbed, {bad} pages bad, {repaired} repaired, {skipped} copysets skipped"
                 );
                 ensure!(sum(|r| r.different + r.uncompared) == 0, "not all equal: {reports:?}");
                 return Ok(format!("scrubbed {pages} pages, {bad} bad"));

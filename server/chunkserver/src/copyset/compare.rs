@@ -37,7 +37,7 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Comparison {
     /// Pairs of rows that were compared.
-    pub judged: u64,
+    pub compared_pairs: u64,
     /// Rows in which this replica differs from another.
     pub different: Vec<RowKey>,
     /// The differing rows on which the peers agree, so this replica is wrong.
@@ -190,7 +190,7 @@ fn judge(
         let Some(earlier) = history.get(&ours.key) else { continue };
         let pairs: Vec<_> =
             answers.iter().filter_map(|other| pair(ours, own.before, earlier, other)).collect();
-        result.judged += pairs.len() as u64;
+        result.compared_pairs += pairs.len() as u64;
         if pairs.len() < peers {
             result.uncompared.push(ours.key);
         }

@@ -12,7 +12,7 @@
 //! minimum seqs and tombstones are those of S. For pages, the argument in the module docs of
 //! `store` applies: a fetched page is just a newer file. The set of versions may be newer too:
 //! - Suppose a `DropVersion` at d, S < d <= S', merged a version away. Replayed writes below d
-//!   recreate it, without the correct data beneath it. But the taker already holds every page of
+//!   recreate it, without the correct data beneath it. But the target already holds every page of
 //!   that version, so the replayed `DropVersion` copies nothing. The recreated content is never
 //!   visible at or above d.
 //! - A layer dropped by S' is recreated, and then dropped again by its entry.
@@ -23,7 +23,7 @@
 //!   came after the listing, hence above S, and the versions beneath it are present.
 //!
 //! The receiver removes versions that the sender lacks. If they were merged away, their pages
-//! arrive with the taker: unless the receiver's versions of a layer are a prefix of the sender's,
+//! arrive with the target: unless the receiver's versions of a layer are a prefix of the sender's,
 //! it fetches all of that layer's rows in the column, however old.
 //!
 //! A restarted sender that needs the receiver for a majority cannot replay its log first, so its
@@ -46,10 +46,10 @@ use super::fetch::{
     Column, FetchRequest, FetchedRow, ListAnswer, RowsAnswer, by_layer, decode_manifest, pages_sent,
 };
 use crate::store::CopysetStore;
-use crate::store::copyset_store::GateGuard;
+use crate::store::copyset_store::WriteGuard;
 use crate::store::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use crate::store::key::{
-    RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, plane_runs,
+    RowKey, TABLE_LAYER, TABLE_ROW, VersionKey, first_page, pages_of_row, slot_runs,
 };
 use crate::store::layers::LayerTable;
 use crate::store::pages::PageSet;
@@ -135,9 +135,9 @@ impl<S: SnapshotSource> Install<'_, S> {
         }
         // Later passes fetch what guests wrote meanwhile. With a limit they might never catch up.
         if self.from_index == 0 {
-            self.store.move_pace.pass(answer.len()).await;
+            self.store.move_throttle.pass(answer.len()).await;
         }
-        self.store.process().pace.pass(answer.len()).await;
+        self.store.process().throttle.pass(answer.len()).await;
         Ok(answer)
     }
 
@@ -157,7 +157,7 @@ impl<S: SnapshotSource> Install<'_, S> {
             if let Some(draft) = draft
                 && column.versions.iter().all(|(version, _)| remains(version))
             {
-                let _portion = self.store.process().pace.work(&self.store.process().guests);
+                let _batch = self.store.process().throttle.work(&self.store.process().guests);
                 return Ok(self.store.commit_column(draft).await?);
             }
             column = now;
@@ -209,11 +209,11 @@ impl<S: SnapshotSource> Install<'_, S> {
                 return Err(ChunkStoreError::Fetch { what: "rows of a version" }.into());
             }
             self.store.raise_install_high(answer.applied).await?;
-            let _portion = self.store.process().pace.work(&self.store.process().guests);
+            let _batch = self.store.process().throttle.work(&self.store.process().guests);
             for row in answer.rows {
-                let second = self.store.write_fetched(version, &row).await?;
+                let slot_b = self.store.write_fetched(version, &row).await?;
                 let key = version.row(row.row);
-                draft.rows.push((key, row.meta.into_fetched().in_planes(second)));
+                draft.rows.push((key, row.meta.into_fetched().with_slots(slot_b)));
             }
             from_row = answer.next_row;
         }
@@ -287,16 +287,16 @@ impl CopysetStore {
     }
 
     /// Writes the pages of a fetched row to the version's file. The row itself is written with the
-    /// column. Returns the pages that live in the second plane on this replica.
+    /// column. Returns the pages that live in slot B on this replica.
     async fn write_fetched(
         self: &Arc<Self>,
         version: VersionKey,
         row: &FetchedRow,
     ) -> Result<PageSet> {
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let first = first_page(row.row);
         let loaded = self.rows_to_change(version, pages_of_row(row.row)).await?;
-        let second = self.second_plane(&loaded, version.row(row.row));
+        let slot_b = self.pages_in_slot_b(&loaded, version.row(row.row));
         let mut data = row.data.as_ref();
         let mut pieces: Vec<(u32, &[u8])> = vec![];
         for run in pages_sent(&row.meta).runs() {
@@ -305,27 +305,27 @@ impl CopysetStore {
             data = rest;
         }
         if !pieces.is_empty() {
-            self.write_file(&gate, version, &loaded, &pieces).await?;
+            self.write_file(&guard, version, &loaded, &pieces).await?;
         }
-        Ok(second)
+        Ok(slot_b)
     }
 
     /// Replaces a column with a fetched one: flushes its files, writes its rows in one batch, then
     /// frees obsolete files and blocks.
     async fn commit_column(self: &Arc<Self>, draft: ColumnDraft) -> Result<()> {
-        let gate = self.gate.lock().await;
-        let work = Arc::new((self.column_change(&gate, &draft), draft));
+        let guard = self.write_lock.lock().await;
+        let work = Arc::new((self.column_change(&guard, &draft), draft));
         let store = Arc::clone(self);
         let flush = Arc::clone(&work);
         blocking(move || store.flush_files(flush.0.files.iter(), flush.0.created)).await?;
         let (change, draft) = &*work;
         self.write_batch(self.column_batch(change, draft)).await?;
-        self.replace_column(&gate, change, draft);
-        self.unlink(&gate, change.removed.iter().map(|(key, _)| *key).collect()).await?;
-        self.punch_unused(&gate, draft).await
+        self.replace_column(&guard, change, draft);
+        self.unlink(&guard, change.removed.iter().map(|(key, _)| *key).collect()).await?;
+        self.punch_unused(&guard, draft).await
     }
 
-    fn column_change(&self, _gate: &GateGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
+    fn column_change(&self, _guard: &WriteGuard<'_>, draft: &ColumnDraft) -> ColumnChange {
         let ours = self.column_versions(draft.chunk);
         let state = self.state();
         let record = |key: &VersionKey| state.record_to_store(*key);
@@ -366,10 +366,10 @@ impl CopysetStore {
     }
 
     /// Updates the in-memory state to match the written batch.
-    fn replace_column(&self, gate: &GateGuard<'_>, change: &ColumnChange, draft: &ColumnDraft) {
+    fn replace_column(&self, guard: &WriteGuard<'_>, change: &ColumnChange, draft: &ColumnDraft) {
         let mut state = self.state();
         for (key, _) in &change.removed {
-            self.forget_version(gate, &mut state, *key);
+            self.forget_version(guard, &mut state, *key);
             state.removed.remove(key);
         }
         // Queue bad pages for repair now: the sender may lose its disk before the next read.
@@ -397,17 +397,17 @@ impl CopysetStore {
     /// the blocks until they are overwritten.
     async fn punch_unused(
         self: &Arc<Self>,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         draft: &ColumnDraft,
     ) -> Result<()> {
         for (key, row) in &draft.rows {
             if row.data().is_empty() {
                 continue;
             }
-            // Punch only the active plane: the log may refer to data in the other one.
+            // Punch only the active slot: the log may refer to data in the other one.
             let unused = PageSet::ALL.minus(row.data());
-            for (run, second) in plane_runs(key.row, unused.split(row.second())) {
-                self.punch(gate, key.version, run, second).await?;
+            for (run, slot_b) in slot_runs(key.row, unused.split(row.slot_b())) {
+                self.punch(guard, key.version, run, slot_b).await?;
             }
         }
         // The holes need not be durable: nothing reads there.

@@ -11,8 +11,8 @@
 
 use super::install::InstallError;
 use crate::store::error::{ChunkStoreError, Result};
-use crate::store::place::{CopysetPlacer, Placement, PlacementClaim};
 use crate::store::record::RecoveryRecord;
+use crate::store::wal_bypass::{CopysetBypass, ShadowReservation, ShadowWrite};
 use crate::store::{CopysetStore, LayerRefusal};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -43,28 +43,28 @@ impl CopysetMachine {
         Self { store, writeback: None, failed: false }
     }
 
-    /// Only a large write has `placed`: where its data lies already, and whether an earlier process
-    /// put it there.
+    /// Only a large write has `bypassed`: where its data lies already, and whether an earlier
+    /// process put it there.
     async fn apply_command(
         &mut self,
         pos: LogPos,
         command: Command,
-        placed: Option<(&Placement, bool)>,
+        bypassed: Option<(&ShadowWrite, bool)>,
     ) -> Result<Bytes> {
         let in_place = match &command {
-            Command::Write(header, _) if placed.is_none() => Some(&header.at),
+            Command::Write(header, _) if bypassed.is_none() => Some(&header.at),
             Command::Zero(header) => Some(&header.at),
             _ => None,
         };
         // Rare: a replay would still need the data of a large write that this one overwrites.
-        if in_place.is_some_and(|at| self.store.must_settle(at)) {
+        if in_place.is_some_and(|at| self.store.needs_checkpoint_before(at)) {
             self.store.checkpoint().await?;
         }
         // Checks the fence.
         if let Err(refusal) = self.admit(&command, pos) {
-            if let Some((placement, _)) = placed {
-                let refused = PlacementClaim::Refused(Arc::new(placement.clone()));
-                self.store.state().claims.insert((pos.index, pos.term.0), refused);
+            if let Some((shadow, _)) = bypassed {
+                let refused = ShadowReservation::Refused(Arc::new(shadow.clone()));
+                self.store.state().reservations.insert((pos.index, pos.term.0), refused);
             }
             return Ok(refusal.reply().into());
         }
@@ -72,10 +72,8 @@ impl CopysetMachine {
             self.store.process().guests.served();
         }
         match command {
-            Command::Write(header, data) => match placed {
-                Some((placement, replayed)) => {
-                    self.store.turn(pos.index, placement, replayed).await?
-                }
+            Command::Write(header, data) => match bypassed {
+                Some((shadow, replayed)) => self.store.flip(pos.index, shadow, replayed).await?,
                 // Into the chunk's file, without a flush: until a checkpoint the log has the data.
                 None => self.store.write(pos.index, &header, &data).await?,
             },
@@ -139,20 +137,20 @@ impl CopysetMachine {
                 let unknown =
                     |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
                 let command = Command::decode(&command).map_err(unknown)?;
-                let placement = self.store.placement(entry.pos).await;
-                let placed = placement.as_deref().map(|placed| (placed, false));
-                self.apply_command(entry.pos, command, placed).await?
+                let shadow = self.store.shadow(entry.pos).await;
+                let bypassed = shadow.as_deref().map(|bypassed| (bypassed, false));
+                self.apply_command(entry.pos, command, bypassed).await?
             }
             EntryKind::Placed(reference) => {
-                let placement = Placement::decode(&reference)?;
-                let command = Command::Write(placement.header.clone(), Bytes::new());
-                self.apply_command(entry.pos, command, Some((&placement, true))).await?
+                let shadow = ShadowWrite::decode(&reference)?;
+                let command = Command::Write(shadow.header.clone(), Bytes::new());
+                self.apply_command(entry.pos, command, Some((&shadow, true))).await?
             }
         };
         {
             let mut state = self.store.state();
             state.applied.pos = Some(entry.pos);
-            state.end_claims(entry.pos.index);
+            state.end_reservations(entry.pos.index);
         }
         if self.store.checkpoint_due() {
             self.store.checkpoint().await?;
@@ -181,7 +179,7 @@ impl CopysetMachine {
             return Ok(());
         }
         if let Some(task) = self.writeback.take() {
-            let _hurry = self.store.process().writeback.hurry();
+            let _hurry = self.store.process().writeback.make_urgent();
             task.await.map_err(|_| ChunkStoreError::Stopped)??;
         }
         self.writeback = Some(tokio::spawn(self.store.write_back()));
@@ -207,7 +205,7 @@ impl CopysetMachine {
 
 impl StateMachine for CopysetMachine {
     fn placer(&self) -> Option<Arc<dyn Placer>> {
-        Some(Arc::new(CopysetPlacer::new(Arc::clone(&self.store))))
+        Some(Arc::new(CopysetBypass::new(Arc::clone(&self.store))))
     }
 
     async fn load(&mut self) -> Result<Applied, StateMachineError> {

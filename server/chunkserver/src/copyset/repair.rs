@@ -16,10 +16,11 @@
 //! only when all peers have answered. Under constant writes a leader is always ahead of its peers,
 //! so for a waiting read it briefly holds back writes to that row.
 //!
-//! A repair can safely run alongside the apply task. It holds the gate and writes only bytes that
-//! the current row already describes, so replay still converges (module docs of `store`). It never
-//! changes which pages a row holds, or its last index. The next checkpoint flushes the file, and
-//! stops the replica if that fails. After a crash before then, the page is simply repaired again.
+//! A repair can safely run alongside the apply task. It holds the write lock and writes only bytes
+//! that the current row already describes, so replay still converges (module docs of `store`). It
+//! never changes which pages a row holds, or its last index. The next checkpoint flushes the file,
+//! and stops the replica if that fails. After a crash before then, the page is simply repaired
+//! again.
 //!
 //! # Scrubbing
 //!
@@ -60,7 +61,7 @@ use std::time::Duration;
 use tokio::sync::MutexGuard;
 
 /// Poll count and interval while our row catches up with a peer's.
-const CATCH_UP_LOOKS: usize = 50;
+const CATCH_UP_POLLS: usize = 50;
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(1);
 /// The longest time that one attempt of a read holds back writes to a row.
 const QUIESCE_MAX: Duration = Duration::from_secs(1);
@@ -180,13 +181,13 @@ impl CopysetStore {
             let read = self.read(header).await;
             let Err(ReadError::Corrupt { page, version, .. }) = read else { return read };
             // Clients retry. Without a limit, their reads would pile up behind a repair that waits.
-            let turn = tokio::time::timeout(BUSY_READ_WAIT, self.repairing.lock()).await;
-            let turn = turn.map_err(|_| ReadError::NotReady)?;
-            let mut outcome = self.repair_in_turn(&turn, version, page, others).await;
+            let exclusive = tokio::time::timeout(BUSY_READ_WAIT, self.repairing.lock()).await;
+            let exclusive = exclusive.map_err(|_| ReadError::NotReady)?;
+            let mut outcome = self.repair_locked(&exclusive, version, page, others).await;
             if matches!(outcome, Ok(RepairOutcome::OutOfStep)) {
                 let row = version.row(row_of(page).0);
                 self.state().quiesced = Some((row, clock::now() + QUIESCE_MAX));
-                outcome = self.repair_in_turn(&turn, version, page, others).await;
+                outcome = self.repair_locked(&exclusive, version, page, others).await;
                 // If the peers are slow, the writes stay back for the client's next attempt.
                 if !matches!(outcome, Ok(RepairOutcome::OutOfStep)) {
                     self.state().quiesced = None;
@@ -229,14 +230,14 @@ impl CopysetStore {
         page: u32,
         others: &[impl SnapshotSource],
     ) -> Result<RepairOutcome> {
-        self.repair_in_turn(&self.repairing.lock().await, version, page, others).await
+        self.repair_locked(&self.repairing.lock().await, version, page, others).await
     }
 
     /// Asks each peer several times, because one that lags or is ahead may soon be in step. A peer
     /// that hangs does not delay the others.
-    async fn repair_in_turn(
+    async fn repair_locked(
         self: &Arc<Self>,
-        _turn: &MutexGuard<'_, ()>,
+        _exclusive: &MutexGuard<'_, ()>,
         version: VersionKey,
         page: u32,
         others: &[impl SnapshotSource],
@@ -250,7 +251,7 @@ impl CopysetStore {
         let mut requests: FuturesUnordered<_> =
             (0..others.len()).map(|nth| ask(nth, false)).collect();
         let mut peers: Vec<Peer> = others.iter().map(|_| Peer::default()).collect();
-        let mut outcome = self.mend(version, page, &peers).await?;
+        let mut outcome = self.repair_from_peers(version, page, &peers).await?;
         while outcome != RepairOutcome::Good
             && let Some((nth, answer)) = requests.next().await
         {
@@ -258,7 +259,7 @@ impl CopysetStore {
                 self.wait_for_index(theirs.row.meta.last_index).await;
             }
             peers[nth] = Peer { requests: peers[nth].requests + 1, answer };
-            outcome = self.mend(version, page, &peers).await?;
+            outcome = self.repair_from_peers(version, page, &peers).await?;
             let is_exhausted = |peer: &Peer| peer.requests >= READ_REPAIR_ROUNDS;
             let is_missing = |peer: &Peer| peer.requests > 0 && peer.answer.is_none();
             if peers.iter().any(is_exhausted)
@@ -274,7 +275,7 @@ impl CopysetStore {
     /// Waits briefly until this replica has applied an entry. Under constant writes, a follower's
     /// row matches a peer's only for short moments.
     async fn wait_for_index(&self, index: u64) {
-        for _ in 0..CATCH_UP_LOOKS {
+        for _ in 0..CATCH_UP_POLLS {
             if self.state().applied_index() >= index {
                 return;
             }
@@ -308,17 +309,17 @@ impl CopysetStore {
 
     /// Rewrites all bad pages in the row of `page` whose content the peers prove. Returns the
     /// outcome for `page`.
-    async fn mend(
+    async fn repair_from_peers(
         self: &Arc<Self>,
         version: VersionKey,
         page: u32,
         peers: &[Peer],
     ) -> Result<RepairOutcome> {
-        // An entry holds the gate for as long as it waits for space.
-        let Ok(gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
+        // An entry holds the write lock for as long as it waits for space.
+        let Ok(guard) = tokio::time::timeout(BUSY_READ_WAIT, self.write_lock.lock()).await else {
             return Ok(RepairOutcome::Postponed);
         };
-        self.after_direct_writes(&gate, version).await;
+        self.after_direct_writes(&guard, version).await;
         let row = row_of(page).0;
         let first = first_page(row);
         let loaded = self.rows_to_change(version, pages_of_row(row)).await?;
@@ -327,7 +328,7 @@ impl CopysetStore {
             return Ok(RepairOutcome::Good);
         };
         let read =
-            self.read_pages_gated(&gate, &ChunkView::Version(version), pages_of_row(row)).await?;
+            self.read_pages_locked(&guard, &ChunkView::Version(version), pages_of_row(row)).await?;
         let own = {
             let state = self.state();
             if !state.may_verify() {
@@ -366,9 +367,9 @@ impl CopysetStore {
         if pieces.is_empty() {
             return Ok(outcome);
         }
-        // Avoid `write_file`: it would wait for space under the gate and stall the copyset. A lost
-        // file is recreated once there is space.
-        match self.write_at(&gate, version, &self.at_places(version, &loaded, &pieces)) {
+        // Avoid `write_file`: it would wait for space under the write lock and stall the copyset. A
+        // lost file is recreated once there is space.
+        match self.write_at(&guard, version, &self.at_active_slots(version, &loaded, &pieces)) {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
                 return Ok(RepairOutcome::Postponed);
@@ -380,7 +381,7 @@ impl CopysetStore {
             }
         }
         // Index 0: the row keeps the index of its last change.
-        self.set_pages(&gate, 0, version, &checksums, &loaded);
+        self.set_pages(&guard, 0, version, &checksums, &loaded);
         if repaired > 0 {
             self.process().counters.repaired_pages.fetch_add(repaired, Ordering::Relaxed);
             tracing::warn!(copyset = self.id.0, ?version, row, pages = repaired, "pages repaired");
@@ -390,17 +391,17 @@ impl CopysetStore {
 
     /// The number of rows (1 MiB each) that are queued for repair.
     pub fn rows_awaiting_repair(&self) -> usize {
-        self.state().found_count()
+        self.state().repair_queue_len()
     }
 
     /// Repairs some of the queued rows from `others`, which must be all other voters. Returns how
     /// many are good now. Does nothing until the replica has caught up
     /// ([`CopysetStore::caught_up`]). Local disk and metadata errors are fatal.
-    pub async fn mend_found(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<u32> {
+    pub async fn repair_queued(self: &Arc<Self>, others: &[impl SnapshotSource]) -> Result<u32> {
         if !self.state().may_verify() {
             return Ok(0);
         }
-        let found = self.state().next_found();
+        let found = self.state().next_to_repair();
         let mut good = 0;
         for key in found {
             if let Some(page) = self.recheck(key).await? {
@@ -417,11 +418,11 @@ impl CopysetStore {
     /// The first page of a queued row that may be bad. If none is, takes the row off the queue.
     async fn recheck(self: &Arc<Self>, key: RowKey) -> Result<Option<u32>> {
         let pages = pages_of_row(key.row);
-        let Ok(gate) = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock()).await else {
+        let Ok(guard) = tokio::time::timeout(BUSY_READ_WAIT, self.write_lock.lock()).await else {
             return Ok(Some(pages.start));
         };
         let read =
-            self.read_pages_gated(&gate, &ChunkView::Version(key.version), pages.clone()).await?;
+            self.read_pages_locked(&guard, &ChunkView::Version(key.version), pages.clone()).await?;
         let bad = read.bad_pages(pages.start).next().map(|(page, _)| page);
         if bad.is_none() {
             self.state().note_repaired(key);
@@ -431,7 +432,7 @@ impl CopysetStore {
 
     /// Sets whether a Raft snapshot is being installed. Repairs change nothing during an install.
     pub(crate) async fn set_installing(&self, installing: bool) {
-        let _gate = self.gate.lock().await;
+        let _guard = self.write_lock.lock().await;
         self.state().installing = installing;
     }
 }
@@ -444,7 +445,7 @@ pub struct RowScrubbed {
     /// Pages that failed their checksum.
     pub bad: u32,
     /// Bad pages that were repaired.
-    pub mended: u32,
+    pub repaired: u32,
 }
 
 impl CopysetStore {
@@ -481,16 +482,16 @@ impl CopysetStore {
             };
         let pages = read.sources.iter().filter(|source| !source.is_zero()).count();
         let count = |n: usize| u32::try_from(n).expect("a row has 256 pages");
-        let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), mended: 0 };
+        let mut done = RowScrubbed { pages: count(pages), bad: count(read.bad.len()), repaired: 0 };
         for (page, source) in read.bad_pages(first_page(key.row)) {
             self.report_damage(&source, key.version.at.chunk.0, page);
-            let mended = self.repair(key.version, page, others).await? == RepairOutcome::Good;
-            if mended && matches!(source, PageSource::Unverified { .. }) {
+            let repaired = self.repair(key.version, page, others).await? == RepairOutcome::Good;
+            if repaired && matches!(source, PageSource::Unverified { .. }) {
                 // A trace of a crash. If its bytes were wrong, the repair has said so.
                 done.bad -= 1;
                 continue;
             }
-            done.mended += u32::from(mended);
+            done.repaired += u32::from(repaired);
             tracing::warn!(
                 target: "scrub",
                 finding = "page",
@@ -499,18 +500,18 @@ impl CopysetStore {
                 chunk = key.version.at.chunk.0,
                 seq = key.version.seq.0,
                 page,
-                mended,
+                repaired,
                 "a page did not match its checksum"
             );
         }
-        // The list of planes to free is lost on restart, so free them here too.
-        if self.state().may_place() {
-            self.free_plane_of(key.version, key.row).await?;
+        // The list of spare slots is lost on restart, so free them here too.
+        if self.state().may_bypass() {
+            self.free_row_slots(key.version, key.row).await?;
         }
         let counters = &self.process().counters;
         counters.scrubbed_pages.fetch_add(u64::from(done.pages), Ordering::Relaxed);
         counters.scrub_bad_pages.fetch_add(u64::from(done.bad), Ordering::Relaxed);
-        counters.scrub_mended_pages.fetch_add(u64::from(done.mended), Ordering::Relaxed);
+        counters.scrub_repaired_pages.fetch_add(u64::from(done.repaired), Ordering::Relaxed);
         Ok(Some(done))
     }
 
@@ -521,8 +522,8 @@ impl CopysetStore {
             return Ok(());
         };
         blocking(move || {
-            for second in [false, true] {
-                let offset = offset_of(first_page(key.row), second);
+            for slot_b in [false, true] {
+                let offset = offset_of(first_page(key.row), slot_b);
                 file.drop_cached(offset, u64::from(PAGES_PER_ROW * PAGE_BYTES));
             }
             Ok(())

@@ -29,7 +29,7 @@
 //!   leaves the newer versions. A page may enter them if the moment itself is no longer needed.
 //!   That only causes a false positive, so the moment's snapshot may be deleted.
 //! - *A flatten* adds pages to the base version (seq 0). In the moment's own layer that version is
-//!   never newer, and both moments see it alike (`store::rearrange`). In a nearer layer it is
+//!   never newer, and both moments see it alike (`store::compaction`). In a nearer layer it is
 //!   newer, so all its pages count as changed. For a reader with the pre-flatten ancestry, merges
 //!   may have moved an ancestor's pages out of reach. But then the base version holds those pages,
 //!   or a version above it does, which is also newer.
@@ -453,7 +453,7 @@ impl CopysetStore {
             FetchRequest::Rows { version, from_index, from_row } => {
                 let process = self.process();
                 process.serving.pass(0).await;
-                let _portion = process.serving.work(&process.guests);
+                let _batch = process.serving.work(&process.guests);
                 let rows = self.rows_since(version, from_row, from_index).await?.encode();
                 process.counters.copied_out_bytes.fetch_add(rows.len() as u64, Ordering::Relaxed);
                 Ok(rows)

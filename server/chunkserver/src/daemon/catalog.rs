@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_change_writes_few_pieces_and_damage_is_mended() {
+    fn a_small_change_writes_few_pieces_and_damage_is_repaired() {
         let meta = Arc::new(MemStore::new());
         let mut catalog = Catalog::new(meta.clone());
         assert_eq!(catalog.read(), None);

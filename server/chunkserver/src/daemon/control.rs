@@ -4,12 +4,12 @@
 //! finishes. A task is reported as done only after a leader in this process applied its command. A
 //! lost report is repeated, because the MDS reissues the task.
 
-use super::claim::Identity;
 use super::copying::{CopyOutcome, Copying, drop_version, merge_of, order_of};
 use super::copysets::{Copysets, HostedReplica};
+use super::identity::Identity;
 use super::load::LoadMeter;
 use super::mds_channel::MdsChannel;
-use super::metadata_keeper::MetadataKeeper;
+use super::metadata_witness::MetadataWitness;
 use super::moves::Moves;
 use super::scrub::Scrub;
 use super::space::Space;
@@ -30,15 +30,15 @@ use tokio::sync::Notify;
 
 /// Addresses of the other chunkservers, as last reported by the MDS.
 #[derive(Debug, Default)]
-pub(super) struct PeerBook(RwLock<HashMap<u32, SocketAddr>>);
+pub(super) struct PeerAddresses(RwLock<HashMap<u32, SocketAddr>>);
 
-impl AddressBook for PeerBook {
+impl AddressBook for PeerAddresses {
     fn addr(&self, process: u32) -> Option<SocketAddr> {
         self.0.read().get(&process).copied()
     }
 }
 
-impl PeerBook {
+impl PeerAddresses {
     fn replace(&self, peers: &[mds::Peer]) {
         self.restore(peers.iter().filter_map(|p| Some((p.chunkserver, p.addr.parse().ok()?))));
     }
@@ -79,9 +79,9 @@ pub(super) struct Control {
     pub(super) mds: Arc<MdsChannel>,
     pub(super) copysets: Arc<Copysets>,
     pub(super) store: Arc<ChunkStore>,
-    pub(super) book: Arc<PeerBook>,
+    pub(super) addresses: Arc<PeerAddresses>,
     pub(super) wake: Arc<Notify>,
-    pub(super) keeper: Arc<MetadataKeeper>,
+    pub(super) witness: Arc<MetadataWitness>,
     /// A report to a metadata recovery is running.
     pub(super) reporting: AtomicBool,
     pub(super) scrub: Arc<Scrub>,
@@ -117,7 +117,7 @@ impl Control {
     async fn beat(self: &Arc<Self>) -> Result<(), tonic::Status> {
         let request = self.request();
         let reply = self.mds.call(&request, |mut mds, r| async move { mds.heartbeat(r).await });
-        let reply = match self.believe(reply.await).await {
+        let reply = match self.accept_reply(reply.await).await {
             Ok(reply) => reply,
             Err(status) => {
                 self.tasks.lock().done.extend(request.done);
@@ -139,7 +139,7 @@ impl Control {
             return Ok(());
         }
         self.identity.is_known().await;
-        self.book.replace(&reply.peers);
+        self.addresses.replace(&reply.peers);
         self.mds.learn(&reply.mds).await;
         self.copysets.note_full(&reply.full);
         if let Err(error) = self.copysets.follow(self.own, &reply).await {
@@ -168,10 +168,10 @@ impl Control {
             }
         }
         if let Some(order) = &reply.scrub {
-            self.scrub.obey(order);
+            self.scrub.apply_order(order);
         }
         if let Some(order) = &reply.verify {
-            self.verify.obey(order);
+            self.verify.apply_order(order);
         }
         self.copying.follow(&reply.tasks, reply.reclaim);
         for task in reply.tasks {
@@ -182,7 +182,7 @@ impl Control {
 
     /// Accepts an MDS reply unless its metadata is older than what this disk has seen. Persists the
     /// reply's version before the caller acts on it.
-    async fn believe(
+    async fn accept_reply(
         self: &Arc<Self>,
         reply: Result<mds::HeartbeatReply, tonic::Status>,
     ) -> Result<mds::HeartbeatReply, tonic::Status> {
@@ -194,11 +194,11 @@ impl Control {
             ));
         }
         if let Some(version) = &reply.version {
-            self.keeper.remember(version).await?;
-            self.store.write_for_older(!self.keeper.is_finalised());
+            self.witness.remember(version).await?;
+            self.store.write_for_older(!self.witness.is_finalised());
         }
         if reply.keep_copy {
-            tokio::spawn(self.keeper.clone().fetch(self.mds.clone()));
+            tokio::spawn(self.witness.clone().fetch(self.mds.clone()));
         }
         Ok(reply)
     }
@@ -228,8 +228,8 @@ impl Control {
             verify: Some(self.verify.report()),
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
-            seen: self.keeper.seen(),
-            copy: self.keeper.copy(),
+            seen: self.witness.seen(),
+            copy: self.witness.copy(),
             cluster: registered.cluster,
             incarnation: registered.incarnation,
             high_water_mark: self.identity.high_water_mark(),
@@ -257,12 +257,12 @@ impl Control {
         for &copyset in &task.copysets {
             let Some(hosted) = self.copysets.get(CopysetId(copyset)) else { continue };
             if hosted.group.is_leader() && self.tasks.lock().known.insert((task.id, copyset)) {
-                tokio::spawn(self.clone().carry_out(hosted, task.id, work.clone()));
+                tokio::spawn(self.clone().execute(hosted, task.id, work.clone()));
             }
         }
     }
 
-    async fn carry_out(self: Arc<Self>, hosted: HostedReplica, task: u64, work: LayerWork) {
+    async fn execute(self: Arc<Self>, hosted: HostedReplica, task: u64, work: LayerWork) {
         let outcome = match work {
             LayerWork::Flatten(order) => self.copying.flatten(&hosted, task, &order).await,
             LayerWork::Merge(order) => self.copying.merge(&hosted, task, &order).await,
@@ -331,11 +331,11 @@ mod tests {
 
     #[test]
     fn the_address_book_keeps_what_the_mds_told() {
-        let book = PeerBook::default();
+        let addresses = PeerAddresses::default();
         let good = mds::Peer { chunkserver: 2, addr: "127.0.0.1:7".to_owned() };
         let bad = mds::Peer { chunkserver: 3, addr: "nonsense".to_owned() };
-        book.replace(&[good, bad]);
-        assert_eq!(book.addr(2), "127.0.0.1:7".parse().ok());
-        assert_eq!(book.addr(3), None);
+        addresses.replace(&[good, bad]);
+        assert_eq!(addresses.addr(2), "127.0.0.1:7".parse().ok());
+        assert_eq!(addresses.addr(3), None);
     }
 }

@@ -1,5 +1,5 @@
 //! The leader's side of layer tasks that copy pages: flattens, and merges of versions that no
-//! snapshot needs (`crate::store::rearrange`).
+//! snapshot needs (`crate::store::compaction`).
 //!
 //! Invariants: the process runs one flatten and one merge at a time, under one shared rate limit. A
 //! task continues only while heartbeats repeat the order and this replica leads. It is done only if
@@ -10,8 +10,8 @@
 use super::config::ChunkserverConfig;
 use super::copysets::HostedReplica;
 use crate::store::error::ChunkStoreErrorKind;
-use crate::store::pace::Pace;
 use crate::store::pages::PageSet;
+use crate::store::throttle::Throttle;
 use crate::store::{FlattenOrder, SpaceState};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::PAGE_BYTES;
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Schedules the flattens and merges of this process.
 #[derive(Debug)]
 pub(super) struct Copying {
-    pub(super) pace: Pace,
+    pub(super) throttle: Throttle,
     /// One flatten at a time.
     flattens: tokio::sync::Mutex<()>,
     /// One merge at a time.
@@ -79,12 +79,18 @@ pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVe
 
 impl Copying {
     pub(super) fn of_config(config: &ChunkserverConfig) -> Self {
-        Self::at_pace(Pace::new(u64::from(config.flatten_mib_per_second) << 20))
+        Self::with_throttle(Throttle::new(u64::from(config.flatten_mib_per_second) << 20))
     }
 
-    fn at_pace(pace: Pace) -> Self {
+    fn with_throttle(throttle: Throttle) -> Self {
         let (flattens, merges) = Default::default();
-        Self { pace, flattens, merges, reclaims: AtomicBool::new(false), ordered: Mutex::default() }
+        Self {
+            throttle,
+            flattens,
+            merges,
+            reclaims: AtomicBool::new(false),
+            ordered: Mutex::default(),
+        }
     }
 
     pub(super) fn may_reclaim(&self) -> bool {
@@ -113,7 +119,7 @@ impl Copying {
         task: u64,
         order: &FlattenOrder,
     ) -> CopyOutcome {
-        let _turn = self.flattens.lock().await;
+        let _exclusive = self.flattens.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
         // This fails for a deleted layer, and the MDS then withdraws the order.
         let propose =
@@ -133,12 +139,12 @@ impl Copying {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let portion = self.pace.work(&hosted.store.process().guests);
+            let batch = self.throttle.work(&hosted.store.process().guests);
             if !goes_on() || !propose(chunk, row, pages).await {
                 return CopyOutcome::Broken;
             }
-            drop(portion);
-            self.pace.pass(pages.len() * PAGE_BYTES as usize).await;
+            drop(batch);
+            self.throttle.pass(pages.len() * PAGE_BYTES as usize).await;
         }
         tracing::info!(copyset = %hosted.copyset, layer = order.layer.0, "layer flattened");
         CopyOutcome::Done
@@ -151,7 +157,7 @@ impl Copying {
         task: u64,
         order: &DropVersionHeader,
     ) -> CopyOutcome {
-        let _turn = self.merges.lock().await;
+        let _exclusive = self.merges.lock().await;
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
         // The barrier ensures that all entries from before the order are applied.
         if !goes_on() || hosted.group.read_barrier().await.is_err() {
@@ -182,12 +188,12 @@ impl Copying {
             if pages == 0 && header.row.is_some() {
                 continue;
             }
-            let portion = self.pace.work(&hosted.store.process().guests);
+            let batch = self.throttle.work(&hosted.store.process().guests);
             if !goes_on() || !proposed(hosted, Command::Merge(header)).await {
                 return CopyOutcome::Broken;
             }
-            drop(portion);
-            self.pace.pass(pages * PAGE_BYTES as usize).await;
+            drop(batch);
+            self.throttle.pass(pages * PAGE_BYTES as usize).await;
             if header.row.is_none() && hosted.store.space_state() == SpaceState::Full {
                 // Removed versions free their space only at the next checkpoint. Until then, each
                 // merged chunk uses up more of the reserve.
@@ -267,7 +273,7 @@ mod tests {
 
     #[test]
     fn only_what_the_last_heartbeat_repeats_is_ordered() {
-        let copying = Copying::at_pace(Pace::new(0));
+        let copying = Copying::with_throttle(Throttle::new(0));
         let chain = vec![mds::Ancestor { layer: 1, seq: 3 }];
         let flatten = task(7, Kind::Flatten(mds::Flatten { needed: 4, chain }));
         let order = order_of(&flatten).expect("an order");

@@ -35,7 +35,7 @@ const ROW_VERSION: u8 = 1;
 const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 /// Time budget per heartbeat for creating replicas. Each takes several flushes and delays the next
 /// heartbeat, and the MDS must not mistake a slow disk for a dead one.
-const MAKING: std::time::Duration = std::time::Duration::from_secs(1);
+const CREATE_BUDGET: std::time::Duration = std::time::Duration::from_secs(1);
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
 
@@ -212,7 +212,8 @@ impl Copysets {
         Ok(hosted)
     }
 
-    /// Creates the replicas that the MDS orders. After [`MAKING`], the rest wait one heartbeat.
+    /// Creates the replicas that the MDS orders. After [`CREATE_BUDGET`], the rest wait one
+    /// heartbeat.
     pub(super) async fn follow(&self, own: u32, reply: &mds::HeartbeatReply) -> Result<()> {
         // Skip replicas that are rebuilt on the same disk: the row still lists the old one.
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
@@ -226,7 +227,7 @@ impl Copysets {
                 continue;
             };
             let may_create = reply.create.contains(&mine.replica);
-            if self.is_going(id) {
+            if self.is_being_deleted(id) {
                 continue;
             }
             let hosted = match self.get(id) {
@@ -235,7 +236,7 @@ impl Copysets {
                     tracing::error!(copyset = %id, have = %hosted.replica, wanted = mine.replica, "another replica of the copyset is here");
                     continue;
                 }
-                None if may_create && began.elapsed() > MAKING => continue,
+                None if may_create && began.elapsed() > CREATE_BUDGET => continue,
                 None if may_create => self.create(id, ReplicaId(mine.replica)).await?,
                 None => {
                     if self.table.lock().lost.insert(id, ReplicaId(mine.replica)).is_none() {
@@ -262,7 +263,7 @@ impl Copysets {
     pub(super) fn limit_moves(&self, joins: &[mds::Join]) {
         for hosted in self.table.lock().open.values() {
             let join = joins.iter().find(|join| join.copyset == hosted.copyset.0);
-            hosted.store.move_pace.set(join.map_or(0, |join| join.bytes_per_second));
+            hosted.store.move_throttle.set(join.map_or(0, |join| join.bytes_per_second));
         }
     }
 
@@ -279,7 +280,7 @@ impl Copysets {
     }
 
     /// Whether a replica is being deleted or awaits deletion.
-    fn is_going(&self, copyset: CopysetId) -> bool {
+    fn is_being_deleted(&self, copyset: CopysetId) -> bool {
         let table = self.table.lock();
         table.dropping.contains(&copyset) || table.broken.contains_key(&copyset)
     }
@@ -289,7 +290,7 @@ impl Copysets {
         let began = clock::now();
         for join in wanted {
             let id = CopysetId(join.copyset);
-            if self.is_going(id) {
+            if self.is_being_deleted(id) {
                 continue;
             }
             match self.get(id) {
@@ -298,7 +299,7 @@ impl Copysets {
                     tracing::info!(copyset = %id, have = %hosted.replica, wanted = join.replica, "an old replica has to go first");
                     continue;
                 }
-                None if join.create && began.elapsed() > MAKING => continue,
+                None if join.create && began.elapsed() > CREATE_BUDGET => continue,
                 None if join.create => {
                     self.create(id, ReplicaId(join.replica)).await?;
                 }

@@ -35,7 +35,7 @@ pub(super) async fn found(mut damaged: watch::Receiver<Option<Arc<str>>>) -> Arc
 }
 
 /// Marks the disk as damaged and returns the error to exit with.
-pub(super) fn condemn(dir: &DataDir, path: &Path, why: &str) -> DaemonError {
+pub(super) fn mark_damaged(dir: &DataDir, path: &Path, why: &str) -> DaemonError {
     if let Err(error) = dir.write_small(FILE, format!("{why}\n").as_bytes()) {
         tracing::error!(error = &error as &dyn std::error::Error, "mark the damaged disk");
     }
@@ -52,7 +52,7 @@ mod tests {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         let dir = DataDir::open(tmp.path()).expect("open");
         assert!(refuse_damaged(&dir, tmp.path()).is_ok());
-        let error = condemn(&dir, tmp.path(), "block checksum mismatch");
+        let error = mark_damaged(&dir, tmp.path(), "block checksum mismatch");
         assert_eq!(error.kind, DaemonErrorKind::Disk);
         let refused = refuse_damaged(&dir, tmp.path()).expect_err("must be refused");
         assert_eq!(refused.kind, DaemonErrorKind::DataDir);

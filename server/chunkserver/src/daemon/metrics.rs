@@ -108,8 +108,8 @@ impl Metrics {
         let meaning = "Pages copied up from backups into their layer";
         page.counter("store_copied_up_pages", meaning, get(&c.copied_up_pages))?;
         let meaning = "Pages of large writes, written once";
-        page.counter("store_placed_pages", meaning, get(&c.placed_pages))?;
-        let meaning = "Damaged pages mended from another replica";
+        page.counter("store_wal_bypass_pages", meaning, get(&c.wal_bypass_pages))?;
+        let meaning = "Damaged pages repaired from another replica";
         page.counter("store_repaired_pages", meaning, get(&c.repaired_pages))?;
         let unverified = "Partial writes of a replay onto pages that failed their checksum";
         page.counter("store_unverified_pages", unverified, get(&c.unverified_pages))?;
@@ -133,8 +133,8 @@ impl Metrics {
         page.counter("scrub_pages", meaning, get(&c.scrubbed_pages))?;
         let meaning = "Pages that scrubs found not to match their checksum";
         page.counter("scrub_bad_pages", meaning, get(&c.scrub_bad_pages))?;
-        let meaning = "Of these, those mended from another replica";
-        page.counter("scrub_mended_pages", meaning, get(&c.scrub_mended_pages))?;
+        let meaning = "Of these, those repaired from another replica";
+        page.counter("scrub_repaired_pages", meaning, get(&c.scrub_repaired_pages))?;
         let daily = self.compare.report();
         let of = "Records of pages that the deep scrub (or the daily comparison) that runs, or ran last, compared with another replica's";
         page.gauge("scrub_compared_records", of, now.compared)?;

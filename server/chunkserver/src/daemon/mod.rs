@@ -7,7 +7,6 @@
 //! refused ([`sessions`]).
 
 mod catalog;
-mod claim;
 pub mod config;
 mod control;
 mod copying;
@@ -15,25 +14,26 @@ mod copysets;
 mod damage;
 mod data_server;
 mod error;
+mod identity;
 mod load;
+mod maintenance;
 mod mds_channel;
-mod mender;
-mod metadata_keeper;
+mod metadata_witness;
 mod metrics;
 mod moves;
 mod older_copy;
 mod reclaiming;
 mod recovery_report;
+mod repair_worker;
 mod run;
 mod schedule;
 mod scrub;
 mod sessions;
 mod space;
 mod superblock;
-mod upkeep;
 
-pub use claim::StartOptions;
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};
 pub use error::{DaemonError, DaemonErrorKind};
+pub use identity::StartOptions;
 pub use run::{run, run_with};
 pub(crate) use superblock::superblock_fuzz;

@@ -1,4 +1,4 @@
-//! Frees hidden pages (`crate::store::rearrange`) in every copyset that is led here.
+//! Frees hidden pages (`crate::store::compaction`) in every copyset that is led here.
 //!
 //! Invariants: this runs only while the MDS says that all chunkservers support Reclaim entries. It
 //! sweeps one copyset at a time and shares the copying rate limit, so guests come first. It never
@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Interval between sweeps. Bounds the cost for a guest that keeps hiding pages by writing.
-const LOOK: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// Timeout of a proposal. The entry is harmless if it is applied later.
-const PATIENCE: Duration = Duration::from_secs(10);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes charged to the throttle per chunk, for reading and writing its rows.
 const CHUNK_COST_BYTES: usize = 64 << 10;
 
 /// Runs until dropped.
 pub(super) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for hosted in copysets.all() {
             if copying.may_reclaim() && hosted.group.is_leader() {
                 sweep(&hosted, &copying).await;
@@ -43,12 +43,12 @@ async fn sweep(hosted: &HostedReplica, copying: &Copying) {
 
 /// Frees a chunk's hidden pages. Returns `false` if the caller should retry later.
 async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
-    let _turn = copying.merges.lock().await;
+    let _exclusive = copying.merges.lock().await;
     // The barrier ensures that the merges of earlier leaders are applied.
     if hosted.group.read_barrier().await.is_err() {
         return false;
     }
-    let portion = copying.pace.work(&hosted.store.process().guests);
+    let batch = copying.throttle.work(&hosted.store.process().guests);
     let entries = match hosted.store.hidden(at).await {
         Ok(entries) => entries,
         Err(error) => {
@@ -60,13 +60,13 @@ async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
     let is_busy = !entries.is_empty();
     for entry in entries {
         // Time out, or a copyset without a majority would block the merges of all others.
-        if tokio::time::timeout(PATIENCE, proposed(hosted, entry)).await != Ok(true) {
+        if tokio::time::timeout(PROPOSE_TIMEOUT, proposed(hosted, entry)).await != Ok(true) {
             return false;
         }
     }
-    drop(portion);
+    drop(batch);
     if is_busy {
-        copying.pace.pass(CHUNK_COST_BYTES).await;
+        copying.throttle.pass(CHUNK_COST_BYTES).await;
     }
     true
 }

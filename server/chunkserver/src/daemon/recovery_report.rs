@@ -37,7 +37,7 @@ impl Control {
         let mut parts = vec![mds::RecoveryFacts {
             recovery,
             identity: Some(self.identity.request()),
-            seen: self.keeper.seen(),
+            seen: self.witness.seen(),
             ..mds::RecoveryFacts::default()
         }];
         let mut bytes = 0;
@@ -66,7 +66,7 @@ impl Control {
     }
 
     async fn offer_copy(&self, recovery: u64) -> Result<(), Status> {
-        let Some(copy) = self.keeper.copy_bytes().await else { return Ok(()) };
+        let Some(copy) = self.witness.copy_bytes().await else { return Ok(()) };
         for offset in (0..copy.len()).step_by(MESSAGE_BYTES) {
             let end = (offset + MESSAGE_BYTES).min(copy.len());
             let piece = mds::CopyPiece {

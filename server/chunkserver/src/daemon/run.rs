@@ -1,26 +1,26 @@
 //! Startup, main loop and shutdown of a chunkserver process.
 //!
-//! Startup order: lock the directory, read the superblock, listen, open the log and metadata, claim
-//! the disk's identity from the MDS ([`super::claim`]), open every replica, send heartbeats.
-//! Shutdown order: stop listening, checkpoint every replica, shut the groups down. A crash at any
-//! point needs only a normal restart.
+//! Startup order: lock the directory, read the superblock, listen, open the log and metadata,
+//! request the disk's identity from the MDS ([`super::identity`]), open every replica, send
+//! heartbeats. Shutdown order: stop listening, checkpoint every replica, shut the groups down. A
+//! crash at any point needs only a normal restart.
 
-use super::claim::{Identity as DiskIdentity, IdentityClaim, StartOptions};
 use super::config::ChunkserverConfig;
-use super::control::{Control, PeerBook};
+use super::control::{Control, PeerAddresses};
 use super::copying::Copying;
 use super::copysets::{Copysets, TABLE_REPLICA};
 use super::data_server::DataServer;
 use super::error::{Cause, DaemonError, DaemonErrorKind as Kind, DaemonErrorReason, DamagedDisk};
+use super::identity::{Identity as DiskIdentity, Registration, StartOptions};
 use super::load::LoadMeter;
+use super::maintenance::{Maintenance, checkpoint, load_peers};
 use super::mds_channel::MdsChannel;
-use super::metadata_keeper::MetadataKeeper;
+use super::metadata_witness::MetadataWitness;
 use super::metrics::{self, Metrics};
 use super::older_copy::HighWaterMark;
 use super::scrub::{Depth, Scrub};
 use super::superblock::Superblock;
-use super::upkeep::{Upkeep, checkpoint, load_book};
-use super::{damage, mender, reclaiming};
+use super::{damage, reclaiming, repair_worker};
 use crate::store::{ChunkStore, StoreTuning};
 use futures_util::future::BoxFuture;
 use ogee_common::limits;
@@ -40,7 +40,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 /// How often to check that the data directory still exists.
-const DIRECTORY_LOOK: Duration = Duration::from_secs(1);
+const DIRECTORY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(300);
 
@@ -83,7 +83,7 @@ struct Process {
     network: Network,
     server: Arc<DataServer>,
     control: Arc<Control>,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     compare: Arc<Scrub>,
     wal: Wal,
     _metrics: Option<MetricsServer>,
@@ -97,28 +97,29 @@ impl Process {
         let network = Network::new(config.tls.as_ref())
             .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?;
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
-        let (dir, superblock, listener, claim, keeper) =
-            take_place(config, options, mds.clone()).await?;
+        let (dir, superblock, listener, registration, witness) =
+            open_and_listen(config, options, mds.clone()).await?;
         let own = superblock.id.0;
         let cluster = superblock.cluster;
         let (meta, wal) = open_stores(&dir, &path).await?;
-        let book = Arc::new(PeerBook::default());
-        book.restore(load_book(&*meta));
+        let addresses = Arc::new(PeerAddresses::default());
+        addresses.restore(load_peers(&*meta));
         let high_water_mark = HighWaterMark::load(meta.clone(), wal.clone())
             .map_err(|e| Kind::DataDir.error("read the high-water mark from", &path, e))?;
-        let identity =
-            Arc::new(DiskIdentity::establish(claim, high_water_mark, book.addr(own)).await?);
+        let identity = Arc::new(
+            DiskIdentity::establish(registration, high_water_mark, addresses.addr(own)).await?,
+        );
         let in_raft =
             Identity { process: own, role: Role::Chunkserver, cluster, network: network.clone() };
-        let raft = RaftProcess::new(in_raft, wal.clone(), book.clone(), RaftTuning::default());
-        keeper.keep_catalog_in(meta.clone());
+        let raft = RaftProcess::new(in_raft, wal.clone(), addresses.clone(), RaftTuning::default());
+        witness.keep_catalog_in(meta.clone());
         let store = ChunkStore::new(dir.clone(), meta.clone(), store_tuning(config, &dir));
-        store.write_for_older(!keeper.is_finalised());
+        store.write_for_older(!witness.is_finalised());
         let copysets =
             Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
         tokio::select! {
             opened = open_replicas(&copysets, &store, &dir, &path) => opened?,
-            never = identity.show_life() => match never {},
+            never = identity.send_keepalives() => match never {},
         }
         let scrub_of = |depth| Scrub::of_config(depth, config, copysets.clone(), meta.clone());
         let [scrub, compare, verify] = [Depth::Deep, Depth::Light, Depth::Volume].map(scrub_of);
@@ -137,8 +138,8 @@ impl Process {
             mds,
             copysets,
             store,
-            book,
-            keeper,
+            addresses,
+            witness,
             scrub,
             verify,
             copying: Arc::new(Copying::of_config(config)),
@@ -156,10 +157,10 @@ impl Process {
             sessions: server.sessions.clone(),
             compare: compare.clone(),
         };
-        let upkeep = Upkeep { control: control.clone(), meta, wal: wal.clone(), raft };
+        let maintenance = Maintenance { control: control.clone(), meta, wal: wal.clone(), raft };
         tracing::info!(chunkserver = %superblock.id, listen = %config.listen, zone = config.zone, "chunkserver serves");
         let _metrics = config.metrics.and_then(|addr| metrics::serve(addr, metrics));
-        Ok(Self { path, listener, network, server, control, upkeep, compare, wal, _metrics })
+        Ok(Self { path, listener, network, server, control, maintenance, compare, wal, _metrics })
     }
 
     async fn serve(self, shutdown: impl Future<Output = ()>) -> Result<(), DaemonError> {
@@ -171,11 +172,11 @@ impl Process {
         tasks.spawn(control.space.clone().run(dir.clone(), copysets.clone(), copying.clone()));
         tasks.spawn(control.load.clone().run());
         tasks.spawn(control.clone().run());
-        tasks.spawn(self.upkeep.run());
+        tasks.spawn(self.maintenance.run());
         tasks.spawn(control.scrub.clone().run());
         tasks.spawn(self.compare.run());
         tasks.spawn(control.verify.clone().run());
-        tasks.spawn(mender::run(copysets.clone()));
+        tasks.spawn(repair_worker::run(copysets.clone()));
         tasks.spawn(accept_all(self.listener, self.network, self.server));
         let outcome = tokio::select! {
             () = shutdown => Ok(()),
@@ -183,13 +184,13 @@ impl Process {
                 Err(Kind::Disk.error("go on in", path, DaemonErrorReason::DirectoryGone))
             }
             why = control.identity.lost() => Err(why),
-            why = damage::found(store.damage()) => Err(damage::condemn(dir, path, &why)),
+            why = damage::found(store.damage()) => Err(damage::mark_damaged(dir, path, &why)),
             why = damage::found(store.failure()) => {
                 Err(Kind::Disk.error("go on with the disk of", path, &*why))
             }
             why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
         };
-        let _hurry = store.writeback.hurry();
+        let _hurry = store.writeback.make_urgent();
         tasks.shutdown().await;
         for hosted in copysets.all() {
             if outcome.is_ok() {
@@ -213,7 +214,7 @@ async fn open_replicas(
 ) -> Result<(), DaemonError> {
     copysets.open_all().await.map_err(|error| {
         let found = store.damage().borrow().clone();
-        found.map_or(error, |why| damage::condemn(dir, path, &why))
+        found.map_or(error, |why| damage::mark_damaged(dir, path, &why))
     })
 }
 
@@ -228,8 +229,8 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
         row_cache_rows: (mib << 20) / ROW_BYTES,
         space_reserve_bytes,
         install_bytes_per_second: u64::from(config.rebuild_mib_per_second) << 20,
-        placed_bytes_min: match config.large_write_kib {
-            0 => StoreTuning::default().placed_bytes_min,
+        bypass_bytes_min: match config.large_write_kib {
+            0 => StoreTuning::default().bypass_bytes_min,
             kib => Some(kib.saturating_mul(1024)),
         },
         ..StoreTuning::default()
@@ -237,12 +238,12 @@ fn store_tuning(config: &ChunkserverConfig, dir: &DataDir) -> StoreTuning {
 }
 
 /// Opens the data directory, reads the superblock, binds the address and prepares the identity
-/// claim. Also registers a new disk.
-async fn take_place(
+/// registration. Also registers a new disk.
+async fn open_and_listen(
     config: &ChunkserverConfig,
     options: StartOptions,
     mds: Arc<MdsChannel>,
-) -> Result<(DataDir, Superblock, net::Listener, IdentityClaim, Arc<MetadataKeeper>), DaemonError> {
+) -> Result<(DataDir, Superblock, net::Listener, Registration, Arc<MetadataWitness>), DaemonError> {
     let path = config.data_dir.clone();
     let listen = || async {
         let listener =
@@ -255,7 +256,7 @@ async fn take_place(
     if is_vacant {
         // The folder is not touched before the MDS agrees: a disk may have to be mounted there.
         listener = Some(listen().await?);
-        IdentityClaim::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
+        Registration::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
     }
     let fail = |verb, error| Kind::DataDir.error(verb, &path, error);
     let dir = DataDir::open(&path).map_err(|e| fail("open data directory", e))?;
@@ -266,13 +267,13 @@ async fn take_place(
         Some(listener) => listener,
         None => listen().await?,
     };
-    let mut claim = IdentityClaim::new(config, options, &superblock, mds);
-    let keeper = MetadataKeeper::open(dir.clone())
+    let mut registration = Registration::new(config, options, &superblock, mds);
+    let witness = MetadataWitness::open(dir.clone())
         .map_err(|e| fail("read what is known of the metadata in", e))?;
-    claim.measure(&dir, keeper.seen());
+    registration.measure(&dir, witness.seen());
     if superblock.id.0 == 0 {
         let is_fresh = superblock == fresh;
-        let registered = claim.register_new(&dir, superblock).await;
+        let registered = registration.register_new(&dir, superblock).await;
         if is_fresh && registered.is_err() {
             Superblock::take_back(&dir);
         }
@@ -280,13 +281,13 @@ async fn take_place(
     }
     // Opening the replicas may take long, and guests of this host can use the others meanwhile.
     notify_ready();
-    Ok((dir, superblock, listener, claim, keeper))
+    Ok((dir, superblock, listener, registration, witness))
 }
 
 /// Waits until the data directory is deleted or its disk is removed.
 async fn directory_gone(dir: &DataDir) {
     while Superblock::is_in_place(dir) {
-        tokio::time::sleep(DIRECTORY_LOOK).await;
+        tokio::time::sleep(DIRECTORY_POLL_INTERVAL).await;
     }
 }
 

@@ -1,9 +1,9 @@
-//! Decides when each copyset is checkpointed. Pure; driven by [`super::upkeep`].
+//! Decides when each copyset is checkpointed. Pure; driven by [`super::maintenance`].
 //!
 //! A checkpoint competes with the guests for the disk, so it waits for a calm moment if it can
 //! (ADR 0024). The schedule limits two things:
 //! - Replay after a crash. A copyset's *lag* is how far the log has grown since its oldest
-//!   uncheckpointed entry. From [`LAG_DUE`] on, one copyset per turn is due, and from [`LAG_LATE`]
+//!   uncheckpointed entry. From [`LAG_DUE`] on, one copyset per tick is due, and from [`LAG_LATE`]
 //!   on, all are. The greater the lag, the more of the disk a checkpoint takes.
 //! - Log size. The newest [`LOG_BYTES_MAX`] are kept for lagging followers, and the rest is purged.
 //!   A copyset whose last checkpoint is older than that gets a new one.
@@ -33,7 +33,7 @@ const LAG_DUE: u64 = 256 << 20;
 const LAG_LATE: u64 = 384 << 20;
 /// A write-back step doubles with this much lag. It has its normal size at [`LAG_LATE`].
 const LAG_PER_DOUBLING: u64 = 64 << 20;
-/// The log is calm if it grows by less than this in a turn.
+/// The log is calm if it grows by less than this in a tick.
 const CALM_BYTES: u64 = 128 << 10;
 /// Maximum size of the retained log.
 const LOG_BYTES_MAX: u64 = 1 << 30;
@@ -113,7 +113,7 @@ pub(super) struct DueCheckpoint {
 }
 
 impl DueCheckpoint {
-    /// Whether it could be left to a later turn. Then so could all that follow it.
+    /// Whether it could be left to a later tick. Then so could all that follow it.
     pub(super) fn can_wait(&self) -> bool {
         self.reason != CheckpointReason::Needed
     }
@@ -141,20 +141,20 @@ struct LastCheckpoint {
 #[derive(Default)]
 pub(super) struct Schedule {
     last: HashMap<CopysetId, LastCheckpoint>,
-    /// `log_bytes` at the last turn.
-    turn_bytes: u64,
+    /// `log_bytes` at the last tick.
+    tick_bytes: u64,
 }
 
 impl Schedule {
     /// Returns the checkpoints that are due, in the order in which to make them.
-    pub(super) fn turn(
+    pub(super) fn tick(
         &mut self,
         now: Instant,
         log_bytes: u64,
         copysets: &[CheckpointCandidate],
     ) -> Vec<DueCheckpoint> {
-        let is_calm = log_bytes - self.turn_bytes < CALM_BYTES;
-        self.turn_bytes = log_bytes;
+        let is_calm = log_bytes - self.tick_bytes < CALM_BYTES;
+        self.tick_bytes = log_bytes;
         let interval =
             if sim::running() { CHECKPOINT_INTERVAL_SIMULATED } else { CHECKPOINT_INTERVAL };
         let mut due = vec![];
@@ -195,7 +195,7 @@ impl Schedule {
         log_bytes: u64,
         applied: u64,
     ) -> bool {
-        if due.reason == CheckpointReason::Calm && log_bytes - self.turn_bytes >= CALM_BYTES {
+        if due.reason == CheckpointReason::Calm && log_bytes - self.tick_bytes >= CALM_BYTES {
             return false;
         }
         self.last.insert(due.copyset, LastCheckpoint { applied, log_bytes, at: now });
@@ -223,10 +223,10 @@ mod tests {
         };
         let mut budget = LogBudget::new(1 << 40);
         assert!(budget.is_large() && !LogBudget::new(4 << 30).is_large());
-        assert_eq!(budget.keep_bytes(&log(160, 672), SpaceState::Roomy), 1024 * MIB);
+        assert_eq!(budget.keep_bytes(&log(160, 672), SpaceState::Available), 1024 * MIB);
         assert_eq!(budget.keep_bytes(&log(160, 672), SpaceState::Full), 832 * MIB);
         assert_eq!(budget.keep_bytes(&log(192, 0), SpaceState::Full), 160 * MIB);
-        assert_eq!(budget.keep_bytes(&log(32, 0), SpaceState::Roomy), 1024 * MIB);
+        assert_eq!(budget.keep_bytes(&log(32, 0), SpaceState::Available), 1024 * MIB);
         assert_eq!(budget.keep_bytes(&log(32, 0), SpaceState::Full), 128 * MIB);
         let stuck = WalPressure { no_space: true, ..log(64, 224) };
         assert_eq!(budget.keep_bytes(&stuck, SpaceState::Full), 288 * MIB - 1);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     impl Schedule {
-        /// A turn whose checkpoints take no time.
+        /// A tick whose checkpoints take no time.
         fn make_all(
             &mut self,
             now: Instant,
@@ -245,7 +245,7 @@ mod tests {
             all: &[CheckpointCandidate],
         ) -> Vec<CopysetId> {
             let applied = |id| all.iter().find(|c| c.copyset == id).expect("a candidate").applied;
-            let mut due = self.turn(now, bytes, all);
+            let mut due = self.tick(now, bytes, all);
             due.retain(|due| self.begin(due, now, bytes, applied(due.copyset)));
             due.iter().map(|due| due.copyset).collect()
         }
@@ -257,11 +257,11 @@ mod tests {
         let now = clock::now();
         let idle = [copyset(1, 0), copyset(2, 0)];
         let busy = [copyset(1, 9), copyset(2, 9)];
-        assert_eq!(schedule.turn(now, 0, &idle), []);
+        assert_eq!(schedule.tick(now, 0, &idle), []);
         for mib in [31, 31, 100, 200] {
-            assert_eq!(schedule.turn(now, mib * MIB, &busy), [], "{mib} MiB");
+            assert_eq!(schedule.tick(now, mib * MIB, &busy), [], "{mib} MiB");
         }
-        let due = schedule.turn(now, 200 * MIB, &busy);
+        let due = schedule.tick(now, 200 * MIB, &busy);
         assert!(schedule.begin(&due[0], now, 200 * MIB, 9));
         assert!(!schedule.begin(&due[1], now, 201 * MIB, 9));
         assert_eq!(schedule.make_all(now, 202 * MIB, &busy), []);
@@ -273,7 +273,7 @@ mod tests {
         let mut schedule = Schedule::default();
         let now = clock::now();
         for (mib, applied, due) in [(0, 0, 0), (1000, 0, 0), (1255, 1, 0), (1256, 1, 1)] {
-            assert_eq!(schedule.turn(now, mib * MIB, &[copyset(1, applied)]).len(), due, "{mib}");
+            assert_eq!(schedule.tick(now, mib * MIB, &[copyset(1, applied)]).len(), due, "{mib}");
         }
     }
 
@@ -281,9 +281,9 @@ mod tests {
     fn steps_grow_with_the_lag_and_a_needed_checkpoint_goes_first() {
         let mut schedule = Schedule::default();
         let now = clock::now();
-        schedule.turn(now, 0, &[copyset(1, 0), copyset(2, 0)]);
+        schedule.tick(now, 0, &[copyset(1, 0), copyset(2, 0)]);
         let asking = CheckpointCandidate { asks: true, ..copyset(2, 9) };
-        let due = schedule.turn(now, LAG_DUE, &[copyset(1, 9), asking]);
+        let due = schedule.tick(now, LAG_DUE, &[copyset(1, 9), asking]);
         let kib =
             |nth: usize| [256, 384, 512, 1 << 30].map(|mib| due[nth].step_bytes(mib * MIB) >> 10);
         assert_eq!((kib(0), kib(1)), ([128, 128, 512, 4096], [32, 128, 512, 4096]));
@@ -293,46 +293,46 @@ mod tests {
     fn idle_copysets_rest_and_busy_ones_come_due_by_age_and_count() {
         let mut schedule = Schedule::default();
         let start = clock::now();
-        let mut turn = |seconds: u64, a, b| {
+        let mut tick = |seconds: u64, a, b| {
             schedule.make_all(
                 start + Duration::from_secs(seconds),
                 0,
                 &[copyset(1, a), copyset(2, b)],
             )
         };
-        assert_eq!(turn(0, 100, 100), []);
-        assert_eq!(turn(59, 101, 100), []);
-        assert_eq!(turn(60, 101, 100), [CopysetId(1)]);
-        assert_eq!(turn(1000, 101, 100), []);
-        assert_eq!(turn(1001, 101, 100 + CHECKPOINT_ENTRIES), [CopysetId(2)]);
-        assert_eq!(turn(1002, 101, 100 + CHECKPOINT_ENTRIES), []);
+        assert_eq!(tick(0, 100, 100), []);
+        assert_eq!(tick(59, 101, 100), []);
+        assert_eq!(tick(60, 101, 100), [CopysetId(1)]);
+        assert_eq!(tick(1000, 101, 100), []);
+        assert_eq!(tick(1001, 101, 100 + CHECKPOINT_ENTRIES), [CopysetId(2)]);
+        assert_eq!(tick(1002, 101, 100 + CHECKPOINT_ENTRIES), []);
     }
 
-    /// 12 evenly loaded copysets write 10 MiB of log per turn. At most one is checkpointed per
-    /// turn, and none falls far behind.
+    /// 12 evenly loaded copysets write 10 MiB of log per tick. At most one is checkpointed per
+    /// tick, and none falls far behind.
     #[test]
     fn under_load_checkpoints_are_spread_evenly() {
         let mut schedule = Schedule::default();
         let start = clock::now();
         let mut checkpointed = HashMap::from([(0, 0); 0]);
         let mut most = 0;
-        for turn in 0..1000u64 {
-            let all: Vec<CheckpointCandidate> = (0..12).map(|id| copyset(id, turn * 10)).collect();
+        for tick in 0..1000u64 {
+            let all: Vec<CheckpointCandidate> = (0..12).map(|id| copyset(id, tick * 10)).collect();
             let due =
-                schedule.make_all(start + Duration::from_millis(250 * turn), turn * 10 * MIB, &all);
+                schedule.make_all(start + Duration::from_millis(250 * tick), tick * 10 * MIB, &all);
             most = most.max(due.len());
             for c in due {
-                let behind = turn - checkpointed.insert(c.0, turn).unwrap_or(0);
-                assert!(behind * 10 * MIB <= LAG_LATE, "{c} after {behind} turns");
+                let behind = tick - checkpointed.insert(c.0, tick).unwrap_or(0);
+                assert!(behind * 10 * MIB <= LAG_LATE, "{c} after {behind} ticks");
             }
         }
         assert_eq!(most, 1);
         assert_eq!(checkpointed.len(), 12);
-        assert!(checkpointed.values().all(|turn| *turn > 900));
+        assert!(checkpointed.values().all(|tick| *tick > 900));
     }
 
     #[test]
-    fn a_fast_load_is_not_held_to_one_per_turn() {
+    fn a_fast_load_gets_several_checkpoints_per_tick() {
         let mut schedule = Schedule::default();
         let start = clock::now();
         schedule.make_all(start, 0, &[copyset(1, 0), copyset(2, 0)]);

@@ -16,8 +16,8 @@
 
 use super::config::ChunkserverConfig;
 use super::copysets::{Copysets, HostedReplica};
-use crate::store::pace::Pace;
 use crate::store::row::ROW_MEMORY_BYTES;
+use crate::store::throttle::Throttle;
 use crate::store::{ChunkStoreError, RowKey, VersionKey};
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkIndex, CopysetId, LayerId, VolumeSeq};
@@ -39,9 +39,9 @@ const COMPARE_BYTES_PER_SECOND: u64 = 8 << 20;
 /// Rows taken at a time.
 const ROWS_AT_ONCE: usize = 64;
 /// Poll interval while idle or waiting for a replica.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a replica that is not ready.
-const PATIENCE: Duration = Duration::from_secs(60);
+const REPLICA_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long to retry rows that could not be compared with every replica.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often progress is saved.
@@ -64,7 +64,7 @@ struct ScrubProgress {
     total_rows: u64,
     pages: u64,
     bad: u64,
-    mended: u64,
+    repaired: u64,
     skipped: u64,
     compared: u64,
     different: u64,
@@ -104,7 +104,7 @@ pub(super) struct Scrub {
     depth: Depth,
     copysets: Arc<Copysets>,
     meta: Arc<dyn MetaStore>,
-    pace: Pace,
+    throttle: Throttle,
     /// Zero: only when ordered.
     interval: Duration,
     progress: Mutex<ScrubProgress>,
@@ -134,9 +134,9 @@ impl Scrub {
             started_unix_ms: clock::unix_ms(),
             ..ScrubProgress::default()
         });
-        let pace = Pace::new(bytes_per_second);
+        let throttle = Throttle::new(bytes_per_second);
         let progress = Mutex::new(progress);
-        Arc::new(Self { depth, copysets, meta, pace, interval, progress, wake: Notify::new() })
+        Arc::new(Self { depth, copysets, meta, throttle, interval, progress, wake: Notify::new() })
     }
 
     /// The progress, unless a newer order has restarted or cancelled the scrub. A step of the old
@@ -156,7 +156,7 @@ impl Scrub {
             total_rows: p.total_rows,
             pages: p.pages,
             bad: p.bad,
-            mended: p.mended,
+            repaired: p.repaired,
             skipped: p.skipped,
             compared: p.compared,
             different: p.different,
@@ -165,7 +165,7 @@ impl Scrub {
     }
 
     /// Carries out an MDS order. Ignores repeats.
-    pub(super) fn obey(&self, order: &mds::ScrubOrder) {
+    pub(super) fn apply_order(&self, order: &mds::ScrubOrder) {
         let known = self.progress.lock().order;
         if order.id <= known {
             return;
@@ -233,7 +233,7 @@ impl Scrub {
                     self.begin(order, vec![]);
                 } else {
                     tokio::select! {
-                        () = tokio::time::sleep(LOOK) => {}
+                        () = tokio::time::sleep(POLL_INTERVAL) => {}
                         () = self.wake.notified() => {}
                     }
                     continue;
@@ -243,8 +243,10 @@ impl Scrub {
             match self.step(order).await {
                 _ if self.progress_of(order).is_none() => waiting = None,
                 ScrubStep::Done => waiting = None,
-                ScrubStep::Wait if waiting.get_or_insert_with(clock::now).elapsed() < PATIENCE => {
-                    tokio::time::sleep(LOOK).await
+                ScrubStep::Wait
+                    if waiting.get_or_insert_with(clock::now).elapsed() < REPLICA_WAIT_MAX =>
+                {
+                    tokio::time::sleep(POLL_INTERVAL).await
                 }
                 ScrubStep::Wait => {
                     waiting = None;
@@ -263,7 +265,7 @@ impl Scrub {
     }
 
     /// The replica to scrub next, and its last finished row.
-    fn turn(&self) -> Option<(HostedReplica, Option<RowKey>)> {
+    fn current(&self) -> Option<(HostedReplica, Option<RowKey>)> {
         let (copyset, after) = {
             let p = self.progress.lock();
             (p.copyset, p.after)
@@ -299,7 +301,7 @@ impl Scrub {
     }
 
     fn skip(&self) {
-        if let Some((hosted, _)) = self.turn() {
+        if let Some((hosted, _)) = self.current() {
             tracing::warn!(target: "scrub", copyset = %hosted.copyset, "a replica is not in order and is not scrubbed");
             let mut p = self.progress.lock();
             p.skipped += 1;
@@ -310,7 +312,7 @@ impl Scrub {
 
     /// Scrubs a few rows of one replica.
     async fn step(&self, order: u64) -> ScrubStep {
-        let Some((hosted, after)) = self.turn() else { return ScrubStep::End };
+        let Some((hosted, after)) = self.current() else { return ScrubStep::End };
         if hosted.has_failed() {
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             p.skipped += 1;
@@ -339,10 +341,10 @@ impl Scrub {
             }
         }
         if self.depth == Depth::Light {
-            self.pace.pass(rows.len() * ROW_MEMORY_BYTES).await;
+            self.throttle.pass(rows.len() * ROW_MEMORY_BYTES).await;
             let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
             p.copyset = hosted.copyset.0;
-            p.after = rows.last().copied().map(place_of);
+            p.after = rows.last().copied().map(position_of);
             p.done_rows += rows.len() as u64;
             return ScrubStep::Done;
         }
@@ -350,7 +352,7 @@ impl Scrub {
             if self.progress_of(order).is_none() {
                 return ScrubStep::Done;
             }
-            let portion = self.pace.work(&hosted.store.process().guests);
+            let batch = self.throttle.work(&hosted.store.process().guests);
             let done = match hosted.store.scrub_row(row, &hosted.group.others()).await {
                 Ok(Some(done)) => done,
                 Ok(None) => return ScrubStep::Wait,
@@ -359,17 +361,17 @@ impl Scrub {
                     return ScrubStep::Wait;
                 }
             };
-            drop(portion);
+            drop(batch);
             {
                 let Some(mut p) = self.progress_of(order) else { return ScrubStep::Done };
                 p.copyset = hosted.copyset.0;
-                p.after = Some(place_of(row));
+                p.after = Some(position_of(row));
                 p.done_rows += 1;
                 p.pages += u64::from(done.pages);
                 p.bad += u64::from(done.bad);
-                p.mended += u64::from(done.mended);
+                p.repaired += u64::from(done.repaired);
             }
-            self.pace.pass((done.pages * PAGE_BYTES) as usize).await;
+            self.throttle.pass((done.pages * PAGE_BYTES) as usize).await;
         }
         ScrubStep::Done
     }
@@ -400,7 +402,7 @@ impl Scrub {
                 );
                 break found;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
         for row in &found.different {
             let version = row.version;
@@ -417,7 +419,7 @@ impl Scrub {
             );
         }
         if let Some(mut p) = self.progress_of(order) {
-            p.compared += found.judged;
+            p.compared += found.compared_pairs;
             p.different += found.different.len() as u64;
             p.uncompared += found.uncompared.len() as u64;
         }
@@ -435,7 +437,7 @@ impl Scrub {
         }
         p.running = false;
         p.finished_unix_ms = clock::unix_ms();
-        tracing::info!(target: "scrub", depth = ?self.depth, pages = p.pages, bad = p.bad, mended = p.mended, different = p.different, uncompared = p.uncompared, skipped = p.skipped, "scrub finished");
+        tracing::info!(target: "scrub", depth = ?self.depth, pages = p.pages, bad = p.bad, repaired = p.repaired, different = p.different, uncompared = p.uncompared, skipped = p.skipped, "scrub finished");
     }
 }
 
@@ -443,7 +445,7 @@ fn next(copyset: CopysetId) -> u32 {
     copyset.0.saturating_add(1)
 }
 
-fn place_of(row: RowKey) -> ScrubPosition {
+fn position_of(row: RowKey) -> ScrubPosition {
     (row.version.at.layer.0, row.version.at.chunk.0, row.version.seq.0, row.row)
 }
 
@@ -477,6 +479,6 @@ mod tests {
         bytes[0] = 9;
         assert_eq!((decode(&bytes), decode(&[])), (None, None));
         let row = row_at(progress.after.expect("a row"));
-        assert_eq!(place_of(row), (1, 2, 3, 4));
+        assert_eq!(position_of(row), (1, 2, 3, 4));
     }
 }

@@ -5,7 +5,7 @@
 
 use super::copying::Copying;
 use super::copysets::Copysets;
-use crate::store::{LayerSpace, SpaceBook};
+use crate::store::{LayerSpace, SpaceCache};
 use ogee_common::clock;
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_disk::DataDir;
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// The pause is at least this many times as long as the count took.
 const SHARE: u32 = 50;
 /// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
-const COUNTS_FROM_BOOK: u32 = 100;
+const CACHED_COUNTS_MAX: u32 = 100;
 /// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
 const BEATS: u64 = 5;
 /// Large reports are sent less often, averaging about this many layers per heartbeat.
@@ -52,17 +52,17 @@ impl Space {
         if ogee_common::sim::running() {
             return;
         }
-        let mut books = HashMap::new();
+        let mut caches = HashMap::new();
         for counts in 1_u32.. {
             let began = clock::now();
-            match count(&dir, &copysets, &copying, &mut books).await {
+            match count(&dir, &copysets, &copying, &mut caches).await {
                 Ok(report) => *self.last.lock() = Some(report),
                 Err(error) => {
                     tracing::warn!(error = &*error, "count the space that everything takes")
                 }
             }
-            if counts.is_multiple_of(COUNTS_FROM_BOOK) {
-                books.clear();
+            if counts.is_multiple_of(CACHED_COUNTS_MAX) {
+                caches.clear();
             }
             tokio::time::sleep(PAUSE.max(began.elapsed() * SHARE)).await;
         }
@@ -73,15 +73,15 @@ async fn count(
     dir: &DataDir,
     copysets: &Copysets,
     copying: &Copying,
-    books: &mut HashMap<CopysetId, SpaceBook>,
+    caches: &mut HashMap<CopysetId, SpaceCache>,
 ) -> Result<mds::SpaceReport, Box<dyn std::error::Error + Send + Sync>> {
     let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
     let mut copyset_bytes = HashMap::new();
     let all = copysets.all();
-    books.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
+    caches.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
     for hosted in all {
-        let book = books.entry(hosted.copyset).or_default();
-        match hosted.store.space(book, &copying.pace).await {
+        let cache = caches.entry(hosted.copyset).or_default();
+        match hosted.store.space(cache, &copying.throttle).await {
             Ok(counted) => {
                 let bytes = copyset_bytes.entry(hosted.copyset.0).or_default();
                 for (layer, space) in counted {

@@ -18,7 +18,7 @@ struct CacheEntry<K, V> {
 #[derive(Debug)]
 pub(crate) struct ClockCache<K, V> {
     capacity: usize,
-    places: HashMap<K, usize>,
+    indexes: HashMap<K, usize>,
     entries: Vec<Option<CacheEntry<K, V>>>,
     free: Vec<usize>,
     hand: usize,
@@ -27,46 +27,46 @@ pub(crate) struct ClockCache<K, V> {
 impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
     pub(crate) fn new(capacity: usize) -> Self {
         let capacity = capacity.max(1);
-        Self { capacity, places: HashMap::new(), entries: vec![], free: vec![], hand: 0 }
+        Self { capacity, indexes: HashMap::new(), entries: vec![], free: vec![], hand: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.places.len()
+        self.indexes.len()
     }
 
     pub(crate) fn get(&mut self, key: &K) -> Option<V> {
-        let entry = self.entries[*self.places.get(key)?].as_mut()?;
+        let entry = self.entries[*self.indexes.get(key)?].as_mut()?;
         entry.used = true;
         Some(entry.value.clone())
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
         let entry = Some(CacheEntry { key, value, used: true });
-        if let Some(place) = self.places.get(&key) {
-            self.entries[*place] = entry;
+        if let Some(index) = self.indexes.get(&key) {
+            self.entries[*index] = entry;
             return;
         }
-        let place = match self.free.pop() {
-            Some(place) => place,
+        let index = match self.free.pop() {
+            Some(index) => index,
             None if self.entries.len() < self.capacity => {
                 self.entries.push(None);
                 self.entries.len() - 1
             }
             None => self.evict(),
         };
-        self.entries[place] = entry;
-        self.places.insert(key, place);
+        self.entries[index] = entry;
+        self.indexes.insert(key, index);
     }
 
     pub(crate) fn remove(&mut self, key: &K) {
-        if let Some(place) = self.places.remove(key) {
-            self.entries[place] = None;
-            self.free.push(place);
+        if let Some(index) = self.indexes.remove(key) {
+            self.entries[index] = None;
+            self.free.push(index);
         }
     }
 
     pub(crate) fn retain(&mut self, keep: impl Fn(&K) -> bool) {
-        let gone: Vec<K> = self.places.keys().filter(|key| !keep(key)).copied().collect();
+        let gone: Vec<K> = self.indexes.keys().filter(|key| !keep(key)).copied().collect();
         for key in gone {
             self.remove(&key);
         }
@@ -75,15 +75,15 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
     /// Frees the first slot that was not used since the hand last passed. Takes at most two rounds.
     fn evict(&mut self) -> usize {
         loop {
-            let place = self.hand;
+            let index = self.hand;
             self.hand = (self.hand + 1) % self.entries.len();
-            if let Some(entry) = self.entries[place].as_mut() {
+            if let Some(entry) = self.entries[index].as_mut() {
                 if std::mem::take(&mut entry.used) {
                     continue;
                 }
-                self.places.remove(&entry.key);
+                self.indexes.remove(&entry.key);
             }
-            return place;
+            return index;
         }
     }
 }

@@ -11,7 +11,7 @@
 //! repair. After a failed or abandoned checkpoint no other may succeed, because the kernel reports
 //! a failed flush only once (INV) and the gathered state is lost.
 
-use super::copyset_store::{CopysetStore, GateGuard};
+use super::copyset_store::{CopysetStore, WriteGuard};
 use super::error::{ChunkStoreError, Result, blocking};
 use super::key::{
     KIND_APPLIED, KIND_RECOVERY, RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION,
@@ -31,7 +31,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::OwnedMutexGuard;
 
-/// Files unlinked per acquisition of the gate. Bounds how long an entry waits.
+/// Files unlinked per acquisition of the write lock. Bounds how long an entry waits.
 const UNLINK_TOGETHER: usize = 16;
 
 struct CheckpointWork {
@@ -53,14 +53,14 @@ pub(crate) struct PendingCheckpoint {
     applied: Applied,
     /// `None` when nothing is left to write.
     work: Option<Arc<CheckpointWork>>,
-    _turn: OwnedMutexGuard<()>,
+    _exclusive: OwnedMutexGuard<()>,
 }
 
 impl PendingCheckpoint {
     /// Makes the checkpoint durable and returns its position. Waits if the disk is full.
     pub(crate) async fn finish(mut self) -> Result<Applied> {
         if let Some(work) = &self.work {
-            self.store.carry_out(work).await?;
+            self.store.execute(work).await?;
         }
         self.work = None;
         Ok(self.applied.clone())
@@ -79,35 +79,35 @@ impl CopysetStore {
     /// Makes all applied entries durable and returns the position. Waits if the disk is full. The
     /// caller must not apply entries meanwhile.
     pub(crate) async fn checkpoint(self: &Arc<Self>) -> Result<Applied> {
-        let _hurry = self.process.writeback.hurry();
-        let turn = Arc::clone(&self.checkpointing).lock_owned().await;
-        let gate = self.gate.lock().await;
-        let begun = self.gather(&gate, turn);
-        drop(gate);
+        let _hurry = self.process.writeback.make_urgent();
+        let exclusive = Arc::clone(&self.checkpointing).lock_owned().await;
+        let guard = self.write_lock.lock().await;
+        let begun = self.gather(&guard, exclusive);
+        drop(guard);
         begun.finish().await
     }
 
     /// Starts a checkpoint. The caller must not apply entries during this call, but may while the
     /// checkpoint finishes. Returns `None` if another checkpoint or a repair is in progress.
     pub(crate) fn begin_checkpoint(self: &Arc<Self>) -> Option<PendingCheckpoint> {
-        let turn = Arc::clone(&self.checkpointing).try_lock_owned().ok()?;
-        let gate = self.gate.try_lock().ok()?;
-        Some(self.gather(&gate, turn))
+        let exclusive = Arc::clone(&self.checkpointing).try_lock_owned().ok()?;
+        let guard = self.write_lock.try_lock().ok()?;
+        Some(self.gather(&guard, exclusive))
     }
 
     fn gather(
         self: &Arc<Self>,
-        _gate: &GateGuard<'_>,
-        turn: OwnedMutexGuard<()>,
+        _guard: &WriteGuard<'_>,
+        exclusive: OwnedMutexGuard<()>,
     ) -> PendingCheckpoint {
         let writeback = self.take_writeback();
         let mut state = self.state();
         let work = state.is_dirty().then(|| Arc::new(CheckpointWork::take(&mut state, writeback)));
         let applied = state.applied.clone();
-        PendingCheckpoint { store: Arc::clone(self), applied, work, _turn: turn }
+        PendingCheckpoint { store: Arc::clone(self), applied, work, _exclusive: exclusive }
     }
 
-    async fn carry_out(self: &Arc<Self>, work: &Arc<CheckpointWork>) -> Result<()> {
+    async fn execute(self: &Arc<Self>, work: &Arc<CheckpointWork>) -> Result<()> {
         let store = Arc::clone(self);
         let flush = Arc::clone(work);
         blocking(move || store.flush(&flush)).await?;
@@ -123,16 +123,16 @@ impl CopysetStore {
         }
         count(&self.process.counters.checkpoints);
         {
-            // The holder of the gate may rely on a dirty row staying dirty.
-            let gate = self.gate.lock().await;
-            self.clean(&gate, &mut self.state(), work);
+            // The holder of the write lock may rely on a dirty row staying dirty.
+            let guard = self.write_lock.lock().await;
+            self.clean(&guard, &mut self.state(), work);
         }
         for some in work.removed.chunks(UNLINK_TOGETHER) {
             // The version may have been recreated since, reusing the file.
-            let gate = self.gate.lock().await;
+            let guard = self.write_lock.lock().await;
             let keys = some.iter().map(|(key, _)| *key);
             let gone = keys.filter(|key| self.state().version(*key).is_none()).collect();
-            self.unlink(&gate, gone).await?;
+            self.unlink(&guard, gone).await?;
         }
         Ok(())
     }
@@ -166,7 +166,7 @@ impl CopysetStore {
         created: bool,
     ) -> Result<()> {
         files.try_for_each(|file| file.sync_data())?;
-        // Another flush, such as a placement's, may have taken the write-back error of a file.
+        // Another flush, such as a shadow write's, may have taken the write-back error of a file.
         if self.checkpoint_failed.load(Ordering::SeqCst) {
             return Err(ChunkStoreError::CheckpointFailed);
         }
@@ -230,7 +230,7 @@ impl CopysetStore {
     }
 
     /// Marks checkpointed rows and files as clean, unless they have changed since.
-    fn clean(&self, _gate: &GateGuard<'_>, state: &mut CopysetState, work: &CheckpointWork) {
+    fn clean(&self, _guard: &WriteGuard<'_>, state: &mut CopysetState, work: &CheckpointWork) {
         state.checkpointed = work.applied.clone();
         state.cleaned += 1;
         let mut cache = self.process.rows.lock();
@@ -238,7 +238,7 @@ impl CopysetStore {
             let Some(now) = state.dirty_rows.get_mut(key) else { continue };
             // Rows are copy-on-write, so a changed row has a new pointer.
             let is_same = Arc::ptr_eq(now, row);
-            if !row.turned().is_empty() {
+            if !row.flipped().is_empty() {
                 *now = Arc::new(now.settled(row));
             }
             if is_same && let Some(clean) = state.dirty_rows.remove(key) {
@@ -276,14 +276,14 @@ impl CopysetStore {
     /// are unlinked later. After a crash, the next load removes leftovers.
     pub(crate) async fn unlink(
         self: &Arc<Self>,
-        _gate: &GateGuard<'_>,
+        _guard: &WriteGuard<'_>,
         mut versions: Vec<VersionKey>,
     ) -> Result<()> {
         {
             let mut state = self.state();
-            let claimed =
-                versions.extract_if(.., |version| state.is_claimed(*version)).collect::<Vec<_>>();
-            state.orphans.extend(claimed);
+            let reserved =
+                versions.extract_if(.., |version| state.is_reserved(*version)).collect::<Vec<_>>();
+            state.orphans.extend(reserved);
         }
         if versions.is_empty() {
             return Ok(());
@@ -305,7 +305,7 @@ impl CheckpointWork {
         let versions = std::mem::take(&mut state.dirty_versions).into_iter();
         let layers = state.layers.take_dirty().into_iter();
         let files = state.dirty_files.iter();
-        state.turned_since = None;
+        state.flipped_since = None;
         Self {
             applied: state.applied.clone(),
             files: files.map(|(key, d)| (*key, d.written, Arc::clone(&d.file))).collect(),

@@ -1,10 +1,10 @@
 //! [`CopysetStore`]: the chunks of one copyset. One task (the state machine) changes it while
 //! connections read it.
 //!
-//! `state` is a short, uncontended lock that is never held across an await or disk IO. `gate` is an
-//! async lock around every change to data files and the rows that describe them. A reader takes the
-//! gate only to tell whether a checksum mismatch was a race or real damage. So a normal read never
-//! waits for a write, and a race is never reported as damage.
+//! `state` is a short, uncontended lock that is never held across an await or disk IO. `write_lock`
+//! is an async lock around every change to data files and the rows that describe them. A reader
+//! takes the write lock only to tell whether a checksum mismatch was a race or real damage. So a
+//! normal read never waits for a write, and a race is never reported as damage.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::key::{
@@ -12,11 +12,11 @@ use super::key::{
     VersionKey, copyset_key, directory,
 };
 use super::layers::{LayerInfo, LayerRefusal};
-use super::pace::Pace;
 use super::process::{ChunkStore, SpaceState, count};
 use super::record::{RecoveryRecord, VersionRecord, decode_applied};
 use super::row::Row;
 use super::state::{CopysetState, RowStamp, rows_of};
+use super::throttle::Throttle;
 use ogee_common::id::{CopysetId, LayerId};
 use ogee_common::limits::{CHUNK_BYTES, COPYSETS_PER_CHUNKSERVER_MAX};
 use ogee_disk::meta::KeyValue;
@@ -39,9 +39,9 @@ pub struct CopysetStore {
     pub(crate) process: Arc<ChunkStore>,
     pub(crate) id: CopysetId,
     state: Mutex<CopysetState>,
-    pub(crate) gate: tokio::sync::Mutex<Gate>,
-    /// Notified when a placement completes or is abandoned.
-    pub(crate) placed: tokio::sync::Notify,
+    pub(crate) write_lock: tokio::sync::Mutex<WriteLock>,
+    /// Notified when a shadow write completes or is abandoned.
+    pub(crate) shadow_done: tokio::sync::Notify,
     /// Held while a page is repaired from another replica.
     pub(crate) repairing: tokio::sync::Mutex<()>,
     /// Held by the running checkpoint.
@@ -55,17 +55,18 @@ pub struct CopysetStore {
     /// Another replica's disk was last reported full.
     full_replica: AtomicBool,
     /// The operator's limit, while this replica is the target of a move that is not urgent.
-    pub(crate) move_pace: Pace,
+    pub(crate) move_throttle: Throttle,
     /// Bytes fetched from other replicas since this one was opened.
     pub(crate) copied_bytes: AtomicU64,
 }
 
 /// The right to change a copyset's data files and rows. Only [`CopysetStore::new`] makes one.
 #[derive(Debug)]
-pub(crate) struct Gate(());
+pub(crate) struct WriteLock(());
 
-/// The locked gate. Every method that needs the gate takes this as its first argument.
-pub(crate) type GateGuard<'a> = tokio::sync::MutexGuard<'a, Gate>;
+/// Proof that the write lock is held. Every method that needs the write lock takes this as its
+/// first argument.
+pub(crate) type WriteGuard<'a> = tokio::sync::MutexGuard<'a, WriteLock>;
 
 /// Why a replica must stop. The state machine, a read, a repair or a scrub can raise it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -138,15 +139,15 @@ impl CopysetStore {
             process,
             id,
             state: Mutex::default(),
-            gate: tokio::sync::Mutex::new(Gate(())),
-            placed: tokio::sync::Notify::new(),
+            write_lock: tokio::sync::Mutex::new(WriteLock(())),
+            shadow_done: tokio::sync::Notify::new(),
             repairing: tokio::sync::Mutex::default(),
             checkpointing: Arc::default(),
             recovering: tokio::sync::Mutex::default(),
             checkpoint_failed: AtomicBool::new(false),
             fault: OnceLock::new(),
             full_replica: AtomicBool::new(false),
-            move_pace: Pace::new(0),
+            move_throttle: Throttle::new(0),
             copied_bytes: AtomicU64::new(0),
         })
     }
@@ -313,7 +314,7 @@ impl CopysetStore {
 
     /// Removes files of versions that are not in the checkpoint. Either the process died before
     /// unlinking them, or they are newer and replay recreates them. Keeps and returns files with
-    /// placed data, because the log may refer to them.
+    /// shadow data, because the log may refer to them.
     fn sweep(&self, state: &CopysetState) -> Result<Vec<VersionKey>> {
         let mut orphans = vec![];
         let dir = &self.process.dir;
@@ -368,18 +369,18 @@ impl CopysetStore {
         self.known_row(&self.state(), loaded, key).loaded()
     }
 
-    /// Runs `look` on the locked state. If it asked for rows that are not in memory, drops its
+    /// Runs `inspect` on the locked state. If it asked for rows that are not in memory, drops its
     /// answer, loads them and tries again.
     pub(crate) async fn with_loaded_rows<T>(
         self: &Arc<Self>,
-        look: impl Fn(&mut RowReader<'_>) -> T,
+        inspect: impl Fn(&mut RowReader<'_>) -> T,
     ) -> Result<T> {
         let mut loaded = LoadedRows::new();
         loop {
             let missing = {
                 let state = &self.state();
                 let mut rows = RowReader { store: self, state, loaded: &loaded, missing: vec![] };
-                let answer = look(&mut rows);
+                let answer = inspect(&mut rows);
                 if rows.missing.is_empty() {
                     return Ok(answer);
                 }
@@ -427,7 +428,7 @@ impl CopysetStore {
     /// Removes a version from memory. The next checkpoint deletes its rows and file.
     pub(crate) fn forget_version(
         &self,
-        _gate: &GateGuard<'_>,
+        _guard: &WriteGuard<'_>,
         state: &mut CopysetState,
         key: VersionKey,
     ) {

@@ -169,13 +169,13 @@ pub(crate) fn runs_of(row: u8, pages: PageSet) -> impl Iterator<Item = Range<u32
     pages.runs().map(move |run| first_page(row) + run.start..first_page(row) + run.end)
 }
 
-/// The runs of a row's pages in the first plane (`false`), then those in the second (`true`).
-pub(crate) fn plane_runs(
+/// The runs of a row's pages in slot A (`false`), then those in slot B (`true`).
+pub(crate) fn slot_runs(
     row: u8,
-    [first, second]: [PageSet; 2],
+    [first, slot_b]: [PageSet; 2],
 ) -> impl Iterator<Item = (Range<u32>, bool)> {
     let first = runs_of(row, first).map(|run| (run, false));
-    first.chain(runs_of(row, second).map(|run| (run, true)))
+    first.chain(runs_of(row, slot_b).map(|run| (run, true)))
 }
 
 #[cfg(test)]

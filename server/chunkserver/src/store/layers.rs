@@ -21,7 +21,7 @@
 //! it removes data. So a reader that checks again *after* reading knows that nothing was missing.
 //!
 //! The table must not check the ancestry that a reader supplies. After a flatten, a reader may keep
-//! using the old ancestry, whose layers may be merged or deleted by then (`super::rearrange`). In
+//! using the old ancestry, whose layers may be merged or deleted by then (`super::compaction`). In
 //! all other cases the MDS deletes a child before its parents (`ogee_mds::machine::tasks`).
 //!
 //! An attached client is its layer's only writer and always reads the newest content, whichever seq

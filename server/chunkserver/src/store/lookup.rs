@@ -25,22 +25,22 @@ pub enum PageSource {
         crc: u32,
         /// Whether it was written since the process started.
         touched: bool,
-        /// Whether the page is in the file's second plane.
-        second: bool,
+        /// Whether the page is in slot B.
+        slot_b: bool,
     },
     /// A version holds it, but its data is known to be wrong.
     Damaged {
         /// The version.
         version: VersionKey,
-        /// Whether the page is in the file's second plane.
-        second: bool,
+        /// Whether the page is in slot B.
+        slot_b: bool,
     },
     /// A version holds it, but no checksum proves its data.
     Unverified {
         /// The version.
         version: VersionKey,
-        /// Whether the page is in the file's second plane.
-        second: bool,
+        /// Whether the page is in slot B.
+        slot_b: bool,
         /// Where its bytes come from.
         origin: PageOrigin,
     },
@@ -49,15 +49,15 @@ pub enum PageSource {
 impl PageSource {
     /// The version whose file holds the page, if any does.
     pub fn version(&self) -> Option<VersionKey> {
-        self.place().map(|(version, _)| version)
+        self.location().map(|(version, _)| version)
     }
 
-    /// The version whose file holds the page, if any, and whether the page is in the second plane.
-    pub const fn place(&self) -> Option<(VersionKey, bool)> {
+    /// The version whose file holds the page, if any, and whether the page is in slot B.
+    pub const fn location(&self) -> Option<(VersionKey, bool)> {
         match self {
-            Self::Data { version, second, .. }
-            | Self::Damaged { version, second }
-            | Self::Unverified { version, second, .. } => Some((*version, *second)),
+            Self::Data { version, slot_b, .. }
+            | Self::Damaged { version, slot_b }
+            | Self::Unverified { version, slot_b, .. } => Some((*version, *slot_b)),
             Self::Absent | Self::Zero => None,
         }
     }
@@ -107,12 +107,12 @@ pub fn resolve(
 ) -> PageSet {
     let hits = wanted.intersection(row.held());
     for page in hits.iter() {
-        let second = row.second().contains(page);
+        let slot_b = row.slot_b().contains(page);
         out[(page - first) as usize] = match row.page(page) {
             PageState::Zero => PageSource::Zero,
-            PageState::Data { crc, touched } => PageSource::Data { version, crc, touched, second },
-            PageState::Damaged => PageSource::Damaged { version, second },
-            PageState::Unverified(origin) => PageSource::Unverified { version, second, origin },
+            PageState::Data { crc, touched } => PageSource::Data { version, crc, touched, slot_b },
+            PageState::Damaged => PageSource::Damaged { version, slot_b },
+            PageState::Unverified(origin) => PageSource::Unverified { version, slot_b, origin },
             PageState::Absent => PageSource::Absent,
         };
     }
@@ -155,9 +155,9 @@ mod tests {
                 let mut row = Row::default();
                 for op in ops {
                     match *op {
-                        PageOp::Data(p, crc) => { row.set_data(p, crc); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, touched: true, second: false }); }
+                        PageOp::Data(p, crc) => { row.set_data(p, crc); oracle[i][p as usize] = Some(PageSource::Data { version: key(i), crc, touched: true, slot_b: false }); }
                         PageOp::Zero(p) => { row.set_zero(p); oracle[i][p as usize] = Some(PageSource::Zero); }
-                        PageOp::Damage(p) => { row.set_damaged(p); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i), second: false }); }
+                        PageOp::Damage(p) => { row.set_damaged(p); oracle[i][p as usize] = Some(PageSource::Damaged { version: key(i), slot_b: false }); }
                     }
                 }
                 rows.push(row);

@@ -10,8 +10,8 @@
 //! | `copyset_store`, `state` | one copyset: memory, loading |
 //! | `page_io` | verified reads; writes that wait for space |
 //! | `write` | the effects of writes, zeros and copy-ups |
-//! | `rearrange` | merges, reclaims and flattens: they change no read |
-//! | `place` | data of large writes, written before their entry is committed |
+//! | `compaction` | merges, reclaims and flattens: they change no read |
+//! | `wal_bypass` | data of large writes, written before their entry is committed |
 //! | `checkpoint` | making them durable |
 //! | `space` | what the layers hold, and take on the disk |
 //!
@@ -37,13 +37,13 @@
 //! - A merge (`DropVersion`) reads the older version, immutable as above, and fills only pages that
 //!   the newer one lacks at that point in the log.
 //! - A reclaim marks the listed pages as zero. Their blocks are freed only after a checkpoint
-//!   covers the entry (`rearrange`).
+//!   covers the entry (`compaction`).
 //! - A flatten reads ancestors, immutable as above, and fills only pages that the layer's base
-//!   version lacks (`rearrange`).
+//!   version lacks (`compaction`).
 //! - A copy-up carries its data and fills only pages that the base version lacks. Earlier partial
 //!   writes read the same content with or without it (`write`).
-//! - A write whose data was placed before commit (`place`) writes nothing. No earlier entry touches
-//!   the placed data, and later entries are replayed over it.
+//! - A write that bypassed the log (`wal_bypass`) writes nothing. No earlier entry touches
+//!   the shadow data, and later entries are replayed over it.
 //! - `min_seq`, fences and tombstones are written in the same batch as the applied position, so
 //!   replay refuses exactly the same entries.
 //!
@@ -83,35 +83,35 @@
 
 pub(crate) mod cache;
 pub(crate) mod checkpoint;
+pub mod compaction;
 pub(crate) mod copyset_store;
 pub mod error;
 pub mod key;
 pub mod layers;
 pub mod lookup;
 mod merged;
-pub(crate) mod pace;
 pub(crate) mod page_io;
 pub mod pages;
-pub(crate) mod place;
 pub mod process;
-pub mod rearrange;
 pub mod record;
 pub mod row;
 mod space;
 pub(crate) mod state;
+pub(crate) mod throttle;
 mod unread;
+pub(crate) mod wal_bypass;
 pub(crate) mod write;
 mod writeback;
 
 pub use crate::copyset::serving::{ReadAnswer, ReadChain, ReadError, ReadOutcome, ReadRange};
+pub use compaction::{BASE_SEQ, FlattenOrder};
 pub use copyset_store::{CopysetStore, ReplicaFault};
 pub use error::{ChunkStoreError, ChunkStoreErrorKind};
 pub use key::{ChunkKey, RowKey, VersionKey};
 pub use layers::{LayerInfo, LayerRefusal, LayerTable};
 pub use lookup::{ChunkView, PageSource};
 pub use merged::MergedSeqs;
-pub use pace::Pace;
-pub use place::CopysetPlacer;
 pub use process::{ChunkStore, SpaceState, StoreCounters, StoreTuning};
-pub use rearrange::{BASE_SEQ, FlattenOrder};
-pub use space::{LayerInventory, LayerSpace, SpaceBook};
+pub use space::{LayerInventory, LayerSpace, SpaceCache};
+pub use throttle::Throttle;
+pub use wal_bypass::CopysetBypass;

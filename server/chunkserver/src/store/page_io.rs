@@ -3,7 +3,7 @@
 //! Invariant: [`CopysetStore::read_pages`] checks every page against a checksum that was current at
 //! some point during the call. Mismatches are listed in [`PagesRead::bad`] and never used as data.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowReader};
+use super::copyset_store::{CopysetStore, LoadedRows, RowReader, WriteGuard};
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking};
 use super::key::{RowKey, VersionKey, first_page, row_of};
 use super::lookup::{ChunkView, PageSource, resolve};
@@ -38,14 +38,14 @@ pub(crate) struct PagesRead {
     pub(crate) unread: Vec<usize>,
 }
 
-/// Byte offset of a page in its file, in the first or the second plane.
-pub(crate) fn offset_of(page: u32, second: bool) -> u64 {
-    u64::from(page) * u64::from(PAGE_BYTES) + if second { u64::from(CHUNK_BYTES) } else { 0 }
+/// Byte offset of a page in its file, in slot A or B.
+pub(crate) fn offset_of(page: u32, slot_b: bool) -> u64 {
+    u64::from(page) * u64::from(PAGE_BYTES) + if slot_b { u64::from(CHUNK_BYTES) } else { 0 }
 }
 
 impl CopysetStore {
     /// Reads and verifies pages of a chunk. Cached pages need no thread switch. Returns
-    /// [`ChunkStoreError::Busy`] if it times out waiting for the gate.
+    /// [`ChunkStoreError::Busy`] if it times out waiting for the write lock.
     pub(crate) async fn read_pages(
         self: &Arc<Self>,
         view: &ChunkView,
@@ -56,17 +56,18 @@ impl CopysetStore {
         if read.is_settled() {
             return Ok(read);
         }
-        // Either we raced with a write, or the page is damaged. Reread under the gate to find out.
-        let gate = tokio::time::timeout(BUSY_READ_WAIT, self.gate.lock())
+        // Either we raced with a write, or the page is damaged. Reread under the write lock to find
+        // out.
+        let guard = tokio::time::timeout(BUSY_READ_WAIT, self.write_lock.lock())
             .await
             .map_err(|_| ChunkStoreError::Busy)?;
-        self.read_pages_gated(&gate, view, pages).await
+        self.read_pages_locked(&guard, view, pages).await
     }
 
     /// Like [`CopysetStore::read_pages`], but no write can race, so one read is enough.
-    pub(crate) async fn read_pages_gated(
+    pub(crate) async fn read_pages_locked(
         self: &Arc<Self>,
-        _gate: &GateGuard<'_>,
+        _guard: &WriteGuard<'_>,
         view: &ChunkView,
         pages: Range<u32>,
     ) -> Result<PagesRead> {
@@ -159,11 +160,11 @@ impl CopysetStore {
     ) -> Vec<Part> {
         let mut runs = vec![];
         let mut at = 0;
-        for run in sources.chunk_by(|a, b| a.place() == b.place()) {
+        for run in sources.chunk_by(|a, b| a.location() == b.location()) {
             let range = at..at + run.len() * PAGE;
             at = range.end;
-            let Some((version, second)) = run[0].place() else { continue };
-            let offset = offset_of(first, second) + range.start as u64;
+            let Some((version, slot_b)) = run[0].location() else { continue };
+            let offset = offset_of(first, slot_b) + range.start as u64;
             match self.file_to_read(version) {
                 Some(file) => runs.push(Part { file, offset, range }),
                 None => failed.push(range),
@@ -174,12 +175,12 @@ impl CopysetStore {
 
     /// The open file of a version, or `None` when it is not there (removed meanwhile, or lost).
     pub(crate) fn file_to_read(&self, version: VersionKey) -> Option<Arc<DataFile>> {
-        let born = {
+        let created_at = {
             let state = self.state();
             if let Some(dirty) = state.dirty_files.get(&version) {
                 return Some(Arc::clone(&dirty.file));
             }
-            state.version(version)?.born
+            state.version(version)?.created_at
         };
         if let Some(file) = self.process.files.lock().get(&(self.id, version)) {
             return Some(file);
@@ -189,7 +190,7 @@ impl CopysetStore {
                 let file = Arc::new(file);
                 // Cache the handle only if the version was not removed or recreated meanwhile.
                 let state = self.state();
-                if state.version(version).is_some_and(|v| v.born == born) {
+                if state.version(version).is_some_and(|v| v.created_at == created_at) {
                     self.process.files.lock().insert((self.id, version), Arc::clone(&file));
                 }
                 Some(file)
@@ -205,7 +206,7 @@ impl CopysetStore {
     /// The file of a version for writing, created if missing and marked dirty.
     pub(crate) fn file_to_write(
         &self,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         version: VersionKey,
     ) -> Result<Arc<DataFile>> {
         if let Some(file) = self.state().dirty_file_to_write(version) {
@@ -215,14 +216,15 @@ impl CopysetStore {
         let (file, created) = match cached {
             Some(file) => (file, false),
             None => {
-                let (file, created) = self.open_or_create(gate, version)?;
+                let (file, created) = self.open_or_create(guard, version)?;
                 (Arc::new(file), created)
             }
         };
         let mut state = self.state();
-        // A running placement, or one in a killed process, may have created the file without making
-        // its name durable.
-        let created = created || state.is_placing(version) || state.orphans.contains(&version);
+        // A running shadow write, or one in a killed process, may have created the file without
+        // making its name durable.
+        let created =
+            created || state.is_writing_shadow(version) || state.orphans.contains(&version);
         state.add_dirty_file(version, Arc::clone(&file), created);
         self.process.files.lock().remove(&(self.id, version));
         self.recount(&mut state);
@@ -231,7 +233,7 @@ impl CopysetStore {
 
     pub(crate) fn open_or_create(
         &self,
-        _gate: &GateGuard<'_>,
+        _guard: &WriteGuard<'_>,
         version: VersionKey,
     ) -> Result<(DataFile, bool), DiskError> {
         let dir = &self.process.dir;
@@ -241,7 +243,7 @@ impl CopysetStore {
             other => other?,
         };
         // Set the size once, so that a trailing hole reads as zeros. This also completes an
-        // interrupted creation. The second plane is added on demand.
+        // interrupted creation. The B slots are added on demand.
         let created = file.size()? < u64::from(CHUNK_BYTES);
         if created {
             file.set_size(u64::from(CHUNK_BYTES))?;
@@ -249,63 +251,63 @@ impl CopysetStore {
         Ok((file, created))
     }
 
-    /// Maps page-aligned pieces to file offsets in each page's active plane. The caller must have
+    /// Maps page-aligned pieces to file offsets in each page's active slot. The caller must have
     /// loaded the rows.
-    pub(crate) fn at_places<'a>(
+    pub(crate) fn at_active_slots<'a>(
         &self,
         version: VersionKey,
         loaded: &LoadedRows,
         pieces: &[(u32, &'a [u8])],
     ) -> SmallVec<[(u64, &'a [u8]); 3]> {
-        let mut placed = SmallVec::with_capacity(pieces.len());
+        let mut located = SmallVec::with_capacity(pieces.len());
         for (first, bytes) in pieces {
             let mut page = *first;
             let mut rest = *bytes;
             while !rest.is_empty() {
                 let (row, at) = row_of(page);
-                let second = self.second_plane(loaded, version.row(row));
-                let is_second = second.contains(at);
+                let slot_b = self.pages_in_slot_b(loaded, version.row(row));
+                let is_slot_b = slot_b.contains(at);
                 let last = PAGES_PER_ROW.min(
                     at + u32::try_from(rest.len().div_ceil(PAGE)).expect("a chunk has 4096 pages"),
                 );
-                let run = (at..last).take_while(|p| second.contains(*p) == is_second).count();
+                let run = (at..last).take_while(|p| slot_b.contains(*p) == is_slot_b).count();
                 let (now, behind) = rest.split_at(rest.len().min(run * PAGE));
-                placed.push((offset_of(page, is_second), now));
+                located.push((offset_of(page, is_slot_b), now));
                 page += u32::try_from(run).expect("a row has 256 pages");
                 rest = behind;
             }
         }
-        placed
+        located
     }
 
-    /// The pages of a row that are in the second plane. The caller must have loaded the row.
-    pub(crate) fn second_plane(&self, loaded: &LoadedRows, key: RowKey) -> PageSet {
-        self.loaded_row(loaded, key).map_or(PageSet::EMPTY, |row| row.second())
+    /// The pages of a row that are in slot B. The caller must have loaded the row.
+    pub(crate) fn pages_in_slot_b(&self, loaded: &LoadedRows, key: RowKey) -> PageSet {
+        self.loaded_row(loaded, key).map_or(PageSet::EMPTY, |row| row.slot_b())
     }
 
-    /// Writes the result of [`CopysetStore::at_places`] to a version's file, without retries.
+    /// Writes the result of [`CopysetStore::at_active_slots`] to a version's file, without retries.
     pub(crate) fn write_at(
         &self,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         version: VersionKey,
         pieces: &[(u64, &[u8])],
     ) -> Result<()> {
-        let file = self.file_to_write(gate, version)?;
+        let file = self.file_to_write(guard, version)?;
         pieces.iter().try_for_each(|(offset, bytes)| Ok(file.write_at(bytes, *offset)?))
     }
 
-    /// Writes page-aligned pieces to a version's file ([`CopysetStore::at_places`]), waiting if the
-    /// disk is full. Any other error is fatal for the replica.
+    /// Writes page-aligned pieces to a version's file ([`CopysetStore::at_active_slots`]), waiting
+    /// if the disk is full. Any other error is fatal for the replica.
     pub(crate) async fn write_file(
         &self,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         version: VersionKey,
         loaded: &LoadedRows,
         pieces: &[(u32, &[u8])],
     ) -> Result<()> {
-        self.after_direct_writes(gate, version).await;
-        let pieces = self.at_places(version, loaded, pieces);
-        self.retry_when_full(|| async { self.write_at(gate, version, &pieces) }).await?;
+        self.after_direct_writes(guard, version).await;
+        let pieces = self.at_active_slots(version, loaded, pieces);
+        self.retry_when_full(|| async { self.write_at(guard, version, &pieces) }).await?;
         let written: u64 = pieces.iter().map(|(_, bytes)| bytes.len() as u64).sum();
         let mut state = self.state();
         state.unsubmitted += written;
@@ -315,19 +317,19 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Frees the blocks of a range of pages in one plane.
+    /// Frees the blocks of a range of pages in slot A or B.
     pub(crate) async fn punch(
         &self,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         version: VersionKey,
         pages: Range<u32>,
-        second: bool,
+        slot_b: bool,
     ) -> Result<()> {
-        let offset = offset_of(pages.start, second);
-        let len = offset_of(pages.end, second) - offset;
-        self.after_direct_writes(gate, version).await;
+        let offset = offset_of(pages.start, slot_b);
+        let len = offset_of(pages.end, slot_b) - offset;
+        self.after_direct_writes(guard, version).await;
         self.retry_when_full(|| async move {
-            let file = self.file_to_write(gate, version)?;
+            let file = self.file_to_write(guard, version)?;
             let punch = move || Ok(file.punch_hole(offset, len)?);
             if len <= PUNCH_INLINE_BYTES { punch() } else { blocking(punch).await }
         })
@@ -392,7 +394,7 @@ impl PagesRead {
             && !self.unread.contains(&i)
     }
 
-    /// Whether the result is final, so that rereading under the gate would not help.
+    /// Whether the result is final, so that rereading under the write lock would not help.
     fn is_settled(&self) -> bool {
         self.bad.iter().all(|i| matches!(self.sources[*i], PageSource::Damaged { .. }))
     }

@@ -12,10 +12,10 @@ use super::key::{
 };
 use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
-use super::pace::{GuestActivity, Pace};
 use super::row::Row;
+use super::throttle::{GuestActivity, Throttle};
 use super::unread::UnreadBytes;
-use super::writeback::WritebackTurns;
+use super::writeback::WritebackScheduler;
 use ogee_common::id::CopysetId;
 use ogee_common::{limits, sim};
 use ogee_disk::{Batch, ColdReads, DataDir, DataFile, Durability, MetaStore};
@@ -25,10 +25,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Replaces [`limits::PLANE_KEPT`] in simulations, which last only seconds.
-const PLANE_KEPT_SIMULATED: Duration = Duration::from_secs(1);
+/// Replaces [`limits::SPARE_SLOT_RETENTION`] in simulations, which last only seconds.
+const SPARE_SLOT_RETENTION_SIMULATED: Duration = Duration::from_secs(1);
 
-const PLACED_BYTES_MIN_SIMULATED: u32 = 8 << 10;
+const BYPASS_BYTES_MIN_SIMULATED: u32 = 8 << 10;
 
 /// Tunable limits. The defaults come from [`ogee_common::limits`]; tests use small values.
 #[derive(Debug, Clone)]
@@ -49,10 +49,10 @@ pub struct StoreTuning {
     pub horizon_entries: u64,
     /// Delay before retrying a committed entry on a full disk.
     pub no_space_pause: Duration,
-    /// Minimum size of a write whose data is placed instead of logged; `None` disables placing.
-    pub placed_bytes_min: Option<u32>,
-    /// How long an inactive plane keeps its blocks after the last placed write.
-    pub plane_kept: Duration,
+    /// Minimum size of a write that bypasses the log; `None` disables the bypass.
+    pub bypass_bytes_min: Option<u32>,
+    /// How long an inactive slot keeps its blocks after the last shadow write.
+    pub spare_slot_retention: Duration,
     /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
     /// Bytes per second that all installs together fetch from other replicas; 0: no limit.
@@ -70,8 +70,12 @@ impl Default for StoreTuning {
             space_reserve_bytes: limits::SPACE_RESERVE_BYTES,
             horizon_entries: limits::HORIZON_ENTRIES,
             no_space_pause: limits::NO_SPACE_PAUSE,
-            placed_bytes_min: sim::running().then_some(PLACED_BYTES_MIN_SIMULATED),
-            plane_kept: if sim::running() { PLANE_KEPT_SIMULATED } else { limits::PLANE_KEPT },
+            bypass_bytes_min: sim::running().then_some(BYPASS_BYTES_MIN_SIMULATED),
+            spare_slot_retention: if sim::running() {
+                SPARE_SLOT_RETENTION_SIMULATED
+            } else {
+                limits::SPARE_SLOT_RETENTION
+            },
             fold_pages: limits::FOLD_PAGES,
             install_bytes_per_second: limits::INSTALL_BYTES_PER_SECOND,
         }
@@ -111,21 +115,21 @@ pub struct StoreCounters {
     pub flattened_pages: AtomicU64,
     /// Pages that were copied up from backups.
     pub copied_up_pages: AtomicU64,
-    /// Pages placed before commit instead of written to the log.
-    pub placed_pages: AtomicU64,
+    /// Pages that bypassed the log.
+    pub wal_bypass_pages: AtomicU64,
     /// Pages that a scrub has read and verified.
     pub scrubbed_pages: AtomicU64,
     /// Bad pages that a scrub found.
     pub scrub_bad_pages: AtomicU64,
     /// Bad pages that a scrub repaired.
-    pub scrub_mended_pages: AtomicU64,
+    pub scrub_repaired_pages: AtomicU64,
 }
 
 /// Whether new data may be allocated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpaceState {
     /// There is enough free space.
-    Roomy,
+    Available,
     /// Only operations that allocate nothing are allowed: overwrites, zeros, reads, deletes.
     Full,
 }
@@ -146,13 +150,13 @@ pub struct ChunkStore {
     /// Records must stay readable by an older build.
     for_older: AtomicBool,
     /// Throttles fetches for our installs.
-    pub(crate) pace: Pace,
+    pub(crate) throttle: Throttle,
     /// Throttles replies to other replicas' installs.
-    pub(crate) serving: Pace,
+    pub(crate) serving: Throttle,
     /// The guest activity that both throttles yield to.
     pub(crate) guests: GuestActivity,
     pub(crate) unread: UnreadBytes,
-    pub(crate) writeback: Arc<WritebackTurns>,
+    pub(crate) writeback: Arc<WritebackScheduler>,
     /// Set once the metadata store itself was found damaged.
     damage: watch::Sender<Option<Arc<str>>>,
     /// Set on the first fatal disk error.
@@ -172,7 +176,7 @@ impl ChunkStore {
     pub fn new(dir: DataDir, meta: Arc<dyn MetaStore>, tuning: StoreTuning) -> Arc<Self> {
         let rows = Mutex::new(ClockCache::new(tuning.row_cache_rows));
         let files = Mutex::new(ClockCache::new(tuning.open_files));
-        let pace = Pace::new(tuning.install_bytes_per_second);
+        let throttle = Throttle::new(tuning.install_bytes_per_second);
         Arc::new(Self {
             dir,
             meta,
@@ -187,8 +191,8 @@ impl ChunkStore {
             copysets: AtomicUsize::new(0),
             full: AtomicBool::new(false),
             for_older: AtomicBool::new(false),
-            pace,
-            serving: Pace::new(0),
+            throttle,
+            serving: Throttle::new(0),
             guests: GuestActivity::default(),
             damage: watch::Sender::new(None),
             failure: watch::Sender::new(None),
@@ -272,7 +276,7 @@ impl ChunkStore {
 
     /// What [`ChunkStore::refresh_space`] last found.
     pub fn space_state(&self) -> SpaceState {
-        if self.full.load(Ordering::Relaxed) { SpaceState::Full } else { SpaceState::Roomy }
+        if self.full.load(Ordering::Relaxed) { SpaceState::Full } else { SpaceState::Available }
     }
 
     /// Clean rows in memory.
@@ -286,8 +290,8 @@ impl ChunkStore {
     }
 }
 
-fn note_first(place: &watch::Sender<Option<Arc<str>>>, error: &ChunkStoreError) {
-    place.send_if_modified(|known| {
+fn note_first(sender: &watch::Sender<Option<Arc<str>>>, error: &ChunkStoreError) {
+    sender.send_if_modified(|known| {
         let first = known.is_none();
         if first {
             *known = Some(with_causes(error).into());

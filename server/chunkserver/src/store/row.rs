@@ -10,9 +10,9 @@
 //!      └────────────────────── repair, with the other replicas ───────────────────────┘
 //! ```
 //!
-//! A data file has two *planes*, each with a slot for every page. One bit per page selects the
-//! *active* plane, initially the first. Only a placed write flips, or *turns*, that bit
-//! ([`super::place`]). All other writes go to the active plane.
+//! A data file has two *slots* for every page: A in its first half, B in its second. One bit per
+//! page selects the *active* slot, initially A. Only a shadow write *flips* that bit
+//! ([`super::wal_bypass`]). All other writes go to the active slot.
 //!
 //! Invariants: data and zero pages are disjoint, pages without a checksum are a subset of data
 //! pages, and `last_index` never decreases.
@@ -28,9 +28,9 @@ pub const ROW_MEMORY_BYTES: usize = std::mem::size_of::<Row>() + 64;
 
 /// Flag in the encoded row: the set of pages without a checksum follows.
 const FLAG_NO_CHECKSUM: u8 = 1;
-/// Flag in the stored row: the set of pages in the second plane follows. Never sent to other
-/// replicas, because each replica chooses its own planes.
-const FLAG_PLANES: u8 = 2;
+/// Flag in the stored row: the set of pages in slot B follows. Never sent to other
+/// replicas, because each replica chooses its own slots.
+const FLAG_SLOT_B: u8 = 2;
 
 /// Bitmaps and checksums of 256 pages.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,11 +43,11 @@ pub struct Row {
     no_checksum: PageSet,
     /// Pages changed since the process started; in memory only, see the recovery horizon.
     touched: PageSet,
-    /// Pages whose active plane is the second, whether or not they hold data.
-    second: PageSet,
-    /// Pages turned or released since the last durable checkpoint. Replay would still need their
+    /// Pages whose active slot is B, whether or not they hold data.
+    slot_b: PageSet,
+    /// Pages flipped or released since the last durable checkpoint. Replay would still need their
     /// old slots. In memory only.
-    turned: PageSet,
+    flipped: PageSet,
     crcs: [u32; PAGES_PER_ROW as usize],
 }
 
@@ -88,8 +88,8 @@ impl Default for Row {
             zero: PageSet::EMPTY,
             no_checksum: PageSet::EMPTY,
             touched: PageSet::EMPTY,
-            second: PageSet::EMPTY,
-            turned: PageSet::EMPTY,
+            slot_b: PageSet::EMPTY,
+            flipped: PageSet::EMPTY,
             crcs: [0; PAGES_PER_ROW as usize],
         }
     }
@@ -129,26 +129,26 @@ impl Row {
         self.zero
     }
 
-    /// Pages whose active plane is the second.
-    pub const fn second(&self) -> PageSet {
-        self.second
+    /// Pages whose active slot is B.
+    pub const fn slot_b(&self) -> PageSet {
+        self.slot_b
     }
 
-    /// Pages turned or released since the last durable checkpoint.
-    pub const fn turned(&self) -> PageSet {
-        self.turned
+    /// Pages flipped or released since the last durable checkpoint.
+    pub const fn flipped(&self) -> PageSet {
+        self.flipped
     }
 
-    /// Replaces the plane bits of a fetched row with this replica's.
+    /// Replaces the slot bits of a fetched row with this replica's.
     #[must_use]
-    pub fn in_planes(self, second: PageSet) -> Self {
-        Self { second, ..self }
+    pub fn with_slots(self, slot_b: PageSet) -> Self {
+        Self { slot_b, ..self }
     }
 
-    /// Clears the `turned` bits of `before`, the copy of this row that a checkpoint made durable.
+    /// Clears the `flipped` bits of `before`, the copy of this row that a checkpoint made durable.
     #[must_use]
     pub fn settled(&self, before: &Self) -> Self {
-        Self { turned: self.turned.minus(before.turned), ..self.clone() }
+        Self { flipped: self.flipped.minus(before.flipped), ..self.clone() }
     }
 
     /// Pages whose data is known to be wrong.
@@ -200,20 +200,20 @@ impl Row {
         self.crcs[page as usize] = crc;
     }
 
-    /// Records a placed page. `replayed` means that an earlier process placed it. Even then, a page
-    /// that changed planes since the last checkpoint holds this entry's bytes: an overwrite would
-    /// have had to wait for a checkpoint that covers the entry.
-    pub fn set_placed(&mut self, page: u32, crc: u32, second: bool, replayed: bool) {
+    /// Records a page of a shadow write. `replayed` means that an earlier process wrote it. Even
+    /// then, a page that changed slots since the last checkpoint holds this entry's bytes: an
+    /// overwrite would have had to wait for a checkpoint that covers the entry.
+    pub fn set_shadow(&mut self, page: u32, crc: u32, slot_b: bool, replayed: bool) {
         self.set_data(page, crc);
-        if self.second.contains(page) != second {
-            self.turned.insert(page);
+        if self.slot_b.contains(page) != slot_b {
+            self.flipped.insert(page);
         } else if replayed {
             self.touched.remove(page);
         }
-        if second {
-            self.second.insert(page);
+        if slot_b {
+            self.slot_b.insert(page);
         } else {
-            self.second.remove(page);
+            self.slot_b.remove(page);
         }
     }
 
@@ -245,7 +245,7 @@ impl Row {
     pub fn release(&mut self, page: u32) {
         if self.data.contains(page) {
             self.set_zero(page);
-            self.turned.insert(page);
+            self.flipped.insert(page);
         }
     }
 
@@ -254,9 +254,9 @@ impl Row {
         self.put_with(PageSet::EMPTY, out);
     }
 
-    fn put_with(&self, second: PageSet, out: &mut Vec<u8>) {
+    fn put_with(&self, slot_b: PageSet, out: &mut Vec<u8>) {
         let flag = |set: PageSet, flag| if set.is_empty() { 0 } else { flag };
-        let flags = flag(self.no_checksum, FLAG_NO_CHECKSUM) | flag(second, FLAG_PLANES);
+        let flags = flag(self.no_checksum, FLAG_NO_CHECKSUM) | flag(slot_b, FLAG_SLOT_B);
         out.extend_from_slice(&[flags, 0, 0]);
         out.extend_from_slice(&self.last_index.to_le_bytes());
         out.extend_from_slice(&self.data.encode());
@@ -264,8 +264,8 @@ impl Row {
         if flags & FLAG_NO_CHECKSUM != 0 {
             out.extend_from_slice(&self.no_checksum.encode());
         }
-        if flags & FLAG_PLANES != 0 {
-            out.extend_from_slice(&second.encode());
+        if flags & FLAG_SLOT_B != 0 {
+            out.extend_from_slice(&slot_b.encode());
         }
         for page in self.data.iter() {
             out.extend_from_slice(&self.crcs[page as usize].to_le_bytes());
@@ -280,12 +280,12 @@ impl Row {
         if flags & FLAG_NO_CHECKSUM != 0 {
             row.no_checksum = PageSet::decode(&fields.array()?);
         }
-        if flags & FLAG_PLANES != 0 {
-            row.second = PageSet::decode(&fields.array()?);
+        if flags & FLAG_SLOT_B != 0 {
+            row.slot_b = PageSet::decode(&fields.array()?);
         }
         let sound = row.data.intersection(row.zero).is_empty()
             && row.no_checksum.minus(row.data).is_empty();
-        if flags & !(FLAG_NO_CHECKSUM | FLAG_PLANES) != 0 || !sound {
+        if flags & !(FLAG_NO_CHECKSUM | FLAG_SLOT_B) != 0 || !sound {
             return Err(fields.error());
         }
         for page in row.data.iter() {
@@ -298,7 +298,7 @@ impl Row {
     #[must_use]
     pub fn encode(&self, key: &[u8]) -> Vec<u8> {
         let mut body = vec![FORMAT];
-        self.put_with(self.second, &mut body);
+        self.put_with(self.slot_b, &mut body);
         seal(key, body)
     }
 

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | newest | data visible at the newest seq |
 //! | older | data visible only at older seqs: to snapshots and the layers based on them |
-//! | unread | hidden data that is freed soon ([`super::rearrange`]), and blocks that hold no page |
+//! | unread | hidden data that is freed soon ([`super::compaction`]), and blocks that hold no page |
 //!
 //! Invariant: the three add up to exactly the files' allocated size. A chunk with one version costs
 //! one stat. The rows of other chunks are reread only when a [`CountedVersion`] differs.
@@ -15,9 +15,9 @@ use super::error::{Result, blocking};
 use super::key::{ChunkKey, VersionKey};
 use super::layers::LayerInfo;
 use super::merged::MergedSeqs;
-use super::pace::Pace;
 use super::pages::{PageSet, each, page_count};
 use super::row::Row;
+use super::throttle::Throttle;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_common::limits::{PAGE_BYTES, ROWS_PER_CHUNK};
 use std::collections::{BTreeMap, HashMap};
@@ -60,7 +60,7 @@ impl AddAssign for LayerSpace {
 }
 
 /// Everything about a version that its chunk's usage depends on. The file's size is not enough:
-/// placed data takes its blocks before its entry is applied, and zeros take none.
+/// shadow data takes its blocks before its entry is applied, and zeros take none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CountedVersion {
     seq: VolumeSeq,
@@ -72,9 +72,9 @@ struct CountedVersion {
     read_at: VolumeSeq,
 }
 
-/// Cached usage of chunks with several versions. A book is valid for one [`CopysetStore`].
+/// Cached usage of chunks with several versions. A cache is valid for one [`CopysetStore`].
 #[derive(Debug, Default)]
-pub struct SpaceBook(HashMap<ChunkKey, (Vec<CountedVersion>, LayerSpace)>);
+pub struct SpaceCache(HashMap<ChunkKey, (Vec<CountedVersion>, LayerSpace)>);
 
 fn pages(set: &[PageSet]) -> u64 {
     page_count(set) as u64 * u64::from(PAGE_BYTES)
@@ -103,8 +103,8 @@ impl CopysetStore {
     /// Measures the disk usage of each layer.
     pub async fn space(
         self: &Arc<Self>,
-        book: &mut SpaceBook,
-        pace: &Pace,
+        cache: &mut SpaceCache,
+        throttle: &Throttle,
     ) -> Result<BTreeMap<LayerId, LayerSpace>> {
         let all = self.versions();
         let mut layers: BTreeMap<LayerId, LayerSpace> = BTreeMap::new();
@@ -125,14 +125,14 @@ impl CopysetStore {
                 let at = versions[0].0.at;
                 let files: Vec<_> =
                     versions.iter().map(|(key, bytes)| self.counted(**key, *bytes)).collect();
-                let space = match (&files[..], book.0.remove(&at)) {
+                let space = match (&files[..], cache.0.remove(&at)) {
                     ([only], _) => LayerSpace { newest_bytes: only.bytes, ..LayerSpace::default() },
                     (_, Some((before, space))) if before == files => space,
                     _ => {
-                        let portion = pace.work(&self.process.guests);
+                        let batch = throttle.work(&self.process.guests);
                         let space = self.space_of(at, &files).await?;
-                        drop(portion);
-                        pace.pass(CHUNK_COST_BYTES).await;
+                        drop(batch);
+                        throttle.pass(CHUNK_COST_BYTES).await;
                         space
                     }
                 };
@@ -142,7 +142,7 @@ impl CopysetStore {
                 }
             }
         }
-        book.0 = counted;
+        cache.0 = counted;
         Ok(layers)
     }
 

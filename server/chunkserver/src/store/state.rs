@@ -1,5 +1,5 @@
 //! [`CopysetState`]: a copyset's in-memory state. Only the apply task changes it, apart from
-//! page repairs under the gate. Many tasks read it.
+//! page repairs under the write lock. Many tasks read it.
 //!
 //! Invariants:
 //! - The versions of a chunk are unique and sorted by seq.
@@ -13,12 +13,12 @@
 use super::key::{ChunkKey, RowKey, VersionKey};
 use super::layers::LayerTable;
 use super::lookup::ChunkView;
-use super::place::PlacementClaim;
 use super::record::{RecoveryRecord, VersionRecord};
 use super::row::Row;
+use super::wal_bypass::ShadowReservation;
 use ogee_common::clock::Instant;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::{FOUND_ROWS_MAX, MEND_ROWS};
+use ogee_common::limits::{REPAIR_BATCH_ROWS, REPAIR_QUEUE_ROWS_MAX};
 use ogee_disk::DataFile;
 use ogee_raft::api::Applied;
 use parking_lot::Mutex;
@@ -33,7 +33,7 @@ pub(crate) struct Version {
     pub(crate) seq: VolumeSeq,
     pub(crate) record: VersionRecord,
     /// Logical creation time. Distinguishes this version from a later one with the same key.
-    pub(crate) born: u64,
+    pub(crate) created_at: u64,
     /// Logical time of the last change to which pages hold data or zeros. Overwrites leave it.
     pub(crate) reshaped: u64,
 }
@@ -41,7 +41,7 @@ pub(crate) struct Version {
 /// Detects whether a clean row may have changed since it was read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RowStamp {
-    born: u64,
+    created_at: u64,
     cleaned: u64,
 }
 
@@ -65,10 +65,10 @@ pub(crate) struct CopysetState {
     pub(crate) loaded: bool,
     /// A Raft snapshot is being installed: nothing is repaired meanwhile.
     pub(crate) installing: bool,
-    /// Rows with bad pages that await repair, at most [`FOUND_ROWS_MAX`].
-    found: BTreeSet<RowKey>,
-    /// Round-robin cursor into `found`, so that unrepairable rows do not starve the others.
-    taken: Option<RowKey>,
+    /// Rows with bad pages that await repair, at most [`REPAIR_QUEUE_ROWS_MAX`].
+    repair_queue: BTreeSet<RowKey>,
+    /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
+    repair_cursor: Option<RowKey>,
     pub(crate) applied: Applied,
     /// The position in the metadata store.
     pub(crate) checkpointed: Applied,
@@ -89,19 +89,19 @@ pub(crate) struct CopysetState {
     pub(crate) removed: BTreeMap<VersionKey, u16>,
     /// Bytes written since write-back was last started.
     pub(crate) unsubmitted: u64,
-    /// Pending and completed placements, by index and term, until the applied index passes them.
-    pub(crate) claims: BTreeMap<(u64, u64), PlacementClaim>,
-    /// The latest placement uses direct IO.
-    pub(crate) places_directly: bool,
+    /// Pending and completed shadow writes, by index and term, until the applied index passes them.
+    pub(crate) reservations: BTreeMap<(u64, u64), ShadowReservation>,
+    /// The latest shadow write uses direct IO.
+    pub(crate) shadow_is_direct: bool,
     /// Where the log ended when the replica was opened; `None` before.
     pub(crate) log_end: Option<u64>,
-    /// When the first page was turned since the last checkpoint started.
-    pub(crate) turned_since: Option<Instant>,
-    /// Versions whose inactive plane may hold blocks, with the time of the last placement.
-    pub(crate) spare_planes: BTreeMap<VersionKey, Instant>,
-    /// The scan for spare planes left by earlier processes has run.
-    pub(crate) planes_found: bool,
-    /// Chunks in which a version may hold pages that nobody can read ([`super::rearrange`]).
+    /// When the first page was flipped since the last checkpoint started.
+    pub(crate) flipped_since: Option<Instant>,
+    /// Versions whose inactive slots may hold blocks, with the time of the last shadow write.
+    pub(crate) spare_slots: BTreeMap<VersionKey, Instant>,
+    /// The scan for spare slots left by earlier processes has run.
+    pub(crate) spare_slots_found: bool,
+    /// Chunks in which a version may hold pages that nobody can read ([`super::compaction`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
     /// Files that the last checkpoint does not know but the log may refer to.
     pub(crate) orphans: Vec<VersionKey>,
@@ -130,15 +130,15 @@ impl CopysetState {
 
     /// The stamp of a version's rows; `None` when there is no such version.
     pub(crate) fn stamp(&self, key: VersionKey) -> Option<RowStamp> {
-        Some(RowStamp { born: self.version(key)?.born, cleaned: self.cleaned })
+        Some(RowStamp { created_at: self.version(key)?.created_at, cleaned: self.cleaned })
     }
 
     pub(crate) fn ensure_version(&mut self, key: VersionKey, record: VersionRecord) {
         self.clock += 1;
-        let born = self.clock;
+        let created_at = self.clock;
         let versions = self.chunks.entry(key.at).or_default();
         if let Err(i) = versions.binary_search_by_key(&key.seq, |v| v.seq) {
-            versions.insert(i, Version { seq: key.seq, record, born, reshaped: born });
+            versions.insert(i, Version { seq: key.seq, record, created_at, reshaped: created_at });
         }
         if versions.len() > 1 {
             self.unswept.insert(key.at);
@@ -261,24 +261,24 @@ impl CopysetState {
 
     /// Queues a row with a damaged page for repair.
     pub(crate) fn find(&mut self, key: RowKey) {
-        if self.found.len() < FOUND_ROWS_MAX {
-            self.found.insert(key);
+        if self.repair_queue.len() < REPAIR_QUEUE_ROWS_MAX {
+            self.repair_queue.insert(key);
         }
     }
 
     /// Takes a row off the repair queue.
     pub(crate) fn note_repaired(&mut self, key: RowKey) {
-        self.found.remove(&key);
+        self.repair_queue.remove(&key);
     }
 
     /// The number of rows that await repair.
-    pub(crate) fn found_count(&self) -> usize {
-        self.found.len()
+    pub(crate) fn repair_queue_len(&self) -> usize {
+        self.repair_queue.len()
     }
 
     /// A version's record, with an up-to-date [`VersionRecord::needs_repair`].
     pub(crate) fn record_to_store(&self, key: VersionKey) -> Option<VersionRecord> {
-        let needs_repair = self.found.range(key.row(0)..=key.row(u8::MAX)).next().is_some();
+        let needs_repair = self.repair_queue.range(key.row(0)..=key.row(u8::MAX)).next().is_some();
         Some(VersionRecord { needs_repair, ..self.version(key)?.record })
     }
 
@@ -295,15 +295,19 @@ impl CopysetState {
         });
     }
 
-    /// Up to [`MEND_ROWS`] rows that await repair, round-robin. They stay queued.
-    pub(crate) fn next_found(&mut self) -> Vec<RowKey> {
-        let behind = self.taken.map_or(Bound::Unbounded, Bound::Excluded);
-        let mut rows: Vec<RowKey> =
-            self.found.range((behind, Bound::Unbounded)).take(MEND_ROWS).copied().collect();
+    /// Up to [`REPAIR_BATCH_ROWS`] rows that await repair, round-robin. They stay queued.
+    pub(crate) fn next_to_repair(&mut self) -> Vec<RowKey> {
+        let behind = self.repair_cursor.map_or(Bound::Unbounded, Bound::Excluded);
+        let mut rows: Vec<RowKey> = self
+            .repair_queue
+            .range((behind, Bound::Unbounded))
+            .take(REPAIR_BATCH_ROWS)
+            .copied()
+            .collect();
         if rows.is_empty() {
-            rows = self.found.iter().take(MEND_ROWS).copied().collect();
+            rows = self.repair_queue.iter().take(REPAIR_BATCH_ROWS).copied().collect();
         }
-        self.taken = rows.last().copied();
+        self.repair_cursor = rows.last().copied();
         rows
     }
 

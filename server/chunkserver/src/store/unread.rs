@@ -12,13 +12,13 @@ const CACHED_BYTES_MAX: u64 = 1 << 30;
 /// Beyond this many layers, all counts start again.
 const LAYERS_MAX: usize = 1024;
 
-/// For each layer, the bytes placed as a leader since its last read here.
+/// For each layer, the bytes of shadow writes as a leader since its last read here.
 #[derive(Debug, Default)]
 pub(crate) struct UnreadBytes(Mutex<HashMap<LayerId, u64>>);
 
 impl UnreadBytes {
     /// Counts a large write. Returns whether it is worth caching.
-    pub(crate) fn placed(&self, layer: LayerId, bytes: u32) -> bool {
+    pub(crate) fn written(&self, layer: LayerId, bytes: u32) -> bool {
         let mut layers = self.0.lock();
         if layers.len() > LAYERS_MAX {
             layers.clear();
@@ -44,9 +44,9 @@ mod tests {
     fn a_layer_that_is_only_written_leaves_the_cache_until_it_is_read() {
         let unread = UnreadBytes::default();
         let filled = LayerId(1);
-        assert!((0..1024).all(|_| unread.placed(filled, 1 << 20)));
-        assert!(!unread.placed(filled, 1 << 20) && unread.placed(LayerId(2), 1 << 20));
+        assert!((0..1024).all(|_| unread.written(filled, 1 << 20)));
+        assert!(!unread.written(filled, 1 << 20) && unread.written(LayerId(2), 1 << 20));
         unread.read(filled);
-        assert!(unread.placed(filled, 1 << 20));
+        assert!(unread.written(filled, 1 << 20));
     }
 }

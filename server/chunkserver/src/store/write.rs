@@ -1,14 +1,14 @@
 //! Applies Write and Zero entries. The state machine calls this for one admitted entry at a time.
 //!
-//! Invariant: the file is written before the in-memory row is updated, both under the gate. After a
-//! crash, replay makes them consistent again (module docs of `store`).
+//! Invariant: the file is written before the in-memory row is updated, both under the write lock.
+//! After a crash, replay makes them consistent again (module docs of `store`).
 //!
 //! # Copy-up
 //!
 //! Applies CopyUp entries, which carry pages of the backup that a layer is based on (ADR 0016).
 //!
 //! A copy-up fills only missing pages of the layer's *base version* (seq [`BASE_SEQ`], see
-//! [`super::rearrange`]), which writes and merges never touch. The backup is immutable and the
+//! [`super::compaction`]), which writes and merges never touch. The backup is immutable and the
 //! sender has verified it, so each page has only one possible content. Therefore:
 //!
 //! - **Readers see no difference.** A base version page is visible exactly where no nearer layer
@@ -32,13 +32,13 @@
 //! same result: a client writes part of a page only if the page is already present (then this entry
 //! changes nothing) or the backup has zeros there.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows, RowLookup};
+use super::compaction::BASE_SEQ;
+use super::copyset_store::{CopysetStore, LoadedRows, RowLookup, WriteGuard};
 use super::error::{ChunkStoreError, Result};
-use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, plane_runs, row_of};
+use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of, slot_runs};
 use super::lookup::{ChunkView, PageSource};
 use super::pages::PageSet;
 use super::process::count;
-use super::rearrange::BASE_SEQ;
 use super::record::VersionRecord;
 use super::row::{PageOrigin, PageState};
 use ogee_common::checksum::{PAGE, crc32c};
@@ -81,10 +81,10 @@ pub(crate) enum NewPage {
     Unverified(PageOrigin),
     /// The data is hidden from all readers.
     Released,
-    /// The data is already placed; by an earlier process if `replayed`.
-    Placed {
+    /// A shadow write has stored the data; in an earlier process if `replayed`.
+    Shadow {
         crc: u32,
-        second: bool,
+        slot_b: bool,
         replayed: bool,
     },
 }
@@ -130,10 +130,10 @@ impl CopysetStore {
         if fragments.len() != header.crcs.len() || !fragments.iter().zip(&header.crcs).all(good) {
             return Err(ChunkStoreError::Entry { index });
         }
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let mut patched = vec![];
         for f in fragments.iter().filter(|f| !f.is_whole_page()) {
-            let mut page = self.old_page(&gate, index, at, f.page).await?.1;
+            let mut page = self.old_page(&guard, index, at, f.page).await?.1;
             page.bytes[f.offset..f.offset + f.range.len()].copy_from_slice(&data[f.range.clone()]);
             patched.push(page);
         }
@@ -153,8 +153,8 @@ impl CopysetStore {
         let target = Self::target(at);
         let loaded = self.rows_to_change(target, pages_of(at)).await?;
         self.state().ensure_version(target, VersionRecord::default());
-        self.write_file(&gate, target, &loaded, &pieces).await?;
-        self.set_pages(&gate, index, target, &pages, &loaded);
+        self.write_file(&guard, target, &loaded, &pieces).await?;
+        self.set_pages(&guard, index, target, &pages, &loaded);
         Ok(())
     }
 
@@ -162,14 +162,14 @@ impl CopysetStore {
     /// data, unless it already reads as zeros.
     pub(crate) async fn zero(self: &Arc<Self>, index: u64, header: &ZeroHeader) -> Result<()> {
         let at = &header.at;
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let target = Self::target(at);
         let first_whole = at.offset.div_ceil(PAGE_BYTES);
         let whole = first_whole..((at.offset + at.len) / PAGE_BYTES).max(first_whole);
         let mut patched = vec![];
         let touched = pages_of(at);
         for page in touched.clone().filter(|p| !whole.contains(p)) {
-            let (source, mut old) = self.old_page(&gate, index, at, page).await?;
+            let (source, mut old) = self.old_page(&guard, index, at, page).await?;
             if !source.is_zero() {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
                 let end = (at.offset + at.len).min((page + 1) * PAGE_BYTES) - page * PAGE_BYTES;
@@ -186,14 +186,14 @@ impl CopysetStore {
         let pieces: Vec<(u32, &[u8])> =
             patched.iter().map(|p| (p.page, p.bytes.as_slice())).collect();
         if !pieces.is_empty() {
-            self.write_file(&gate, target, &loaded, &pieces).await?;
+            self.write_file(&guard, target, &loaded, &pieces).await?;
         }
         let mut pages: Vec<(u32, NewPage)> = patched.iter().map(PatchedPage::new_page).collect();
         if masks {
-            self.punch_data(&gate, target, whole.clone(), &loaded).await?;
+            self.punch_data(&guard, target, whole.clone(), &loaded).await?;
             pages.extend(whole.map(|p| (p, NewPage::Zero)));
         }
-        self.set_pages(&gate, index, target, &pages, &loaded);
+        self.set_pages(&guard, index, target, &pages, &loaded);
         Ok(())
     }
 
@@ -207,7 +207,7 @@ impl CopysetStore {
     /// Frees the blocks of pages that hold data.
     async fn punch_data(
         &self,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         target: VersionKey,
         pages: Range<u32>,
         loaded: &LoadedRows,
@@ -219,19 +219,19 @@ impl CopysetStore {
             let end = (first_page(row) + PAGES_PER_ROW).min(pages.end);
             if let RowLookup::Row(known) = self.known_row(&self.state(), loaded, target.row(row)) {
                 let data = known.data().intersection(PageSet::range(first..first + (end - at)));
-                for (run, second) in plane_runs(row, data.split(known.second())) {
+                for (run, slot_b) in slot_runs(row, data.split(known.slot_b())) {
                     match holes.last_mut() {
-                        Some((last, its)) if last.end == run.start && *its == second => {
+                        Some((last, its)) if last.end == run.start && *its == slot_b => {
                             last.end = run.end
                         }
-                        _ => holes.push((run, second)),
+                        _ => holes.push((run, slot_b)),
                     }
                 }
             }
             at = end;
         }
-        for (hole, second) in holes {
-            self.punch(gate, target, hole, second).await?;
+        for (hole, slot_b) in holes {
+            self.punch(guard, target, hole, slot_b).await?;
         }
         Ok(())
     }
@@ -239,12 +239,12 @@ impl CopysetStore {
     /// Reads the page that a partial write changes, and verifies it by the recovery horizon rule.
     async fn old_page(
         self: &Arc<Self>,
-        gate: &GateGuard<'_>,
+        guard: &WriteGuard<'_>,
         index: u64,
         at: &LayerHeader,
         page: u32,
     ) -> Result<(PageSource, PatchedPage)> {
-        let read = self.read_pages_gated(gate, &self.write_view(at), page..page + 1).await?;
+        let read = self.read_pages_locked(guard, &self.write_view(at), page..page + 1).await?;
         let source = read.sources[0];
         let is_replayed = read.may_be_newer(0)
             && source.version() == Some(Self::target(at))
@@ -315,7 +315,7 @@ impl CopysetStore {
     /// Records the new page states. `loaded` must have been loaded under the same guard.
     pub(crate) fn set_pages(
         &self,
-        _gate: &GateGuard<'_>,
+        _guard: &WriteGuard<'_>,
         index: u64,
         target: VersionKey,
         pages: &[(u32, NewPage)],
@@ -338,8 +338,8 @@ impl CopysetStore {
                     NewPage::Damaged => row.set_damaged(page),
                     NewPage::Unverified(origin) => row.set_unverified(page, *origin),
                     NewPage::Released => row.release(page),
-                    NewPage::Placed { crc, second, replayed } => {
-                        row.set_placed(page, *crc, *second, *replayed)
+                    NewPage::Shadow { crc, slot_b, replayed } => {
+                        row.set_shadow(page, *crc, *slot_b, *replayed)
                     }
                 }
             }
@@ -386,7 +386,7 @@ impl CopysetStore {
         if !header.pages.matches(data) {
             return Err(ChunkStoreError::Entry { index });
         }
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let row = header.pages.row;
         let first = first_page(header.pages.row);
@@ -410,9 +410,9 @@ impl CopysetStore {
         }
         self.state().ensure_version(target, VersionRecord::default());
         if !pieces.is_empty() {
-            self.write_file(&gate, target, &loaded, &pieces).await?;
+            self.write_file(&guard, target, &loaded, &pieces).await?;
         }
-        self.set_pages(&gate, index, target, &pages, &loaded);
+        self.set_pages(&guard, index, target, &pages, &loaded);
         self.process.counters.copied_up_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         Ok(())
     }

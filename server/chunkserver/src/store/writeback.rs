@@ -3,8 +3,8 @@
 //! A log write or a guest's read waits behind everything that the disk has queued. So write-back
 //! queues one step, then waits for the disk. The checkpoint schedule sets the size of a step. The
 //! copysets of a process take turns. Write-back does not wait if it has fallen behind, if the disk
-//! is full, or while anybody waits for it ([`Hurry`]). Invariant: this makes nothing durable, and
-//! hides no error from a later flush.
+//! is full, or while anybody waits for it ([`UrgencyGuard`]). Invariant: this makes nothing
+//! durable, and hides no error from a later flush.
 
 use super::copyset_store::CopysetStore;
 use super::error::{Result, blocking};
@@ -19,34 +19,34 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 const STEPS_MAX: u64 = 64;
 /// A copyset is behind if it has this many times the bytes at which its write-back became due.
 const BEHIND_FACTOR: u64 = 2;
-const PLANE_BYTES: u64 = CHUNK_BYTES as u64;
+const HALF_FILE_BYTES: u64 = CHUNK_BYTES as u64;
 
 /// What the write-backs of one process share.
 #[derive(Debug, Default)]
-pub(crate) struct WritebackTurns {
-    turn: tokio::sync::Mutex<()>,
-    hurries: AtomicUsize,
+pub(crate) struct WritebackScheduler {
+    lock: tokio::sync::Mutex<()>,
+    urgent_count: AtomicUsize,
     step_bytes: Mutex<Option<u64>>,
 }
 
-impl WritebackTurns {
+impl WritebackScheduler {
     /// Sets the bytes of a step, from the next file on. `None` means [`WRITEBACK_STEP_BYTES`].
     pub(crate) fn set_step(&self, bytes: Option<u64>) {
         *self.step_bytes.lock() = bytes;
     }
 
-    pub(crate) fn hurry(self: &Arc<Self>) -> Hurry {
-        self.hurries.fetch_add(1, Ordering::Relaxed);
-        Hurry(Arc::clone(self))
+    pub(crate) fn make_urgent(self: &Arc<Self>) -> UrgencyGuard {
+        self.urgent_count.fetch_add(1, Ordering::Relaxed);
+        UrgencyGuard(Arc::clone(self))
     }
 }
 
 /// While this lives, no write-back of the process waits for the disk.
-pub(crate) struct Hurry(Arc<WritebackTurns>);
+pub(crate) struct UrgencyGuard(Arc<WritebackScheduler>);
 
-impl Drop for Hurry {
+impl Drop for UrgencyGuard {
     fn drop(&mut self) {
-        self.0.hurries.fetch_sub(1, Ordering::Relaxed);
+        self.0.urgent_count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
@@ -55,18 +55,21 @@ pub(super) struct Writeback {
     /// Each with the bytes written to it since its last write-back.
     files: Vec<(Arc<DataFile>, u64)>,
     is_urgent: bool,
-    turns: Arc<WritebackTurns>,
+    scheduler: Arc<WritebackScheduler>,
 }
 
 impl Writeback {
     /// Blocks until the disk has queued all.
     pub(super) fn run(&self) -> Result<()> {
-        let step_bytes = || self.turns.step_bytes.lock().unwrap_or(WRITEBACK_STEP_BYTES);
+        let step_bytes = || self.scheduler.step_bytes.lock().unwrap_or(WRITEBACK_STEP_BYTES);
         for step in steps(self.files.iter().map(|(_, bytes)| *bytes), step_bytes) {
             let file = &self.files[step.nth_file].0;
             file.start_writeback(step.offset, step.len)?;
-            file.start_writeback(PLANE_BYTES + step.offset, step.len)?;
-            if step.waits && !self.is_urgent && self.turns.hurries.load(Ordering::Relaxed) == 0 {
+            file.start_writeback(HALF_FILE_BYTES + step.offset, step.len)?;
+            if step.waits
+                && !self.is_urgent
+                && self.scheduler.urgent_count.load(Ordering::Relaxed) == 0
+            {
                 file.wait_for_writeback()?;
             }
         }
@@ -74,7 +77,7 @@ impl Writeback {
     }
 }
 
-/// A byte range of a chunk, to be written back in both planes.
+/// A byte range of a chunk, to be written back in both halves of its file.
 struct WritebackStep {
     nth_file: usize,
     offset: u64,
@@ -92,7 +95,7 @@ fn steps(
     dirty_bytes.enumerate().flat_map(move |(nth_file, bytes)| {
         let step_bytes = step_bytes();
         let count = (bytes / step_bytes).clamp(1, STEPS_MAX);
-        let start = |nth: u64| (PLANE_BYTES * nth / count).next_multiple_of(PAGE_BYTES.into());
+        let start = |nth: u64| (HALF_FILE_BYTES * nth / count).next_multiple_of(PAGE_BYTES.into());
         let step = |nth| {
             queued += bytes / count;
             let waits = queued >= step_bytes;
@@ -112,16 +115,20 @@ impl CopysetStore {
         let is_urgent = std::mem::take(&mut state.unsubmitted) >= behind || is_full;
         let written = state.dirty_files.values_mut().filter(|d| d.unsubmitted > 0);
         let files = written.map(|d| (Arc::clone(&d.file), std::mem::take(&mut d.unsubmitted)));
-        Writeback { files: files.collect(), is_urgent, turns: Arc::clone(&self.process.writeback) }
+        Writeback {
+            files: files.collect(),
+            is_urgent,
+            scheduler: Arc::clone(&self.process.writeback),
+        }
     }
 
     /// Waits for this copyset's turn and writes back what is dirty by then. The future does not
     /// keep the store open.
     pub(crate) fn write_back(self: &Arc<Self>) -> impl Future<Output = Result<()>> + use<> {
         let store = Arc::downgrade(self);
-        let turns = Arc::clone(&self.process.writeback);
+        let scheduler = Arc::clone(&self.process.writeback);
         async move {
-            let _turn = turns.turn.lock().await;
+            let _exclusive = scheduler.lock.lock().await;
             let Some(work) = store.upgrade().map(|s| s.take_writeback()) else { return Ok(()) };
             let written = blocking(move || work.run()).await;
             if let (Err(error), Some(store)) = (&written, store.upgrade()) {
@@ -143,7 +150,7 @@ mod tests {
                 assert!(step.offset == at && step.len.is_multiple_of(4096), "{bytes} bytes");
                 at + step.len
             });
-            assert_eq!(end, PLANE_BYTES, "{bytes} bytes");
+            assert_eq!(end, HALF_FILE_BYTES, "{bytes} bytes");
         }
     }
 

@@ -37,7 +37,7 @@ fn a_committed_entry_waits_for_space() {
                 DiskOp::Punch => replica.apply(&zero(1, 4096, 4096)).await,
                 _ => replica.apply(&write(2, 4096, vec![0; 4096])).await,
             }
-            assert_eq!(replica.faults.struck(), 3);
+            assert_eq!(replica.faults.fired(), 3);
             assert_eq!(replica.parts().process.counters.no_space_pauses.load(Ordering::Relaxed), 3);
             assert_eq!(replica.read_at(2, 4096, 4096).await.expect("read"), [0; 4096]);
             assert_eq!(replica.read_at(2, 0, 4096).await.expect("read"), [7; 4096]);
@@ -69,7 +69,7 @@ fn reads_go_on_while_an_entry_waits() {
             parts.machine.apply(vec![entry]).await.expect("apply at last");
             parts
         });
-        while faults.struck() < 5 {
+        while faults.fired() < 5 {
             tokio::time::sleep(tiny().no_space_pause).await;
         }
         let header = ogee_proto::data::ReadHeader {
@@ -153,7 +153,7 @@ fn what_a_full_disk_still_takes() {
         replica.apply(&open()).await;
         replica.apply(&write(1, 0, vec![7; 8192])).await;
         let process = Arc::clone(&replica.parts().process);
-        assert_eq!(process.space_state(), SpaceState::Roomy, "nobody has looked yet");
+        assert_eq!(process.space_state(), SpaceState::Available, "nobody has looked yet");
         assert_eq!(process.refresh_space().expect("usage"), SpaceState::Full);
         let store = replica.store();
         assert!(!store.needs_space(&at(1, 0, 8192)), "an overwrite");
@@ -175,7 +175,7 @@ fn what_a_full_disk_still_takes() {
         Arc::new(MemStore::new()),
         tuning,
     );
-    assert_eq!(process.refresh_space().expect("usage"), SpaceState::Roomy);
+    assert_eq!(process.refresh_space().expect("usage"), SpaceState::Available);
 }
 
 /// Rows and files in memory never exceed the tuning, however much is touched.

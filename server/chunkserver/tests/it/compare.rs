@@ -72,7 +72,7 @@ fn equal_replicas_do_not_differ() {
         for own in 0..3 {
             let found = compare(&replicas, own).await;
             assert_eq!((found.different, found.outvoted), (vec![], vec![]));
-            assert_eq!(found.judged, 8, "four rows, two others");
+            assert_eq!(found.compared_pairs, 8, "four rows, two others");
             assert_eq!(found.uncompared, []);
         }
     });
@@ -87,7 +87,10 @@ fn a_replica_that_lags_or_is_ahead_is_not_judged() {
             assert_eq!(compare(&replicas, own).await.different, vec![], "replica {own}");
         }
         let found = compare(&replicas, 0).await;
-        assert_eq!(found.judged, 6, "the row that was changed is not judged, the others are");
+        assert_eq!(
+            found.compared_pairs, 6,
+            "the row that was changed is not judged, the others are"
+        );
         assert_eq!(found.uncompared, [VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(2)).row(0)]);
     });
 }

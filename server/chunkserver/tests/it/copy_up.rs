@@ -43,11 +43,11 @@ async fn refused(replica: &mut Replica, command: &Command) -> Status {
 
 /// What each page reads, `None` if it is missing.
 async fn thin(replica: &Replica, seq: u64, pages: std::ops::Range<u32>) -> Vec<Option<u8>> {
-    let place = LayerHeader {
+    let location = LayerHeader {
         epoch: AttachEpoch(0),
         ..at(seq, pages.start * 4096, (pages.end - pages.start) * 4096)
     };
-    let header = ReadHeader { at: place, reports_missing: true, chain: vec![] };
+    let header = ReadHeader { at: location, reports_missing: true, chain: vec![] };
     let answer = replica.store().read(&header).await.expect("read");
     let bytes = replica
         .read_at(seq, pages.start * 4096, (pages.end - pages.start) * 4096)

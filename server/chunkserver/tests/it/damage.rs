@@ -156,7 +156,7 @@ fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
             }
             replica.apply(&write(1, 1024, vec![9; 512])).await;
             assert_eq!(
-                (replica.faults.struck(), unverified_pages(&mut replica)),
+                (replica.faults.fired(), unverified_pages(&mut replica)),
                 (u64::from(!lost), 0)
             );
             assert!(
@@ -281,7 +281,7 @@ fn a_failed_disk_ends_the_replica() {
             let written = replica.try_apply(&write(1, 0, vec![8; 4096])).await;
             let flushed = replica.parts().machine.checkpoint().await;
             assert!(written.is_err() || flushed.is_err());
-            assert_eq!(replica.faults.struck(), 1);
+            assert_eq!(replica.faults.fired(), 1);
             // The disk works again, the replica does not.
             replica.try_apply(&write(1, 0, vec![8; 4096])).await.expect_err("stopped");
             replica.parts().machine.checkpoint().await.expect_err("stopped");
@@ -350,7 +350,7 @@ fn an_install_passes_damage_on_and_nothing_else() {
         receiver.install(snapshot, &Other(Some(sender.store()))).await.expect("install");
         assert!(
             receiver.store().rows_awaiting_repair() > 0,
-            "it is mended before anybody reads it"
+            "it is repaired before anybody reads it"
         );
         assert!(is_corrupt(&receiver.read_at(1, 4096, 4096).await, 1));
         assert_eq!(receiver.read_at(1, 0, 4096).await.expect("page 0"), [7; 4096]);

@@ -22,12 +22,16 @@ struct Sender {
     state: Mutex<(Replica, Rng, u64)>,
     log: Arc<Vec<Step>>,
     /// Entries applied between two answers, at most.
-    pace: u64,
+    entries_per_fetch: u64,
 }
 
 impl Sender {
-    fn new(replica: Replica, log: &Arc<Vec<Step>>, seed: u64, pace: u64) -> Self {
-        Self { state: Mutex::new((replica, Rng(seed), u64::MAX)), log: Arc::clone(log), pace }
+    fn new(replica: Replica, log: &Arc<Vec<Step>>, seed: u64, entries_per_fetch: u64) -> Self {
+        Self {
+            state: Mutex::new((replica, Rng(seed), u64::MAX)),
+            log: Arc::clone(log),
+            entries_per_fetch,
+        }
     }
 
     async fn advance(&self, to: usize) {
@@ -51,7 +55,7 @@ impl SnapshotSource for Sender {
         };
         *budget = budget.checked_sub(1).ok_or_else(broken)?;
         let at = replica.next_index();
-        let more = usize::try_from(rng.below(self.pace + 1)).expect("small");
+        let more = usize::try_from(rng.below(self.entries_per_fetch + 1)).expect("small");
         replica.catch_up(&self.log, (at + more).min(self.log.len())).await;
         if rng.chance(8) {
             replica.checkpoint().await;

@@ -35,7 +35,7 @@ async fn four_versions() -> Replica {
 }
 
 #[test]
-fn the_newest_giver_wins() {
+fn the_newest_source_wins() {
     run(async {
         let mut replica = four_versions().await;
         replica.apply(&order(0, 3, 4)).await;
@@ -47,10 +47,11 @@ fn the_newest_giver_wins() {
 }
 
 #[test]
-fn the_oldest_taker_takes() {
+fn the_oldest_target_gets_the_pages() {
     run(async {
         let mut replica = four_versions().await;
-        // Seqs 1 to 3 are not needed below 4, but the taker of 1 is 2: 2 then gives on what it has.
+        // Seqs 1 to 3 are not needed below 4, but the target of 1 is 2: 2 then gives on what it
+        // has.
         replica.apply(&order(0, 1, 4)).await;
         assert_eq!(seqs(&replica), [2, 3, 4]);
         for (p, byte) in [(0, 1), (1, 2), (2, 1), (3, 1)] {
@@ -63,7 +64,7 @@ fn the_oldest_taker_takes() {
 }
 
 #[test]
-fn without_a_taker_everything_stays() {
+fn without_a_target_everything_stays() {
     run(async {
         let mut replica = four_versions().await;
         replica.apply(&order(3, 4, 9)).await;

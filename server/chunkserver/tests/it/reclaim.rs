@@ -36,7 +36,7 @@ async fn sweep(replica: &mut Replica) {
         }
     }
     replica.checkpoint().await;
-    store.free_planes(usize::MAX).await.expect("free");
+    store.free_spare_slots(usize::MAX).await.expect("free");
 }
 
 /// A backup every night, and the guest writes the same again before the next one.

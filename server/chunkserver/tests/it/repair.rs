@@ -1,9 +1,9 @@
-//! Damaged pages are mended from other replicas, and only with what the other replica can prove to
-//! be the page.
+//! Damaged pages are repaired from other replicas, and only with what the other replica can prove
+//! to be the page.
 
 use crate::support;
 use bytes::Bytes;
-use ogee_chunkserver::store::{CopysetPlacer, ReadError, VersionKey};
+use ogee_chunkserver::store::{CopysetBypass, ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, Term, VolumeSeq};
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, ReadHeader};
@@ -11,7 +11,7 @@ use ogee_raft::api::{LogPos, Placer as _, SnapshotSource, StateMachine, StateMac
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use support::ops::{LAYER, Other, at, is_corrupt, mending_read, must_wait, open, write, zero};
+use support::ops::{LAYER, Other, at, is_corrupt, must_wait, open, read_with_repair, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -37,19 +37,19 @@ fn repaired(replica: &mut Replica) -> u64 {
 }
 
 #[test]
-fn a_flipped_bit_is_answered_and_mended_from_another_replica() {
+fn a_flipped_bit_is_answered_and_repaired_from_another_replica() {
     run(async {
         let (mut own, other) = pair().await;
         own.rot(1, 4096 + 100);
         own.rot(1, 3 * 4096);
-        assert!(is_corrupt(&mending_read(&own, &[], 1, 0, 4 * 4096).await, 1), "nobody to ask");
+        assert!(is_corrupt(&read_with_repair(&own, &[], 1, 0, 4 * 4096).await, 1), "nobody to ask");
         let others = [Other(None), Other(Some(other.store()))];
         assert_eq!(
-            mending_read(&own, &others, 1, 4096 + 512, 512).await.expect("mended"),
+            read_with_repair(&own, &others, 1, 4096 + 512, 512).await.expect("repaired"),
             [7; 512]
         );
         assert_eq!(repaired(&mut own), 2, "the whole row at once");
-        assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("mended in place"), [7; 4 * 4096]);
+        assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("repaired in place"), [7; 4 * 4096]);
         own.checkpoint().await;
         own.kill().await;
         assert_eq!(own.read_at(1, 0, 4 * 4096).await.expect("and durably"), [7; 4 * 4096]);
@@ -57,7 +57,7 @@ fn a_flipped_bit_is_answered_and_mended_from_another_replica() {
 }
 
 #[test]
-fn a_page_that_a_partial_write_found_rotten_is_mended() {
+fn a_page_that_a_partial_write_found_rotten_is_repaired() {
     run(async {
         let (mut own, mut other) = pair().await;
         own.rot(1, 100);
@@ -65,7 +65,7 @@ fn a_page_that_a_partial_write_found_rotten_is_mended() {
         let others = [Other(Some(other.store()))];
         let mut expected = vec![7; 4096];
         expected[512..1024].fill(9);
-        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("mended"), expected);
+        assert_eq!(read_with_repair(&own, &others, 1, 0, 4096).await.expect("repaired"), expected);
         both(&mut own, &mut other, &write(1, 1024, vec![5; 512])).await;
         expected[1024..1536].fill(5);
         assert_eq!(own.read_at(1, 0, 4096).await.expect("an ordinary page again"), expected);
@@ -76,9 +76,9 @@ fn a_page_that_a_partial_write_found_rotten_is_mended() {
 }
 
 /// A page that cannot be read for a partial write is marked damaged, in its version and in the one
-/// that is written; both are mended without anybody reading them.
+/// that is written; both are repaired without anybody reading them.
 #[test]
-fn what_entries_found_unreadable_is_mended_in_the_background() {
+fn what_entries_found_unreadable_is_repaired_in_the_background() {
     run(async {
         let (mut own, mut other) = pair().await;
         assert_eq!(own.store().rows_awaiting_repair(), 0);
@@ -93,9 +93,9 @@ fn what_entries_found_unreadable_is_mended_in_the_background() {
         both(&mut own, &mut other, &write(2, 4096 + 512, vec![8; 512])).await;
         own.faults.clear();
         assert!(own.store().rows_awaiting_repair() > 0);
-        own.store().mend_found(&[Other(None)]).await.expect("nobody to ask");
-        assert!(own.store().rows_awaiting_repair() > 0, "it stays to be mended");
-        own.store().mend_found(&[Other(Some(other.store()))]).await.expect("mended");
+        own.store().repair_queued(&[Other(None)]).await.expect("nobody to ask");
+        assert!(own.store().rows_awaiting_repair() > 0, "it stays to be repaired");
+        own.store().repair_queued(&[Other(Some(other.store()))]).await.expect("repaired");
         assert_eq!(own.store().rows_awaiting_repair(), 0, "nothing is left");
         let mut expected = vec![7; 8192];
         expected[512..1024].fill(9);
@@ -117,17 +117,17 @@ fn a_replica_that_lags_or_is_ahead_proves_nothing() {
         let others = [Other(Some(other.store()))];
         let first = write(1, 512, vec![9; 512]);
         own.apply(&first).await;
-        assert!(must_wait(&mending_read(&own, &others, 1, 0, 4096).await), "it lags");
+        assert!(must_wait(&read_with_repair(&own, &others, 1, 0, 4096).await), "it lags");
         assert!(!own.store().is_quiesced(&at(1, 1 << 20, 512)), "other rows take writes");
         other.apply(&first).await;
         let second = write(1, 2048, vec![3; 512]);
         other.apply(&second).await;
-        assert!(must_wait(&mending_read(&own, &others, 1, 0, 4096).await), "it is ahead");
+        assert!(must_wait(&read_with_repair(&own, &others, 1, 0, 4096).await), "it is ahead");
         own.apply(&second).await;
         let mut expected = vec![7; 4096];
         expected[512..1024].fill(9);
         expected[2048..2560].fill(3);
-        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("mended"), expected);
+        assert_eq!(read_with_repair(&own, &others, 1, 0, 4096).await.expect("repaired"), expected);
     });
 }
 
@@ -150,7 +150,7 @@ impl SnapshotSource for Ahead {
 
 /// Under constant writes to its row the others are always ahead of a follower.
 #[test]
-fn a_damaged_page_is_mended_while_its_row_is_written() {
+fn a_damaged_page_is_repaired_while_its_row_is_written() {
     run(async {
         let (mut own, mut other) = pair().await;
         own.rot(1, 100);
@@ -163,12 +163,12 @@ fn a_damaged_page_is_mended_while_its_row_is_written() {
                 own.apply(&next).await;
             }
         };
-        let mend = async {
+        let repair_from_peers = async {
             let others = [Ahead { replica: tokio::sync::Mutex::new(other), written }];
-            store.mend_found(&others).await.expect("no fault");
+            store.repair_queued(&others).await.expect("no fault");
         };
-        tokio::join!(follow, mend);
-        assert_eq!(store.rows_awaiting_repair(), 0, "mended");
+        tokio::join!(follow, repair_from_peers);
+        assert_eq!(store.rows_awaiting_repair(), 0, "repaired");
         let mut expected = vec![7; 4096];
         expected[512..1024].fill(9);
         assert_eq!(own.read_at(1, 0, 4096).await.expect("an ordinary page"), expected);
@@ -184,11 +184,14 @@ fn a_page_with_another_checksum_is_not_taken() {
         own.rot(1, 4096 + 7);
         let others = [Other(Some(other.store()))];
         assert!(
-            must_wait(&mending_read(&own, &others, 1, 4096, 4096).await),
+            must_wait(&read_with_repair(&own, &others, 1, 4096, 4096).await),
             "the old page is not ours"
         );
         other.apply(&newer).await;
-        assert_eq!(mending_read(&own, &others, 1, 4096, 4096).await.expect("mended"), [8; 4096]);
+        assert_eq!(
+            read_with_repair(&own, &others, 1, 4096, 4096).await.expect("repaired"),
+            [8; 4096]
+        );
     });
 }
 
@@ -202,10 +205,16 @@ fn a_restarted_replica_helps_with_the_good_pages_of_a_row_that_has_a_bad_one() {
         own.rot(1, 4096 + 100);
         other.rot(1, 4096 + 200);
         let others = [Other(Some(other.store()))];
-        assert_eq!(mending_read(&own, &others, 1, 0, 4096).await.expect("mended"), [7; 4096]);
-        assert!(must_wait(&mending_read(&own, &others, 1, 4096, 4096).await), "it may yet replay");
+        assert_eq!(read_with_repair(&own, &others, 1, 0, 4096).await.expect("repaired"), [7; 4096]);
+        assert!(
+            must_wait(&read_with_repair(&own, &others, 1, 4096, 4096).await),
+            "it may yet replay"
+        );
         other.store().caught_up();
-        assert!(is_corrupt(&mending_read(&own, &others, 1, 4096, 4096).await, 1), "bad on both");
+        assert!(
+            is_corrupt(&read_with_repair(&own, &others, 1, 4096, 4096).await, 1),
+            "bad on both"
+        );
     });
 }
 
@@ -217,24 +226,24 @@ fn two_bad_copies_need_a_third() {
         own.rot(1, 0);
         other.rot(1, 1);
         let others = [Other(Some(other.store()))];
-        assert!(is_corrupt(&mending_read(&own, &others, 1, 0, 4096).await, 0));
+        assert!(is_corrupt(&read_with_repair(&own, &others, 1, 0, 4096).await, 0));
         let others = [Other(Some(other.store())), Other(Some(third.store()))];
         assert_eq!(
-            mending_read(&own, &others, 1, 0, 4096).await.expect("from the third"),
+            read_with_repair(&own, &others, 1, 0, 4096).await.expect("from the third"),
             [7; 4096]
         );
     });
 }
 
 #[test]
-fn a_parent_version_and_a_merged_one_are_mended() {
+fn a_parent_version_and_a_merged_one_are_repaired() {
     run(async {
         let (mut own, mut other) = pair().await;
         own.rot(1, 4096);
         both(&mut own, &mut other, &write(2, 0, vec![6; 4096])).await;
         let others = [Other(Some(other.store()))];
         assert_eq!(
-            mending_read(&own, &others, 2, 0, 8192).await.expect("older version"),
+            read_with_repair(&own, &others, 2, 0, 8192).await.expect("older version"),
             [[6; 4096], [7; 4096]].concat()
         );
         own.rot(1, 8192);
@@ -247,7 +256,7 @@ fn a_parent_version_and_a_merged_one_are_mended() {
         both(&mut own, &mut other, &Command::DropVersion(order)).await;
         assert!(is_corrupt(&own.read_at(2, 8192, 4096).await, 2), "a merge passes damage on");
         assert_eq!(
-            mending_read(&own, &others, 2, 8192, 4096).await.expect("merged version"),
+            read_with_repair(&own, &others, 2, 8192, 4096).await.expect("merged version"),
             [7; 4096]
         );
     });
@@ -265,7 +274,7 @@ fn a_lost_data_file_is_made_again() {
         let others = [Other(Some(other.store()))];
         let expected = [vec![7; 4096], vec![0; 4096], vec![7; 2 * 4096]].concat();
         assert_eq!(
-            mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("made again"),
+            read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("made again"),
             expected
         );
         own.checkpoint().await;
@@ -291,11 +300,11 @@ fn a_disk_that_cannot_be_written_keeps_the_page_bad() {
         };
         own.faults.add(rule);
         let others = [Other(Some(other.store()))];
-        let error = mending_read(&own, &others, 1, 0, 4096).await.expect_err("the write fails");
+        let error = read_with_repair(&own, &others, 1, 0, 4096).await.expect_err("the write fails");
         assert!(matches!(error, ReadError::Store(_)), "{error:?}");
         assert!(is_corrupt(&own.read_at(1, 0, 4096).await, 0));
         assert_eq!(
-            mending_read(&own, &others, 1, 0, 4096).await.expect("the disk works again"),
+            read_with_repair(&own, &others, 1, 0, 4096).await.expect("the disk works again"),
             [7; 4096]
         );
     });
@@ -318,7 +327,7 @@ fn a_full_disk_does_not_hold_up_the_copyset() {
             fault,
         });
         let others = [Other(Some(other.store()))];
-        let read = mending_read(&own, &others, 1, 0, 4096);
+        let read = read_with_repair(&own, &others, 1, 0, 4096);
         let result = tokio::time::timeout(std::time::Duration::from_secs(20), read)
             .await
             .expect("no waiting for space");
@@ -326,7 +335,7 @@ fn a_full_disk_does_not_hold_up_the_copyset() {
         own.apply(&zero(1, 4096, 4096)).await;
         own.faults.clear();
         assert_eq!(
-            mending_read(&own, &others, 1, 0, 4096).await.expect("there is space again"),
+            read_with_repair(&own, &others, 1, 0, 4096).await.expect("there is space again"),
             [7; 4096]
         );
     });
@@ -385,7 +394,9 @@ fn repairs_race_with_entries_and_checkpoints() {
         reader.await.expect("reader");
         let others = [Other(Some(other.store()))];
         let expected = other.read_at(1, 0, 4 * 4096).await.expect("undamaged");
-        assert!(mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("mended") == expected);
+        assert!(
+            read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("repaired") == expected
+        );
         own.parts().machine.checkpoint().await.expect("checkpoint");
         own.kill().await;
         // What was repaired while a checkpoint was under way may be found damaged once more
@@ -396,7 +407,7 @@ fn repairs_race_with_entries_and_checkpoints() {
         }
         assert!(repaired(&mut own) == 0, "a fresh process");
         assert!(
-            mending_read(&own, &others, 1, 0, 4 * 4096).await.expect("mended once more")
+            read_with_repair(&own, &others, 1, 0, 4 * 4096).await.expect("repaired once more")
                 == expected
         );
     });
@@ -409,7 +420,7 @@ fn a_repair_waits_for_a_direct_write_to_its_file() {
         let (own, other) = pair().await;
         own.rot(1, 100);
         let store = own.store();
-        let placer = CopysetPlacer::new(own.store());
+        let placer = CopysetBypass::new(own.store());
         placer.leads(false);
         let at = LogPos { term: Term(1), index: own.next_index() as u64 };
         let large = write(1, 1 << 20, vec![1; 1 << 20]).encode();
@@ -418,12 +429,12 @@ fn a_repair_waits_for_a_direct_write_to_its_file() {
         let fault = Fault::Delay(Duration::from_millis(200));
         own.faults.add(FaultRule { op, path_contains: "chunks/".into(), skip: 0, times: 1, fault });
         let repair = async {
-            let read = mending_read(&own, &[Other(Some(other.store()))], 1, 0, 4096).await;
-            assert_eq!(read.expect("mended"), [7; 4096]);
-            store.process().counters.placed_pages.load(Ordering::Relaxed)
+            let read = read_with_repair(&own, &[Other(Some(other.store()))], 1, 0, 4096).await;
+            assert_eq!(read.expect("repaired"), [7; 4096]);
+            store.process().counters.wal_bypass_pages.load(Ordering::Relaxed)
         };
-        let (placed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), repair);
-        assert!(placed[0].is_some());
-        assert_eq!(pages, 256, "placed before the repair was done");
+        let (bypassed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), repair);
+        assert!(bypassed[0].is_some());
+        assert_eq!(pages, 256, "the shadow write ended before the repair was done");
     });
 }

@@ -1,7 +1,9 @@
 //! A replayed write to part of a page cannot tell rot from a file that is newer than its checksum.
 //! No client gets such a page before another replica has confirmed or corrected it.
 
-use crate::support::ops::{LAYER, Other, is_corrupt, mending_read, must_wait, open, write, zero};
+use crate::support::ops::{
+    LAYER, Other, is_corrupt, must_wait, open, read_with_repair, write, zero,
+};
 use crate::support::replica::{Replica, tiny};
 use crate::support::run;
 use ogee_chunkserver::store::ReadError;
@@ -51,7 +53,7 @@ async fn rebuilt_from(source: &mut Replica) -> Replica {
 
 /// Reads the page. A peer that is `None` is down.
 async fn read(own: &Replica, peers: [Option<&Replica>; 2]) -> Result<Vec<u8>, ReadError> {
-    mending_read(own, &peers.map(|peer| Other(peer.map(Replica::store))), 1, 0, 4096).await
+    read_with_repair(own, &peers.map(|peer| Other(peer.map(Replica::store))), 1, 0, 4096).await
 }
 
 fn corrupt_pages(replica: &Replica) -> u64 {
@@ -144,7 +146,7 @@ fn a_page_stays_unverified_through_writes_snapshots_merges_and_restarts() {
             assert!(is_corrupt(&own.read_at(3, 0, 4096).await, 0), "read after {command:?}");
         }
         own.store().caught_up();
-        own.store().mend_found(&[Other(Some(other.store()))]).await.unwrap();
+        own.store().repair_queued(&[Other(Some(other.store()))]).await.unwrap();
         assert_eq!(
             own.read_at(3, 0, 4096).await.unwrap(),
             other.read_at(3, 0, 4096).await.unwrap()

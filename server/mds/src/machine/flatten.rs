@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A Flatten layer task runs in every copyset that may hold chunks of the layer or its ancestors.
-//! `ogee_chunkserver::store::rearrange` explains why reads at every seq stay the same. Invariants:
+//! `ogee_chunkserver::store::compaction` explains why reads at every seq stay the same. Invariants:
 //! - The task may take hours, so it neither blocks nor waits for the layer's other tasks.
 //! - The layer keeps its parent until the last copyset reports. One transaction then drops the
 //!   parent and copies the inherited placements. No segment changes copysets.

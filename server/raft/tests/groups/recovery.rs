@@ -318,7 +318,7 @@ fn a_follower_with_a_full_disk_goes_on_with_the_segments_it_has() {
         full.run(async move { raft.trim_log(0).await });
         full.commands(1).len() == 200 && full.wal.pressure().queued_bytes == 0
     });
-    assert!(cluster.faults.struck() > 0);
+    assert!(cluster.faults.fired() > 0);
 }
 
 #[test]

@@ -55,7 +55,7 @@ fn flip_pages(cluster: &Cluster, number: u64, rng: &mut StdRng) -> Result<usize>
     Ok(PAGES_FLIPPED)
 }
 
-/// Verifies one volume on all chunkservers and gives pages read, bad, mended.
+/// Verifies one volume on all chunkservers and gives pages read, bad, repaired.
 fn verify_volume(cluster: &Cluster, volume: &str) -> Result<[u64; 3]> {
     let views = cluster.json(&["verify", "volume", volume, "--json"])?;
     let views = views.as_array().context("a list")?;
@@ -71,7 +71,7 @@ fn verify_volume(cluster: &Cluster, volume: &str) -> Result<[u64; 3]> {
             .map(|v| v[key].as_u64().with_context(|| format!("no {key} in {v}")))
             .sum::<Result<u64>>()
     };
-    Ok([sum("pages")?, sum("bad_pages")?, sum("mended_pages")?])
+    Ok([sum("pages")?, sum("bad_pages")?, sum("repaired_pages")?])
 }
 
 /// The flip must keep the chunkserver from starting, with this in its last words; then it is
@@ -145,14 +145,14 @@ async fn found_by_verifying(cluster: &Cluster, sdk: &Sdk, rng: &mut StdRng) -> R
     replicas::compare(sdk).await?;
     let flipped = flip_pages(cluster, 1, rng)? as u64;
     // A page of the other volume may be among them.
-    let [_, bad, mended] = verify_volume(cluster, "child")?;
+    let [_, bad, repaired] = verify_volume(cluster, "child")?;
     ensure!(
-        bad == mended && bad + 4 >= flipped && bad <= flipped,
-        "{flipped} flips: {bad} found from a clone, {mended} mended"
+        bad == repaired && bad + 4 >= flipped && bad <= flipped,
+        "{flipped} flips: {bad} found from a clone, {repaired} repaired"
     );
-    let [_, rest, mended] = verify_volume(cluster, "other")?;
+    let [_, rest, repaired] = verify_volume(cluster, "other")?;
     ensure!(
-        rest == mended && bad + rest == flipped,
+        rest == repaired && bad + rest == flipped,
         "{flipped} flips: {bad} in one volume, {rest} in the other"
     );
     let again = verify_volume(cluster, "disk")?;
@@ -189,10 +189,10 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     // of them.
     let first = id_of(&cluster, 1)?;
     let flipped = flip_pages(&cluster, 1, &mut rng)? as u64;
-    let [pages, bad, mended] = scrub(&cluster, first)?;
+    let [pages, bad, repaired] = scrub(&cluster, first)?;
     ensure!(
-        (bad, mended) == (flipped, flipped),
-        "{flipped} flips in {pages} pages: {bad} found, {mended} mended"
+        (bad, repaired) == (flipped, flipped),
+        "{flipped} flips in {pages} pages: {bad} found, {repaired} repaired"
     );
     ensure!(
         log_of(&cluster, 1)?.matches("finding=\"page\"").count() as u64 >= flipped,
@@ -216,8 +216,8 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     let running = load.start(&volume, 1);
     load.goes_on(&running, 100).await?;
     running.finish().await?;
-    let [_, bad, mended] = scrub(&cluster, second)?;
-    ensure!(bad == mended && bad > 0, "{bad} bad, {mended} mended");
+    let [_, bad, repaired] = scrub(&cluster, second)?;
+    ensure!(bad == repaired && bad > 0, "{bad} bad, {repaired} repaired");
     // The rest was overwritten or met by a read before the scrub came to it.
     eprintln!("of {flipped} flips before a restart the scrub found {bad}");
     load.verify(&volume).await?;
@@ -256,8 +256,8 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
         refused_while_flipped(&mut cluster, 3, (path, at + within), "Corrupt")?;
     }
     load.verify(&volume).await?;
-    // It cannot be mended in place: the disk comes back empty, as a new one, and the others rebuild
-    // what it had.
+    // It cannot be repaired in place: the disk comes back empty, as a new one, and the others
+    // rebuild what it had.
     flip(segment, 20, 0x01)?;
     ensure!(cluster.revive().is_err(), "it starts with a damaged log");
     std::fs::remove_dir_all(&root)?;

@@ -1,6 +1,6 @@
 //! Silent corruption under load: bytes of data files are flipped behind the back of the
 //! chunkservers, each page on one replica only. Nobody ever reads wrong data or an error, and what
-//! is read is mended in place.
+//! is read is repaired in place.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, Volume};
@@ -73,7 +73,7 @@ async fn verify_all(load: &Load, volume: &Volume, what: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rot_is_never_read_and_is_mended_from_the_other_replicas() -> Result<()> {
+async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<()> {
     let mut cluster = Cluster::start("rot", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     let volume = cluster.attach("disk").await?;
@@ -91,7 +91,7 @@ async fn rot_is_never_read_and_is_mended_from_the_other_replicas() -> Result<()>
     verify_all(&load, &volume, "after all three rotted").await?;
     let before = volume.stats();
     verify_all(&load, &volume, "once more").await?;
-    // Those that led have mended what was read of them; whoever takes over has only one other to
+    // Those that led have repaired what was read of them; whoever takes over has only one other to
     // ask.
     for number in 1..=3 {
         let victim = format!("cs-{number}");

@@ -87,7 +87,7 @@ impl Replica {
     pub async fn confirm_alone(&self) {
         let store = self.store();
         store.caught_up();
-        while store.mend_found(&[] as &[Other]).await.expect("no fault") > 0 {}
+        while store.repair_queued(&[] as &[Other]).await.expect("no fault") > 0 {}
     }
 
     /// Flips a bit of the data file of a version of the chunk.
@@ -122,7 +122,7 @@ impl SnapshotSource for Other {
 }
 
 /// Reads as a client does, with repairs.
-pub async fn mending_read(
+pub async fn read_with_repair(
     own: &Replica,
     others: &[Other],
     seq: u64,

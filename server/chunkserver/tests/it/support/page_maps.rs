@@ -30,13 +30,13 @@ impl Replica {
                 let old = Some(l.old_ancestors()).filter(|old| !old.is_empty());
                 for chain in [Some(l.ancestors()), old].into_iter().flatten() {
                     // Another one at each check.
-                    let turn = (world.log.len() as u64).wrapping_mul(7) + layer * 3;
+                    let pick = (world.log.len() as u64).wrapping_mul(7) + layer * 3;
                     let earlier =
-                        Ancestor { layer: LayerId(layer), seq: VolumeSeq(1 + turn % seq) };
+                        Ancestor { layer: LayerId(layer), seq: VolumeSeq(1 + pick % seq) };
                     let above =
-                        chain.get(usize::try_from(turn).expect("small") % chain.len().max(1));
+                        chain.get(usize::try_from(pick).expect("small") % chain.len().max(1));
                     let above = above
-                        .map(|a| Ancestor { layer: a.layer, seq: VolumeSeq(1 + turn % a.seq.0) });
+                        .map(|a| Ancestor { layer: a.layer, seq: VolumeSeq(1 + pick % a.seq.0) });
                     for since in [Some(earlier), above].into_iter().flatten() {
                         let at = ChunkKey { layer: LayerId(layer), chunk: ChunkIndex(chunk) };
                         let view = ChunkView::Layer {

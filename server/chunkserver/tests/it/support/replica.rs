@@ -6,8 +6,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_chunkserver::copyset::CopysetMachine;
 use ogee_chunkserver::store::{
-    ChunkKey, ChunkStore, ChunkView, CopysetPlacer, CopysetStore, LayerSpace, Pace, ReadChain,
-    ReadError, ReadOutcome, ReadRange, SpaceBook, StoreTuning,
+    ChunkKey, ChunkStore, ChunkView, CopysetBypass, CopysetStore, LayerSpace, ReadChain, ReadError,
+    ReadOutcome, ReadRange, SpaceCache, StoreTuning, Throttle,
 };
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
@@ -46,11 +46,11 @@ pub struct Replica {
 struct Log {
     /// Entries that were appended.
     len: usize,
-    /// What it holds of entries whose data were placed.
+    /// What it holds of entries that bypassed the log.
     references: BTreeMap<usize, Bytes>,
     /// Of these, those that an earlier process appended: their data are in no memory.
     recovered: BTreeSet<usize>,
-    /// Files that were flushed since the last checkpoint began, because something was placed in
+    /// Files that were flushed since the last checkpoint began, because a shadow write went to
     /// them.
     flushed: BTreeSet<PathBuf>,
     /// Checkpoints that were made in one go.
@@ -58,12 +58,12 @@ struct Log {
 }
 
 pub struct Parts {
-    pub placer: CopysetPlacer,
+    pub placer: CopysetBypass,
     pub machine: CopysetMachine,
     pub store: Arc<CopysetStore>,
     pub process: Arc<ChunkStore>,
     pub loaded: Applied,
-    book: tokio::sync::Mutex<SpaceBook>,
+    cache: tokio::sync::Mutex<SpaceCache>,
 }
 
 /// A checkpoint that has begun and was not finished yet.
@@ -79,8 +79,8 @@ pub fn tiny() -> StoreTuning {
     StoreTuning {
         row_cache_rows: 3,
         open_files: 2,
-        placed_bytes_min: Some(0),
-        plane_kept: Duration::ZERO,
+        bypass_bytes_min: Some(0),
+        spare_slot_retention: Duration::ZERO,
         fold_pages: 2,
         writeback_bytes: 64 << 10,
         horizon_entries: 3,
@@ -121,12 +121,12 @@ impl Replica {
         let process = ChunkStore::new(dir, meta, self.tuning.clone());
         let store = process.copyset(COPYSET);
         let mut machine = CopysetMachine::new(Arc::clone(&store));
-        let placer = CopysetPlacer::new(Arc::clone(&store));
+        let placer = CopysetBypass::new(Arc::clone(&store));
         placer.opened(self.log.len.saturating_sub(1) as u64);
         self.log.recovered = self.log.references.keys().copied().collect();
         let loaded = machine.load().await.expect("load");
-        let book = SpaceBook::default().into();
-        self.parts = Some(Parts { placer, machine, store, process, loaded, book });
+        let cache = SpaceCache::default().into();
+        self.parts = Some(Parts { placer, machine, store, process, loaded, cache });
     }
 
     pub fn parts(&mut self) -> &mut Parts {
@@ -143,7 +143,7 @@ impl Replica {
         applied.pos.map_or(0, |p| usize::try_from(p.index).expect("small") + 1)
     }
 
-    /// Appends an entry to the replica's log, which may place its data. Now and then another
+    /// Appends an entry to the replica's log, which its data may bypass. Now and then another
     /// leader's entry was there before and had to go.
     async fn append(&mut self, index: usize, entry: &ApplyEntry) {
         let EntryKind::Command(command) = &entry.kind else { return };
@@ -152,9 +152,10 @@ impl Replica {
             let lost = vec![0xEE; data.len()];
             let crcs = fragment_crcs(header.at.offset, &lost).collect();
             let lost = Command::Write(WriteHeader { at: header.at, crcs }, lost.into()).encode();
-            self.place(LogPos { term: Term(entry.pos.term.0 + 1000), ..entry.pos }, &lost).await;
+            self.shadow_write(LogPos { term: Term(entry.pos.term.0 + 1000), ..entry.pos }, &lost)
+                .await;
         }
-        if let Some(reference) = self.place(entry.pos, command).await {
+        if let Some(reference) = self.shadow_write(entry.pos, command).await {
             let name = format!(
                 "{:08x}.{:016x}.{:016x}",
                 header.at.chunk.0, header.at.layer.0, header.at.seq.0
@@ -166,7 +167,7 @@ impl Replica {
         }
     }
 
-    async fn place(&mut self, pos: LogPos, command: &Bytes) -> Option<Bytes> {
+    async fn shadow_write(&mut self, pos: LogPos, command: &Bytes) -> Option<Bytes> {
         let placer = &self.parts().placer;
         if !placer.expect(pos, command) {
             return None;
@@ -184,8 +185,8 @@ impl Replica {
             .expect("one answer for each")
     }
 
-    /// Entries whose data were placed so far.
-    pub fn placed(&self) -> usize {
+    /// Entries that bypassed the log so far.
+    pub fn bypassed(&self) -> usize {
         self.log.references.len()
     }
 
@@ -208,10 +209,10 @@ impl Replica {
                 self.log.len += 1;
             }
             if index.is_multiple_of(6) {
-                self.store().free_planes(usize::MAX).await.expect("free");
+                self.store().free_spare_slots(usize::MAX).await.expect("free");
             }
             let entry = self.logged(index, &step.entry);
-            if matches!(entry.kind, EntryKind::Command(_)) && self.must_settle(&entry) {
+            if matches!(entry.kind, EntryKind::Command(_)) && self.needs_checkpoint_before(&entry) {
                 // The store will make a checkpoint, which another one that has begun must not keep
                 // waiting.
                 Box::pin(self.finish_checkpoint(&[])).await;
@@ -229,11 +230,11 @@ impl Replica {
         self.remember_synced();
     }
 
-    fn must_settle(&self, entry: &ApplyEntry) -> bool {
+    fn needs_checkpoint_before(&self, entry: &ApplyEntry) -> bool {
         let EntryKind::Command(command) = &entry.kind else { return false };
         match Command::decode(command) {
-            Ok(Command::Write(header, _)) => self.store().must_settle(&header.at),
-            Ok(Command::Zero(header)) => self.store().must_settle(&header.at),
+            Ok(Command::Write(header, _)) => self.store().needs_checkpoint_before(&header.at),
+            Ok(Command::Zero(header)) => self.store().needs_checkpoint_before(&header.at),
             _ => false,
         }
     }
@@ -307,7 +308,7 @@ impl Replica {
                 std::fs::remove_file(&path).expect("lose a file");
                 continue;
             }
-            tear(&path, &old.unwrap_or_else(|| vec![0; PLANE]), rng);
+            tear(&path, &old.unwrap_or_else(|| vec![0; HALF_BYTES]), rng);
         }
         for (path, content) in &self.synced {
             if !path.exists() && rng.chance(2) {
@@ -384,13 +385,13 @@ impl Replica {
         }
     }
 
-    /// Counts with a book that knows all earlier counts. That must give the same as a fresh count.
+    /// Counts with a cache that knows all earlier counts. That must give the same as a fresh count.
     pub async fn count_space(&self) -> BTreeMap<LayerId, LayerSpace> {
         let store = self.store();
-        let pace = Pace::new(0);
-        let mut book = self.parts.as_ref().expect("running").book.lock().await;
-        let fresh = store.space(&mut SpaceBook::default(), &pace).await.expect("count");
-        let cached = store.space(&mut book, &pace).await.expect("count");
+        let throttle = Throttle::new(0);
+        let mut cache = self.parts.as_ref().expect("running").cache.lock().await;
+        let fresh = store.space(&mut SpaceCache::default(), &throttle).await.expect("count");
+        let cached = store.space(&mut cache, &throttle).await.expect("count");
         // The unread bytes are the rest of the files, which may grow between the counts: ext4 adds
         // blocks for their extent trees at write-back. `check_counted` checks them on flushed files.
         let of_pages = |all: &BTreeMap<LayerId, LayerSpace>| -> Vec<_> {
@@ -398,7 +399,7 @@ impl Replica {
                 .map(|(layer, space)| (*layer, space.newest_bytes, space.older_bytes))
                 .collect()
         };
-        assert_eq!(of_pages(&cached), of_pages(&fresh), "from the book");
+        assert_eq!(of_pages(&cached), of_pages(&fresh), "from the cache");
         cached
     }
 
@@ -536,24 +537,23 @@ fn region_bytes(image: &Image, region: usize) -> Vec<u8> {
     image[region * 48..(region + 1) * 48].iter().flat_map(|token| sector_bytes(*token)).collect()
 }
 
-/// Bytes of all regions in one plane of a data file.
-const PLANE: usize = 3 * 6 * 4096;
+/// Bytes of all regions in one half of a data file.
+const HALF_BYTES: usize = 3 * 6 * 4096;
 
-/// Where the regions lie in a file, with the second plane if it has one.
-fn places(planes: usize) -> impl Iterator<Item = u64> {
-    (0..planes as u64).flat_map(|plane| {
-        REGIONS.iter().map(move |(from, _)| plane * (16 << 20) + u64::from(*from))
-    })
+/// Where the regions lie in a file, including the B slots if it has them.
+fn region_offsets(halves: usize) -> impl Iterator<Item = u64> {
+    (0..halves as u64)
+        .flat_map(|half| REGIONS.iter().map(move |(from, _)| half * (16 << 20) + u64::from(*from)))
 }
 
-fn planes(file: &std::fs::File) -> usize {
+fn halves(file: &std::fs::File) -> usize {
     usize::try_from(file.metadata().expect("stat").len() / (16 << 20)).expect("small")
 }
 
 fn regions_of(path: &PathBuf) -> Vec<u8> {
     let file = std::fs::File::open(path).expect("data file");
     let mut out = vec![];
-    for from in places(planes(&file)) {
+    for from in region_offsets(halves(&file)) {
         let mut part = vec![0; 6 * 4096];
         file.read_exact_at(&mut part, from).expect("data file has its size");
         out.extend(part);
@@ -563,9 +563,9 @@ fn regions_of(path: &PathBuf) -> Vec<u8> {
 
 fn put_regions(path: &PathBuf, content: &[u8]) {
     let file = std::fs::File::create(path).expect("data file");
-    let planes = content.len() / PLANE;
-    file.set_len((planes as u64) << 24).expect("size");
-    for (from, part) in places(planes).zip(content.chunks_exact(6 * 4096)) {
+    let halves = content.len() / HALF_BYTES;
+    file.set_len((halves as u64) << 24).expect("size");
+    for (from, part) in region_offsets(halves).zip(content.chunks_exact(6 * 4096)) {
         file.write_all_at(part, from).expect("write");
     }
 }
@@ -574,10 +574,10 @@ fn put_regions(path: &PathBuf, content: &[u8]) {
 fn tear(path: &PathBuf, old: &[u8], rng: &mut Rng) {
     let file = std::fs::OpenOptions::new().write(true).read(true).open(path).expect("data file");
     let mode = rng.below(3);
-    // A plane that was not there before is as it was made: with zeros.
+    // B slots that did not exist before read as zeros.
     let fresh = vec![0; 6 * 4096];
     let old = old.chunks_exact(6 * 4096).chain(std::iter::repeat(&fresh[..]));
-    for (from, part) in places(planes(&file)).zip(old) {
+    for (from, part) in region_offsets(halves(&file)).zip(old) {
         for (i, sector) in part.chunks_exact(512).enumerate() {
             let keep_new = match mode {
                 0 => rng.chance(2),

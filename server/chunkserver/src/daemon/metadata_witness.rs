@@ -63,7 +63,7 @@ struct MetadataVersions {
     copy: Option<mds::MetadataVersion>,
 }
 
-pub(super) struct MetadataKeeper {
+pub(super) struct MetadataWitness {
     dir: DataDir,
     known: Mutex<MetadataVersions>,
     fetching: AtomicBool,
@@ -71,7 +71,7 @@ pub(super) struct MetadataKeeper {
     catalog: Arc<Mutex<Option<Catalog>>>,
 }
 
-impl MetadataKeeper {
+impl MetadataWitness {
     /// Loads both files. A damaged file counts as missing, and the next MDS reply replaces it.
     pub(super) fn open(dir: DataDir) -> Result<Arc<Self>, DiskError> {
         let read = |file, bytes| match dir.read_small(file, bytes) {
@@ -232,12 +232,13 @@ mod tests {
     async fn what_was_seen_survives_a_restart() {
         let tmp = tempfile::tempdir().expect("a temporary directory");
         {
-            let keeper =
-                MetadataKeeper::open(DataDir::open(tmp.path()).expect("open")).expect("empty");
-            assert_eq!(keeper.seen(), None);
-            keeper.remember(&version(9)).await.expect("written");
+            let witness =
+                MetadataWitness::open(DataDir::open(tmp.path()).expect("open")).expect("empty");
+            assert_eq!(witness.seen(), None);
+            witness.remember(&version(9)).await.expect("written");
         }
-        let keeper = MetadataKeeper::open(DataDir::open(tmp.path()).expect("open")).expect("read");
-        assert_eq!(keeper.seen(), Some(version(9)));
+        let witness =
+            MetadataWitness::open(DataDir::open(tmp.path()).expect("open")).expect("read");
+        assert_eq!(witness.seen(), Some(version(9)));
     }
 }

@@ -1,5 +1,5 @@
-//! Decides which process owns this disk's identity. A starting process claims it from the MDS, and
-//! a running process may lose it. [`super::older_copy`] detects restored disks.
+//! Decides which process owns this disk's identity. A starting process requests it from the MDS,
+//! and a running process may lose it. [`super::older_copy`] detects restored disks.
 //!
 //! Invariants:
 //! - A disk at a new address opens no replica until the MDS confirms that no other process has its
@@ -29,7 +29,7 @@ use tokio::sync::Notify;
 /// Pause between two attempts to register.
 const PAUSE: Duration = Duration::from_millis(300);
 /// Interval of keepalives to the MDS while the replicas are being opened.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Command-line options that apply to a single start.
 #[derive(Debug, Clone, Default)]
@@ -43,7 +43,7 @@ pub struct StartOptions {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum ClaimRefusal {
+enum RegistrationRefusal {
     #[error(
         "{id} runs already at {addr} (host {host}), so this disk or the one there is a copy. If the copy is here: set data_dir to an \
          empty folder, and this becomes a new chunkserver. If the copy is there: stop it, then start this one again"
@@ -65,7 +65,7 @@ enum ClaimRefusal {
     OlderCopy,
 }
 
-enum ClaimReply {
+enum RegistrationReply {
     Granted(IdentityGrant),
     Held(mds::Holder),
     Wait,
@@ -80,8 +80,8 @@ struct IdentityGrant {
     accepted: Vec<u32>,
 }
 
-/// The claim of one process on the identity of one disk.
-pub(super) struct IdentityClaim {
+/// One process's request for the identity of one disk.
+pub(super) struct Registration {
     request: Request,
     config: ChunkserverConfig,
     options: StartOptions,
@@ -96,7 +96,7 @@ fn refuses(status: &tonic::Status) -> bool {
     )
 }
 
-impl IdentityClaim {
+impl Registration {
     pub(super) fn new(
         config: &ChunkserverConfig,
         options: StartOptions,
@@ -147,48 +147,48 @@ impl IdentityClaim {
         let id = ChunkserverId(chunkserver);
         if self.request.id == 0 {
             let command = self.options.command.clone();
-            let why = ClaimRefusal::Empty { id, addr, host, command };
+            let why = RegistrationRefusal::Empty { id, addr, host, command };
             return self.fail("use empty data directory", why);
         }
         let why = if addr == self.request.addr {
-            ClaimRefusal::SameAddress { addr }
+            RegistrationRefusal::SameAddress { addr }
         } else {
-            ClaimRefusal::Elsewhere { id, addr, host }
+            RegistrationRefusal::Elsewhere { id, addr, host }
         };
         self.fail("use data directory", why)
     }
 
-    async fn ask(&self, request: Request) -> Result<ClaimReply, tonic::Status> {
+    async fn ask(&self, request: Request) -> Result<RegistrationReply, tonic::Status> {
         let reply =
             self.mds.call(&request, |mut mds, r| async move { mds.register_chunkserver(r).await });
         let reply = reply.await?;
         if let Some(holder) = reply.holder {
-            return Ok(ClaimReply::Held(holder));
+            return Ok(RegistrationReply::Held(holder));
         }
         if reply.wait {
-            return Ok(ClaimReply::Wait);
+            return Ok(RegistrationReply::Wait);
         }
         let cluster = reply.cluster[..].try_into().unwrap_or_default();
         let id = ChunkserverId(reply.id);
         let older_than = reply.high_water_mark;
         let accepted = reply.accepted;
-        Ok(ClaimReply::Granted(IdentityGrant { id, cluster, older_than, accepted }))
+        Ok(RegistrationReply::Granted(IdentityGrant { id, cluster, older_than, accepted }))
     }
 
     async fn ask_until_known(&self, request: &Request) -> Result<IdentityGrant> {
         let mut said = false;
         loop {
             match self.ask(request.clone()).await {
-                Ok(ClaimReply::Granted(grant)) => return Ok(grant),
-                Ok(ClaimReply::Held(holder)) => return Err(self.held(holder)),
-                Ok(ClaimReply::Wait) if !said => tracing::info!(
+                Ok(RegistrationReply::Granted(grant)) => return Ok(grant),
+                Ok(RegistrationReply::Held(holder)) => return Err(self.held(holder)),
+                Ok(RegistrationReply::Wait) if !said => tracing::info!(
                     "the MDS finds out whether another process has the identity of this disk"
                 ),
                 Err(status) if refuses(&status) => return Err(self.refused(&status)),
                 Err(status) if !said => {
                     tracing::info!(%status, "waiting for the MDS to register this disk")
                 }
-                Ok(ClaimReply::Wait) | Err(_) => {}
+                Ok(RegistrationReply::Wait) | Err(_) => {}
             }
             said = true;
             tokio::time::sleep(rng::jitter(PAUSE)).await;
@@ -218,7 +218,7 @@ impl IdentityClaim {
 
 /// The identity of a running process, and whether the MDS has confirmed it.
 pub(super) struct Identity {
-    claim: IdentityClaim,
+    registration: Registration,
     high_water_mark: HighWaterMark,
     /// The disk's high-water mark when this process started.
     started: u64,
@@ -230,52 +230,56 @@ pub(super) struct Identity {
 }
 
 impl Identity {
-    /// Claims a known disk's identity from the MDS. `home` is the address where it last served.
+    /// Requests a known disk's identity from the MDS. `home` is the address where it last served.
     /// Fails with [`DaemonErrorKind::Identity`] if another process holds the identity.
     pub(super) async fn establish(
-        claim: IdentityClaim,
+        registration: Registration,
         high_water_mark: HighWaterMark,
         home: Option<SocketAddr>,
     ) -> Result<Self> {
-        let started = high_water_mark.at_start().map_err(|e| disk(&claim, e))?;
+        let started = high_water_mark.at_start().map_err(|e| disk(&registration, e))?;
         let identity = Self {
-            claim,
+            registration,
             high_water_mark,
             started,
             is_seen: AtomicBool::new(false),
             lost: Mutex::default(),
             ended: Notify::new(),
         };
-        let claim = &identity.claim;
-        let may_go_on = home == Some(claim.config.listen) && !claim.options.accept_older_copy;
+        let registration = &identity.registration;
+        let may_go_on =
+            home == Some(registration.config.listen) && !registration.options.accept_older_copy;
         let request = identity.request();
-        let grant = match claim.ask(request.clone()).await {
-            Ok(ClaimReply::Granted(grant)) => grant,
-            Ok(ClaimReply::Held(holder)) => return Err(claim.held(holder)),
-            Err(status) if refuses(&status) => return Err(claim.refused(&status)),
+        let grant = match registration.ask(request.clone()).await {
+            Ok(RegistrationReply::Granted(grant)) => grant,
+            Ok(RegistrationReply::Held(holder)) => return Err(registration.held(holder)),
+            Err(status) if refuses(&status) => return Err(registration.refused(&status)),
             Err(status) if may_go_on => {
                 tracing::warn!(%status, "not registered with the MDS now; starting with the known identity");
-                identity.high_water_mark.note_unseen(started).map_err(|e| disk(claim, e))?;
+                identity.high_water_mark.note_unseen(started).map_err(|e| disk(registration, e))?;
                 return Ok(identity);
             }
-            Ok(ClaimReply::Wait) | Err(_) => claim.ask_until_known(&request).await?,
+            Ok(RegistrationReply::Wait) | Err(_) => registration.ask_until_known(&request).await?,
         };
         if grant.id.0 != request.id || grant.cluster[..] != request.cluster[..] {
-            return Err(claim.fail("register data directory", DaemonErrorReason::IdentityMismatch));
+            return Err(
+                registration.fail("register data directory", DaemonErrorReason::IdentityMismatch)
+            );
         }
-        identity.settle(&grant).map_err(|e| disk(claim, e))?;
+        identity.settle(&grant).map_err(|e| disk(registration, e))?;
         Ok(identity)
     }
 
     pub(super) fn request(&self) -> Request {
-        let accept_older = self.claim.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
+        let accept_older =
+            self.registration.request.accept_older && !self.is_seen.load(Ordering::Relaxed);
         let high_water_mark = self.high_water_mark();
-        Request { high_water_mark, accept_older, ..self.claim.request.clone() }
+        Request { high_water_mark, accept_older, ..self.registration.request.clone() }
     }
 
     /// Persists the MDS's verdict on the disk. Must run before any replica opens.
     fn settle(&self, grant: &IdentityGrant) -> Result<(), StoreError> {
-        let command = &self.claim.options.command;
+        let command = &self.registration.options.command;
         let used = grant.accepted.len();
         if grant.older_than > 0 {
             let quarantined = self.high_water_mark.quarantine(grant.older_than, &grant.accepted)?;
@@ -286,7 +290,7 @@ impl Identity {
                  were restored too, nobody can rebuild them; then stop this chunkserver and type: {command} --accept-older-copy. Whatever \
                  was written after the copies were made is lost then"
             );
-        } else if self.claim.options.accept_older_copy {
+        } else if self.registration.options.accept_older_copy {
             let quarantined = self.high_water_mark.accept(&grant.accepted)?;
             tracing::warn!(
                 quarantined,
@@ -300,12 +304,12 @@ impl Identity {
     }
 
     /// Sends keepalives to the MDS until dropped, because opening many replicas takes a while.
-    pub(super) async fn show_life(&self) -> std::convert::Infallible {
+    pub(super) async fn send_keepalives(&self) -> std::convert::Infallible {
         loop {
-            tokio::time::sleep(SIGN_OF_LIFE).await;
+            tokio::time::sleep(KEEPALIVE_INTERVAL).await;
             if self.is_seen.load(Ordering::Relaxed) {
                 // Ignore the reply: the heartbeats will report any problem.
-                let _ = self.claim.ask(self.request()).await;
+                let _ = self.registration.ask(self.request()).await;
             }
         }
     }
@@ -325,7 +329,7 @@ impl Identity {
 
     /// The MDS says that another process has the identity.
     pub(super) fn lose(&self, holder: mds::Holder) {
-        self.end(self.claim.held(holder));
+        self.end(self.registration.held(holder));
     }
 
     fn end(&self, why: DaemonError) {
@@ -335,21 +339,23 @@ impl Identity {
 
     /// Repeats the registration, for a process that started or moved while the MDS was unreachable.
     pub(super) async fn register_again(&self) {
-        match self.claim.ask(self.request()).await {
-            Ok(ClaimReply::Granted(grant)) if grant.older_than > 0 => {
+        match self.registration.ask(self.request()).await {
+            Ok(RegistrationReply::Granted(grant)) if grant.older_than > 0 => {
                 // The stale replicas are already serving. Quarantine them and exit.
                 let why = match self.high_water_mark.quarantine(grant.older_than, &[]) {
-                    Ok(_) => self.claim.fail("go on with data directory", ClaimRefusal::OlderCopy),
-                    Err(error) => disk(&self.claim, error),
+                    Ok(_) => self
+                        .registration
+                        .fail("go on with data directory", RegistrationRefusal::OlderCopy),
+                    Err(error) => disk(&self.registration, error),
                 };
                 self.end(why);
             }
-            Ok(ClaimReply::Granted(_)) => match self.high_water_mark.note_seen() {
+            Ok(RegistrationReply::Granted(_)) => match self.high_water_mark.note_seen() {
                 Ok(()) => self.is_seen.store(true, Ordering::Relaxed),
-                Err(error) => self.end(disk(&self.claim, error)),
+                Err(error) => self.end(disk(&self.registration, error)),
             },
-            Ok(ClaimReply::Held(holder)) => self.lose(holder),
-            Ok(ClaimReply::Wait) => {}
+            Ok(RegistrationReply::Held(holder)) => self.lose(holder),
+            Ok(RegistrationReply::Wait) => {}
             Err(status) => tracing::warn!(%status, "register again with the MDS"),
         }
     }
@@ -365,8 +371,8 @@ impl Identity {
     }
 }
 
-fn disk(claim: &IdentityClaim, error: StoreError) -> DaemonError {
-    DaemonErrorKind::Disk.error("note the high-water mark in", &claim.config.data_dir, error)
+fn disk(registration: &Registration, error: StoreError) -> DaemonError {
+    DaemonErrorKind::Disk.error("note the high-water mark in", &registration.config.data_dir, error)
 }
 
 #[cfg(test)]
@@ -393,8 +399,8 @@ mod tests {
         let superblock = Superblock { id: ChunkserverId(3), cluster: [7; 16], uuid: [9; 16] };
         let mds =
             Arc::new(MdsChannel::new(config.mds.clone(), Network::new(None).expect("without TLS")));
-        let claim = IdentityClaim::new(&config, StartOptions::default(), &superblock, mds);
-        let identity = Identity::establish(claim, high_water_mark, Some(config.listen))
+        let registration = Registration::new(&config, StartOptions::default(), &superblock, mds);
+        let identity = Identity::establish(registration, high_water_mark, Some(config.listen))
             .await
             .expect("the MDS is away");
         identity.high_water_mark.quarantine(500, &[]).expect("the mark rises");

@@ -16,77 +16,80 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval of the upkeep loop.
-const TURN: Duration = Duration::from_millis(250);
-/// After this many turns without log writes, copysets are checked only once per this many turns.
+/// Interval of the maintenance loop.
+const TICK: Duration = Duration::from_millis(250);
+/// After this many ticks without log writes, copysets are checked only once per this many ticks.
 /// Checking a thousand idle copysets costs 0.5 % of a core.
-const QUIET_TURNS: u32 = 8;
-/// Frame buffers that were not used for this many turns are freed.
-const BUFFER_TURNS: u64 = 4;
-/// Each turn frees one in this many of the planes that are due.
-const PLANES_SPREAD: usize = 32;
-/// Maximum planes freed per turn, even on a full disk: freeing delays checkpoints and space checks.
-const PLANES_AT_ONCE: usize = 64;
+const QUIET_TICKS: u32 = 8;
+/// Frame buffers that were not used for this many ticks are freed.
+const BUFFER_TICKS: u64 = 4;
+/// Each tick handles one in this many of the versions whose spare slots are due.
+const FREE_SPREAD_TICKS: usize = 32;
+/// Maximum versions whose slots are freed per tick, even on a full disk: freeing delays checkpoints
+/// and space checks.
+const FREE_VERSIONS_MAX: usize = 64;
 /// Table and key of the address book, a postcard list of (chunkserver id, address).
-const TABLE_BOOK: Table = Table::new(33, "address_book");
-const BOOK_KEY: &[u8] = b"book";
+const TABLE_PEERS: Table = Table::new(33, "address_book");
+const PEERS_KEY: &[u8] = b"book";
 
-pub(super) struct Upkeep {
+pub(super) struct Maintenance {
     pub(super) control: Arc<Control>,
     pub(super) meta: Arc<dyn MetaStore>,
     pub(super) wal: Wal,
     pub(super) raft: Arc<RaftProcess>,
 }
 
-impl Upkeep {
+impl Maintenance {
     /// Runs until dropped.
     pub(super) async fn run(self) {
         let mut schedule = Schedule::default();
-        let mut saved = self.control.book.all();
+        let mut saved = self.control.addresses.all();
         let mut budget =
             LogBudget::new(self.control.dir.usage().map_or(u64::MAX, |usage| usage.total_bytes));
         let mut written = 0;
         let mut quiet = 0u32;
         let mut began = clock::now();
-        for turn in 0u64.. {
+        for tick in 0u64.. {
             // Long checkpoints follow each other without a gap, which keeps the disk's load even.
-            tokio::time::sleep_until(began + TURN).await;
+            tokio::time::sleep_until(began + TICK).await;
             began = clock::now();
-            if turn.is_multiple_of(BUFFER_TURNS) {
+            if tick.is_multiple_of(BUFFER_TICKS) {
                 release_idle_frames(ogee_disk::release_pages);
             }
             let space = self.control.refresh_space();
             let records = self.wal.stats().records;
-            let is_quiet =
-                std::mem::replace(&mut written, records) == records && space == SpaceState::Roomy;
+            let is_quiet = std::mem::replace(&mut written, records) == records
+                && space == SpaceState::Available;
             quiet = if is_quiet { quiet.wrapping_add(1) } else { 0 };
-            if quiet > QUIET_TURNS && !quiet.is_multiple_of(QUIET_TURNS) {
+            if quiet > QUIET_TICKS && !quiet.is_multiple_of(QUIET_TICKS) {
                 continue;
             }
             self.end_failed_replicas().await;
             let part = match space {
                 SpaceState::Full => 1,
-                SpaceState::Roomy if quiet > QUIET_TURNS => PLANES_SPREAD / QUIET_TURNS as usize,
-                SpaceState::Roomy => PLANES_SPREAD,
+                SpaceState::Available if quiet > QUIET_TICKS => {
+                    FREE_SPREAD_TICKS / QUIET_TICKS as usize
+                }
+                SpaceState::Available => FREE_SPREAD_TICKS,
             };
-            self.free_planes(part).await;
-            self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Roomy);
+            self.free_spare_slots(part).await;
+            self.wal.set_plenty_of_space(budget.is_large() && space == SpaceState::Available);
             let log_bytes = budget.keep_bytes(&self.wal.pressure(), space);
             for due in self.due(&mut schedule, log_bytes).await {
                 let Some(hosted) = self.control.copysets.get(due.copyset) else { continue };
                 let applied = hosted.group.applied_index();
                 if schedule.begin(&due, clock::now(), self.logged_bytes(), applied) {
-                    self.paced_checkpoint(&hosted, &due).await;
+                    self.throttled_checkpoint(&hosted, &due).await;
                 }
-                // Something more pressing may have come up. The next turn begins at once.
-                if due.can_wait() && began.elapsed() >= TURN {
+                // Something more pressing may have come up. The next tick begins at once.
+                if due.can_wait() && began.elapsed() >= TICK {
                     quiet = 0;
                     break;
                 }
             }
-            let now = self.control.book.all();
+            let now = self.control.addresses.all();
             if now != saved {
-                save_book(&*self.meta, &now);
+                save_peers(&*self.meta, &now);
                 saved = now;
             }
         }
@@ -100,14 +103,14 @@ impl Upkeep {
 
     /// Makes a checkpoint. That may take seconds. Meanwhile this adjusts its pace, and goes on
     /// watching the free space and the replicas.
-    async fn paced_checkpoint(&self, hosted: &HostedReplica, due: &DueCheckpoint) {
+    async fn throttled_checkpoint(&self, hosted: &HostedReplica, due: &DueCheckpoint) {
         let writeback = &self.control.store.writeback;
         let watch = async {
             loop {
                 let is_full = self.control.refresh_space() == SpaceState::Full;
-                let _hurry = is_full.then(|| writeback.hurry());
+                let _hurry = is_full.then(|| writeback.make_urgent());
                 writeback.set_step(Some(due.step_bytes(self.logged_bytes())));
-                tokio::time::sleep(TURN).await;
+                tokio::time::sleep(TICK).await;
                 self.end_failed_replicas().await;
             }
         };
@@ -119,21 +122,21 @@ impl Upkeep {
         writeback.set_step(None);
     }
 
-    /// Bytes written to the log since the process started. Placed bytes count too, because only a
-    /// checkpoint makes their slots reusable.
+    /// Bytes written to the log since the process started. Bytes that bypassed it count too,
+    /// because only a checkpoint makes their slots reusable.
     fn logged_bytes(&self) -> u64 {
         let log = self.wal.stats();
         log.bytes + log.placed_bytes
     }
 
-    /// Frees 1/`n` of the spare planes that are due. A file system that sends discards to the disk
+    /// Frees 1/`n` of the spare slots that are due. A file system that sends discards to the disk
     /// stalls all flushes meanwhile.
-    async fn free_planes(&self, n: usize) {
+    async fn free_spare_slots(&self, n: usize) {
         let all = self.control.copysets.all();
-        let due: usize = all.iter().map(|hosted| hosted.store.planes_due()).sum();
-        let mut most = due.div_ceil(n).min(PLANES_AT_ONCE);
+        let due: usize = all.iter().map(|hosted| hosted.store.spare_slots_due()).sum();
+        let mut most = due.div_ceil(n).min(FREE_VERSIONS_MAX);
         for hosted in all {
-            match hosted.store.free_planes(most).await {
+            match hosted.store.free_spare_slots(most).await {
                 Ok(freed) => most -= freed,
                 Err(error) => {
                     tracing::warn!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "free what no page needs");
@@ -149,12 +152,12 @@ impl Upkeep {
             copyset: hosted.copyset,
             applied: hosted.group.applied_index(),
             asks: hosted.store.checkpoint_due()
-                || hosted.store.should_settle()
+                || hosted.store.flips_need_checkpoint()
                 || hosted.store.should_unlink(),
             holds: held.contains(&u64::from(hosted.copyset.0)),
         };
         let copysets: Vec<_> = self.control.copysets.all().iter().map(now).collect();
-        schedule.turn(clock::now(), self.logged_bytes(), &copysets)
+        schedule.tick(clock::now(), self.logged_bytes(), &copysets)
     }
 }
 
@@ -165,18 +168,18 @@ pub(super) async fn checkpoint(hosted: &HostedReplica) {
     }
 }
 
-fn save_book(meta: &dyn MetaStore, peers: &[(u32, SocketAddr)]) {
+fn save_peers(meta: &dyn MetaStore, peers: &[(u32, SocketAddr)]) {
     let mut batch = Batch::new();
     let bytes = postcard::to_stdvec(peers).expect("addresses always encode");
-    batch.put(TABLE_BOOK, BOOK_KEY, &bytes);
+    batch.put(TABLE_PEERS, PEERS_KEY, &bytes);
     if let Err(error) = meta.write(batch, Durability::Deferred) {
         tracing::warn!(error = &error as &dyn std::error::Error, "keep the address book");
     }
 }
 
 /// Loads the saved address book. Empty if missing or unreadable, since the MDS resends it anyway.
-pub(super) fn load_book(meta: &dyn MetaStore) -> Vec<(u32, SocketAddr)> {
-    let row = meta.get(TABLE_BOOK, BOOK_KEY).ok().flatten();
+pub(super) fn load_peers(meta: &dyn MetaStore) -> Vec<(u32, SocketAddr)> {
+    let row = meta.get(TABLE_PEERS, PEERS_KEY).ok().flatten();
     row.and_then(|bytes| postcard::from_bytes(&bytes).ok()).unwrap_or_default()
 }
 
@@ -188,9 +191,9 @@ mod tests {
     #[test]
     fn the_address_book_survives() {
         let meta = MemStore::new();
-        assert_eq!(load_book(&meta), vec![]);
+        assert_eq!(load_peers(&meta), vec![]);
         let peers = vec![(1, "127.0.0.1:7100".parse().expect("an address"))];
-        save_book(&meta, &peers);
-        assert_eq!(load_book(&meta), peers);
+        save_peers(&meta, &peers);
+        assert_eq!(load_peers(&meta), peers);
     }
 }

@@ -5,15 +5,15 @@
 //!
 //! Applies DropVersion, Merge and DropLayer entries, and splits a DropVersion into Merges.
 //!
-//! The *givers* are the versions in `(after, seq]`; the *taker* is the oldest in `(seq, next]`.
-//! Newest first, each giver copies the pages that the taker lacks and is then removed. A chunk
-//! without a taker stays unchanged, and `next` reads the older version. Invariant: no step changes
-//! what seqs up to `after` and from `next` on read, because pages are copied before their giver is
-//! removed. Merging is idempotent: a repeated order finds no giver.
+//! The *sources* are the versions in `(after, seq]`; the *target* is the oldest in `(seq, next]`.
+//! Newest first, each source copies the pages that the target lacks and is then removed. A chunk
+//! without a target stays unchanged, and `next` reads the older version. Invariant: no step changes
+//! what seqs up to `after` and from `next` on read, because pages are copied before their source is
+//! removed. Merging is idempotent: a repeated order finds no source.
 //!
 //! A DropVersion does all this in one entry and blocks other entries: on a 3 GiB volume it delayed
 //! a guest write by 21 seconds. So the leader splits the order into one entry per row, throttled in
-//! favour of guest IO. A final entry per chunk removes the givers. By the same invariant the early
+//! favour of guest IO. A final entry per chunk removes the sources. By the same invariant the early
 //! copies are invisible, so repeated entries, entries from an old leader and entries of a finished
 //! order are harmless. An entry contains only positions. Its effect depends only on earlier entries
 //! and is the same on every replica.
@@ -48,7 +48,7 @@
 //!
 //! **INV: blocks are freed only after a checkpoint covers the entry.** Until then, replay may run
 //! an earlier flatten or partial write that reads the page. Released pages therefore count as
-//! *turned* in their row, and [`CopysetStore::free_planes`] frees them later.
+//! *flipped* in their row, and [`CopysetStore::free_spare_slots`] frees them later.
 //!
 //! # Flatten
 //!
@@ -88,7 +88,7 @@
 //! replicas have. Their rows stay equal, and the bad copy is later detected and repaired, as the
 //! source would have been. The leader repairs its own source first.
 
-use super::copyset_store::{CopysetStore, GateGuard, LoadedRows};
+use super::copyset_store::{CopysetStore, LoadedRows, WriteGuard};
 use super::error::Result;
 use super::key::{ChunkKey, VersionKey, first_page, pages_of_row, row_of, runs_of};
 use super::lookup::{ChunkView, PageSource};
@@ -112,7 +112,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Returns a chunk's givers, newest first, and its taker; `None` if either is missing.
+/// Returns a chunk's sources, newest first, and its target; `None` if either is missing.
 fn merging(
     state: &CopysetState,
     at: ChunkKey,
@@ -121,21 +121,21 @@ fn merging(
     let versions = state.versions(at);
     let key = |seq| VersionKey { at, seq };
     let seqs = || versions.iter().map(|v| v.seq);
-    let givers: Vec<_> =
+    let sources: Vec<_> =
         seqs().rev().filter(|s| *s > order.after && *s <= order.seq).map(key).collect();
-    let taker = seqs().find(|s| *s > order.seq && *s <= order.next)?;
-    (!givers.is_empty()).then_some((givers, key(taker)))
+    let target = seqs().find(|s| *s > order.seq && *s <= order.next)?;
+    (!sources.is_empty()).then_some((sources, key(target)))
 }
 
 impl CopysetStore {
     /// Deletes every version of a layer.
     pub(crate) async fn drop_layer(&self, layer: LayerId) {
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let mut state = self.state();
         for at in state.chunks_of(layer) {
             let seqs: Vec<_> = state.versions(at).iter().map(|v| v.seq).collect();
             for seq in seqs {
-                self.forget_version(&gate, &mut state, VersionKey { at, seq });
+                self.forget_version(&guard, &mut state, VersionKey { at, seq });
             }
         }
         self.recount(&mut state);
@@ -161,11 +161,11 @@ impl CopysetStore {
     ) -> Result<()> {
         let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
         let merging = merging(&self.state(), at, &header.order);
-        let Some((givers, taker)) = merging else { return Ok(()) };
-        for giver in givers {
+        let Some((sources, target)) = merging else { return Ok(()) };
+        for source in sources {
             match header.row {
-                Some(row) => self.merge_row(index, giver, taker, row).await?,
-                None => self.merge(index, giver, taker).await?,
+                Some(row) => self.merge_row(index, source, target, row).await?,
+                None => self.merge(index, source, target).await?,
             }
         }
         Ok(())
@@ -178,9 +178,9 @@ impl CopysetStore {
         let state = self.state();
         let mut headers = vec![];
         for at in state.chunks_of(order.layer) {
-            let Some((givers, _)) = merging(&state, at, order) else { continue };
-            let givers = givers.iter().filter_map(|giver| state.version(*giver));
-            let rows = givers.fold(0, |mask, v| mask | v.record.rows);
+            let Some((sources, _)) = merging(&state, at, order) else { continue };
+            let sources = sources.iter().filter_map(|source| state.version(*source));
+            let rows = sources.fold(0, |mask, v| mask | v.record.rows);
             let header = |row| MergeHeader { order: *order, chunk: at.chunk, row };
             headers.extend(rows_of(rows).map(|row| header(Some(row))).chain([header(None)]));
         }
@@ -191,14 +191,14 @@ impl CopysetStore {
     pub async fn merge_pages(self: &Arc<Self>, header: &MergeHeader) -> Result<Option<usize>> {
         let at = ChunkKey { layer: header.order.layer, chunk: header.chunk };
         let merging = merging(&self.state(), at, &header.order);
-        let Some((givers, taker)) = merging else { return Ok(None) };
+        let Some((sources, target)) = merging else { return Ok(None) };
         let Some(row) = header.row else { return Ok(Some(0)) };
         let pages = pages_of_row(row);
-        let taken = self.sources_of(&ChunkView::Version(taker), pages.clone()).await?;
+        let taken = self.sources_of(&ChunkView::Version(target), pages.clone()).await?;
         let mut lacking: Vec<bool> = taken.iter().map(|s| *s == PageSource::Absent).collect();
         let mut copied = 0;
-        for giver in givers {
-            let given = self.sources_of(&ChunkView::Version(giver), pages.clone()).await?;
+        for source in sources {
+            let given = self.sources_of(&ChunkView::Version(source), pages.clone()).await?;
             for (lacking, source) in lacking.iter_mut().zip(&given) {
                 copied += usize::from(*lacking && *source != PageSource::Absent);
                 *lacking &= *source == PageSource::Absent;
@@ -210,17 +210,17 @@ impl CopysetStore {
     async fn merge(
         self: &Arc<Self>,
         index: u64,
-        giver: VersionKey,
-        taker: VersionKey,
+        source: VersionKey,
+        target: VersionKey,
     ) -> Result<()> {
-        let rows = self.state().version(giver).map_or(0, |v| v.record.rows);
+        let rows = self.state().version(source).map_or(0, |v| v.record.rows);
         for row in rows_of(rows) {
-            self.merge_row(index, giver, taker, row).await?;
+            self.merge_row(index, source, target, row).await?;
             tokio::task::yield_now().await;
         }
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let mut state = self.state();
-        self.forget_version(&gate, &mut state, giver);
+        self.forget_version(&guard, &mut state, source);
         self.recount(&mut state);
         Ok(())
     }
@@ -228,48 +228,48 @@ impl CopysetStore {
     async fn merge_row(
         self: &Arc<Self>,
         index: u64,
-        giver: VersionKey,
-        taker: VersionKey,
+        source: VersionKey,
+        target: VersionKey,
         row: u8,
     ) -> Result<()> {
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let first = first_page(row);
-        let loaded = self.rows_to_change(taker, pages_of_row(row)).await?;
-        let from = self.rows_to_change(giver, pages_of_row(row)).await?;
+        let loaded = self.rows_to_change(target, pages_of_row(row)).await?;
+        let from = self.rows_to_change(source, pages_of_row(row)).await?;
         let (zero, data) = {
             let state = self.state();
             let get = |loaded, key: VersionKey| {
                 self.known_row(&state, loaded, key.row(row)).loaded().unwrap_or_default()
             };
-            let from = get(&from, giver);
-            let to = get(&loaded, taker);
+            let from = get(&from, source);
+            let to = get(&loaded, target);
             (from.zero().minus(to.held()), from.data().minus(to.held()))
         };
         let mut pages: Vec<(u32, NewPage)> =
             zero.iter().map(|p| (first + p, NewPage::Zero)).collect();
         for run in runs_of(row, data) {
-            pages.extend(self.copy_run(&gate, giver, taker, &loaded, run).await?);
+            pages.extend(self.copy_run(&guard, source, target, &loaded, run).await?);
         }
         if !pages.is_empty() {
-            self.set_pages(&gate, index, taker, &pages, &loaded);
+            self.set_pages(&guard, index, target, &pages, &loaded);
         }
         Ok(())
     }
 
-    /// Copies pages and their checksums from `giver` to `taker`. Returns their new states.
+    /// Copies pages and their checksums from `source` to `target`. Returns their new states.
     async fn copy_run(
         self: &Arc<Self>,
-        gate: &GateGuard<'_>,
-        giver: VersionKey,
-        taker: VersionKey,
+        guard: &WriteGuard<'_>,
+        source: VersionKey,
+        target: VersionKey,
         loaded: &LoadedRows,
         run: Range<u32>,
     ) -> Result<Vec<(u32, NewPage)>> {
         debug_assert_eq!(row_of(run.start).0, row_of(run.end - 1).0);
-        let read = self.read_pages_gated(gate, &ChunkView::Version(giver), run.clone()).await?;
-        self.write_file(gate, taker, loaded, &[(run.start, &read.bytes)]).await?;
+        let read = self.read_pages_locked(guard, &ChunkView::Version(source), run.clone()).await?;
+        self.write_file(guard, target, loaded, &[(run.start, &read.bytes)]).await?;
         debug_assert_eq!(read.bytes.len(), run.len() * PAGE);
-        Ok(self.copies_of(&read, taker, run))
+        Ok(self.copies_of(&read, target, run))
     }
 
     /// The new states of the pages in `run`, which were read to be copied into `target`. Queues bad
@@ -300,13 +300,13 @@ fn covered(state: &CopysetState, at: ChunkKey) -> Vec<CoveredVersion> {
     let merged = state.layers.get(at.layer).map(|info| info.merged.clone()).unwrap_or_default();
     let versions: Vec<VolumeSeq> = state.versions(at).iter().map(|v| v.seq).collect();
     let key = |seq: &VolumeSeq| VersionKey { at, seq: *seq };
-    let look = |seq: &VolumeSeq| {
+    let inspect = |seq: &VolumeSeq| {
         let read_at = merged.readable_from(*seq);
         let above: Vec<_> =
             versions.iter().filter(|v| *v > seq && **v <= read_at).map(key).collect();
         (!above.is_empty()).then(|| CoveredVersion { version: key(seq), above })
     };
-    versions.iter().rev().filter_map(look).collect()
+    versions.iter().rev().filter_map(inspect).collect()
 }
 
 fn reclaim_entry(version: VersionKey, pages: &[PageSet]) -> Option<Command> {
@@ -336,13 +336,13 @@ impl CopysetStore {
     pub async fn hidden(self: &Arc<Self>, at: ChunkKey) -> Result<Vec<Command>> {
         let covered = covered(&self.state(), at);
         // The merge target, and the pages that it will hold by then.
-        let mut taker: Option<(VersionKey, ChunkSet)> = None;
+        let mut target: Option<(VersionKey, ChunkSet)> = None;
         let mut entries = vec![];
         for CoveredVersion { version, above } in covered {
             let own = self.pages_now(&[version], Row::held).await?;
             let data = self.pages_now(&[version], Row::data).await?;
             let over = self.pages_now(&above, Row::held).await?;
-            let (next, held) = match taker.take() {
+            let (next, held) = match target.take() {
                 // This version lies between two that remain.
                 Some((next, held)) if above.contains(&next) => (next, held),
                 _ => (above[0], self.pages_now(&above[..1], Row::held).await?),
@@ -356,10 +356,10 @@ impl CopysetStore {
                 // them.
                 entries.extend(reclaim_entry(version, &each(&hidden, &held, PageSet::minus)));
                 entries.push(Command::Merge(MergeHeader { order, chunk: at.chunk, row: None }));
-                taker = Some((next, each(&held, &own, PageSet::union)));
+                target = Some((next, each(&held, &own, PageSet::union)));
             } else {
                 entries.extend(reclaim_entry(version, &hidden));
-                taker = Some((version, own));
+                target = Some((version, own));
             }
         }
         Ok(entries)
@@ -402,7 +402,7 @@ impl CopysetStore {
         index: u64,
         header: &ReclaimHeader,
     ) -> Result<()> {
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let version = VersionKey::new(header.layer, header.chunk, header.seq);
         if self.state().version(version).is_none() {
             return Ok(());
@@ -410,7 +410,7 @@ impl CopysetStore {
         match &header.pages {
             ReclaimPages::Version => {
                 let mut state = self.state();
-                self.forget_version(&gate, &mut state, version);
+                self.forget_version(&guard, &mut state, version);
                 self.recount(&mut state);
             }
             ReclaimPages::Rows(rows) => {
@@ -419,12 +419,12 @@ impl CopysetStore {
                     let first = first_page(*row);
                     PageSet::decode(set).iter().map(move |page| (first + page, NewPage::Released))
                 });
-                self.set_pages(&gate, index, version, &pages.collect::<Vec<_>>(), &loaded);
-                self.state().spare_planes.insert(version, clock::now());
+                self.set_pages(&guard, index, version, &pages.collect::<Vec<_>>(), &loaded);
+                self.state().spare_slots.insert(version, clock::now());
             }
         }
         // Request a checkpoint soon: the space can be freed only after one.
-        self.state().turned_since.get_or_insert_with(clock::now);
+        self.state().flipped_since.get_or_insert_with(clock::now);
         Ok(())
     }
 }
@@ -512,7 +512,7 @@ impl CopysetStore {
 
     /// Whether there is room for copies now.
     pub fn may_flatten(&self) -> bool {
-        self.space_state() == SpaceState::Roomy
+        self.space_state() == SpaceState::Available
     }
 
     /// Applies an admitted Flatten entry.
@@ -522,24 +522,24 @@ impl CopysetStore {
         header: &FlattenHeader,
     ) -> Result<()> {
         let Some(above) = ancestors_view(&header.chain, header.chunk) else { return Ok(()) };
-        let gate = self.gate.lock().await;
+        let guard = self.write_lock.lock().await;
         let target = VersionKey::new(header.layer, header.chunk, BASE_SEQ);
         let loaded = self.rows_to_change(target, pages_of_row(header.row)).await?;
         let known = self.loaded_row(&loaded, target.row(header.row));
         let held = known.map_or(PageSet::EMPTY, |row| row.held());
         let mut pages = vec![];
         for run in runs_of(header.row, PageSet::decode(&header.pages).minus(held)) {
-            let read = self.read_pages_gated(&gate, &above, run.clone()).await?;
+            let read = self.read_pages_locked(&guard, &above, run.clone()).await?;
             let pieces = data_pieces(&read, run.start);
             if !pieces.is_empty() {
                 self.state().ensure_version(target, VersionRecord::default());
-                self.write_file(&gate, target, &loaded, &pieces).await?;
+                self.write_file(&guard, target, &loaded, &pieces).await?;
             }
             pages.extend(self.copies_of(&read, target, run));
         }
         if !pages.is_empty() {
             self.state().ensure_version(target, VersionRecord::default());
-            self.set_pages(&gate, index, target, &pages, &loaded);
+            self.set_pages(&guard, index, target, &pages, &loaded);
             self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
         }
         Ok(())

@@ -3,7 +3,7 @@
 
 use crate::support;
 use bytes::{Bytes, BytesMut};
-use ogee_chunkserver::store::{CopysetPlacer, ReplicaFault, SpaceState, StoreTuning};
+use ogee_chunkserver::store::{CopysetBypass, ReplicaFault, SpaceState, StoreTuning};
 use ogee_common::checksum::crc32c_append;
 use ogee_common::id::{Term, VolumeSeq};
 use ogee_disk::{DataDir, DiskOp, Fault, FaultRule};
@@ -22,7 +22,7 @@ fn content(byte: u8) -> Vec<u8> {
 }
 
 impl Replica {
-    /// Appends a command as the next entry of the log, which may place its data, and applies it.
+    /// Appends a command as the next entry of the log, which its data may bypass, and applies it.
     async fn append_and_apply(&mut self, command: &Command) -> Option<Bytes> {
         let pos = LogPos { term: Term(1), index: self.next_index() as u64 };
         let bytes = command.encode();
@@ -36,8 +36,8 @@ impl Replica {
         reference
     }
 
-    /// Places a large write of a new version as the next entry of the log, which never gets it.
-    async fn place_alone(&mut self, seq: u64) -> Option<Bytes> {
+    /// Makes a shadow write to a new version, for an entry that never reaches the log.
+    async fn shadow_write_without_entry(&mut self, seq: u64) -> Option<Bytes> {
         let at = LogPos { term: Term(1), index: self.next_index() as u64 };
         let large = write(seq, 0, content(1)).encode();
         let placer = &self.parts().placer;
@@ -66,7 +66,11 @@ fn the_checksum_of_a_large_write_follows_from_its_header() {
         let intact = write(1, MIB, data.clone()).encode();
         assert_eq!(placer.checksum(7, &intact), Some(crc32c_append(7, &intact)));
         assert_eq!(placer.checksum(7, &damaged(&intact)), placer.checksum(7, &intact));
-        assert_eq!(placer.checksum(7, &write(1, 512, data).encode()), None, "never placed");
+        assert_eq!(
+            placer.checksum(7, &write(1, 512, data).encode()),
+            None,
+            "an unaligned write never bypasses the log"
+        );
     });
 }
 
@@ -115,8 +119,8 @@ fn the_count_of_space_follows_changes_that_leave_the_files_as_large_as_they_were
             replica.apply(&command).await;
         }
         replica.apply(&write(2, 2 * MIB, vec![2; 4096])).await;
-        assert!(replica.place_alone(2).await.is_some());
-        assert_eq!(older_mib(&replica).await, 0, "placed");
+        assert!(replica.shadow_write_without_entry(2).await.is_some());
+        assert_eq!(older_mib(&replica).await, 0, "bypasses the log");
         replica.apply(&write(2, 0, content(1))).await;
         assert_eq!(older_mib(&replica).await, 1, "applied");
         replica.apply(&zero(2, MIB, MIB)).await;
@@ -136,7 +140,7 @@ fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
             );
             assert_eq!(replica.read_at(1, MIB, MIB).await.expect("read"), content(round));
             // The one before is needed until the row says durably that it is not.
-            replica.store().free_planes(usize::MAX).await.expect("free");
+            replica.store().free_spare_slots(usize::MAX).await.expect("free");
             assert_eq!(
                 replica.allocated(),
                 u64::from(MIB) * if round == 0 { 1 } else { 2 },
@@ -144,22 +148,22 @@ fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
             );
             replica.checkpoint().await;
             let before = replica.allocated();
-            assert_eq!(replica.store().free_planes(0).await.expect("free"), 0);
+            assert_eq!(replica.store().free_spare_slots(0).await.expect("free"), 0);
             assert_eq!(
-                (replica.store().planes_due(), replica.allocated()),
+                (replica.store().spare_slots_due(), replica.allocated()),
                 (1, before),
                 "no more than was asked for"
             );
-            replica.store().free_planes(usize::MAX).await.expect("free");
+            replica.store().free_spare_slots(usize::MAX).await.expect("free");
             assert_eq!(
-                (replica.store().planes_due(), replica.allocated()),
+                (replica.store().spare_slots_due(), replica.allocated()),
                 (0, u64::from(MIB)),
                 "round {round}"
             );
         }
         // Also when what did not count was forgotten by a restart, and when it is the zeroed one
         // that counted.
-        replica.append_and_apply(&write(1, MIB, content(9))).await.expect("placed");
+        replica.append_and_apply(&write(1, MIB, content(9))).await.expect("bypasses the log");
         replica.checkpoint().await;
         replica.kill().await;
         replica.apply(&zero(1, MIB, MIB)).await;
@@ -175,14 +179,14 @@ fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
 }
 
 #[test]
-fn pages_that_were_turned_or_claimed_go_by_the_log_until_the_next_checkpoint() {
+fn pages_that_were_flipped_or_reserved_go_by_the_log_until_the_next_checkpoint() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         assert!(replica.append_and_apply(&write(1, 0, content(1))).await.is_some());
         assert!(
             replica.append_and_apply(&write(1, 0, content(2))).await.is_none(),
-            "a replay needs both planes"
+            "a replay needs both slots"
         );
         assert!(
             replica.append_and_apply(&write(1, MIB, content(3))).await.is_some(),
@@ -195,9 +199,9 @@ fn pages_that_were_turned_or_claimed_go_by_the_log_until_the_next_checkpoint() {
         let second = write(1, MIB - 4096, content(5)).encode();
         let placer = &replica.parts().placer;
         assert!(placer.expect(at(next), &first) && placer.expect(at(next + 1), &second));
-        let placed = placer.place(vec![(at(next), first), (at(next + 1), second)]).await;
+        let bypassed = placer.place(vec![(at(next), first), (at(next + 1), second)]).await;
         assert_eq!(
-            placed.iter().map(Option::is_some).collect::<Vec<_>>(),
+            bypassed.iter().map(Option::is_some).collect::<Vec<_>>(),
             [true, false],
             "one page is in both"
         );
@@ -285,7 +289,7 @@ fn a_reference_gives_the_whole_command_until_its_pages_are_written_over() {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         let command = write(1, 255 * 4096, content(1));
-        let reference = replica.append_and_apply(&command).await.expect("placed");
+        let reference = replica.append_and_apply(&command).await.expect("bypasses the log");
         assert!(reference.len() < 2000, "{} bytes", reference.len());
         assert_eq!(replica.parts().placer.recall(reference.clone()).await, Some(command.encode()));
         replica.apply(&write(1, 300 * 4096 + 512, vec![7; 512])).await;
@@ -300,7 +304,7 @@ fn a_large_write_frees_the_cached_pages_that_it_replaces() {
         replica.apply(&open()).await;
         replica.apply(&write(1, 0, content(1))).await;
         replica.checkpoint().await;
-        replica.append_and_apply(&write(1, 0, content(2))).await.expect("placed");
+        replica.append_and_apply(&write(1, 0, content(2))).await.expect("bypasses the log");
         let chunks = replica.root().join("chunks/00000007");
         let file = std::fs::read_dir(&chunks).expect("list").next().expect("a file").expect("list");
         let name = file.file_name().into_string().expect("a name");
@@ -311,14 +315,15 @@ fn a_large_write_frees_the_cached_pages_that_it_replaces() {
     });
 }
 
-/// Between a kill and the next checkpoint only its place has the data of a large write. What rotted
+/// Between a kill and the next checkpoint only its slot has the data of a large write. What rotted
 /// there is not patched and called whole.
 #[test]
-fn placed_data_that_rotted_before_a_checkpoint_are_found_damaged() {
+fn shadow_data_that_rotted_before_a_checkpoint_are_found_damaged() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
-        let reference = replica.append_and_apply(&write(1, 0, content(1))).await.expect("placed");
+        let reference =
+            replica.append_and_apply(&write(1, 0, content(1))).await.expect("bypasses the log");
         replica.kill().await;
         replica.rot(1, 16 * u64::from(MIB) + 100);
         replica.apply(&open()).await;
@@ -349,12 +354,12 @@ fn placed_data_that_rotted_before_a_checkpoint_are_found_damaged() {
 /// Tasks are given up at a shutdown while groups still take entries. What was begun on the disk
 /// meanwhile keeps others out until it is done.
 #[test]
-fn a_plane_that_is_being_freed_takes_no_new_data_with_it() {
+fn a_slot_that_is_being_freed_takes_no_new_data_with_it() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         for byte in 1..3 {
-            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("placed");
+            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("bypasses the log");
             replica.checkpoint().await;
         }
         let late = Fault::Delay(Duration::from_millis(200));
@@ -366,35 +371,35 @@ fn a_plane_that_is_being_freed_takes_no_new_data_with_it() {
             fault: late,
         });
         let store = replica.store();
-        let freeing = tokio::spawn(async move { store.free_planes(usize::MAX).await });
+        let freeing = tokio::spawn(async move { store.free_spare_slots(usize::MAX).await });
         tokio::time::sleep(Duration::from_millis(50)).await;
         freeing.abort();
         replica
             .append_and_apply(&write(1, 0, content(3)))
             .await
-            .expect("placed where the first one was");
+            .expect("reuses the slots of the first write");
         tokio::time::sleep(Duration::from_millis(400)).await;
         assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(3));
     });
 }
 
-/// A process does not know what those before it had placed and written over, until the space is
-/// needed.
+/// A process does not know what those before it have overwritten with shadow writes, until the
+/// space is needed.
 #[test]
-fn a_full_disk_gets_the_spare_planes_of_earlier_processes_back() {
+fn a_full_disk_gets_the_spare_slots_of_earlier_processes_back() {
     run(async {
         let mut replica =
             Replica::new(StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() }).await;
         replica.apply(&open()).await;
         for byte in 1..3 {
-            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("placed");
+            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("bypasses the log");
             replica.checkpoint().await;
         }
         replica.kill().await;
-        replica.store().free_planes(usize::MAX).await.expect("free");
+        replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.allocated(), 2 * u64::from(MIB), "there is room, nobody looks");
         assert_eq!(replica.parts().process.refresh_space().expect("usage"), SpaceState::Full);
-        replica.store().free_planes(usize::MAX).await.expect("free");
+        replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.allocated(), u64::from(MIB));
         assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(2));
     });
@@ -411,7 +416,7 @@ fn a_small_write_waits_for_a_direct_write_to_its_file() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
-        let placer = CopysetPlacer::new(replica.store());
+        let placer = CopysetBypass::new(replica.store());
         placer.leads(false);
         let at = LogPos { term: Term(1), index: replica.next_index() as u64 + 1 };
         let large = write(1, 0, content(1)).encode();
@@ -420,11 +425,11 @@ fn a_small_write_waits_for_a_direct_write_to_its_file() {
         let store = replica.store();
         let small = async {
             replica.apply(&write(1, MIB, vec![2; 4096])).await;
-            store.process().counters.placed_pages.load(std::sync::atomic::Ordering::Relaxed)
+            store.process().counters.wal_bypass_pages.load(std::sync::atomic::Ordering::Relaxed)
         };
-        let (placed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), small);
-        assert!(placed[0].is_some());
-        assert_eq!(pages, 256, "placed before the small write was done");
+        let (bypassed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), small);
+        assert!(bypassed[0].is_some());
+        assert_eq!(pages, 256, "the shadow write ended before the small write was done");
     });
 }
 
@@ -438,39 +443,39 @@ fn the_name_of_a_left_file_is_flushed_although_it_is_looked_at_before_it_is_writ
         replica.apply(&write(1, 0, vec![1; 4096])).await;
         replica.checkpoint().await;
         replica.faults.add(flushes(1, Fault::Errno(libc::EIO)));
-        assert_eq!(replica.place_alone(2).await, None);
+        assert_eq!(replica.shadow_write_without_entry(2).await, None);
         replica.kill().await;
         replica.apply(&zero(2, 0, 4096)).await;
-        let before = replica.faults.struck();
+        let before = replica.faults.fired();
         replica.faults.add(flushes(u64::MAX, Fault::Delay(Duration::ZERO)));
-        replica.store().free_planes(usize::MAX).await.expect("free");
+        replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.data_files(), 2, "it is needed");
         replica.apply(&write(2, 0, vec![1; 4096])).await;
         replica.checkpoint().await;
-        assert_eq!(replica.faults.struck() - before, 2, "the directory, then the file");
+        assert_eq!(replica.faults.fired() - before, 2, "the directory, then the file");
     });
 }
 
-/// Data are placed once more in a file that was left behind, and the log goes on without them: the
+/// Another shadow write goes to a file that was left behind, and the log goes on without them: the
 /// file is remembered until it can go.
 #[test]
-fn a_left_file_goes_when_nobody_claims_it() {
+fn a_left_file_goes_when_nobody_reserves_it() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         replica.checkpoint().await;
-        replica.place_alone(1).await.expect("placed");
+        replica.shadow_write_without_entry(1).await.expect("bypasses the log");
         replica.kill().await;
-        replica.place_alone(1).await.expect("placed");
-        replica.store().free_planes(usize::MAX).await.expect("free");
+        replica.shadow_write_without_entry(1).await.expect("bypasses the log");
+        replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.data_files(), 1, "the log may be given it");
         replica.apply(&open()).await;
-        replica.store().free_planes(usize::MAX).await.expect("free");
+        replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.data_files(), 0);
     });
 }
 
-/// A process is killed between making a file for placed data and flushing its name. The first
+/// A process is killed between making a file for shadow data and flushing its name. The first
 /// checkpoint that needs the file flushes it.
 #[test]
 fn the_name_of_a_file_that_a_killed_process_made_is_flushed() {
@@ -479,30 +484,30 @@ fn the_name_of_a_file_that_a_killed_process_made_is_flushed() {
         replica.apply(&open()).await;
         replica.checkpoint().await;
         replica.faults.add(flushes(1, Fault::Errno(libc::EIO)));
-        assert_eq!(replica.place_alone(1).await, None);
+        assert_eq!(replica.shadow_write_without_entry(1).await, None);
         replica.kill().await;
         replica.apply(&write(1, 0, vec![1; 4096])).await;
-        let before = replica.faults.struck();
+        let before = replica.faults.fired();
         replica.faults.add(flushes(u64::MAX, Fault::Delay(Duration::ZERO)));
         replica.checkpoint().await;
-        assert_eq!(replica.faults.struck() - before, 2, "the file and its directory");
+        assert_eq!(replica.faults.fired() - before, 2, "the file and its directory");
         replica.apply(&write(1, 0, vec![1; 4096])).await;
         replica.checkpoint().await;
-        assert_eq!(replica.faults.struck() - before, 3, "the file alone");
+        assert_eq!(replica.faults.fired() - before, 3, "the file alone");
     });
 }
 
 #[test]
-fn a_disk_error_while_a_plane_is_freed_ends_the_replica() {
+fn a_disk_error_while_a_slot_is_freed_ends_the_replica() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
         for byte in 1..3 {
-            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("placed");
+            replica.append_and_apply(&write(1, 0, content(byte))).await.expect("bypasses the log");
             replica.checkpoint().await;
         }
         replica.faults.add(FaultRule { op: DiskOp::Punch, ..flushes(1, Fault::Errno(libc::EIO)) });
-        replica.store().free_planes(usize::MAX).await.expect_err("the disk fails");
+        replica.store().free_spare_slots(usize::MAX).await.expect_err("the disk fails");
         assert!(replica.store().fault().is_some());
     });
 }

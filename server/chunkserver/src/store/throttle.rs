@@ -1,10 +1,10 @@
-//! [`Pace`] throttles background work, to leave CPU, disk and network to the guests.
+//! [`Throttle`] slows down background work, to leave CPU, disk and network to the guests.
 //!
-//! All tasks that do one kind of work share one `Pace`. It limits their bytes per second. If guests
-//! were served during a [`Portion`], it also rests [`BACKGROUND_REST`] times as long as the portion
-//! took. So the work's share is bounded on any machine and shrinks under load, while an idle
-//! machine runs it at the full rate. Invariant: no work is dropped or starved. Portions run in FIFO
-//! order, and even many simultaneous rests end within [`BACKGROUND_REST_MAX`].
+//! All tasks that do one kind of work share one `Throttle`. It limits their bytes per second. If
+//! guests were served during a [`WorkBatch`], it also rests [`BACKGROUND_REST`] times as long as
+//! the batch took. So the work's share is bounded on any machine and shrinks under load, while an
+//! idle machine runs it at the full rate. Invariant: no work is dropped or starved. Batches run in
+//! FIFO order, and even many simultaneous rests end within [`BACKGROUND_REST_MAX`].
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BACKGROUND_REST, BACKGROUND_REST_MAX};
@@ -28,7 +28,7 @@ impl GuestActivity {
 
 /// A rate limiter for background work.
 #[derive(Debug)]
-pub struct Pace {
+pub struct Throttle {
     bytes_per_second: AtomicU64,
     /// When the next caller may proceed.
     free_at: Mutex<Option<Instant>>,
@@ -36,30 +36,30 @@ pub struct Pace {
 
 /// Guard for a unit of background work. Dropping it starts the rest period.
 #[derive(Debug)]
-pub(crate) struct Portion<'a> {
-    pace: &'a Pace,
+pub(crate) struct WorkBatch<'a> {
+    throttle: &'a Throttle,
     guests: &'a GuestActivity,
     served: u64,
     since: Instant,
 }
 
-impl Drop for Portion<'_> {
+impl Drop for WorkBatch<'_> {
     fn drop(&mut self) {
         if self.guests.count() != self.served {
             let rest =
                 self.since.elapsed().saturating_mul(BACKGROUND_REST).min(BACKGROUND_REST_MAX);
-            self.pace.rest(rest);
+            self.throttle.rest(rest);
         }
     }
 }
 
-impl Pace {
+impl Throttle {
     /// Creates a limiter. A rate of 0 is unlimited, but rests still apply.
     pub const fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: AtomicU64::new(bytes_per_second), free_at: Mutex::new(None) }
     }
 
-    /// Changes the rate for the next portions. 0 means no limit.
+    /// Changes the rate for the next batches. 0 means no limit.
     pub(crate) fn set(&self, bytes_per_second: u64) {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
@@ -68,19 +68,19 @@ impl Pace {
     pub(crate) async fn pass(&self, bytes: usize) {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let micros = (bytes as u64).saturating_mul(1_000_000).checked_div(rate);
-        let turn = self.reserve(Duration::from_micros(micros.unwrap_or(0)));
-        if turn > clock::now() {
-            tokio::time::sleep_until(turn).await;
+        let start = self.reserve(Duration::from_micros(micros.unwrap_or(0)));
+        if start > clock::now() {
+            tokio::time::sleep_until(start).await;
         }
     }
 
     /// Begins work that competes with the guests.
-    pub(crate) fn work<'a>(&'a self, guests: &'a GuestActivity) -> Portion<'a> {
-        Portion { pace: self, guests, served: guests.count(), since: clock::now() }
+    pub(crate) fn work<'a>(&'a self, guests: &'a GuestActivity) -> WorkBatch<'a> {
+        WorkBatch { throttle: self, guests, served: guests.count(), since: clock::now() }
     }
 
     /// Delays callers by another `time`, but not beyond [`BACKGROUND_REST_MAX`] from now. The rests
-    /// of many portions must not add up to a timeout.
+    /// of many batches must not add up to a timeout.
     fn rest(&self, time: Duration) {
         let now = clock::now();
         let mut free_at = self.free_at.lock();
@@ -91,9 +91,9 @@ impl Pace {
     /// Reserves the next slot of length `time` and returns its start.
     fn reserve(&self, time: Duration) -> Instant {
         let mut free_at = self.free_at.lock();
-        let turn = free_at.unwrap_or_else(clock::now).max(clock::now());
-        *free_at = Some(turn + time);
-        turn
+        let start = free_at.unwrap_or_else(clock::now).max(clock::now());
+        *free_at = Some(start + time);
+        start
     }
 }
 
@@ -102,16 +102,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_rate_is_kept_over_many_portions_of_two_at_once() {
-        let pace = Pace::new(1 << 20);
+    async fn the_rate_is_kept_over_many_batches_of_two_at_once() {
+        let throttle = Throttle::new(1 << 20);
         let start = clock::now();
         let take = async || {
             for _ in 0..10 {
-                pace.pass(64 << 10).await;
+                throttle.pass(64 << 10).await;
             }
         };
         tokio::join!(take(), take());
-        // 20 portions of 1/16 s; nothing waits for the last one.
+        // 20 batches of 1/16 s; nothing waits for the last one.
         let took = start.elapsed();
         assert!(
             took >= Duration::from_millis(1180) && took <= Duration::from_millis(1200),
@@ -119,29 +119,29 @@ mod tests {
         );
         tokio::time::advance(Duration::from_secs(60)).await;
         let start = clock::now();
-        pace.pass(1 << 20).await;
+        throttle.pass(1 << 20).await;
         assert_eq!(
             start.elapsed(),
             Duration::ZERO,
-            "idle time is no credit, but the first portion waits for nobody"
+            "idle time is no credit, but the first batch waits for nobody"
         );
-        pace.pass(1).await;
+        throttle.pass(1).await;
         assert!(start.elapsed() >= Duration::from_secs(1), "and the minute was not saved up");
     }
 
     #[tokio::test(start_paused = true)]
     async fn work_beside_guests_is_followed_by_a_rest() {
-        let pace = Pace::new(0);
+        let throttle = Throttle::new(0);
         let guests = GuestActivity::default();
         let work = async |served: bool, time: Duration| {
-            let portion = pace.work(&guests);
+            let batch = throttle.work(&guests);
             if served {
                 guests.served();
             }
             tokio::time::advance(time).await;
-            drop(portion);
+            drop(batch);
             let start = clock::now();
-            pace.pass(1).await;
+            throttle.pass(1).await;
             start.elapsed()
         };
         let time = Duration::from_millis(10);
@@ -153,12 +153,12 @@ mod tests {
             rest <= BACKGROUND_REST_MAX + Duration::from_millis(1),
             "{rest:?}: guests do not stop it altogether"
         );
-        let many: Vec<_> = (0..16).map(|_| pace.work(&guests)).collect();
+        let many: Vec<_> = (0..16).map(|_| throttle.work(&guests)).collect();
         guests.served();
         tokio::time::advance(Duration::from_secs(1)).await;
         drop(many);
         let start = clock::now();
-        pace.pass(1).await;
+        throttle.pass(1).await;
         let rest = start.elapsed();
         assert!(
             rest <= BACKGROUND_REST_MAX + Duration::from_millis(1),
@@ -168,10 +168,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn without_a_rate_nothing_waits() {
-        let pace = Pace::new(0);
+        let throttle = Throttle::new(0);
         let start = clock::now();
         for _ in 0..100 {
-            pace.pass(usize::MAX).await;
+            throttle.pass(usize::MAX).await;
         }
         assert_eq!(start.elapsed(), Duration::ZERO);
     }

@@ -49,14 +49,14 @@ async fn repair(copysets: &Copysets) {
             {
                 continue;
             }
-            match hosted.store.mend_found(&hosted.group.others()).await {
+            match hosted.store.repair_queued(&hosted.group.others()).await {
                 Ok(rows) => {
                     is_idle &= rows == 0;
                     tokio::time::sleep(ROW_PAUSE * rows).await;
                 }
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::error!(copyset = %hosted.copyset, error, "mend damaged pages");
+                    tracing::error!(copyset = %hosted.copyset, error, "repair damaged pages");
                 }
             }
         }
