@@ -1,6 +1,6 @@
 //! Disk access: the data directory, chunk files, log files and the metadata store.
 //!
-//! The Raft log (`ogee-raft`), the chunk store and the MDS use this crate instead of `std::fs`,
+//! The Raft log (`ogee-wal`), the chunk store and the MDS use this crate instead of `std::fs`,
 //! io_uring or RocksDB. They define the file formats. Every operation consults an optional
 //! [`FaultPlan`], so that a test disk can fail, tear writes or fill up.
 //!

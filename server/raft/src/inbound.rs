@@ -16,11 +16,11 @@ use crate::replica::Replica;
 use crate::snapshot;
 use crate::state::FailureCause;
 use crate::types::{AppendRequest, AppendResponse, VoteRequest, VoteResponse};
-use crate::wal::WalErrorKind;
 use bytes::Bytes;
 use ogee_common::clock::{self, Instant};
 use ogee_proto::data::{Opcode, RaftHeader, Status};
 use ogee_proto::link::Responder;
+use ogee_wal::WalErrorKind;
 use std::sync::Arc;
 
 pub(crate) fn dispatch(

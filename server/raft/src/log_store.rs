@@ -20,14 +20,14 @@ use crate::settled::AppliedPrefix;
 use crate::types::{
     Command, CommandForm, Entry, LogId, Membership, TypeConfig, Vote, form_of, pos_of,
 };
-use crate::wal::{
-    Completion, EntryKind, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalError, completion,
-};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use ogee_common::id::Term;
 use ogee_common::limits::WAL_READ_BYTES_MAX;
 use ogee_common::sim::{self, InjectedBug};
+use ogee_wal::{
+    Completion, EntryKind, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalError, completion,
+};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
 use std::collections::VecDeque;
@@ -39,7 +39,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The log of one group. Clones share it.
 #[derive(Debug, Clone)]
-pub struct LogStore {
+pub(crate) struct LogStore {
     wal: Wal,
     group: u64,
     placing: Option<Placing>,
@@ -119,9 +119,10 @@ fn indexes(range: &impl RangeBounds<u64>) -> Range<u64> {
 }
 
 impl LogStore {
-    pub(crate) fn new(wal: Wal, group: u64) -> Self {
+    pub(crate) fn open(wal: Wal, group: u64) -> Result<Self, WalError> {
+        wal.open_group(group)?;
         let (settled, deferred) = Default::default();
-        Self { wal, group, placing: None, settled, deferred, proposals: None }
+        Ok(Self { wal, group, placing: None, settled, deferred, proposals: None })
     }
 
     /// Hands vacancies to `proposals`. Call this before openraft uses the log.
@@ -148,12 +149,12 @@ impl LogStore {
     }
 
     /// The underlying write-ahead log.
-    pub const fn wal(&self) -> &Wal {
+    pub(crate) const fn wal(&self) -> &Wal {
         &self.wal
     }
 
     /// The group id.
-    pub const fn group(&self) -> u64 {
+    pub(crate) const fn group(&self) -> u64 {
         self.group
     }
 

@@ -9,8 +9,8 @@
 
 use crate::api::{LogPos, Placer};
 use crate::catch_up::CatchUp;
-use crate::wal::Wal;
 use bytes::Bytes;
+use ogee_wal::Wal;
 use parking_lot::Mutex;
 use std::sync::Arc;
 

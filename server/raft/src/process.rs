@@ -25,11 +25,11 @@ use crate::ticker::{self, ElectionTimer, ReplicaStart};
 use crate::trailing::TrailingRounds;
 use crate::tuning::{RaftTuning, TuningError};
 use crate::types::{MetricsWatch, TypeConfig};
-use crate::wal::{Wal, WalError, WalErrorKind};
 use ogee_common::id::ReplicaId;
 use ogee_common::{clock, sim};
 use ogee_proto::data::{Frame, Opcode, RaftHeader, Status};
 use ogee_proto::link::{Handler, Responder};
+use ogee_wal::{Wal, WalError, WalErrorKind};
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::metrics::RaftServerMetrics;
@@ -146,8 +146,8 @@ impl RaftProcess {
     ) -> Result<RaftGroup, OpenError> {
         let place = GroupReservation::take(self, group)?;
         self.tuning.validate().map_err(OpenError::Tuning)?;
-        let mut log =
-            self.wal.open_group(group).map_err(|source| OpenError::Log { group, source })?;
+        let mut log = LogStore::open(self.wal.clone(), group)
+            .map_err(|source| OpenError::Log { group, source })?;
         if let Some(placer) = machine.placer() {
             log.place_by(placer);
         }

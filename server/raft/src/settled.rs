@@ -6,7 +6,7 @@
 //! otherwise keep its own entries and append the group's after them.
 
 use crate::types::{AppendRequest, LogId};
-use crate::wal::Wal;
+use ogee_wal::Wal;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -101,12 +101,6 @@ pub(crate) type TransferResponse = openraft::raft::TransferLeaderResponse<TypeCo
 pub(crate) type MetricsWatch = alias::WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 pub(crate) type RpcError = openraft::errors::RPCError<TypeConfig>;
 
-/// Whether an entry of this many bytes travels in a frame of its own. The follower then has its
-/// data aligned for direct IO, and can free its buffer as soon as it is applied.
-pub(crate) fn is_large_entry(bytes: usize) -> bool {
-    bytes >= if ogee_common::sim::running() { 16 << 10 } else { 256 << 10 }
-}
-
 pub(crate) fn pos_of(id: &LogId) -> LogPos {
     LogPos { term: Term(id.leader_id.term), index: id.index }
 }

@@ -30,7 +30,7 @@ const fn target(name: &'static str, run: fn(&[u8])) -> Target {
 pub const TARGETS: [Target; 12] = [
     target("frames", frames::run),
     target("raft_messages", ogee_raft::fuzzing::raft_messages),
-    target("log_batch", ogee_raft::fuzzing::log_batch),
+    target("log_batch", ogee_wal::fuzzing::log_batch),
     target("superblock", ogee_chunkserver::fuzzing::superblock),
     target("checkpoint_rows", ogee_chunkserver::fuzzing::checkpoint_rows),
     target("manifests", ogee_chunkserver::fuzzing::manifests),

@@ -1,8 +1,7 @@
 //! What a chunkserver with 1,000 copysets takes while nobody asks anything of it.
 //!
 //! Every chunkserver of three has all 1,000 and leads about a third. The figure is that of the
-//! busiest one, heartbeats to the MDS and upkeep included; the groups alone are measured by
-//! `server/raft/examples/idle.rs`.
+//! busiest one, heartbeats to the MDS and upkeep included.
 
 use super::experiment::Experiment;
 use crate::bed::Bed;

@@ -13,12 +13,11 @@ use super::reader::{
     put_vote, whole,
 };
 use crate::api::Placer;
-use crate::types::{
-    AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode, is_large_entry,
-};
+use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{crc32c, crc32c_append};
 use ogee_common::limits::{RAFT_APPEND_BYTES_MAX, RAFT_APPEND_ENTRIES_MAX};
+use ogee_wal::is_large_entry;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
 

@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::types::{LogId, StoredMembership};
-use crate::wal::WalOptions;
 use ogee_disk::DataDir;
+use ogee_wal::WalOptions;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::{SnapshotMetaOf, SnapshotOf};
@@ -99,7 +99,7 @@ fn options() -> WalOptions {
 async fn open(path: &std::path::Path) -> LogStore {
     let dir = DataDir::open(path).expect("data directory");
     let wal = Wal::open(&dir, "wal", options()).await.expect("log");
-    wal.open_group(7).expect("group")
+    LogStore::open(wal.clone(), 7).expect("group")
 }
 
 struct Plain;
@@ -231,7 +231,7 @@ async fn a_long_stream_is_read_in_parts() {
     let dir = DataDir::open(temp.path()).expect("data directory");
     let options = WalOptions { segment_bytes: 8 << 20, cache_bytes: 0, ..WalOptions::default() };
     let wal = Wal::open(&dir, "wal", options).await.expect("log");
-    let mut store = wal.open_group(1).expect("group");
+    let mut store = LogStore::open(wal.clone(), 1).expect("group");
     for index in 0..12u8 {
         let payload = EntryPayload::Normal(Command::from(Bytes::from(vec![index; 1 << 20])));
         let id = LogId { leader_id: 1.into(), index: u64::from(index) };

@@ -5,7 +5,7 @@
 //! equals what the slots hold. Stale items in `order` are swept once they are the majority.
 
 use super::group::GroupLog;
-use crate::types::is_large_entry;
+use crate::is_large_entry;
 use std::collections::{HashMap, VecDeque};
 
 /// This many stale items in `order` are not worth a sweep.

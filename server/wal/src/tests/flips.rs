@@ -3,7 +3,7 @@
 //! taken for a torn tail.
 
 use super::{all, entry, open, open_with, put_durably, segment_files, small, temp};
-use crate::wal::{GroupView, LogEntry, LogPoint, SavedVote, Wal, WalErrorKind, completion};
+use crate::{GroupView, LogEntry, LogPoint, SavedVote, Wal, WalErrorKind, completion};
 use ogee_disk::ALIGN;
 use std::path::Path;
 use tempfile::TempDir;
@@ -141,7 +141,7 @@ async fn an_opened_log_marks_what_it_found() {
     let mut bytes = std::fs::read(&path).expect("read");
     let mut page = (used_bytes(&path) - 1) / ALIGN * ALIGN;
     // On a slow machine the process has written its mark. This one is killed before that.
-    if crate::wal::format::u32_at(&bytes[page..], 36) == 0 {
+    if crate::format::u32_at(&bytes[page..], 36) == 0 {
         bytes[page..].fill(0);
         std::fs::write(&path, bytes).expect("write");
         page -= ALIGN;

@@ -1,7 +1,7 @@
 //! The format against golden bytes, and the decoder against arbitrary ones.
 
-use crate::wal::format::*;
-use crate::wal::segments::WalIdentity;
+use crate::format::*;
+use crate::segments::WalIdentity;
 use ogee_disk::AlignedBuf;
 use proptest::prelude::*;
 
@@ -59,9 +59,9 @@ fn the_batch_is_the_golden_one() {
     let batch = encode(&records());
     let used = used(&batch);
     assert!(batch.len() == 4096 && batch[used..].iter().all(|b| *b == 0));
-    assert_eq!(hex(&batch[..used]), include_str!("../../../tests/golden/wal-batch-v1.hex"));
+    assert_eq!(hex(&batch[..used]), include_str!("../../tests/golden/wal-batch-v1.hex"));
     let identity = WalIdentity { log: ID.log, used: true }.encode();
-    assert_eq!(hex(&identity), include_str!("../../../tests/golden/wal-identity-v1.hex"));
+    assert_eq!(hex(&identity), include_str!("../../tests/golden/wal-identity-v1.hex"));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! everything that was acknowledged.
 
 use super::{SEGMENT, entry, open_with};
-use crate::wal::{Completion, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalOptions};
+use crate::{Completion, GroupView, LogEntry, LogPoint, SavedVote, Wal, WalOptions};
 use ogee_disk::{DiskOp, Fault, FaultPlan, FaultRule, LogEngine};
 use proptest::prelude::*;
 use std::collections::BTreeMap;

@@ -6,6 +6,7 @@ mod flips;
 mod golden;
 
 use super::*;
+use futures_util::FutureExt as _;
 use ogee_disk::{DiskOp, Fault, FaultPlan, FaultRule, LogEngine, Watermark};
 use std::path::Path;
 use std::time::Duration;
@@ -758,8 +759,8 @@ async fn when_durable_waits_only_for_entries_that_are_not() {
     wal.when_durable(1, 1, early).expect("open");
     wal.when_durable(1, 2, late).expect("open");
     let mut is_late = Box::pin(is_late.wait("append"));
-    assert!(crate::poll_once::ready(is_early.wait("append")).is_some());
-    assert!(crate::poll_once::ready(&mut is_late).is_none());
+    assert!(is_early.wait("append").now_or_never().is_some());
+    assert!((&mut is_late).now_or_never().is_none());
     is_late.await.expect("durable");
     assert_eq!(all(&wal, 1).await, entries);
 }

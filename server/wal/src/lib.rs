@@ -1,4 +1,4 @@
-//! The write-ahead log, shared by all Raft groups of a process through [`crate::log_store`].
+//! The write-ahead log, shared by all Raft groups of a process.
 //!
 //! ```text
 //!  append, vote, purge ──> WalCore (mutex): queue ───────> writer task ──> batch ──> segment file
@@ -16,7 +16,9 @@
 mod cache;
 mod core;
 mod error;
-pub(crate) mod format;
+mod format;
+#[doc(hidden)]
+pub mod fuzzing;
 mod group;
 mod read;
 mod recovery;
@@ -210,11 +212,10 @@ impl Wal {
         groups
     }
 
-    /// The store of one group; creates the group if it is new. Several stores of one group share
-    /// its state. Fails with `TooBig` above [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
-    pub fn open_group(&self, group: u64) -> Result<crate::log_store::LogStore> {
-        self.shared().lock().open_group(group)?;
-        Ok(crate::log_store::LogStore::new(self.clone(), group))
+    /// Creates a group if it is new. Fails with `TooBig` above
+    /// [`ogee_common::limits::WAL_GROUPS_MAX`] groups.
+    pub fn open_group(&self, group: u64) -> Result<()> {
+        self.shared().lock().open_group(group)
     }
 
     /// Durably removes a group with its entries and vote. The caller must stop the replica first.
@@ -238,7 +239,7 @@ impl Wal {
     }
 
     /// The first of `points` that is known to conflict with the log of `group`.
-    pub(crate) fn first_other(
+    pub fn first_other(
         &self,
         group: u64,
         points: impl Iterator<Item = LogPoint>,
@@ -304,7 +305,7 @@ impl Wal {
     }
 
     /// Whether the group's log ends at `last` and an append need not wait for room.
-    pub(crate) fn takes_after(&self, group: u64, last: LogPoint) -> bool {
+    pub fn takes_after(&self, group: u64, last: LogPoint) -> bool {
         let core = self.shared().lock();
         matches!(core.phase, WalPhase::Open)
             && core.queue_bytes <= WAL_QUEUE_BYTES_MAX
@@ -312,14 +313,14 @@ impl Wal {
     }
 
     /// Whether the group's log has a live entry at `point`.
-    pub(crate) fn holds(&self, group: u64, point: LogPoint) -> bool {
+    pub fn holds(&self, group: u64, point: LogPoint) -> bool {
         let core = self.shared().lock();
         let slot = core.groups.get(&group).and_then(|log| log.slot(point.index));
         slot.is_some_and(|slot| slot.term == point.term)
     }
 
     /// Runs `done` once the group's entries up to `index` are durable: now, if they are.
-    pub(crate) fn when_durable(&self, group: u64, index: u64, done: Completion) -> Result<()> {
+    pub fn when_durable(&self, group: u64, index: u64, done: Completion) -> Result<()> {
         if !self.shared().lock().is_durable(group, index) {
             return self.append(group, vec![], done);
         }
@@ -329,7 +330,7 @@ impl Wal {
 
     /// Says that nobody is expected to read the group's entries up to `index` again. They leave the
     /// cache earlier, and stay readable.
-    pub(crate) fn set_consumed(&self, group: u64, index: u64) {
+    pub fn set_consumed(&self, group: u64, index: u64) {
         let core = &mut *self.shared().lock();
         if let Some(log) = core.groups.get_mut(&group) {
             core.cache.consumed(log, index, core.durable_stamp);
@@ -338,7 +339,7 @@ impl Wal {
 
     /// Like [`Wal::append`], but entries with an index in `held` wait for [`Wal::settle`]. Returns
     /// their stamps, in order.
-    pub(crate) fn append_held(
+    pub fn append_held(
         &self,
         group: u64,
         entries: Vec<LogEntry>,
@@ -349,7 +350,7 @@ impl Wal {
     }
 
     /// Releases held entries by stamp. Each record stores its reference, or its payload for `None`.
-    pub(crate) fn settle(&self, group: u64, placed: Vec<(u64, Option<Bytes>)>) {
+    pub fn settle(&self, group: u64, placed: Vec<(u64, Option<Bytes>)>) {
         let settled = self.change(|core| {
             let saved = placed.into_iter().map(|(stamp, placed)| core.settle(group, stamp, placed));
             Ok(saved.sum::<usize>())
@@ -436,6 +437,12 @@ impl Wal {
     }
 }
 
+/// Whether an entry of this many bytes travels in a frame of its own. The follower then has its
+/// data aligned for direct IO, and can free its buffer as soon as it is applied.
+pub fn is_large_entry(bytes: usize) -> bool {
+    bytes >= if ogee_common::sim::running() { 16 << 10 } else { 256 << 10 }
+}
+
 fn room_bytes(core: &WalCore) -> u64 {
     let tail = core.tail.as_ref().map_or(0, |t| t.file.bytes() - t.offset);
     tail + core.prepared_bytes + core.freed.iter().map(|(_, f)| f.bytes()).sum::<u64>()
@@ -446,16 +453,19 @@ fn entry_bytes_max(segment_bytes: u64) -> usize {
     usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX).min(WAL_ENTRY_BYTES_MAX)
 }
 
-pub(crate) struct CompletionWaiter(tokio::sync::oneshot::Receiver<Result<()>>);
+/// Waits for the [`Completion`] that [`completion`] made with it.
+pub struct CompletionWaiter(tokio::sync::oneshot::Receiver<Result<()>>);
 
-pub(crate) fn completion() -> (Completion, CompletionWaiter) {
+/// A callback, and a way to await it.
+pub fn completion() -> (Completion, CompletionWaiter) {
     let (tx, rx) = tokio::sync::oneshot::channel();
     // The waiter may have been dropped.
     (Box::new(move |result| drop(tx.send(result))), CompletionWaiter(rx))
 }
 
 impl CompletionWaiter {
-    pub(crate) async fn wait(self, op: &'static str) -> Result<()> {
+    /// The outcome. If the log dropped the callback, fails with `Closed` and names `op`.
+    pub async fn wait(self, op: &'static str) -> Result<()> {
         self.0.await.unwrap_or_else(|_| Err(WalError::new(WalErrorKind::Closed, op)))
     }
 }
