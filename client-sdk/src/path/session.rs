@@ -99,8 +99,8 @@ pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
 /// requests in flight, each of two timers would otherwise waste a system call and a loop iteration.
 #[derive(Debug, Default)]
 struct KeepaliveTimer {
-    beats: AtomicBool,
-    /// Set by each request, cleared by each beat.
+    ticks: AtomicBool,
+    /// Set by each request, cleared by each tick.
     wanted: AtomicBool,
 }
 
@@ -108,9 +108,9 @@ impl KeepaliveTimer {
     fn keep(self: &Arc<Self>) {
         self.wanted.store(true, Ordering::Relaxed);
         // A simulation has no system calls to save, and an extra task would change its seeded runs.
-        if self.beats.load(Ordering::Relaxed)
+        if self.ticks.load(Ordering::Relaxed)
             || sim::running()
-            || self.beats.swap(true, Ordering::Relaxed)
+            || self.ticks.swap(true, Ordering::Relaxed)
         {
             return;
         }
@@ -119,7 +119,7 @@ impl KeepaliveTimer {
             while keepalive_timer.wanted.swap(false, Ordering::Relaxed) {
                 tokio::time::sleep(TIMER_PERIOD).await;
             }
-            keepalive_timer.beats.store(false, Ordering::Relaxed);
+            keepalive_timer.ticks.store(false, Ordering::Relaxed);
         });
     }
 }
@@ -311,17 +311,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_timer_runs_while_there_are_requests() {
         let keepalive_timer = Arc::new(KeepaliveTimer::default());
-        let beats = || keepalive_timer.beats.load(Ordering::Relaxed);
+        let ticks = || keepalive_timer.ticks.load(Ordering::Relaxed);
         for _ in 0..3 {
             keepalive_timer.keep();
             tokio::time::sleep(TIMER_PERIOD * 3 / 4).await;
-            assert!(beats());
+            assert!(ticks());
         }
         tokio::time::sleep(TIMER_PERIOD * 2).await;
-        assert!(!beats(), "an idle thread is left alone");
+        assert!(!ticks(), "an idle thread is left alone");
         keepalive_timer.keep();
         tokio::task::yield_now().await;
-        assert!(beats());
+        assert!(ticks());
     }
 
     #[test]

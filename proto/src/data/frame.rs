@@ -92,7 +92,7 @@ opcodes! {
     /// Page ranges for a replica that installs a Raft snapshot.
     FetchPages = 0x25,
     /// Heartbeats of all groups between two processes.
-    RaftBeat = 0x26,
+    RaftHeartbeat = 0x26,
 }
 
 /// The fixed part of a frame.

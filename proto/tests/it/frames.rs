@@ -231,7 +231,7 @@ fn all_frames() -> Vec<(&'static str, OutFrame)> {
         frames.push((name, frame));
     }
     // No group before it: a line for each of several.
-    frames.push(("raft_beat", OutFrame::request(Opcode::RaftBeat, 9, &[0; 4], none())));
+    frames.push(("raft_heartbeat", OutFrame::request(Opcode::RaftHeartbeat, 9, &[0; 4], none())));
     frames
 }
 

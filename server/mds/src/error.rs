@@ -79,7 +79,7 @@ pub enum MdsError {
         "MDS node {node} knows changes that the other nodes have lost; if `ogee status` asks for it, type `ogee mds recover`; \
          then move {} away and start this node again: it joins as a new one", dir.display()
     )]
-    TakenBack {
+    LogDivergence {
         /// Its number.
         node: u32,
         /// Its directory.

@@ -425,7 +425,7 @@ mod tests {
         let copyset = CopysetId(3);
         let leader = ChunkserverId(1);
         let slow = ChunkserverId(2);
-        let beat = |most, own| {
+        let heartbeat = |most, own| {
             for id in [leader, slow] {
                 live.heard(id, vitals(""));
             }
@@ -434,17 +434,17 @@ mod tests {
         };
         live.leads(copyset, ReportedLeader { chunkserver: leader, term: Term(1) });
         for n in 0..70 {
-            beat(100 + n, 50 + n);
+            heartbeat(100 + n, 50 + n);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
         assert!(!live.is_stuck(copyset, slow), "it is behind, and it moves");
         for _ in 0..31 {
-            beat(200, 119);
+            heartbeat(200, 119);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        beat(200, 119);
+        heartbeat(200, 119);
         assert!(live.is_stuck(copyset, slow) && !live.is_stuck(copyset, leader));
-        beat(200, 200);
+        heartbeat(200, 200);
         assert!(!live.is_stuck(copyset, slow));
     }
 

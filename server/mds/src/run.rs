@@ -291,7 +291,7 @@ impl Node {
             Err(_) => GroupStatus::Shutdown,
         };
         match status {
-            _ if self.group.taken_back().is_some() => Err(MdsError::TakenBack {
+            _ if self.group.log_divergence().is_some() => Err(MdsError::LogDivergence {
                 node: self.nodes.own.number,
                 dir: config.data_dir.clone(),
             }),

@@ -37,8 +37,8 @@ pub enum EntryKind {
     Blank,
     /// A command of the state machine.
     Command(Bytes),
-    /// The reference that the [`Placer`] returned for a command, read from the log after a restart.
-    Placed(Bytes),
+    /// The reference that the [`WalBypass`] returned for a command, read from the log after a restart.
+    Reference(Bytes),
     /// A new membership, opaque: keep it as [`Applied::membership`].
     Membership(Bytes),
 }
@@ -106,21 +106,21 @@ pub trait FetchHandler: Send + Sync + 'static {
 ///   replicas may need the entry from this log.
 /// - Placing never touches data that another entry reads or writes, either in the state machine or
 ///   in a replay from its last checkpoint.
-pub trait Placer: Send + Sync + 'static {
+pub trait WalBypass: Send + Sync + 'static {
     /// Reports the last log index when the replica opens. Called once, before anything is placed.
     /// The placer does not know which locations those entries touch, so it must place nothing until
     /// all of them are applied.
     fn opened(&self, log_end: u64);
 
     /// Decides, without blocking, whether to place a command that is being appended. If so, a call
-    /// to [`Placer::place`] follows, and applying the entry may wait for it.
+    /// to [`WalBypass::write_data`] follows, and applying the entry may wait for it.
     fn expect(&self, pos: LogPos, command: &Bytes) -> bool;
 
     /// Durably places the data of `commands`, in log order. Returns a reference for each, or `None`
     /// if it could not be placed and stays in the log. Calls never overlap and are never cancelled.
-    fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
+    fn write_data(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
 
-    /// Says before each [`Placer::place`] whether this replica leads, and so serves reads.
+    /// Says before each [`WalBypass::write_data`] whether this replica leads, and so serves reads.
     fn leads(&self, _is_leader: bool) {}
 
     /// Continues the CRC32C `before` with a command, computed from the checksums that the command
@@ -141,7 +141,7 @@ pub trait Placer: Send + Sync + 'static {
     fn command_bytes(&self, reference: &Bytes) -> usize;
 
     /// Reads back the command for a reference. Returns `None` if its data has been overwritten.
-    fn recall(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>>;
+    fn read_back(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
 /// A replicated state machine. Calls are never cancelled unless the process exits.
@@ -165,13 +165,13 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Like [`StateMachine::checkpoint`], but in the background: this call captures the applied
     /// state, and the future runs while further entries are applied. Returns `None` (the default)
     /// if that is not possible now; apply then waits for the checkpoint.
-    fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
+    fn background_checkpoint(&self) -> Option<BoxFuture<'static, Result<Applied>>> {
         None
     }
 
     /// The placer for large commands, or `None` (the default) to keep them in the log. Called once,
     /// before [`StateMachine::load`].
-    fn placer(&self) -> Option<Arc<dyn Placer>> {
+    fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         None
     }
 
@@ -182,7 +182,7 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Like [`StateMachine::snapshot`], but the future runs while further entries are applied. This
     /// requires that the manifest holds the whole state and that the store has point-in-time reads.
     /// With `None` (the default), apply waits for the snapshot.
-    fn snapshot_aside(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot>>> {
+    fn background_snapshot(&self) -> Option<BoxFuture<'static, Result<RaftSnapshot>>> {
         None
     }
 

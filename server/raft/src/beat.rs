@@ -54,7 +54,7 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingBeat>) {
     let beats: Vec<Beat> = lines.iter().map(|(_, beat)| *beat).collect();
     let message = codec::encode_beats(&beats);
     let sent = clock::now();
-    let call = live.call(Opcode::RaftBeat, &message, SmallVec::new());
+    let call = live.call(Opcode::RaftHeartbeat, &message, SmallVec::new());
     let frame = match tokio::time::timeout(ANSWER_TIMEOUT, call).await {
         Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => frame,
         Ok(_) => return,

@@ -3,7 +3,7 @@
 
 use crate::api::{LeaderHint, Members, RaftError};
 use crate::replica::{LeaseRead, Replica};
-use crate::settled::TakenBack;
+use crate::settled::LogDivergence;
 use crate::snapshot::ReplicaSource;
 use crate::state::{GroupState, GroupStatus, InitializeError, MembershipError};
 use crate::types::{Membership, PeerNode, TypeConfig, matching};
@@ -155,7 +155,7 @@ impl RaftGroup {
     /// Purges the first entries, so that a new member gets a snapshot instead of the whole log. The
     /// state machine can pace a snapshot and report its progress; a replay runs at full speed.
     /// Best effort: a replay is correct too.
-    pub async fn cut_log_start(&self) {
+    pub async fn purge_log_start(&self) {
         if self.purged_index() > 0 || self.checkpoint().await.is_err() {
             return;
         }
@@ -252,13 +252,13 @@ impl RaftGroup {
 
     /// `Some` if this replica stopped because its group rolled back entries that it had applied.
     /// The replica must then be replaced.
-    pub fn taken_back(&self) -> Option<TakenBack> {
-        self.0.machine.settled().taken_back()
+    pub fn log_divergence(&self) -> Option<LogDivergence> {
+        self.0.machine.settled().log_divergence()
     }
 
     /// Members that lost entries they had acknowledged to this leader. They cannot catch up in this
     /// term and may have forgotten a vote, so each must be replaced with a new replica.
-    pub fn short_logs(&self) -> Vec<ReplicaId> {
+    pub fn reverted_logs(&self) -> Vec<ReplicaId> {
         let metrics = self.0.metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
             return vec![];

@@ -84,7 +84,7 @@ fn append(replica: &Arc<Replica>, request: AppendRequest, responder: Responder) 
     if let Err(why) = replica.machine.settled().check_append(&request, &replica.wal, replica.group)
     {
         let replica = replica.clone();
-        tokio::spawn(async move { replica.fail(FailureCause::TakenBack(why)).await });
+        tokio::spawn(async move { replica.fail(FailureCause::LogDivergence(why)).await });
         return responder.status(Status::DiskFailed);
     }
     let term = request.vote.leader_id.term;

@@ -47,7 +47,7 @@ pub use group::RaftGroup;
 pub use links::Identity;
 pub use ogee_wal::{Wal, WalError, WalErrorKind, WalOptions, WalPressure};
 pub use process::{OpenError, PeerConnection, RaftProcess};
-pub use settled::TakenBack;
+pub use settled::LogDivergence;
 pub use snapshot::ReplicaSource;
 pub use state::{GroupFailure, GroupState, GroupStatus, InitializeError, MembershipError};
 pub use tuning::{RaftTuning, TuningError};

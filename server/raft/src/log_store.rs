@@ -12,7 +12,7 @@
 //! The log and the core's view of it may differ at the end. A follower's log may be longer
 //! ([`crate::deferred`]), a leader's shorter ([`crate::proposals`]).
 
-use crate::api::{LogPos, Placer};
+use crate::api::{LogPos, WalBypass};
 use crate::catch_up::CatchUp;
 use crate::placing::{HeldEntry, Placing};
 use crate::proposals::{Proposals, Vacancies};
@@ -88,7 +88,7 @@ fn decode(entry: LogEntry) -> io::Result<Entry> {
     let payload = match entry.kind {
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Command => EntryPayload::Normal(Command::from(entry.payload)),
-        EntryKind::Placed => {
+        EntryKind::Reference => {
             EntryPayload::Normal(Command { bytes: entry.payload, form: CommandForm::Reference })
         }
         EntryKind::Membership => {
@@ -131,7 +131,7 @@ impl LogStore {
     }
 
     /// Enables placing for large commands. Call this before using the log.
-    pub(crate) fn place_by(&mut self, placer: Arc<dyn Placer>) {
+    pub(crate) fn place_by(&mut self, placer: Arc<dyn WalBypass>) {
         placer.opened(self.wal.group(self.group).last.map_or(0, |last| last.index));
         self.placing = Some(Placing::new(placer));
     }
@@ -163,7 +163,7 @@ impl LogStore {
         entries.into_iter().map(decode).collect()
     }
 
-    pub(crate) fn placer(&self) -> Option<Arc<dyn Placer>> {
+    pub(crate) fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         self.placing.as_ref().map(|placing| Arc::clone(&placing.placer))
     }
 

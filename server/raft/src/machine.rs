@@ -40,9 +40,9 @@ type Call<'a, T> = BoxFuture<'a, Result<T, StateMachineError>>;
 trait AnyMachine: Send + Sync {
     fn apply(&mut self, entries: Vec<ApplyEntry>) -> Call<'_, Vec<Bytes>>;
     fn checkpoint(&mut self) -> Call<'_, Applied>;
-    fn checkpoint_aside(&self) -> Option<Call<'static, Applied>>;
+    fn background_checkpoint(&self) -> Option<Call<'static, Applied>>;
     fn snapshot(&mut self) -> Call<'_, RaftSnapshot>;
-    fn snapshot_aside(&self) -> Option<Call<'static, RaftSnapshot>>;
+    fn background_snapshot(&self) -> Option<Call<'static, RaftSnapshot>>;
     fn install<'a>(&'a mut self, snapshot: RaftSnapshot, source: &'a ReplicaSource)
     -> Call<'a, ()>;
 }
@@ -56,16 +56,16 @@ impl<S: StateMachine> AnyMachine for S {
         Box::pin(StateMachine::checkpoint(self))
     }
 
-    fn checkpoint_aside(&self) -> Option<Call<'static, Applied>> {
-        StateMachine::checkpoint_aside(self)
+    fn background_checkpoint(&self) -> Option<Call<'static, Applied>> {
+        StateMachine::background_checkpoint(self)
     }
 
     fn snapshot(&mut self) -> Call<'_, RaftSnapshot> {
         Box::pin(StateMachine::snapshot(self))
     }
 
-    fn snapshot_aside(&self) -> Option<Call<'static, RaftSnapshot>> {
-        StateMachine::snapshot_aside(self)
+    fn background_snapshot(&self) -> Option<Call<'static, RaftSnapshot>> {
+        StateMachine::background_snapshot(self)
     }
 
     fn install<'a>(
@@ -204,7 +204,7 @@ impl SharedMachine {
         let kind = match entry.payload {
             EntryPayload::Blank => EntryKind::Blank,
             EntryPayload::Normal(command) if command.form == CommandForm::Reference => {
-                EntryKind::Placed(command.bytes)
+                EntryKind::Reference(command.bytes)
             }
             EntryPayload::Normal(command) => EntryKind::Command(command.bytes),
             EntryPayload::Membership(members) => {
@@ -223,7 +223,7 @@ impl SharedMachine {
             EntryKind::Blank => &[],
             EntryKind::Command(bytes) | EntryKind::Membership(bytes) => bytes,
             // If the simulation saw this entry at all, it did so before the restart.
-            EntryKind::Placed(_) => return,
+            EntryKind::Reference(_) => return,
         };
         let (group, replica) = self.name;
         let term = pos.term.0;
@@ -254,7 +254,7 @@ impl SharedMachine {
 
     async fn describe(&self) -> io::Result<RaftSnapshot> {
         let mut inner = self.inner.lock().await;
-        let described = match inner.machine.snapshot_aside() {
+        let described = match inner.machine.background_snapshot() {
             None => inner.machine.snapshot().await,
             Some(aside) => {
                 drop(inner);
@@ -309,7 +309,7 @@ impl SharedMachine {
             return Ok(SnapshotMeta::default());
         }
         let confirmed = inner.confirmed;
-        let done = match inner.machine.checkpoint_aside() {
+        let done = match inner.machine.background_checkpoint() {
             None => inner.machine.checkpoint().await?,
             Some(aside) => {
                 drop(inner);

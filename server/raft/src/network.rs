@@ -5,7 +5,7 @@
 //! fails. Calls to a peer that is down fail immediately with `Unreachable`, and openraft retries
 //! with backoff. openraft also applies the timeouts for votes.
 
-use crate::api::{MANIFEST_BYTES_MAX, Placer};
+use crate::api::{MANIFEST_BYTES_MAX, WalBypass};
 use crate::append_stream::AppendStream;
 use crate::catch_up::CatchUp;
 use crate::codec::{self, CodecError, SnapshotHeader};
@@ -89,7 +89,7 @@ pub(crate) struct GroupNetwork {
     pub(crate) trailing: Arc<TrailingRounds>,
     pub(crate) proposals: Arc<Proposals>,
     /// Reads back commands that the log stores by reference.
-    pub(crate) placer: Option<Arc<dyn Placer>>,
+    pub(crate) placer: Option<Arc<dyn WalBypass>>,
 }
 
 /// The latest metrics of the replica's core. Set once the core has started.

@@ -1,4 +1,4 @@
-//! Has a [`Placer`] place the data of large entries before [`crate::log_store`] writes their
+//! Has a [`WalBypass`] place the data of large entries before [`crate::log_store`] writes their
 //! records.
 //!
 //! ```text
@@ -7,7 +7,7 @@
 //! Invariants: each replica makes one placer call at a time, in log order. Every submitted entry is
 //! settled, even if the replica closes, so later records never wait forever.
 
-use crate::api::{LogPos, Placer};
+use crate::api::{LogPos, WalBypass};
 use crate::catch_up::CatchUp;
 use bytes::Bytes;
 use ogee_wal::Wal;
@@ -31,7 +31,7 @@ struct PlacingQueue {
 /// One replica's placer and its queue. Clones share both.
 #[derive(Clone)]
 pub(crate) struct Placing {
-    pub(crate) placer: Arc<dyn Placer>,
+    pub(crate) placer: Arc<dyn WalBypass>,
     /// Nothing is placed during a catch-up.
     pub(crate) catch_up: Arc<CatchUp>,
     queue: Arc<Mutex<PlacingQueue>>,
@@ -44,7 +44,7 @@ impl std::fmt::Debug for Placing {
 }
 
 impl Placing {
-    pub(crate) fn new(placer: Arc<dyn Placer>) -> Self {
+    pub(crate) fn new(placer: Arc<dyn WalBypass>) -> Self {
         Self { placer, catch_up: Arc::default(), queue: Arc::default() }
     }
 
@@ -68,7 +68,7 @@ impl Placing {
             let (stamps, commands): (Vec<u64>, Vec<_>) =
                 held.into_iter().map(|h| (h.stamp, (h.pos, h.command))).unzip();
             self.placer.leads(self.catch_up.is_leader());
-            let mut placed = self.placer.place(commands).await;
+            let mut placed = self.placer.write_data(commands).await;
             placed.resize(stamps.len(), None);
             wal.settle(group, stamps.into_iter().zip(placed).collect());
         }

@@ -148,7 +148,7 @@ impl RaftProcess {
         self.tuning.validate().map_err(OpenError::Tuning)?;
         let mut log = LogStore::open(self.wal.clone(), group)
             .map_err(|source| OpenError::Log { group, source })?;
-        if let Some(placer) = machine.placer() {
+        if let Some(placer) = machine.wal_bypass() {
             log.place_by(placer);
         }
         let machine = SharedMachine::load((group, replica.0), machine)
@@ -198,7 +198,7 @@ impl RaftProcess {
             short: Arc::default(),
             trailing,
             proposals: proposals.clone(),
-            placer: log.placer(),
+            placer: log.wal_bypass(),
         };
         let adapter = MachineAdapter(machine, proposals);
         let raft = Raft::new(id.0, Arc::new(config), net.clone(), log.clone(), adapter)
@@ -243,7 +243,7 @@ impl RaftProcess {
     #[allow(clippy::needless_pass_by_value)] // a handler owns its frame
     pub fn handle(&self, frame: Frame, responder: Responder) {
         let opcode = frame.header.opcode;
-        if opcode == Opcode::RaftBeat {
+        if opcode == Opcode::RaftHeartbeat {
             return beat::receive(self, frame.op_header(), responder);
         }
         self.appends.fetch_add(u64::from(opcode == Opcode::RaftAppend), Ordering::Relaxed);
@@ -268,7 +268,7 @@ impl RaftProcess {
                 | Opcode::RaftPreVote
                 | Opcode::RaftSnapshot
                 | Opcode::RaftTransfer
-                | Opcode::RaftBeat
+                | Opcode::RaftHeartbeat
                 | Opcode::FetchPages
         )
     }

@@ -1,4 +1,4 @@
-//! Sends entries that the log stores only by reference ([`crate::api::Placer`]).
+//! Sends entries that the log stores only by reference ([`crate::api::WalBypass`]).
 //!
 //! This happens only if the follower was offline or a new leader does not know its progress. The
 //! data may be gigabytes, so the leader reads it back only if the follower lacks the last such
@@ -35,7 +35,7 @@ pub(crate) async fn whole(peer: &PeerClient, mut request: AppendRequest) -> Appe
             continue;
         };
         if command.form == CommandForm::Reference
-            && let Some(found) = placer.recall(command.bytes.clone()).await
+            && let Some(found) = placer.read_back(command.bytes.clone()).await
         {
             *command = Command::from(found);
         }

@@ -3,7 +3,7 @@
 //! Invariants: a read is granted only within the lease and after the term's first entry is applied
 //! here. It is never granted after a leadership transfer or a possible vote for another replica.
 
-use crate::api::{FetchHandler, LeaderHint, Placer, RaftError};
+use crate::api::{FetchHandler, LeaderHint, RaftError, WalBypass};
 use crate::beat_count::BeatCount;
 use crate::codec::Beat;
 use crate::deferred::DeferredAppends;
@@ -38,7 +38,7 @@ pub(crate) struct Replica {
     pub(crate) raft: Raft<TypeConfig, MachineAdapter>,
     pub(crate) machine: Arc<SharedMachine>,
     pub(crate) fetch: Arc<dyn FetchHandler>,
-    pub(crate) placer: Option<Arc<dyn Placer>>,
+    pub(crate) placer: Option<Arc<dyn WalBypass>>,
     pub(crate) links: Arc<Links>,
     pub(crate) wal: Wal,
     pub(crate) tuning: RaftTuning,

@@ -18,7 +18,7 @@ pub(crate) struct AppliedPrefix {
     confirmed: AtomicU64,
     /// Index of the last installed snapshot. Log entries up to it may be stale and prove nothing.
     installed: AtomicU64,
-    taken_back: OnceLock<TakenBack>,
+    log_divergence: OnceLock<LogDivergence>,
 }
 
 impl AppliedPrefix {
@@ -42,13 +42,13 @@ impl AppliedPrefix {
     }
 
     /// `Some` if the group tried to roll back applied entries.
-    pub(crate) fn taken_back(&self) -> Option<TakenBack> {
-        self.taken_back.get().copied()
+    pub(crate) fn log_divergence(&self) -> Option<LogDivergence> {
+        self.log_divergence.get().copied()
     }
 
     /// Fails if truncating the log after `kept` would remove applied entries. When a snapshot
     /// replaces the log, openraft truncates after its own commit index, which is harmless.
-    pub(crate) fn check_cut(&self, kept: u64) -> Result<(), TakenBack> {
+    pub(crate) fn check_cut(&self, kept: u64) -> Result<(), LogDivergence> {
         let applied = self.confirmed.load(Ordering::Acquire);
         if kept >= applied {
             return Ok(());
@@ -62,7 +62,7 @@ impl AppliedPrefix {
         request: &AppendRequest,
         wal: &Wal,
         group: u64,
-    ) -> Result<(), TakenBack> {
+    ) -> Result<(), LogDivergence> {
         let applied = self.applied.load(Ordering::Acquire);
         let installed = self.installed.load(Ordering::Acquire);
         let sent =
@@ -83,8 +83,8 @@ impl AppliedPrefix {
         }
     }
 
-    fn stop(&self, kept: u64, applied: u64) -> TakenBack {
-        *self.taken_back.get_or_init(|| TakenBack { kept, applied })
+    fn stop(&self, kept: u64, applied: u64) -> LogDivergence {
+        *self.log_divergence.get_or_init(|| LogDivergence { kept, applied })
     }
 }
 
@@ -95,7 +95,7 @@ impl AppliedPrefix {
 #[error(
     "the group has taken back entries after {kept} that were committed and applied here up to {applied}"
 )]
-pub struct TakenBack {
+pub struct LogDivergence {
     /// Last index with no known conflict.
     pub kept: u64,
     /// Last index that is applied here.
@@ -113,6 +113,6 @@ mod tests {
         prefix.confirm(at(10));
         prefix.raise(at(15));
         assert_eq!((prefix.check_cut(10), prefix.index()), (Ok(()), 15));
-        assert_eq!(prefix.check_cut(9), Err(TakenBack { kept: 9, applied: 10 }));
+        assert_eq!(prefix.check_cut(9), Err(LogDivergence { kept: 9, applied: 10 }));
     }
 }

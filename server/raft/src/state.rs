@@ -2,7 +2,7 @@
 
 use crate::api::LeaderHint;
 use crate::machine::MachineFault;
-use crate::settled::TakenBack;
+use crate::settled::LogDivergence;
 use crate::types::TypeConfig;
 use ogee_common::id::Term;
 use ogee_wal::WalError;
@@ -38,7 +38,7 @@ pub(crate) enum FailureCause {
     Machine(Arc<MachineFault>),
     /// The group rolled back entries that this replica has applied.
     #[error(transparent)]
-    TakenBack(TakenBack),
+    LogDivergence(LogDivergence),
 }
 
 /// Whether a replica runs.

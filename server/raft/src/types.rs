@@ -30,7 +30,7 @@ pub enum CommandForm {
     /// The command itself.
     #[default]
     Whole,
-    /// A reference from a [`crate::api::Placer`], read from the local log.
+    /// A reference from a [`crate::api::WalBypass`], read from the local log.
     Reference,
     /// Nothing yet: the leader reserves the position (`proposals.rs`).
     Vacancy,

@@ -173,7 +173,7 @@ impl WalCore {
             item.held = false;
             if let (Some(reference), WalRecord::Entry { point, .. }) = (placed, item.record) {
                 self.queue_bytes = self.queue_bytes + reference.len() - item.payload.len();
-                item.record = WalRecord::Entry { kind: EntryKind::Placed, point };
+                item.record = WalRecord::Entry { kind: EntryKind::Reference, point };
                 item.payload = reference;
             }
         }

@@ -34,7 +34,7 @@ pub enum EntryKind {
     /// A command of the state machine.
     Command,
     /// A reference to a command whose data was placed outside the log.
-    Placed,
+    Reference,
     /// A membership.
     Membership,
 }
@@ -90,7 +90,7 @@ impl WalRecord {
             Self::Purge(_) => 6,
             Self::State(_) => 7,
             Self::Remove => 8,
-            Self::Entry { kind: EntryKind::Placed, .. } => 9,
+            Self::Entry { kind: EntryKind::Reference, .. } => 9,
         }
     }
 
@@ -321,7 +321,7 @@ fn record_of(header: &[u8], payload: &[u8]) -> Option<WalRecord> {
         6 => Some(WalRecord::Purge(point)),
         7 if payload.len() == GROUP_STATE => Some(WalRecord::State(state_of(flags, payload))),
         8 => Some(WalRecord::Remove),
-        9 => entry(EntryKind::Placed),
+        9 => entry(EntryKind::Reference),
         _ => None,
     }
 }

@@ -355,7 +355,10 @@ impl Wal {
             let saved = placed.into_iter().map(|(stamp, placed)| core.settle(group, stamp, placed));
             Ok(saved.sum::<usize>())
         });
-        stats::WalCounters::add(&self.shared().counters.placed_bytes, settled.unwrap_or(0) as u64);
+        stats::WalCounters::add(
+            &self.shared().counters.bypassed_bytes,
+            settled.unwrap_or(0) as u64,
+        );
     }
 
     /// Saves a vote after the group's earlier records. `done` runs when it is durable. Fails with

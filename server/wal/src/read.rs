@@ -50,7 +50,7 @@ fn plan(core: &WalCore, group: u64, range: &Range<u64>, max_bytes: usize) -> Wal
         let mut kind = slot.kind;
         let payload = match (&slot.cached, slot.location) {
             (Some(cached), _) => {
-                if kind == EntryKind::Placed {
+                if kind == EntryKind::Reference {
                     kind = EntryKind::Command;
                 }
                 cached.clone()

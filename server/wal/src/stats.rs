@@ -9,7 +9,7 @@ pub(super) struct WalCounters {
     pub(super) bytes: AtomicU64,
     pub(super) records: AtomicU64,
     pub(super) entries: AtomicU64,
-    pub(super) placed_bytes: AtomicU64,
+    pub(super) bypassed_bytes: AtomicU64,
     pub(super) marks: AtomicU64,
     pub(super) segments_created: AtomicU64,
     pub(super) segments_reused: AtomicU64,
@@ -29,7 +29,7 @@ pub struct WalStats {
     /// Entry records in durable batches.
     pub entries: u64,
     /// Payload bytes that were placed instead of written to segments.
-    pub placed_bytes: u64,
+    pub bypassed_bytes: u64,
     /// Unflushed marks written after the last batch.
     pub marks: u64,
     /// Segments that were created.
@@ -51,7 +51,7 @@ impl WalCounters {
             bytes: get(&self.bytes),
             records: get(&self.records),
             entries: get(&self.entries),
-            placed_bytes: get(&self.placed_bytes),
+            bypassed_bytes: get(&self.bypassed_bytes),
             marks: get(&self.marks),
             segments_created: get(&self.segments_created),
             segments_reused: get(&self.segments_reused),

@@ -316,7 +316,9 @@ async fn a_segment_answers_for_what_its_references_name() {
         found.iter().map(|entry| entry.index).collect::<Vec<_>>(),
         (0..12).collect::<Vec<_>>()
     );
-    assert!(found.iter().all(|entry| entry.kind == EntryKind::Placed && entry.payload == "there"));
+    assert!(
+        found.iter().all(|entry| entry.kind == EntryKind::Reference && entry.payload == "there")
+    );
 }
 
 #[tokio::test]

@@ -185,7 +185,7 @@ fn idle_text(rows: &[Row]) -> String {
     });
     let head =
         "busiest chunkserver, % of a core | MDS, % of a core | largest chunkserver, MiB | foreign";
-    let sentence = "What is left to do is a beat for each group that is led, five times a second, \
+    let sentence = "What is left to do is a heartbeat for each group that is led, five times a second, \
         and a line for each in the heartbeat to the MDS, twice a second.";
     cases("1,000 idle copysets, a replica of each on three chunkservers", head, [cells], sentence)
 }

@@ -20,8 +20,8 @@ use ogee_common::id::CopysetId;
 use ogee_common::limits::WRITEBACK_LAG_MAX;
 use ogee_proto::data::{Command, MergeHeader, Status, WriteHeader, ZeroHeader};
 use ogee_raft::api::{
-    Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
-    StateMachineError,
+    Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
+    StateMachineError, WalBypass,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -141,7 +141,7 @@ impl CopysetMachine {
                 let bypassed = shadow.as_deref().map(|bypassed| (bypassed, false));
                 self.apply_command(entry.pos, command, bypassed).await?
             }
-            EntryKind::Placed(reference) => {
+            EntryKind::Reference(reference) => {
                 let shadow = ShadowWrite::decode(&reference)?;
                 let command = Command::Write(shadow.header.clone(), Bytes::new());
                 self.apply_command(entry.pos, command, Some((&shadow, true))).await?
@@ -204,7 +204,7 @@ impl CopysetMachine {
 }
 
 impl StateMachine for CopysetMachine {
-    fn placer(&self) -> Option<Arc<dyn Placer>> {
+    fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
         Some(Arc::new(CopysetBypass::new(Arc::clone(&self.store))))
     }
 
@@ -232,7 +232,9 @@ impl StateMachine for CopysetMachine {
         self.judge(verb, result)
     }
 
-    fn checkpoint_aside(&self) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
+    fn background_checkpoint(
+        &self,
+    ) -> Option<BoxFuture<'static, Result<Applied, StateMachineError>>> {
         let verb = "checkpoint a copyset";
         self.check(verb).ok()?;
         let begun = self.store.begin_checkpoint()?;

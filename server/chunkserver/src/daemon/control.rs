@@ -98,15 +98,15 @@ impl Control {
     pub(super) async fn run(self: Arc<Self>) {
         let mut silent = false;
         loop {
-            let beat = self.beat().await;
-            match &beat {
+            let heartbeat = self.heartbeat().await;
+            match &heartbeat {
                 Ok(()) if silent => tracing::info!("the MDS answers again"),
                 Err(status) if !silent => {
                     tracing::warn!(%status, "no heartbeat reached the MDS; IO goes on");
                 }
                 _ => {}
             }
-            silent = beat.is_err();
+            silent = heartbeat.is_err();
             tokio::select! {
                 () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
                 () = self.wake.notified() => {}
@@ -114,7 +114,7 @@ impl Control {
         }
     }
 
-    async fn beat(self: &Arc<Self>) -> Result<(), tonic::Status> {
+    async fn heartbeat(self: &Arc<Self>) -> Result<(), tonic::Status> {
         let request = self.request();
         let reply = self.mds.call(&request, |mut mds, r| async move { mds.heartbeat(r).await });
         let reply = match self.accept_reply(reply.await).await {

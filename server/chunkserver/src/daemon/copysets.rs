@@ -141,7 +141,7 @@ impl Copysets {
             why: why.to_owned(),
         };
         let open = table.open.values().filter(|h| self.is_damaged(h));
-        let open = open.map(|h| match h.group.taken_back() {
+        let open = open.map(|h| match h.group.log_divergence() {
             Some(_) => {
                 failed(&h.copyset, h.replica, "it holds entries that its group has taken back")
             }
@@ -152,7 +152,7 @@ impl Copysets {
             table.lost.iter().map(|(id, replica)| failed(id, *replica, "missing from the disk"));
         // The leader reports followers that lost entries, since they cannot tell themselves.
         let short = table.open.values().flat_map(|h| {
-            let short = h.group.short_logs().into_iter();
+            let short = h.group.reverted_logs().into_iter();
             short.map(|replica| {
                 failed(&h.copyset, replica, "it has lost entries that it had acknowledged")
             })
@@ -164,7 +164,7 @@ impl Copysets {
         let log = self.process.wal().group(u64::from(hosted.copyset.0));
         hosted.store.fault() == Some(ReplicaFault::Damaged)
             || log.damaged
-            || hosted.group.taken_back().is_some()
+            || hosted.group.log_divergence().is_some()
     }
 
     pub(super) async fn open_all(&self) -> Result<()> {

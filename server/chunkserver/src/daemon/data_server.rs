@@ -44,7 +44,10 @@ impl Handler for Connection {
             (None, Opcode::RaftAppend | Opcode::RaftVote | Opcode::RaftPreVote)
             | (
                 None,
-                Opcode::RaftSnapshot | Opcode::RaftTransfer | Opcode::RaftBeat | Opcode::FetchPages,
+                Opcode::RaftSnapshot
+                | Opcode::RaftTransfer
+                | Opcode::RaftHeartbeat
+                | Opcode::FetchPages,
             ) => {
                 self.server.process.handle(frame, responder);
             }

@@ -126,7 +126,7 @@ impl Maintenance {
     /// because only a checkpoint makes their slots reusable.
     fn logged_bytes(&self) -> u64 {
         let log = self.wal.stats();
-        log.bytes + log.placed_bytes
+        log.bytes + log.bypassed_bytes
     }
 
     /// Frees 1/`n` of the spare slots that are due. A file system that sends discards to the disk

@@ -106,7 +106,7 @@ async fn take(
 ) -> Result<(), MembershipError> {
     match step {
         MoveStep::Add => {
-            hosted.group.cut_log_start().await;
+            hosted.group.purge_log_start().await;
             hosted.group.add_learner(added, process).await
         }
         MoveStep::Vote(voters) => hosted.group.change_voters(voters).await,

@@ -23,14 +23,14 @@ const SHARE: u32 = 50;
 /// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
 const CACHED_COUNTS_MAX: u32 = 100;
 /// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
-const BEATS: u64 = 5;
+const HEARTBEATS: u64 = 5;
 /// Large reports are sent less often, averaging about this many layers per heartbeat.
-const LAYERS_PER_BEAT: u64 = 100;
+const LAYERS_PER_HEARTBEAT: u64 = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,
-    beats: AtomicU64,
+    heartbeats: AtomicU64,
 }
 
 impl Space {
@@ -38,8 +38,10 @@ impl Space {
     pub(super) fn report(&self) -> Option<mds::SpaceReport> {
         let last = self.last.lock();
         let layers = last.as_ref()?.layers.len() as u64;
-        let beat = self.beats.fetch_add(1, Ordering::Relaxed);
-        beat.is_multiple_of(BEATS.max(layers / LAYERS_PER_BEAT)).then(|| last.clone())?
+        let heartbeat = self.heartbeats.fetch_add(1, Ordering::Relaxed);
+        heartbeat
+            .is_multiple_of(HEARTBEATS.max(layers / LAYERS_PER_HEARTBEAT))
+            .then(|| last.clone())?
     }
 
     /// Counts until dropped.

@@ -47,7 +47,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::limits::{BUSY_READ_WAIT, CHUNK_BYTES, PAGE_BYTES};
 use ogee_disk::DataFile;
 use ogee_proto::data::{Command, LayerHeader, Opcode, WriteHeader};
-use ogee_raft::api::{LogPos, Placer};
+use ogee_raft::api::{LogPos, WalBypass};
 use smallvec::SmallVec;
 use std::error::Error;
 use std::ops::Range;
@@ -246,7 +246,7 @@ impl CopysetBypass {
     }
 }
 
-impl Placer for CopysetBypass {
+impl WalBypass for CopysetBypass {
     fn opened(&self, log_end: u64) {
         self.store.state().log_end = Some(log_end);
     }
@@ -266,7 +266,7 @@ impl Placer for CopysetBypass {
         true
     }
 
-    fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
+    fn write_data(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
         Box::pin(self.store.shadow_write(commands, self.is_leader.load(Ordering::Relaxed)))
     }
 
@@ -288,14 +288,14 @@ impl Placer for CopysetBypass {
         ShadowWrite::decode(reference).map_or(0, |shadow| shadow.header.at.len as usize)
     }
 
-    fn recall(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>> {
-        Box::pin(self.store.recall(reference))
+    fn read_back(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+        Box::pin(self.store.read_back(reference))
     }
 }
 
 impl CopysetStore {
-    /// See [`Placer::place`]. The data goes through the page cache only if a guest is likely to
-    /// read it here: on a leader, and not during a bulk write ([`super::unread`]).
+    /// See [`WalBypass::write_data`]. The data goes through the page cache only if a guest is
+    /// likely to read it here: on a leader, and not during a bulk write ([`super::unread`]).
     async fn shadow_write(
         self: &Arc<Self>,
         commands: Vec<(LogPos, Bytes)>,
@@ -333,8 +333,9 @@ impl CopysetStore {
                     references[nth] = Some(shadow.encode());
                     continue;
                 }
-                // Every replica has verified the data on arrival; a follower by `Placer::checksum`.
-                // The leader acknowledges the write, so it verifies it again.
+                // Every replica has verified the data on arrival; a follower by
+                // `WalBypass::checksum`. The leader acknowledges the write, so it verifies it
+                // again.
                 if is_leader && self.fail_if_damaged(pos.index, &command) {
                     self.state().reservations.remove(&key);
                     continue;
@@ -580,8 +581,8 @@ impl CopysetStore {
         })
     }
 
-    /// See [`Placer::recall`].
-    async fn recall(self: &Arc<Self>, reference: Bytes) -> Option<Bytes> {
+    /// See [`WalBypass::read_back`].
+    async fn read_back(self: &Arc<Self>, reference: Bytes) -> Option<Bytes> {
         let store = Arc::clone(self);
         let read = blocking(move || {
             let shadow = ShadowWrite::decode(&reference)?;

@@ -308,8 +308,9 @@ fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
                     fault,
                 });
             }
-            let begun = replica.parts().machine.checkpoint_aside().expect("nothing is in its way");
-            assert!(replica.parts().machine.checkpoint_aside().is_none(), "one at a time");
+            let begun =
+                replica.parts().machine.background_checkpoint().expect("nothing is in its way");
+            assert!(replica.parts().machine.background_checkpoint().is_none(), "one at a time");
             replica.apply(&write(1, 0, vec![9; 4096])).await;
             if gives_up {
                 drop(begun);

@@ -7,7 +7,7 @@ use ogee_chunkserver::store::{CopysetBypass, ReadError, VersionKey};
 use ogee_common::id::{ChunkIndex, Term, VolumeSeq};
 use ogee_disk::{DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, ReadHeader};
-use ogee_raft::api::{LogPos, Placer as _, SnapshotSource, StateMachine, StateMachineError};
+use ogee_raft::api::{LogPos, SnapshotSource, StateMachine, StateMachineError, WalBypass as _};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -433,7 +433,7 @@ fn a_repair_waits_for_a_direct_write_to_its_file() {
             assert_eq!(read.expect("repaired"), [7; 4096]);
             store.process().counters.wal_bypass_pages.load(Ordering::Relaxed)
         };
-        let (bypassed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), repair);
+        let (bypassed, pages) = tokio::join!(biased; placer.write_data(vec![(at, large)]), repair);
         assert!(bypassed[0].is_some());
         assert_eq!(pages, 256, "the shadow write ended before the repair was done");
     });

@@ -8,7 +8,7 @@ use ogee_common::checksum::crc32c_append;
 use ogee_common::id::{Term, VolumeSeq};
 use ogee_disk::{DataDir, DiskOp, Fault, FaultRule};
 use ogee_proto::data::{Command, DropVersionHeader, Status};
-use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, Placer, StateMachine as _};
+use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, StateMachine as _, WalBypass};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 use support::ops::{LAYER, open, write, zero};
@@ -28,7 +28,7 @@ impl Replica {
         let bytes = command.encode();
         let placer = &self.parts().placer;
         let reference = if placer.expect(pos, &bytes) {
-            placer.place(vec![(pos, bytes)]).await.remove(0)
+            placer.write_data(vec![(pos, bytes)]).await.remove(0)
         } else {
             None
         };
@@ -42,7 +42,7 @@ impl Replica {
         let large = write(seq, 0, content(1)).encode();
         let placer = &self.parts().placer;
         assert!(placer.expect(at, &large));
-        placer.place(vec![(at, large)]).await.remove(0)
+        placer.write_data(vec![(at, large)]).await.remove(0)
     }
 
     fn data_files(&self) -> usize {
@@ -104,7 +104,7 @@ fn a_leader_fails_if_a_write_was_damaged_in_its_memory() {
         let parts = replica.parts();
         let command = damaged(&write(1, 0, content(1)).encode());
         assert!(parts.placer.expect(pos, &command));
-        assert_eq!(parts.placer.place(vec![(pos, command)]).await, [None]);
+        assert_eq!(parts.placer.write_data(vec![(pos, command)]).await, [None]);
         assert_eq!(parts.store.fault(), Some(ReplicaFault::Damaged));
     });
 }
@@ -199,7 +199,7 @@ fn pages_that_were_flipped_or_reserved_go_by_the_log_until_the_next_checkpoint()
         let second = write(1, MIB - 4096, content(5)).encode();
         let placer = &replica.parts().placer;
         assert!(placer.expect(at(next), &first) && placer.expect(at(next + 1), &second));
-        let bypassed = placer.place(vec![(at(next), first), (at(next + 1), second)]).await;
+        let bypassed = placer.write_data(vec![(at(next), first), (at(next + 1), second)]).await;
         assert_eq!(
             bypassed.iter().map(Option::is_some).collect::<Vec<_>>(),
             [true, false],
@@ -242,7 +242,7 @@ fn a_late_write_touches_no_version_that_a_replay_still_needs() {
         let at = LogPos { term: Term(1), index: 4 };
         let placer = &replica.parts().placer;
         if placer.expect(at, &log[4].encode()) {
-            assert_eq!(placer.place(vec![(at, log[4].encode())]).await, [None]);
+            assert_eq!(placer.write_data(vec![(at, log[4].encode())]).await, [None]);
         }
         assert_eq!(status_of(&replica.try_apply(&log[4]).await.expect("apply")), Status::StaleSeq);
         replica.kill().await;
@@ -277,7 +277,7 @@ fn a_full_disk_is_no_failure_and_a_failed_flush_ends_the_replica() {
         let next = write(1, 0, content(2));
         let placer = &replica.parts().placer;
         assert!(placer.expect(at, &next.encode()));
-        assert_eq!(placer.place(vec![(at, next.encode())]).await, [None]);
+        assert_eq!(placer.write_data(vec![(at, next.encode())]).await, [None]);
         assert!(replica.try_apply(&next).await.is_err(), "the replica is out");
         assert!(replica.parts().machine.checkpoint().await.is_err());
     });
@@ -291,9 +291,12 @@ fn a_reference_gives_the_whole_command_until_its_pages_are_written_over() {
         let command = write(1, 255 * 4096, content(1));
         let reference = replica.append_and_apply(&command).await.expect("bypasses the log");
         assert!(reference.len() < 2000, "{} bytes", reference.len());
-        assert_eq!(replica.parts().placer.recall(reference.clone()).await, Some(command.encode()));
+        assert_eq!(
+            replica.parts().placer.read_back(reference.clone()).await,
+            Some(command.encode())
+        );
         replica.apply(&write(1, 300 * 4096 + 512, vec![7; 512])).await;
-        assert_eq!(replica.parts().placer.recall(reference).await, None);
+        assert_eq!(replica.parts().placer.read_back(reference).await, None);
     });
 }
 
@@ -331,7 +334,7 @@ fn shadow_data_that_rotted_before_a_checkpoint_are_found_damaged() {
         let replies = replica
             .parts()
             .machine
-            .apply(vec![ApplyEntry { pos, kind: EntryKind::Placed(reference) }])
+            .apply(vec![ApplyEntry { pos, kind: EntryKind::Reference(reference) }])
             .await
             .expect("apply");
         assert_eq!(status_of(&replies[0]), Status::Ok);
@@ -427,7 +430,7 @@ fn a_small_write_waits_for_a_direct_write_to_its_file() {
             replica.apply(&write(1, MIB, vec![2; 4096])).await;
             store.process().counters.wal_bypass_pages.load(std::sync::atomic::Ordering::Relaxed)
         };
-        let (bypassed, pages) = tokio::join!(biased; placer.place(vec![(at, large)]), small);
+        let (bypassed, pages) = tokio::join!(biased; placer.write_data(vec![(at, large)]), small);
         assert!(bypassed[0].is_some());
         assert_eq!(pages, 256, "the shadow write ended before the small write was done");
     });

@@ -230,7 +230,7 @@ impl MdsMachine {
         match &entry.kind {
             EntryKind::Blank => {}
             EntryKind::Membership(membership) => applied.membership = membership.to_vec(),
-            EntryKind::Placed(_) => return Err(RowError::Placed),
+            EntryKind::Reference(_) => return Err(RowError::Placed),
             EntryKind::Command(command) => {
                 let envelope = Envelope::decode(command)?;
                 let answer = apply::apply(&mut tx, &envelope)?;
@@ -295,7 +295,7 @@ impl StateMachine for MdsMachine {
         self.shared.clone().describe().await
     }
 
-    fn snapshot_aside(
+    fn background_snapshot(
         &self,
     ) -> Option<BoxFuture<'static, Result<RaftSnapshot, StateMachineError>>> {
         Some(self.shared.clone().describe().boxed())

@@ -230,7 +230,7 @@ impl Core {
     /// The nodes as the planner sees them.
     pub(crate) fn node_scene(&self, group: &RaftGroup, rows: &Roster) -> NodeScene {
         let own = self.nodes.own.number;
-        let short_logs = group.short_logs();
+        let reverted_logs = group.reverted_logs();
         let health = |node: u32| {
             if node == own {
                 let informed = roster_store::covers(&self.nodes.known().nodes, rows);
@@ -239,7 +239,7 @@ impl Core {
             let seen = self.watch.seen(node);
             let behind = group.behind(replica(node));
             // A node restored from an older copy never catches up, and its vote cannot be trusted.
-            let short = short_logs.contains(&replica(node));
+            let short = reverted_logs.contains(&replica(node));
             NodeHealth {
                 up: seen.is_up() && !short,
                 lost: seen.is_lost() || short,

@@ -91,10 +91,10 @@ impl Core {
         let rows = if rows.is_empty() { self.nodes.known().nodes } else { rows };
         let scene = self.scene_of_nodes(&rows);
         let own = self.nodes.own.number;
-        let short_logs = self.log.group().map(RaftGroup::short_logs).unwrap_or_default();
+        let reverted_logs = self.log.group().map(RaftGroup::reverted_logs).unwrap_or_default();
         let peer = |(&id, row): (&u32, &MdsNodeRow)| {
             let leader = id == own;
-            let is_older = short_logs.contains(&replica(id));
+            let is_older = reverted_logs.contains(&replica(id));
             let role = match &scene {
                 _ if row.removed => "removed",
                 _ if leader => "leader",

@@ -72,7 +72,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn replicas_are_where_they_were_reported_last() {
         let seen = ObservedReplicas::default();
-        let beat = |chunkserver: u32, leader: u32, term: u64| mds::HeartbeatRequest {
+        let heartbeat = |chunkserver: u32, leader: u32, term: u64| mds::HeartbeatRequest {
             chunkserver,
             addr: format!("10.0.0.{chunkserver}:1"),
             copysets: vec![mds::CopysetReport {
@@ -84,10 +84,10 @@ mod tests {
             }],
             ..Default::default()
         };
-        seen.note(&beat(1, 1, 3));
+        seen.note(&heartbeat(1, 1, 3));
         tokio::time::advance(HEARTBEAT_DOWN_AFTER).await;
-        seen.note(&beat(5, 4, 8));
-        seen.note(&beat(4, 0, 9));
+        seen.note(&heartbeat(5, 4, 8));
+        seen.note(&heartbeat(4, 0, 9));
         let found = seen.copyset(7).expect("reported");
         assert_eq!(
             found.replicas.iter().map(|r| r.chunkserver).collect::<Vec<_>>(),

@@ -37,9 +37,9 @@ async fn started() -> (Cluster, Fleet, Client) {
 async fn speaks(fleet: &Fleet, at: usize, version: u32) {
     let server = &fleet.servers[at];
     server.protocol.store(version, Ordering::SeqCst);
-    let before = server.beats.load(Ordering::SeqCst);
+    let before = server.heartbeats.load(Ordering::SeqCst);
     poll("two heartbeats", || async move {
-        (server.beats.load(Ordering::SeqCst) >= before + 2).then_some(())
+        (server.heartbeats.load(Ordering::SeqCst) >= before + 2).then_some(())
     })
     .await;
 }

@@ -42,7 +42,7 @@ impl Process {
         c.register_chunkserver(self.claim.clone()).await.expect("an answer").into_inner()
     }
 
-    async fn beat(&mut self, c: &mut Client) -> m::HeartbeatReply {
+    async fn heartbeat(&mut self, c: &mut Client) -> m::HeartbeatReply {
         let report = |(copyset, replica): &(u32, u64)| m::CopysetReport {
             copyset: *copyset,
             replica: *replica,
@@ -98,10 +98,10 @@ async fn a_copy_is_refused_while_the_original_runs() {
         let copy = copy.clone();
         let mut c = c.clone();
         async move {
-            assert!(original.beat(&mut c).await.holder.is_none());
+            assert!(original.heartbeat(&mut c).await.holder.is_none());
             let reply = copy.register(&mut c).await;
             assert_eq!(reply.id, 0, "it was let in");
-            let peers = other.beat(&mut c).await.peers;
+            let peers = other.heartbeat(&mut c).await.peers;
             assert!(
                 peers.iter().all(|p| p.addr != ELSEWHERE),
                 "others were pointed to the copy: {peers:?}"
@@ -113,10 +113,10 @@ async fn a_copy_is_refused_while_the_original_runs() {
     assert_eq!((holder.chunkserver, &holder.addr), (original.claim.id, &original.claim.addr));
     // One that runs already, because it was started while the MDS was away, is told the same and
     // gets no orders.
-    let reply = copy.beat(&mut c).await;
+    let reply = copy.heartbeat(&mut c).await;
     assert_eq!((reply.holder.is_some(), reply.peers.len()), (true, 0), "{reply:?}");
-    assert!(!original.beat(&mut c).await.peers.is_empty());
-    assert!(!other.beat(&mut c).await.peers.is_empty());
+    assert!(!original.heartbeat(&mut c).await.peers.is_empty());
+    assert!(!other.heartbeat(&mut c).await.peers.is_empty());
 }
 
 #[tokio::test]
@@ -139,12 +139,12 @@ async fn an_original_that_comes_after_its_copy_is_the_newcomer() {
         let original = original.again(8, None);
         let mut c = c.clone();
         async move {
-            assert!(copy.beat(&mut c).await.holder.is_none());
+            assert!(copy.heartbeat(&mut c).await.holder.is_none());
             original.register(&mut c).await.holder
         }
     });
     assert_eq!(refused.await.addr, ELSEWHERE);
-    assert!(!copy.beat(&mut c).await.peers.is_empty());
+    assert!(!copy.heartbeat(&mut c).await.peers.is_empty());
 }
 
 #[tokio::test]
@@ -152,22 +152,22 @@ async fn a_restart_is_let_in_at_once_and_of_two_at_one_address_one_must_end() {
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
     let mut first = Process::first(&mut c, 1).await;
-    first.beat(&mut c).await;
+    first.heartbeat(&mut c).await;
     let mut second = first.again(7, None);
     assert_eq!(second.register(&mut c).await.id, first.claim.id, "a restart waits for nobody");
-    assert!(!second.beat(&mut c).await.peers.is_empty());
+    assert!(!second.heartbeat(&mut c).await.peers.is_empty());
     // The first one is still there after all.
     let told = poll("one of them to be told", || {
         let mut first = first.clone();
         let mut second = second.clone();
         let mut c = c.clone();
         async move {
-            assert!(second.beat(&mut c).await.holder.is_none());
+            assert!(second.heartbeat(&mut c).await.holder.is_none());
             assert!(
                 first.register(&mut c).await.id == 0,
                 "it takes the identity back from one that lives"
             );
-            first.beat(&mut c).await.holder
+            first.heartbeat(&mut c).await.holder
         }
     });
     assert_eq!(told.await.addr, first.claim.addr);
@@ -179,7 +179,7 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
     let (_, mut c) = cluster.leader().await;
     let mut process = Process::first(&mut c, 1).await;
     process.high_water_mark = 500;
-    process.beat(&mut c).await;
+    process.heartbeat(&mut c).await;
     let older = Process { high_water_mark: 400, ..process.clone() }.again(7, None);
     let known = async |process: &Process, c: &Client| {
         poll("an answer", || {
@@ -200,7 +200,7 @@ async fn an_older_copy_of_a_disk_is_known_also_by_a_new_leader() {
     let mut process = Process { high_water_mark: 1000, ..older }.again(9, None);
     assert_eq!(known(&process, &c).await.high_water_mark, 0);
     process.high_water_mark = 1100;
-    process.beat(&mut c).await;
+    process.heartbeat(&mut c).await;
     let applied = async |mut c: Client| {
         c.cluster_status(m::Empty {}).await.expect("status").into_inner().applied
     };
@@ -265,8 +265,8 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
         .expect("pool");
     for process in &mut all {
         process.high_water_mark = 500;
-        process.beat(&mut c).await;
-        process.beat(&mut c).await;
+        process.heartbeat(&mut c).await;
+        process.heartbeat(&mut c).await;
         assert_eq!(process.held.len(), 1);
     }
     let accepts = async |older: &Process, others: &[Process]| {
@@ -279,7 +279,7 @@ async fn an_older_copy_is_used_only_where_no_majority_has_anything_newer() {
             let mut c = c.clone();
             async move {
                 for other in &mut others {
-                    other.beat(&mut c).await;
+                    other.heartbeat(&mut c).await;
                 }
                 Some(older.register(&mut c).await).filter(|reply| !reply.wait)
             }
@@ -314,8 +314,8 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
     c.create_pool(pool).await.expect("pool");
     for process in &mut all {
         process.high_water_mark = 500;
-        process.beat(&mut c).await;
-        process.beat(&mut c).await;
+        process.heartbeat(&mut c).await;
+        process.heartbeat(&mut c).await;
     }
     let (copyset, replica) = all[0].held[0];
     all[0].failed = vec![m::FailedReplica { copyset, replica, why: "older".into() }];
@@ -323,12 +323,12 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
         let mut first = all[0].clone();
         let mut c = c.clone();
         async move {
-            first.beat(&mut c).await;
+            first.heartbeat(&mut c).await;
             c.list_moves(m::Empty {}).await.expect("list").into_inner().moves.pop()
         }
     })
     .await;
-    assert_eq!(all[0].beat(&mut c).await.drop, [], "it may be the last copy");
+    assert_eq!(all[0].heartbeat(&mut c).await.drop, [], "it may be the last copy");
 
     let mut older = all[1].again(all[1].claim.incarnation + 1, None);
     older.claim.accept_older = true;
@@ -338,14 +338,14 @@ async fn a_rebuild_that_began_too_early_deletes_nothing_and_lets_older_copies_be
         let older = older.clone();
         let mut c = c.clone();
         async move {
-            assert_eq!(first.beat(&mut c).await.drop, []);
+            assert_eq!(first.heartbeat(&mut c).await.drop, []);
             Some(older.register(&mut c).await).filter(|reply| !reply.wait)
         }
     });
     assert_eq!(reply.await.accepted, [copyset]);
 
     all[0].failed.clear();
-    assert_eq!(all[0].beat(&mut c).await.drop, [], "it was accepted too");
+    assert_eq!(all[0].heartbeat(&mut c).await.drop, [], "it was accepted too");
     let moves = c.list_moves(m::Empty {}).await.expect("list").into_inner().moves;
     assert_eq!(moves[0].state, "cancelling");
 }

@@ -110,18 +110,18 @@ async fn room_and_identities() {
     check(c.create_pool(nine).await, K::InvalidArgument, Code::InvalidArgument);
     let foreign = m::RegisterChunkserverRequest { cluster: vec![1; 16].into(), ..registration(2) };
     check(c.register_chunkserver(foreign).await, K::WrongCluster, Code::Unauthenticated);
-    let beat =
+    let heartbeat =
         m::HeartbeatRequest { chunkserver: 1, uuid: vec![7; 16].into(), ..Default::default() };
-    check(c.heartbeat(beat).await, K::WrongCluster, Code::Unauthenticated);
+    check(c.heartbeat(heartbeat).await, K::WrongCluster, Code::Unauthenticated);
     // One replica on a disk that is full.
     c.create_pool(m::CreatePoolRequest { replicas: 1, ..pool }).await.expect("pool");
-    let beat = m::HeartbeatRequest {
+    let heartbeat = m::HeartbeatRequest {
         chunkserver: 1,
         uuid: vec![1; 16].into(),
         free_bytes: 0,
         ..Default::default()
     };
-    c.heartbeat(beat).await.expect("heartbeat");
+    c.heartbeat(heartbeat).await.expect("heartbeat");
     c.create_volume(create("a", GIB)).await.expect("create");
     let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
     check(c.allocate_segment(allocate(&grant, 0)).await, K::NoSpace, Code::ResourceExhausted);

@@ -382,7 +382,7 @@ async fn a_node_that_knows_more_than_restored_ones_does_not_go_on_with_other_tab
     cluster.leader().await;
     cluster.restart(third);
     let ended = ended(&mut cluster, third).await;
-    assert!(matches!(ended, Err(MdsError::TakenBack { .. })), "{ended:?}");
+    assert!(matches!(ended, Err(MdsError::LogDivergence { .. })), "{ended:?}");
     // As the line says.
     cluster.restart_empty(third);
     poll("it to join as a new node", || async {

@@ -131,17 +131,17 @@ async fn replicas_are_made_once_and_never_again_from_nothing() {
         (server.replicas.lock().expect("lock").len() == 4).then_some(())
     })
     .await;
-    let beats = server.beats.load(Ordering::SeqCst);
+    let heartbeats = server.heartbeats.load(Ordering::SeqCst);
     poll("two more heartbeats", || async {
-        (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(())
+        (server.heartbeats.load(Ordering::SeqCst) > heartbeats + 2).then_some(())
     })
     .await;
     let made = server.created.lock().expect("lock").len();
     // The disk loses everything but its identity.
     server.replicas.lock().expect("lock").clear();
-    let beats = server.beats.load(Ordering::SeqCst);
+    let heartbeats = server.heartbeats.load(Ordering::SeqCst);
     poll("two more heartbeats", || async {
-        (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(())
+        (server.heartbeats.load(Ordering::SeqCst) > heartbeats + 2).then_some(())
     })
     .await;
     assert_eq!(
@@ -207,9 +207,9 @@ async fn merges_are_made_in_steps_once_every_chunkserver_knows_them() {
     for (name, protocol) in [("old", MERGE_SINCE - 1), ("new", MERGE_SINCE)] {
         let server = &fleet.servers[1];
         server.protocol.store(protocol.into(), Ordering::SeqCst);
-        let beats = server.beats.load(Ordering::SeqCst);
+        let heartbeats = server.heartbeats.load(Ordering::SeqCst);
         poll("two more heartbeats", || async {
-            (server.beats.load(Ordering::SeqCst) > beats + 2).then_some(())
+            (server.heartbeats.load(Ordering::SeqCst) > heartbeats + 2).then_some(())
         })
         .await;
         c.create_snapshot(snapshot_of("a", name)).await.expect("snapshot");

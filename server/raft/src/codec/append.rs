@@ -12,7 +12,7 @@ use super::reader::{
     CodecError, Reader, Result, decode_membership, encode_membership, put_len, put_option_log_id,
     put_vote, whole,
 };
-use crate::api::Placer;
+use crate::api::WalBypass;
 use crate::types::{AppendRequest, AppendResponse, Command, Entry, LogId, PeerNode};
 use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::{crc32c, crc32c_append};
@@ -45,7 +45,7 @@ pub(crate) struct AppendFrame {
 /// `placer` may know the checksums of large commands.
 pub(crate) fn encode_append(
     request: AppendRequest,
-    placer: Option<&dyn Placer>,
+    placer: Option<&dyn WalBypass>,
 ) -> SmallVec<[AppendFrame; 1]> {
     let mut frames = SmallVec::new();
     let mut prev = request.prev_log_id;
@@ -130,14 +130,14 @@ fn entry_bytes(entry: &Entry) -> (u8, Bytes) {
     }
 }
 
-/// What `placer` says about an entry's checksum ([`Placer::checksum`]).
-fn carried_crc(before: u32, entry: &Entry, placer: Option<&dyn Placer>) -> Option<u32> {
+/// What `placer` says about an entry's checksum ([`WalBypass::checksum`]).
+fn carried_crc(before: u32, entry: &Entry, placer: Option<&dyn WalBypass>) -> Option<u32> {
     let EntryPayload::Normal(command) = &entry.payload else { return None };
     placer?.checksum(before, &command.bytes)
 }
 
 /// Continues a frame's checksum with an entry. Reads its data only if it carries no checksums.
-fn continue_crc(before: u32, entry: &Entry, placer: Option<&dyn Placer>) -> u32 {
+fn continue_crc(before: u32, entry: &Entry, placer: Option<&dyn WalBypass>) -> u32 {
     carried_crc(before, entry, placer)
         .unwrap_or_else(|| crc32c_append(before, &entry_bytes(entry).1))
 }
@@ -147,7 +147,7 @@ fn continue_crc(before: u32, entry: &Entry, placer: Option<&dyn Placer>) -> u32 
 pub(crate) fn decode_append(
     message: &[u8],
     payload: &Bytes,
-    placer: Option<&dyn Placer>,
+    placer: Option<&dyn WalBypass>,
 ) -> Result<AppendRequest> {
     let mut r = Reader(message);
     if r.u8("version")? != VERSION {

@@ -1,7 +1,7 @@
 //! Golden bytes, round trips and garbage.
 
 use super::*;
-use crate::api::{Applied, LogPos, Placer, RaftSnapshot};
+use crate::api::{Applied, LogPos, RaftSnapshot, WalBypass};
 use crate::codec::reader::decode_membership;
 use crate::types::{
     AppendRequest, AppendResponse, Command, Entry, LogId, Membership, PeerNode, StoredMembership,
@@ -83,7 +83,7 @@ fn one_frame(request: AppendRequest) -> (Bytes, Bytes) {
 /// Its commands carry their checksum in their first byte, which all other bytes must equal.
 struct UniformCommands;
 
-impl Placer for UniformCommands {
+impl WalBypass for UniformCommands {
     fn checksum(&self, before: u32, command: &Bytes) -> Option<u32> {
         (command.len() > 5).then(|| crc32c_append(before, &vec![command[0]; command.len()]))
     }
@@ -94,7 +94,7 @@ impl Placer for UniformCommands {
         false
     }
 
-    fn place(&self, _: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
+    fn write_data(&self, _: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
         unreachable!("nothing is expected")
     }
 
@@ -102,14 +102,14 @@ impl Placer for UniformCommands {
         unreachable!("nothing is placed")
     }
 
-    fn recall(&self, _: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+    fn read_back(&self, _: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         unreachable!("nothing is placed")
     }
 }
 
 #[test]
 fn a_command_damaged_in_the_leader_is_refused_if_either_side_knows_its_checksums() {
-    let knows = Some(&UniformCommands as &dyn Placer);
+    let knows = Some(&UniformCommands as &dyn WalBypass);
     for (leader, follower) in [(knows, knows), (knows, None), (None, knows)] {
         for (data, error) in [(b"aaaaaa", None), (b"aaabaa", Some(CodecError::Checksum))] {
             let mut request = sample_append();

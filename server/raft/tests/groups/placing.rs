@@ -45,7 +45,7 @@ fn what_was_placed_is_applied_after_restarts_and_sent_to_those_that_lack_it() {
             node.watched[&1].placed.load(Ordering::Relaxed) >= 10,
             "most large commands are placed everywhere"
         );
-        assert!(node.wal.stats().placed_bytes > 900_000, "and are not in the log");
+        assert!(node.wal.stats().bypassed_bytes > 900_000, "and are not in the log");
         assert!(node.wal.stats().bytes < 900_000, "{:?}", node.wal.stats());
         // A follower may apply entries before they are on its disk.
         wait("all entries to be flushed", || {

@@ -479,14 +479,14 @@ fn a_leader_names_a_follower_that_came_back_with_an_older_log() {
     wait("the log to tell that it is newer", || {
         copied < cluster.node(follower).wal.durable_batches()
     });
-    assert_eq!(cluster.node(leader).group(1).short_logs(), []);
+    assert_eq!(cluster.node(leader).group(1).reverted_logs(), []);
 
     cluster.kill(follower);
     std::fs::remove_dir_all(&folder).expect("removed");
     copy_folder(copy.path(), &folder);
     cluster.boot(follower);
     wait("the leader to notice", || {
-        cluster.node(leader).group(1).short_logs() == [replica(1, follower)]
+        cluster.node(leader).group(1).reverted_logs() == [replica(1, follower)]
     });
     cluster.node(leader).propose(1, b"more", None).expect("the others go on");
 }
@@ -527,7 +527,7 @@ fn restored_majority(more: u32) {
     cluster.boot(third);
     let state = cluster.node(third).group(1).state();
     wait("the third to stop", || matches!(state.borrow().status, GroupStatus::Failed(_)));
-    assert_eq!(cluster.node(third).group(1).taken_back().map(|cut| cut.applied), Some(applied));
+    assert_eq!(cluster.node(third).group(1).log_divergence().map(|cut| cut.applied), Some(applied));
     assert_eq!(cluster.node(third).commands(1), numbered(0..40), "it does not mix the two");
     cluster.kill(third);
     cluster.converged(1, &other_way);

@@ -15,8 +15,8 @@ use ogee_common::limits::CHUNK_BYTES;
 use ogee_disk::{DataDir, FaultPlan, MemStore, MetaStore};
 use ogee_proto::data::{Ancestor, Command, LIVE_READ_SEQ, LayerHeader, Status, WriteHeader};
 use ogee_raft::api::{
-    Applied, ApplyEntry, EntryKind, LogPos, Placer, RaftSnapshot, SnapshotSource, StateMachine,
-    StateMachineError,
+    Applied, ApplyEntry, EntryKind, LogPos, RaftSnapshot, SnapshotSource, StateMachine,
+    StateMachineError, WalBypass,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -179,7 +179,7 @@ impl Replica {
         buffer.set_len(start);
         buffer.extend(command);
         placer
-            .place(vec![(pos, Bytes::from_owner(buffer).slice(start..))])
+            .write_data(vec![(pos, Bytes::from_owner(buffer).slice(start..))])
             .await
             .pop()
             .expect("one answer for each")
@@ -194,8 +194,10 @@ impl Replica {
     fn logged(&self, index: usize, entry: &ApplyEntry) -> ApplyEntry {
         let reference =
             self.log.references.get(&index).filter(|_| self.log.recovered.contains(&index));
-        let kind = reference
-            .map_or_else(|| entry.kind.clone(), |reference| EntryKind::Placed(reference.clone()));
+        let kind = reference.map_or_else(
+            || entry.kind.clone(),
+            |reference| EntryKind::Reference(reference.clone()),
+        );
         ApplyEntry { pos: entry.pos, kind }
     }
 
@@ -245,7 +247,7 @@ impl Replica {
 
     /// Begins a checkpoint beside which entries can be applied.
     pub fn begin_checkpoint(&mut self) {
-        let done = self.parts().machine.checkpoint_aside().expect("nothing is in its way");
+        let done = self.parts().machine.background_checkpoint().expect("nothing is in its way");
         self.log.flushed.clear();
         self.begun = Some(Begun { done, applied: self.store().applied(), synced: self.content() });
     }

@@ -302,7 +302,7 @@ pub struct Server {
     pub created: Mutex<Vec<u64>>,
     /// Tasks carried out.
     pub done: Mutex<Vec<m::LayerTask>>,
-    pub beats: AtomicU32,
+    pub heartbeats: AtomicU32,
     /// The newest metadata that it was told of.
     pub seen: Mutex<Option<m::MetadataVersion>>,
     /// It was told that the metadata is outdated.
@@ -326,7 +326,7 @@ pub fn registration(n: u32) -> m::RegisterChunkserverRequest {
 }
 
 impl Server {
-    async fn beat(&self, client: &mut Client, done: &mut Vec<m::TaskDone>) -> Result<(), Status> {
+    async fn heartbeat(&self, client: &mut Client, done: &mut Vec<m::TaskDone>) -> Result<(), Status> {
         let copysets: Vec<m::CopysetReport> = {
             let replicas = self.replicas.lock().expect("lock");
             let report = |(copyset, replica): &(u32, u64)| m::CopysetReport {
@@ -382,7 +382,7 @@ impl Server {
                 self.done.lock().expect("lock").push(task);
             }
         }
-        self.beats.fetch_add(1, Ordering::SeqCst);
+        self.heartbeats.fetch_add(1, Ordering::SeqCst);
         Ok(())
     }
 }
@@ -413,7 +413,7 @@ impl Fleet {
                 replicas: Mutex::default(),
                 created: Mutex::default(),
                 done: Mutex::default(),
-                beats: AtomicU32::new(0),
+                heartbeats: AtomicU32::new(0),
                 known_mds: Mutex::default(),
             });
             fleet.tasks.push(tokio::spawn(beat_on(server.clone(), fleet.addrs.clone())));
@@ -458,7 +458,7 @@ async fn beat_on(server: Arc<Server>, addrs: Arc<Mutex<Vec<SocketAddr>>>) {
             addrs[at % addrs.len()]
         };
         let mut client = client(addr);
-        while server.beat(&mut client, &mut done).await.is_ok() {
+        while server.heartbeat(&mut client, &mut done).await.is_ok() {
             tokio::time::sleep(HEARTBEAT_INTERVAL / 10).await;
         }
         at += 1;

@@ -6,8 +6,8 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use ogee_common::id::Term;
 use ogee_raft::{
-    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, Placer, RaftSnapshot, SnapshotSource,
-    StateMachine, StateMachineError,
+    Applied, ApplyEntry, EntryKind, FetchHandler, LogPos, RaftSnapshot, SnapshotSource,
+    StateMachine, StateMachineError, WalBypass,
 };
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -155,8 +155,8 @@ impl Machine {
 }
 
 impl StateMachine for Machine {
-    fn placer(&self) -> Option<Arc<dyn Placer>> {
-        self.shelf.clone().map(|shelf| shelf as Arc<dyn Placer>)
+    fn wal_bypass(&self) -> Option<Arc<dyn WalBypass>> {
+        self.shelf.clone().map(|shelf| shelf as Arc<dyn WalBypass>)
     }
 
     async fn load(&mut self) -> Result<Applied, StateMachineError> {
@@ -186,7 +186,7 @@ impl StateMachine for Machine {
         let mut state = self.watched.state();
         let mut replies = Vec::with_capacity(entries.len());
         for mut entry in entries {
-            if let EntryKind::Placed(reference) = &entry.kind {
+            if let EntryKind::Reference(reference) = &entry.kind {
                 let shelf = self.shelf.as_ref().expect("who placed it is here");
                 entry.kind =
                     EntryKind::Command(shelf.find(reference).expect("not applied, so not gone"));
@@ -200,7 +200,7 @@ impl StateMachine for Machine {
                     state.applied.membership = m;
                     Bytes::new()
                 }
-                EntryKind::Placed(_) => unreachable!("found above"),
+                EntryKind::Reference(_) => unreachable!("found above"),
                 EntryKind::Command(command) => {
                     state.commands.push((entry.pos, command));
                     Bytes::copy_from_slice(&(state.commands.len() as u64).to_le_bytes())

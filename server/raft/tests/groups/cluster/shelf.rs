@@ -4,7 +4,7 @@ use super::machine::Watched;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use ogee_common::checksum::crc32c_append;
-use ogee_raft::{LogPos, Placer};
+use ogee_raft::{LogPos, WalBypass};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,7 +23,7 @@ impl Shelf {
     }
 }
 
-impl Placer for Shelf {
+impl WalBypass for Shelf {
     fn opened(&self, _log_end: u64) {
         std::fs::create_dir_all(&self.dir).expect("a folder");
     }
@@ -32,7 +32,7 @@ impl Placer for Shelf {
         command.len() > 1000
     }
 
-    fn place(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
+    fn write_data(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>> {
         Box::pin(async move {
             let mut untidy = self.watched.untidy.subscribe();
             // An error cannot be: the sender lives in `watched`.
@@ -62,7 +62,7 @@ impl Placer for Shelf {
         self.find(reference).map_or(0, |command| command.len())
     }
 
-    fn recall(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>> {
+    fn read_back(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>> {
         self.watched.recalled.fetch_add(1, Ordering::Relaxed);
         Box::pin(async move { self.find(&reference) })
     }
