@@ -22,6 +22,8 @@ use tokio::process::Command;
 /// How much console output is kept for the error message.
 const TAIL_BYTES: usize = 4096;
 const EXPORT: &str = "drill";
+/// With a thread for each CPU, the emulator of QEMU 10 sometimes crashes while a guest boots.
+const TCG: &str = "tcg,thread=single";
 
 /// Options for the boot check.
 #[derive(Debug, Clone, Args)]
@@ -122,9 +124,10 @@ impl BootArgs {
         // graphics=off sends firmware and boot loader output to the serial line.
         add(&["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
         add(&["-M", "q35,graphics=off", "-cpu", "max"]);
-        match &self.accel {
+        match self.accel.as_deref() {
+            Some("tcg") => add(&["-accel", TCG]),
             Some(name) => add(&["-accel", name]),
-            None => add(&["-accel", "kvm", "-accel", "tcg"]),
+            None => add(&["-accel", "kvm", "-accel", TCG]),
         }
         add(&["-smp", "2", "-m", &self.memory.to_string()]);
         // QEMU escapes a comma in an option by doubling it.
