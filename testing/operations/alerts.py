@@ -8,7 +8,6 @@ import json
 import math
 import os
 import re
-import shutil
 import signal
 import subprocess
 import tempfile
@@ -17,7 +16,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import ProxyHandler, build_opener
 
-from hosts import DISK_METRICS, DISK_PORT, MDS_METRICS, OGEE, ROOT
+from hosts import DISK_METRICS, DISK_PORT, MDS_METRICS, OGEE, ROOT, begin_faults, isolate_from_load
 from hosts import Guest, cluster, ogee, say, scenario, sh, spawn, text, wait_for
 
 CACHE = Path(os.environ.get("CARGO_TARGET_DIR", Path.home() / ".cache/ogee-target")) / "prometheus"
@@ -42,7 +41,7 @@ def unpack_prometheus():
 
 
 def get(address, path):
-    with build_opener(ProxyHandler({})).open(f"http://{address}/{path}", timeout=60) as reply:
+    with build_opener(ProxyHandler({})).open(f"http://{address}/{path}") as reply:
         return reply.read().decode()
 
 
@@ -91,7 +90,7 @@ class Alerts:
             pending_or_firing = names(query("ALERTS", time=now))
             return wanted <= names(history) and pending_or_firing <= allowed and now
 
-        self.since = wait_for(f"just the alerts {wanted}", reached, 120)
+        self.since = wait_for(f"just the alerts {wanted}", reached)
         self.before = allowed
         self.unseen -= wanted
         for alert in json.loads(get(PROMETHEUS, "api/v1/alerts"))["data"]["alerts"]:
@@ -113,7 +112,7 @@ def check_dashboard():
     dashboard = json.loads((ROOT / "packaging/grafana/ogee.json").read_text())
     volume = next(v for v in dashboard["templating"]["list"] if v["name"] == "volume")
     metric, label = re.fullmatch(r"label_values\((\w+), (\w+)\)", volume["query"]).groups()
-    wait_for("the list of volumes", lambda: query(f'{metric}{{{label}="vm1"}}'), 60)
+    wait_for("the list of volumes", lambda: query(f'{metric}{{{label}="vm1"}}'))
     queries = [t["expr"] for panel in dashboard["panels"] for t in panel.get("targets", [])]
     for chosen in {q.replace("$volume", v) for q in queries for v in ("vm1", volume["allValue"])}:
         chosen = chosen.replace("$__rate_interval", "1m")
@@ -154,15 +153,15 @@ def backup_faults(alerts, snapclone):
 def host_faults(alerts, hosts):
     follower, other, _ = sorted(hosts, key=lambda host: host.listed()["leaders"])
     # The follower still reaches the MDS and the guest, but not its peers.
-    cut = [f"to 10.0.0.0/30 {port} {DISK_PORT} blackhole" for port in ("sport", "dport")]
-    for rule in cut:
+    partition = [f"to 10.0.0.0/30 {port} {DISK_PORT} blackhole" for port in ("sport", "dport")]
+    for rule in partition:
         sh(f"ip -n {follower.name} rule add {rule}")
     alerts.expect("ReplicasStuck NextFailureStopsIo")
     follower.disk.stop(signal.SIGKILL)
     alerts.expect("ChunkserverDown NextFailureStopsIo")
     other.disk.stop(signal.SIGKILL)
     alerts.expect("ChunkserverDown IoStandsStill")
-    for rule in cut:
+    for rule in partition:
         sh(f"ip -n {follower.name} rule del {rule}")
     other.disk.start()
     follower.disk.start()
@@ -170,19 +169,14 @@ def host_faults(alerts, hosts):
     alerts.expect("")
 
 
-def fill(host, percent):
-    disk = shutil.disk_usage(host.disk.data)
-    sh(f"fallocate -l {disk.total * percent // 100 - disk.used} {host.disk.data}/ballast{percent}")
-
-
 def space_faults(alerts, hosts):
     for host in hosts:
-        fill(host, 75)
+        host.fill(75)
     alerts.expect("SpaceEndsSoon")
     # The forecast calms down a DAY after the growth ends.
-    fill(hosts[0], 88)
+    hosts[0].fill(88)
     alerts.expect("DiskNearlyFull", may="SpaceEndsSoon", chunkserver=str(hosts[0].listed()["id"]))
-    fill(hosts[0], 97)
+    hosts[0].fill(97)
     alerts.expect("DiskNearlyFull DiskFull", may="SpaceEndsSoon")
     sh("rm */ballast*")
 
@@ -199,7 +193,7 @@ def mds_faults(alerts, hosts):
     leader = wait_for("a leader", lambda: query("ogee_mds_leader == 1"))[0]["metric"]["instance"]
     next(h for h in hosts if leader == f"{h.ip}:{MDS_METRICS}").mds.stop(signal.SIGKILL)
     alerts.expect("MdsNodeDown", may="NoMdsLeader")  # An election can outlast PENDING.
-    assert len(query("ogee:days_until_full[10m]")) == 1, "the forecast began anew"
+    assert len(query("ogee:days_until_full[10m]")) == 1, "the forecast started again"
     wait_for("the new leader's forecast", lambda: query("ogee:days_until_full and ogee:used_bytes"))
     stop_all()
     alerts.expect("NoMdsLeader")
@@ -220,9 +214,7 @@ def mds_faults(alerts, hosts):
 
 def story():
     sh(f"'{TOOLS}/promtool' test rules '{RULES.with_suffix('.test.yml')}'")
-    # All in memory: a disk that other tests keep busy would be a real fault.
-    sh('mount -t tmpfs none "$PWD"')
-    os.chdir(os.getcwd())
+    isolate_from_load()
     hosts = cluster(mds_nodes=3, size="512M", copysets=1)
     one = hosts[0]
     ogee("volume create archive --size 1M")
@@ -245,6 +237,7 @@ def story():
     wait_for("quiet time", lambda: query(f"count_over_time(ogee:used_bytes[1h]) > {2 * PENDING}"))
     alerts.expect("")
 
+    begin_faults()
     disk_faults(alerts, one, chunks)
     backup_faults(alerts, snapclone)
     host_faults(alerts, hosts)

@@ -13,6 +13,7 @@ import sys
 from pathlib import Path
 
 from hosts import OGEE, Guest, attempt, cluster, ogee, say, scenario, spawn, wait_for
+from hosts import WATCHDOG_SECONDS, begin_faults, feed_watchdog
 
 VENV = Path(os.environ.get("OGEE_PLAYWRIGHT", Path.home() / ".cache/ogee-playwright"))
 sys.path[1:1] = map(str, VENV.glob("lib/*/site-packages"))
@@ -28,7 +29,8 @@ ADDRESS = ("127.0.0.1", 7080)
 URL = "http://%s:%d/" % ADDRESS
 TOKENS = {role: f"{role}+".ljust(32, "x") for role in ["viewer", "operator", "admin"]}
 DESKTOP, PHONE = {"width": 1120, "height": 680}, {"width": 360, "height": 740}
-PATIENCE_MS = 120_000
+# Just before the watchdog, because Playwright can say what the page shows instead.
+TIMEOUT_MS = (WATCHDOG_SECONDS - 10) * 1000
 OK = "OK: all guests are served"
 
 
@@ -37,7 +39,7 @@ class User:
 
     def __init__(self, browser):
         self.page = page = browser.new_page(viewport=DESKTOP, locale="en-GB")
-        page.set_default_timeout(PATIENCE_MS)
+        page.set_default_timeout(TIMEOUT_MS)
         self.errors = []
         page.on("pageerror", lambda error: self.errors.append(error))
         page.on("console", self.logged)
@@ -61,6 +63,7 @@ class User:
 
     def sees(self, text):
         expect(self.main).to_contain_text(text)
+        feed_watchdog()
 
     def button(self, name):
         return self.page.get_by_role("button", name=name, exact=True).first
@@ -93,7 +96,7 @@ class User:
             self.press("Tab")
         raise AssertionError(f"Tab does not reach {target}")
 
-    def look(self, name):
+    def check_layout(self, name):
         """Checks that the page as it is now fits a phone. Takes pictures if asked to."""
         for suffix, size in [("-phone", PHONE), ("", DESKTOP)]:
             self.page.set_viewport_size(size)
@@ -127,7 +130,7 @@ def a_viewer_signs_in_and_only_looks(user):
     user.page.get_by_label("Token").fill("wrong")
     user.press("Enter")
     user.sees("this token is not known")
-    user.look("sign-in")
+    user.check_layout("sign-in")
     user.page.get_by_label("Token").fill(TOKENS["viewer"])
     user.press("Enter")
     user.sees(OK)
@@ -146,10 +149,10 @@ def an_operator_cancels_a_task_but_cannot_drain(user):
     user.sign_in("operator")
     user.visit("Tasks", "backup debian")
     expect(user.page.get_by_role("progressbar")).to_be_visible()
-    user.look("tasks")
+    user.check_layout("tasks")
     user.act("Cancel task")
     user.sees("cancelled")
-    assert ogee("task show 2")["state"] == "cancelled"
+    assert ogee("task show 1")["state"] == "cancelled"
     user.visit("Hosts", "Balance")
     expect(user.main.get_by_role("button")).to_have_count(0)
 
@@ -164,7 +167,7 @@ def the_keyboard_is_enough(user):
     user.press("Enter")
     expect(user.dialog.locator("select")).to_have_value("default")
     user.press("m a i l Tab 1 G")
-    user.look("create")
+    user.check_layout("create")
     user.press("Enter")
     expect(user.selected).to_have_text("mail")
     assert ogee("volume info mail")["size_bytes"] == 1 << 30
@@ -203,7 +206,7 @@ def a_refusal_is_that_of_the_command_line(user):
     refusal = attempt("rollback web1@monday").stderr.strip().removeprefix("ogee: ")
     assert "stop that client first" in refusal, refusal
     expect(user.dialog.get_by_role("alert")).to_have_text(refusal)
-    user.look("refusal")
+    user.check_layout("refusal")
     user.button("Close").click()
 
 
@@ -219,7 +222,7 @@ def why_names_the_limit_in_dark_mode(user):
     user.button("Why slow?").click()
     user.sees("of its time for the volume's limits")
     expect(user.page.get_by_role("progressbar", name="the volume's limits")).to_be_visible()
-    user.look("volumes")
+    user.check_layout("volumes")
     user.page.emulate_media(color_scheme="light")
 
 
@@ -235,9 +238,9 @@ def an_admin_balances_and_drains(user):
     user.act("Drain")
     user.sees("out (asked)")
     assert [c["host"] for c in ogee("cluster chunkservers") if c["out"]] == ["node1"]
-    user.look("hosts")
+    user.check_layout("hosts")
     user.visit("Overview", re.compile(r"write [1-9]"))
-    user.look("overview")
+    user.check_layout("overview")
     user.visit("Hosts", "node1")
     user.act("Undrain")
     assert not any(c["out"] for c in ogee("cluster chunkservers"))
@@ -260,7 +263,7 @@ def ten_thousand_volumes_show_once_each_in_a_small_dom(user):
     user.page.get_by_role("tree").evaluate("tree => tree.scrollTop = tree.scrollHeight / 2")
     expect(user.row("vm5002")).to_be_in_viewport()
     assert user.page.locator("*").count() < 1000
-    user.look("many")
+    user.check_layout("many")
     user.page.get_by_role("searchbox").fill("VM777")
     expect(names).to_have_text(["vm777"] + [f"vm777{n}" for n in range(10)])
     user.page.unroute_all(behavior="wait")
@@ -269,17 +272,18 @@ def ten_thousand_volumes_show_once_each_in_a_small_dom(user):
 def trouble_never_looks_healthy(user, hosts, console):
     headline = user.page.locator("h1")
     user.visit("Overview", OK)
+    begin_faults()
     hosts[0].mds.process.send_signal(signal.SIGSTOP)  # Calls hang; they do not fail at once.
     expect(headline).to_have_text("Health unknown")
     user.sees("Stale")
-    user.look("stale")
+    user.check_layout("stale")
     hosts[0].mds.process.send_signal(signal.SIGCONT)
     expect(user.page.locator(".stale")).to_have_count(0)
     for host in hosts[1:]:
         host.disk.stop(signal.SIGKILL)
     expect(headline).to_contain_text("Standing still")
     expect(user.page.get_by_role("row", name="web1")).to_contain_text("IO waits")
-    user.look("outage")
+    user.check_layout("outage")
     console.kill()
     user.sees("the console does not answer")
     expect(headline).to_have_text("Health unknown")
@@ -302,12 +306,13 @@ def populate():
     """Makes a few volumes, and a backup that takes much longer than this test."""
     Path("snapclone.toml").write_text(f"""mds = ["{os.environ["OGEE_MDS"]}"]
         repository = [{{ name = "main", url = "file://{Path.cwd()}/backups" }}]""")
+    ogee(f"backup init --repo file://{Path.cwd()}/backups")
     spawn("snapclone", [OGEE, "snapclone", "--config", "snapclone.toml"])
     Path("image").write_bytes(os.urandom(16 << 20))
-    for line in """backup init --repo main --detach; image import image debian --format raw
+    for line in """image import image debian --format raw
         volume resize debian --size 1G; snapshot create debian@v1; clone debian@v1 web1
         clone debian@v1 web2; snapshot create web1@monday; volume set web1 --iops 5
-        volume create db/data --size 2G; task watch 1
+        volume create db/data --size 2G
         backup create debian --repo main --throttle 8K --detach""".replace("\n", ";").split(";"):
         ogee(line)
 
@@ -317,9 +322,10 @@ def story():
     populate()
     console = start_console()
     guest = Guest("web1").start()
-    expect.set_options(timeout=PATIENCE_MS)
+    expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
-        user = User(playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS))
+        user = User(playwright.chromium.launch(
+            executable_path=CHROMIUM, args=FLAGS, timeout=0))
         try:
             for step in [
                 the_api_checks_roles,

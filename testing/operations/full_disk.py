@@ -1,13 +1,7 @@
 """A disk that other files fill gives replicas away before it is full, and a full cluster takes
 writes again when it gets new hosts."""
 
-from hosts import Host, attempt, cluster, ogee, say, scenario, sh, text, wait_for
-
-
-def fill(host, free_percent):
-    disk = host.listed()
-    size = disk["free_bytes"] - disk["capacity_bytes"] * free_percent // 100
-    sh(f"fallocate -l {size} {host.disk.data}/ballast")
+from hosts import Host, attempt, cluster, ogee, say, scenario, text, wait_for, wait_for_balance
 
 
 def story():
@@ -16,7 +10,7 @@ def story():
     ogee("bench data --prefill --rw read --bs 1M --runtime 1")
     content = ogee("checksum data")["sha256"]
     for host in hosts:
-        fill(host, 3)
+        host.fill(97)
     wait_for("full disks", lambda: ogee("status")["chunkservers_full"] == 3)
     assert [v["state"] for v in ogee("cluster outage")] == ["full"]
     ogee("volume create more --size 16M")
@@ -24,13 +18,13 @@ def story():
     assert attempt(write).returncode != 0
 
     hosts += [Host(number, 1, "1G").start() for number in (4, 5)]
-    wait_for("room everywhere", lambda: not ogee("status")["reasons"])
-    say(text("cluster rebalance --watch"))
+    wait_for("space everywhere", lambda: not ogee("status")["reasons"])
+    wait_for_balance()
     ogee(write)
 
     before = hosts[3].listed()["copysets"]
-    fill(hosts[3], 14)
-    wait_for("relief", lambda: hosts[3].listed()["copysets"] < before)
+    hosts[3].fill(86)
+    wait_for("a replica to move away", lambda: hosts[3].listed()["copysets"] < before)
     say(text("cluster rebalance --watch"))
     assert ogee("checksum data")["sha256"] == content
 

@@ -4,22 +4,25 @@
 import time
 
 from hosts import Guest, cluster, ogee, say, scenario, sh, starved, text, wait_for
+from hosts import begin_faults, isolate_from_load
 
 
-def blames(causes, host=None):
+def expect_cause(cause, host=None):
     """The first answer must be right."""
-    time.sleep(1)  # Heartbeats from before the fault.
+    time.sleep(1)  # A sample starts at the last heartbeat, which must be later than the fault.
     found = ogee("why vm1")
     say(found["answer"])
     culprit = found["culprit"] or {}
-    # On a busy machine all chunkservers wait for a CPU. The starved one must still come first.
-    if "CPU time for several chunkservers" in found["answer"] and causes == "host":
-        culprit = found["causes"][0]
-    assert culprit.get("cause") in causes.split(), found
+    assert culprit.get("cause") == cause, found
     assert culprit.get("chunkserver") == (host and host.listed()["id"]), found
 
 
+def wait_for_even_leaders(hosts):
+    wait_for("even leaders", lambda: all(host.listed()["leaders"] == 2 for host in hosts))
+
+
 def story():
+    isolate_from_load()
     one, two, three = hosts = cluster(size="2G", copysets=6)
     ogee("volume create vm1 --size 1G")
     ogee("volume create never-written --size 1G")
@@ -27,37 +30,43 @@ def story():
     guest = Guest("vm1")
     wait_for("an idle guest", lambda: "no IO" in text("why vm1 --seconds 1"))
     guest.start()
-    wait_for("even leaders", lambda: all(host.listed()["leaders"] == 2 for host in hosts))
+    wait_for_even_leaders(hosts)
     say(text("why vm1"))
 
     ogee("volume set vm1 --iops 5")
-    blames("limits")
+    expect_cause("limits")
     ogee("volume set vm1 --iops none")
 
-    # Only what the client sends is slow; replication has another way.
+    begin_faults()
+    # Only what the client sends is slow; replication takes another route.
     sh(f"""ip link add slow type veth peer name slow netns {two.name}; ip link set slow up
         ip -n {two.name} link set slow up; ip route add {two.ip} dev slow src 10.0.0.254
         tc qdisc add dev slow root tbf rate 100kbit burst 1600 latency 2s""")
-    blames("network", two)
+    expect_cause("network", two)
     sh("ip link del slow")
 
+    wait_for_even_leaders(hosts)
     with starved(three.disk.process):
-        blames("host", three)
-        wait_for("relief", lambda: three.listed()["leaders"] == 0)
+        expect_cause("host", three)
+        wait_for("no leaders", lambda: three.listed()["leaders"] == 0 and three.listed()["slow"])
         assert "its process reacts" in three.listed()["slow"]
         assert "slower than peers" in text("status").splitlines()[0]
     wait_for("its leaders to come back", lambda: three.listed()["leaders"] == 2)
 
     # The two fast disks are a majority: the slow one is reported, but guests do not wait for it.
     two.disk.faults.write_text("sync segment- 0 always delay:150")
-    wait_for("relief", lambda: two.listed()["leaders"] == 0 and two.listed()["slow"])
+    wait_for("no leaders", lambda: two.listed()["leaders"] == 0 and two.listed()["slow"])
     found = ogee("why vm1")
     assert found["culprit"] != {"cause": "disk", "chunkserver": two.listed()["id"]}, found
     assert any("node2 is slow: its disk flushes" in note for note in found["notes"]), found
     assert ogee("cluster outage") == []
     three.disk.stop()
     assert wait_for("the risk", lambda: ogee("cluster outage"))[0]["state"] == "at-risk"
-    blames("disk", two)
+    # Until the client has found the new leaders, its retries are a second cause.
+    wait_for("new leaders", lambda: one.listed()["leaders"] + two.listed()["leaders"] == 6)
+    wait_for("IO without retries", lambda: (causes := ogee("why vm1")["causes"])
+             and all(found["cause"] != "retries" for found in causes))
+    expect_cause("disk", two)
     say(text("why vm1"))
 
     two.disk.stop()

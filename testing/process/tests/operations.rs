@@ -1,0 +1,71 @@
+//! Runs the scenarios of `testing/operations`, and checks the logs of their daemons.
+
+use anyhow::{Context, Result, ensure};
+use ogee_testkit::cluster::binary;
+use ogee_testkit::logs::LogCheck;
+use ogee_testkit::paths;
+use ogee_testkit::process::tied;
+use std::path::Path;
+use std::process::Stdio;
+
+/// The scenario has its own watchdog, which can say where it hangs.
+fn scenario(name: &str) -> Result<()> {
+    let scratch = paths::scratch()?;
+    let logs = paths::logs()?.join(format!("operations-{name}"));
+    if logs.exists() {
+        std::fs::remove_dir_all(&logs)?;
+    }
+    let status = tied("python3")
+        .arg("-B")
+        .arg(format!("{}/../operations/{name}.py", env!("CARGO_MANIFEST_DIR")))
+        .env("OGEE_BIN", binary()?)
+        .env("OGEE_TEST_DIR", scratch.path())
+        .env("OGEE_LOGS", &logs)
+        .stdin(Stdio::null())
+        .status()
+        .context("run python3")?;
+    ensure!(status.success(), "{name}.py ended with {status}; its logs: {}", logs.display());
+    let check = LogCheck::default();
+    check.expect("OGEE_DISK_FAULTS");
+    watch_all(&check, &logs.join("before-faults"))?;
+    check.begin_faults()?;
+    watch_all(&check, &logs.join("complete"))?;
+    check.check()
+}
+
+fn watch_all(check: &LogCheck, folder: &Path) -> Result<()> {
+    for file in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
+        check.watch(file?.path());
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs root and fio"]
+fn a_first_year_of_maintenance_loses_no_write() -> Result<()> {
+    scenario("first_year")
+}
+
+#[test]
+#[ignore = "needs root"]
+fn full_disks_give_replicas_to_new_hosts() -> Result<()> {
+    scenario("full_disk")
+}
+
+#[test]
+#[ignore = "needs root, fio and Prometheus"]
+fn alerts_fire_after_their_faults_and_at_no_other_time() -> Result<()> {
+    scenario("alerts")
+}
+
+#[test]
+#[ignore = "needs root, fio, Chromium and Playwright"]
+fn the_console_works_in_a_browser() -> Result<()> {
+    scenario("console")
+}
+
+#[test]
+#[ignore = "needs root and fio"]
+fn why_names_each_fault() -> Result<()> {
+    scenario("why")
+}
