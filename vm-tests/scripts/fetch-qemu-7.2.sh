@@ -2,7 +2,7 @@
 # Unpacks the QEMU 7.2 of Debian 12 into a folder, beside the installed one, to run the VM tests with both:
 #
 #   vm-tests/scripts/fetch-qemu-7.2.sh DIR
-#   OGEE_QEMU=DIR/qemu-7.2 cargo test --release -p ogee-vm-tests
+#   OGEE_QEMU=DIR/qemu-7.2 cargo test -p ogee-vm-tests -- --ignored
 #
 # Nothing is installed and root is not needed. DIR/qemu-7.2 is a wrapper that finds the unpacked libraries and firmware.
 set -euo pipefail

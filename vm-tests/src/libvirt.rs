@@ -16,7 +16,6 @@ use ogee_testkit::process::{is_alive, kill_now, run, send, tied, wait_exit};
 use ogee_testkit::reaper::Reaper;
 use ogee_testkit::wait;
 use rustix::process::{Signal, getgid, getuid};
-use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
@@ -28,50 +27,21 @@ const NOBODY: u32 = 65_534;
 /// The console of the domain that `ogee libvirt-xml` prints; the test wants it on a socket.
 const SERIAL: &str = "<serial type='pty'/>";
 
-/// Returns the reason why libvirt is unavailable, or `None` if it is installed. Fails if it is
-/// missing on a system where it could be installed.
-pub fn missing() -> Result<Option<String>> {
-    let lacking: Vec<_> =
-        ["libvirtd", "virsh"].into_iter().filter(|name| find(name).is_none()).collect();
-    if lacking.is_empty() {
-        return Ok(None);
-    }
-    let lacking = lacking.join(" and ");
-    ensure!(find("apt-get").is_none(), "{lacking} not found: run .ci/install-deps.sh");
-    Ok(Some(format!(
-        "{lacking} not found, and this is no Debian system on which it could be installed"
-    )))
-}
+/// Arguments of `ogee libvirt-xml` for a test's domain. It has one CPU, because libvirt cannot ask
+/// for single-threaded TCG; see [`crate::qemu`].
+pub const DOMAIN: [&str; 7] =
+    ["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "1"];
 
 /// Finds a program in `PATH` or the system's `bin` and `sbin` folders.
-fn find(program: &str) -> Option<PathBuf> {
+fn find(program: &str) -> Result<PathBuf> {
     std::env::split_paths(&search_path())
         .map(|folder| folder.join(program))
         .find(|path| path.is_file())
+        .with_context(|| format!("{program} is missing: run .ci/install-deps.sh"))
 }
 
 fn search_path() -> String {
     format!("{}:/usr/bin:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default())
-}
-
-/// A free port below the ephemeral range. If an outgoing connection held the port, QEMU would
-/// listen on IPv6 only.
-fn quiet_port() -> Result<u16> {
-    let first = u16::try_from(20_000 + std::process::id() % 10_000)?;
-    (first..32_768)
-        .find(|port| TcpListener::bind(("0.0.0.0", *port)).is_ok())
-        .context("no free port")
-}
-
-/// Derives a UUID from the first 16 bytes of `name`.
-fn uuid(name: &str) -> String {
-    let digits: String = name
-        .bytes()
-        .chain(std::iter::repeat(0x5a))
-        .take(16)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]].join("-")
 }
 
 /// A running libvirtd.
@@ -79,13 +49,13 @@ fn uuid(name: &str) -> String {
 pub struct Libvirt {
     name: String,
     child: Child,
-    over: bool,
+    is_stopped: bool,
     scratch: Reaper,
 }
 
 impl Libvirt {
-    /// Starts libvirtd and waits until it responds; see also [`missing`]. `name` names the logs, so
-    /// it must be unique among the tests.
+    /// Starts libvirtd and waits until it responds. `name` names the logs, so it must be unique
+    /// among the tests.
     pub fn start(name: &str) -> Result<Self> {
         Self::start_with(name, None)
     }
@@ -93,8 +63,9 @@ impl Libvirt {
     /// Like [`Libvirt::start`], with a QEMU hook. `hook` takes the folder and returns the script. A
     /// hook needs root.
     pub fn start_with(name: &str, hook: Option<&dyn Fn(&Path) -> String>) -> Result<Self> {
-        let qemu =
-            find("qemu-system-x86_64").context("no qemu-system-x86_64: run .ci/install-deps.sh")?;
+        find("libvirtd")?;
+        find("virsh")?;
+        let qemu = find("qemu-system-x86_64")?;
         let scratch = Reaper::of_daemons(&paths::scratch_folder()?, &std::fs::canonicalize(qemu)?)?;
         // libvirtd's user must be able to reach the sockets in this folder.
         std::fs::set_permissions(scratch.path(), PermissionsExt::from_mode(0o755))?;
@@ -105,7 +76,8 @@ impl Libvirt {
             "security_driver = \"none\"\nstdio_handler = \"file\"\nnamespaces = []\ncgroup_controllers = []\n",
         )?;
         // Give each libvirtd its own host UUID, so that guests can migrate between them.
-        let uuid = uuid(name);
+        let uuid = std::fs::read_to_string("/proc/sys/kernel/random/uuid")?;
+        let uuid = uuid.trim();
         let outputs = format!(
             "host_uuid = \"{uuid}\"\nlog_outputs = \"3:file:{}\"\n",
             home.join("libvirtd.log").display()
@@ -117,7 +89,7 @@ impl Libvirt {
                     .with_context(|| format!("give {} away", folder.display()))?;
             }
         }
-        let said = std::fs::File::create(paths::logs()?.join(format!("{name}.libvirtd")))?;
+        let output = std::fs::File::create(paths::logs()?.join(format!("{name}.libvirtd")))?;
         let mut command = Self::command("libvirtd", &home);
         if let Some(hook) = hook {
             let system = scratch.path().join("etc");
@@ -130,11 +102,11 @@ impl Libvirt {
         command.arg("-f").arg(home.join("libvirtd.conf")).arg("-p").arg(home.join("libvirtd.pid"));
         let child = command
             .stdin(Stdio::null())
-            .stdout(said.try_clone()?)
-            .stderr(said)
+            .stdout(output.try_clone()?)
+            .stderr(output)
             .spawn()
             .context("start libvirtd")?;
-        let mut libvirt = Self { name: name.to_owned(), child, over: false, scratch };
+        let mut libvirt = Self { name: name.to_owned(), child, is_stopped: false, scratch };
         wait::for_value("an answer of libvirtd", || {
             ensure!(libvirt.child.try_wait()?.is_none(), "libvirtd ended");
             Ok(libvirt.virsh(&["version"]).ok())
@@ -179,8 +151,8 @@ impl Libvirt {
 
     /// Wraps `command` with `folder` mounted over `/etc/libvirt`, the only place for hooks.
     fn with_system_folder(command: &Command, folder: &Path) -> Command {
-        let mut apart = Command::new("unshare");
-        apart
+        let mut wrapped = Command::new("unshare");
+        wrapped
             .args([
                 "--mount",
                 "--propagation",
@@ -190,14 +162,18 @@ impl Libvirt {
                 "mount --bind \"$0\" /etc/libvirt && exec \"$@\"",
             ])
             .arg(folder);
-        apart.arg(command.get_program()).args(command.get_args()).process_group(0).current_dir("/");
+        wrapped
+            .arg(command.get_program())
+            .args(command.get_args())
+            .process_group(0)
+            .current_dir("/");
         for (name, value) in command.get_envs() {
             match value {
-                Some(value) => apart.env(name, value),
-                None => apart.env_remove(name),
+                Some(value) => wrapped.env(name, value),
+                None => wrapped.env_remove(name),
             };
         }
-        apart
+        wrapped
     }
 
     /// A folder for sockets that libvirtd's user can reach; see [`Libvirt::socket_access`].
@@ -237,7 +213,7 @@ impl Libvirt {
     pub fn file(&self, name: &str, xml: &str) -> Result<String> {
         let path = self.folder().join(name);
         std::fs::write(&path, xml).with_context(|| format!("write {}", path.display()))?;
-        path.into_os_string().into_string().ok().context("the folder's name is no UTF-8")
+        path.into_os_string().into_string().ok().context("the folder's name is not UTF-8")
     }
 
     /// Defines the domain `name` from the output of `ogee libvirt-xml --domain` and validates it
@@ -261,7 +237,7 @@ impl Libvirt {
         let xml = self.virsh(&["dumpxml", "--migratable", name])?.replace(&from, &there);
         let file = self.file("migrate.xml", &xml)?;
         let uri = to.uri();
-        let by = format!("tcp://127.0.0.1:{}", quiet_port()?);
+        let stream = format!("unix://{}", to.home().join("migration").display());
         self.virsh(&[
             "migrate",
             "--live",
@@ -272,7 +248,7 @@ impl Libvirt {
             &file,
             name,
             &uri,
-            &by,
+            &stream,
         ])?;
         to.shell(name)
     }
@@ -296,25 +272,14 @@ impl Libvirt {
         )
     }
 
-    /// Starts a defined domain and waits for the guest's shell.
+    /// Boots a defined domain, even if it was saved, and waits for the guest's shell.
     pub fn start_domain(&self, name: &str) -> Result<Shell> {
-        self.virsh(&["start", name])?;
+        // Output is lost until we have connected to the console.
+        self.virsh(&["start", name, "--paused", "--force-boot"])?;
         let mut shell = self.shell(name)?;
-        self.wait_ready(name, &mut shell)?;
+        self.virsh(&["resume", name])?;
+        shell.wait_ready()?;
         Ok(shell)
-    }
-
-    /// Waits for the guest's shell after a start, a reset or a reboot.
-    ///
-    /// If the guest hangs in early boot, as happens under TCG (see [`crate::vm::Vm::boot`]), prints
-    /// a warning and resets it once.
-    pub fn wait_ready(&self, name: &str, shell: &mut Shell) -> Result<()> {
-        if let Err(error) = shell.wait_ready() {
-            eprintln!("domain {name} did not boot under TCG; once more. {error:#}");
-            self.virsh(&["reset", name])?;
-            shell.wait_ready()?;
-        }
-        Ok(())
     }
 
     /// Process id of a running domain's QEMU.
@@ -345,7 +310,7 @@ impl Libvirt {
         }
         send(self.child.id(), Signal::TERM)?;
         wait_exit(&mut self.child, "libvirtd")?;
-        self.over = true;
+        self.is_stopped = true;
         Ok(())
     }
 
@@ -358,7 +323,7 @@ impl Libvirt {
         self.scratch.path().join("home")
     }
 
-    /// Copies the logs out of the scratch folder and returns their new location.
+    /// Prints the end of each log, copies it out of the scratch folder, and returns the new folder.
     fn save_logs(&self) -> Result<PathBuf> {
         let logs = paths::logs()?.join(&self.name);
         std::fs::create_dir_all(&logs)?;
@@ -366,6 +331,10 @@ impl Libvirt {
         let domains =
             std::fs::read_dir(self.home().join("libvirt/qemu/log")).into_iter().flatten().flatten();
         for log in std::iter::once(own).chain(domains.map(|entry| entry.path())) {
+            let text = std::fs::read_to_string(&log)?;
+            eprintln!("---- {} ends:", log.display());
+            let skipped = text.lines().count().saturating_sub(5);
+            text.lines().skip(skipped).for_each(|line| eprintln!("{line}"));
             std::fs::copy(&log, logs.join(log.file_name().unwrap_or_default()))?;
         }
         Ok(logs)
@@ -374,7 +343,7 @@ impl Libvirt {
 
 impl Drop for Libvirt {
     fn drop(&mut self) {
-        if !self.over {
+        if !self.is_stopped {
             match self.save_logs() {
                 Ok(logs) => eprintln!(
                     "---- libvirtd {} was not stopped; its logs: {}",

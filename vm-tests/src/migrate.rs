@@ -6,11 +6,10 @@
 
 use crate::qmp::Qmp;
 use crate::vm::Vm;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use ogee_testkit::wait;
 use serde_json::{Value, json};
 use std::path::Path;
-use std::time::Duration;
 
 /// A bandwidth that is effectively unlimited.
 pub const UNLIMITED: u64 = 1 << 40;
@@ -48,8 +47,8 @@ impl Migration {
     }
 
     /// Waits until some guest memory has been sent. Fails if the migration ends first.
-    pub fn wait_under_way(&mut self) -> Result<()> {
-        wait::for_value("a migration under way", || {
+    pub fn wait_active(&mut self) -> Result<()> {
+        wait::for_value("an active migration", || {
             let info = self.info()?;
             let status = info["status"].as_str().unwrap_or_default();
             ensure!(
@@ -58,7 +57,7 @@ impl Migration {
             );
             Ok(info["ram"]["transferred"]
                 .as_u64()
-                .filter(|bytes| status == "active" && *bytes > 1 << 20)
+                .filter(|bytes| status == "active" && *bytes > 128 << 10)
                 .map(drop))
         })
     }
@@ -84,15 +83,11 @@ impl Migration {
     }
 }
 
-/// Migrates the guest from `source` to `destination` and waits until it runs there. Returns the
-/// downtime that QEMU reports.
-pub fn move_guest(source: &mut Vm, destination: &mut Vm, path: &Path) -> Result<Duration> {
+/// Migrates the guest from `source` to `destination` and waits until it runs there.
+pub fn move_guest(source: &mut Vm, destination: &mut Vm, path: &Path) -> Result<()> {
     let mut migration = Migration::begin(source, destination, path, UNLIMITED)?;
-    let info = migration.wait_end("completed")?;
-    wait_running(destination)?;
-    Ok(Duration::from_millis(
-        info["downtime"].as_u64().with_context(|| format!("no downtime in {info}"))?,
-    ))
+    migration.wait_end("completed")?;
+    wait_running(destination)
 }
 
 /// Waits until the guest of this QEMU runs.

@@ -4,6 +4,12 @@
 //! accelerator. We probe KVM by booting the guest's kernel, because on some machines `/dev/kvm` can
 //! create virtual machines but not run an ordinary kernel. The result is cached per QEMU version
 //! and host boot.
+//!
+//! Under TCG, all CPUs of a guest must share one thread. A CPU's TLB holds indexes into the memory
+//! map. Since QEMU's commit 2865bf1c (also in Debian's 10.0.2), it looks them up in the newest map,
+//! although the TLB is flushed only later. A CPU that runs while another one changes the map then
+//! reaches the wrong device, or fails an assertion in `iotlb_to_section`. One thread flushes all
+//! TLBs before it runs the next CPU.
 
 use crate::image::{Image, PROBE_ARGUMENT, PROBE_MARKER};
 use anyhow::{Context, Result};
@@ -34,30 +40,12 @@ pub enum QemuDisk {
     },
     /// A raw file, written in place, to check an image without any daemon.
     Raw(PathBuf),
-    /// As [`QemuDisk::Raw`], with a second disk that has programs on it, and memory to run them.
-    Appliance {
-        /// The disk it boots from.
-        system: PathBuf,
-        /// The disk with the programs.
-        data: PathBuf,
-        /// Guest memory.
-        memory_mib: u32,
-    },
 }
 
 impl QemuDisk {
     /// The disk that `backend` serves.
     pub fn of(backend: &VhostBackend) -> Self {
         Self::VhostUser { socket: backend.socket().to_owned() }
-    }
-}
-
-impl QemuDisk {
-    const fn memory_mib(&self) -> u32 {
-        match self {
-            Self::Appliance { memory_mib, .. } => *memory_mib,
-            Self::VhostUser { .. } | Self::Raw(_) => MEMORY_MIB,
-        }
     }
 }
 
@@ -97,11 +85,11 @@ impl Qemu {
                 binary.display()
             )
         })?;
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        let version = parse_version(&said)
-            .with_context(|| format!("{} --version said {said:?}", binary.display()))?;
+        let banner = String::from_utf8_lossy(&output.stdout).into_owned();
+        let version = parse_version(&banner)
+            .with_context(|| format!("{} --version printed {banner:?}", binary.display()))?;
         let mut qemu = Self { binary, version, accelerator: Accelerator::Tcg };
-        qemu.accelerator = qemu.choose_accelerator(said.lines().next().unwrap_or_default())?;
+        qemu.accelerator = qemu.choose_accelerator(banner.lines().next().unwrap_or_default())?;
         Ok(qemu)
     }
 
@@ -174,14 +162,13 @@ impl Qemu {
         add(&["-nodefaults", "-display", "none", "-serial", "stdio"]);
         match self.accelerator {
             Accelerator::Kvm => add(&["-accel", "kvm", "-cpu", "host"]),
-            Accelerator::Tcg => add(&["-accel", "tcg,thread=multi", "-cpu", "qemu64"]),
+            Accelerator::Tcg => add(&["-accel", "tcg,thread=single", "-cpu", "qemu64"]),
         }
-        let memory_mib = disk.memory_mib();
-        add(&["-smp", &CPUS.to_string(), "-m", &memory_mib.to_string()]);
+        add(&["-smp", &CPUS.to_string(), "-m", &MEMORY_MIB.to_string()]);
         // graphics=off sends the output of SeaBIOS and the boot loader to the serial line. Guest
         // memory is a shared memfd, because the daemon maps it.
         add(&["-M", "q35,graphics=off,memory-backend=mem"]);
-        add(&["-object", &format!("memory-backend-memfd,id=mem,size={memory_mib}M,share=on")]);
+        add(&["-object", &format!("memory-backend-memfd,id=mem,size={MEMORY_MIB}M,share=on")]);
         add(&["-qmp", &format!("unix:{},server=on,wait=off", escaped(qmp))]);
         match disk {
             QemuDisk::VhostUser { socket } => {
@@ -194,10 +181,12 @@ impl Qemu {
                     &format!("vhost-user-blk-pci,chardev=disk,num-queues={CPUS},bootindex=0"),
                 ]);
             }
-            QemuDisk::Raw(path) => raw_disk(&mut add, "disk", path, 0),
-            QemuDisk::Appliance { system, data, .. } => {
-                raw_disk(&mut add, "disk", system, 0);
-                raw_disk(&mut add, "data", data, 1);
+            QemuDisk::Raw(path) => {
+                add(&[
+                    "-blockdev",
+                    &format!("driver=file,node-name=disk,filename={}", escaped(path)),
+                ]);
+                add(&["-device", "virtio-blk-pci,drive=disk,bootindex=0"]);
             }
         }
         arguments
@@ -209,20 +198,13 @@ impl Qemu {
     }
 }
 
-/// A disk from a raw file, whose node and device have names that begin with `name`.
-fn raw_disk(add: &mut impl FnMut(&[&str]), name: &str, path: &std::path::Path, boot_index: u32) {
-    add(&["-blockdev", &format!("driver=file,node-name={name}-file,filename={}", escaped(path))]);
-    add(&["-blockdev", &format!("driver=raw,node-name={name},file={name}-file")]);
-    add(&["-device", &format!("virtio-blk-pci,drive={name},bootindex={boot_index}")]);
-}
-
 /// Escapes a path for a QEMU option by doubling its commas.
 fn escaped(path: &std::path::Path) -> String {
     path.to_string_lossy().replace(',', ",,")
 }
 
-fn parse_version(said: &str) -> Option<(u32, u32)> {
-    let number = said.split("version ").nth(1)?;
+fn parse_version(banner: &str) -> Option<(u32, u32)> {
+    let number = banner.split("version ").nth(1)?;
     let mut parts = number.split(|c: char| !c.is_ascii_digit());
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
@@ -255,16 +237,5 @@ mod tests {
         assert!(line((7, 2), &disk).contains("path=/s/a,,b,reconnect=1 "));
         assert!(line((7, 2), &disk).contains("memory-backend-memfd,id=mem,size=256M,share=on"));
         assert!(line((10, 0), &QemuDisk::Raw("/s/disk".into())).contains("filename=/s/disk"));
-        let appliance =
-            QemuDisk::Appliance { system: "/s/a".into(), data: "/s/b".into(), memory_mib: 1024 };
-        let appliance = line((10, 0), &appliance);
-        assert!(
-            appliance.contains("-m 1024") && appliance.contains("id=mem,size=1024M"),
-            "{appliance}"
-        );
-        assert!(
-            appliance.contains("filename=/s/a") && appliance.contains("drive=data,bootindex=1"),
-            "{appliance}"
-        );
     }
 }

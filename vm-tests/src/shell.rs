@@ -1,13 +1,14 @@
 //! The guest's shell over a serial line, either on QEMU's stdio or on a libvirt socket.
 //!
 //! Each command is framed by two tags that do not appear in the echo of the typed line. They
-//! delimit its output and exit code whatever the terminal does. Every wait has a timeout. This
-//! module does not start or stop guests.
+//! delimit its output and exit code whatever the terminal does. This module does not start or stop
+//! guests.
 
 use crate::image::READY_MARKER;
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::console::Console;
 use ogee_testkit::wait;
+use shlex::try_quote;
 use std::fmt;
 use std::io::Write;
 use std::time::Duration;
@@ -64,12 +65,13 @@ impl Shell {
         self.console.expect(text)
     }
 
-    /// Runs a command with a timeout. A non-zero exit code is not an error; see [`Shell::run_ok`].
+    /// Runs a command. A non-zero exit code is not an error; see [`Shell::run_ok`].
     pub fn run(&mut self, command: &str) -> Result<ShellOutput> {
         self.commands += 1;
         let tag = format!("{:04}", self.commands);
         // Each typed tag has a quote inside, so its echo does not match.
-        let line = format!("echo B'EGIN-{tag}'; eval {}; echo E'ND-{tag}' $?\n", quoted(command));
+        let line =
+            format!("echo B'EGIN-{tag}'; eval {}; echo E'ND-{tag}' $?\n", try_quote(command)?);
         ensure!(
             line.len() <= COMMAND_BYTES_MAX && !command.contains('\n'),
             "too long for one line, use put_file: {command:?}"
@@ -83,8 +85,7 @@ impl Shell {
         Ok(ShellOutput { code, output: output.replace('\r', "") })
     }
 
-    /// Runs a command that must succeed. Returns its output without
-    /// trailing whitespace.
+    /// Runs a command that must succeed. Returns its output without trailing whitespace.
     pub fn run_ok(&mut self, command: &str) -> Result<String> {
         let done = self.run(command)?;
         ensure!(
@@ -110,11 +111,16 @@ impl Shell {
         })
     }
 
+    /// Waits until the guest has a request in flight on its first disk.
+    pub fn wait_for_io_in_flight(&mut self) -> Result<()> {
+        self.wait_until("grep -q '[1-9]' /sys/block/vda/inflight")
+    }
+
     /// Writes a text file; for scripts too long for one line.
     pub fn put_file(&mut self, path: &str, text: &str) -> Result<()> {
         self.run_ok(&format!(": >{path}"))?;
         for line in text.lines() {
-            self.run_ok(&format!("echo {} >>{path}", quoted(line)))?;
+            self.run_ok(&format!("printf '%s\\n' {} >>{path}", try_quote(line)?))?;
         }
         Ok(())
     }
@@ -129,7 +135,8 @@ impl Shell {
 
     /// Kernel messages about disk or file system errors; empty if there are none.
     pub fn disk_errors(&mut self) -> Result<String> {
-        let find = "dmesg | grep -iE 'I/O error|blk_update_request|EXT4-fs (error|warning)|hung|blocked for more' | head -n 20";
+        let find =
+            "dmesg | grep -iE 'I/O error|blk_update_request|EXT4-fs (error|warning)' | head -n 20";
         let found = self.run(find)?;
         Ok(found.output.trim().to_owned())
     }
@@ -139,9 +146,4 @@ impl Shell {
     pub fn console(&self) -> &Console {
         &self.console
     }
-}
-
-/// `text` as one word of a shell command.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

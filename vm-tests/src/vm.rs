@@ -2,9 +2,10 @@
 //!
 //! Lifecycle: `start` or `start_incoming` -> (`wait_ready` -> `run`* -> `reboot`)* -> `power_off` |
 //! `quit`. Dropping a guest kills its QEMU. If the guest was not shut down, a test is failing, so
-//! the drop also prints the tail of the console.
+//! the drop also prints the tail of the console and QEMU's own messages. A guest that fails to boot
+//! is never started again.
 
-use crate::qemu::{Accelerator, Qemu, QemuDisk};
+use crate::qemu::{Qemu, QemuDisk};
 use crate::qmp::Qmp;
 use crate::shell::Shell;
 use anyhow::{Context, Result, bail, ensure};
@@ -14,11 +15,10 @@ use ogee_testkit::process::{kill_now, tied, wait_exit};
 use ogee_testkit::reaper::Reaper;
 use serde_json::json;
 use std::fs::File;
-use std::path::{Path, PathBuf};
+use std::ops::{Deref, DerefMut};
+use std::path::PathBuf;
 use std::process::{Child, Stdio};
 use std::time::Duration;
-
-pub use crate::shell::ShellOutput;
 
 /// A running guest.
 #[derive(Debug)]
@@ -28,25 +28,13 @@ pub struct Vm {
     shell: Shell,
     log: PathBuf,
     scratch: Reaper,
-    over: bool,
+    is_shut_down: bool,
 }
 
 impl Vm {
-    /// Starts a guest with `disk` and waits for its shell. `name` names the
-    /// console log, so it must be unique among the tests.
-    ///
-    /// Under TCG on a busy machine, about one boot in fifty hangs early in the guest's kernel, even
-    /// from a plain file without our daemon. So under TCG only, we print a warning and retry once.
+    /// Starts a guest with `disk` and waits for its shell. `name` names the console log, so it must
+    /// be unique among the tests.
     pub fn boot(name: &str, disk: &QemuDisk) -> Result<Self> {
-        let mut vm = Self::start(name, disk)?;
-        match (vm.wait_ready(), &Qemu::find()?.accelerator) {
-            (Ok(_), _) => return Ok(vm),
-            (Err(error), Accelerator::Kvm) => return Err(error),
-            (Err(error), Accelerator::Tcg) => {
-                eprintln!("guest {name} did not boot under TCG; once more. {error:#}")
-            }
-        }
-        drop(vm);
         let mut vm = Self::start(name, disk)?;
         vm.wait_ready()?;
         Ok(vm)
@@ -85,51 +73,8 @@ impl Vm {
             shell: Shell::new(name, keyboard, console),
             log,
             scratch,
-            over: false,
+            is_shut_down: false,
         })
-    }
-
-    /// Waits for the shell after a start or reboot. Returns the guest's
-    /// uptime.
-    pub fn wait_ready(&mut self) -> Result<Duration> {
-        self.said(|shell| shell.wait_ready())
-    }
-
-    /// Waits for `text` on the console; see [`Console::expect`]. An error includes QEMU's stderr.
-    pub fn expect(&mut self, text: &str) -> Result<String> {
-        self.said(|shell| shell.expect(text))
-    }
-
-    /// Runs a shell command in the guest. A non-zero exit code is not an
-    /// error; see [`Vm::run_ok`].
-    pub fn run(&mut self, command: &str) -> Result<ShellOutput> {
-        self.said(|shell| shell.run(command))
-    }
-
-    /// Runs a shell command in the guest that must succeed. Returns its
-    /// output without trailing whitespace.
-    pub fn run_ok(&mut self, command: &str) -> Result<String> {
-        self.said(|shell| shell.run_ok(command))
-    }
-
-    /// Starts a shell command in the background of the guest and discards its output.
-    pub fn spawn(&mut self, command: &str) -> Result<()> {
-        self.said(|shell| shell.spawn(command))
-    }
-
-    /// Waits until a shell command in the guest succeeds.
-    pub fn wait_until(&mut self, command: &str) -> Result<()> {
-        self.said(|shell| shell.wait_until(command))
-    }
-
-    /// Writes a text file in the guest; for scripts too long for one line.
-    pub fn put_file(&mut self, path: &str, text: &str) -> Result<()> {
-        self.said(|shell| shell.put_file(path, text))
-    }
-
-    /// Types keys into the serial line.
-    pub fn type_keys(&mut self, keys: &str) -> Result<()> {
-        self.said(|shell| shell.type_keys(keys))
     }
 
     /// Reboots the guest at once, as by a reset button: nothing is synced, and the BIOS boots from
@@ -145,22 +90,24 @@ impl Vm {
         self.type_keys("poweroff -f\n")?;
         let status = wait_exit(&mut self.child, &format!("QEMU of {}", self.name))?;
         ensure!(status.success(), "QEMU of {} ended with {status}", self.name);
-        self.over = true;
+        self.is_shut_down = true;
         Ok(())
     }
 
     /// Quits QEMU through its monitor. To the guest, this is a power cut.
     pub fn quit(mut self) -> Result<()> {
-        self.qmp()?.execute("quit", &json!({}))?;
-        wait_exit(&mut self.child, &format!("QEMU of {}", self.name))?;
-        self.over = true;
+        // QEMU may exit before it answers.
+        let answer = self.qmp()?.execute("quit", &json!({}));
+        let status = wait_exit(&mut self.child, &format!("QEMU of {}", self.name))?;
+        ensure!(status.success(), "QEMU of {} ended with {status}: {answer:?}", self.name);
+        self.is_shut_down = true;
         Ok(())
     }
 
     /// Kills QEMU with SIGKILL.
     pub fn kill(mut self) {
         kill_now(&mut self.child);
-        self.over = true;
+        self.is_shut_down = true;
     }
 
     /// A new connection to QEMU's monitor.
@@ -171,36 +118,10 @@ impl Vm {
         Qmp::connect(&Self::qmp_path(&self.scratch))
     }
 
-    /// Kernel messages about disk or file system errors; empty if there are none.
-    pub fn disk_errors(&mut self) -> Result<String> {
-        self.said(Shell::disk_errors)
-    }
-
-    /// The whole console so far.
-    #[must_use]
-    pub fn console(&self) -> &Console {
-        self.shell.console()
-    }
-
     /// Process id of its QEMU.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.child.id()
-    }
-
-    /// The console's log file; it stays after the test.
-    #[must_use]
-    pub fn log(&self) -> &Path {
-        &self.log
-    }
-
-    /// Runs `act` and adds QEMU's stderr to any error.
-    fn said<T>(&mut self, act: impl FnOnce(&mut Shell) -> Result<T>) -> Result<T> {
-        let errors = Self::error_path(&self.scratch);
-        act(&mut self.shell).with_context(|| {
-            let said = std::fs::read_to_string(errors).unwrap_or_default();
-            format!("guest {}; QEMU's own messages: {:?}", self.name, said.trim())
-        })
     }
 
     fn qmp_path(scratch: &Reaper) -> PathBuf {
@@ -212,16 +133,32 @@ impl Vm {
     }
 }
 
+impl Deref for Vm {
+    type Target = Shell;
+
+    fn deref(&self) -> &Shell {
+        &self.shell
+    }
+}
+
+impl DerefMut for Vm {
+    fn deref_mut(&mut self) -> &mut Shell {
+        &mut self.shell
+    }
+}
+
 impl Drop for Vm {
     fn drop(&mut self) {
         kill_now(&mut self.child);
-        if !self.over {
+        if !self.is_shut_down {
             eprintln!(
                 "---- guest {} was not shut down; its console ends (all of it: {}):",
                 self.name,
                 self.log.display()
             );
-            eprintln!("{}\n----", self.shell.console().tail());
+            eprintln!("{}", self.shell.console().tail());
+            let errors = std::fs::read_to_string(Self::error_path(&self.scratch));
+            eprintln!("---- QEMU's own messages:\n{}----", errors.unwrap_or_default());
         }
     }
 }

@@ -62,12 +62,13 @@ pub fn binary() -> Result<PathBuf> {
     let path = match std::env::var_os("OGEE_BIN") {
         Some(path) => PathBuf::from(path),
         None => {
-            // The test is <build folder>/deps/<name>-<hash>.
-            let test = std::env::current_exe().context("find the running test")?;
-            test.parent()
-                .and_then(Path::parent)
-                .context("the running test has no build folder")?
-                .join("ogee")
+            // Programs are in the build folder itself, tests in its folder `deps`.
+            let mut folder = std::env::current_exe().context("find the running program")?;
+            folder.pop();
+            if folder.ends_with("deps") {
+                folder.pop();
+            }
+            folder.join("ogee")
         }
     };
     std::fs::canonicalize(&path)

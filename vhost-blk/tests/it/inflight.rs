@@ -1,6 +1,6 @@
 //! Requests in flight over the end of a back end, and what the back end says by itself. The death
 //! is a stop that gives requests up: nothing of them is answered, as with a kill. Real kills:
-//! `vm-tests/tests/vm/vhost_killed.rs`.
+//! `testing/process/tests/process/vhost_killed.rs`.
 
 use crate::support;
 use ogee_client::{Arrival, MemoryDevice};

@@ -1,6 +1,6 @@
 //! Hand-overs between two servers in one process, over one device: nothing of the front end's
 //! connection changes, requests in flight included; and every way in which a hand-over does not
-//! come about. Real processes and a real attach: `vm-tests/tests/vm/vhost_killed.rs`.
+//! come about. Real processes and a real attach: `testing/process/tests/process/vhost_killed.rs`.
 
 use crate::support;
 use ogee_client::MemoryDevice;

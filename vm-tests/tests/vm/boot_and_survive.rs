@@ -4,11 +4,13 @@
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::Cluster;
+use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
-use ogee_vm_tests::qemu::QemuDisk;
+use ogee_vm_tests::qemu::{CPUS, QemuDisk};
 use ogee_vm_tests::vm::Vm;
 
 #[test]
+#[ignore = "needs QEMU"]
 fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("boot-and-survive", 3, 1)?;
@@ -26,29 +28,24 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
         "the file written before the guest's reboot is not the same after it"
     );
 
-    // Every daemon dies while the guest writes; the guest waits and notices no error.
-    vm.spawn("dd if=/dev/urandom of=/mnt/flight bs=4k count=1500 oflag=direct conv=fsync; echo $? >/tmp/flight")?;
-    vm.wait_until("test -s /mnt/flight")?;
+    each_queue_reads(&mut vm, "first", &first)?;
+
+    // Every daemon dies under a load that never ends by itself. Another write begins in the outage.
+    let hammer = Hammer::start(&mut vm, "boot-and-survive")?;
+    let flight =
+        vm.run_ok("dd if=/dev/urandom bs=64k count=4 2>/dev/null | tee /tmp/data | sha256sum")?;
     cluster.kill_all()?;
-    ensure!(
-        vm.run("test -e /tmp/flight")?.code == 1,
-        "the write was over before the daemons died: nothing was tested"
-    );
+    vm.spawn("dd if=/tmp/data of=/mnt/flight bs=64k oflag=direct conv=fsync; echo $? >/tmp/code")?;
+    vm.wait_for_io_in_flight()?;
+    ensure!(vm.run("test -e /tmp/code")?.code == 1, "a write ended without a cluster");
     cluster.revive()?;
-    // The limit is for each MiB, because a busy machine may need longer for all of them.
-    for kib in (1024..6000).step_by(1024) {
-        let grown = format!("test -s /tmp/flight || test $(du -k /mnt/flight | cut -f1) -ge {kib}");
-        vm.wait_until(&grown)?;
-    }
-    vm.wait_until("test -s /tmp/flight")?;
-    assert_eq!(
-        vm.run_ok("cat /tmp/flight")?,
-        "0",
-        "the write under way when the daemons died failed"
-    );
+    vm.wait_until("test -s /tmp/code")?;
+    assert_eq!(vm.run_ok("cat /tmp/code")?, "0", "the write that waited has failed");
+    hammer.goes_on(&mut vm)?;
+    hammer.finish(&mut vm)?;
     vm.run_ok("echo 3 >/proc/sys/vm/drop_caches")?;
     ensure!(sum(&mut vm, "first")? == first, "an old file changed when the daemons died");
-    let flight = sum(&mut vm, "flight")?;
+    ensure!(sum(&mut vm, "flight")? == flight, "the write that waited stored wrong data");
     let second = write_file(&mut vm, "second")?;
     assert_eq!(vm.disk_errors()?, "");
     vm.power_off()?;
@@ -68,6 +65,16 @@ fn guest_writes_survive_reboots_and_the_death_of_every_daemon() -> Result<()> {
     vm.power_off()?;
     backend.stop()?;
     cluster.shut_down()
+}
+
+/// Each CPU has its own queue, so a read on each CPU uses them all.
+fn each_queue_reads(vm: &mut Vm, name: &str, expected: &str) -> Result<()> {
+    for cpu in 0..CPUS {
+        assert_eq!(vm.run_ok(&format!("cat /sys/block/vda/mq/{cpu}/cpu_list"))?, cpu.to_string());
+        let read = format!("taskset {:x} dd if=/mnt/{name} bs=1M iflag=direct", 1 << cpu);
+        assert_eq!(vm.run_ok(&format!("{read} 2>/dev/null | sha256sum"))?, expected);
+    }
+    Ok(())
 }
 
 /// Writes 2 MiB of random bytes, durably, and gives their checksum.

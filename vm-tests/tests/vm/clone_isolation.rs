@@ -8,6 +8,7 @@ use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 
 #[test]
+#[ignore = "needs QEMU"]
 fn two_clones_and_their_image_are_independent() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("clone-isolation", 3, 1)?;
@@ -27,7 +28,7 @@ fn two_clones_and_their_image_are_independent() -> Result<()> {
     red.wait_ready()?;
     blue.wait_ready()?;
 
-    // The same places of both disks: a raw sector range in the boot partition's free end, and the
+    // The same offsets on both disks: a raw sector range in the boot partition's free end, and the
     // same file name.
     for (vm, word) in [(&mut red, "red"), (&mut blue, "blue")] {
         vm.run_ok(&format!("yes {word} | head -c 65536 | dd of=/dev/vda bs=64k seek=320 iflag=fullblock conv=fsync,notrunc 2>&1"))?;

@@ -1,12 +1,12 @@
-//! One daemon for all disks of a host, and nobody who starts anything for a machine: `virsh start`
-//! attaches its volumes, its end gives them back, whoever was dead at the time.
+//! One daemon serves all disks of a host, driven by libvirt's hook. `virsh start` attaches a
+//! domain's volumes. They are detached when it stops, even if the daemon was dead at that time.
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
 use ogee_testkit::wait;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
-use ogee_vm_tests::libvirt::{self, Libvirt};
+use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};
 use std::path::Path;
 
 /// As it is installed.
@@ -67,8 +67,8 @@ impl Host<'_> {
         info["attached"].as_bool().context("attached or not")
     }
 
-    fn wait_given_back(&self, volume: &str) -> Result<()> {
-        wait::for_value(&format!("{volume} to be given back"), || {
+    fn wait_detached(&self, volume: &str) -> Result<()> {
+        wait::for_value(&format!("{volume} to be detached"), || {
             Ok((!self.is_attached(volume)?).then_some(()))
         })
     }
@@ -86,22 +86,21 @@ fn hook(folder: &Path) -> String {
     script.replace("/usr/local/bin/ogee", &program.display().to_string())
 }
 
-/// The machine ends while the daemon is dead, with the whole host. The next daemon, which is given,
-/// gives its volumes back.
-fn ends_with_its_host(host: &mut Host<'_>, daemon: VhostBackend) -> Result<VhostBackend> {
+/// Simulates a crash of the host. Returns the next daemon, which must detach the domain's volumes.
+fn host_crashes(host: &mut Host<'_>, daemon: VhostBackend) -> Result<VhostBackend> {
     let libvirt = host.libvirt;
     drop(libvirt.start_domain("one")?);
     daemon.kill();
     libvirt.destroy("one")?;
-    ensure!(host.is_attached("vm1")?, "who gave it back?");
+    ensure!(host.is_attached("vm1")?, "the volume was detached without a daemon");
     let state = libvirt.folder().join("state");
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let kept = std::fs::read_to_string(&state)?;
     ensure!(kept.contains(boot.trim()), "the state does not know the boot: {kept}");
     std::fs::write(&state, kept.replace(boot.trim(), "the boot before"))?;
     let daemon = host.daemon()?;
-    host.wait_given_back("vm1")?;
-    host.wait_given_back("team/data")?;
+    host.wait_detached("vm1")?;
+    host.wait_detached("team/data")?;
     wait::for_value("an empty state file", || {
         Ok((!std::fs::read_to_string(&state)?.contains("vm1")).then_some(()))
     })?;
@@ -113,24 +112,20 @@ fn saved_over_a_rollback(host: &mut Host<'_>, daemon: VhostBackend) -> Result<Vh
     let libvirt = host.libvirt;
     host.cluster.ok(&["snapshot", "create", "vm1@good"])?;
     libvirt.virsh(&["managedsave", "other"])?;
-    host.wait_given_back("vm1")?;
+    host.wait_detached("vm1")?;
     daemon.stop()?;
     host.cluster.ok(&["rollback", "vm1@good"])?;
     let daemon = host.daemon()?;
     let refused = libvirt.virsh(&["start", "other"]).err().context("restored over a rollback")?;
     ensure!(format!("{refused:#}").contains("virsh start other --force-boot"), "{refused:#}");
     ensure!(!host.is_attached("vm1")?, "a refused restore attached the volume");
-    libvirt.virsh(&["start", "other", "--force-boot"])?;
-    libvirt.wait_ready("other", &mut libvirt.shell("other")?)?;
+    libvirt.start_domain("other")?;
     Ok(daemon)
 }
 
 #[test]
+#[ignore = "needs QEMU, libvirt and root"]
 fn starting_a_domain_is_enough() -> Result<()> {
-    if let Some(why) = libvirt::missing()? {
-        eprintln!("SKIPPED, NOTHING OF LIBVIRT WAS TESTED: {why}");
-        return Ok(());
-    }
     let image = Image::golden()?;
     let cluster = Cluster::start("host-daemon", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "golden"])?;
@@ -140,22 +135,7 @@ fn starting_a_domain_is_enough() -> Result<()> {
     }
     let libvirt = Libvirt::start_with("host-daemon", Some(&hook))?;
     let mut host = Host { name: "host-daemon", cluster: &cluster, libvirt: &libvirt, starts: 0 };
-    let domain = |name: &str| {
-        host.xml(
-            "vm1",
-            &[
-                "--domain",
-                "--name",
-                name,
-                "--virt-type",
-                "qemu",
-                "--memory",
-                "256M",
-                "--vcpus",
-                "2",
-            ],
-        )
-    };
+    let domain = |name| host.xml("vm1", &[&DOMAIN[..], &["--name", name]].concat());
     libvirt.define("one", &domain("one")?)?;
     libvirt.define("other", &domain("other")?)?;
 
@@ -184,12 +164,12 @@ fn starting_a_domain_is_enough() -> Result<()> {
     guest.run_ok("echo 3 >/proc/sys/vm/drop_caches; echo more >/mnt/note && sync")?;
     ensure!(guest.run_ok("head -n 1 /dev/vdb")? == "one", "the data disk is another one");
 
-    // Saved to a file and brought back; in between the volumes are nobody's.
+    // Saved to a file and brought back; in between the volumes are detached.
     let file = libvirt.folder().join("home/saved");
     let file = file.to_str().context("a plain path")?;
     drop(guest);
     libvirt.virsh(&["save", "one", file])?;
-    host.wait_given_back("vm1")?;
+    host.wait_detached("vm1")?;
     libvirt.virsh(&["restore", file])?;
     let mut guest = libvirt.shell("one")?;
     ensure!(guest.run_ok("cat /mnt/note")? == "more", "the machine was restored with another disk");
@@ -203,17 +183,17 @@ fn starting_a_domain_is_enough() -> Result<()> {
     drop(guest);
     libvirt.destroy("one")?;
     for volume in ["vm1", "team/data", "extra"] {
-        host.wait_given_back(volume)?;
+        host.wait_detached(volume)?;
     }
 
-    let daemon = ends_with_its_host(&mut host, daemon)?;
+    let daemon = host_crashes(&mut host, daemon)?;
 
     let mut guest = libvirt.start_domain("other")?;
     ensure!(guest.run_ok("cat /mnt/note")? == "more", "the disk is not as it was left");
     drop(guest);
     let daemon = saved_over_a_rollback(&mut host, daemon)?;
     libvirt.destroy("other")?;
-    host.wait_given_back("vm1")?;
+    host.wait_detached("vm1")?;
     for name in ["one", "other"] {
         libvirt.virsh(&["undefine", name])?;
     }
@@ -224,11 +204,8 @@ fn starting_a_domain_is_enough() -> Result<()> {
 
 /// Two hosts, each with its libvirt and its daemon. Nobody prepares anything at the destination.
 #[test]
+#[ignore = "needs QEMU, libvirt and root"]
 fn a_machine_migrates_with_its_disk() -> Result<()> {
-    if let Some(why) = libvirt::missing()? {
-        eprintln!("SKIPPED, NOTHING OF LIBVIRT WAS TESTED: {why}");
-        return Ok(());
-    }
     let image = Image::golden()?;
     let cluster = Cluster::start("host-migrate", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "vm1"])?;
@@ -239,18 +216,13 @@ fn a_machine_migrates_with_its_disk() -> Result<()> {
         Host { name: "migrate-there", cluster: &cluster, libvirt: &there, starts: 0 };
     let first = source.daemon()?;
     let second = destination.daemon()?;
-    here.define(
-        "vm1",
-        &source
-            .xml("vm1", &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?,
-    )?;
+    here.define("vm1", &source.xml("vm1", &DOMAIN)?)?;
     let mut guest = here.start_domain("vm1")?;
     guest.run_ok("echo before >/mnt/note && sync")?;
     drop(guest);
 
     // A machine that is started there gets nothing as long as this one runs.
-    let twin = destination
-        .xml("vm1", &["--domain", "--name", "twin", "--virt-type", "qemu", "--memory", "256M"])?;
+    let twin = destination.xml("vm1", &[&DOMAIN[..], &["--name", "twin"]].concat())?;
     there.define("twin", &twin)?;
     let refused = there
         .virsh(&["start", "twin"])
@@ -267,7 +239,7 @@ fn a_machine_migrates_with_its_disk() -> Result<()> {
     ensure!(guest.disk_errors()?.is_empty(), "{}", guest.disk_errors()?);
     drop(guest);
     there.destroy("vm1")?;
-    destination.wait_given_back("vm1")?;
+    destination.wait_detached("vm1")?;
     for name in ["vm1", "twin"] {
         there.virsh(&["undefine", name])?;
     }

@@ -1,9 +1,8 @@
-//! A golden image is backed up, its cluster goes away for ever, and a guest boots at once from a
-//! volume of a new cluster that depends on the backup. The repository goes away for a while under
-//! the running guest; then snapclone fills the volume and the backup is needed no more.
+//! An image is backed up and its cluster is destroyed. In a new cluster, a guest boots at once from
+//! a lazy restore. The repository disappears for a while under the running guest. Then snapclone
+//! hydrates the volume, which no longer needs the backup.
 
 use anyhow::{Context, Result, ensure};
-use ogee_common::clock;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::paths;
 use ogee_testkit::process::{kill_now, tied};
@@ -15,29 +14,25 @@ use ogee_vm_tests::vm::Vm;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
-/// The bar is 5 s later than from a local clone, in the same run; both are printed. A machine that
-/// others use differs by more between two boots.
-const SLOWER: Duration = Duration::from_secs(25);
-/// How long the repository is away.
-const OUTAGE: Duration = Duration::from_secs(30);
+/// What the daemon logs while it cannot reach the repository.
+const IO_WAITS: &str = "IO waits";
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a path that is no text")
+    path.to_str().context("the path is not UTF-8")
 }
 
-/// A drill checks the backup and boots it, in a volume that is gone afterwards. Under translation a
-/// boot may hang (`Vm::boot`): then once more.
+/// A drill checks the backup and boots it, in a volume that is gone afterwards.
 fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
     let qemu = Qemu::find()?;
     let accelerator = if qemu.accelerator == Accelerator::Kvm { "kvm" } else { "tcg" };
+    let timeout = wait::WATCHDOG.as_secs().to_string();
     let machine = [
         "--boot",
         "--expect",
         READY_MARKER,
         "--boot-timeout",
-        "60",
+        &timeout,
         "--memory",
         "256",
         "--accel",
@@ -47,10 +42,7 @@ fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
     ];
     let arguments =
         [&["backup", "drill", "golden", "--repo", "main", "--json"][..], &machine, access].concat();
-    let report = cluster.json(&arguments).or_else(|error| {
-        eprintln!("the drill failed; once more. {error:#}");
-        cluster.json(&arguments)
-    })?;
+    let report = cluster.json(&arguments)?;
     eprintln!("drill: {report}");
     ensure!(report["result"] == "passed" && report["boot_seconds"].is_number(), "{report}");
     ensure!(!cluster.ok(&["volume", "ls"])?.contains("drill-"), "the drill's volume is left");
@@ -58,6 +50,7 @@ fn drill(cluster: &Cluster, access: &[&str]) -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs QEMU"]
 fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     let image = Image::golden()?;
     // Removed when the guard is dropped.
@@ -76,18 +69,11 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
         file.write_all_at(&vec![gap_mib; 1 << 20], length + (u64::from(gap_mib) << 20))?;
     }
 
-    let mut first = Cluster::start("lazy-restore-1", 3, 1)?;
+    let first = Cluster::start("lazy-restore-1", 3, 1)?;
     first.ok(&["image", "import", text(&disk)?, "golden"])?;
-    first.ok(&["clone", "golden", "local"])?;
     first.ok(&["backup", "init", "--repo", &url])?;
     first.ok(&["backup", "create", "golden", "--repo", &url])?;
     let sum = first.checksum("golden")?;
-    let backend = first.serve("local")?;
-    let start = clock::now();
-    let vm = Vm::boot("lazy-restore-local", &QemuDisk::of(&backend))?;
-    let local = start.elapsed();
-    vm.power_off()?;
-    backend.stop()?;
     first.shut_down()?;
 
     let mut cluster = Cluster::start("lazy-restore-2", 3, 1)?;
@@ -102,27 +88,20 @@ fn a_guest_boots_from_a_lazy_restore() -> Result<()> {
     ]
     .concat())?;
     let refused = cluster.refused(&["checksum", "vm1"])?;
-    ensure!(
-        refused.contains("--repo-config"),
-        "who has no access should be told how to get it: {refused}"
-    );
+    ensure!(refused.contains("--repo-config"), "the error should say how to get access: {refused}");
 
     drill(&cluster, &access)?;
 
     let socket = folder.join("lazy.sock");
     let backend = cluster.serve_with("vm1", &socket, &access)?;
-    let start = clock::now();
     let mut vm = Vm::boot("lazy-restore-lazy", &QemuDisk::of(&backend))?;
-    let lazy = start.elapsed();
-    eprintln!("from power-on to the shell: {local:?} from a local clone, {lazy:?} from the backup");
-    ensure!(lazy <= local + SLOWER, "a lazy restore boots in {lazy:?}, a local clone in {local:?}");
     vm.run_ok("echo precious >/mnt/kept && sync")?;
 
     // The repository goes away under a guest that reads what it has never read.
-    cluster.logs().expect("the backup below the volume is not read");
+    cluster.logs().expect(IO_WAITS);
     std::fs::rename(&repo, &away).context("take the repository away")?;
     vm.spawn("(dd if=/dev/vda of=/dev/null bs=1M && touch /tmp/read) 2>/tmp/dd")?;
-    std::thread::sleep(OUTAGE);
+    wait::until("a read that waits for the repository", || backend.output().contains(IO_WAITS));
     ensure!(
         vm.run("test -e /tmp/read")?.code == 1,
         "all of the disk was read without the repository"

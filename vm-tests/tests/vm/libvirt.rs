@@ -6,13 +6,10 @@ use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::vhost::VhostBackend;
 use ogee_testkit::wait;
+use ogee_vm_tests::hammer::Hammer;
 use ogee_vm_tests::image::{DATA_MARKER, Image};
-use ogee_vm_tests::libvirt::{self, Libvirt};
+use ogee_vm_tests::libvirt::{DOMAIN, Libvirt};
 use ogee_vm_tests::shell::Shell;
-
-/// Writes in the guest until told to stop: rounds that were durable, and any that failed.
-const WRITER: &str = "while test ! -e /tmp/stop; do dd if=/dev/urandom of=/mnt/flight bs=4k count=20 oflag=direct conv=fsync \
-    && echo >>/tmp/rounds || echo >>/tmp/bad; done; touch /tmp/over";
 
 /// A served volume: its daemon, and how to start that again.
 struct Disk {
@@ -58,11 +55,8 @@ impl Disk {
 }
 
 #[test]
+#[ignore = "needs QEMU and libvirt"]
 fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons() -> Result<()> {
-    if let Some(why) = libvirt::missing()? {
-        eprintln!("SKIPPED, NOTHING OF LIBVIRT WAS TESTED: {why}");
-        return Ok(());
-    }
     let image = Image::golden()?;
     let mut cluster = Cluster::start("libvirt", 3, 1)?;
     cluster.ok(&["image", "import", &image.qcow2.to_string_lossy(), "golden"])?;
@@ -70,17 +64,16 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     cluster.ok(&["volume", "create", "data", "--size", "64M"])?;
     let libvirt = Libvirt::start("libvirt")?;
     let mut boot = Disk::serve(&mut cluster, &libvirt, "vm1")?;
-    let domain = boot
-        .xml(&cluster, &["--domain", "--virt-type", "qemu", "--memory", "256M", "--vcpus", "2"])?;
+    let domain = boot.xml(&cluster, &DOMAIN)?;
     libvirt.define("vm1", &domain)?;
     let mut guest = libvirt.start_domain("vm1")?;
     ensure!(guest.console().contains(DATA_MARKER), "the guest does not see its data");
 
     guest.run_ok("echo written >/mnt/note && sync")?;
     libvirt.virsh(&["reset", "vm1"])?;
-    libvirt.wait_ready("vm1", &mut guest)?;
+    guest.wait_ready()?;
     guest.type_keys("reboot -f\n")?;
-    libvirt.wait_ready("vm1", &mut guest)?;
+    guest.wait_ready()?;
     ensure!(
         guest.run_ok("cat /mnt/note")? == "written",
         "the file is not the same after a reset and a reboot"
@@ -103,8 +96,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     libvirt.destroy("vm1")?;
     let mut guest = libvirt.start_domain("vm1")?;
     sees_sectors(&mut guest, 128 << 11)?;
-    guest.spawn(WRITER)?;
-    more_rounds(&mut guest)?;
+    let hammer = Hammer::start(&mut guest, "libvirt")?;
     boot.kill();
     data.kill();
     ensure!(
@@ -113,15 +105,9 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
     );
     boot.start(&mut cluster)?;
     data.start(&mut cluster)?;
-    more_rounds(&mut guest)?;
+    hammer.goes_on(&mut guest)?;
     page_survives(&mut guest, 1, "after the daemons died")?;
-    guest.run_ok("touch /tmp/stop")?;
-    guest.wait_until("test -e /tmp/over")?;
-    ensure!(
-        guest.run_ok("test ! -e /tmp/bad; echo $?")? == "0",
-        "a write failed when the daemons died"
-    );
-    ensure!(guest.disk_errors()?.is_empty(), "{}", guest.disk_errors()?);
+    hammer.finish(&mut guest)?;
 
     libvirt.virsh(&["detach-device", "vm1", &element, "--live", "--config"])?;
     guest.wait_until("test ! -e /sys/block/vdb")?;
@@ -129,7 +115,7 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
         Ok((!libvirt.virsh(&["domblklist", "vm1"])?.contains("vdb")).then_some(()))
     })?;
     data.stop()?;
-    holds(
+    check_pages(
         &cluster,
         &[(0, "plugged in"), (1, "after the daemons died"), ((128 << 8) - 1, "grown")],
     )?;
@@ -144,7 +130,9 @@ fn a_domain_of_the_printed_xml_lives_through_plugging_growing_and_killed_daemons
 
 /// Waits until the guest sees its second disk with that many sectors.
 fn sees_sectors(guest: &mut Shell, sectors: u64) -> Result<()> {
-    guest.wait_until(&format!("test \"$(cat /sys/block/vdb/size 2>/dev/null)\" = {sectors}"))
+    guest.wait_until(&format!(
+        "test -b /dev/vdb -a \"$(cat /sys/block/vdb/size 2>/dev/null)\" = {sectors}"
+    ))
 }
 
 /// Writes a page of the second disk, durably, and reads it back from the disk.
@@ -160,14 +148,8 @@ fn page_survives(guest: &mut Shell, page: u64, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the writer has made two rounds from now on: one that began now.
-fn more_rounds(guest: &mut Shell) -> Result<()> {
-    let before: u64 = guest.run_ok("cat /tmp/rounds 2>/dev/null | wc -l")?.parse()?;
-    guest.wait_until(&format!("test $(cat /tmp/rounds | wc -l) -ge {}", before + 2))
-}
-
 /// Reads pages of the volume `data` without any guest.
-fn holds(cluster: &Cluster, pages: &[(usize, &str)]) -> Result<()> {
+fn check_pages(cluster: &Cluster, pages: &[(usize, &str)]) -> Result<()> {
     let file = cluster.folder().join("data.raw");
     cluster.ok(&["export", "data", &file.to_string_lossy()])?;
     let bytes = std::fs::read(&file)?;

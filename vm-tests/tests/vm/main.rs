@@ -1,11 +1,9 @@
-//! Real QEMU guests, one at a time.
+//! Tests with real guests, under QEMU or User-Mode Linux.
 
+mod bare_host;
 mod boot_and_survive;
 mod chunkserver_killed;
-mod clear_errors;
 mod clone_isolation;
-mod comes_back;
-mod full_disk;
 mod harness_selftest;
 mod host_daemon;
 mod lazy_restore;
@@ -14,4 +12,4 @@ mod mapped_device;
 mod migrate;
 mod resize;
 mod rollback;
-mod vhost_killed;
+mod vhost_restart;

@@ -1,47 +1,36 @@
-//! `ogee nbd map` in a guest, because this machine's kernel has no NBD client: Debian's kernel with
-//! its module `nbd`, a whole cluster in the guest, and a file system on `/dev/nbdN` under verified
-//! load while server and keeper are killed.
-
-#![allow(clippy::unwrap_used, missing_docs, reason = "test code")]
+//! `ogee nbd map` with the kernel's NBD driver. A file system on `/dev/nbdN` runs under verified
+//! load while the server and its supervisor are killed.
 
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::cluster::binary;
-use ogee_testkit::paths;
-use ogee_vm_tests::appliance::{Appliance, MOUNT};
-use ogee_vm_tests::hammer::Hammer;
-use ogee_vm_tests::image::Image;
-use ogee_vm_tests::qemu::QemuDisk;
-use ogee_vm_tests::vm::Vm;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::wait;
+use ogee_vm_tests::hammer::{Flood, Hammer};
+use ogee_vm_tests::uml::Uml;
 use serde_json::Value;
-use std::path::Path;
 
 /// Each may cost [`RESEND`].
 const KILLS: u32 = 2;
-/// When the kernel sends a request again: longer than any takes here, as a shorter time would keep
-/// a slow guest from getting anywhere.
+/// After this many seconds, the kernel resends a request that a dead server had taken.
 const RESEND: &str = "--timeout 15";
-/// For the cluster's caches, logs and processes.
-const MEMORY_MIB: u32 = 1536;
-const DISK_MIB: u32 = 6144;
 
-struct Guest(Vm);
+struct Guest(Uml);
 
 impl Guest {
-    /// Runs `ogee`, which must succeed, and gives what it printed.
+    /// Runs `ogee`, which must succeed, and returns what it printed.
     fn ogee(&mut self, arguments: &str) -> Result<String> {
         let done = self.0.run(&format!("ogee {arguments}"))?;
         ensure!(done.code == 0, "ogee {arguments} ended with {}: {}", done.code, done.output);
         Ok(done.output.trim().to_owned())
     }
 
-    /// Runs `ogee`, which must say just this.
-    fn says(&mut self, arguments: &str, expected: &str) -> Result<()> {
-        let said = self.ogee(arguments)?;
-        ensure!(said == expected, "ogee {arguments} said {said:?}");
+    /// Runs `ogee`, which must print exactly this.
+    fn prints(&mut self, arguments: &str, expected: &str) -> Result<()> {
+        let output = self.ogee(arguments)?;
+        ensure!(output == expected, "ogee {arguments} printed {output:?}");
         Ok(())
     }
 
-    /// Runs `ogee`, which must refuse with this exit code and one line, and gives that.
+    /// Runs `ogee`, which must refuse with this exit code and one line, and returns that.
     fn refused(&mut self, arguments: &str, code: i32) -> Result<String> {
         let done = self.0.run(&format!("ogee {arguments}"))?;
         ensure!(
@@ -51,13 +40,7 @@ impl Guest {
         Ok(done.output)
     }
 
-    fn unmount(&mut self) -> Result<()> {
-        let done = self.0.run("umount /mnt")?;
-        ensure!(done.code == 0, "{done:?}");
-        Ok(())
-    }
-
-    /// The one mapping, as `ls --json` tells it.
+    /// The one mapping, as `ls --json` shows it.
     fn mapping(&mut self) -> Result<Value> {
         let listed: Value = serde_json::from_str(&self.ogee("nbd ls --json")?)?;
         ensure!(listed.as_array().is_some_and(|list| list.len() == 1), "one mapping: {listed}");
@@ -66,7 +49,7 @@ impl Guest {
 
     /// Waits until the mapping is whole, with another server than `before`.
     fn until_mapped(&mut self, before: Option<u64>) -> Result<Value> {
-        ogee_testkit::wait::for_value("all connections are there", || {
+        wait::for_value("all connections are there", || {
             let now = self.mapping()?;
             let is_whole =
                 now["state"] == "mapped" && now["live_connections"] == now["connections"];
@@ -75,33 +58,21 @@ impl Guest {
     }
 }
 
-fn boot(folder: &Path) -> Result<Guest> {
-    let image = Image::golden()?;
-    let system = folder.join("system.img");
-    image.copy_raw(&system)?;
-    let appliance =
-        Appliance::make(folder, &[&binary()?, Path::new("/sbin/mkfs.ext4")], &["nbd"], DISK_MIB)?;
-    let disk = QemuDisk::Appliance { system, data: appliance.disk, memory_mib: MEMORY_MIB };
-    let mut vm = Vm::boot("nbd-map", &disk)?;
-    Appliance::mount(&mut vm)?;
-    vm.run_ok(&format!("export OGEE_DIR={MOUNT}/cluster && umount /mnt && dmesg -n 1"))?;
-    Ok(Guest(vm))
-}
-
 #[test]
+#[ignore = "needs User-Mode Linux and root"]
 fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_the_table()
 -> Result<()> {
-    let scratch = paths::scratch()?;
-    let mut guest = boot(scratch.path())?;
-    let said = guest.refused("nbd map disk --mds 127.0.0.1:1", 1)?;
-    ensure!(said.contains("modprobe nbd"), "{said}");
-    guest.0.run_ok(&format!("insmod {MOUNT}/modules/nbd.ko"))?;
-    guest.ogee("dev up --copysets 1 --timeout 280")?;
+    let mut guest = Guest(Uml::boot("mapped-device")?);
+    let cluster = Cluster::start("mapped-device", 3, 1)?;
+    guest.0.run_ok(&format!("export OGEE_MDS={}", cluster.mds().join(",")))?;
+    let output = guest.refused("nbd map disk --mds 127.0.0.1:1", 1)?;
+    ensure!(output.contains("modprobe nbd"), "{output}");
+    guest.0.modprobe("nbd")?;
     guest.refused("nbd map nosuch", 3)?;
     guest.ogee("volume create disk --size 64M")?;
 
-    guest.says(&format!("nbd map disk {RESEND}"), "/dev/nbd0")?;
-    guest.says("nbd map disk", "/dev/nbd0").context("mapped already: it stays")?;
+    guest.prints(&format!("nbd map disk {RESEND}"), "/dev/nbd0")?;
+    guest.prints("nbd map disk", "/dev/nbd0").context("mapped already: it stays")?;
     guest.refused("nbd map disk --read-only", 4)?;
     guest.refused("nbd map disk --mds 127.0.0.1:1", 5).context("the name cannot be checked")?;
     let first = guest.mapping()?;
@@ -115,15 +86,15 @@ fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_t
     ensure!(seen == "131072\nogee:disk", "{seen}");
     let made = guest.0.run("mkfs.ext4 -q /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt")?;
     ensure!(made.code == 0, "{made:?}");
-    let said = guest.refused("nbd unmap disk", 4)?;
-    ensure!(said.contains("mounted on /mnt"), "{said}");
+    let output = guest.refused("nbd unmap disk", 4)?;
+    ensure!(output.contains("mounted on /mnt"), "{output}");
 
     let hammer = under_kills(&mut guest)?;
     hammer.stop(&mut guest.0)?;
     hammer.verify(&mut guest.0)?;
-    guest.unmount()?;
+    guest.0.run_ok("umount /mnt")?;
     guest.ogee("nbd unmap /dev/nbd0")?;
-    guest.says("nbd ls --json", "[]")?;
+    guest.prints("nbd ls --json", "[]")?;
     guest.0.run_ok("test ! -e /sys/block/nbd0/pid")?;
     guest.refused("nbd unmap /dev/nbd0", 3)?;
 
@@ -133,14 +104,11 @@ fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_t
     ensure!(all[0]["device"] == "/dev/nbd5" && all[0]["was_mapped"] == false, "{all}");
     guest.0.run_ok("mount -t ext4 /dev/nbd5 /mnt")?;
     hammer.verify(&mut guest.0).context("after unmap and map")?;
-    guest.unmount()?;
+    guest.0.run_ok("umount /mnt")?;
     guest.ogee("nbd unmap --all")?;
-    // Not that a task waited long: it has to.
-    let errors = guest.0.run("dmesg | grep -iE 'I/O error|EXT4-fs (error|warning)'")?.output;
-    ensure!(errors.trim().is_empty(), "the guest's kernel complains: {errors}");
+    assert_eq!(guest.0.disk_errors()?, "");
     rolled_back_under_the_device(&mut guest)?;
-    guest.ogee("dev down")?;
-    guest.0.quit()
+    cluster.shut_down()
 }
 
 /// A restarted server must not connect the kernel's old caches to the new content.
@@ -160,9 +128,7 @@ fn rolled_back_under_the_device(guest: &mut Guest) -> Result<()> {
 /// server by SIGTERM.
 fn under_kills(guest: &mut Guest) -> Result<Hammer> {
     let hammer = Hammer::start(&mut guest.0, "nbd-map")?;
-    guest.0.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
-    guest.0.spawn("sh /tmp/flood.sh 1")?;
-    guest.0.wait_until("test -f /tmp/flood.0")?;
+    let flood = Flood::start(&mut guest.0, 1)?;
     for kill in 0..=KILLS {
         let before = guest.mapping()?["server_pid"].as_u64().context("a server runs")?;
         let signal = if kill == KILLS { "TERM" } else { "KILL" };
@@ -175,17 +141,9 @@ fn under_kills(guest: &mut Guest) -> Result<Hammer> {
     hammer.goes_on(&mut guest.0).context("without a keeper")?;
     let left = guest.mapping()?;
     ensure!(left["state"] == "unattended", "{left}");
-    guest.says(&format!("nbd map disk {RESEND}"), "/dev/nbd0").context("the same device")?;
+    guest.prints(&format!("nbd map disk {RESEND}"), "/dev/nbd0").context("the same device")?;
     guest.until_mapped(None)?;
     hammer.goes_on(&mut guest.0).context("with a new keeper")?;
-    guest.0.run_ok("touch /tmp/flood.stop")?;
-    guest.0.wait_until("test -f /tmp/flood.over.0")?;
-    let bad = guest.0.run("cat /tmp/flood.bad")?;
-    ensure!(bad.code != 0, "{}", bad.output);
-    let rounds = guest.0.run_ok("cat /tmp/flood.0")?;
-    let longest = hammer.longest_round(&mut guest.0)?;
-    eprintln!(
-        "{KILLS} kills of the server, one of the keeper: longest round {longest:?}, rounds of the other writers {rounds:?}"
-    );
+    flood.finish(&mut guest.0)?;
     Ok(hammer)
 }

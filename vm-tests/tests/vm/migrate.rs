@@ -7,7 +7,7 @@
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::wait;
-use ogee_vm_tests::hammer::Hammer;
+use ogee_vm_tests::hammer::{Flood, Hammer};
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::migrate::{Migration, move_guest, wait_running};
 use ogee_vm_tests::qemu::QemuDisk;
@@ -15,8 +15,8 @@ use ogee_vm_tests::vm::Vm;
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Slow enough that a migration of the guest's memory is not over before it is interfered with.
-const SLOW: u64 = 4 << 20;
+/// Bytes per second at which a migration would outlast the watchdog.
+const SLOW: u64 = 128 << 10;
 const INCOMING: [&str; 1] = ["--incoming"];
 
 fn cluster_with_guest(name: &str) -> Result<Cluster> {
@@ -36,6 +36,7 @@ fn socket(cluster: &Cluster, turn: u32) -> PathBuf {
 }
 
 #[test]
+#[ignore = "needs QEMU"]
 fn a_verifying_guest_moves_there_and_back() -> Result<()> {
     let moves =
         std::env::var("OGEE_MIGRATIONS").ok().and_then(|n| n.parse().ok()).unwrap_or(10_u32);
@@ -44,36 +45,26 @@ fn a_verifying_guest_moves_there_and_back() -> Result<()> {
     let mut backend = cluster.serve_on("vm1", &socket(&cluster, 0))?;
     let mut vm = Vm::boot("migrate-0", &QemuDisk::of(&backend))?;
     let hammer = Hammer::start(&mut vm, "migrate")?;
-    vm.put_file("/tmp/flood.sh", include_str!("../../scripts/guest-flood.sh"))?;
-    vm.spawn("sh /tmp/flood.sh 3")?;
-    vm.wait_until("test -f /tmp/flood.0 -a -f /tmp/flood.1 -a -f /tmp/flood.2")?;
-    let mut stopped = Vec::new();
+    let flood = Flood::start(&mut vm, 3)?;
     for turn in 1..=moves {
         let next = cluster.serve_with("vm1", &socket(&cluster, turn), &INCOMING)?;
         let mut there = Vm::start_incoming(&format!("migrate-{turn}"), &QemuDisk::of(&next))?;
-        stopped.push(
-            move_guest(&mut vm, &mut there, &stream).with_context(|| format!("move {turn}"))?,
-        );
+        move_guest(&mut vm, &mut there, &stream).with_context(|| format!("move {turn}"))?;
         hammer.goes_on(&mut there).with_context(|| format!("after move {turn}"))?;
         vm.quit()?;
         backend.stop()?;
         vm = there;
         backend = next;
     }
-    vm.run_ok("touch /tmp/flood.stop")?;
-    vm.wait_until("test -f /tmp/flood.over.0 -a -f /tmp/flood.over.1 -a -f /tmp/flood.over.2")?;
-    ensure!(vm.run("cat /tmp/flood.bad")?.code != 0, "{}", vm.run("cat /tmp/flood.bad")?.output);
-    let rounds = vm.run_ok("cat /tmp/flood.0 /tmp/flood.1 /tmp/flood.2")?;
-    let longest = hammer.finish(&mut vm)?;
-    eprintln!(
-        "{moves} moves: stopped for {stopped:?}, longest verified round {longest:?}, rounds of the other writers {rounds:?}"
-    );
+    flood.finish(&mut vm)?;
+    hammer.finish(&mut vm)?;
     vm.power_off()?;
     backend.stop()?;
     cluster.shut_down()
 }
 
 #[test]
+#[ignore = "needs QEMU"]
 fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Result<()> {
     let mut cluster = cluster_with_guest("migrate-fails")?;
     let stream = cluster.folder().join("stream");
@@ -86,14 +77,14 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     // next one.
     let mut doomed = Vm::start_incoming("migrate-fails-1", &QemuDisk::of(&daemon))?;
     let mut migration = Migration::begin(&mut vm, &mut doomed, &stream, SLOW)?;
-    migration.wait_under_way()?;
+    migration.wait_active()?;
     doomed.kill();
     migration.wait_end("failed")?;
     drop(migration);
     hammer.goes_on(&mut vm).context("after the destination died")?;
     let mut unwanted = Vm::start_incoming("migrate-fails-2", &QemuDisk::of(&daemon))?;
     let mut migration = Migration::begin(&mut vm, &mut unwanted, &stream, SLOW)?;
-    migration.wait_under_way()?;
+    migration.wait_active()?;
     migration.cancel()?;
     migration.wait_end("cancelled")?;
     drop(migration);
@@ -135,8 +126,7 @@ fn failed_migrations_fall_back_and_a_source_that_comes_back_gets_nothing() -> Re
     daemon.stop()?;
     let daemon = cluster.serve_with("vm1", &socket(&cluster, 1), &INCOMING)?;
     hammer.goes_on(&mut there).context("after the restart of its daemon")?;
-    let longest = hammer.finish(&mut there)?;
-    eprintln!("longest verified round {longest:?}");
+    hammer.finish(&mut there)?;
     vm.quit()?;
     stale.stop()?;
     there.power_off()?;

@@ -1,5 +1,4 @@
-//! A volume grows under a running guest, which is told and sees the new size, and can use the new
-//! space.
+//! A volume grows under a running guest, which sees the new size and can use the new space.
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::Cluster;
@@ -8,6 +7,7 @@ use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 
 #[test]
+#[ignore = "needs QEMU"]
 fn a_running_guest_sees_and_uses_the_new_size() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("resize", 3, 1)?;

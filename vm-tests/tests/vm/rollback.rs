@@ -2,7 +2,6 @@
 //! after the snapshot.
 
 use anyhow::{Result, ensure};
-use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::wait;
 use ogee_vm_tests::image::{BOOT_MIB, Image};
@@ -10,6 +9,7 @@ use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
 
 #[test]
+#[ignore = "needs QEMU"]
 fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("rollback", 3, 1)?;
@@ -34,9 +34,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
     );
     ensure!(cluster.checksum("vm1")? != good, "the damage did not reach the volume");
 
-    let start = clock::now();
     cluster.ok(&["rollback", "vm1@good"])?;
-    eprintln!("rollback took {:?} as a command", start.elapsed());
     ensure!(cluster.checksum("vm1")? == good, "the volume is not the snapshot after the rollback");
 
     let backend = cluster.serve("vm1")?;
@@ -59,6 +57,7 @@ fn a_wiped_boot_disk_boots_again_after_a_rollback() -> Result<()> {
 /// Only its daemon was stopped for the rollback: the guest remembers what is not on the disk any
 /// more.
 #[test]
+#[ignore = "needs QEMU"]
 fn a_guest_that_waited_over_a_rollback_must_boot_again() -> Result<()> {
     let image = Image::golden()?;
     let mut cluster = Cluster::start("rollback-waits", 3, 1)?;

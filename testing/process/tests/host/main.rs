@@ -1,5 +1,4 @@
 //! What needs root: file systems, network namespaces.
 
-mod bare_host;
 mod nbd_tls;
 mod small_disk;

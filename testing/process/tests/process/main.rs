@@ -3,10 +3,12 @@
 
 mod byte_flips;
 mod cancelled;
+mod clear_errors;
 mod clone_cost;
 mod crash;
 mod failed_disk;
 mod flatten;
+mod full_cluster;
 mod group_snapshots;
 mod identities;
 mod lost_disk;
@@ -27,4 +29,6 @@ mod stall;
 mod taking;
 mod upgrade;
 mod verify;
+mod vhost_killed;
 mod vhost_many;
+mod vhost_reconnect;

@@ -1,12 +1,10 @@
-//! Disks that are full: new data is refused with a clear word, what is there can be read and
-//! overwritten, and when there is space again everything goes on by itself.
+//! A full cluster refuses new data with a clear error and still serves the old data. It accepts
+//! writes again as soon as it has space.
 //!
-//! The disks are made "full" by the configured reserve, which is what an operator's full disk meets
-//! first.
+//! The test makes the disks full by raising their reserve.
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
-use ogee_vm_tests::image::Image;
 use std::path::PathBuf;
 
 /// More than any disk has.
@@ -30,12 +28,13 @@ fn restart_chunkservers(cluster: &mut Cluster) -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_full_cluster_refuses_new_data_and_keeps_the_old() -> Result<()> {
-    let image = Image::golden()?;
-    let mut cluster = Cluster::start("full-disk", 3, 1)?;
+    let mut cluster = Cluster::start("full-cluster", 3, 1)?;
     cluster.logs().begin_faults()?;
-    let raw = image.raw.to_string_lossy().into_owned();
-    cluster.ok(&["image", "import", &raw, "golden"])?;
+    let raw = cluster.folder().join("image.raw").to_string_lossy().into_owned();
+    std::fs::write(&raw, vec![0x5a; 8 << 20])?;
+    cluster.ok(&["image", "import", &raw, "golden", "--format", "raw"])?;
     let sum = cluster.checksum("golden")?;
     for file in configurations(&cluster)? {
         let text = std::fs::read_to_string(&file)?;
@@ -44,7 +43,7 @@ fn a_full_cluster_refuses_new_data_and_keeps_the_old() -> Result<()> {
     }
     restart_chunkservers(&mut cluster)?;
 
-    let done = cluster.ogee(&["image", "import", &raw, "second"])?;
+    let done = cluster.ogee(&["image", "import", &raw, "second", "--format", "raw"])?;
     ensure!(done.code == 6, "a full cluster should give exit code 6: {done:?}");
     ensure!(
         done.stderr.lines().count() == 1 && done.stderr.contains("space"),
@@ -60,7 +59,7 @@ fn a_full_cluster_refuses_new_data_and_keeps_the_old() -> Result<()> {
         std::fs::write(&file, text)?;
     }
     restart_chunkservers(&mut cluster)?;
-    cluster.ok(&["image", "import", &raw, "third"])?;
+    cluster.ok(&["image", "import", &raw, "third", "--format", "raw"])?;
     ensure!(
         cluster.checksum("third")? == sum,
         "the import after the disks had space again is wrong"

@@ -1,5 +1,5 @@
-//! A guest whose daemon was away comes back: it goes on with what it left, or not at all. Asked of
-//! a front end without a guest, which keeps the memory of requests in flight as QEMU does.
+//! A guest that reconnects to a new daemon is served only if its volume has not changed meanwhile.
+//! The front end here has no guest, but keeps the in-flight memory as QEMU does.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
@@ -23,15 +23,16 @@ fn connect(socket: &Path, guest: &Guest) -> Frontend {
 /// What happens to the volume while its daemon is away.
 type Change<'a> = &'a dyn Fn(&mut Cluster) -> Result<()>;
 
-/// Whether a guest that was served before goes on.
-fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
+/// Whether a guest that was served before resumes.
+fn resumes(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
     let mut front = connect(socket, guest);
     inflight.set(&mut front).is_ok() && front.get_features().is_ok()
 }
 
 #[test]
-fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
-    let mut cluster = Cluster::start("vhost-comes-back", 3, 1)?;
+#[ignore = "system test"]
+fn a_guest_resumes_only_with_the_volume_as_it_left_it() -> Result<()> {
+    let mut cluster = Cluster::start("vhost-reconnect", 3, 1)?;
     cluster.logs().expect("boot it again");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "disk@clean"])?;
@@ -46,18 +47,18 @@ fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
     daemon.stop()?;
     drop(front);
     daemon = cluster.serve_on("disk", &socket)?;
-    ensure!(goes_on(&socket, &guest, &inflight), "a restart");
+    ensure!(resumes(&socket, &guest, &inflight), "a restart");
     daemon.kill();
     daemon = cluster.serve_on("disk", &socket)?;
-    ensure!(goes_on(&socket, &guest, &inflight), "a kill");
+    ensure!(resumes(&socket, &guest, &inflight), "a kill");
     daemon.kill();
     for _ in 0..2 {
         cluster.serve_on("disk", &socket)?.stop()?;
     }
     daemon = cluster.serve_on("disk", &socket)?;
-    ensure!(goes_on(&socket, &guest, &inflight), "three starts");
+    ensure!(resumes(&socket, &guest, &inflight), "three starts");
 
-    // What it remembers is not on the disk any more.
+    // After these changes, the guest's caches no longer match the disk.
     let changes: [(&str, Change<'_>); 2] = [
         ("a rollback", &|cluster| cluster.ok(&["rollback", "disk@clean"]).map(drop)),
         ("another client", &|cluster| cluster.serve_on("disk", &elsewhere)?.stop().map(drop)),
@@ -69,13 +70,13 @@ fn a_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
         change(&mut cluster)?;
         for _ in 0..2 {
             daemon = cluster.serve_on("disk", &socket)?;
-            ensure!(!goes_on(&socket, &guest, &inflight), "{what}: the guest must not go on");
+            ensure!(!resumes(&socket, &guest, &inflight), "{what}: the guest must not resume");
             daemon.kill();
         }
         daemon = cluster.serve_on("disk", &socket)?;
         // After a boot it brings new memory.
         inflight = Inflight::get(&mut connect(&socket, &guest), 1);
-        ensure!(goes_on(&socket, &guest, &inflight), "{what}: the guest has booted");
+        ensure!(resumes(&socket, &guest, &inflight), "{what}: the guest has booted");
     }
     daemon.stop()?;
     cluster.shut_down()
@@ -113,7 +114,8 @@ fn is_served(socket: &Path, start: Start) -> Result<bool> {
 }
 
 #[test]
-fn a_saved_or_suspended_guest_goes_on_only_with_the_volume_as_it_left_it() -> Result<()> {
+#[ignore = "system test"]
+fn a_saved_or_suspended_guest_resumes_only_with_the_volume_as_it_left_it() -> Result<()> {
     let mut cluster = Cluster::start("vhost-saved", 3, 1)?;
     cluster.logs().expect("the guest is not served");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;

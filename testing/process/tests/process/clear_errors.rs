@@ -1,10 +1,11 @@
-//! What cannot work is refused with one line that names the thing, and an exit code; nothing is
-//! left behind.
+//! A command that cannot work fails with an exit code and one line that names the cause. It leaves
+//! nothing behind.
 
 use anyhow::{Result, ensure};
 use ogee_testkit::cluster::Cluster;
 
 #[test]
+#[ignore = "system test"]
 fn wrong_sockets_unknown_volumes_and_unwritable_targets_are_named() -> Result<()> {
     let cluster = Cluster::start("clear-errors", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16MiB"])?;
