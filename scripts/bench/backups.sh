@@ -78,8 +78,8 @@ measure() { # TOOL STEP COMMAND...
     sync && echo 1 >/proc/sys/vm/drop_caches
     before=$(cluster_cpu)
     TIMEFORMAT='%R %U %S'
-    { time { "$@" >"$home/said" 2>&1 && sync -f "$home"; } 2>"$home/said2"; } 2>"$home/time" || {
-        cat "$home/said" "$home/said2" >&2
+    { time { "$@" >"$home/output" 2>&1 && sync -f "$home"; } 2>"$home/stderr"; } 2>"$home/time" || {
+        cat "$home/output" "$home/stderr" >&2
         exit 1
     }
     after=$(cluster_cpu)

@@ -31,7 +31,7 @@ CEPH_SETTINGS = [
     ("mgr", "mgr/balancer/sleep_interval", 2),  # default: 60 s
     ("mgr", "mgr_stats_period", 1),  # the default, 5 s, would show us the end late
     ("osd", "osd_max_backfills", 2),  # as many as Ogee moves at once
-    # Ceph's defaults for SSDs, because virtio disks call themselves rotational.
+    # Ceph's defaults for SSDs, because virtio disks report being rotational.
     ("osd", "osd_recovery_max_active", 10),
     ("osd", "osd_recovery_sleep_hdd", 0),
     ("osd", "osd_recovery_sleep_hybrid", 0),
@@ -59,7 +59,7 @@ class Ogee:
     def grow(self):
         self.ask("dev up --chunkservers 5")
 
-    def look(self):
+    def state(self):
         """The replicas on each disk, and whether nothing moves."""
         view = self.ask("cluster rebalance")
         busy = any(view[key] for key in ("moves", "running", "waits"))
@@ -120,7 +120,7 @@ class Ceph:
             assert time.monotonic() < deadline, "the new OSD does not come up"
             time.sleep(0.2)
 
-    def look(self):
+    def state(self):
         groups = self.ask("pg ls-by-pool", poolstr="rbd")["pg_stats"]
         still = all("active+clean" in g["state"] and g["up"] == g["acting"] for g in groups)
         return [sum(osd in g["acting"] for g in groups) for osd in range(self.osds)], still
@@ -133,7 +133,7 @@ def settle(side, disks):
     """The seconds until the disks are balanced for good (None: gave up), and the spread in %."""
     began, last = time.monotonic(), None
     while True:
-        (counts, still), now = side.look(), time.monotonic() - began
+        (counts, still), now = side.state(), time.monotonic() - began
         if (counts, still) != last:
             last, since = (counts, still), now
             print(f"{side.name} {now:3.0f} s: {counts} {'still' if still else 'busy'}", flush=True)

@@ -1,25 +1,26 @@
 #!/bin/bash
-# A Ceph cluster on loopback to compare Ogee with: one monitor, one manager, three OSDs on plain files of one file system.
-# scripts/bench/install-deps.sh installs its packages.
+# A Ceph cluster on loopback to compare Ogee with: one monitor, one manager, and three OSDs on plain
+# files. scripts/bench/install-deps.sh installs its packages.
 #
-#   ceph.sh run DIR        start it (making it in DIR the first time), print `ready`, and stop it at the end of standard
-#                          input; so it ends with its caller, however that ends. The data stays
+#   ceph.sh run DIR        start it, print `ready`, and stop it when standard input closes, so that
+#                          it never outlives its caller; the data stays
 #   ceph.sh up DIR         start it and leave it running: for trying things by hand
 #   ceph.sh add DIR        add an OSD to the running cluster
 #   ceph.sh stop DIR       stop it; the data stays
 #   ceph.sh purge DIR      stop it and remove DIR
 #
-# DIR/ceph.conf is a client's configuration with Ceph's defaults, DIR/ceph-nocache.conf the same with `rbd_cache = false`,
-# DIR/run/*.pid name the daemons. OGEE_BENCH_OSD_GIB sets the size of an OSD's file (6).
+# DIR/ceph.conf is a client configuration with Ceph's defaults. DIR/ceph-nocache.conf adds
+# `rbd_cache = false`. DIR/run has the pid files. OGEE_BENCH_OSD_GIB sets an OSD's size (6).
 #
-# What is not Ceph's default, and why: cephx, checksums and messenger are as installed; the OSDs get the settings that Ceph
-# itself chooses on a disk that calls itself non-rotational, because virtio disks call themselves rotational; each OSD is its own
-# failure domain; a file is written in full before its first use, so that no write has to allocate space in the file system.
+# Authentication, checksums and the messenger have Ceph's defaults. These settings differ:
+# - The OSDs get Ceph's defaults for SSDs, because virtio disks wrongly report being rotational.
+# - Each OSD is its own failure domain.
+# - Each OSD's file is fully written first, so that no measured write allocates space.
 set -euo pipefail
 
 OSDS=3
 PGS=64
-MARK=ogee-bench-ceph # a file that says that DIR is ours
+MARKER=ogee-bench-ceph # a file that says that DIR is ours
 OSD_GIB=${OGEE_BENCH_OSD_GIB:-6}
 
 die() { echo "ceph.sh: $*" >&2; exit 1; }
@@ -36,8 +37,8 @@ free_port() { # a listening port below the range of outgoing connections
     die "no free port"
 }
 
-empty_ours() { # nothing of a stranger is ever removed
-    [ -e "$DIR/$MARK" ] || [ -z "$(ls -A "$DIR")" ] || die "$DIR holds something else"
+empty_ours() { # refuses a folder that this script did not create
+    [ -e "$DIR/$MARKER" ] || [ -z "$(ls -A "$DIR")" ] || die "$DIR is not empty, and this script did not create it"
     find "$DIR" -mindepth 1 -delete
 }
 
@@ -113,7 +114,7 @@ make_cluster() {
     local fsid mon i
     empty_ours
     mkdir -p "$DIR"/{run,log,mon,mgr}
-    : >"$DIR/$MARK"
+    : >"$DIR/$MARKER"
     fsid=$(</proc/sys/kernel/random/uuid)
     mon=$(free_port)
     write_config "$fsid" "$mon"
@@ -147,19 +148,19 @@ wait_clean() {
         sleep 0.5
     done
     ceph_ -s >&2 || true
-    die "not clean in time"
+    die "timed out waiting for clean placement groups"
 }
 
-wait_osds_up() { # after a restart the manager remembers the state of before; the map of OSDs is the monitor's
+wait_osds_up() { # asks the monitor, because the manager's view is stale after a restart
     for _ in $(seq 180); do
         if [ "$(ceph_ osd stat -f json 2>/dev/null | python3 -c 'import json,sys; print(json.load(sys.stdin)["num_up_osds"])')" = $OSDS ]; then return 0; fi
         sleep 0.5
     done
-    die "OSDs not up in time"
+    die "timed out waiting for the OSDs"
 }
 
 start_cluster() {
-    [ "$(live_pids | wc -l)" -eq 0 ] || die "it runs already in $DIR"
+    [ "$(live_pids | wc -l)" -eq 0 ] || die "a cluster is already running in $DIR"
     if [ ! -e "$DIR/made" ]; then make_cluster; return; fi
     start_mon
     start_mgr
@@ -168,7 +169,7 @@ start_cluster() {
     wait_clean
 }
 
-live_pids() { # the daemons of DIR by their pid files, checked to be what they say
+live_pids() { # the daemons of DIR by their pid files, without stale pids
     local file pid
     for file in "$DIR"/run/*.pid; do
         [ -e "$file" ] || continue
@@ -201,7 +202,7 @@ run_cluster() {
     trap '' INT HUP TERM
     start_cluster </dev/null
     local pids
-    # Known by heart: whoever ends our input may have removed DIR as well.
+    # Remember the pids: the caller may remove DIR before it closes our input.
     mapfile -t pids < <(live_pids)
     [ ${#pids[@]} -eq $((OSDS + 2)) ] || { stop_pids "${pids[@]}"; die "only ${#pids[@]} daemons live"; }
     echo "ready ${pids[*]}"
@@ -211,7 +212,7 @@ run_cluster() {
 
 command=${1:-}
 case $command in
-    run | up | add | stop | purge) [ -n "${2:-}" ] || die "which DIR?" ;;
+    run | up | add | stop | purge) [ -n "${2:-}" ] || die "missing argument DIR" ;;
     *) sed -n '2,14p' "$0" >&2; exit 2 ;;
 esac
 mkdir -p "$2"

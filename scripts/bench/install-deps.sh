@@ -1,13 +1,13 @@
 #!/bin/bash
-# Installs what `make bench` needs besides what `make test` needs, from Debian's packages; the gate needs none of it.
+# Installs the Debian packages that the benchmarks need. `make test` does not run this script.
 #
 #   scripts/bench/install-deps.sh          for everything: fio, qemu-storage-daemon and Ceph
 #   scripts/bench/install-deps.sh --quick  for `make bench-quick`: fio
 #   scripts/bench/install-deps.sh --nbd    for `make bench-nbd`: fio and qemu-nbd
 #   scripts/bench/install-deps.sh --radosgw  for `make test-radosgw`: Ceph and its S3 gateway
 #
-# When everything is there it asks dpkg once and touches neither the network nor apt's locks. Debian's Ceph packages start
-# nothing by themselves without a configuration in /etc/ceph.
+# If nothing is missing, it uses neither the network nor apt's locks. Debian's Ceph packages start
+# no daemon without a configuration in /etc/ceph.
 set -euo pipefail
 
 packages=(fio)

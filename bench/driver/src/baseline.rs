@@ -1,45 +1,46 @@
-//! This build beside an earlier one, in pairs of runs.
+//! Compares this build with a baseline build, in pairs of runs.
 //!
 //! A machine's speed drifts by more than two builds differ. So both clusters are up together, and
 //! each load runs on one directly after the other. Invariants: each build goes first equally often;
 //! both clusters get the same loads and nothing else; a run starts only when both are quiet.
 
-use crate::bed::{Bed, REPLICAS};
 use crate::generator::Settings;
 use crate::load::{DISK_LOADS, Load, SUSTAINED};
 use crate::quiet::wait_quiet;
 use crate::row::Run;
 use crate::system::{Group, Point};
+use crate::test_cluster::{REPLICAS, TestCluster};
 use anyhow::Result;
 use ogee_testkit::cluster::Cluster;
 use std::path::PathBuf;
 
 /// The earlier build, through its own SDK.
 pub(crate) const BASELINE: &str = "baseline";
-/// This build, beside it. One word of `--only` chooses both.
+/// This build. The name contains "baseline", so that `--only baseline` selects both.
 pub(crate) const CURRENT: &str = "vs-baseline";
 /// Pairs of each load in one repetition: one in each order.
 pub(crate) const PAIRS_PER_TURN: usize = 2;
 const VOLUME: &str = "bench";
-/// Seconds of ramp, and the least seconds of measurement, of [`SUSTAINED`]. From 6,000 IOPS on, the
-/// ramp outlasts the 256 MiB of log for which checkpoints wait.
+/// The ramp and the minimum runtime of [`SUSTAINED`]. Checkpoints start after 256 MiB of log. At
+/// 6,000 IOPS or more, the ramp writes that much.
 const SUSTAINED_SECONDS: u32 = 12;
 
-/// The loads of a repetition. The long one is last, so that it leaves nothing to the others.
+/// The loads of a repetition. The long one runs last, so that its write-back cannot slow the
+/// others.
 pub(crate) const STAGES: [&[Load]; 2] = [&DISK_LOADS, &[SUSTAINED]];
 
 /// A cluster of each build.
 #[derive(Debug)]
 pub(crate) struct TwoBuilds {
     baseline_program: PathBuf,
-    current: Bed,
-    baseline: Bed,
+    current: TestCluster,
+    baseline: TestCluster,
 }
 
 impl TwoBuilds {
     /// `baseline_program` is the `ogee` command of the earlier build.
     pub(crate) fn new(baseline_program: PathBuf) -> Self {
-        Self { baseline_program, current: Bed::default(), baseline: Bed::default() }
+        Self { baseline_program, current: TestCluster::default(), baseline: TestCluster::default() }
     }
 }
 
@@ -74,34 +75,34 @@ impl Group for TwoBuilds {
     }
 
     fn start(&mut self, settings: &Settings) -> Result<()> {
-        for (bed, program, name) in [
+        for (cluster, program, name) in [
             (&mut self.current, &settings.ogee, "bench-current"),
             (&mut self.baseline, &self.baseline_program, "bench-baseline"),
         ] {
-            if let Some(cluster) = &mut bed.cluster {
+            if let Some(cluster) = &mut cluster.running {
                 cluster.revive()?;
             } else {
-                bed.cluster = Some(Cluster::start_of(program, name, 3, 1)?);
-                bed.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
-                bed.grow_logs(VOLUME)?;
+                cluster.running = Some(Cluster::start_of(program, name, 3, 1)?);
+                cluster.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
+                cluster.grow_logs(VOLUME)?;
             }
-            bed.settle(settings)?;
+            cluster.settle(settings)?;
         }
         Ok(())
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
         wait_quiet(&[self.current.processes()?, self.baseline.processes()?].concat());
-        let bed = if point.system == BASELINE { &self.baseline } else { &self.current };
+        let cluster = if point.system == BASELINE { &self.baseline } else { &self.current };
         let mut settings =
-            Settings { ogee: bed.cluster()?.program().to_owned(), ..settings.clone() };
+            Settings { ogee: cluster.running()?.program().to_owned(), ..settings.clone() };
         if point.load == SUSTAINED {
             settings.ramp = SUSTAINED_SECONDS;
             settings.runtime = settings.runtime.max(SUSTAINED_SECONDS);
         }
-        let written = || bed.metric("ogee_data_written_bytes_total");
+        let written = || cluster.metric("ogee_data_written_bytes_total");
         let before = written()?;
-        let mut run = bed.bench(&settings, &point.load, seed, &[VOLUME.to_owned()])?;
+        let mut run = cluster.bench(&settings, &point.load, seed, &[VOLUME.to_owned()])?;
         let counted = (written()? - before) as f64 / f64::from(point.load.block_bytes * REPLICAS);
         if point.load.pattern.writes() && counted > 0.0 {
             // Write-back starts late, so the ramp is faster than the rest. Count its writes.
@@ -114,7 +115,8 @@ impl Group for TwoBuilds {
     }
 
     fn stop(&mut self) -> Result<()> {
-        let down = |bed: &Bed| if bed.cluster.is_some() { bed.down() } else { Ok(()) };
+        let down =
+            |cluster: &TestCluster| if cluster.running.is_some() { cluster.down() } else { Ok(()) };
         down(&self.current).and(down(&self.baseline))
     }
 }

@@ -3,14 +3,14 @@
 //! Invariant: a ratio is taken within each pair of runs ([`crate::baseline`]), never between runs
 //! that are minutes apart.
 
-use crate::bars::Figure::{self, Cpu, Iops, Memory, P99, WriteAmplification};
 use crate::baseline::{BASELINE, CURRENT, PAIRS_PER_TURN, STAGES};
-use crate::load::{Load, RANDREAD_D1, RANDWRITE_D1, RANDWRITE_D32, SEQREAD, SEQWRITE};
+use crate::load::Load;
 use crate::machine::Environment;
-use crate::markdown::{fixed, grid, marks, thousands};
+use crate::markdown::{fixed, grid, thousands, warnings};
 use crate::row::{Row, find};
+use crate::targets::Figure::{self, Cpu, Iops, Memory, P99, WriteAmplification};
 
-const HOW: &str = "\
+const METHOD: &str = "\
 Both clusters are up together, and their logs have their full size. Each load runs on one directly
 after the other; a repetition has such a pair in each order. Reads come from a cache that was filled
 just before. CPU and bytes are divided by the writes that the daemons counted. Memory is that of all
@@ -20,26 +20,12 @@ Short runs of small writes are bursts: much of their write-back happens afterwar
 CPU are not counted. The *sustained* load runs at least 12 s, after 12 s of ramp.
 
 `now` and `before` are medians. The ratio is the geometric mean over the pairs, with its 95 % range
-over the repetitions. A bold bar is a target; the others allow 5 % for the worse. A verdict is
-*unsure* if the bar is inside the range.
+over the repetitions. The target is to be at most 5 % worse than the baseline. A verdict is
+*unsure* if the target is inside the range.
 
 ";
 
-/// Writes at twice the speed and half the cost of the build of 2026-12-23.
-const TARGETS: [(Load, Figure, f64); 11] = [
-    (RANDWRITE_D1, Iops, 1.8),
-    (RANDWRITE_D1, Cpu, 0.5),
-    (RANDWRITE_D1, P99, 0.5),
-    (RANDWRITE_D32, Iops, 1.8),
-    (RANDWRITE_D32, Cpu, 0.55),
-    (RANDWRITE_D32, P99, 0.6),
-    (SEQWRITE, Iops, 1.2),
-    (SEQWRITE, Cpu, 0.5),
-    (RANDREAD_D1, Iops, 1.3),
-    (RANDREAD_D1, Cpu, 0.8),
-    (SEQREAD, Memory, 0.35),
-];
-/// Every other figure may get worse by this share.
+/// A figure may be worse than the baseline's by this share.
 const TOLERANCE: f64 = 0.05;
 
 /// Student's t for a two-sided 95 % range, by degrees of freedom from 1. Beyond the end, the last
@@ -88,13 +74,13 @@ impl PairedRatio {
         Some(Self { mean: mean.exp(), low, high, pairs: logs.len() * PAIRS_PER_TURN })
     }
 
-    fn verdict(self, figure: Figure, bar: f64) -> &'static str {
-        let holds = |ratio| if figure.more_is_better() { ratio >= bar } else { ratio <= bar };
-        match (holds(self.mean), holds(self.low) == holds(self.high)) {
-            (true, true) => "holds",
-            (true, false) => "holds, unsure",
-            (false, false) => "**misses**, unsure",
-            (false, true) => "**misses**",
+    fn verdict(self, figure: Figure, target: f64) -> &'static str {
+        let meets = |ratio| if figure.more_is_better() { ratio >= target } else { ratio <= target };
+        match (meets(self.mean), meets(self.low) == meets(self.high)) {
+            (true, true) => "met",
+            (true, false) => "met, unsure",
+            (false, false) => "**missed**, unsure",
+            (false, true) => "**missed**",
         }
     }
 }
@@ -109,9 +95,7 @@ fn line(rows: &[Row], load: &Load, (figure, name, show): Shown) -> Option<Vec<St
     let of = |run: &Row| figure.of(run).filter(|_| run.errors == 0);
     let pairs = now.each_run.iter().zip(&before.each_run);
     let ratio = PairedRatio::of(&pairs.map(|(a, b)| Some(of(a)? / of(b)?)).collect::<Vec<_>>())?;
-    let target = TARGETS.iter().find(|target| (target.0, target.1) == (*load, figure));
-    let no_worse = if figure.more_is_better() { 1.0 - TOLERANCE } else { 1.0 + TOLERANCE };
-    let bar = target.map_or(no_worse, |target| target.2);
+    let target = if figure.more_is_better() { 1.0 - TOLERANCE } else { 1.0 + TOLERANCE };
     Some(vec![
         format!("{}, {name}", load.name),
         show(figure.of(now)?),
@@ -119,32 +103,30 @@ fn line(rows: &[Row], load: &Load, (figure, name, show): Shown) -> Option<Vec<St
         fixed(ratio.mean, 2),
         format!("{:.2} to {:.2}", ratio.low, ratio.high),
         ratio.pairs.to_string(),
-        if target.is_some() { format!("**{bar:.2}**") } else { fixed(bar, 2) },
-        ratio.verdict(figure, bar).to_owned(),
+        fixed(target, 2),
+        ratio.verdict(figure, target).to_owned(),
     ])
 }
 
-/// Every figure with its bar. Targets are bold.
+/// Every figure with its target.
 pub(crate) fn table(rows: &[Row]) -> String {
     let of_load = |load: Load| FIGURES.into_iter().filter_map(move |f| line(rows, &load, f));
     let lines: Vec<_> = STAGES.concat().into_iter().flat_map(of_load).collect();
     if lines.is_empty() {
         return "Nothing to compare: that takes two repetitions with both builds.\n".to_owned();
     }
-    grid("what | now | before | ratio | range | pairs | bar | verdict", &lines)
+    grid("what | now | before | ratio | range | pairs | target | verdict", &lines)
 }
 
 pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
     let is_ours = |fact: &str| !["Ceph", "qemu", "fio"].iter().any(|peer| fact.starts_with(peer));
-    environment.heading("Beside the build of 2026-12-23", is_ours)
-        + HOW
-        + &table(rows)
-        + &marks(rows)
+    environment.heading("Beside the baseline", is_ours) + METHOD + &table(rows) + &warnings(rows)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::load::{RANDWRITE_D1, SEQREAD};
     use crate::row::{Run, row};
     use crate::system::Point;
 
@@ -162,7 +144,7 @@ mod tests {
     fn a_drift_of_the_machine_cancels_within_each_pair() {
         assert_eq!(
             judged(RANDWRITE_D1, &[200.0, 800.0, 400.0, 600.0], &[100.0, 400.0, 200.0, 300.0]),
-            "2.00 | 2.00 to 2.00 | 4 | **1.80** | holds"
+            "2.00 | 2.00 to 2.00 | 4 | 0.95 | met"
         );
     }
 
@@ -170,21 +152,21 @@ mod tests {
     fn a_verdict_is_unsure_if_noise_could_turn_it() {
         assert_eq!(
             judged(RANDWRITE_D1, &[100.0, 100.0, 100.0, 400.0, 400.0, 400.0], &[100.0; 6]),
-            "2.00 | 0.36 to 11.18 | 6 | **1.80** | holds, unsure"
+            "2.00 | 0.36 to 11.18 | 6 | 0.95 | met, unsure"
         );
         let ratio = PairedRatio { mean: 0.6, low: 0.55, high: 0.65, pairs: 9 };
-        let verdicts = [0.5, 0.58, 0.62, 0.7].map(|bar| ratio.verdict(Cpu, bar));
-        assert_eq!(verdicts, ["**misses**", "**misses**, unsure", "holds, unsure", "holds"]);
+        let verdicts = [0.5, 0.58, 0.62, 0.7].map(|target| ratio.verdict(Cpu, target));
+        assert_eq!(verdicts, ["**missed**", "**missed**, unsure", "met, unsure", "met"]);
     }
 
     #[test]
-    fn a_figure_without_a_target_must_not_get_worse() {
-        assert!(judged(SEQREAD, &[96.0; 4], &[100.0; 4]).ends_with("| 0.95 | holds"));
-        assert!(judged(SEQREAD, &[94.0; 4], &[100.0; 4]).ends_with("| 0.95 | **misses**"));
+    fn a_figure_may_be_five_percent_worse() {
+        assert!(judged(SEQREAD, &[96.0; 4], &[100.0; 4]).ends_with("| 0.95 | met"));
+        assert!(judged(SEQREAD, &[94.0; 4], &[100.0; 4]).ends_with("| 0.95 | **missed**"));
     }
 
     #[test]
-    fn runs_that_were_no_pairs_are_not_compared() {
+    fn unpaired_runs_are_not_compared() {
         let compared = |runs: &[f64], date| {
             let rows = [iops(CURRENT, SEQREAD, runs, "Mon"), iops(BASELINE, SEQREAD, runs, date)];
             line(&rows, &SEQREAD, FIGURES[0]).is_some()

@@ -1,11 +1,10 @@
-//! `bench --boots`: from power-on to the guest's prompt, from a local clone and from a backup, with
-//! and without a boot profile (`make bench-boots`).
+//! `--boots`: the time from power-on to the guest's prompt. Guests boot from a local clone, and
+//! from a backup with and without a boot profile.
 //!
-//! One cluster; two backups of one image, one of which has a profile that was recorded at a boot
-//! from a local clone. Each round boots a new volume of each kind. Invariants: a volume on a backup
-//! is new for each boot and is filled by nobody but its own daemon; reads of the repository take
-//! [`DELAY`] longer than the disk, as they would from a server over a network; its bandwidth is the
-//! disk's. Absent: contention with other guests.
+//! There are two backups of one image. One has a profile, recorded during a boot from a local
+//! clone. Every boot gets a new volume, and no hydration runs. A failpoint delays each read of the
+//! repository by [`DELAY_MS`], so this part needs a build with test hooks. It does not model
+//! limited bandwidth or other guests.
 
 use crate::machine::{Environment, MACHINE_FACTS};
 use crate::markdown::{Column, fixed, table};
@@ -18,14 +17,13 @@ use ogee_vm_tests::vm::Vm;
 use std::path::Path;
 use std::time::Duration;
 
-/// Milliseconds, in the environment of this process and thereby of its daemons
-/// (`snapclone/src/dir.rs`).
+/// The simulated latency of a remote repository.
 const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
 const LOCAL: &str = "a local clone";
 const WITH: &str = "the backup, with a boot profile";
 const WITHOUT: &str = "the backup, without one";
-/// What a lazy restore may take longer than a local clone.
-const BAR: Duration = Duration::from_secs(5);
+/// How much longer a boot from a backup may take than one from a local clone.
+const TARGET: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Boots {
@@ -71,7 +69,7 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
     cluster.ok(&["backup", "init", "--repo", &url])?;
     let with = backup(&cluster)?;
     let without = backup(&cluster)?;
-    // The page cache and the image's kernel are warm from here on, for all.
+    // This first boot also warms the page cache for all measured boots.
     cluster.ok(&["clone", "golden", "recorded"])?;
     boot(&mut cluster, "recorded", &["--record-profile", profile])?;
     cluster.ok(&["backup", "profile", "record", &with, "--from", profile, "--repo", &url])?;
@@ -105,7 +103,7 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().context("a path that is no text")
 }
 
-/// From power-on to the prompt.
+/// Returns the time from power-on to the prompt.
 fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duration> {
     let socket = cluster.folder().join("boot.sock");
     let backend = cluster.serve_with(volume, &socket, options)?;
@@ -121,17 +119,16 @@ fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duratio
 pub(crate) fn generated(environment: &Environment, delay_ms: u64, all: &[Boots]) -> String {
     let title = "From power-on to the guest's prompt";
     let how = format!(
-        "The repository lies on the same disk, and each read of an object takes {delay_ms} ms \
-         longer than that. A guest runs without hardware\nvirtualisation where the machine has \
-         none (TCG), so most of a boot is its CPU. The bar is 5 s more than from a local clone in \
-         the same run.\n\n"
+        "The repository is on the same disk, and each read of an object is delayed by\n\
+        {DELAY_MS} ms. Without KVM the guest is emulated, and its CPU dominates the\n\
+        boot. The target is at most 5 s more than from a local clone.\n\n"
     );
     let local = all.iter().find(|boots| boots.from == LOCAL).map_or(Duration::ZERO, Boots::median);
     let seconds = |took: Option<&Duration>| fixed(took.map(Duration::as_secs_f64), 1);
     let more = |boots: &Boots| {
         (boots.from != LOCAL).then(|| boots.median().as_secs_f64() - local.as_secs_f64())
     };
-    let verdict = |more| if more <= BAR.as_secs_f64() { "holds" } else { "**misses**" };
+    let verdict = |more| if more <= TARGET.as_secs_f64() { "met" } else { "**missed**" };
     let columns: &[Column<'_, Boots>] = &[
         ("from", &|b| b.from.to_owned()),
         ("boots", &|b| b.took.len().to_string()),
@@ -158,8 +155,8 @@ mod tests {
         assert!(text.contains("takes 25 ms longer"), "{text}");
         assert!(text.contains("| a local clone | 3 | 11.0 | 10.0 | 12.0 |  |  |"), "{text}");
         assert!(
-            text.contains("| 13.0 | 12.0 | 40.0 | +2.0 | holds |")
-                && text.contains("| 17.0 | 16.0 | 30.0 | +6.0 | **misses** |"),
+            text.contains("| 13.0 | 12.0 | 40.0 | +2.0 | met |")
+                && text.contains("| 17.0 | 16.0 | 30.0 | +6.0 | **missed** |"),
             "{text}"
         );
     }

@@ -38,7 +38,8 @@ impl Ceph {
     }
 
     fn up(&mut self) -> Result<()> {
-        // Not tied to us: it ends by itself when its input ends, and then ends the daemons.
+        // The kernel must not kill the script when we exit. It sees its input close, and then stops
+        // the daemons.
         let mut child = Command::new(crate::root().join("scripts/bench/ceph.sh"))
             .arg("run")
             .arg(&self.folder)
@@ -55,7 +56,8 @@ impl Ceph {
             .strip_prefix("ready ")
             .with_context(|| format!("ceph.sh did not get ready: {line:?}"))?;
         let process = |pid: &str| -> Result<Process> {
-            let pid = pid.parse().with_context(|| format!("ceph.sh said {line:?}"))?;
+            let pid =
+                pid.parse().with_context(|| format!("unexpected output of ceph.sh: {line:?}"))?;
             let name = std::fs::read_to_string(format!("/proc/{pid}/comm"))
                 .with_context(|| format!("{pid} is gone"))?;
             Ok(Process { name: name.trim().to_owned(), pid })

@@ -1,7 +1,7 @@
-//! fio, the load generator of the systems that are not ours: how it is called and what it answers.
+//! Runs fio, the load generator for Ceph and the raw disk, and parses its output.
 //!
-//! Invariants: random IO may hit a block twice and is drawn anew in every run, as with
-//! `ogee bench`; a run in which fio saw an error is never taken for a good one.
+//! Invariants: as with `ogee bench`, random IO may hit a block twice, and every run has its own
+//! seed. If fio reports an error, the run counts as failed.
 
 use crate::generator::Settings;
 use crate::load::Load;
@@ -11,7 +11,7 @@ use ogee_testkit::process::tied;
 use serde_json::Value;
 use std::process::Stdio;
 
-/// The arguments of a load, and then those of the engine. `seed` draws the blocks.
+/// fio's arguments for a load, followed by `engine`.
 pub(crate) fn arguments(
     settings: &Settings,
     load: &Load,
@@ -34,7 +34,7 @@ pub(crate) fn arguments(
     all
 }
 
-/// Has fio write the whole working set once.
+/// Writes the whole working set once.
 pub(crate) fn fill(engine: &[&str], size: u64, env: &[(&str, String)]) -> Result<()> {
     let mut command = tied("fio");
     command.args(["--name=fill", &format!("--size={size}"), "--end_fsync=1"]);
@@ -46,9 +46,10 @@ pub(crate) fn fill(engine: &[&str], size: u64, env: &[(&str, String)]) -> Result
     Ok(())
 }
 
-/// fio's answer, without CPU and disk use. With a sync after each write, an IO is the write and its
-/// sync: the mean is exact, the percentiles and the maximum are the sums of the two, which is exact
-/// only if both are slow at the same time.
+/// Parses fio's output. The result has no CPU or disk usage yet.
+///
+/// If a sync follows each write, the two count as one IO. The mean is then exact. Percentiles and
+/// the maximum are the sums of both parts, so they are estimates.
 pub(crate) fn parse(text: &str, load: &Load) -> Result<Run> {
     // fio prints warnings before the document.
     let document = text.find('{').map_or(text, |at| &text[at..]);

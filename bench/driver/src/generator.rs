@@ -1,13 +1,13 @@
-//! Runs a load generator to its end and counts what it and the system under test used meanwhile.
+//! Runs a load generator, and measures the resources that it and the system under test use.
 //!
-//! Invariants: the counters are read just before the generator starts and just after it has ended,
-//! for every system alike; what it used is divided by all IOs, those of the ramp included, which
-//! are taken to be as many per second as the measured ones. Only `baseline.rs` counts its writes.
+//! For every system, the counters are read just before the generator starts and just after it
+//! exits. Usage is divided by all IOs, including those of the ramp. We assume that the ramp is as
+//! fast as the measured time. Only the comparison with the baseline counts its writes instead.
 
 use crate::fio;
 use crate::load::Load;
 use crate::row::{CLIENT, DiskCount, FROM_DISK, Run, TOTAL};
-use crate::usage::{Moment, Process, Used, rss_bytes};
+use crate::usage::{Process, UsageDelta, UsageSample, rss_bytes};
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::process::tied;
 use serde_json::Value;
@@ -18,22 +18,22 @@ use std::process::{Command, Stdio};
 pub(crate) struct Settings {
     /// Bytes of the working set.
     pub(crate) size: u64,
-    /// Seconds before anything counts.
+    /// Seconds of warm-up.
     pub(crate) ramp: u32,
-    /// Seconds that count.
+    /// Seconds of measurement.
     pub(crate) runtime: u32,
     /// Whether measured processes run at real-time priority.
     pub(crate) realtime: bool,
     /// The `ogee` command.
     pub(crate) ogee: PathBuf,
-    /// Where all data of all systems lies.
+    /// The folder for the data of all systems.
     pub(crate) folder: PathBuf,
 }
 
-/// The priority of measured processes, as `chrt` wants it.
+/// Arguments of `chrt` for measured processes.
 const REALTIME: [&str; 2] = ["-r", "1"];
-/// Their IO priority stays the normal one, as `ionice` wants it. It would otherwise become
-/// real-time too, and starve the IO that kernel threads do to complete their own flushes.
+/// Arguments of `ionice` that keep the IO priority normal. It would otherwise become real-time too,
+/// and starve the kernel threads that complete the processes' flushes.
 const NORMAL_IO: [&str; 4] = ["-c", "2", "-n", "4"];
 
 pub(crate) fn realtime_is_permitted() -> bool {
@@ -41,10 +41,10 @@ pub(crate) fn realtime_is_permitted() -> bool {
     tried.is_ok_and(|status| status.success())
 }
 
-/// What one load is run against.
+/// The system under test.
 pub(crate) struct Subject<'a> {
     pub(crate) processes: &'a [Process],
-    /// Copies that the system writes of every byte to the disk; 0: it writes nothing.
+    /// How many copies of each byte the system writes to disk; 0 for a null device.
     pub(crate) replicas: u32,
 }
 
@@ -57,8 +57,8 @@ impl Settings {
             let threads = std::fs::read_dir(format!("/proc/{pid}/task")).context("list threads")?;
             for thread in threads {
                 let thread = thread?.file_name();
-                let said = Command::new("ionice").args(NORMAL_IO).arg("-p").arg(&thread).output();
-                let is_set = said.context("run ionice")?.status.success();
+                let output = Command::new("ionice").args(NORMAL_IO).arg("-p").arg(&thread).output();
+                let is_set = output.context("run ionice")?.status.success();
                 let has_ended = !Path::new("/proc").join(thread).exists();
                 ensure!(is_set || has_ended, "IO priority for {} refused", process.name);
             }
@@ -78,37 +78,36 @@ impl Settings {
         command
     }
 
-    /// Runs a generator; gives what it printed and what was used.
+    /// Runs a generator. Returns its output and the resource usage.
     fn run(
         &self,
         program: &Path,
         configure: impl FnOnce(&mut Command),
         subject: &Subject<'_>,
-    ) -> Result<(String, Used)> {
+    ) -> Result<(String, UsageDelta)> {
         let mut command = self.command(program);
         configure(&mut command);
-        // What earlier loads left in the page cache is not this one's, and what this one leaves
-        // there is.
+        // Sync before and after, so that dirty pages count for the load that made them.
         self.sync()?;
-        let before = Moment::now(subject.processes, &self.folder)?;
+        let before = UsageSample::now(subject.processes, &self.folder)?;
         let name = program.display();
         let output =
             command.stdin(Stdio::null()).output().with_context(|| format!("run {name}"))?;
-        let mut after = Moment::now(subject.processes, &self.folder)?;
+        let mut after = UsageSample::now(subject.processes, &self.folder)?;
         self.sync()?;
         after.count_disk_again(&self.folder);
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         let stderr = String::from_utf8_lossy(&output.stderr);
-        // Failed IO is in the report; without a report there was no run.
+        // A run with failed IO still prints a report. Without a report, the run did not start.
         let status = output.status;
         ensure!(stdout.contains('{'), "{name} ended with {status}: {stderr}{stdout}");
         if !status.success() {
             eprintln!("    {name} ended with {status}: {}", stderr.trim());
         }
-        Ok((stdout, Used::between(&before, &after)))
+        Ok((stdout, UsageDelta::between(&before, &after)))
     }
 
-    /// Has everything written that the page cache holds for the file system of the data.
+    /// Writes back all dirty pages of the data's file system.
     fn sync(&self) -> Result<()> {
         let status =
             Command::new("sync").arg("-f").arg(&self.folder).status().context("run sync")?;
@@ -116,7 +115,7 @@ impl Settings {
         Ok(())
     }
 
-    /// Runs fio. `engine` says how the IO is done: `--ioengine=..` and what belongs to it.
+    /// Runs fio. `engine` is `--ioengine=..` and its options.
     pub(crate) fn fio(
         &self,
         load: &Load,
@@ -164,7 +163,7 @@ impl Settings {
         let (answer, used) = self.run(&self.ogee, configure, subject)?;
         let mut run = parse_ogee(&answer)?;
         if has_socket {
-            // Behind a socket it knows neither replicas nor daemons.
+            // Through a socket, `ogee bench` knows neither the replica count nor the daemons.
             run.flushes_per_1000 = None;
         }
         let own_count = run.cpu_total();
@@ -184,8 +183,8 @@ impl Settings {
         (run.iops * (run.seconds + f64::from(self.ramp))).max(1.0)
     }
 
-    /// Puts what was used into a run.
-    fn complete(&self, mut run: Run, load: &Load, used: &Used, subject: &Subject<'_>) -> Run {
+    /// Adds the resource usage per IO to a run.
+    fn complete(&self, mut run: Run, load: &Load, used: &UsageDelta, subject: &Subject<'_>) -> Run {
         let ios = self.assumed_ios(&run);
         run.cpu_us_per_io =
             used.processes_us.iter().map(|(name, us)| (name.clone(), *us as f64 / ios)).collect();
@@ -214,12 +213,12 @@ impl Settings {
     }
 }
 
-/// Options of `ogee bench` that name a socket in place of a volume.
+/// Options of `ogee bench` that name a socket instead of a volume.
 const SOCKETS: [&str; 2] = ["--vhost-socket", "--nbd-socket"];
-/// What flushes and bytes were for, as `ogee bench` knows it from the daemons; passed on as it is.
+/// Breakdowns of flushes and bytes in the output of `ogee bench`. They are copied unchanged.
 const PARTS: [&str; 2] = ["flushes_per_1000_of", "write_amplification_of"];
 
-/// The answer of `ogee bench --json`.
+/// Parses the output of `ogee bench --json`.
 fn parse_ogee(text: &str) -> Result<Run> {
     let answer: Value = serde_json::from_str(text.trim())
         .with_context(|| format!("ogee bench answered {text:?}"))?;
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_ogee_bench_is_read_and_a_wrong_one_is_named() {
+    fn output_of_ogee_bench_is_parsed_and_a_missing_field_is_named() {
         let run = parse_ogee(ANSWER).expect("read");
         assert_eq!((run.iops, run.p999_us, run.cpu_total()), (10_000.0, 12_000.0, Some(110.0)));
         assert_eq!(run.flushes_per_1000, Some(90.0));
@@ -276,7 +275,7 @@ mod tests {
 
     #[test]
     fn use_is_divided_by_all_ios_and_replicas() {
-        let used = Used {
+        let used = UsageDelta {
             processes_us: [("cs-1".to_owned(), 8_000_000), ("cs-2".to_owned(), 1_000_000)].into(),
             client_us: 1_000_000,
             foreign: 0.1,

@@ -1,11 +1,11 @@
-//! `bench --lists`: how long single calls of the control plane take when many volumes and snapshots
-//! are recorded (`make bench-lists`).
+//! `--lists`: the latency of control plane calls in a cluster with many volumes and snapshots.
 //!
-//! A cluster of three MDS nodes and three chunkservers is filled by the calls that everybody uses;
-//! then one client makes calls of each kind, one after the other. Invariants: what is timed has
-//! succeeded and was looked at; every volume has a segment placed, so that deletions have tasks to
-//! leave; while the cluster is filled one MDS node is down, so that afterwards it needs the whole
-//! state, which is a row of its own. Absent: throughput.
+//! The public API fills a cluster of three MDS nodes and three chunkservers. Then one client makes
+//! calls of each kind, one at a time, so this does not measure throughput. Invariants:
+//! - Every timed call succeeds.
+//! - Every volume has an allocated segment, so that deletions create real tasks.
+//! - One MDS node is down during the fill. It then needs a Raft snapshot, and calls during that
+//!   transfer get their own row.
 
 use anyhow::{Context, Result, ensure};
 use ogee_client::{Cluster as Client, ClusterConfig, MdsClient, OpenMode, Volume};
@@ -22,13 +22,13 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
-/// Snapshots of each volume.
+/// Snapshots per volume.
 pub(crate) const SNAPSHOTS_EACH: u32 = 10;
-/// Volumes of a folder.
+/// Volumes per folder.
 const FOLDER_VOLUMES: u32 = 100;
 /// Every second volume is a clone of a snapshot of this one.
 const GOLDEN: &str = "golden";
-/// A volume with as many snapshots as one may have.
+/// A volume with the maximum number of snapshots.
 const CROWDED: &str = "crowded";
 const CROWDED_SNAPSHOTS: u32 = 4096;
 /// Calls in flight while the cluster is filled.
@@ -42,7 +42,7 @@ pub(crate) struct Timed {
     pub(crate) what: String,
     /// How long each took, in the order of the calls.
     pub(crate) took: Vec<Duration>,
-    /// Whether it is one call, to which the bar applies, and not a command that makes several.
+    /// The target applies only to single calls, not to commands that make several.
     pub(crate) is_one_call: bool,
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn measure(volumes: u32) -> Result<Vec<Timed>> {
     println!("{volumes} volumes and {snapshots} snapshots recorded in {took:.0} s");
     let mut all = vec![catching_up(&mut cluster, &runtime, client.mds(), &format!("mds-{away}"))?];
     all.extend(runtime.block_on(changes(&client, volumes))?);
-    all.extend(runtime.block_on(looks(client.mds(), volumes))?);
+    all.extend(runtime.block_on(queries(client.mds(), volumes))?);
     all.extend(rest(&cluster, volumes)?);
     drop(client);
     cluster.shut_down()?;
@@ -113,8 +113,8 @@ async fn create(mds: &MdsClient, path: &str) -> Result<()> {
     Ok(())
 }
 
-/// Gives the first segment of a volume its place, as its first write does.
-async fn place(mds: &MdsClient, path: &str) -> Result<()> {
+/// Allocates the first segment of a volume, as its first write would.
+async fn allocate_segment(mds: &MdsClient, path: &str) -> Result<()> {
     let request = m::AttachVolumeRequest {
         path: path.to_owned(),
         client: 1,
@@ -122,7 +122,7 @@ async fn place(mds: &MdsClient, path: &str) -> Result<()> {
         ..m::AttachVolumeRequest::default()
     };
     let grant = mds.attach_volume(request).await?;
-    let volume = grant.volume.context("an attach of no volume")?.id;
+    let volume = grant.volume.context("the attach reply has no volume")?.id;
     let epoch = grant.epoch;
     let layer = grant.layer;
     mds.allocate_segment(m::AllocateSegmentRequest { volume, epoch, layer, index: 0 }).await?;
@@ -130,10 +130,10 @@ async fn place(mds: &MdsClient, path: &str) -> Result<()> {
     Ok(())
 }
 
-/// Makes the image that half of the volumes are clones of.
+/// Creates the image from which half of the volumes are cloned.
 pub(crate) async fn prepare(mds: &MdsClient) -> Result<()> {
     create(mds, GOLDEN).await?;
-    place(mds, GOLDEN).await?;
+    allocate_segment(mds, GOLDEN).await?;
     snapshot(mds, GOLDEN, "v1").await
 }
 
@@ -152,7 +152,7 @@ async fn fill(mds: &MdsClient, volumes: u32) -> Result<()> {
     let crowd = mds.clone();
     workers.spawn(async move {
         create(&crowd, CROWDED).await?;
-        place(&crowd, CROWDED).await?;
+        allocate_segment(&crowd, CROWDED).await?;
         for n in 0..CROWDED_SNAPSHOTS {
             snapshot(&crowd, CROWDED, &format!("hourly-{n}")).await?;
         }
@@ -164,7 +164,7 @@ async fn fill(mds: &MdsClient, volumes: u32) -> Result<()> {
     Ok(())
 }
 
-/// Makes a volume with its snapshots.
+/// Creates a volume and its snapshots.
 pub(crate) async fn record(mds: &MdsClient, volume: u32) -> Result<()> {
     let path = path(volume);
     if volume.is_multiple_of(2) {
@@ -172,7 +172,7 @@ pub(crate) async fn record(mds: &MdsClient, volume: u32) -> Result<()> {
     } else {
         clone_of(mds, GOLDEN, "v1", &path).await?;
     }
-    place(mds, &path).await?;
+    allocate_segment(mds, &path).await?;
     for n in 0..SNAPSHOTS_EACH {
         snapshot(mds, &path, &format!("daily-{n}")).await?;
     }
@@ -186,16 +186,16 @@ async fn time(what: &str, calls: u32, call: impl AsyncFn(u32) -> Result<()>) -> 
         call(n).await.with_context(|| format!("{what}, call {n}"))?;
         took.push(start.elapsed());
     }
-    Ok(told(what, took))
+    Ok(print_summary(what, took))
 }
 
-fn told(what: &str, took: Vec<Duration>) -> Timed {
+fn print_summary(what: &str, took: Vec<Duration>) -> Timed {
     let longest = took.iter().max().map_or(0.0, |t| t.as_secs_f64() * 1e3);
     println!("{what}: {} calls, the longest took {longest:.1} ms", took.len());
     Timed { what: what.to_owned(), took, is_one_call: true }
 }
 
-/// Snapshots while a node that was away gets the whole state from the leader.
+/// Times volume snapshots while a restarted node receives a Raft snapshot.
 fn catching_up(
     cluster: &mut Cluster,
     runtime: &Runtime,
@@ -215,11 +215,11 @@ fn catching_up(
             took.push(start.elapsed());
         }
         revived.join().map_err(|_| anyhow::anyhow!("the thread that starts {node} panicked"))??;
-        Ok(told("snapshot, while a node that was away gets the whole state", took))
+        Ok(print_summary("snapshot, while an MDS node catches up", took))
     })
 }
 
-/// What changes something.
+/// Times the calls that change metadata.
 async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
     let mds = client.mds();
     let some = |n| spread(volumes, n);
@@ -227,8 +227,8 @@ async fn changes(client: &Client, volumes: u32) -> Result<Vec<Timed>> {
     let mut all = vec![time("snapshot", CALLS, now).await?];
     let mode = OpenMode::ReadWrite { steal: false };
     let attached = Volume::open(client, &VolumeRef::parse(GOLDEN)?, mode).await?;
-    let held = async |n| snapshot(mds, GOLDEN, &format!("held-{n}")).await;
-    all.push(time("snapshot, the volume attached", CALLS, held).await?);
+    let quiesced = async |n| snapshot(mds, GOLDEN, &format!("quiesced-{n}")).await;
+    all.push(time("snapshot, the volume attached", CALLS, quiesced).await?);
     attached.detach().await?;
     let copy = |n: u32| format!("copies/of-snapshot-{n}");
     let of_snapshot = async |n| clone_of(mds, &some(n), "daily-3", &copy(n)).await;
@@ -256,8 +256,8 @@ async fn list_snapshots(mds: &MdsClient, path: &str, least: u32) -> Result<()> {
     Ok(())
 }
 
-/// What only looks.
-async fn looks(mds: &MdsClient, volumes: u32) -> Result<Vec<Timed>> {
+/// Times the read-only calls.
+async fn queries(mds: &MdsClient, volumes: u32) -> Result<Vec<Timed>> {
     let some = |n| spread(volumes, n);
     let info = |n: u32| async move {
         let found = mds.stat_volume(m::StatVolumeRequest { path: some(n) }).await?;
@@ -309,11 +309,11 @@ async fn whole_list(mds: &MdsClient, volumes: u32) -> Result<[Timed; 2]> {
         ensure!(found >= volumes as usize, "the list has only {found} volumes");
         lists.push(begun.elapsed());
     }
-    let whole = Timed { is_one_call: false, ..told("list of all volumes, whole", lists) };
-    Ok([told("list of all volumes, a page", pages), whole])
+    let whole = Timed { is_one_call: false, ..print_summary("list of all volumes, whole", lists) };
+    Ok([print_summary("list of all volumes, a page", pages), whole])
 }
 
-/// Lists over HTTP, each with a connection of its own.
+/// Times lists over HTTP, with a new connection for each.
 fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
     let addr = TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let config = cluster.folder().join("snapclone.toml");
@@ -337,7 +337,7 @@ fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
                     get(addr, &target)?;
                     Ok(start.elapsed())
                 };
-                Ok(told(what, (0..calls).map(call).collect::<Result<_>>()?))
+                Ok(print_summary(what, (0..calls).map(call).collect::<Result<_>>()?))
             };
             let some = |n| spread(volumes, n);
             let crowded =

@@ -1,22 +1,22 @@
-//! The part of `BENCHMARKS.md` about the control plane (`lists.rs`). It has marks of its own, so
-//! that it can be measured without the rest.
+//! The part of `BENCHMARKS.md` about the control plane.
 
 use crate::lists::Timed;
 use crate::machine::{Environment, MACHINE_FACTS};
 use crate::markdown::{Column, fixed, table};
 use std::time::Duration;
 
-/// What a single call may take.
-const BAR: Duration = Duration::from_millis(50);
+/// The target for the 99th percentile of a call's latency.
+const TARGET: Duration = Duration::from_millis(50);
 
-const HOW: &str = "\
-One client makes one call after the other, of three MDS nodes that share one disk and the CPUs with it and with three chunkservers. Every second volume is a clone of one
-image, each has a segment placed, and the volumes lie in folders of 100. A list comes in pages of at most 1,000 entries, each of which is a call. The bar is 50 ms for
-a call; it is judged by the 99th percentile, and the longest is beside it.
+const METHOD: &str = "\
+One client makes one call at a time. It shares one disk and the CPUs with three MDS nodes and three
+chunkservers. Every second volume is a clone of one image. Each volume has one allocated segment,
+and each folder has 100 volumes. A list takes one call per page of at most 1,000 entries. The target
+is 50 ms per call at the 99th percentile.
 
 ";
 
-/// Time within which so many per cent of the calls were answered; of none, zero.
+/// The nearest-rank percentile; zero if `took` is empty.
 fn percentile(took: &[Duration], percent: usize) -> Duration {
     let mut sorted = took.to_vec();
     sorted.sort_unstable();
@@ -28,8 +28,10 @@ fn verdict(timed: &Timed) -> String {
     let p99 = percentile(&timed.took, 99);
     match timed.is_one_call {
         false => String::new(),
-        true if p99 <= BAR => "holds".to_owned(),
-        true => format!("**misses by a factor of {:.1}**", p99.as_secs_f64() / BAR.as_secs_f64()),
+        true if p99 <= TARGET => "met".to_owned(),
+        true => {
+            format!("**missed by a factor of {:.1}**", p99.as_secs_f64() / TARGET.as_secs_f64())
+        }
     }
 }
 
@@ -46,7 +48,9 @@ pub(crate) fn generated(environment: &Environment, recorded: (u32, u32), all: &[
         ("longest", &|timed| ms(timed, 100)),
         ("", &verdict),
     ];
-    environment.heading(&title, |name| MACHINE_FACTS.contains(&name)) + HOW + &table(all, columns)
+    environment.heading(&title, |name| MACHINE_FACTS.contains(&name))
+        + METHOD
+        + &table(all, columns)
 }
 
 #[cfg(test)]
@@ -63,7 +67,7 @@ mod tests {
         assert_eq!(percentile(&timed(2, true).took, 99), Duration::from_millis(5));
         assert_eq!(
             (verdict(&timed(2, true)), verdict(&timed(3, true))),
-            ("holds".to_owned(), "**misses by a factor of 2.0**".to_owned())
+            ("met".to_owned(), "**missed by a factor of 2.0**".to_owned())
         );
         assert_eq!(verdict(&timed(3, false)), "");
         assert_eq!(percentile(&[], 50), Duration::ZERO);
@@ -75,6 +79,6 @@ mod tests {
                 && !text.contains("- fio"),
             "{text}"
         );
-        assert!(text.contains("| x | 200 | 5.0 | 5.0 | 100.0 | holds |"), "{text}");
+        assert!(text.contains("| x | 200 | 5.0 | 5.0 | 100.0 | met |"), "{text}");
     }
 }

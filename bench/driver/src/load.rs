@@ -1,4 +1,4 @@
-//! What is measured: the loads, by name.
+//! The named workloads.
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pattern {
@@ -9,7 +9,7 @@ pub(crate) enum Pattern {
 }
 
 impl Pattern {
-    /// In the words of fio and of `ogee bench`.
+    /// The value of `--rw` for fio and `ogee bench`.
     pub(crate) const fn rw(self) -> &'static str {
         match self {
             Self::RandomRead => "randread",
@@ -29,9 +29,9 @@ pub(crate) struct Load {
     /// Its name in reports.
     pub(crate) name: &'static str,
     pub(crate) pattern: Pattern,
-    /// Bytes of an IO.
+    /// Bytes per IO.
     pub(crate) block_bytes: u32,
-    /// IOs in flight of each job.
+    /// IOs in flight per job.
     pub(crate) depth: u16,
     /// Jobs; each has a queue of its own.
     pub(crate) jobs: u16,
@@ -89,7 +89,7 @@ pub(crate) const IDLE: Load = load("idle", Pattern::RandomRead, 0, 0, 0);
 /// Reads, writes, zeros and discards of four workers, each read checked (`testing/kit/src/load.rs`).
 pub(crate) const VERIFIED: Load = load("verified", Pattern::RandomWrite, 0, 1, 4);
 
-/// The loads of a device that does nothing.
+/// The loads of a null device.
 pub(crate) const NULL_LOADS: [Load; 8] = [
     load("4k-randread-d32-q1", Pattern::RandomRead, 4096, 32, 1),
     load("4k-randread-d128-q1", Pattern::RandomRead, 4096, 128, 1),

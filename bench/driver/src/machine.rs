@@ -1,4 +1,4 @@
-//! What was measured on and with: for the head of the report.
+//! Describes the machine, the programs and the settings, for the heading of each report.
 
 use crate::generator::Settings;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ fn first_line(program: &str, arguments: &[&str]) -> String {
     text.lines().next().unwrap_or_default().trim().to_owned()
 }
 
-/// Today and now, as in `2026-11-22 19:05 UTC`.
+/// The current time, as in `2026-11-22 19:05 UTC`.
 pub(crate) fn date() -> String {
     first_line("date", &["-u", "+%Y-%m-%d %H:%M UTC"])
 }
@@ -46,9 +46,7 @@ fn disk(folder: &Path) -> String {
     let scheduler = queue("scheduler");
     let cache = queue("write_cache");
     let rotational = queue("rotational");
-    format!(
-        "{source}; scheduler {scheduler}; cache: {cache}; calls itself rotational: {rotational}"
-    )
+    format!("{source}; scheduler {scheduler}; cache: {cache}; rotational: {rotational}")
 }
 
 impl Environment {
@@ -59,7 +57,7 @@ impl Environment {
         format!("## {title}\n\n{list}\n")
     }
 
-    /// Of this machine, for a run with these settings.
+    /// Describes this machine and a run with these settings.
     pub(crate) fn of(settings: &Settings, repetitions: u32) -> Self {
         let mut facts = vec![];
         let mut fact = |name: &str, value: String| facts.push((name.to_owned(), value));

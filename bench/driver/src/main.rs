@@ -1,5 +1,5 @@
-//! `make bench`: Ogee beside Ceph RBD, beside a local file and beside the raw disk, from one run on
-//! one machine.
+//! The benchmark driver. It compares Ogee with Ceph RBD, a local file and the raw disk, in one run
+//! on one machine.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -7,24 +7,28 @@
 //! | `raw.rs`, `ogee.rs`, `baseline.rs`, `ceph.rs`, `vhost.rs`, `nbd.rs` | the systems |
 //! | `generator.rs`, `fio.rs` | load generators and their answers |
 //! | `usage.rs`, `quiet.rs` | CPU, memory and disk use from the kernel |
-//! | `row.rs`, `bars.rs` | medians; the bars and whether they hold |
-//! | `lists.rs`, `boots.rs`, `recovery.rs` | calls of the control plane, boots from a backup, lost metadata: `--lists`, `--boots` and `--recovery` measure these alone |
-//! | `markdown.rs`, `*_part.rs`, `plots.rs`, `machine.rs` | `BENCHMARKS.md`, `docs/bench`, what it ran on |
-//! | `scale` | `make bench-scale`: what is varied, what disturbs, and its part of `BENCHMARKS.md` |
+//! | `row.rs`, `targets.rs` | medians; the targets and their verdicts |
+//! | `lists.rs`, `boots.rs`, `recovery.rs` | `--lists`, `--boots` and `--recovery` |
+//! | `markdown.rs`, `*_part.rs`, `plots.rs`, `machine.rs` | `BENCHMARKS.md` and `docs/bench` |
+//! | `scale` | scaling and tail latency |
 //!
-//! `--only nbd` measures all that compares `ogee nbd serve` with `ogee vhost-blk` and qemu-nbd (the
-//! loads have the word in their names) and leaves the rest of `BENCHMARKS.md` as it is.
-//! `--only baseline` does the same for the comparison with the build that `OGEE_OLD_BIN` names, and
-//! `--only scale` for scaling and tail, which nothing else measures.
+//! `--only nbd`, `--only baseline` and `--only scale` each measure one part of `BENCHMARKS.md`, and
+//! leave the rest unchanged. Environment variables name the builds of `ogee`:
 //!
-//! Invariants: one group of systems is up at a time; the groups take turns, A B C, A B C; a run
-//! with failed IO or much foreign CPU is repeated, and if it stays so the row says it; nothing is
-//! left behind but `target/bench.json`, the plots and `BENCHMARKS.md`.
+//! | variable | build |
+//! | --- | --- |
+//! | `OGEE_BIN` | the one to measure |
+//! | `OGEE_BASELINE_BIN` | an earlier one to compare with, from `scripts/bench/baseline.sh` |
+//! | `OGEE_HOOKS_BIN` | one with the feature `test-hooks`, for `--boots` and `scale-tail` |
+//!
+//! Invariants:
+//! - One group of systems runs at a time. The groups take turns: A B C, A B C.
+//! - A run with failed IO or much foreign CPU is repeated. If that does not help, its row gets a
+//!   warning.
+//! - Only the results in `target/`, the plots and `BENCHMARKS.md` remain afterwards.
 
-mod bars;
 mod baseline;
 mod baseline_part;
-mod bed;
 mod boots;
 mod ceph;
 mod fio;
@@ -45,6 +49,8 @@ mod row;
 mod scale;
 mod server;
 mod system;
+mod targets;
+mod test_cluster;
 mod usage;
 mod vhost;
 
@@ -62,21 +68,20 @@ use system::{Group, Point};
 
 const ROWS_FILE: &str = "target/bench.json";
 const ENVIRONMENT_FILE: &str = "target/bench-environment.json";
-const BASELINE_VARIABLE: &str = "OGEE_OLD_BIN";
-/// How often a disturbed run is made at most.
+const BASELINE_VARIABLE: &str = "OGEE_BASELINE_BIN";
+/// Maximum attempts at an undisturbed run.
 const TRIES: u32 = 3;
 /// Each try of [`warm_up`] starts at the beginning, and may take longer than the last.
 const WARM_UP_SECONDS: [u32; 5] = [2, 3, 6, 12, 24];
-/// After this time `--quick` repeats nothing any more, so that it ends in time on a busy machine as
-/// well.
+/// After this time, `--quick` stops repeating disturbed runs, so that it ends in time on a busy
+/// machine.
 const QUICK_REPEATS: Duration = Duration::from_secs(60);
-/// The same for a run with scaling and tail, which is to take 20 minutes.
+/// The same for `--only scale`, which should take 20 minutes.
 const SCALE_REPEATS: Duration = Duration::from_secs(10 * 60);
 
-/// What to do.
 #[derive(Debug, Parser)]
 #[command(
-    name = "bench",
+    name = "ogee-bench-driver",
     about = "Measures Ogee beside its peers; writes target/bench.json, BENCHMARKS.md and docs/bench/"
 )]
 struct Arguments {
@@ -101,13 +106,13 @@ struct Arguments {
     /// Leave the priority of processes alone
     #[arg(long)]
     no_realtime: bool,
-    /// Only write BENCHMARKS.md and the plots anew from target/bench.json
+    /// Only regenerate BENCHMARKS.md and the plots from target/bench.json
     #[arg(long)]
     report_only: bool,
-    /// Only calls of the control plane, with so many volumes and ten times as many snapshots
+    /// Only calls of the control plane, with this many volumes and ten times as many snapshots
     #[arg(long, value_name = "VOLUMES", num_args = 0..=1, default_missing_value = "10000", value_parser = clap::value_parser!(u32).range(200..))]
     lists: Option<u32>,
-    /// Only boots of guests from a local clone and from a backup, so many of each kind
+    /// Only boots of guests from a local clone and from a backup, this many of each kind
     #[arg(long, value_name = "ROUNDS", num_args = 0..=1, default_missing_value = "3", value_parser = clap::value_parser!(u32).range(1..))]
     boots: Option<u32>,
     /// Only the recovery of lost metadata, by number of volumes
@@ -174,7 +179,7 @@ fn main() -> Result<()> {
     let mut plan = plan(&arguments);
     ensure!(
         !plan.is_empty(),
-        "nothing to measure; --only has words of SYSTEM/LOAD, as in ogee/4k-randwrite-d32"
+        "nothing to measure; --only takes substrings of SYSTEM/LOAD, as in ogee/4k-randwrite-d32"
     );
     let mut rows = vec![];
     let start = clock::now();
@@ -188,11 +193,11 @@ fn main() -> Result<()> {
             let repeats = start.elapsed() <= repeats_until && entry.group.repeats_disturbed_runs();
             let tries = if repeats { TRIES } else { 1 };
             if let Err(error) = entry.take_turn(&settings, repetition, tries) {
-                eprintln!("{what}: left out from here on: {error:#}");
+                eprintln!("{what}: failed, and is excluded from later repetitions: {error:#}");
                 entry.failure = Some(error);
             }
         }
-        // Saved each time, so that an interrupted run leaves what it has.
+        // Save after each repetition, so that an interrupted run keeps its results.
         rows = save(plan.iter().flat_map(Entry::rows).collect())?;
     }
     report(&environment, &rows, &plan.iter().flat_map(Entry::rows).collect::<Vec<_>>())?;
@@ -202,7 +207,7 @@ fn main() -> Result<()> {
     }
 }
 
-/// Writes one part of `BENCHMARKS.md` anew.
+/// Replaces one part of `BENCHMARKS.md`.
 fn part(part: markdown::Part, generated: &str) -> Result<()> {
     println!("{generated}");
     let path = root().join("BENCHMARKS.md");
@@ -227,8 +232,7 @@ fn read_rows() -> Result<Vec<Row>> {
     serde_json::from_str(&text).with_context(|| format!("read {}", path.display()))
 }
 
-/// Writes those parts anew of which `now` has a row; the others stay as they are, with what they
-/// say of their run.
+/// Regenerates each part for which `now` has a row. The other parts stay unchanged.
 fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
     let (of_scale, others): (Vec<Row>, Vec<Row>) = rows.iter().cloned().partition(scale::has);
     let (of_nbd, others): (Vec<Row>, Vec<Row>) = others.into_iter().partition(nbd_part::has);
@@ -255,16 +259,23 @@ fn report(environment: &Environment, rows: &[Row], now: &[Row]) -> Result<()> {
     }
     std::fs::write(&path, text.unwrap_or_default())
         .with_context(|| format!("write {}", path.display()))?;
-    let all = [bars::judge(rows), bars::judge_nbd(rows), bars::judge_all(scale::bars(), rows)];
+    let all = [
+        targets::judge(rows),
+        targets::judge_nbd(rows),
+        targets::judge_all(scale::targets(), rows),
+    ];
     for verdict in all.iter().flatten() {
         let Some(measured) = &verdict.measured else { continue };
-        println!("{:<90} bar {:>9}  {measured:>9}  {}", verdict.what, verdict.bar, verdict.verdict);
+        println!(
+            "{:<90} target {:>9}  {measured:>9}  {}",
+            verdict.what, verdict.target, verdict.verdict
+        );
     }
     println!("written: target/bench.json, BENCHMARKS.md, docs/bench/");
     Ok(())
 }
 
-/// Whether words of `--only` ask for scaling and tail, which are measured only then.
+/// Whether `--only` selects the scaling experiments. They do not run by default.
 fn has_scale(only: &[String]) -> bool {
     only.iter().any(|word| word.starts_with("scale"))
 }
@@ -277,7 +288,7 @@ fn groups(quick: bool, only: &[String]) -> Vec<Box<dyn Group>> {
             all.push(Box::new(baseline::TwoBuilds::new(program.into())));
         }
         all.push(Box::new(ceph::Ceph::default()));
-        let devices = [vhost::QSD_OVER_A_FILE, vhost::OGEE_OVER_NOTHING, vhost::QSD_OVER_NOTHING];
+        let devices = [vhost::QSD_OVER_A_FILE, vhost::OGEE_NULL_DEVICE, vhost::QSD_NULL_DEVICE];
         for program in devices.into_iter().chain([nbd::OGEE, nbd::QEMU, nbd::QEMU_UNCACHED]) {
             all.push(Box::new(server::Server::new(program)));
         }
@@ -295,11 +306,11 @@ fn is_wanted(point: &Point, quick: bool, only: &[String]) -> bool {
     named && !(quick && [ogee::OGEE_VHOST, ogee::OGEE_NBD].contains(&point.system))
 }
 
-/// A group and what was measured of it.
+/// A group and its results.
 struct Entry {
     group: Box<dyn Group>,
     series: Vec<Series>,
-    /// Why it is left out from now on.
+    /// The error that excludes this group from later repetitions.
     failure: Option<anyhow::Error>,
 }
 
@@ -366,7 +377,7 @@ fn undisturbed(
             break;
         }
         if attempt + 1 < tries {
-            println!("    {}: disturbed, once more", point.name());
+            println!("    {}: disturbed; repeating the run", point.name());
         }
     }
     best.context("no run was made")
@@ -382,7 +393,7 @@ fn warm_up(group: &mut dyn Group, settings: &Settings, system: &'static str) -> 
             return Ok(());
         }
     }
-    eprintln!("    {system} did not read the whole working set: measured as it is");
+    eprintln!("    {system} did not read the whole working set: measuring anyway");
     Ok(())
 }
 
@@ -461,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn words_choose_points() {
+    fn only_selects_points_by_substring() {
         let point = Point { system: "ogee", load: RANDWRITE_D1 };
         let other = Point { system: "ogee-vhost", load: RANDWRITE_D1 };
         assert!(

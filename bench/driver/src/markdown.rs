@@ -1,19 +1,19 @@
-//! `BENCHMARKS.md`: its generated parts, each between two marks, and the text of the main one. What
-//! people wrote around the marks is kept.
+//! Generates the main part of `BENCHMARKS.md`, and has the helpers for all parts. Each generated
+//! part lies between two markers. Text outside the markers is preserved.
 
-use crate::bars::{Verdict, judge, ratio};
 use crate::ceph::CEPH_NOCACHE;
 use crate::load::{DISK_LOADS, Load, NULL_LOADS};
 use crate::machine::Environment;
 use crate::ogee::{OGEE, OGEE_VHOST};
 use crate::raw::RAW;
 use crate::row::{DiskCount, FROM_DISK, Row};
+use crate::targets::{Verdict, judge, ratio};
 
-/// A generated part, by the name in its marks.
+/// A generated part, identified by the name in its markers.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Part(&'static str);
 
-/// All but the parts below.
+/// The comparison with Ceph, qemu-storage-daemon and the raw disk.
 pub(crate) const MAIN: Part = Part("make bench");
 pub(crate) const BASELINE: Part = Part("make bench, baseline");
 pub(crate) const NBD: Part = Part("make bench, NBD");
@@ -25,16 +25,17 @@ pub(crate) const SCALE: Part = Part("make bench, scaling");
 const INTRODUCTION: &str = "\
 # Benchmarks
 
-Written by `make bench` (nearly all of it), `make bench-quick` (Ogee and the raw disk alone), `make bench-baseline` (the earlier build), `make bench-nbd` (the part about NBD), `make bench-scale` (scaling
-and tail), `make bench-lists` (the control plane), `make bench-recovery` (lost metadata) and `make bench-boots` (guests that boot from a backup). Compare ratios within one run, never absolute figures
-of two machines or two runs. All replicas and all peers share one disk and the same CPUs.
+Written by `make bench` and its variants. Compare only ratios within one run. All replicas and all
+peers share one disk and the same CPUs.
 
 ";
 
-const HOW: &str = "\
-Every figure is a median over the runs; the systems take turns, one up at a time, so a slow hour of the machine meets all of them. CPU is that of all
-processes of a system, load generator included, from `/proc`, user and system, without the kernel's own threads. `foreign` is
-the worst run's share of the machine's CPU that others took; a run above 25 % is repeated up to twice and marked if it stays.
+const METHOD: &str = "\
+Every figure is a median over the runs. The systems take turns, and only one runs at a time, so a
+slow period of the machine affects all of them. CPU is the user and system time of all processes of
+a system, including the load generator but not kernel threads. `foreign` is the share of the
+machine's CPU that other processes used in the worst run. A run above 25 % is repeated up to twice.
+If that does not help, its row gets a warning.
 
 | system | what a completed write means | load generator |
 | --- | --- | --- |
@@ -46,27 +47,31 @@ the worst run's share of the machine's CPU that others took; a run above 25 % is
 | raw-disk | depth 1: write + fdatasync, one copy; deeper: direct IO without a flush, so not durable: the disk's ceiling | fio |
 | ogee-null, qsd-null | nothing is kept: the cost of the path alone | `ogee bench --vhost-socket` |
 
-Ceph is Debian's, on files that were written in full, with the settings it gives itself on a solid-state disk (`scripts/bench/ceph.sh`).
-The working set fits into memory: Ogee reads through the kernel's page cache, Ceph through the caches of its OSDs (1.5 GiB each), raw-disk and qsd-file
-past all caches. Ogee and Ceph read all of it before each load that reads; `from disk` is what the disk read during that load, as a share of its bytes.
-Ogee's logs have their full size: until then, they fill each new segment with zeros first.
-qsd-null is null-co with its default `read-zeroes=off`, which leaves the guest's memory alone; ogee-null writes zeros into it. On raw-disk at
-depth 1 a latency percentile is the sum of those of the write and of the fdatasync; the mean is exact.
-Flushes per 1,000 writes and bytes per byte are for each replica. Flushes are on `ogee` as its daemons count them, elsewhere as the disk does, which
-merges them; bytes are the disk's count, from an empty to an emptied page cache, so they hold the file system's own writes and those of
-others; `on disk` is the disk's count of both on every system.
-
+- Ceph is Debian's build. It runs on fully written files, with its default settings for SSDs
+  (`scripts/bench/ceph.sh`).
+- The working set fits into memory. Ogee reads through the page cache, and Ceph through the caches
+  of its OSDs (1.5 GiB each). raw-disk and qsd-file bypass all caches. Ogee and Ceph read the whole
+  working set before each read load. `from disk` is the share of the load's bytes that still came
+  from the disk.
+- Ogee's logs have reached their full size. A growing log first fills each new file with zeros.
+- qsd-null is null-co with its default `read-zeroes=off`, so it does not touch the guest's memory.
+  ogee-null fills read buffers with zeros.
+- For raw-disk at depth 1, a latency percentile is the sum of those of the write and of the
+  fdatasync. The mean is exact.
+- `flushes/1000` and `bytes/byte` are per replica. For `ogee`, the daemons count the flushes. For
+  other systems the disk does, and it merges flushes. The disk always counts the bytes, between two
+  syncs, so they include writes of the file system and of other processes. `on disk` shows the
+  disk's count of both.
 
 ";
 
 pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
     let mut text = environment.heading("Measured", |_| true);
-    text.push_str(HOW);
-    text.push_str("### Bars\n\n");
-    text.push_str(&bars_table(&judge(rows)));
-    text.push_str("\nBars that `make bench-scale` measures: idle groups, longest IO at a kill or a hang, first writes on a clone, stall at a snapshot, tail.\n");
+    text.push_str(METHOD);
+    text.push_str("### Targets\n\n");
+    text.push_str(&targets_table(&judge(rows)));
     text.push_str(&by_load(DISK_LOADS.iter().chain(&NULL_LOADS), rows, load_table));
-    text.push_str(&marks(rows));
+    text.push_str(&warnings(rows));
     text.push_str("\nPlots: ![IOPS](docs/bench/iops.svg) ![latency](docs/bench/latency.svg) ![CPU](docs/bench/cpu.svg)\n");
     text
 }
@@ -84,37 +89,39 @@ pub(crate) fn by_load<'a>(
     loads.filter_map(section).collect()
 }
 
-/// What a reader must know of these rows; empty if there is nothing.
-pub(crate) fn marks(rows: &[Row]) -> String {
-    let marks = rows.iter().flat_map(|row| row.marks.iter().map(move |mark| (row, mark)));
-    let all: String =
-        marks.map(|(row, mark)| format!("- {} {}: {mark}\n", row.system, row.load)).collect();
-    if all.is_empty() { all } else { format!("\n### Marks\n\n{all}") }
+/// A section with the warnings of these rows; empty if there are none.
+pub(crate) fn warnings(rows: &[Row]) -> String {
+    let warnings =
+        rows.iter().flat_map(|row| row.warnings.iter().map(move |warning| (row, warning)));
+    let all: String = warnings
+        .map(|(row, warning)| format!("- {} {}: {warning}\n", row.system, row.load))
+        .collect();
+    if all.is_empty() { all } else { format!("\n### Warnings\n\n{all}") }
 }
 
-/// The head of a column, and how an item is shown in it.
+/// A column's header, and the function that formats its cells.
 pub(crate) type Column<'a, T> = (&'a str, &'a dyn Fn(&T) -> String);
 
 /// A table with a line for each item.
 pub(crate) fn table<T>(items: &[T], columns: &[Column<'_, T>]) -> String {
-    let head: Vec<&str> = columns.iter().map(|(head, _)| *head).collect();
+    let header: Vec<&str> = columns.iter().map(|(header, _)| *header).collect();
     let cells = |item| columns.iter().map(|(_, show)| show(item)).collect();
-    grid(&head.join(" | "), &items.iter().map(cells).collect::<Vec<_>>())
+    grid(&header.join(" | "), &items.iter().map(cells).collect::<Vec<_>>())
 }
 
-/// A table of ready cells under a head like `a | b`. The first column is text, the others are
-/// figures.
-pub(crate) fn grid(head: &str, lines: &[Vec<String>]) -> String {
-    let rule = " --: |".repeat(head.matches('|').count());
+/// A table of formatted cells under a header like `a | b`. All columns but the first are
+/// right-aligned.
+pub(crate) fn grid(header: &str, lines: &[Vec<String>]) -> String {
+    let rule = " --: |".repeat(header.matches('|').count());
     let body: String = lines.iter().map(|cells| format!("| {} |\n", cells.join(" | "))).collect();
-    format!("| {head} |\n| --- |{rule}\n{body}")
+    format!("| {header} |\n| --- |{rule}\n{body}")
 }
 
-pub(crate) fn bars_table(verdicts: &[Verdict]) -> String {
+pub(crate) fn targets_table(verdicts: &[Verdict]) -> String {
     let columns: &[Column<'_, Verdict>] = &[
         ("what", &|v| v.what.clone()),
-        ("bar", &|v| v.bar.clone()),
-        ("aim", &|v| v.aim.clone()),
+        ("target", &|v| v.target.clone()),
+        ("stretch goal", &|v| v.stretch_goal.clone()),
         ("measured", &|v| v.measured.clone().unwrap_or_else(dash)),
         ("", &|v| v.verdict.clone()),
     ];
@@ -148,17 +155,17 @@ fn load_table(rows: &[&Row]) -> String {
         ("from disk", &|r| r.figures.get(FROM_DISK).copied().map_or_else(dash, percent)),
         ("memory MB", &|r| r.rss_bytes.map_or_else(dash, |v| (v >> 20).to_string())),
         ("foreign", &|r| percent(r.foreign_cpu)),
-        ("runs", &|r| marked_runs(r)),
+        ("runs", &|r| runs_cell(r)),
     ];
     table(rows, columns)
 }
 
-/// The number of runs, with a sign if the row has marks.
-pub(crate) fn marked_runs(row: &Row) -> String {
-    format!("{}{}", row.runs, if row.marks.is_empty() { "" } else { " (!)" })
+/// The number of runs, with a sign if the row has warnings.
+pub(crate) fn runs_cell(row: &Row) -> String {
+    format!("{}{}", row.runs, if row.warnings.is_empty() { "" } else { " (!)" })
 }
 
-/// A figure with so many digits behind the point, or a dash.
+/// Formats a value with `digits` decimal places, or `None` as a dash.
 pub(crate) fn fixed(value: impl Into<Option<f64>>, digits: usize) -> String {
     value.into().map_or_else(dash, |value| format!("{value:.digits$}"))
 }
@@ -168,7 +175,7 @@ pub(crate) fn percent(share: f64) -> String {
     format!("{:.0} %", share * 100.0)
 }
 
-/// What stands for a figure that was not measured.
+/// The cell for a figure that was not measured.
 pub(crate) fn dash() -> String {
     "-".to_owned()
 }
@@ -184,8 +191,8 @@ pub(crate) fn thousands(value: f64) -> String {
     parts.join(",")
 }
 
-/// The whole file: `generated` in the place of what was between the marks of the part, or at the
-/// end.
+/// Returns the file with the text between the part's markers replaced by `generated`. A new part is
+/// appended.
 pub(crate) fn file(earlier: Option<&str>, Part(name): Part, generated: &str) -> String {
     let begin = format!("<!-- {name}: begin -->");
     let end = format!("<!-- {name}: end -->");
@@ -233,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_has_a_rule_below_its_head() {
+    fn a_table_has_a_rule_below_its_header() {
         let text = table::<u8>(&[1], &[("a", &|_| "x".to_owned()), ("b", &|n| n.to_string())]);
         assert_eq!(text, "| a | b |\n| --- | --: |\n| x | 1 |\n");
     }
@@ -246,20 +253,20 @@ mod tests {
         assert!(text.contains("| **ogee** | 9,000 |"), "{text}");
         assert!(text.contains("9.00 x"));
         assert!(!text.contains("### 4k-randread-d32\n"), "a load without rows has no table");
-        assert!(!text.contains("### Marks"));
+        assert!(!text.contains("### Warnings"));
     }
 
     #[test]
-    fn marks_are_told() {
+    fn warnings_appear_in_the_report() {
         let mut disturbed = row(OGEE, 1.0);
-        disturbed.marks.push("1 of 5 runs with failed IO".to_owned());
+        disturbed.warnings.push("1 of 5 runs with failed IO".to_owned());
         let text = generated(&Environment::default(), &[disturbed]);
         assert!(text.contains("- ogee 4k-randwrite-d32: 1 of 5 runs with failed IO"));
         assert!(text.contains("5 (!)"));
     }
 
     #[test]
-    fn only_the_part_between_the_marks_is_replaced() {
+    fn only_the_part_between_the_markers_is_replaced() {
         let first = file(None, MAIN, "one\n");
         assert!(
             first.starts_with("# Benchmarks")

@@ -1,9 +1,8 @@
 //! NBD servers over one local file: `ogee nbd serve` and qemu-nbd.
 //!
-//! All are driven by the same client, `ogee bench --nbd-socket`, over one connection. Ours reads
-//! and writes in the page cache; qemu-nbd is measured with the page cache and past it, because with
-//! which of the two it takes less CPU differs between reads and writes. Nothing is flushed, so no
-//! write is durable. The volume of a cluster through `ogee nbd serve` is in `ogee.rs`.
+//! The same client, `ogee bench --nbd-socket`, drives all of them over one connection. Ours uses
+//! the page cache. qemu-nbd is measured with and without it, because reads are cheaper with it and
+//! writes without. Nothing is flushed, so no write is durable.
 
 use crate::generator::Settings;
 use crate::load::NBD_SMALL;
@@ -19,12 +18,12 @@ use std::path::{Path, PathBuf};
 pub(crate) const OGEE_NBD_FILE: &str = "ogee-nbd-file";
 /// qemu-nbd through the page cache.
 pub(crate) const QEMU_NBD_FILE: &str = "qemu-nbd-file";
-/// qemu-nbd past the page cache.
+/// qemu-nbd with direct IO.
 pub(crate) const QEMU_NBD_DIRECT: &str = "qemu-nbd-direct";
-/// Of several ways of qemu-nbd to use the page cache, the one that took least CPU for reads
-/// (threads: twice as much).
+/// The settings with which qemu-nbd needs the least CPU for reads. `--aio=threads` needs twice as
+/// much.
 const QEMU_CACHED: [&str; 2] = ["--cache=writeback", "--aio=io_uring"];
-/// The way that took least CPU for writes.
+/// The settings with which it needs the least CPU for writes.
 const QEMU_DIRECT: [&str; 2] = ["--cache=none", "--aio=native"];
 
 pub(crate) const OGEE: Program = Program {
@@ -49,14 +48,14 @@ pub(crate) const QEMU: Program = Program {
 };
 
 pub(crate) const QEMU_UNCACHED: Program = Program {
-    what: "qemu-nbd over a file, past the page cache",
+    what: "qemu-nbd over a file, with direct IO",
     system: QEMU_NBD_DIRECT,
     start: |settings, log, socket| qemu_nbd(&prepare(settings, false)?, QEMU_DIRECT, log, socket),
     ..OGEE
 };
 
 fn qemu_nbd(file: &Path, how: [&str; 2], log: &str, socket: &Path) -> Result<VhostBackend> {
-    // It is ready when there is a socket: not one of an earlier turn.
+    // The socket signals readiness, so remove the one from an earlier run.
     drop(std::fs::remove_file(socket));
     VhostBackend::start(log, Path::new("qemu-nbd"), socket, Readiness::Socket, |command| {
         command.args(["--persistent", "--shared=4", "--format=raw"]).args(how);
@@ -64,16 +63,16 @@ fn qemu_nbd(file: &Path, how: [&str; 2], log: &str, socket: &Path) -> Result<Vho
     })
 }
 
-/// The file, with all of it in the page cache, or nothing of it.
+/// Loads the whole file into the page cache, or evicts it. Returns its path.
 fn prepare(settings: &Settings, cached: bool) -> Result<PathBuf> {
     let path = raw::ensure_file(settings)?;
-    let doing = || format!("prepare {}", path.display());
-    let mut file = File::open(&path).with_context(doing)?;
+    let context = || format!("prepare {}", path.display());
+    let mut file = File::open(&path).with_context(context)?;
     if cached {
-        std::io::copy(&mut file, &mut std::io::sink()).with_context(doing)?;
+        std::io::copy(&mut file, &mut std::io::sink()).with_context(context)?;
     } else {
-        file.sync_all().with_context(doing)?;
-        fadvise(&file, 0, None, Advice::DontNeed).with_context(doing)?;
+        file.sync_all().with_context(context)?;
+        fadvise(&file, 0, None, Advice::DontNeed).with_context(context)?;
     }
     Ok(path)
 }

@@ -1,22 +1,22 @@
-//! The part of `BENCHMARKS.md` about NBD. It has marks of its own, so that it can be measured
-//! without the rest.
+//! The part of `BENCHMARKS.md` about NBD.
 
-use crate::bars::{Figure::ServerEfficiency, judge_nbd};
 use crate::load::{Load, NBD_LARGE, NBD_SMALL};
 use crate::machine::Environment;
 use crate::markdown::{
-    Column, bars_table, by_load, dash, fixed, marked_runs, marks, percent, table, thousands,
+    Column, by_load, dash, fixed, percent, runs_cell, table, targets_table, thousands, warnings,
 };
 use crate::row::{CLIENT, Row};
+use crate::targets::{Figure::ServerEfficiency, judge_nbd};
 
-/// Facts about what has no part in this.
-const FOREIGN_FACTS: [&str; 2] = ["Ceph", "qemu-storage-daemon"];
+/// Programs that this part does not use.
+const UNUSED_PROGRAMS: [&str; 2] = ["Ceph", "qemu-storage-daemon"];
 
-const HOW: &str = "\
-Every figure is a median over the runs, `min` and `max` beside it; the systems take turns within one run. CPU is user and system time from `/proc`,
-divided by all IOs: `server` is the one process that the load generator talks to, `all daemons` has chunkservers and MDS besides, neither has
-the load generator, which is `client`. A copy between two processes by a socket is made by the kernel for whoever calls it: half of the cost of NBD's
-copies is the server's, half the client's; on a virtqueue only the server copies.
+const METHOD: &str = "\
+Every figure is a median over the runs, with `min` and `max` beside it. The systems take turns. CPU
+is user and system time per IO. `server` is the process that the load generator talks to.
+`all daemons` adds the chunkservers and the MDS. `client` is the load generator. With NBD, the
+server and the client each pay for one copy through the socket. With a virtqueue, only the server
+copies.
 
 | system | what it is | load generator |
 | --- | --- | --- |
@@ -26,8 +26,10 @@ copies is the server's, half the client's; on a virtqueue only the server copies
 | qemu-nbd-file | the same file through `qemu-nbd --cache=writeback --aio=io_uring` | the same |
 | qemu-nbd-direct | the same file through `qemu-nbd --cache=none --aio=native` | the same |
 
-The working set is written before and fits into memory. Over the file nothing is flushed, so no write there is durable; on the volume every write is, on a majority.
-The load generator keeps the depth in flight over one connection with simple replies, sends what is ready at once with one call, and looks at no data.
+The working set is written beforehand and fits into memory. Writes to the file are not flushed, so
+they are not durable. Every write to the volume is durable on a majority. The load generator uses
+one connection with simple replies. It sends all ready requests with one system call, and does not
+inspect the data.
 
 ";
 
@@ -41,10 +43,10 @@ fn loads() -> impl Iterator<Item = &'static Load> {
 
 pub(crate) fn generated(environment: &Environment, rows: &[Row]) -> String {
     let title = "NBD beside vhost-blk and qemu-nbd";
-    let mut text = environment.heading(title, |name| !FOREIGN_FACTS.contains(&name));
-    text.push_str(HOW);
-    text.push_str(&bars_table(&judge_nbd(rows)));
-    text + &by_load(loads(), rows, load_table) + &marks(rows)
+    let mut text = environment.heading(title, |name| !UNUSED_PROGRAMS.contains(&name));
+    text.push_str(METHOD);
+    text.push_str(&targets_table(&judge_nbd(rows)));
+    text + &by_load(loads(), rows, load_table) + &warnings(rows)
 }
 
 fn load_table(rows: &[&Row]) -> String {
@@ -66,7 +68,7 @@ fn load_table(rows: &[&Row]) -> String {
         ("all daemons us/IO", &|r| fixed(r.daemon_cpu(), 2)),
         ("client us/IO", &|r| fixed(r.cpu_us_per_io_by_process.get(CLIENT).copied(), 2)),
         ("foreign", &|r| percent(r.foreign_cpu)),
-        ("runs", &|r| marked_runs(r)),
+        ("runs", &|r| runs_cell(r)),
     ];
     table(rows, columns)
 }

@@ -5,13 +5,13 @@
 //! `ogee nbd serve` (`ogee-nbd`). It may be attached only once, so each of these daemons runs only
 //! while its own loads do.
 
-use crate::bed::{Bed, REPLICAS};
 use crate::generator::{Settings, Subject};
 use crate::load::{DISK_LOADS, NBD_LARGE, NBD_SMALL};
 use crate::quiet::wait_quiet;
 use crate::row::{NBD_SERVER, Run, VHOST_SERVER};
 use crate::server::Protocol;
 use crate::system::{Group, Point, points};
+use crate::test_cluster::{REPLICAS, TestCluster};
 use crate::usage::Process;
 use anyhow::Result;
 use ogee_testkit::cluster::Cluster;
@@ -30,7 +30,7 @@ const VOLUME: &str = "bench";
 /// A daemon that serves the volume.
 #[derive(Debug)]
 struct FrontEnd {
-    /// Whose loads it is for.
+    /// The system whose loads it serves.
     system: &'static str,
     process: Process,
     daemon: VhostBackend,
@@ -40,20 +40,20 @@ struct FrontEnd {
 #[derive(Debug, Default)]
 pub(crate) struct Ogee {
     front_end: Option<FrontEnd>,
-    bed: Bed,
+    cluster: TestCluster,
     up: bool,
 }
 
 impl Ogee {
     fn processes(&self) -> Result<Vec<Process>> {
-        let mut all = self.bed.processes()?;
+        let mut all = self.cluster.processes()?;
         all.extend(self.front_end.iter().map(|front_end| front_end.process.clone()));
         Ok(all)
     }
 
-    /// Starts the daemon of this system; gives its socket.
+    /// Starts the front end of this system and returns its socket.
     fn serve(&mut self, settings: &Settings, system: &'static str) -> Result<PathBuf> {
-        let cluster = self.bed.cluster_mut()?;
+        let cluster = self.cluster.running_mut()?;
         let (name, daemon, socket) = if system == OGEE_NBD {
             let socket = cluster.folder().join("bench.nbd");
             let mds = cluster.mds().join(",");
@@ -75,7 +75,7 @@ impl Ogee {
         let process = Process { name: name.to_owned(), pid: daemon.pid() };
         settings.raise(std::slice::from_ref(&process))?;
         self.front_end = Some(FrontEnd { system, process, daemon, socket: socket.clone() });
-        // What the loads of another front end left to do in the background is not this one's.
+        // Background work from the previous front end's loads must not count for this one.
         wait_quiet(&self.processes()?);
         Ok(socket)
     }
@@ -92,7 +92,7 @@ impl Group for Ogee {
 
     fn points(&self) -> Vec<Point> {
         let mut all = [points(OGEE, &DISK_LOADS), points(OGEE_VHOST, &DISK_LOADS)].concat();
-        // What is compared runs one after the other, and the reads come before the writes.
+        // Compared points run back to back, and reads run before writes.
         for (large, small) in NBD_LARGE.into_iter().zip(NBD_SMALL) {
             let compared = [(OGEE_VHOST, large), (OGEE_NBD, large), (OGEE_NBD, small)];
             all.extend(compared.map(|(system, load)| Point { system, load }));
@@ -105,15 +105,15 @@ impl Group for Ogee {
     }
 
     fn start(&mut self, settings: &Settings) -> Result<()> {
-        if let Some(cluster) = &mut self.bed.cluster {
+        if let Some(cluster) = &mut self.cluster.running {
             cluster.revive()?;
         } else {
-            self.bed.cluster = Some(Cluster::start("bench", 3, 1)?);
-            self.bed.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
-            self.bed.grow_logs(VOLUME)?;
+            self.cluster.running = Some(Cluster::start("bench", 3, 1)?);
+            self.cluster.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
+            self.cluster.grow_logs(VOLUME)?;
         }
         self.up = true;
-        self.bed.settle(settings)
+        self.cluster.settle(settings)
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
@@ -121,7 +121,7 @@ impl Group for Ogee {
             self.end_front_end()?;
         }
         if point.system == OGEE {
-            return self.bed.bench(settings, &point.load, seed, &[VOLUME.to_owned()]);
+            return self.cluster.bench(settings, &point.load, seed, &[VOLUME.to_owned()]);
         }
         let socket = match &self.front_end {
             Some(front_end) => front_end.socket.clone(),
@@ -134,15 +134,15 @@ impl Group for Ogee {
 
     fn stop(&mut self) -> Result<()> {
         self.end_front_end()?;
-        if std::mem::take(&mut self.up) { self.bed.down() } else { Ok(()) }
+        if std::mem::take(&mut self.up) { self.cluster.down() } else { Ok(()) }
     }
 }
 
 impl Drop for Ogee {
     fn drop(&mut self) {
-        // The daemon of the volume first.
+        // The front end must stop before the cluster.
         drop(self.front_end.take());
-        if let Err(error) = self.bed.end() {
+        if let Err(error) = self.cluster.end() {
             eprintln!("{error:#}");
         }
     }

@@ -1,8 +1,8 @@
 //! The plots: one panel per load, one bar per system and figure, as SVG.
 
-use crate::bars::Figure;
 use crate::load::DISK_LOADS;
 use crate::row::Row;
+use crate::targets::Figure;
 use anyhow::{Result, anyhow};
 use plotters::coord::Shift;
 use plotters::prelude::{
@@ -57,9 +57,9 @@ const SCALE_PLOTS: [Plot; 2] =
 /// A part of a plot: rows with their names.
 #[derive(Debug, Clone)]
 pub(crate) struct Panel<'a> {
-    /// What they have in common.
+    /// The load, or the parameter that varies.
     pub(crate) title: String,
-    /// From above to below.
+    /// From top to bottom.
     pub(crate) bars: Vec<(String, &'a Row)>,
 }
 

@@ -1,4 +1,4 @@
-//! The disk itself, through one file that was written in full before, with direct IO.
+//! The raw disk: direct IO on one file that was fully written beforehand.
 //!
 //! A write at depth 1 is a write and an fdatasync, as a database does it; at higher depths nothing
 //! is synced, so those writes are not durable and are the disk's ceiling.
@@ -28,7 +28,7 @@ pub(crate) fn ensure_file(settings: &Settings) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// How fio does the IO of a load.
+/// fio's engine options for a load.
 pub(crate) fn engine(load: &Load) -> &'static [&'static str] {
     match load.depth {
         1 if load.pattern.writes() => &["--ioengine=psync", "--direct=1", "--fdatasync=1"],

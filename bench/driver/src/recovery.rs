@@ -1,8 +1,8 @@
-//! `bench --recovery`: how long `ogee mds recover` takes after all metadata is lost, by number of
-//! volumes (`make bench-recovery`).
+//! `--recovery`: how long `ogee mds recover` takes after all metadata is lost, by number of
+//! volumes.
 //!
-//! Invariants: every folder of the metadata service is deleted before a recovery, so all that comes
-//! back comes from the chunkservers; a run counts only if it brings back every volume and snapshot.
+//! Invariants: the MDS's data is deleted first, so everything is recovered from the chunkservers. A
+//! run counts only if it recovers every volume.
 
 use crate::lists::{SNAPSHOTS_EACH, connect, prepare, record};
 use crate::machine::{Environment, MACHINE_FACTS};
@@ -14,7 +14,7 @@ use ogee_testkit::wait;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Volumes of one cluster after the other.
+/// The number of volumes in each measured cluster.
 const VOLUMES: [u32; 4] = [100, 1_000, 4_000, 10_000];
 
 #[derive(Debug, Clone, Copy)]
@@ -50,12 +50,12 @@ fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     let kept = folder("cs-1")?.join("data/metadata-copy");
     let backup = cluster.folder().join("metadata");
     cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
-    // Behind magic and cluster both files say how new they are.
-    let age = |file: &PathBuf| {
+    // In both files, the metadata version follows the magic and the cluster id.
+    let version = |file: &PathBuf| {
         std::fs::read(file).ok().and_then(|bytes| bytes.get(24..56).map(<[u8]>::to_vec))
     };
     wait::for_value("a copy of the metadata on a chunkserver", || {
-        Ok((age(&kept) == age(&backup)).then_some(()))
+        Ok((version(&kept) == version(&backup)).then_some(()))
     })?;
     let copy_bytes = std::fs::metadata(&kept)?.len();
 
@@ -63,24 +63,24 @@ fn lose_and_recover(volumes: u32) -> Result<Recovered> {
     std::fs::remove_dir_all(mds.join("data"))?;
     let config = std::fs::read_to_string(mds.join("mds.toml"))?;
     std::fs::write(mds.join("mds.toml"), config.replace("bootstrap = false", "bootstrap = true"))?;
-    ensure!(cluster.revive().is_err(), "an empty MDS must not look well");
+    ensure!(cluster.revive().is_err(), "an empty MDS must not report a healthy cluster");
     let start = clock::now();
     let done = cluster.json(&["mds", "recover", "--json"])?;
     let took = start.elapsed();
-    // And the one that they are cloned from.
+    // The golden image is a volume too.
     ensure!(
         done["volumes"] == volumes + 1,
-        "{volumes} volumes were there, and this came back: {done}"
+        "expected {volumes} volumes and the golden image, but recovered: {done}"
     );
     println!("{volumes} volumes: {:.2} s", took.as_secs_f64());
     cluster.shut_down()?;
     Ok(Recovered { volumes, took, copy_bytes })
 }
 
-const HOW: &str = "\
-All metadata is deleted, an empty MDS node is started, and `ogee mds recover` is timed from its start to its
-end. Every second volume is a clone, and each has ten snapshots. Each size is a cluster of its own: one
-MDS node and three chunkservers on one machine, and one run.
+const METHOD: &str = "\
+The benchmark deletes all metadata, starts an empty MDS node, and times `ogee mds recover`. Every
+second volume is a clone, and each volume has ten snapshots. Each row is one run on a new cluster of
+one MDS node and three chunkservers.
 
 ";
 
@@ -93,5 +93,5 @@ pub(crate) fn generated(environment: &Environment, all: &[Recovered]) -> String 
         ("ms per volume", &|r| fixed(r.took.as_secs_f64() * 1e3 / f64::from(r.volumes), 2)),
     ];
     let title = "Recovery of lost metadata";
-    environment.heading(title, |name| MACHINE_FACTS.contains(&name)) + HOW + &table(all, columns)
+    environment.heading(title, |name| MACHINE_FACTS.contains(&name)) + METHOD + &table(all, columns)
 }

@@ -1,8 +1,7 @@
 //! Figures of one run, and of several runs of the same load on the same system.
 //!
-//! Invariants: a figure that was not measured is absent, never 0; a row's figures are medians over
-//! its runs, each figure by itself; a run that was disturbed is in the row only with a mark that
-//! says so.
+//! Invariants: a figure that was not measured is `None`, never 0. Each figure of a row is the
+//! median over its runs. A row that includes a disturbed run has a warning.
 
 use crate::load::Load;
 use crate::system::Point;
@@ -29,16 +28,16 @@ pub(crate) struct Run {
     pub(crate) foreign_cpu: f64,
     /// Memory of all daemons at the end.
     pub(crate) rss_bytes: Option<u64>,
-    /// Cache flushes for 1,000 writes and replica: by the daemons' own count, else by the disk's.
+    /// Cache flushes per 1,000 writes and replica, as counted by the daemons, or else by the disk.
     pub(crate) flushes_per_1000: Option<f64>,
-    /// Bytes written to the disk for each byte and replica, by the disk's count.
+    /// Bytes written per byte of load and replica, as counted by the disk.
     pub(crate) write_amplification: Option<f64>,
-    /// More of what the daemons counted, by name.
+    /// The daemons' breakdowns of flushes and bytes.
     pub(crate) parts: BTreeMap<String, Value>,
-    /// Figures of measurements that are no load or more than one, by name; the unit is in it.
+    /// Results that only some experiments have. Each name includes its unit.
     pub(crate) figures: BTreeMap<String, f64>,
-    /// The same two as the disk counted them, which merges flushes and sees the file system's own
-    /// writes.
+    /// Flushes and bytes as counted by the disk. It merges flushes, and also sees the file system's
+    /// own writes.
     pub(crate) disk: Option<DiskCount>,
 }
 
@@ -114,10 +113,10 @@ pub(crate) struct Row {
     /// A row for each run alone, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) each_run: Vec<Self>,
-    /// When the last was done.
+    /// When the last run ended.
     pub(crate) date: String,
-    /// What a reader must know.
-    pub(crate) marks: Vec<String>,
+    /// Why the figures may be unreliable.
+    pub(crate) warnings: Vec<String>,
 }
 
 impl Row {
@@ -147,7 +146,7 @@ fn of_server<T>(by_process: &BTreeMap<String, T>) -> Option<&T> {
     by_process.get(NBD_SERVER).or_else(|| by_process.get(VHOST_SERVER))
 }
 
-/// The middle value, or the mean of the two middle ones; 0 of none.
+/// The median; 0 if there are no values.
 pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     let mut all: Vec<f64> = values.into_iter().collect();
     all.sort_by(f64::total_cmp);
@@ -179,7 +178,7 @@ pub(crate) fn find<'a>(rows: &'a [Row], system: &str, load: &Load) -> Option<&'a
 /// More foreign CPU than this share of the machine disturbs a run.
 pub(crate) const FOREIGN_MAX: f64 = 0.25;
 
-/// The row of at least one run.
+/// Summarises the runs of a point. There must be at least one.
 pub(crate) fn row(point: &Point, runs: &[Run], date: &str) -> Row {
     let each_run = runs.chunks(1).map(|run| medians_of(point, run, date)).collect();
     Row { each_run, ..medians_of(point, runs, date) }
@@ -230,27 +229,26 @@ fn medians_of(&Point { system, load }: &Point, runs: &[Run], date: &str) -> Row 
         iops_runs: runs.iter().map(|r| r.iops).collect(),
         each_run: vec![],
         date: date.to_owned(),
-        marks: marks(runs),
+        warnings: warnings(runs),
     }
 }
 
-fn marks(runs: &[Run]) -> Vec<String> {
+fn warnings(runs: &[Run]) -> Vec<String> {
     let disturbed = runs.iter().filter(|r| r.foreign_cpu > FOREIGN_MAX).count();
     let failed = runs.iter().filter(|r| r.errors > 0).count();
-    let mut marks = vec![];
+    let mut warnings = vec![];
     if disturbed > 0 {
         let all = runs.len();
         let most = FOREIGN_MAX * 100.0;
-        marks.push(format!("{disturbed} of {all} runs with more than {most:.0} % foreign CPU"));
+        warnings.push(format!("{disturbed} of {all} runs with more than {most:.0} % foreign CPU"));
     }
     if failed > 0 {
-        marks.push(format!("{failed} of {} runs with failed IO", runs.len()));
+        warnings.push(format!("{failed} of {} runs with failed IO", runs.len()));
     }
-    marks
+    warnings
 }
 
-/// Rows of this time take the place of those of an earlier time for the same system and load;
-/// others stay.
+/// New rows replace earlier rows of the same system and load. Other earlier rows stay.
 pub(crate) fn merge(earlier: Vec<Row>, now: Vec<Row>) -> Vec<Row> {
     let is_new =
         |old: &Row| !now.iter().any(|new| (&new.system, &new.load) == (&old.system, &old.load));
@@ -276,7 +274,7 @@ mod tests {
         }
     }
 
-    fn head(system: &'static str) -> Point {
+    fn point(system: &'static str) -> Point {
         Point { system, load: RANDWRITE_D32 }
     }
 
@@ -298,7 +296,7 @@ mod tests {
             run.figures.insert("longest_s".to_owned(), longest);
         }
         runs[2].foreign_cpu = 0.4;
-        let row = row(&head("a"), &runs, "today");
+        let row = row(&point("a"), &runs, "today");
         assert_eq!((row.iops, row.iops_min, row.iops_max, row.runs), (200.0, 100.0, 400.0, 3));
         assert_eq!((row.p50_us, row.max_us, row.errors), (10.0, 400.0, 2));
         assert_eq!(row.cpu_us_per_io, Some(5000.0));
@@ -310,14 +308,14 @@ mod tests {
             (Some(50.0), None, None)
         );
         assert_eq!(row.figures, BTreeMap::from([("longest_s".to_owned(), 4.0)]));
-        assert_eq!(row.marks.len(), 2, "{:?}", row.marks);
-        let clean = super::row(&head("a"), &[run(100.0)], "today");
-        assert!(clean.marks.is_empty());
+        assert_eq!(row.warnings.len(), 2, "{:?}", row.warnings);
+        let clean = super::row(&point("a"), &[run(100.0)], "today");
+        assert!(clean.warnings.is_empty());
     }
 
     #[test]
     fn new_rows_replace_old_ones_of_the_same_name() {
-        let of = |system: &'static str, iops, date: &str| row(&head(system), &[run(iops)], date);
+        let of = |system: &'static str, iops, date: &str| row(&point(system), &[run(iops)], date);
         let merged = merge(
             vec![of("a", 1.0, "old"), of("b", 2.0, "old")],
             vec![of("a", 3.0, "new"), of("c", 4.0, "new")],
@@ -329,7 +327,7 @@ mod tests {
 
     #[test]
     fn rows_survive_json() {
-        let row = row(&head("a"), &[run(3.0)], "today");
+        let row = row(&point("a"), &[run(3.0)], "today");
         let text = serde_json::to_string(&row).expect("JSON");
         assert_eq!(serde_json::from_str::<Row>(&text).expect("read"), row);
         for key in [

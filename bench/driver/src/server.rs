@@ -86,7 +86,7 @@ impl Group for Server {
 
     fn stop(&mut self) -> Result<()> {
         let is_nbd = self.program.protocol == Protocol::Nbd;
-        let doing = if is_nbd { "stop the server" } else { "stop the device" };
-        self.running.take().map_or(Ok(()), VhostBackend::stop).context(doing)
+        let context = if is_nbd { "stop the server" } else { "stop the device" };
+        self.running.take().map_or(Ok(()), VhostBackend::stop).context(context)
     }
 }

@@ -8,7 +8,7 @@
 //! | `ceph.rs` | Ceph RBD, with and without its client's cache |
 //! | `vhost.rs` | qemu-storage-daemon over a file; null devices of both |
 //! | `nbd.rs` | NBD servers over a file: ours and qemu-nbd |
-//! | `server.rs`, `bed.rs` | what they share: a server behind a socket; a cluster |
+//! | `server.rs`, `test_cluster.rs` | what they share: a server behind a socket; a cluster |
 //! | `scale` | Ogee clusters of many shapes |
 //!
 //! Invariants: of several groups only one is up at a time; data of a group stays from one start to
@@ -26,7 +26,7 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    /// For `--only` and for people.
+    /// The name in the output, which `--only` matches.
     pub(crate) fn name(&self) -> String {
         format!("{}/{}", self.system, self.load.name)
     }
@@ -55,8 +55,7 @@ pub(crate) trait Group {
         false
     }
 
-    /// In how many repetitions it takes part at most. Fewer than all are for what hardly varies and
-    /// takes long.
+    /// The maximum number of repetitions. Slow experiments with steady results lower it.
     fn turns(&self) -> u32 {
         u32::MAX
     }

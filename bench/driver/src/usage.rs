@@ -1,8 +1,7 @@
 //! CPU, memory and disk use of processes, from the kernel's own counts.
 //!
-//! Invariants: CPU is counted over the whole life of a load, so the generator's own start is in it
-//! for every system alike; what the kernel's own threads did (journal, write-back) is neither ours
-//! nor foreign.
+//! Invariants: CPU time covers the whole life of the load generator, including its start, for every
+//! system. The time of kernel threads (journal, write-back) counts as neither ours nor foreign.
 
 use anyhow::{Context, Result};
 use ogee_bench::MachineCpu;
@@ -85,7 +84,7 @@ pub(crate) struct Process {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Moment {
+pub(crate) struct UsageSample {
     processes: Vec<(String, u64)>,
     me: Stat,
     kernel_us: u64,
@@ -93,7 +92,7 @@ pub(crate) struct Moment {
     disk: Option<Disk>,
 }
 
-impl Moment {
+impl UsageSample {
     /// Reads the counters of these processes, of the machine, and of the disk under `folder`.
     ///
     /// # Errors
@@ -113,7 +112,7 @@ impl Moment {
         })
     }
 
-    /// Reads the disk's counters once more, after what was in the page cache has reached it.
+    /// Reads the disk's counters again, after a sync.
     pub(crate) fn count_disk_again(&mut self, folder: &Path) {
         self.disk = Disk::under(folder);
     }
@@ -126,7 +125,7 @@ fn kernel_threads_us() -> u64 {
 }
 
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Used {
+pub(crate) struct UsageDelta {
     /// CPU of each process, microseconds.
     pub(crate) processes_us: BTreeMap<String, u64>,
     /// CPU of the children that ended in between: the load generator.
@@ -136,9 +135,9 @@ pub(crate) struct Used {
     pub(crate) disk: Option<Disk>,
 }
 
-impl Used {
-    /// From one moment to a later one. Processes of the same name are added up.
-    pub(crate) fn between(first: &Moment, last: &Moment) -> Self {
+impl UsageDelta {
+    /// The usage between two samples. Processes of the same name are added up.
+    pub(crate) fn between(first: &UsageSample, last: &UsageSample) -> Self {
         let mut processes_us = BTreeMap::new();
         for ((name, before), (_, after)) in first.processes.iter().zip(&last.processes) {
             *processes_us.entry(name.clone()).or_insert(0) += after.saturating_sub(*before);
@@ -164,7 +163,7 @@ impl Used {
     }
 }
 
-/// Resident memory of all of them, if all live.
+/// The total resident memory; `None` if a process is gone.
 pub(crate) fn rss_bytes(processes: &[Process]) -> Option<u64> {
     let one = |p: &Process| {
         let status = fs::read_to_string(format!("/proc/{}/status", p.pid)).ok()?;
@@ -210,14 +209,15 @@ mod tests {
 
     #[test]
     fn what_neither_we_nor_the_kernel_used_is_foreign() {
-        let moment = |daemon, children_us, kernel_us, busy_us, total_us, flushes| Moment {
+        let sample = |daemon, children_us, kernel_us, busy_us, total_us, flushes| UsageSample {
             processes: vec![("osd".to_owned(), daemon), ("osd".to_owned(), daemon)],
             me: Stat { is_kernel: false, own_us: 0, children_us },
             kernel_us,
             machine: MachineCpu { busy_us, total_us },
             disk: Some(Disk { flushes, ..Disk::default() }),
         };
-        let used = Used::between(&moment(10, 0, 0, 0, 0, 5), &moment(110, 300, 100, 1000, 2000, 9));
+        let used =
+            UsageDelta::between(&sample(10, 0, 0, 0, 0, 5), &sample(110, 300, 100, 1000, 2000, 9));
         assert_eq!((used.daemons_us(), used.client_us), (200, 300));
         assert!((used.foreign - 0.2).abs() < 1e-9, "{used:?}");
         assert_eq!(used.disk.expect("known").flushes, 4);
@@ -226,7 +226,7 @@ mod tests {
     #[test]
     fn this_process_and_its_children_are_seen() {
         let me = Process { name: "me".to_owned(), pid: std::process::id() };
-        let before = Moment::now(std::slice::from_ref(&me), Path::new("/")).expect("alive");
+        let before = UsageSample::now(std::slice::from_ref(&me), Path::new("/")).expect("alive");
         let burn = "i=0; while [ $i -lt 200000 ]; do i=$((i+1)); done";
         assert!(
             std::process::Command::new("sh")
@@ -235,10 +235,10 @@ mod tests {
                 .expect("a shell")
                 .success()
         );
-        let after = Moment::now(std::slice::from_ref(&me), Path::new("/")).expect("alive");
-        assert!(Used::between(&before, &after).client_us > 0);
+        let after = UsageSample::now(std::slice::from_ref(&me), Path::new("/")).expect("alive");
+        assert!(UsageDelta::between(&before, &after).client_us > 0);
         assert!(rss_bytes(&[me]).expect("alive") > 100_000);
         let gone = Process { name: "gone".to_owned(), pid: u32::MAX };
-        assert!(Moment::now(&[gone], Path::new("/")).is_err());
+        assert!(UsageSample::now(&[gone], Path::new("/")).is_err());
     }
 }

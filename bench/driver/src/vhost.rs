@@ -1,10 +1,9 @@
-//! vhost-user-blk devices that are not a cluster's: qemu-storage-daemon over the raw file, and null
+//! vhost-user-blk devices without a cluster: qemu-storage-daemon over the raw file, and the null
 //! devices of both programs.
 //!
-//! All are driven by the same front end, `ogee bench --vhost-socket`. The null devices cost nothing
-//! themselves, so what is left is the path: ours answers reads with zeros, which it puts into the
-//! guest's memory, and copies what is written out of it; QEMU's null-co by default leaves the
-//! guest's memory alone in both directions.
+//! The same front end, `ogee bench --vhost-socket`, drives all of them. A null device shows the
+//! cost of the request path alone. Ours fills read buffers with zeros and copies written data.
+//! QEMU's null-co does not touch the guest's memory.
 
 use crate::load::{DISK_LOADS, NULL_LOADS};
 use crate::raw;
@@ -24,8 +23,8 @@ const QUEUES: u16 = 4;
 /// Bytes of a null device.
 const NULL_BYTES: u64 = 64 << 30;
 
-pub(crate) const OGEE_OVER_NOTHING: Program = Program {
-    what: "ogee vhost-blk over nothing",
+pub(crate) const OGEE_NULL_DEVICE: Program = Program {
+    what: "ogee vhost-blk on a null device",
     system: OGEE_NULL,
     protocol: Protocol::Vhost,
     loads: &NULL_LOADS,
@@ -38,14 +37,14 @@ pub(crate) const OGEE_OVER_NOTHING: Program = Program {
     },
 };
 
-pub(crate) const QSD_OVER_NOTHING: Program = Program {
-    what: "qemu-storage-daemon over nothing",
+pub(crate) const QSD_NULL_DEVICE: Program = Program {
+    what: "qemu-storage-daemon on a null device",
     system: QSD_NULL,
     start: |_, log, socket| {
         let device = format!("driver=null-co,node-name=disk,size={NULL_BYTES}");
         storage_daemon(&device, "off", log, socket)
     },
-    ..OGEE_OVER_NOTHING
+    ..OGEE_NULL_DEVICE
 };
 
 pub(crate) const QSD_OVER_A_FILE: Program = Program {

@@ -1,13 +1,13 @@
 //! [`Experiment`]: measurements on one cluster, which is new in each turn.
 
-use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::row::Run;
 use crate::system::{Group, Point};
+use crate::test_cluster::TestCluster;
 use anyhow::Result;
 
-type StartFn = Box<dyn Fn(&mut Bed, &Settings) -> Result<()>>;
-type RunFn = fn(&mut Bed, &Settings, &Point, u64) -> Result<Run>;
+type StartFn = Box<dyn Fn(&mut TestCluster, &Settings) -> Result<()>>;
+type RunFn = fn(&mut TestCluster, &Settings, &Point, u64) -> Result<Run>;
 
 /// [`Group`] explains the fields.
 pub(super) struct Experiment {
@@ -16,17 +16,24 @@ pub(super) struct Experiment {
     turns: u32,
     start: StartFn,
     run: RunFn,
-    bed: Bed,
+    cluster: TestCluster,
 }
 
 impl Experiment {
     pub(super) fn new(
         what: &'static str,
         points: Vec<Point>,
-        start: impl Fn(&mut Bed, &Settings) -> Result<()> + 'static,
+        start: impl Fn(&mut TestCluster, &Settings) -> Result<()> + 'static,
         run: RunFn,
     ) -> Self {
-        Self { what, points, turns: u32::MAX, start: Box::new(start), run, bed: Bed::default() }
+        Self {
+            what,
+            points,
+            turns: u32::MAX,
+            start: Box::new(start),
+            run,
+            cluster: TestCluster::default(),
+        }
     }
 
     /// Takes part in the first repetition only.
@@ -49,14 +56,14 @@ impl Group for Experiment {
     }
 
     fn start(&mut self, settings: &Settings) -> Result<()> {
-        (self.start)(&mut self.bed, settings)
+        (self.start)(&mut self.cluster, settings)
     }
 
     fn run(&mut self, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
-        (self.run)(&mut self.bed, settings, point, seed)
+        (self.run)(&mut self.cluster, settings, point, seed)
     }
 
     fn stop(&mut self) -> Result<()> {
-        self.bed.end()
+        self.cluster.end()
     }
 }

@@ -1,15 +1,15 @@
-//! What a chunkserver with 1,000 copysets takes while nobody asks anything of it.
+//! The CPU and memory of an idle chunkserver with 1,000 copysets.
 //!
-//! Every chunkserver of three has all 1,000 and leads about a third. The figure is that of the
-//! busiest one, heartbeats to the MDS and upkeep included.
+//! Each of three chunkservers has a replica of every copyset, and leads about a third. The result
+//! is that of the busiest one. It includes heartbeats to the MDS and maintenance.
 
 use super::experiment::Experiment;
-use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::IDLE;
 use crate::row::Run;
 use crate::system::{Point, points};
-use crate::usage::{Moment, Used, rss_bytes};
+use crate::test_cluster::TestCluster;
+use crate::usage::{UsageDelta, UsageSample, rss_bytes};
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use std::time::Duration;
@@ -23,21 +23,22 @@ pub(super) const MDS_PERCENT: &str = "mds_core_percent";
 pub(super) const RSS_MIB: &str = "rss_mib";
 
 const COPYSETS: &str = "1000";
-/// Making them takes a while: each chunkserver writes 1,000 times its own records.
+/// Creating 1,000 replicas on each chunkserver takes minutes.
 const START_LIMIT_SECONDS: &str = "240";
-/// A cluster is idle when no log has had a record for so long. The MDS watches chunkservers for
-/// half a minute and spreads their leads then, two at a time, which takes minutes.
+/// A cluster is idle when no log has grown for this long. The MDS waits half a minute before it
+/// balances leaders. It then moves two at a time, which takes minutes.
 const QUIET: Duration = Duration::from_secs(45);
-/// If it never is, something in it is not idle.
+/// The run fails if the cluster is not idle by then.
 const QUIET_LIMIT: Duration = Duration::from_secs(600);
-/// Looked at for so many times the seconds of a run: a tick of the kernel's count is 10 ms.
-const LONGER: u32 = 5;
+/// This run is longer than others by this factor, because the kernel counts CPU time in ticks of
+/// 10 ms.
+const RUNTIME_FACTOR: u32 = 5;
 
-fn wait_until_quiet(bed: &Bed) -> Result<()> {
+fn wait_until_quiet(cluster: &TestCluster) -> Result<()> {
     let deadline = clock::now() + QUIET_LIMIT;
     let mut before = None;
     loop {
-        let records = Some(bed.metric("ogee_wal_records_total")?);
+        let records = Some(cluster.metric("ogee_wal_records_total")?);
         if records == before {
             return Ok(());
         }
@@ -52,20 +53,20 @@ pub(super) fn experiment() -> Experiment {
     Experiment::new("1,000 idle copysets", points(IDLE_COPYSETS, &[IDLE]), start, run).once()
 }
 
-fn start(bed: &mut Bed, settings: &Settings) -> Result<()> {
-    bed.start(3, &["--copysets", COPYSETS, "--timeout", START_LIMIT_SECONDS])?;
-    wait_until_quiet(bed)?;
-    settings.raise(&bed.processes()?)
+fn start(cluster: &mut TestCluster, settings: &Settings) -> Result<()> {
+    cluster.start(3, &["--copysets", COPYSETS, "--timeout", START_LIMIT_SECONDS])?;
+    wait_until_quiet(cluster)?;
+    settings.raise(&cluster.processes()?)
 }
 
-fn run(bed: &mut Bed, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
-    let processes = bed.processes()?;
-    let before = Moment::now(&processes, &settings.folder)?;
+fn run(cluster: &mut TestCluster, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
+    let processes = cluster.processes()?;
+    let before = UsageSample::now(&processes, &settings.folder)?;
     let start = clock::now();
-    std::thread::sleep(Duration::from_secs((settings.runtime * LONGER).into()));
-    let after = Moment::now(&processes, &settings.folder)?;
+    std::thread::sleep(Duration::from_secs((settings.runtime * RUNTIME_FACTOR).into()));
+    let after = UsageSample::now(&processes, &settings.folder)?;
     let seconds = start.elapsed().as_secs_f64();
-    let used = Used::between(&before, &after);
+    let used = UsageDelta::between(&before, &after);
     let percent = |us: u64| us as f64 / 1e4 / seconds;
     let of = |kind: &str| {
         let named = used.processes_us.iter().filter(|(name, _)| name.starts_with(kind));

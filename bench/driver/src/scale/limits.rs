@@ -1,17 +1,14 @@
-//! What bounds the loads of a table, told from what was counted: the cores that are busy, and the
-//! flushes of the log.
+//! Names the bottleneck of a table, from the CPU usage and the rate of log flushes.
 //!
-//! Pure. Invariant: it names the processor only where nearly all of it is used, by the system and
-//! its load generator.
+//! Invariant: it names the CPU only if the system and its load generator use nearly all of it.
 
 use crate::markdown::thousands;
 use crate::row::Row;
 
-/// From this share of the cores on it is they that bound a load: the kernel's own threads, which
-/// are not counted, need the rest.
+/// The CPU is saturated at this share. Kernel threads, which are not counted, need the rest.
 const FULL: f64 = 0.85;
 
-/// What bounds the fastest of these rows; `None` if there is none.
+/// Describes the bottleneck of the fastest row; `None` if there is no row.
 pub(super) fn of_fastest(rows: &[(String, &Row)], cores: f64) -> Option<String> {
     let measured = rows.iter().filter(|(_, row)| row.iops > 0.0);
     let (name, row) = measured.max_by(|a, b| a.1.iops.total_cmp(&b.1.iops))?;
@@ -23,7 +20,7 @@ pub(super) fn of_fastest(rows: &[(String, &Row)], cores: f64) -> Option<String> 
             let us = thousands(1e6 / flushes);
             format!(" and each log is flushed every {us} us, one flush after the other: the flush")
         }
-        None => ": the way to the chunkserver and back".to_owned(),
+        None => ": the round trip to the chunkserver".to_owned(),
     };
     let iops = thousands(row.iops);
     let cpu = format!("{busy:.1} of {cores:.0} cores are busy");
@@ -35,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_processor_is_blamed_only_when_it_is_full() {
+    fn the_processor_is_the_bottleneck_only_when_saturated() {
         let row = |iops, cpu, flushes| Row {
             iops,
             cpu_us_per_io: Some(cpu),
@@ -45,24 +42,24 @@ mod tests {
         let slow = row(1000.0, 100.0, None);
         let full = row(10_000.0, 190.0, Some(100.0));
         let idle = row(10_000.0, 100.0, Some(100.0));
-        let said = |last: &Row| {
+        let output = |last: &Row| {
             of_fastest(&[("4".to_owned(), &slow), ("64".to_owned(), last)], 2.0).expect("rows")
         };
         assert!(
-            said(&full)
+            output(&full)
                 .starts_with("10,000 a second at 64, where 1.9 of 2 cores are busy: the processor"),
             "{}",
-            said(&full)
+            output(&full)
         );
         assert!(
-            said(&idle).contains("every 1,000 us") && !said(&idle).contains("processor"),
+            output(&idle).contains("every 1,000 us") && !output(&idle).contains("processor"),
             "{}",
-            said(&idle)
+            output(&idle)
         );
         assert!(
             of_fastest(&[("1".to_owned(), &slow)], 2.0)
                 .expect("a row")
-                .ends_with("the way to the chunkserver and back is the limit")
+                .ends_with("the round trip to the chunkserver is the limit")
         );
         assert_eq!(of_fastest(&[("1".to_owned(), &Row::default())], 2.0), None);
     }

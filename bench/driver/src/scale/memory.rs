@@ -1,18 +1,16 @@
-//! What a chunkserver keeps in memory for the data that it has, from the difference
-//! between two fill levels.
+//! A chunkserver's memory per TiB of data, extrapolated from two fill levels.
 //!
-//! A TiB does not fit on the disks that this runs on, but what a chunkserver remembers of one does:
-//! it depends on chunks (16 MiB) and on rows of page metadata (1 MiB), not on how many pages of
-//! them were written. So one page is written in each MiB. Caches whose size is configured are made
-//! as small as they may be and are full at both levels; the daemons are started anew at each, and
-//! everything is read once, so that buffers of the filling do not count.
+//! A TiB does not fit on the test machine. But memory depends only on the number of chunks (16 MiB)
+//! and of metadata rows (1 MiB), so we write one page per MiB. The metadata cache has its minimum
+//! size and is full at both levels. At each level the daemons restart and read everything once, so
+//! that write buffers do not count.
 
 use super::experiment::Experiment;
-use crate::bed::{Bed, attach, runtime};
 use crate::generator::Settings;
 use crate::load::IDLE;
 use crate::row::Run;
 use crate::system::{Point, points};
+use crate::test_cluster::{TestCluster, attach, runtime};
 use crate::usage::rss_bytes;
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -32,7 +30,7 @@ const MIB: u64 = 1 << 20;
 const PAGE: u32 = 4096;
 /// Writes or reads in flight.
 const DEPTH: u64 = 64;
-/// What `ogee dev up` writes, and the least that a chunkserver takes: 8 GiB of data fill it.
+/// The setting that `ogee dev up` writes, and the minimum. 8 GiB of data fill the minimum.
 const CACHE: [&str; 2] = ["metadata_cache_mib = 64", "metadata_cache_mib = 8"];
 
 /// What is done with one page of each MiB.
@@ -42,8 +40,8 @@ enum Touch {
     Read,
 }
 
-fn make_caches_small(bed: &Bed) -> Result<()> {
-    for daemon in bed.cluster()?.daemons().iter().filter(|d| d.name.starts_with("cs")) {
+fn make_caches_small(cluster: &TestCluster) -> Result<()> {
+    for daemon in cluster.running()?.daemons().iter().filter(|d| d.name.starts_with("cs")) {
         let config = daemon.log.with_file_name("chunkserver.toml");
         let text = std::fs::read_to_string(&config)
             .with_context(|| format!("read {}", config.display()))?;
@@ -54,10 +52,10 @@ fn make_caches_small(bed: &Bed) -> Result<()> {
     Ok(())
 }
 
-/// Touches one page of each MiB from the first to before the last.
-fn touch_pages(bed: &Bed, (from, to): (u64, u64), touch: Touch) -> Result<()> {
+/// Reads or writes one page in each MiB of `from..to`.
+fn touch_pages(cluster: &TestCluster, (from, to): (u64, u64), touch: Touch) -> Result<()> {
     runtime()?.block_on(async {
-        let (_sdk, volume) = attach(bed.cluster()?, VOLUME).await?;
+        let (_sdk, volume) = attach(cluster.running()?, VOLUME).await?;
         let mut workers = JoinSet::new();
         for worker in 0..DEPTH {
             let volume = volume.clone();
@@ -83,12 +81,12 @@ fn touch_pages(bed: &Bed, (from, to): (u64, u64), touch: Touch) -> Result<()> {
 }
 
 /// Memory of one chunkserver on average, MiB.
-fn level(bed: &mut Bed, settings: &Settings, gib: u64) -> Result<f64> {
-    bed.restart(&[])?;
-    touch_pages(bed, (0, gib * 1024), Touch::Read)?;
-    bed.settle(settings)?;
+fn level(cluster: &mut TestCluster, settings: &Settings, gib: u64) -> Result<f64> {
+    cluster.restart(&[])?;
+    touch_pages(cluster, (0, gib * 1024), Touch::Read)?;
+    cluster.settle(settings)?;
     let processes: Vec<_> =
-        bed.processes()?.into_iter().filter(|p| p.name.starts_with("cs")).collect();
+        cluster.processes()?.into_iter().filter(|p| p.name.starts_with("cs")).collect();
     let bytes = rss_bytes(&processes).context("a chunkserver is gone")?;
     Ok(bytes as f64 / f64::from(1 << 20) / processes.len() as f64)
 }
@@ -97,20 +95,20 @@ pub(super) fn experiment() -> Experiment {
     Experiment::new("memory for each TiB", points(MEMORY, &[IDLE]), start, run).once()
 }
 
-fn start(bed: &mut Bed, _: &Settings) -> Result<()> {
-    bed.start(3, &[])?;
-    make_caches_small(bed)?;
-    bed.restart(&[])?;
+fn start(cluster: &mut TestCluster, _: &Settings) -> Result<()> {
+    cluster.start(3, &[])?;
+    make_caches_small(cluster)?;
+    cluster.restart(&[])?;
     let size = format!("{}G", LEVELS_GIB[1]);
-    bed.cluster()?.ok(&["volume", "create", VOLUME, "--size", &size]).map(drop)
+    cluster.running()?.ok(&["volume", "create", VOLUME, "--size", &size]).map(drop)
 }
 
-fn run(bed: &mut Bed, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
+fn run(cluster: &mut TestCluster, settings: &Settings, _: &Point, _: u64) -> Result<Run> {
     let [low, high] = LEVELS_GIB;
-    touch_pages(bed, (0, low * 1024), Touch::Write)?;
-    let base = level(bed, settings, low)?;
-    touch_pages(bed, (low * 1024, high * 1024), Touch::Write)?;
-    let more = level(bed, settings, high)? - base;
+    touch_pages(cluster, (0, low * 1024), Touch::Write)?;
+    let base = level(cluster, settings, low)?;
+    touch_pages(cluster, (low * 1024, high * 1024), Touch::Write)?;
+    let more = level(cluster, settings, high)? - base;
     let figures = [(BASE_MIB, base), (MIB_PER_TIB, more * 1024.0 / (high - low) as f64)];
     let figures = figures.map(|(name, value)| (name.to_owned(), value)).into();
     Ok(Run { figures, ..Run::default() })

@@ -1,32 +1,32 @@
-//! The section "Scaling and tail" of `BENCHMARKS.md`, with marks of its own, and its plots.
+//! The part "Scaling and tail" of `BENCHMARKS.md`, and its plots.
 //!
-//! Invariant: a table of which nothing was measured is left out, with its sentence.
+//! Invariant: a table without measurements is omitted, together with its explanation.
 
-use super::{bars, copies, idle, limits, memory, rebuild, shapes, stalls, tail};
-use crate::bars::judge_all;
+use super::{clones, idle, limits, memory, rebuild, shapes, stalls, tail, targets};
 use crate::load::{
     IDLE, Load, RANDREAD_D32, RANDWRITE_D1, RANDWRITE_D32, READS_BY_DEPTH, VERIFIED,
     WRITES_BY_DEPTH,
 };
 use crate::machine::Environment;
-use crate::markdown::{bars_table, dash, fixed, grid, marks, percent, thousands};
+use crate::markdown::{dash, fixed, grid, percent, targets_table, thousands, warnings};
 use crate::plots::{self, Panel};
 use crate::row::{Row, find};
+use crate::targets::judge_all;
 use anyhow::Result;
 use std::path::Path;
 
-/// Facts about what has no part in this.
-const FOREIGN_FACTS: [&str; 4] = ["Ceph", "qemu-storage-daemon", "qemu-nbd", "fio"];
+/// Programs that this part does not use.
+const UNUSED_PROGRAMS: [&str; 4] = ["Ceph", "qemu-storage-daemon", "qemu-nbd", "fio"];
 
-const HOW: &str = "\
-One cluster of `ogee dev up` on this machine, new in each repetition; the clusters take turns. Loads are 4 KiB, random, by `ogee bench` through
-the SDK, on pages that were written before; figures are medians over the runs. CPU is that of all processes, load generator included. With more
-chunkservers than cores and one disk for all, the tables say what the number of parts costs, not what more machines would give.
+const METHOD: &str = "\
+Each repetition starts new clusters with `ogee dev up`, one at a time. `ogee bench` does random
+4 KiB IO through the SDK, on pages that were written beforehand. Figures are medians over the runs.
+CPU is that of all processes, including the load generator. All chunkservers share one disk and few
+cores. So the tables show the overhead of more chunkservers, not the gain from more machines.
 
 ";
 
-/// One thing that is varied: its title, what it is called in the first column, and the loads by its
-/// value.
+/// A parameter that one table varies.
 struct Dimension {
     title: &'static str,
     column: &'static str,
@@ -56,7 +56,7 @@ fn dimensions() -> [Dimension; 4] {
     .map(|(title, column, steps)| Dimension { title, column, steps })
 }
 
-/// The heads of [`load_cells`].
+/// The column headers for [`load_cells`].
 const WRITES: &str = "writes/s | min | max | p50 us | p99 | CPU us/write";
 const READS: &str = "reads/s | min | max | p50 us | p99 | CPU us/read";
 
@@ -70,7 +70,8 @@ impl Dimension {
     }
 
     fn text(&self, rows: &[Row], cores: f64) -> String {
-        let head = format!("{} | {WRITES} | flushes/1000 | {READS} | foreign | runs", self.column);
+        let header =
+            format!("{} | {WRITES} | flushes/1000 | {READS} | foreign | runs", self.column);
         let cells = |(name, system, [write, read]): &(String, &'static str, [Load; 2])| {
             let write = find(rows, system, write);
             let read = find(rows, system, read);
@@ -87,7 +88,7 @@ impl Dimension {
         let limits = [0, 1].map(|kind| limits::of_fastest(&self.measured(rows, kind), cores));
         let [writes, reads] = limits.map(|text| text.unwrap_or_else(|| "not measured".to_owned()));
         let sentence = format!("Writes: {writes}. Reads: {reads}.");
-        cases(self.title, &head, self.steps.iter().map(cells), &sentence)
+        cases(self.title, &header, self.steps.iter().map(cells), &sentence)
     }
 }
 
@@ -101,7 +102,7 @@ fn load_cells(row: Option<&Row>) -> [String; 6] {
 /// A table of named cases, and the sentence below it. Cases that were not measured are left out.
 fn cases(
     title: &str,
-    head: &str,
+    header: &str,
     rows: impl IntoIterator<Item = Option<Vec<String>>>,
     sentence: &str,
 ) -> String {
@@ -109,7 +110,7 @@ fn cases(
     if rows.is_empty() {
         String::new()
     } else {
-        format!("\n### {title}\n\n{}\n{sentence}\n", grid(head, &rows))
+        format!("\n### {title}\n\n{}\n{sentence}\n", grid(header, &rows))
     }
 }
 
@@ -126,40 +127,41 @@ fn tail_text(rows: &[Row]) -> String {
         cells.extend([fixed(row.p999_us, 0), fixed(row.max_us, 0), also, row.runs.to_string()]);
         Some(cells)
     };
-    let head =
+    let header =
         format!("random writes, depth 32 | {WRITES} | p99.9 | longest us | checkpoints | runs");
     let load = &RANDWRITE_D32;
     let count = Some(tail::CHECKPOINT_COUNT);
     let all = vec![
-        case("nothing beside them", tail::PLAIN, load, count),
+        case("undisturbed", tail::PLAIN, load, count),
         case("one of three disks 100 ms late with each flush", tail::SLOW_DISK, load, count),
         case("during checkpoints", tail::CHECKPOINTS, load, count),
-        case("four chunkservers, nothing beside them", rebuild::PLAIN, load, None),
+        case("four chunkservers, undisturbed", rebuild::PLAIN, load, None),
         case("four chunkservers, one being rebuilt on the others", rebuild::REBUILD, load, None),
     ];
-    let sentence = "A write waits for the faster two of three replicas, so a slow one costs what it takes to do without it; \
-        checkpoints and rebuilds use the same disk and cores as the writes.";
-    cases("Tail", &head, all, sentence)
+    let sentence = "A write waits only for the faster two of three replicas. Checkpoints and\n\
+        rebuilds compete with the writes for the disk and the cores.";
+    cases("Tail", &header, all, sentence)
 }
 
-fn copies_text(rows: &[Row]) -> String {
+fn clones_text(rows: &[Row]) -> String {
     let case = |name: &str, system, load: &Load| {
         let row = find(rows, system, load)?;
         let mut cells = vec![name.to_owned(), load.depth.to_string()];
         cells.extend(load_cells(Some(row)));
-        cells.extend([figure(row, copies::LONGEST_S, 3), row.runs.to_string()]);
+        cells.extend([figure(row, clones::LONGEST_S, 3), row.runs.to_string()]);
         Some(cells)
     };
-    let head = format!("random writes | depth | {WRITES} | longest s | runs");
+    let header = format!("random writes | depth | {WRITES} | longest s | runs");
     let all = vec![
-        case("a plain volume", copies::PLAIN, &RANDWRITE_D1),
-        case("the first ones on a clone", copies::CLONE, &RANDWRITE_D1),
-        case("a plain volume", copies::PLAIN, &RANDWRITE_D32),
-        case("a snapshot is taken meanwhile", copies::SNAPSHOT, &RANDWRITE_D32),
+        case("a plain volume", clones::PLAIN, &RANDWRITE_D1),
+        case("the first ones on a clone", clones::CLONE, &RANDWRITE_D1),
+        case("a plain volume", clones::PLAIN, &RANDWRITE_D32),
+        case("a snapshot is taken meanwhile", clones::SNAPSHOT, &RANDWRITE_D32),
     ];
-    let sentence = "A clone's first write to a chunk makes a file, its first to a page copies nothing; \
-        a snapshot holds writes until those in flight have ended and the MDS has noted it.";
-    cases("Clones and snapshots", &head, all, sentence)
+    let sentence = "A clone's first write to a chunk creates a file. Its first write to a page\n\
+        copies nothing. A snapshot pauses new writes until those in flight have\n\
+        completed and the MDS has recorded it.";
+    cases("Clones and snapshots", &header, all, sentence)
 }
 
 fn stalls_text(rows: &[Row]) -> String {
@@ -174,7 +176,8 @@ fn stalls_text(rows: &[Row]) -> String {
         case("the leader is killed", stalls::LEADER),
         case("the leader hangs for 10 s", stalls::HANG),
     ];
-    let sentence = "Nobody may lead before the dead leader's lease is over; a client that waits for one that hangs asks again after its attempt has timed out.";
+    let sentence = "A new leader must wait until the old leader's lease has expired. If the\n\
+        leader hangs, the client retries after its attempt has timed out.";
     cases("Pauses", "longest operation when | median s | longest s | runs", all, sentence)
 }
 
@@ -183,34 +186,35 @@ fn idle_text(rows: &[Row]) -> String {
         let [core, mds] = [idle::CORE_PERCENT, idle::MDS_PERCENT].map(|name| figure(row, name, 1));
         vec![core, mds, figure(row, idle::RSS_MIB, 0), percent(row.foreign_cpu)]
     });
-    let head =
+    let header =
         "busiest chunkserver, % of a core | MDS, % of a core | largest chunkserver, MiB | foreign";
-    let sentence = "What is left to do is a heartbeat for each group that is led, five times a second, \
-        and a line for each in the heartbeat to the MDS, twice a second.";
-    cases("1,000 idle copysets, a replica of each on three chunkservers", head, [cells], sentence)
+    let sentence = "An idle chunkserver sends five Raft heartbeats a second for each copyset\n\
+        that it leads. It reports its copysets to the MDS twice a second.";
+    cases("1,000 idle copysets, a replica of each on three chunkservers", header, [cells], sentence)
 }
 
 fn memory_text(rows: &[Row]) -> String {
     let cells = find(rows, memory::MEMORY, &IDLE)
         .map(|row| vec![figure(row, memory::BASE_MIB, 0), figure(row, memory::MIB_PER_TIB, 0)]);
     let [low, high] = memory::LEVELS_GIB;
-    let head = format!("chunkserver with {low} GiB, MiB | more for each TiB, MiB");
+    let header = format!("chunkserver with {low} GiB, MiB | more for each TiB, MiB");
     let sentence = format!(
-        "From the difference between {low} and {high} GiB of which one page in each MiB was written, which is all that memory depends on. \
-         Caches are not in it: the one for page metadata is as large as `metadata_cache_mib` says (256; a TiB has 1 GiB of it), the log keeps 64 MiB."
+        "Extrapolated from {low} and {high} GiB, with one page written per MiB.\n\
+        Caches are not included: the log keeps 64 MiB, and `metadata_cache_mib`\n\
+        (256) limits the page metadata, of which a TiB has 1 GiB."
     );
-    cases("Memory", &head, [cells], &sentence)
+    cases("Memory", &header, [cells], &sentence)
 }
 
 /// The section. `cores` is what the machine has.
 pub(crate) fn generated(environment: &Environment, rows: &[Row], cores: f64) -> String {
-    let mut text = environment.heading("Scaling and tail", |name| !FOREIGN_FACTS.contains(&name));
-    text.push_str(HOW);
-    text.push_str("### Bars of scaling and tail\n\n");
-    text.push_str(&bars_table(&judge_all(bars(), rows)));
+    let mut text = environment.heading("Scaling and tail", |name| !UNUSED_PROGRAMS.contains(&name));
+    text.push_str(METHOD);
+    text.push_str("### Targets of scaling and tail\n\n");
+    text.push_str(&targets_table(&judge_all(targets(), rows)));
     text.extend(dimensions().iter().map(|dimension| dimension.text(rows, cores)));
-    text.extend([idle_text, memory_text, tail_text, copies_text, stalls_text].map(|of| of(rows)));
-    text.push_str(&marks(rows));
+    text.extend([idle_text, memory_text, tail_text, clones_text, stalls_text].map(|of| of(rows)));
+    text.push_str(&warnings(rows));
     text.push_str("\nPlots: ![IOPS](docs/bench/scale-iops.svg) ![CPU](docs/bench/scale-cpu.svg)\n");
     text
 }
@@ -233,7 +237,7 @@ mod tests {
     use crate::scale;
 
     fn row(system: &str, load: Load, iops: f64) -> Row {
-        let names = [idle::CORE_PERCENT, stalls::LONGEST_S, copies::LONGEST_S, memory::MIB_PER_TIB];
+        let names = [idle::CORE_PERCENT, stalls::LONGEST_S, clones::LONGEST_S, memory::MIB_PER_TIB];
         let figures = names.map(|name| (name.to_owned(), 0.25)).into();
         let system = system.to_owned();
         let load = load.name.to_owned();
@@ -252,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn every_point_that_is_measured_is_told() {
+    fn every_measured_point_appears_in_the_report() {
         let points: Vec<_> = scale::groups().iter().flat_map(|group| group.points()).collect();
         let rows: Vec<Row> = (1u32..)
             .zip(&points)
@@ -274,7 +278,7 @@ mod tests {
         assert!(text.contains("| a follower is killed | 0.25 |"), "{text}");
         assert!(
             !text.contains("not measured"),
-            "every bar and every sentence has its figures: {text}"
+            "every target and every sentence has its figures: {text}"
         );
     }
 

@@ -1,22 +1,21 @@
 //! 4 KiB random writes and reads against queue depth, number of volumes, number of copysets and
 //! number of chunkservers.
 //!
-//! What is not varied is as in a cluster of `ogee dev up`: one volume, depth 32, 16 copysets, three
-//! chunkservers. Of several volumes each has its share of the working set and of the depth, so that
-//! only their number differs.
+//! The other parameters have their defaults: one volume, depth 32, 16 copysets, three chunkservers.
+//! Several volumes share the working set and the depth, so that only their number differs.
 
 use super::experiment::Experiment;
-use crate::bed::Bed;
 use crate::generator::Settings;
 use crate::load::{Load, RANDREAD_D32, RANDWRITE_D32, READS_BY_DEPTH, WRITES_BY_DEPTH};
 use crate::row::Run;
 use crate::system::{Point, points};
+use crate::test_cluster::TestCluster;
 use anyhow::{Context, Result};
 
 /// Against queue depth.
 pub(super) const DEPTH: &str = "scale-depth";
-/// Against volumes: system, how many, and where in [`WRITES_BY_DEPTH`] the depth is with which all
-/// have 64 in flight.
+/// Against volumes: the system, the number of volumes, and the index in [`WRITES_BY_DEPTH`] that
+/// gives 64 IOs in flight in total.
 pub(super) const VOLUMES: [(&str, usize, usize); 4] = [
     ("scale-volumes-1", 1, 4),
     ("scale-volumes-4", 4, 2),
@@ -34,16 +33,16 @@ pub(super) const COPYSETS: [(&str, u32); 4] = [
 pub(super) const CHUNKSERVERS: [(&str, u32); 3] =
     [("scale-chunkservers-3", 3), ("scale-chunkservers-6", 6), ("scale-chunkservers-9", 9)];
 
-/// Bytes of a volume: of the largest working set, 64 chunks.
+/// The size of a volume, which also limits the working set: 64 chunks.
 const VOLUME_BYTES: u64 = 1 << 30;
 
 fn shape(what: &'static str, servers: u32, copysets: Option<u32>, all: Vec<Point>) -> Experiment {
-    let start = move |bed: &mut Bed, settings: &Settings| -> Result<()> {
+    let start = move |cluster: &mut TestCluster, settings: &Settings| -> Result<()> {
         match copysets {
-            Some(count) => bed.start(servers, &["--copysets", &count.to_string()])?,
-            None => bed.start(servers, &[])?,
+            Some(count) => cluster.start(servers, &["--copysets", &count.to_string()])?,
+            None => cluster.start(servers, &[])?,
         }
-        bed.settle(settings)
+        cluster.settle(settings)
     };
     Experiment::new(what, all, start, run)
 }
@@ -64,16 +63,16 @@ fn names(count: usize) -> Vec<String> {
     (1..=count).map(|n| format!("v{count}-{n}")).collect()
 }
 
-fn run(bed: &mut Bed, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
+fn run(cluster: &mut TestCluster, settings: &Settings, point: &Point, seed: u64) -> Result<Run> {
     let volumes = VOLUMES.into_iter().find(|(system, ..)| *system == point.system);
     let count = volumes.map_or(1, |(_, count, _)| count);
     let share = settings.size.min(VOLUME_BYTES) / u64::try_from(count).context("volumes")?;
-    if !bed.filled.contains(&count) {
-        bed.fill(&names(count), VOLUME_BYTES, share)?;
-        bed.filled.push(count);
-        bed.settle(settings)?;
+    if !cluster.filled.contains(&count) {
+        cluster.fill(&names(count), VOLUME_BYTES, share)?;
+        cluster.filled.push(count);
+        cluster.settle(settings)?;
     }
-    bed.bench(&Settings { size: share, ..settings.clone() }, &point.load, seed, &names(count))
+    cluster.bench(&Settings { size: share, ..settings.clone() }, &point.load, seed, &names(count))
 }
 
 /// The load with 64 in flight on all volumes together, in [`VOLUMES`].

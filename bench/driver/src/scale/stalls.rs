@@ -1,15 +1,14 @@
 //! The longest operation when a follower or the leader is killed, and when the leader
 //! hangs.
 //!
-//! The cluster has one copyset, so that it is known who leads everything; the load and the strikes
-//! are those of the stall test (`testing/kit/src/stall.rs`).
+//! The cluster has one copyset, so one known chunkserver leads all IO.
 
 use super::experiment::Experiment;
-use crate::bed::{Bed, attach, runtime};
 use crate::generator::Settings;
 use crate::load::VERIFIED;
 use crate::row::Run;
 use crate::system::Point;
+use crate::test_cluster::{TestCluster, attach, runtime};
 use anyhow::{Context, Result};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::id_of;
@@ -26,7 +25,7 @@ pub(super) const LONGEST_S: &str = "longest_s";
 const VOLUME: &str = "stall";
 const VOLUME_BYTES: u64 = 64 << 20;
 const WORKERS: usize = 4;
-/// Longer than the bar; who waits for the end of it has missed the bar.
+/// Longer than the target, so a client that waits for the hung leader misses it.
 const HANG_FOR: Duration = Duration::from_secs(10);
 
 /// The chunkserver that leads the only copyset, or one that follows.
@@ -60,15 +59,15 @@ pub(super) fn experiment() -> Experiment {
     Experiment::new("chunkservers killed and stopped", all, start, run)
 }
 
-fn start(bed: &mut Bed, settings: &Settings) -> Result<()> {
-    bed.start(3, &["--copysets", "1"])?;
-    bed.settle(settings)
+fn start(cluster: &mut TestCluster, settings: &Settings) -> Result<()> {
+    cluster.start(3, &["--copysets", "1"])?;
+    cluster.settle(settings)
 }
 
-fn run(bed: &mut Bed, _: &Settings, point: &Point, seed: u64) -> Result<Run> {
-    bed.named += 1;
-    let volume = format!("{VOLUME}-{}", bed.named);
-    let cluster = bed.cluster_mut()?;
+fn run(cluster: &mut TestCluster, _: &Settings, point: &Point, seed: u64) -> Result<Run> {
+    cluster.named += 1;
+    let volume = format!("{VOLUME}-{}", cluster.named);
+    let cluster = cluster.running_mut()?;
     cluster.ok(&["volume", "create", &volume, "--size", &VOLUME_BYTES.to_string()])?;
     let longest = runtime()?.block_on(fault(cluster, &volume, point.system, seed))?.as_secs_f64();
     let figures = [(LONGEST_S.to_owned(), longest)].into();

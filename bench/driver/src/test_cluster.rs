@@ -1,4 +1,4 @@
-//! [`Bed`]: a cluster with the defaults that users get, and what measurements do with it.
+//! [`TestCluster`]: starts, fills and loads a cluster that has the default settings.
 
 use crate::generator::{Settings, Subject};
 use crate::load::Load;
@@ -17,70 +17,70 @@ use tokio::runtime::{Builder, Runtime};
 
 /// Replicas of every cluster here.
 pub(crate) const REPLICAS: u32 = 3;
-/// Volumes that are filled at the same time: each has 16 MiB in flight.
+/// Volumes that are filled concurrently. Each has 16 MiB in flight.
 const FILL_TOGETHER: usize = 16;
-/// A log that has written this much reuses its segments: half as much again as it keeps.
+/// After this many bytes, a log recycles its files. It is 1.5 times what a log retains.
 const GROWN_LOG_BYTES: u64 = 3 << 29;
 const GROWTH_LIMIT: Duration = Duration::from_secs(10 * 60);
 /// For one page of metrics.
 const METRICS_LIMIT: Duration = Duration::from_secs(10);
 
-/// What one group has up, if it has.
+/// The cluster of one group of systems. It is empty until it is started.
 #[derive(Debug, Default)]
-pub(crate) struct Bed {
-    pub(crate) cluster: Option<Cluster>,
+pub(crate) struct TestCluster {
+    pub(crate) running: Option<Cluster>,
     /// Counts the volumes and snapshots that need a new name in each run.
     pub(crate) named: u32,
     /// Sets of volumes that runs have filled in this cluster, by their number of volumes.
     pub(crate) filled: Vec<usize>,
 }
 
-impl Bed {
+impl TestCluster {
     /// Starts a new cluster, with more arguments for `ogee dev up`.
     pub(crate) fn start(&mut self, chunkservers: u32, options: &[&str]) -> Result<()> {
         self.end()?;
         self.filled.clear();
-        self.cluster = Some(Cluster::start_with("bench-scale", chunkservers, 1, options)?);
+        self.running = Some(Cluster::start_with("bench-scale", chunkservers, 1, options)?);
         Ok(())
     }
 
-    /// Ends it; its data goes with it.
+    /// Stops the cluster and deletes its data.
     pub(crate) fn end(&mut self) -> Result<()> {
-        self.cluster.take().map_or(Ok(()), Cluster::shut_down)
+        self.running.take().map_or(Ok(()), Cluster::shut_down)
     }
 
-    pub(crate) fn cluster(&self) -> Result<&Cluster> {
-        self.cluster.as_ref().context("the cluster was not started")
+    pub(crate) fn running(&self) -> Result<&Cluster> {
+        self.running.as_ref().context("the cluster was not started")
     }
 
-    pub(crate) fn cluster_mut(&mut self) -> Result<&mut Cluster> {
-        self.cluster.as_mut().context("the cluster was not started")
+    pub(crate) fn running_mut(&mut self) -> Result<&mut Cluster> {
+        self.running.as_mut().context("the cluster was not started")
     }
 
     /// The folder of `ogee dev up`.
     pub(crate) fn folder(&self) -> Result<String> {
-        Ok(self.cluster()?.folder().join("cluster").display().to_string())
+        Ok(self.running()?.folder().join("cluster").display().to_string())
     }
 
     pub(crate) fn processes(&self) -> Result<Vec<Process>> {
-        let daemons = self.cluster()?.daemons().iter();
+        let daemons = self.running()?.daemons().iter();
         Ok(daemons.map(|d| Process { name: d.name.clone(), pid: d.pid }).collect())
     }
 
-    /// Ends the daemons as an operator would, which checkpoints everything. The data stays.
+    /// Stops the daemons cleanly, which checkpoints everything. The data stays.
     pub(crate) fn down(&self) -> Result<()> {
-        self.cluster()?.ok(&["dev", "down", "--dir", &self.folder()?]).map(drop)
+        self.running()?.ok(&["dev", "down", "--dir", &self.folder()?]).map(drop)
     }
 
-    /// Ends the daemons and starts them anew with these variables.
+    /// Restarts the daemons with these environment variables.
     pub(crate) fn restart(&mut self, environment: &[(&str, &str)]) -> Result<()> {
         self.down()?;
-        self.cluster_mut()?.revive_with(environment)
+        self.running_mut()?.revive_with(environment)
     }
 
-    /// Makes volumes of `size` bytes and writes the first `filled` bytes of each.
+    /// Creates volumes of `size` bytes and writes the first `filled` bytes of each.
     pub(crate) fn fill(&self, volumes: &[String], size: u64, filled: u64) -> Result<()> {
-        let cluster = self.cluster()?;
+        let cluster = self.running()?;
         let size = size.to_string();
         let filled = filled.to_string();
         for volume in volumes {
@@ -89,7 +89,7 @@ impl Bed {
         for some in volumes.chunks(FILL_TOGETHER) {
             let mut arguments = vec!["bench"];
             arguments.extend(some.iter().map(String::as_str));
-            // The reads after the filling are of no interest.
+            // Only the prefill matters, but `ogee bench` always runs a load.
             arguments.extend(["--prefill", "--size", &filled, "--rw", "randread"]);
             arguments.extend(["--runtime", "1", "--ramp", "0", "--json"]);
             cluster.ok(&arguments)?;
@@ -100,7 +100,7 @@ impl Bed {
     /// Writes to a volume until the logs have reached their full size. A growing log fills each new
     /// segment with zeros first, which a cluster in use seldom does.
     pub(crate) fn grow_logs(&self, volume: &str) -> Result<()> {
-        let cluster = self.cluster()?;
+        let cluster = self.running()?;
         let deadline = clock::now() + GROWTH_LIMIT;
         while self.metric("ogee_wal_written_bytes_total")? < GROWN_LOG_BYTES * u64::from(REPLICAS) {
             ensure!(
@@ -113,8 +113,7 @@ impl Bed {
         Ok(())
     }
 
-    /// Waits until the daemons have finished what they do in the background, and gives them the
-    /// priority of measured ones.
+    /// Waits until the daemons have finished their background work, then raises their priority.
     pub(crate) fn settle(&self, settings: &Settings) -> Result<()> {
         let processes = self.processes()?;
         wait_quiet(&processes);
@@ -130,16 +129,15 @@ impl Bed {
         volumes: &[String],
     ) -> Result<Run> {
         let mut target = volumes.to_vec();
-        // From the folder `ogee bench` knows the daemons, and asks them what they flushed and
-        // wrote.
+        // With `--dir`, `ogee bench` finds the daemons and reads their metrics.
         target.extend(["--dir".to_owned(), self.folder()?]);
         let subject = Subject { processes: &self.processes()?, replicas: REPLICAS };
         settings.ogee_bench(load, seed, &target, &subject)
     }
 
-    /// The sum of a figure of all chunkservers' metrics.
+    /// Sums a metric over all chunkservers.
     pub(crate) fn metric(&self, name: &str) -> Result<u64> {
-        let record = std::fs::read_to_string(self.cluster()?.folder().join("cluster/dev.toml"))
+        let record = std::fs::read_to_string(self.running()?.folder().join("cluster/dev.toml"))
             .context("read dev.toml")?;
         let record: toml::Table = record.parse().context("read dev.toml")?;
         let addresses = record
@@ -152,7 +150,7 @@ impl Bed {
     }
 }
 
-/// A runtime for loads that this process makes itself.
+/// A runtime for loads that run in this process.
 pub(crate) fn runtime() -> Result<Runtime> {
     Ok(Builder::new_multi_thread().worker_threads(2).enable_all().build()?)
 }

@@ -1,4 +1,4 @@
-//! The bars: what Ogee has to reach beside its peers, and whether it did in this run.
+//! Performance targets: what Ogee must reach compared with its peers, and whether this run did.
 
 use crate::ceph::CEPH_NOCACHE;
 use crate::load::{
@@ -14,13 +14,13 @@ use crate::vhost::{OGEE_NULL, QSD_NULL};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Figure {
     Iops,
-    /// Half are as fast.
+    /// Median latency.
     P50,
-    /// 99 of 100 are as fast.
+    /// 99th percentile of latency.
     P99,
-    /// 999 of 1,000 are as fast.
+    /// 99.9th percentile of latency.
     P999,
-    /// CPU of all processes for each IO.
+    /// CPU time of all processes per IO.
     Cpu,
     /// IOPS per CPU second of the daemon.
     DaemonEfficiency,
@@ -30,13 +30,13 @@ pub(crate) enum Figure {
     ServerCpu,
     /// IOPS per CPU second of that server.
     ServerEfficiency,
-    /// Flushes for 1,000 writes and replica.
+    /// Flushes per 1,000 writes and replica.
     Flushes,
-    /// Bytes to disk for each byte and replica.
+    /// Bytes written to disk per byte of load and replica.
     WriteAmplification,
     /// Resident memory of all daemons.
     Memory,
-    /// One of the row's own.
+    /// An entry of [`Row::figures`].
     Named(&'static str),
 }
 
@@ -66,53 +66,53 @@ impl Figure {
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct Bar {
-    /// What is judged, for people.
+pub(crate) struct Target {
+    /// The label in the report.
     what: String,
     system: &'static str,
     load: Load,
-    /// The system whose figure ours is divided by. Absent: the figure itself is judged.
+    /// Our figure is divided by this system's. With `None`, the target is an absolute value.
     peer: Option<&'static str>,
     figure: Figure,
-    /// The least that counts as done.
-    bar: f64,
-    /// Where the product wants to be.
-    aim: f64,
+    /// The worst value that still meets the target.
+    required: f64,
+    /// A stricter value that we would like to reach.
+    stretch_goal: f64,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Verdict {
     pub(crate) what: String,
-    pub(crate) bar: String,
-    pub(crate) aim: String,
-    /// The figure of this run; absent if it was not measured.
+    pub(crate) target: String,
+    pub(crate) stretch_goal: String,
+    /// `None` if this run did not measure it.
     pub(crate) measured: Option<String>,
-    /// `holds`, `aim reached`, `misses by ..` or `not measured`.
+    /// `met`, `stretch goal met`, `missed by ..` or `not measured`.
     pub(crate) verdict: String,
 }
 
-/// What is judged of one of our systems against a peer, with the peer's name in it.
+/// A target relative to a peer. Its label names the peer.
 fn compared(
     what: &str,
     (ours, peer): (&'static str, &'static str),
     load: Load,
     figure: Figure,
     goals: (f64, f64),
-) -> Bar {
-    Bar::new(&format!("{what} ({}) against {peer}", load.name), ours, load, figure, goals)
+) -> Target {
+    Target::new(&format!("{what} ({}) against {peer}", load.name), ours, load, figure, goals)
         .beside(peer)
 }
 
-fn alone(what: &str, load: Load, figure: Figure, goals: (f64, f64)) -> Bar {
-    Bar::new(&format!("{what} ({})", load.name), OGEE, load, figure, goals)
+fn alone(what: &str, load: Load, figure: Figure, goals: (f64, f64)) -> Target {
+    Target::new(&format!("{what} ({})", load.name), OGEE, load, figure, goals)
 }
 
-fn all() -> Vec<Bar> {
+fn all() -> Vec<Target> {
     use Figure::{Cpu, DaemonEfficiency, Flushes, Iops, P50, WriteAmplification};
     let ceph =
         |what, load, figure, goals| compared(what, (OGEE, CEPH_NOCACHE), load, figure, goals);
     let raw = |what, load, figure, goals| compared(what, (OGEE, RAW), load, figure, goals);
-    let mut bars = vec![
+    let mut targets = vec![
         ceph("random write, IOPS", RANDWRITE_D32, Iops, (8.0, 16.0)),
         ceph("random write, CPU per IO", RANDWRITE_D32, Cpu, (1.0 / 8.0, 1.0 / 16.0)),
         ceph("random write at depth 1, IOPS", RANDWRITE_D1, Iops, (5.0, 9.0)),
@@ -126,60 +126,61 @@ fn all() -> Vec<Bar> {
         alone("bytes to disk per byte and replica", RANDWRITE_D32, WriteAmplification, (2.3, 2.1)),
         alone("bytes to disk per byte and replica", SEQWRITE, WriteAmplification, (2.05, 1.1)),
     ];
-    let null = "vhost-blk over nothing, IOPS per CPU second of the daemon";
+    let null = "vhost-blk on a null device, IOPS per CPU second of the daemon";
     for load in NULL_LOADS {
-        bars.push(compared(null, (OGEE_NULL, QSD_NULL), load, DaemonEfficiency, (1.0, 1.5)));
+        targets.push(compared(null, (OGEE_NULL, QSD_NULL), load, DaemonEfficiency, (1.0, 1.5)));
     }
-    bars
+    targets
 }
 
-/// NBD within 1.2 times of vhost-blk for large requests, and as good as qemu-nbd for small ones.
-fn nbd() -> Vec<Bar> {
+/// NBD must be within a factor of 1.2 of vhost-blk for large requests, and as efficient as qemu-nbd
+/// for small ones.
+fn nbd() -> Vec<Target> {
     use Figure::{DaemonCpu, Iops, ServerCpu, ServerEfficiency};
-    let mut bars = vec![];
+    let mut targets = vec![];
     for load in NBD_LARGE {
-        for (what, figure, bar) in [
+        for (what, figure, target) in [
             ("IOPS", Iops, 1.0 / 1.2),
             ("CPU per IO of the server", ServerCpu, 1.2),
             ("CPU per IO of all daemons", DaemonCpu, 1.2),
         ] {
             let what = format!("{OGEE_NBD}, {what}");
-            bars.push(compared(&what, (OGEE_NBD, OGEE_VHOST), load, figure, (bar, 1.0)));
+            targets.push(compared(&what, (OGEE_NBD, OGEE_VHOST), load, figure, (target, 1.0)));
         }
     }
     for load in NBD_SMALL {
         for ours in [OGEE_NBD_FILE, OGEE_NBD] {
             for peer in [QEMU_NBD_FILE, QEMU_NBD_DIRECT] {
                 let what = format!("{ours}, IOPS per CPU second of the server");
-                bars.push(compared(&what, (ours, peer), load, ServerEfficiency, (1.0, 1.5)));
+                targets.push(compared(&what, (ours, peer), load, ServerEfficiency, (1.0, 1.5)));
             }
         }
     }
-    bars
+    targets
 }
 
 pub(crate) fn judge_nbd(rows: &[Row]) -> Vec<Verdict> {
     judge_all(nbd(), rows)
 }
 
-/// Every other bar with what these rows say of it.
+/// The verdicts for the main part of the report.
 pub(crate) fn judge(rows: &[Row]) -> Vec<Verdict> {
     judge_all(all(), rows)
 }
 
-pub(crate) fn judge_all(bars: Vec<Bar>, rows: &[Row]) -> Vec<Verdict> {
-    bars.into_iter().map(|bar| bar.judge(rows)).collect()
+pub(crate) fn judge_all(targets: Vec<Target>, rows: &[Row]) -> Vec<Verdict> {
+    targets.into_iter().map(|target| target.judge(rows)).collect()
 }
 
-impl Bar {
+impl Target {
     pub(crate) fn new(
         what: &str,
         system: &'static str,
         load: Load,
         figure: Figure,
-        (bar, aim): (f64, f64),
+        (required, stretch_goal): (f64, f64),
     ) -> Self {
-        Self { what: what.to_owned(), system, load, peer: None, figure, bar, aim }
+        Self { what: what.to_owned(), system, load, peer: None, figure, required, stretch_goal }
     }
 
     pub(crate) fn beside(self, peer: &'static str) -> Self {
@@ -197,26 +198,22 @@ impl Bar {
         let reaches = |v: f64, goal: f64| if more { v >= goal } else { v <= goal };
         let verdict = match measured {
             None => "not measured".to_owned(),
-            Some(v) if reaches(v, self.aim) => "aim reached".to_owned(),
-            Some(v) if reaches(v, self.bar) => "holds".to_owned(),
+            Some(v) if reaches(v, self.stretch_goal) => "stretch goal met".to_owned(),
+            Some(v) if reaches(v, self.required) => "met".to_owned(),
             Some(v) => {
-                let short = if more { self.bar / v } else { v / self.bar };
-                format!("**misses by a factor of {short:.2}**")
+                let short = if more { self.required / v } else { v / self.required };
+                format!("**missed by a factor of {short:.2}**")
             }
         };
-        let bar = show(self.bar);
-        let aim = show(self.aim);
-        Verdict { what: self.what, bar, aim, measured: measured.map(show), verdict }
+        let target = show(self.required);
+        let stretch_goal = show(self.stretch_goal);
+        Verdict { what: self.what, target, stretch_goal, measured: measured.map(show), verdict }
     }
 }
 
-/// `8.3 x`, or `1/8.3` below one.
+/// Formats a ratio as `8.30 x`. A small one gets a third decimal place.
 pub(crate) fn ratio(v: f64) -> String {
-    match v {
-        v if v >= 0.995 => format!("{v:.2} x"),
-        v if v > 0.0 => format!("1/{:.2}", 1.0 / v),
-        _ => "0".to_owned(),
-    }
+    if v < 0.2 { format!("{v:.3} x") } else { format!("{v:.2} x") }
 }
 
 #[cfg(test)]
@@ -237,18 +234,17 @@ mod tests {
     }
 
     fn verdict<'a>(all: &'a [Verdict], what: &str) -> &'a Verdict {
-        all.iter().find(|v| v.what.starts_with(what)).expect("a bar")
+        all.iter().find(|v| v.what.starts_with(what)).expect("a target")
     }
 
     #[test]
-    fn ratios_read_like_the_table_of_bars() {
+    fn small_ratios_get_a_third_decimal_place() {
         assert_eq!(ratio(8.0), "8.00 x");
-        assert_eq!(ratio(0.125), "1/8.00");
-        assert_eq!(ratio(0.0), "0");
+        assert_eq!(ratio(0.125), "0.125 x");
     }
 
     #[test]
-    fn a_bar_holds_misses_or_was_not_measured() {
+    fn a_target_is_met_missed_or_not_measured() {
         let rows = vec![
             row(OGEE, RANDWRITE_D32, 9000.0, 100.0),
             row(CEPH_NOCACHE, RANDWRITE_D32, 1000.0, 400.0),
@@ -258,19 +254,19 @@ mod tests {
             row(QSD_NULL, NULL_LOADS[0], 1.0, 2.0),
         ];
         let all = judge(&rows);
-        assert_eq!(verdict(&all, "random write, IOPS").verdict, "holds");
+        assert_eq!(verdict(&all, "random write, IOPS").verdict, "met");
         assert_eq!(verdict(&all, "random write, IOPS").measured.as_deref(), Some("9.00 x"));
         let cpu = verdict(&all, "random write, CPU");
         assert_eq!(
             (cpu.measured.as_deref(), &*cpu.verdict),
-            (Some("1/4.00"), "**misses by a factor of 2.00**")
+            (Some("0.25 x"), "**missed by a factor of 2.00**")
         );
-        assert_eq!(verdict(&all, "random write at depth 1, median").verdict, "aim reached");
+        assert_eq!(verdict(&all, "random write at depth 1, median").verdict, "stretch goal met");
         assert_eq!(verdict(&all, "random write at depth 1, IOPS").verdict, "not measured");
-        let null = verdict(&all, "vhost-blk over nothing");
+        let null = verdict(&all, "vhost-blk on a null device");
         assert_eq!(
             (null.measured.as_deref(), &*null.verdict),
-            (Some("1/2.00"), "**misses by a factor of 2.00**")
+            (Some("0.50 x"), "**missed by a factor of 2.00**")
         );
     }
 
@@ -290,26 +286,29 @@ mod tests {
         let all = judge_nbd(&rows);
         let of =
             |what: &str| (verdict(&all, what).measured.as_deref(), &*verdict(&all, what).verdict);
-        assert_eq!(of("ogee-nbd, IOPS (nbd-128k-randread"), (Some("1/1.11"), "holds"));
+        assert_eq!(of("ogee-nbd, IOPS (nbd-128k-randread"), (Some("0.90 x"), "met"));
         assert_eq!(
             of("ogee-nbd, CPU per IO of the server (nbd-128k-randread"),
-            (Some("1.32 x"), "**misses by a factor of 1.10**")
+            (Some("1.32 x"), "**missed by a factor of 1.10**")
         );
         assert_eq!(
             of("ogee-nbd, CPU per IO of all daemons (nbd-128k-randread"),
-            (Some("1.00 x"), "aim reached")
+            (Some("1.00 x"), "stretch goal met")
         );
         let file = "ogee-nbd-file, IOPS per CPU second of the server (nbd-4k-randwrite-d32) against qemu-nbd";
-        assert_eq!(of(&format!("{file}-direct")), (Some("2.00 x"), "aim reached"));
+        assert_eq!(of(&format!("{file}-direct")), (Some("2.00 x"), "stretch goal met"));
         assert_eq!(of(&format!("{file}-file")), (None, "not measured"));
     }
 
     #[test]
-    fn every_bar_says_which_way_is_better() {
-        for bar in all().into_iter().chain(nbd()).chain(crate::scale::bars()) {
-            let stricter =
-                if bar.figure.more_is_better() { bar.aim >= bar.bar } else { bar.aim <= bar.bar };
-            assert!(stricter, "{bar:?}");
+    fn every_stretch_goal_is_at_least_as_strict_as_its_target() {
+        for target in all().into_iter().chain(nbd()).chain(crate::scale::targets()) {
+            let stricter = if target.figure.more_is_better() {
+                target.stretch_goal >= target.required
+            } else {
+                target.stretch_goal <= target.required
+            };
+            assert!(stricter, "{target:?}");
         }
     }
 }
