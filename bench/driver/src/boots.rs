@@ -11,6 +11,7 @@ use crate::markdown::{Column, fixed, table};
 use anyhow::{Context, Result, ensure};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::vhost::{Readiness, VhostBackend};
 use ogee_vm_tests::image::Image;
 use ogee_vm_tests::qemu::QemuDisk;
 use ogee_vm_tests::vm::Vm;
@@ -18,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// The simulated latency of a remote repository.
-const DELAY: &str = "OGEE_TEST_REPO_DELAY_MS";
+const DELAY_MS: u32 = 25;
 const LOCAL: &str = "a local clone";
 const WITH: &str = "the backup, with a boot profile";
 const WITHOUT: &str = "the backup, without one";
@@ -39,17 +40,10 @@ impl Boots {
     }
 }
 
-/// Boots `rounds` guests of each kind.
-///
-/// # Errors
-/// A guest does not boot, or the delay is not set.
-pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
-    let delay: u64 = std::env::var(DELAY)
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .with_context(|| format!("set {DELAY} to milliseconds, as in {DELAY}=25"))?;
+/// Boots `rounds` guests of each kind. `program` must have test hooks.
+pub(crate) fn measure(program: &Path, rounds: u32) -> Result<Vec<Boots>> {
     let image = Image::golden()?;
-    let mut cluster = Cluster::start("bench-boots", 3, 1)?;
+    let cluster = Cluster::start_of(program, "bench-boots", 3, 1)?;
     let folder = cluster.folder().to_owned();
     let url = format!("file://{}", folder.join("repo").display());
     let config = folder.join("snapclone.toml");
@@ -71,7 +65,7 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
     let without = backup(&cluster)?;
     // This first boot also warms the page cache for all measured boots.
     cluster.ok(&["clone", "golden", "recorded"])?;
-    boot(&mut cluster, "recorded", &["--record-profile", profile])?;
+    boot(&cluster, "recorded", &["--record-profile", profile])?;
     cluster.ok(&["backup", "profile", "record", &with, "--from", profile, "--repo", &url])?;
     let mut all: Vec<Boots> =
         [LOCAL, WITH, WITHOUT].map(|from| Boots { from, took: vec![] }).into();
@@ -90,23 +84,29 @@ pub(crate) fn measure(rounds: u32) -> Result<(u64, Vec<Boots>)> {
                     cluster.ok(&[&restore[..], &access].concat())?
                 }
             };
-            let took = boot(&mut cluster, &name, &access)?;
+            let took = boot(&cluster, &name, &access)?;
             println!("round {round}: from {}: {:.1} s", kind.from, took.as_secs_f64());
             kind.took.push(took);
         }
     }
     cluster.shut_down()?;
-    Ok((delay, all))
+    Ok(all)
 }
 
 fn text(path: &Path) -> Result<&str> {
-    path.to_str().context("a path that is no text")
+    path.to_str().context("the path is not valid UTF-8")
 }
 
 /// Returns the time from power-on to the prompt.
-fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duration> {
+fn boot(cluster: &Cluster, volume: &str, options: &[&str]) -> Result<Duration> {
     let socket = cluster.folder().join("boot.sock");
-    let backend = cluster.serve_with(volume, &socket, options)?;
+    let log = format!("bench-{volume}-vhost");
+    let backend =
+        VhostBackend::start(&log, cluster.program(), &socket, Readiness::ReadyLine, |command| {
+            command.env("OGEE_MDS", cluster.mds().join(","));
+            command.env("FAILPOINTS", format!("repository-read=sleep({DELAY_MS})"));
+            command.args(["vhost-blk", volume, "--socket"]).arg(&socket).args(options);
+        })?;
     let start = clock::now();
     let mut vm = Vm::boot(&format!("bench-{volume}"), &QemuDisk::of(&backend))?;
     let took = start.elapsed();
@@ -116,7 +116,7 @@ fn boot(cluster: &mut Cluster, volume: &str, options: &[&str]) -> Result<Duratio
     Ok(took)
 }
 
-pub(crate) fn generated(environment: &Environment, delay_ms: u64, all: &[Boots]) -> String {
+pub(crate) fn generated(environment: &Environment, all: &[Boots]) -> String {
     let title = "From power-on to the guest's prompt";
     let how = format!(
         "The repository is on the same disk, and each read of an object is delayed by\n\
@@ -151,8 +151,8 @@ mod tests {
             |from, seconds: [u64; 3]| Boots { from, took: seconds.map(Duration::from_secs).into() };
         let all =
             [boots(LOCAL, [12, 10, 11]), boots(WITH, [13, 12, 40]), boots(WITHOUT, [30, 17, 16])];
-        let text = generated(&Environment::default(), 25, &all);
-        assert!(text.contains("takes 25 ms longer"), "{text}");
+        let text = generated(&Environment::default(), &all);
+        assert!(text.contains("25 ms"), "{text}");
         assert!(text.contains("| a local clone | 3 | 11.0 | 10.0 | 12.0 |  |  |"), "{text}");
         assert!(
             text.contains("| 13.0 | 12.0 | 40.0 | +2.0 | met |")

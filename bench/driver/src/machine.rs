@@ -1,6 +1,8 @@
 //! Describes the machine, the programs and the settings, for the heading of each report.
 
+use crate::builds;
 use crate::generator::Settings;
+use procfs::{CpuInfo, Current, Meminfo};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::process::Command;
@@ -25,12 +27,6 @@ fn first_line(program: &str, arguments: &[&str]) -> String {
 /// The current time, as in `2026-11-22 19:05 UTC`.
 pub(crate) fn date() -> String {
     first_line("date", &["-u", "+%Y-%m-%d %H:%M UTC"])
-}
-
-fn value_of(file: &str, key: &str) -> String {
-    let text = std::fs::read_to_string(file).unwrap_or_default();
-    let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
-    line.split_once(':').map_or("", |(_, value)| value).trim().to_owned()
 }
 
 /// The disk under a folder: device, file system, scheduler and cache, as the kernel calls them.
@@ -63,14 +59,20 @@ impl Environment {
         let mut fact = |name: &str, value: String| facts.push((name.to_owned(), value));
         let cpus = std::thread::available_parallelism().map_or(0, usize::from);
         fact("date", date());
-        fact("CPU", format!("{} x {}", cpus, value_of("/proc/cpuinfo", "model name")));
-        fact("memory", value_of("/proc/meminfo", "MemTotal"));
+        let cpu_info = CpuInfo::current().ok();
+        let model = cpu_info.as_ref().and_then(|info| info.model_name(0)).unwrap_or("unknown");
+        fact("CPU", format!("{cpus} x {model}"));
+        if let Ok(memory) = Meminfo::current() {
+            fact("memory", format!("{} kB", memory.mem_total >> 10));
+        }
         fact("kernel", first_line("uname", &["-sr"]));
         fact("virtual machine", first_line("systemd-detect-virt", &["--vm"]));
         fact("disk", disk(&settings.folder));
-        let version = first_line(&settings.ogee.display().to_string(), &["--version"]);
-        let describe = ["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"];
-        fact("Ogee", format!("{version}, commit {}", first_line("git", &describe)));
+        fact("Ogee", first_line(&settings.ogee.display().to_string(), &["--version"]));
+        // The file's name has the commit. The `--version` of an old build does not.
+        if let Some(name) = builds::baseline().as_deref().and_then(Path::file_name) {
+            fact("baseline", name.display().to_string());
+        }
         fact("Ceph", first_line("ceph", &["--version"]));
         for program in ["qemu-storage-daemon", "qemu-nbd", "fio"] {
             fact(program, first_line(program, &["--version"]));

@@ -30,6 +30,7 @@
 mod baseline;
 mod baseline_part;
 mod boots;
+mod builds;
 mod ceph;
 mod fio;
 mod generator;
@@ -55,6 +56,7 @@ mod usage;
 mod vhost;
 
 use anyhow::{Context, Result, ensure};
+use builds::BASELINE_VARIABLE;
 use clap::Parser;
 use generator::{Settings, realtime_is_permitted};
 use load::SEQREAD;
@@ -68,7 +70,6 @@ use system::{Group, Point};
 
 const ROWS_FILE: &str = "target/bench.json";
 const ENVIRONMENT_FILE: &str = "target/bench-environment.json";
-const BASELINE_VARIABLE: &str = "OGEE_BASELINE_BIN";
 /// Maximum attempts at an undisturbed run.
 const TRIES: u32 = 3;
 /// Each try of [`warm_up`] starts at the beginning, and may take longer than the last.
@@ -145,7 +146,7 @@ fn main() -> Result<()> {
         ramp: 1,
         runtime: arguments.seconds.unwrap_or(if arguments.quick { 3 } else { 8 }),
         realtime: !arguments.no_realtime && realtime_is_permitted(),
-        ogee: cluster::binary()?,
+        ogee: if arguments.boots.is_some() { builds::with_hooks()? } else { cluster::binary()? },
         folder: scratch.path().to_owned(),
     };
     let repetitions = arguments.reps.unwrap_or(if arguments.quick { 3 } else { 5 });
@@ -156,8 +157,8 @@ fn main() -> Result<()> {
         return part(markdown::LISTS, &lists_part::generated(&environment, recorded, &all));
     }
     if let Some(rounds) = arguments.boots {
-        let (delay_ms, all) = boots::measure(rounds)?;
-        return part(markdown::BOOTS, &boots::generated(&environment, delay_ms, &all));
+        let all = boots::measure(&settings.ogee, rounds)?;
+        return part(markdown::BOOTS, &boots::generated(&environment, &all));
     }
     if arguments.recovery {
         return part(markdown::RECOVERY, &recovery::generated(&environment, &recovery::measure()?));
@@ -173,8 +174,8 @@ fn main() -> Result<()> {
         std::fs::write(root().join(ENVIRONMENT_FILE), serde_json::to_string_pretty(&environment)?)?;
         Ok(rows)
     };
-    if !arguments.quick && std::env::var_os(BASELINE_VARIABLE).is_none() {
-        println!("no earlier build to compare with: {BASELINE_VARIABLE} names its `ogee` command");
+    if !arguments.quick && builds::baseline().is_none() {
+        println!("no earlier build to compare with: {BASELINE_VARIABLE} is not set");
     }
     let mut plan = plan(&arguments);
     ensure!(
@@ -284,8 +285,8 @@ fn has_scale(only: &[String]) -> bool {
 fn groups(quick: bool, only: &[String]) -> Vec<Box<dyn Group>> {
     let mut all: Vec<Box<dyn Group>> = vec![Box::new(raw::Raw), Box::new(ogee::Ogee::default())];
     if !quick {
-        if let Some(program) = std::env::var_os(BASELINE_VARIABLE) {
-            all.push(Box::new(baseline::TwoBuilds::new(program.into())));
+        if let Some(program) = builds::baseline() {
+            all.push(Box::new(baseline::TwoBuilds::new(program)));
         }
         all.push(Box::new(ceph::Ceph::default()));
         let devices = [vhost::QSD_OVER_A_FILE, vhost::OGEE_NULL_DEVICE, vhost::QSD_NULL_DEVICE];

@@ -7,13 +7,15 @@
 //! after 256 MiB of log.
 
 use super::experiment::Experiment;
+use crate::builds;
 use crate::generator::Settings;
-use crate::load::{RANDWRITE_D32, SEQWRITE};
+use crate::load::{Load, RANDWRITE_D32, SEQWRITE};
 use crate::row::Run;
 use crate::system::Point;
 use crate::test_cluster::TestCluster;
 use anyhow::{Context, Result, ensure};
 use ogee_disk::fault_file::FAULTS_VARIABLE;
+use ogee_testkit::cluster::Cluster;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -35,6 +37,8 @@ const PLAN_RELOAD_WAIT: Duration = Duration::from_millis(200);
 /// Bytes in the log after which copysets come due one by one:
 /// `server/chunkserver/src/daemon/schedule.rs`.
 const UNTIL_DUE: u64 = 256 << 20;
+/// Fills the log quickly. Larger writes would bypass it.
+const LOGGED_WRITES: Load = Load { block_bytes: 32 << 10, ..SEQWRITE };
 const CHECKPOINTS_TOTAL: &str = "ogee_store_checkpoints_total";
 
 fn plan(cluster: &TestCluster) -> Result<PathBuf> {
@@ -58,7 +62,7 @@ pub(super) fn experiment() -> Experiment {
 }
 
 fn start(cluster: &mut TestCluster, settings: &Settings) -> Result<()> {
-    cluster.start(3, &[])?;
+    cluster.running = Some(Cluster::start_of(&builds::with_hooks()?, "bench-scale", 3, 1)?);
     cluster.fill(&[VOLUME.to_owned()], settings.size, settings.size)?;
     let plan = plan(cluster)?.display().to_string();
     cluster.restart(&[(FAULTS_VARIABLE, &plan)])?;
@@ -78,7 +82,7 @@ fn run(cluster: &mut TestCluster, settings: &Settings, point: &Point, seed: u64)
             let before = cluster.metric("ogee_wal_written_bytes_total")?;
             let prepare = Settings { size, ramp: 0, runtime: 1, ..settings.clone() };
             while (cluster.metric("ogee_wal_written_bytes_total")? - before) / 3 < UNTIL_DUE {
-                cluster.bench(&prepare, &SEQWRITE, seed, &volumes)?;
+                cluster.bench(&prepare, &LOGGED_WRITES, seed, &volumes)?;
             }
         }
         _ => {}
