@@ -27,10 +27,11 @@ Examples:
   ogee bench --vhost-socket /run/ogee/vm1.sock --num-queues 4 --numjobs 4 --rw randread --iodepth 32
   ogee bench --nbd-socket /run/ogee/nbd.sock --nbd-export vm1 --rw randread --bs 128k --iodepth 16
 
-The volumes' content is overwritten by every load but reads. CPU, memory and bytes written are those of the daemons of
-a dev cluster (--dir or ./ogee-dev); for any other cluster name its processes on this machine, and where they show
-their metrics: --pids cs-1=4711@127.0.0.1:9100,mds-1=4712. Flushes are told by the chunkservers' metrics.
-The report is printed even if IOs failed or data was wrong; the exit code is 1 then.";
+Every load except pure reads overwrites the volumes' data.
+The report includes the CPU time, memory and flushes of a dev cluster's daemons (--dir or
+./ogee-dev). For another cluster, name its local processes and their metrics addresses: --pids
+cs-1=4711@127.0.0.1:9100,mds-1=4712.
+If IO fails or data is wrong, the report is still printed and the exit code is 1.";
 
 /// The IO pattern.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -107,6 +108,9 @@ pub struct BenchArgs {
     /// Seconds to measure
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     runtime: u32,
+    /// End each job after this many IOs, including flushes and the warm-up
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) number_ios: Option<u64>,
     /// Seconds of warm-up before the measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
     ramp: u32,
@@ -198,7 +202,7 @@ impl BenchArgs {
             let queues = self.num_queues();
             format!("{} jobs on {queues} queues; each job needs one: --num-queues", self.numjobs)
         } else if self.verify && self.mix().change == IoKind::Discard {
-            "--verify does not know what a discarded block holds; use a load that writes".to_owned()
+            "--verify cannot check discarded blocks; use a load that writes".to_owned()
         } else if self.verify && self.is_read_only() {
             "--verify of a load that only reads needs --prefill: what others wrote cannot be checked".to_owned()
         } else {

@@ -9,11 +9,13 @@
 
 use super::ledger::LedgerEntry;
 use super::live::LiveCounters;
-use super::plan::{BenchOp, Blocks, IoKind, IoPlan, SplitMix64};
+use super::plan::{BenchOp, Blocks, IoKind, IoPlan};
 use super::tally::{Tally, Window};
 use super::target::{IoBuffer, IoResult, Target};
 use super::verifier::Verifier;
 use ogee_common::clock::now;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +24,7 @@ use std::time::Duration;
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
 
 /// A slot yields to the other slots of its thread after this many IOs.
-const TURNS: u64 = 64;
+const YIELD_INTERVAL: u64 = 64;
 
 /// The location of the working set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,6 +63,8 @@ pub(crate) struct BenchDevice<S> {
 pub(crate) struct JobSpec<S> {
     pub(crate) device: BenchDevice<S>,
     pub(crate) plan: IoPlan,
+    /// The job ends after this many IOs, unless its plan or its window ends first.
+    pub(crate) ios_max: u64,
     /// IOs in flight.
     pub(crate) depth: usize,
     /// Maximum blocks per IO.
@@ -77,6 +81,7 @@ pub(crate) struct Job<T> {
     verifier: Option<Arc<Verifier>>,
     live: Arc<LiveCounters>,
     window: Window,
+    ios_left: Cell<u64>,
     over: Cell<bool>,
 }
 
@@ -89,21 +94,34 @@ impl<T: Target> Job<T> {
     ) -> Self {
         let BenchDevice { region, verifier, .. } = spec.device;
         let tally = RefCell::new(Tally::new());
+        let ios_left = Cell::new(spec.ios_max);
         let plan = RefCell::new(spec.plan);
-        Self { target, tally, plan, region, verifier, live, window, over: Cell::new(false) }
+        Self {
+            target,
+            tally,
+            plan,
+            region,
+            verifier,
+            live,
+            window,
+            ios_left,
+            over: Cell::new(false),
+        }
     }
 
-    /// Issues IOs one at a time until the window or the plan ends.
+    /// Issues IOs one at a time until the job ends.
     pub(crate) async fn slot(&self, mut buffer: T::Buffer) {
         let mut entries: Vec<LedgerEntry> = Vec::new();
-        for turn in 1u64.. {
+        for count in 1u64.. {
             if self.over.get() || self.live.is_stopped() {
                 return;
             }
-            if turn.is_multiple_of(TURNS) {
+            if count.is_multiple_of(YIELD_INTERVAL) {
                 // A target that is always ready must not starve the other slots.
                 tokio::task::yield_now().await;
             }
+            let Some(left) = self.ios_left.get().checked_sub(1) else { return };
+            self.ios_left.set(left);
             let Some(op) = self.plan.borrow_mut().next() else { return };
             let done = match &self.verifier {
                 None => self.io(op, &mut buffer).await,
@@ -146,13 +164,13 @@ impl<T: Target> Job<T> {
         if op.kind == IoKind::Flush {
             return self.io(op, buffer).await;
         }
-        let Some(op) = self.claim(verifier, op, entries).await else { return Ok(()) };
+        let Some(op) = self.lock_blocks(verifier, op, entries).await else { return Ok(()) };
         let size = self.region.block_bytes;
-        let place = |i: usize| self.region.offset_of(op.block) + (i * size) as u64;
+        let offset_of = |i: usize| self.region.offset_of(op.block) + (i * size) as u64;
         if op.kind == IoKind::Write {
             let blocks = buffer.fill().chunks_exact_mut(size);
             for (i, (block, entry)) in blocks.zip(&*entries).enumerate() {
-                verifier.fill(block, place(i), entry.next());
+                verifier.fill(block, offset_of(i), entry.next());
             }
         }
         let done = self.io(op, buffer).await;
@@ -164,17 +182,17 @@ impl<T: Target> Job<T> {
         if op.kind == IoKind::Read && done.is_ok() {
             let blocks = buffer.contents().chunks_exact(size);
             for (i, (block, entry)) in blocks.zip(&*entries).enumerate() {
-                verifier.check(block, place(i), *entry);
+                verifier.check(block, offset_of(i), *entry);
             }
         }
         for (block, entry) in (op.block..).zip(entries.iter()) {
-            verifier.ledger.give_back(index(block), *entry);
+            verifier.ledger.unlock(index(block), *entry);
         }
         done
     }
 
     /// Locks the operation's blocks, or the next free ones if another IO holds them.
-    async fn claim(
+    async fn lock_blocks(
         &self,
         verifier: &Verifier,
         op: BenchOp,
@@ -184,13 +202,14 @@ impl<T: Target> Job<T> {
         let mut block = op.block;
         loop {
             entries.clear();
-            entries
-                .extend((block..block + op.count).map_while(|at| verifier.ledger.take(index(at))));
+            entries.extend(
+                (block..block + op.count).map_while(|at| verifier.ledger.try_lock(index(at))),
+            );
             if entries.len() as u64 == op.count {
                 return Some(BenchOp { block, ..op });
             }
             for (at, entry) in (block..).zip(entries.iter()) {
-                verifier.ledger.give_back(index(at), *entry);
+                verifier.ledger.unlock(index(at), *entry);
             }
             block = if block >= last { 0 } else { block + 1 };
             if block == op.block {
@@ -210,9 +229,5 @@ fn index(block: u64) -> usize {
 
 /// Fills a buffer with random data for unverified writes, so that lower layers cannot compress it.
 pub(crate) fn noise(buffer: &mut impl IoBuffer, seed: u64) {
-    let mut random = SplitMix64(seed);
-    let (words, _) = buffer.fill().as_chunks_mut::<8>();
-    for word in words {
-        *word = random.next_u64().to_le_bytes();
-    }
+    SmallRng::seed_from_u64(seed).fill_bytes(buffer.fill());
 }

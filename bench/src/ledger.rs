@@ -62,7 +62,7 @@ impl Ledger {
     }
 
     /// Locks a block. Returns `None` if it is already locked.
-    pub(crate) fn take(&self, block: usize) -> Option<LedgerEntry> {
+    pub(crate) fn try_lock(&self, block: usize) -> Option<LedgerEntry> {
         // Acquire makes the previous holder's updates visible.
         let before = self.blocks[block].fetch_or(BUSY, Ordering::Acquire);
         (before & BUSY == 0).then_some(LedgerEntry {
@@ -72,7 +72,7 @@ impl Ledger {
     }
 
     /// Stores the entry and unlocks the block.
-    pub(crate) fn give_back(&self, block: usize, entry: LedgerEntry) {
+    pub(crate) fn unlock(&self, block: usize, entry: LedgerEntry) {
         let word = entry.acknowledged | entry.tried << FIELD_BITS;
         self.blocks[block].store(word, Ordering::Release);
     }
@@ -85,21 +85,21 @@ mod tests {
     #[test]
     fn a_block_has_one_holder() {
         let ledger = Ledger::new(2);
-        let entry = ledger.take(1).expect("free");
-        assert_eq!(ledger.take(1), None);
-        assert_eq!(ledger.take(0), Some(LedgerEntry::default()));
-        ledger.give_back(1, entry.written(entry.next()));
-        assert_eq!(ledger.take(1).expect("free").readable(), Some(1..=1));
+        let entry = ledger.try_lock(1).expect("free");
+        assert_eq!(ledger.try_lock(1), None);
+        assert_eq!(ledger.try_lock(0), Some(LedgerEntry::default()));
+        ledger.unlock(1, entry.written(entry.next()));
+        assert_eq!(ledger.try_lock(1).expect("free").readable(), Some(1..=1));
     }
 
     #[test]
     fn a_failed_write_leaves_both_possible_and_the_next_success_ends_it() {
         let ledger = Ledger::new(1);
         let step = |f: fn(LedgerEntry) -> LedgerEntry| {
-            let entry = ledger.take(0).expect("free");
-            ledger.give_back(0, f(entry));
-            let after = ledger.take(0).expect("free");
-            ledger.give_back(0, after);
+            let entry = ledger.try_lock(0).expect("free");
+            ledger.unlock(0, f(entry));
+            let after = ledger.try_lock(0).expect("free");
+            ledger.unlock(0, after);
             after.readable()
         };
         assert_eq!(step(|e| e.uncertain(e.next())), None, "nothing was acknowledged yet");
@@ -109,7 +109,7 @@ mod tests {
         assert_eq!(step(|e| e.written(e.next())), Some(5..=5));
         let full = LedgerEntry { acknowledged: FIELD, tried: FIELD };
         let ledger = Ledger::new(1);
-        ledger.give_back(0, full);
-        assert_eq!(ledger.take(0), Some(full), "the fields do not touch each other");
+        ledger.unlock(0, full);
+        assert_eq!(ledger.try_lock(0), Some(full), "the fields do not touch each other");
     }
 }

@@ -35,7 +35,7 @@ mod verifier;
 mod vhost_target;
 
 pub use args::{BenchArgs, EXAMPLES};
-pub use procs::{MachineCpu, Process};
+pub use procs::{MachineCpu, Process, ticks_to_us};
 pub use report::Report;
 
 use futures_util::future::LocalBoxFuture;
@@ -224,8 +224,8 @@ impl<'a, S: Source> Bench<'a, S> {
         if args.prefill {
             sweeps.push(phases.sweep("prefill", self.sweep(IoKind::Write)).await?);
         }
-        let look = || Observation::take(processes);
-        let load = phases.run(&args.rw.name(), args.timing(), self.load(), look).await?;
+        let observe = || Observation::take(processes);
+        let load = phases.run(&args.rw.name(), args.timing(), self.load(), observe).await?;
         if args.verify {
             sweeps.push(phases.sweep("read back", self.sweep(IoKind::Read)).await?);
         }
@@ -258,7 +258,15 @@ impl<'a, S: Source> Bench<'a, S> {
                 let seed = args.seed ^ i.rotate_left(32) ^ job.rotate_left(48);
                 let plan = IoPlan::load(mix, blocks, seed);
                 let depth = args.iodepth as usize;
-                jobs.push(JobSpec { device: device.clone(), plan, depth, stride: 1, seed });
+                let ios_max = args.number_ios.unwrap_or(u64::MAX);
+                jobs.push(JobSpec {
+                    device: device.clone(),
+                    plan,
+                    ios_max,
+                    depth,
+                    stride: 1,
+                    seed,
+                });
             }
         }
         jobs
@@ -270,7 +278,14 @@ impl<'a, S: Source> Bench<'a, S> {
             let stride = (SWEEP_BYTES / device.region.block_bytes as u64).max(1);
             let plan = IoPlan::sweep(kind, device.region.all(), stride);
             let seed = self.args.seed ^ i;
-            JobSpec { device: device.clone(), plan, depth: SWEEP_DEPTH, stride, seed }
+            JobSpec {
+                device: device.clone(),
+                plan,
+                ios_max: u64::MAX,
+                depth: SWEEP_DEPTH,
+                stride,
+                seed,
+            }
         };
         (0u64..).zip(&self.devices).map(job).collect()
     }
@@ -294,10 +309,10 @@ impl<'a, S: Source> Bench<'a, S> {
             report.add_processes(processes, &first.sample, &last.sample);
             let writes = report.write.map_or(0, |w| w.ios) * u64::from(replicas);
             let bytes = writes * self.args.bs;
-            if let Some(did) = Observation::between(processes, first, last) {
-                report.flushes_per_1000_of = Flushes::of(&did, writes);
+            if let Some(counters) = Observation::between(processes, first, last) {
+                report.flushes_per_1000_of = Flushes::of(&counters, writes);
                 report.flushes_per_1000 = report.flushes_per_1000_of.map(|f| f.sum());
-                report.write_amplification_of = Amplification::of(&did, bytes);
+                report.write_amplification_of = Amplification::of(&counters, bytes);
             }
             report.write_amplification = report.write_amplification_of.map(|a| a.sum());
         }
@@ -315,7 +330,8 @@ fn region(args: &BenchArgs, source: &impl Source) -> Result<Region, CliError> {
         let name = source.name();
         let [size, used, offset] = [size, used, args.offset].map(ByteLen);
         let text = format!(
-            "{name} has {size}; {used} from {offset} on do not fit or hold no block for each job"
+            "invalid working set of {used} at offset {offset}: it must fit into {name} ({size}) \
+             and have at least one block per job"
         );
         return Err(CliError::new(ErrorKind::Usage, text));
     }

@@ -121,27 +121,27 @@ impl NbdTarget {
 
     /// Sends a request and waits for its reply. The connection owns `data` in the meantime.
     async fn request(&self, request: Request, data: &mut Vec<u8>) -> Result<(), Cause> {
-        let place = {
+        let slot = {
             let mut state = self.state.borrow_mut();
             if let Some(broken) = &state.broken {
                 return Err(broken.clone().into());
             }
-            let place = state.link.submit(request, std::mem::take(data));
+            let slot = state.link.submit(request, std::mem::take(data));
             if let Some(driver) = state.driver.take() {
                 driver.wake();
             }
-            place
+            slot
         };
         let answer = poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
-            if let Some((errno, back)) = state.link.take(place) {
+            if let Some((errno, back)) = state.link.take(slot) {
                 *data = back;
                 return Poll::Ready(Ok(errno));
             }
             if let Some(broken) = &state.broken {
                 return Poll::Ready(Err(broken.clone()));
             }
-            state.link.wait(place, cx.waker());
+            state.link.wait(slot, cx.waker());
             Poll::Pending
         });
         match answer.await? {
@@ -203,7 +203,7 @@ impl Drop for NbdTarget {
     fn drop(&mut self) {
         if self.state.get_mut().link.is_idle() {
             // Best effort: if this is lost, the server still sees the connection close.
-            let _ = self.stream.try_write(&Request::DISCONNECT.head(0));
+            let _ = self.stream.try_write(&Request::DISCONNECT.header(0));
         }
     }
 }

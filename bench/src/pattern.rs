@@ -10,18 +10,19 @@
 //! | 16..24 | volume: its number in the run |
 //! | 24..32 | byte of the volume |
 //! | 32..40 | generation: 1 for the first write to the block, and so on |
-//! | 40..512 | SplitMix64 of the above |
+//! | 40..512 | pseudo-random bytes, seeded by the above |
 //!
 //! All numbers are little-endian. Invariant: [`check`] accepts exactly the output of [`fill`] for
 //! one of the allowed generations.
 
-use super::plan::SplitMix64;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use std::ops::RangeInclusive;
 
 /// Sector size: the smallest unit that a device may write or lose independently.
 pub(crate) const SECTOR: usize = 512;
 const MAGIC: u64 = u64::from_le_bytes(*b"OGBENCH1");
-const HEAD_WORDS: usize = 5;
+const HEADER_WORDS: usize = 5;
 
 /// Where data belongs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,7 +36,7 @@ pub(crate) struct SectorAddress {
 }
 
 impl SectorAddress {
-    fn head(self, generation: u64) -> [u64; HEAD_WORDS] {
+    fn header(self, generation: u64) -> [u64; HEADER_WORDS] {
         [MAGIC, self.run, self.volume, self.offset, generation]
     }
 }
@@ -52,7 +53,7 @@ pub(crate) enum Mismatch {
         oldest: u64,
     },
     #[error("byte {at} holds what was written to volume {volume} at byte {offset}")]
-    Misplaced { at: u64, volume: u64, offset: u64 },
+    Misdirected { at: u64, volume: u64, offset: u64 },
     #[error("byte {at} holds something that was not written in this run")]
     Foreign { at: u64 },
     /// The sector's header is correct, but a later byte is wrong.
@@ -60,32 +61,35 @@ pub(crate) enum Mismatch {
     Damaged { at: u64 },
 }
 
-fn filling(head: &[u64; HEAD_WORDS]) -> SplitMix64 {
-    let seed = head[1] ^ head[2].rotate_left(48) ^ head[3].rotate_left(24) ^ head[4].rotate_left(8);
-    SplitMix64(seed)
+fn filling(header: &[u64; HEADER_WORDS]) -> SmallRng {
+    let seed = header[1]
+        ^ header[2].rotate_left(48)
+        ^ header[3].rotate_left(24)
+        ^ header[4].rotate_left(8);
+    SmallRng::seed_from_u64(seed)
 }
 
-/// Fills `data` with the pattern for `place`. Its length must be a multiple of 512.
-pub(crate) fn fill(data: &mut [u8], place: SectorAddress, generation: u64) {
-    let mut at = place;
+/// Fills `data` with the pattern for `address`. Its length must be a multiple of 512.
+pub(crate) fn fill(data: &mut [u8], address: SectorAddress, generation: u64) {
+    let mut at = address;
     for sector in data.chunks_exact_mut(SECTOR) {
-        let head = at.head(generation);
-        let mut random = filling(&head);
+        let header = at.header(generation);
+        let mut random = filling(&header);
         let (words, _) = sector.as_chunks_mut::<8>();
         for (i, word) in words.iter_mut().enumerate() {
-            *word = head.get(i).copied().unwrap_or_else(|| random.next_u64()).to_le_bytes();
+            *word = header.get(i).copied().unwrap_or_else(|| random.next_u64()).to_le_bytes();
         }
         at.offset += SECTOR as u64;
     }
 }
 
-/// Checks that `data`, read at `place`, is from one of `generations`. Returns the first mismatch.
+/// Checks that `data`, read at `address`, is from one of `generations`. Returns the first mismatch.
 pub(crate) fn check(
     data: &[u8],
-    place: SectorAddress,
+    address: SectorAddress,
     generations: &RangeInclusive<u64>,
 ) -> Result<(), Mismatch> {
-    let mut at = place;
+    let mut at = address;
     for sector in data.chunks_exact(SECTOR) {
         check_sector(sector, at, generations)?;
         at.offset += SECTOR as u64;
@@ -95,24 +99,24 @@ pub(crate) fn check(
 
 fn check_sector(
     sector: &[u8],
-    place: SectorAddress,
+    address: SectorAddress,
     generations: &RangeInclusive<u64>,
 ) -> Result<(), Mismatch> {
     let (words, _) = sector.as_chunks::<8>();
-    let found: [u64; HEAD_WORDS] = std::array::from_fn(|i| u64::from_le_bytes(words[i]));
-    let at = place.offset;
+    let found: [u64; HEADER_WORDS] = std::array::from_fn(|i| u64::from_le_bytes(words[i]));
+    let at = address.offset;
     let [magic, run, volume, offset, generation] = found;
-    if (magic, run) != (MAGIC, place.run) {
+    if (magic, run) != (MAGIC, address.run) {
         return Err(Mismatch::Foreign { at });
     }
-    if (volume, offset) != (place.volume, place.offset) {
-        return Err(Mismatch::Misplaced { at, volume, offset });
+    if (volume, offset) != (address.volume, address.offset) {
+        return Err(Mismatch::Misdirected { at, volume, offset });
     }
     if !generations.contains(&generation) {
         return Err(Mismatch::Stale { at, found: generation, oldest: *generations.start() });
     }
     let mut random = filling(&found);
-    for (i, word) in words.iter().enumerate().skip(HEAD_WORDS) {
+    for (i, word) in words.iter().enumerate().skip(HEADER_WORDS) {
         let wrong = u64::from_le_bytes(*word) ^ random.next_u64();
         if wrong != 0 {
             let byte = (i * 8) as u64 + u64::from(wrong.trailing_zeros() / 8);
@@ -126,38 +130,42 @@ fn check_sector(
 mod tests {
     use super::*;
 
-    const PLACE: SectorAddress = SectorAddress { run: 77, volume: 3, offset: 1 << 30 };
+    const ADDRESS: SectorAddress = SectorAddress { run: 77, volume: 3, offset: 1 << 30 };
 
-    fn block(place: SectorAddress, generation: u64) -> Vec<u8> {
+    fn block(address: SectorAddress, generation: u64) -> Vec<u8> {
         let mut data = vec![0xee; 4096];
-        fill(&mut data, place, generation);
+        fill(&mut data, address, generation);
         data
     }
 
     #[test]
-    fn what_was_filled_is_accepted_at_its_place_only() {
-        assert_eq!(check(&block(PLACE, 5), PLACE, &(5..=5)), Ok(()));
-        assert_eq!(check(&block(PLACE, 5), PLACE, &(4..=6)), Ok(()));
-        let elsewhere = SectorAddress { offset: PLACE.offset + 4096, ..PLACE };
-        let found = Mismatch::Misplaced { at: PLACE.offset, volume: 3, offset: elsewhere.offset };
-        assert_eq!(check(&block(elsewhere, 5), PLACE, &(5..=5)), Err(found));
-        let other = SectorAddress { volume: 4, ..PLACE };
-        let found = Mismatch::Misplaced { at: PLACE.offset, volume: 4, offset: PLACE.offset };
-        assert_eq!(check(&block(other, 5), PLACE, &(5..=5)), Err(found));
-        let foreign = Err(Mismatch::Foreign { at: PLACE.offset });
-        assert_eq!(check(&block(SectorAddress { run: 78, ..PLACE }, 5), PLACE, &(5..=5)), foreign);
-        assert_eq!(check(&[0; 4096], PLACE, &(5..=5)), foreign);
+    fn a_pattern_is_accepted_only_at_its_own_address() {
+        assert_eq!(check(&block(ADDRESS, 5), ADDRESS, &(5..=5)), Ok(()));
+        assert_eq!(check(&block(ADDRESS, 5), ADDRESS, &(4..=6)), Ok(()));
+        let elsewhere = SectorAddress { offset: ADDRESS.offset + 4096, ..ADDRESS };
+        let found =
+            Mismatch::Misdirected { at: ADDRESS.offset, volume: 3, offset: elsewhere.offset };
+        assert_eq!(check(&block(elsewhere, 5), ADDRESS, &(5..=5)), Err(found));
+        let other = SectorAddress { volume: 4, ..ADDRESS };
+        let found = Mismatch::Misdirected { at: ADDRESS.offset, volume: 4, offset: ADDRESS.offset };
+        assert_eq!(check(&block(other, 5), ADDRESS, &(5..=5)), Err(found));
+        let foreign = Err(Mismatch::Foreign { at: ADDRESS.offset });
+        assert_eq!(
+            check(&block(SectorAddress { run: 78, ..ADDRESS }, 5), ADDRESS, &(5..=5)),
+            foreign
+        );
+        assert_eq!(check(&[0; 4096], ADDRESS, &(5..=5)), foreign);
     }
 
     #[test]
     fn every_flipped_byte_is_found() {
-        let good = block(PLACE, 5);
+        let good = block(ADDRESS, 5);
         for i in 0..good.len() {
             let mut bad = good.clone();
             bad[i] ^= 0x10;
-            let error = check(&bad, PLACE, &(5..=5)).expect_err("a flipped byte");
-            if i % SECTOR >= HEAD_WORDS * 8 {
-                assert_eq!(error, Mismatch::Damaged { at: PLACE.offset + i as u64 });
+            let error = check(&bad, ADDRESS, &(5..=5)).expect_err("a flipped byte");
+            if i % SECTOR >= HEADER_WORDS * 8 {
+                assert_eq!(error, Mismatch::Damaged { at: ADDRESS.offset + i as u64 });
             }
         }
     }
@@ -165,24 +173,27 @@ mod tests {
     #[test]
     fn a_stale_block_and_a_stale_sector_are_found() {
         assert_eq!(
-            check(&block(PLACE, 4), PLACE, &(5..=6)),
-            Err(Mismatch::Stale { at: PLACE.offset, found: 4, oldest: 5 })
+            check(&block(ADDRESS, 4), ADDRESS, &(5..=6)),
+            Err(Mismatch::Stale { at: ADDRESS.offset, found: 4, oldest: 5 })
         );
-        let mut torn = block(PLACE, 5);
-        torn[3 * SECTOR..4 * SECTOR].copy_from_slice(&block(PLACE, 4)[3 * SECTOR..4 * SECTOR]);
-        let at = PLACE.offset + 3 * SECTOR as u64;
-        assert_eq!(check(&torn, PLACE, &(5..=5)), Err(Mismatch::Stale { at, found: 4, oldest: 5 }));
+        let mut torn = block(ADDRESS, 5);
+        torn[3 * SECTOR..4 * SECTOR].copy_from_slice(&block(ADDRESS, 4)[3 * SECTOR..4 * SECTOR]);
+        let at = ADDRESS.offset + 3 * SECTOR as u64;
+        assert_eq!(
+            check(&torn, ADDRESS, &(5..=5)),
+            Err(Mismatch::Stale { at, found: 4, oldest: 5 })
+        );
     }
 
     #[test]
     fn generations_differ_in_every_part() {
-        let a = block(PLACE, 1);
-        let b = block(PLACE, 2);
+        let a = block(ADDRESS, 1);
+        let b = block(ADDRESS, 2);
         let same = a
             .iter()
             .zip(&b)
-            .skip(HEAD_WORDS * 8)
-            .take(SECTOR - HEAD_WORDS * 8)
+            .skip(HEADER_WORDS * 8)
+            .take(SECTOR - HEADER_WORDS * 8)
             .filter(|(a, b)| a == b)
             .count();
         assert!(same < 20, "{same} of 472 bytes are equal by chance");

@@ -3,6 +3,9 @@
 //! Invariants: every operation stays within the plan's blocks. A random plan picks blocks
 //! uniformly. A sequential plan wraps around. A sweep visits each block once and then ends.
 
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IoKind {
     Read,
@@ -61,7 +64,7 @@ pub(crate) enum IoPlan {
     Load {
         mix: Mix,
         blocks: Blocks,
-        random: SplitMix64,
+        random: SmallRng,
         /// Next block of a sequential load, relative to `blocks.first`.
         cursor: u64,
         /// Writes since the last flush.
@@ -80,7 +83,7 @@ pub(crate) enum IoPlan {
 
 impl IoPlan {
     pub(crate) fn load(mix: Mix, blocks: Blocks, seed: u64) -> Self {
-        Self::Load { mix, blocks, random: SplitMix64(seed), cursor: 0, unflushed: 0 }
+        Self::Load { mix, blocks, random: SmallRng::seed_from_u64(seed), cursor: 0, unflushed: 0 }
     }
 
     pub(crate) fn sweep(kind: IoKind, blocks: Blocks, stride: u64) -> Self {
@@ -101,38 +104,16 @@ impl IoPlan {
                     *unflushed = 0;
                     return Some(BenchOp { kind: IoKind::Flush, block: blocks.first, count: 0 });
                 }
-                let is_read =
-                    mix.read_percent >= 100 || random.below(100) < u64::from(mix.read_percent);
+                let is_read = random.random_ratio(mix.read_percent, 100);
                 let kind = if is_read { IoKind::Read } else { mix.change };
                 let at = match mix.order {
-                    Order::Random => random.below(blocks.count),
+                    Order::Random => random.random_range(0..blocks.count),
                     Order::Sequential => std::mem::replace(cursor, (*cursor + 1) % blocks.count),
                 };
                 *unflushed += u32::from(kind == IoKind::Write);
                 Some(BenchOp { kind, block: blocks.first + at, count: 1 })
             }
         }
-    }
-}
-
-/// The generator SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators",
-/// 2014).
-#[derive(Debug, Clone)]
-pub(crate) struct SplitMix64(pub(crate) u64);
-
-impl SplitMix64 {
-    pub(crate) fn next_u64(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    /// A number below `n`, by multiplication (Lemire 2019, without the rejection: off by at most n
-    /// / 2^64).
-    pub(crate) fn below(&mut self, n: u64) -> u64 {
-        let wide = (u128::from(self.next_u64()) * u128::from(n)) >> 64;
-        u64::try_from(wide).expect("the product of two 64-bit numbers, shifted by 64 bits")
     }
 }
 
@@ -151,14 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn splitmix_gives_the_published_sequence() {
-        let mut random = SplitMix64(1_234_567);
-        assert_eq!(random.next_u64(), 6_457_827_717_110_365_317);
-        assert_eq!(random.next_u64(), 3_203_168_211_198_807_973);
-    }
-
-    #[test]
-    fn a_sequence_begins_anew_at_its_end() {
+    fn a_sequential_load_wraps_around() {
         let mut plan = IoPlan::load(mix(Order::Sequential, 0), BLOCKS, 1);
         let at: Vec<u64> = take(&mut plan, 9).iter().map(|op| op.block).collect();
         assert_eq!(at, vec![10, 11, 12, 13, 14, 15, 16, 10, 11]);
@@ -191,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn flushes_come_after_so_many_writes() {
+    fn a_flush_follows_the_configured_number_of_writes() {
         let mix = Mix { flush_every: 2, ..mix(Order::Sequential, 0) };
         let kinds: Vec<IoKind> =
             take(&mut IoPlan::load(mix, BLOCKS, 1), 6).iter().map(|op| op.kind).collect();

@@ -4,13 +4,13 @@
 //! ours nor idle counts as foreign. `write_bytes` counts pages when they become dirty and direct
 //! writes when they are submitted, so it includes data that is still in the page cache.
 
-use std::fs;
+use procfs::{CpuTime, CurrentSI, KernelStats};
 use std::net::SocketAddr;
 
-/// Clock ticks per second in `/proc`: USER_HZ, 100 for user space on every architecture that we run
-/// on.
-const TICKS_PER_SECOND: u64 = 100;
-const US_PER_TICK: u64 = 1_000_000 / TICKS_PER_SECOND;
+/// Converts a CPU time from `/proc` to microseconds.
+pub fn ticks_to_us(ticks: u64) -> u64 {
+    ticks * (1_000_000 / procfs::ticks_per_second())
+}
 
 /// A monitored process.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,28 +60,13 @@ pub(crate) struct Usage {
 impl Usage {
     /// Returns `None` if the process is gone.
     pub(crate) fn of(pid: u32) -> Option<Self> {
-        let read = |file: &str| fs::read_to_string(format!("/proc/{pid}/{file}")).ok();
-        let cpu_us = cpu_ticks(&read("stat")?)? * US_PER_TICK;
-        let rss_bytes = field(&read("status")?, "VmRSS:")? * 1024;
-        let written_bytes = read("io").and_then(|io| field(&io, "write_bytes:")).unwrap_or(0);
+        let process = procfs::process::Process::new(pid.try_into().ok()?).ok()?;
+        let stat = process.stat().ok()?;
+        let cpu_us = ticks_to_us(stat.utime + stat.stime);
+        let rss_bytes = process.status().ok()?.vmrss? * 1024;
+        let written_bytes = process.io().map_or(0, |io| io.write_bytes);
         Some(Self { cpu_us, rss_bytes, written_bytes })
     }
-}
-
-/// Ticks of user and system time in the text of `/proc/<pid>/stat`: fields 14 and 15.
-fn cpu_ticks(stat: &str) -> Option<u64> {
-    // The name in parentheses may hold spaces and parentheses itself.
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some(user + system)
-}
-
-/// The number after `word` on the first line that starts with it.
-fn field(text: &str, word: &str) -> Option<u64> {
-    let line = text.lines().find_map(|line| line.strip_prefix(word))?;
-    line.split_whitespace().next()?.parse().ok()
 }
 
 /// Cumulative CPU time of the whole machine.
@@ -97,19 +82,15 @@ impl MachineCpu {
     /// Returns `None` without `/proc`.
     #[must_use]
     pub fn now() -> Option<Self> {
-        Self::parse(&fs::read_to_string("/proc/stat").ok()?)
+        Some(Self::of(&KernelStats::current().ok()?.total))
     }
 
-    /// From the text of `/proc/stat`.
-    pub fn parse(stat: &str) -> Option<Self> {
-        let line = stat.lines().find_map(|line| line.strip_prefix("cpu "))?;
-        // user nice system idle iowait irq softirq steal; guest time is part of user time.
-        let ticks: Vec<u64> =
-            line.split_whitespace().take(8).map_while(|w| w.parse().ok()).collect();
-        let idle = *ticks.get(3)?;
-        let iowait = *ticks.get(4)?;
-        let total: u64 = ticks.iter().sum();
-        Some(Self { busy_us: (total - idle - iowait) * US_PER_TICK, total_us: total * US_PER_TICK })
+    fn of(cpu: &CpuTime) -> Self {
+        let other: u64 = [cpu.irq, cpu.softirq, cpu.steal].into_iter().flatten().sum();
+        // Guest time is already part of user time.
+        let busy = cpu.user + cpu.nice + cpu.system + other;
+        let idle = cpu.idle + cpu.iowait.unwrap_or(0);
+        Self { busy_us: ticks_to_us(busy), total_us: ticks_to_us(busy + idle) }
     }
 }
 
@@ -157,32 +138,18 @@ impl UsageDelta {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn cpu_time_is_read_behind_any_name() {
-        let stat = "42 (a) b (c) R 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8 20 0 5 0 1000 1 2";
-        assert_eq!(cpu_ticks(stat), Some(300));
-        assert_eq!(cpu_ticks("42 (a) R 1 2"), None);
-        assert_eq!(cpu_ticks(""), None);
-    }
-
-    #[test]
-    fn numbers_are_found_by_their_word() {
-        let io = "rchar: 5\nwchar: 6\nread_bytes: 7\nwrite_bytes: 4096\ncancelled_write_bytes: 1\n";
-        assert_eq!(field(io, "write_bytes:"), Some(4096));
-        assert_eq!(field("VmRSS:\t   12345 kB\n", "VmRSS:"), Some(12345));
-        assert_eq!(field(io, "nothing:"), None);
-    }
+    use procfs::FromReadSI;
 
     #[test]
     fn the_machine_is_busy_unless_idle_or_waiting_for_disks() {
-        let m = MachineCpu::parse("cpu  100 5 50 800 40 3 2 0 77 0\ncpu0 1 2 3\n").expect("parsed");
-        assert_eq!(m, MachineCpu { busy_us: 160 * US_PER_TICK, total_us: 1000 * US_PER_TICK });
-        assert_eq!(MachineCpu::parse("intr 5\n"), None);
+        let text = "cpu  100 5 50 800 40 3 2 10 77 0\nctxt 1\nbtime 1\nprocesses 1\n";
+        let stats = KernelStats::from_read(text.as_bytes(), procfs::current_system_info()).unwrap();
+        let expected = MachineCpu { busy_us: 1_700_000, total_us: 10_100_000 };
+        assert_eq!(MachineCpu::of(&stats.total), expected);
     }
 
     #[test]
-    fn what_is_not_ours_is_foreign_and_the_dead_have_no_figures() {
+    fn unmonitored_cpu_is_foreign_and_an_exited_process_has_no_figures() {
         let usage = |cpu_us, written_bytes| Some(Usage { cpu_us, rss_bytes: 1, written_bytes });
         let sample = |usage, busy_us, total_us| Sample {
             usage,
@@ -201,12 +168,8 @@ mod tests {
         let me = std::process::id();
         let before = Usage::of(me).expect("alive");
         assert!(before.rss_bytes > 100_000, "{before:?}");
-        let mut random = crate::plan::SplitMix64(1);
-        let mut sum = 0u64;
-        while Usage::of(me).expect("alive").cpu_us < before.cpu_us + 20_000 {
-            sum = sum.wrapping_add((0..100_000).fold(0, |a, _| a ^ random.next_u64()));
-        }
-        assert_ne!(sum, 0);
+        // Reading `/proc` takes CPU time itself. A million reads take many ticks on any machine.
+        assert!((0..1_000_000).any(|_| Usage::of(me).expect("alive").cpu_us > before.cpu_us));
         assert_eq!(Usage::of(u32::MAX), None);
     }
 

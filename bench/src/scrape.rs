@@ -6,11 +6,9 @@ use super::procs::{Process, Sample};
 use serde::Serialize;
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 /// A daemon that does not answer within this time is left out.
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// Size limit of a metrics page. Real pages are far smaller.
 const PAGE_BYTES_MAX: u64 = 1 << 20;
 
@@ -63,16 +61,14 @@ fn value(page: &str, name: &str) -> Option<u64> {
     lines.filter(|(found, _)| *found == name).find_map(|(_, value)| value.trim().parse().ok())
 }
 
-async fn ask(addr: SocketAddr) -> Option<Counters> {
-    let page = async {
-        let mut stream = TcpStream::connect(addr).await?;
-        let request = format!("GET /metrics HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut page = String::new();
-        stream.take(PAGE_BYTES_MAX).read_to_string(&mut page).await?;
-        std::io::Result::Ok(page)
+async fn scrape(addr: SocketAddr) -> Option<Counters> {
+    let fetch = move || {
+        let config = ureq::Agent::config_builder().proxy(None).timeout_global(Some(TIMEOUT));
+        let mut response =
+            config.build().new_agent().get(format!("http://{addr}/metrics")).call()?;
+        response.body_mut().with_config().limit(PAGE_BYTES_MAX).read_to_string()
     };
-    let page = tokio::time::timeout(ANSWER_LIMIT, page).await.ok()?.ok()?;
+    let page = tokio::task::spawn_blocking(fetch).await.ok()?.ok()?;
     Counters::parse(&page)
 }
 
@@ -88,23 +84,23 @@ pub(crate) struct Observation {
 impl Observation {
     pub(crate) async fn take(processes: &[Process]) -> Self {
         let sample = Sample::take(processes);
-        let ask_one = async |p: &Process| match p.metrics.filter(|_| p.is_chunkserver()) {
-            Some(addr) => ask(addr).await,
+        let scrape_one = async |p: &Process| match p.metrics.filter(|_| p.is_chunkserver()) {
+            Some(addr) => scrape(addr).await,
             None => None,
         };
-        let counters = futures_util::future::join_all(processes.iter().map(ask_one)).await;
+        let counters = futures_util::future::join_all(processes.iter().map(scrape_one)).await;
         Self { sample, counters }
     }
 
     /// Sums the counter increases of all chunkservers. Returns `None` unless all of them reported.
     pub(crate) fn between(processes: &[Process], first: &Self, last: &Self) -> Option<Counters> {
         let pairs = processes.iter().zip(first.counters.iter().zip(&last.counters));
-        let mut told = pairs.filter(|(p, _)| p.is_chunkserver()).map(|(_, pair)| match pair {
+        let mut increases = pairs.filter(|(p, _)| p.is_chunkserver()).map(|(_, pair)| match pair {
             (Some(a), Some(b)) => b.each(*a, u64::checked_sub),
             _ => None,
         });
-        let one = told.next()??;
-        told.try_fold(one, |sum, next| sum.each(next?, u64::checked_add))
+        let one = increases.next()??;
+        increases.try_fold(one, |sum, next| sum.each(next?, u64::checked_add))
     }
 }
 
@@ -118,9 +114,10 @@ pub(crate) struct Flushes {
 
 impl Flushes {
     /// `replica_writes` is the number of writes times the replica count. Returns `None` if it is 0.
-    pub(crate) fn of(did: &Counters, replica_writes: u64) -> Option<Self> {
+    pub(crate) fn of(counters: &Counters, replica_writes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 * 1000.0 / replica_writes as f64;
-        let [log, data, meta] = [did.log_flushes, did.data_syncs, did.meta_syncs].map(per);
+        let [log, data, meta] =
+            [counters.log_flushes, counters.data_syncs, counters.meta_syncs].map(per);
         (replica_writes > 0).then_some(Self { log, data, meta })
     }
 
@@ -143,10 +140,15 @@ pub(crate) struct Amplification {
 
 impl Amplification {
     /// `replica_bytes` is the bytes written times the replica count. Returns `None` if it is 0.
-    pub(crate) fn of(did: &Counters, replica_bytes: u64) -> Option<Self> {
+    pub(crate) fn of(counters: &Counters, replica_bytes: u64) -> Option<Self> {
         let per = |n: u64| n as f64 / replica_bytes as f64;
-        let [log, log_fill, data, meta] =
-            [did.log_bytes, did.log_filled_bytes, did.data_bytes, did.meta_bytes].map(per);
+        let [log, log_fill, data, meta] = [
+            counters.log_bytes,
+            counters.log_filled_bytes,
+            counters.data_bytes,
+            counters.meta_bytes,
+        ]
+        .map(per);
         (replica_bytes > 0).then_some(Self { log, log_fill, data, meta })
     }
 
@@ -159,7 +161,7 @@ impl Amplification {
 mod tests {
     use super::*;
 
-    const PAGE: &str = "HTTP/1.1 200 OK\r\n\r\n# HELP ogee_wal_flushes Durable.\nogee_wal_flushes_total 7\n\
+    const PAGE: &str = "# HELP ogee_wal_flushes Durable.\nogee_wal_flushes_total 7\n\
         ogee_data_syncs_total 1\nogee_meta_syncs_total 2\nogee_wal_written_bytes_total 8192\n\
         ogee_wal_filled_bytes_total 12288\n\
         ogee_data_written_bytes_total 4096\nogee_meta_batch_bytes_total 100\nogee_x{kind=\"a\"} 3\n# EOF\n";
@@ -182,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn only_chunkservers_that_told_all_the_time_count() {
+    fn counters_are_summed_only_if_every_chunkserver_reported_twice() {
         let c = |log_flushes| Some(Counters { log_flushes, ..Counters::default() });
         let processes = [process("bench"), process("cs-1"), process("cs-2")];
         let first = observation(vec![None, c(10), c(20)]);
@@ -197,14 +199,14 @@ mod tests {
 
     #[test]
     fn figures_are_by_replica() {
-        let did = Counters::parse(PAGE).expect("parsed");
-        let flushes = Flushes::of(&did, 100).expect("some writes");
+        let counters = Counters::parse(PAGE).expect("parsed");
+        let flushes = Flushes::of(&counters, 100).expect("some writes");
         assert_eq!(
             (flushes.log, flushes.data, flushes.meta, flushes.sum()),
             (70.0, 10.0, 20.0, 100.0)
         );
-        let bytes = Amplification::of(&did, 4096).expect("some bytes");
+        let bytes = Amplification::of(&counters, 4096).expect("some bytes");
         assert_eq!((bytes.log, bytes.log_fill, bytes.data), (2.0, 3.0, 1.0));
-        assert_eq!((Flushes::of(&did, 0), Amplification::of(&did, 0)), (None, None));
+        assert_eq!((Flushes::of(&counters, 0), Amplification::of(&counters, 0)), (None, None));
     }
 }

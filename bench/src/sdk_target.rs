@@ -42,7 +42,7 @@ pub(crate) struct SdkBuffer {
     /// The write data while it is being filled; empty otherwise.
     open: BytesMut,
     /// The write data, frozen for sharing with the SDK.
-    sealed: Bytes,
+    frozen: Bytes,
     read: ReadData,
     /// A contiguous copy of `read`, if it arrived in pieces.
     joined: Vec<u8>,
@@ -52,9 +52,9 @@ impl SdkBuffer {
     /// The first `len` bytes that were filled in, for the SDK.
     fn payload(&mut self, len: usize) -> Bytes {
         if !self.open.is_empty() {
-            self.sealed = std::mem::take(&mut self.open).freeze();
+            self.frozen = std::mem::take(&mut self.open).freeze();
         }
-        if len == self.sealed.len() { self.sealed.clone() } else { self.sealed.slice(..len) }
+        if len == self.frozen.len() { self.frozen.clone() } else { self.frozen.slice(..len) }
     }
 }
 
@@ -62,8 +62,8 @@ impl IoBuffer for SdkBuffer {
     fn fill(&mut self) -> &mut [u8] {
         if self.open.is_empty() {
             // Copies only if the SDK still holds the bytes, as it may after a write that failed.
-            let sealed = std::mem::take(&mut self.sealed);
-            self.open = sealed.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
+            let frozen = std::mem::take(&mut self.frozen);
+            self.open = frozen.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
         }
         &mut self.open
     }

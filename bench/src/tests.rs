@@ -1,5 +1,5 @@
-//! The whole benchmark on devices in memory, good ones and ones that lie: what is planted must be
-//! found.
+//! Runs the whole benchmark on devices in memory, with and without injected faults. Loads end after
+//! a fixed number of IOs, so no result depends on the machine's speed.
 
 use super::*;
 use bytes::Bytes;
@@ -13,54 +13,58 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SIZE: u64 = 1 << 20;
 
 #[derive(Debug, Parser)]
-struct ProgressLine {
+struct CommandLine {
     #[command(flatten)]
     args: BenchArgs,
 }
 
 fn args(words: &[&str]) -> BenchArgs {
-    let all = ["bench", "v", "--runtime", "1", "--ramp", "0"].iter().chain(words);
-    ProgressLine::try_parse_from(all).expect("good arguments").args
+    let all = ["bench", "v", "--ramp", "0"].iter().chain(words);
+    CommandLine::try_parse_from(all).expect("good arguments").args
 }
 
+/// Runs 1,000 IOs per job.
 async fn run<D: BlockDevice>(device: D, words: &[&str]) -> Report {
-    let args = args(words);
+    run_with(device, &args(&[words, &["--number-ios", "1000", "--runtime", "1000000"]].concat()))
+        .await
+}
+
+async fn run_with<D: BlockDevice>(device: D, args: &BenchArgs) -> Report {
     args.validate().expect("possible");
     let mut signals = StopSignals::listen().expect("signals");
     let source = SdkSource { name: "v".to_owned(), device };
-    let bench = Bench::new(&args, vec![source], true).expect("it fits");
+    let bench = Bench::new(args, vec![source], true).expect("it fits");
     bench.run(&[], 3, &mut signals).await.expect("ran")
 }
 
-/// What a device does wrong, from the IO of this number on. IO 0 is the filling of the whole
-/// device.
+/// A fault that starts at the IO with this number. IO 0 is the prefill.
 #[derive(Debug, Clone, Copy)]
-enum Lie {
+enum Fault {
     /// Writes are acknowledged and forgotten.
     LoseWrites(u64),
     /// Reads have one wrong bit.
     FlipBits(u64),
     /// Writes land 4 KiB too far.
-    Misplace(u64),
-    /// One write fails, though it was done.
+    Misdirect(u64),
+    /// One write reports an error, although it succeeded.
     FailOne(u64),
 }
 
 #[derive(Debug, Clone)]
-struct Liar {
+struct FaultyDevice {
     device: MemoryDevice,
     ios: Arc<AtomicU64>,
-    lie: Lie,
+    fault: Fault,
 }
 
-impl Liar {
-    fn new(lie: Lie) -> Self {
+impl FaultyDevice {
+    fn new(fault: Fault) -> Self {
         let size = usize::try_from(SIZE).expect("small");
-        Self { device: MemoryDevice::new(size), ios: Arc::default(), lie }
+        Self { device: MemoryDevice::new(size), ios: Arc::default(), fault }
     }
 }
 
-impl BlockDevice for Liar {
+impl BlockDevice for FaultyDevice {
     fn info(&self) -> DeviceInfo {
         self.device.info()
     }
@@ -72,7 +76,7 @@ impl BlockDevice for Liar {
     async fn read(&self, offset: u64, len: u32) -> Result<ReadData, IoError> {
         let number = self.ios.fetch_add(1, Ordering::Relaxed);
         let data = self.device.read(offset, len).await?;
-        if !matches!(self.lie, Lie::FlipBits(from) if number >= from) {
+        if !matches!(self.fault, Fault::FlipBits(from) if number >= from) {
             return Ok(data);
         }
         let mut bytes = data.to_vec();
@@ -82,12 +86,12 @@ impl BlockDevice for Liar {
 
     async fn write(&self, offset: u64, data: Bytes) -> Result<(), IoError> {
         let number = self.ios.fetch_add(1, Ordering::Relaxed);
-        match self.lie {
-            Lie::LoseWrites(from) if number >= from => Ok(()),
-            Lie::Misplace(from) if number >= from => {
+        match self.fault {
+            Fault::LoseWrites(from) if number >= from => Ok(()),
+            Fault::Misdirect(from) if number >= from => {
                 self.device.write((offset + 4096) % SIZE, data).await
             }
-            Lie::FailOne(at) if at == number => {
+            Fault::FailOne(at) if at == number => {
                 let len = data.len() as u64;
                 self.device.write(offset, data).await?;
                 Err(IoError {
@@ -140,20 +144,14 @@ async fn a_good_device_has_no_errors_and_every_io_is_counted() {
     let read = report.read.expect("reads");
     let write = report.write.expect("writes");
     assert_eq!(report.all.ios, read.ios + write.ios);
-    assert!(
-        (report.seconds - 1.0).abs() < 0.01 && report.verified_blocks.is_some_and(|n| n >= 256),
-        "{}",
-        report.seconds
-    );
+    assert!(report.verified_blocks.is_some_and(|n| n >= 256));
     let counters = device.counters();
     let get = |n: &AtomicU64| n.load(Ordering::Relaxed);
-    assert!(get(&counters.writes) >= write.ios && get(&counters.writes) < write.ios + 8 + 1);
-    assert!(
-        report.flush.is_some_and(|f| f.ios.abs_diff(get(&counters.flushes)) <= 8),
-        "{:?}",
-        report.flush
-    );
-    assert_eq!((report.flushes_per_1000, report.write_amplification), (None, None), "nobody told");
+    let flush = report.flush.expect("flushes");
+    assert_eq!(get(&counters.writes), write.ios);
+    assert_eq!(get(&counters.flushes), flush.ios);
+    assert_eq!(report.all.ios + flush.ios, 2000);
+    assert_eq!((report.flushes_per_1000, report.write_amplification), (None, None), "no metrics");
 }
 
 #[tokio::test]
@@ -162,47 +160,55 @@ async fn a_sequential_load_with_jobs_stays_in_its_working_set() {
     let words =
         ["--rw", "write", "--bs", "8k", "--numjobs", "3", "--offset", "64k", "--size", "512k"];
     let report = run(device.clone(), &words).await;
-    assert!(report.errors == 0 && report.all.ios > 0);
+    assert_eq!((report.errors, report.all.ios), (0, 3000));
     let data = device.read(0, 1 << 20).await.expect("read").to_vec();
     let is_used = |range: std::ops::Range<usize>| data[range].iter().any(|b| *b != 0);
     assert!(!is_used(0..64 << 10) && !is_used(576 << 10..1 << 20), "outside");
     assert!((8..72).all(|block| is_used(block * 8192..(block + 1) * 8192)), "every block inside");
 }
 
-async fn first_error(lie: Lie, words: &[&str]) -> String {
-    let report = run(Liar::new(lie), &[words, &["--prefill", "--verify"]].concat()).await;
-    assert!(report.errors > 0, "{lie:?} was not found");
+#[tokio::test]
+async fn a_load_ends_with_its_runtime() {
+    let report = run_with(MemoryDevice::new(1 << 20), &args(&["--runtime", "1"])).await;
+    // The measured window is exact, however late the last IO completes.
+    assert_eq!((report.errors, report.seconds), (0, 1.0));
+}
+
+async fn first_error(fault: Fault, words: &[&str]) -> String {
+    let report = run(FaultyDevice::new(fault), &[words, &["--prefill", "--verify"]].concat()).await;
+    assert!(report.errors > 0, "{fault:?} was not found");
     report.first_error.expect("the first error")
 }
 
 #[tokio::test]
 async fn forgotten_writes_are_found_when_the_volume_is_read_back() {
-    let text = first_error(Lie::LoseWrites(1), &["--rw", "write"]).await;
+    let text = first_error(Fault::LoseWrites(1), &["--rw", "write"]).await;
     assert!(text.starts_with("v: byte 0 is of generation 1, but "), "{text}");
 }
 
 #[tokio::test]
 async fn flipped_bits_are_found() {
-    let text = first_error(Lie::FlipBits(1), &["--rw", "randrw"]).await;
+    let text = first_error(Fault::FlipBits(1), &["--rw", "randrw"]).await;
     assert!(text.starts_with("v: byte ") && text.ends_with("is damaged"), "{text}");
 }
 
 #[tokio::test]
-async fn writes_to_the_wrong_place_are_found() {
-    let text = first_error(Lie::Misplace(1), &["--rw", "randwrite"]).await;
+async fn misdirected_writes_are_found() {
+    let text = first_error(Fault::Misdirect(1), &["--rw", "randwrite"]).await;
     assert!(text.contains("holds what was written to volume 0 at byte"), "{text}");
 }
 
 #[tokio::test]
-async fn a_write_that_failed_and_was_done_all_the_same_is_one_error_and_no_wrong_data() {
+async fn a_failed_write_that_took_effect_is_one_error_and_no_mismatch() {
     let report =
-        run(Liar::new(Lie::FailOne(3)), &["--rw", "randwrite", "--prefill", "--verify"]).await;
+        run(FaultyDevice::new(Fault::FailOne(3)), &["--rw", "randwrite", "--prefill", "--verify"])
+            .await;
     assert_eq!(report.errors, 1, "{:?}", report.first_error);
     assert!(report.first_error.is_some_and(|e| e.contains("TimedOut")));
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_its_reason() {
+fn invalid_arguments_are_refused_with_a_reason() {
     for (words, word) in [
         (&["--bs", "1000"][..], "--bs"),
         (&["--bs", "128M"], "--bs"),

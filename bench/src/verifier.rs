@@ -20,26 +20,32 @@ pub(crate) struct Verifier {
 
 impl Verifier {
     pub(crate) fn new(run: u64, volume: u64, blocks: usize) -> Self {
-        let (checked, wrong, first) = Default::default();
-        Self { ledger: Ledger::new(blocks), run, volume, checked, wrong, first }
+        Self {
+            ledger: Ledger::new(blocks),
+            run,
+            volume,
+            checked: AtomicU64::new(0),
+            wrong: AtomicU64::new(0),
+            first: Mutex::new(None),
+        }
     }
 
     /// Puts a generation of the block at `offset` into `data`.
     pub(crate) fn fill(&self, data: &mut [u8], offset: u64, generation: u64) {
-        pattern::fill(data, self.place(offset), generation);
+        pattern::fill(data, self.address(offset), generation);
     }
 
     /// Checks a block read at `offset`. Skips blocks without an acknowledged write.
     pub(crate) fn check(&self, data: &[u8], offset: u64, entry: LedgerEntry) {
         let Some(generations) = entry.readable() else { return };
         self.checked.fetch_add(1, Ordering::Relaxed);
-        if let Err(mismatch) = pattern::check(data, self.place(offset), &generations) {
+        if let Err(mismatch) = pattern::check(data, self.address(offset), &generations) {
             self.wrong.fetch_add(1, Ordering::Relaxed);
             self.first.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(mismatch);
         }
     }
 
-    fn place(&self, offset: u64) -> SectorAddress {
+    fn address(&self, offset: u64) -> SectorAddress {
         SectorAddress { run: self.run, volume: self.volume, offset }
     }
 
@@ -57,7 +63,7 @@ mod tests {
     #[test]
     fn a_wrong_block_is_counted_and_the_first_is_kept() {
         let v = Verifier::new(7, 0, 4);
-        let entry = |block| v.ledger.take(block).expect("free");
+        let entry = |block| v.ledger.try_lock(block).expect("free");
         let mut data = vec![0; 1024];
         v.fill(&mut data, 0, 1);
         v.check(&data, 0, entry(0));

@@ -67,7 +67,7 @@ enum VhostError {
     Features { missing: u64 },
     #[error("the back end has {offered} queues, {wanted} are wanted")]
     Queues { offered: u64, wanted: u16 },
-    #[error("a depth of {depth}: 1 to {DEPTH_MAX} can be had")]
+    #[error("invalid depth {depth}: it must be between 1 and {DEPTH_MAX}")]
     Depth { depth: u16 },
     #[error("share memory with the back end")]
     Memory(#[source] std::io::Error),
@@ -383,7 +383,7 @@ impl IoBuffer for VhostBuffer {
 }
 
 impl VhostBuffer {
-    fn settle(&mut self, len: usize) {
+    fn copy_to_guest(&mut self, len: usize) {
         if std::mem::take(&mut self.filled) {
             let data = &self.copy[..len];
             self.memory.put(self.at, data).expect("the buffer was cut out of this memory");
@@ -421,7 +421,7 @@ impl Target for VhostTarget {
         let done = match io_kind {
             IoKind::Read => self.request(buffer.slot, Request::Read(len), sector).await,
             IoKind::Write => {
-                buffer.settle(len as usize);
+                buffer.copy_to_guest(len as usize);
                 self.request(buffer.slot, Request::Write(len), sector).await
             }
             IoKind::Flush => self.control(Request::Flush, &[]).await,

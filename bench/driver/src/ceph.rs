@@ -7,7 +7,7 @@ use crate::load::DISK_LOADS;
 use crate::quiet::wait_quiet;
 use crate::row::Run;
 use crate::system::{Group, Point, points};
-use crate::usage::Process;
+use crate::usage::{Process, open_process};
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::process::wait_exit;
 use std::io::{BufRead, BufReader};
@@ -58,9 +58,7 @@ impl Ceph {
         let process = |pid: &str| -> Result<Process> {
             let pid =
                 pid.parse().with_context(|| format!("unexpected output of ceph.sh: {line:?}"))?;
-            let name = std::fs::read_to_string(format!("/proc/{pid}/comm"))
-                .with_context(|| format!("{pid} is gone"))?;
-            Ok(Process { name: name.trim().to_owned(), pid })
+            Ok(Process { name: open_process(pid)?.stat()?.comm, pid })
         };
         self.processes = pids.split_whitespace().map(process).collect::<Result<_>>()?;
         Ok(())

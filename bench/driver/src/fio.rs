@@ -115,9 +115,14 @@ mod tests {
 
     #[test]
     fn arguments_name_the_load() {
-        let (ogee, folder) = Default::default();
-        let settings =
-            Settings { size: 1 << 30, ramp: 1, runtime: 8, realtime: false, ogee, folder };
+        let settings = Settings {
+            size: 1 << 30,
+            ramp: 1,
+            runtime: 8,
+            realtime: false,
+            ogee: "ogee".into(),
+            folder: "/".into(),
+        };
         let engine = crate::raw::engine(&RANDWRITE_D32);
         let line = arguments(&settings, &RANDWRITE_D32, 3, engine).join(" ");
         for part in [

@@ -15,7 +15,6 @@ use ogee_proto::mds as m;
 use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::process::{kill_now, tied};
 use ogee_testkit::wait;
-use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Stdio;
 use std::time::Duration;
@@ -352,12 +351,9 @@ fn rest(cluster: &Cluster, volumes: u32) -> Result<Vec<Timed>> {
 }
 
 fn get(addr: SocketAddr, target: &str) -> Result<()> {
-    let mut stream = TcpStream::connect(addr)?;
-    let request = format!("GET {target} HTTP/1.1\r\nHost: ogee\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let is_list = answer.starts_with("HTTP/1.1 200") && answer.contains("\"name\"");
-    ensure!(is_list, "GET {target}: {answer}");
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let response = agent.get(format!("http://{addr}{target}")).call();
+    let body = response.with_context(|| format!("GET {target}"))?.body_mut().read_to_string()?;
+    ensure!(body.contains("\"name\""), "GET {target} returned no list: {body}");
     Ok(())
 }

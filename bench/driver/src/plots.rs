@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn every_plot_names_systems_and_figures() {
-        let folder = std::env::temp_dir().join(format!("ogee-plots-{}", std::process::id()));
+        let scratch = tempfile::tempdir().expect("a folder");
+        let folder = scratch.path().join("plots");
         let load = RANDWRITE_D32.name.to_owned();
         let row = Row {
             system: "some-system".to_owned(),
@@ -183,6 +184,5 @@ mod tests {
                 "{file}"
             );
         }
-        std::fs::remove_dir_all(&folder).expect("removed");
     }
 }

@@ -10,8 +10,7 @@ use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use ogee_testkit::metrics;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -22,8 +21,6 @@ const FILL_TOGETHER: usize = 16;
 /// After this many bytes, a log recycles its files. It is 1.5 times what a log retains.
 const GROWN_LOG_BYTES: u64 = 3 << 29;
 const GROWTH_LIMIT: Duration = Duration::from_secs(10 * 60);
-/// For one page of metrics.
-const METRICS_LIMIT: Duration = Duration::from_secs(10);
 
 /// The cluster of one group of systems. It is empty until it is started.
 #[derive(Debug, Default)]
@@ -144,8 +141,10 @@ impl TestCluster {
             .get("chunkserver_metrics")
             .and_then(toml::Value::as_array)
             .context("no metrics in dev.toml")?;
-        let of =
-            |address: &toml::Value| figure(&page(address.as_str().context("an address")?)?, name);
+        let of = |address: &toml::Value| {
+            let page = metrics::scrape(address.as_str().context("invalid metrics address")?)?;
+            metrics::value(&page, name).with_context(|| format!("missing metric {name}"))
+        };
         addresses.iter().map(of).sum()
     }
 }
@@ -163,35 +162,4 @@ pub(crate) async fn attach(cluster: &Cluster, volume: &str) -> Result<(Sdk, Volu
     let mode = OpenMode::ReadWrite { steal: false };
     let volume = Volume::open(&sdk, &VolumeRef::parse(volume)?, mode).await?;
     Ok((sdk, volume))
-}
-
-/// The page that a daemon shows.
-fn page(address: &str) -> Result<String> {
-    let mut stream =
-        TcpStream::connect(address).with_context(|| format!("connect to {address}"))?;
-    stream.set_read_timeout(Some(METRICS_LIMIT))?;
-    write!(stream, "GET /metrics HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
-    let mut page = String::new();
-    stream.read_to_string(&mut page)?;
-    ensure!(page.starts_with("HTTP/1.1 200"), "{address} answered {page}");
-    Ok(page)
-}
-
-/// The value of one line of it.
-fn figure(page: &str, name: &str) -> Result<u64> {
-    let value =
-        page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    value.with_context(|| format!("no {name} in the metrics"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_figure_is_found_by_its_whole_name() {
-        let page = "HTTP/1.1 200 OK\r\n\r\n# HELP a_total x\na_total_more 3\na_total 17\n";
-        assert_eq!(figure(page, "a_total").expect("there"), 17);
-        assert!(figure(page, "a").expect_err("no such line").to_string().contains("no a in"));
-    }
 }

@@ -4,16 +4,13 @@
 //! system. The time of kernel threads (journal, write-back) counts as neither ours nor foreign.
 
 use anyhow::{Context, Result};
-use ogee_bench::MachineCpu;
+use ogee_bench::{MachineCpu, ticks_to_us};
+use procfs::process::StatFlags;
 use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Kernel ticks are hundredths of a second to programs on Linux (`USER_HZ`).
-const US_PER_TICK: u64 = 10_000;
-/// `PF_KTHREAD` in the flags of a process (linux/sched.h).
-const KERNEL_THREAD: u64 = 0x0020_0000;
 const SECTOR: u64 = 512;
 
 /// What `/proc/PID/stat` says.
@@ -26,22 +23,23 @@ struct Stat {
 }
 
 impl Stat {
-    fn parse(text: &str) -> Option<Self> {
-        // The name may contain anything, so begin behind its bracket (proc(5)); field 3 is then the
-        // first.
-        let fields: Vec<&str> = text.rsplit_once(") ")?.1.split(' ').collect();
-        let number = |field: usize| fields.get(field - 3)?.parse::<u64>().ok();
-        let us = |a, b| Some((number(a)? + number(b)?) * US_PER_TICK);
+    fn of(process: &procfs::process::Process) -> Option<Self> {
+        let stat = process.stat().ok()?;
         Some(Self {
-            is_kernel: number(9)? & KERNEL_THREAD != 0,
-            own_us: us(14, 15)?,
-            children_us: us(16, 17)?,
+            is_kernel: stat.flags & StatFlags::PF_KTHREAD.bits() != 0,
+            own_us: ticks_to_us(stat.utime + stat.stime),
+            children_us: ticks_to_us(u64::try_from(stat.cutime + stat.cstime).ok()?),
         })
     }
 
-    fn of(pid: u32) -> Option<Self> {
-        Self::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
+    fn of_pid(pid: u32) -> Option<Self> {
+        Self::of(&open_process(pid).ok()?)
     }
+}
+
+/// Opens `/proc/PID`.
+pub(crate) fn open_process(pid: u32) -> Result<procfs::process::Process> {
+    Ok(procfs::process::Process::new(pid.try_into()?)?)
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -52,17 +50,6 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// The counters of a block device (Documentation/block/stat.rst).
-    fn parse(text: &str) -> Option<Self> {
-        let fields: Vec<u64> =
-            text.split_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
-        Some(Self {
-            flushes: *fields.get(15)?,
-            written_bytes: fields.get(6)? * SECTOR,
-            read_bytes: fields.get(2)? * SECTOR,
-        })
-    }
-
     /// The disk under `path`, if it is on one.
     fn under(path: &Path) -> Option<Self> {
         let device = fs::metadata(path).ok()?.dev();
@@ -71,7 +58,14 @@ impl Disk {
         let block = format!("/sys/dev/block/{major}:{minor}");
         // A partition does not count flushes, its disk does.
         let up = if Path::new(&block).join("partition").exists() { "/.." } else { "" };
-        Self::parse(&fs::read_to_string(format!("{block}{up}/stat")).ok()?)
+        let number = fs::read_to_string(format!("{block}{up}/dev")).ok()?;
+        let mut disks = procfs::diskstats().ok()?.into_iter();
+        let disk = disks.find(|disk| format!("{}:{}", disk.major, disk.minor) == number.trim())?;
+        Some(Self {
+            flushes: disk.flushes?,
+            written_bytes: disk.sectors_written * SECTOR,
+            read_bytes: disk.sectors_read * SECTOR,
+        })
     }
 }
 
@@ -99,13 +93,13 @@ impl UsageSample {
     /// One of the processes is gone.
     pub(crate) fn now(processes: &[Process], folder: &Path) -> Result<Self> {
         let cpu = |p: &Process| {
-            let stat = Stat::of(p.pid)
+            let stat = Stat::of_pid(p.pid)
                 .with_context(|| format!("{} (process {}) is gone", p.name, p.pid))?;
             Ok((p.name.clone(), stat.own_us))
         };
         Ok(Self {
             processes: processes.iter().map(cpu).collect::<Result<_>>()?,
-            me: Stat::of(std::process::id()).context("read our own CPU time")?,
+            me: Stat::of_pid(std::process::id()).context("read our own CPU time")?,
             kernel_us: kernel_threads_us(),
             machine: MachineCpu::now().context("read /proc/stat")?,
             disk: Disk::under(folder),
@@ -119,9 +113,9 @@ impl UsageSample {
 }
 
 fn kernel_threads_us() -> u64 {
-    let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.filter_map(Stat::of).filter(|stat| stat.is_kernel).map(|stat| stat.own_us).sum()
+    let processes = procfs::process::all_processes().into_iter().flatten().flatten();
+    let stats = processes.filter_map(|process| Stat::of(&process));
+    stats.filter(|stat| stat.is_kernel).map(|stat| stat.own_us).sum()
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -165,47 +159,13 @@ impl UsageDelta {
 
 /// The total resident memory; `None` if a process is gone.
 pub(crate) fn rss_bytes(processes: &[Process]) -> Option<u64> {
-    let one = |p: &Process| {
-        let status = fs::read_to_string(format!("/proc/{}/status", p.pid)).ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-        Some(line.split_whitespace().next()?.parse::<u64>().ok()? * 1024)
-    };
+    let one = |p: &Process| Some(open_process(p.pid).ok()?.status().ok()?.vmrss? * 1024);
     processes.iter().map(one).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_process_is_read_behind_any_name() {
-        let text = "42 (a) b (c) S 1 42 42 0 -1 4194304 100 0 0 0 250 50 7 8 20 0 5 0 1000 1 2";
-        assert_eq!(
-            Stat::parse(text),
-            Some(Stat { is_kernel: false, own_us: 3_000_000, children_us: 150_000 })
-        );
-        let kernel = "2 (kthreadd) S 0 0 0 0 -1 2129984 0 0 0 0 1 2 0 0 20 0 1 0 5 0 0";
-        assert!(Stat::parse(kernel).expect("parsed").is_kernel);
-        assert_eq!(Stat::parse("42 (a) R 1 2"), None);
-    }
-
-    #[test]
-    fn idle_time_and_waiting_for_disks_are_not_busy() {
-        let machine =
-            MachineCpu::parse("cpu  100 5 50 800 40 3 2 10 77 0\ncpu0 1 2 3\n").expect("parsed");
-        assert_eq!(machine, MachineCpu { busy_us: 1_700_000, total_us: 10_100_000 });
-        assert_eq!(MachineCpu::parse("intr 5\n"), None);
-    }
-
-    #[test]
-    fn a_disk_counts_flushes_and_sectors() {
-        let text = " 100 1 2 3 200 5 16 7 0 9 10 11 12 13 14 42 16\n";
-        assert_eq!(
-            Disk::parse(text),
-            Some(Disk { flushes: 42, written_bytes: 8192, read_bytes: 1024 })
-        );
-        assert_eq!(Disk::parse("1 2 3"), None);
-    }
 
     #[test]
     fn what_neither_we_nor_the_kernel_used_is_foreign() {

@@ -38,14 +38,14 @@ impl Request {
     pub(super) const DISCONNECT: Self = Self { kind: command::DISC, offset: 0, len: 0 };
 
     /// Encodes the request header, without flags.
-    pub(super) fn head(&self, cookie: u64) -> [u8; REQUEST_BYTES] {
-        let mut head = [0; REQUEST_BYTES];
-        head[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
-        head[6..8].copy_from_slice(&self.kind.to_be_bytes());
-        head[8..16].copy_from_slice(&cookie.to_be_bytes());
-        head[16..24].copy_from_slice(&self.offset.to_be_bytes());
-        head[24..].copy_from_slice(&self.len.to_be_bytes());
-        head
+    pub(super) fn header(&self, cookie: u64) -> [u8; REQUEST_BYTES] {
+        let mut header = [0; REQUEST_BYTES];
+        header[..4].copy_from_slice(&REQUEST_MAGIC.to_be_bytes());
+        header[6..8].copy_from_slice(&self.kind.to_be_bytes());
+        header[8..16].copy_from_slice(&cookie.to_be_bytes());
+        header[16..24].copy_from_slice(&self.offset.to_be_bytes());
+        header[24..].copy_from_slice(&self.len.to_be_bytes());
+        header
     }
 
     /// Data bytes in a successful reply.
@@ -57,9 +57,9 @@ impl Request {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProtocolError {
     /// The stream is out of sync.
-    #[error("a reply begins with {magic:#010x}")]
+    #[error("invalid reply magic {magic:#010x}")]
     Magic { magic: u32 },
-    #[error("a reply to a request {cookie:#x} that waits for none")]
+    #[error("unexpected reply with cookie {cookie:#x}")]
     Cookie { cookie: u64 },
 }
 
@@ -76,7 +76,7 @@ enum RequestProgress {
 #[derive(Debug)]
 struct RequestSlot {
     request: Request,
-    head: [u8; REQUEST_BYTES],
+    header: [u8; REQUEST_BYTES],
     progress: RequestProgress,
     data: Vec<u8>,
     waker: Option<Waker>,
@@ -85,7 +85,7 @@ struct RequestSlot {
 /// The partly received data of a reply.
 #[derive(Debug, Clone, Copy)]
 struct Body {
-    place: usize,
+    slot: usize,
     /// Bytes received so far.
     have: usize,
 }
@@ -93,7 +93,7 @@ struct Body {
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    places: Vec<RequestSlot>,
+    slots: Vec<RequestSlot>,
     free: Vec<usize>,
     /// Slots whose requests are not yet fully sent.
     outgoing: VecDeque<usize>,
@@ -101,7 +101,7 @@ pub(super) struct Link {
     sent: usize,
     input: Vec<u8>,
     /// Valid bytes in `input`: less than a reply header, and 0 while `body` is set.
-    held: usize,
+    buffered: usize,
     body: Option<Body>,
 }
 
@@ -116,13 +116,13 @@ impl Link {
         let carries = matches!(request.kind, command::READ | command::WRITE);
         let fits = data.len() >= request.len as usize;
         assert!(!carries || fits, "a request came with too little memory");
-        let number = self.free.pop().unwrap_or(self.places.len());
-        let head = request.head(number as u64);
+        let number = self.free.pop().unwrap_or(self.slots.len());
+        let header = request.header(number as u64);
         let progress = RequestProgress::Queued;
-        let place = RequestSlot { request, head, progress, data, waker: None };
-        match self.places.get_mut(number) {
-            Some(free) => *free = place,
-            None => self.places.push(place),
+        let slot = RequestSlot { request, header, progress, data, waker: None };
+        match self.slots.get_mut(number) {
+            Some(free) => *free = slot,
+            None => self.slots.push(slot),
         }
         self.outgoing.push_back(number);
         number
@@ -133,19 +133,19 @@ impl Link {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.free.len() == self.places.len()
+        self.free.len() == self.slots.len()
     }
 
-    fn payload(&self, place: usize) -> &[u8] {
-        let RequestSlot { request, data, .. } = &self.places[place];
+    fn payload(&self, slot: usize) -> &[u8] {
+        let RequestSlot { request, data, .. } = &self.slots[slot];
         if request.kind == command::WRITE { &data[..request.len as usize] } else { &[] }
     }
 
     pub(super) fn output(&self) -> SmallVec<[IoSlice<'_>; SLICES_MAX]> {
         let mut skipped = self.sent;
         let mut slices = SmallVec::new();
-        for &place in self.outgoing.iter().take(SLICES_MAX / 2) {
-            for part in [&self.places[place].head[..], self.payload(place)] {
+        for &slot in self.outgoing.iter().take(SLICES_MAX / 2) {
+            for part in [&self.slots[slot].header[..], self.payload(slot)] {
                 let from = skipped.min(part.len());
                 skipped -= from;
                 if from < part.len() {
@@ -159,13 +159,13 @@ impl Link {
     /// Records that `bytes` bytes of the output were sent.
     pub(super) fn sent(&mut self, bytes: usize) {
         self.sent += bytes;
-        while let Some(&place) = self.outgoing.front() {
-            let whole = REQUEST_BYTES + self.payload(place).len();
+        while let Some(&slot) = self.outgoing.front() {
+            let whole = REQUEST_BYTES + self.payload(slot).len();
             if self.sent < whole {
                 return;
             }
             self.sent -= whole;
-            self.places[place].progress = RequestProgress::Sent;
+            self.slots[slot].progress = RequestProgress::Sent;
             self.outgoing.pop_front();
         }
     }
@@ -173,40 +173,40 @@ impl Link {
     /// The buffers to receive into, in order. They are never both empty.
     pub(super) fn space(&mut self) -> [IoSliceMut<'_>; 2] {
         let rest: &mut [u8] = match self.body {
-            Some(Body { place, have }) => {
-                let place = &mut self.places[place];
-                let len = place.request.reply_len();
-                &mut place.data[have..len]
+            Some(Body { slot, have }) => {
+                let slot = &mut self.slots[slot];
+                let len = slot.request.reply_len();
+                &mut slot.data[have..len]
             }
             None => &mut [],
         };
-        [IoSliceMut::new(rest), IoSliceMut::new(&mut self.input[self.held..])]
+        [IoSliceMut::new(rest), IoSliceMut::new(&mut self.input[self.buffered..])]
     }
 
     /// Processes `bytes` newly received bytes. After an error the connection is unusable.
     pub(super) fn received(&mut self, bytes: usize) -> Result<(), ProtocolError> {
         let mut more = bytes;
-        if let Some(Body { place, have }) = self.body {
-            let part = more.min(self.places[place].request.reply_len() - have);
+        if let Some(Body { slot, have }) = self.body {
+            let part = more.min(self.slots[slot].request.reply_len() - have);
             more -= part;
-            self.data_came(place, have + part);
+            self.data_received(slot, have + part);
         }
-        self.held += more;
+        self.buffered += more;
         let mut from = 0;
-        while self.body.is_none() && self.held - from >= REPLY_BYTES {
-            let place = self.reply(from)?;
+        while self.body.is_none() && self.buffered - from >= REPLY_BYTES {
+            let slot = self.reply(from)?;
             from += REPLY_BYTES;
-            if self.places[place].progress == (RequestProgress::Answered { errno: 0 }) {
-                let part = (self.held - from).min(self.places[place].request.reply_len());
-                self.places[place].data[..part].copy_from_slice(&self.input[from..from + part]);
+            if self.slots[slot].progress == (RequestProgress::Answered { errno: 0 }) {
+                let part = (self.buffered - from).min(self.slots[slot].request.reply_len());
+                self.slots[slot].data[..part].copy_from_slice(&self.input[from..from + part]);
                 from += part;
-                self.data_came(place, part);
+                self.data_received(slot, part);
             } else {
-                self.wake(place);
+                self.wake(slot);
             }
         }
-        self.input.copy_within(from..self.held, 0);
-        self.held -= from;
+        self.input.copy_within(from..self.buffered, 0);
+        self.buffered -= from;
         Ok(())
     }
 
@@ -220,34 +220,33 @@ impl Link {
             return Err(ProtocolError::Magic { magic });
         }
         let number = usize::try_from(cookie).unwrap_or(usize::MAX);
-        let place =
-            self.places.get_mut(number).filter(|place| place.progress == RequestProgress::Sent);
-        place.ok_or(ProtocolError::Cookie { cookie })?.progress =
+        let slot = self.slots.get_mut(number).filter(|slot| slot.progress == RequestProgress::Sent);
+        slot.ok_or(ProtocolError::Cookie { cookie })?.progress =
             RequestProgress::Answered { errno };
         Ok(number)
     }
 
     /// Records that `have` data bytes of a reply have arrived in total.
-    fn data_came(&mut self, place: usize, have: usize) {
-        let is_whole = have == self.places[place].request.reply_len();
-        self.body = (!is_whole).then_some(Body { place, have });
+    fn data_received(&mut self, slot: usize, have: usize) {
+        let is_whole = have == self.slots[slot].request.reply_len();
+        self.body = (!is_whole).then_some(Body { slot, have });
         if is_whole {
-            self.wake(place);
+            self.wake(slot);
         }
     }
 
-    fn wake(&mut self, place: usize) {
-        if let Some(waker) = self.places[place].waker.take() {
+    fn wake(&mut self, slot: usize) {
+        if let Some(waker) = self.slots[slot].waker.take() {
             waker.wake();
         }
     }
 
     pub(super) fn wake_all(&mut self) {
-        self.places.iter_mut().filter_map(|place| place.waker.take()).for_each(Waker::wake);
+        self.slots.iter_mut().filter_map(|slot| slot.waker.take()).for_each(Waker::wake);
     }
 
-    pub(super) fn wait(&mut self, place: usize, waker: &Waker) {
-        let waits = &mut self.places[place].waker;
+    pub(super) fn wait(&mut self, slot: usize, waker: &Waker) {
+        let waits = &mut self.slots[slot].waker;
         if !waits.as_ref().is_some_and(|known| known.will_wake(waker)) {
             *waits = Some(waker.clone());
         }
@@ -255,15 +254,15 @@ impl Link {
 
     /// If the reply is complete, frees the slot and returns the errno and the request's buffer.
     pub(super) fn take(&mut self, number: usize) -> Option<(u32, Vec<u8>)> {
-        let is_coming = self.body.is_some_and(|body| body.place == number);
-        let place = &mut self.places[number];
-        let RequestProgress::Answered { errno } = place.progress else { return None };
+        let is_coming = self.body.is_some_and(|body| body.slot == number);
+        let slot = &mut self.slots[number];
+        let RequestProgress::Answered { errno } = slot.progress else { return None };
         if is_coming {
             return None;
         }
-        place.progress = RequestProgress::Free;
+        slot.progress = RequestProgress::Free;
         self.free.push(number);
-        Some((errno, std::mem::take(&mut place.data)))
+        Some((errno, std::mem::take(&mut slot.data)))
     }
 }
 
@@ -338,12 +337,12 @@ mod tests {
             assert_eq!(link.take(read), Some((0, b"abc\0\0".to_vec())));
             assert_eq!(link.take(other), Some((0, b"xyz".to_vec())));
             assert!(link.is_idle());
-            assert_eq!(link.submit(WRITE, vec![0; 2]), other, "places are used again");
+            assert_eq!(link.submit(WRITE, vec![0; 2]), other, "slots are used again");
         }
     }
 
     #[test]
-    fn data_that_is_not_whole_is_not_given_out_and_a_failed_read_has_none() {
+    fn a_partial_reply_is_not_returned_and_a_failed_read_has_no_data() {
         let mut link = Link::new(0);
         let one = link.submit(READ, vec![0; 3]);
         let two = link.submit(READ, vec![0; 3]);
@@ -359,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_reply_to_us_is_refused() {
+    fn an_invalid_reply_is_refused() {
         let broken = |bytes: &[u8]| {
             let mut link = Link::new(0);
             link.submit(WRITE, vec![0; 2]);

@@ -128,10 +128,7 @@ async fn many_are_in_flight_and_every_one_is_answered() {
                         .io(IoKind::Read, i * len as u64, short(len), &mut buffer)
                         .await
                         .expect("read");
-                    assert!(
-                        buffer.contents().iter().all(|byte| *byte == value),
-                        "IO {i}, round {round}"
-                    );
+                    assert!(buffer.contents() == vec![value; len], "IO {i}, round {round}");
                 }
             }
         };
@@ -158,7 +155,7 @@ async fn an_error_of_one_request_is_not_the_end_and_a_dead_server_is() {
 }
 
 #[test]
-fn nobody_at_the_socket_and_unknown_exports_are_told_apart() {
+fn a_missing_server_and_an_unknown_export_give_different_errors() {
     let dir = tempfile::tempdir().expect("a folder");
     let kind = |socket: &Path, export: &str| {
         NbdSource::connect(socket, export, 512).map(drop).expect_err("refused").kind()

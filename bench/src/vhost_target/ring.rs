@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn arming_tells_of_an_answer_that_is_there() {
+    fn arming_reports_a_pending_completion() {
         let mut ring = ring();
         ring.submit(1, Request::Flush, 0).expect("submitted");
         assert!(!ring.arm().expect("inside"));

@@ -138,7 +138,7 @@ async fn a_bad_status_is_an_error_and_a_dead_device_ends_it() {
 }
 
 #[test]
-fn nobody_at_the_socket_and_bad_depths_are_refused() {
+fn a_missing_server_and_invalid_depths_are_errors() {
     let dir = tempfile::tempdir().expect("a folder");
     let options =
         VhostOptions { socket: dir.path().join("s"), num_queues: 1, depth: 1, io_bytes_max: 512 };
