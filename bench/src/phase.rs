@@ -217,8 +217,8 @@ fn buffers<S: Source>(
     let len = super::io_bytes(spec.stride) * spec.device.region.block_bytes;
     let one = |slot: usize| {
         let mut buffer = target.buffer(len).map_err(|e| {
-            let doing = format!("make buffers for {}", spec.device.source.name());
-            CliError::caused(ErrorKind::Failure, doing, e)
+            let action = format!("make buffers for {}", spec.device.source.name());
+            CliError::caused(ErrorKind::Failure, action, e)
         })?;
         noise(&mut buffer, spec.seed ^ slot as u64);
         assert!(buffer.fill().len() >= len, "a target gave a short buffer");

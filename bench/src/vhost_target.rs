@@ -99,13 +99,13 @@ pub(crate) struct VhostSource(Arc<VhostConnection>);
 impl VhostSource {
     /// Connects and starts the queues. Fails if the back end lacks a required feature.
     pub(crate) fn connect(options: &VhostOptions) -> Result<Self, CliError> {
-        let doing = || format!("drive {}", options.socket.display());
-        let failed = |e: VhostError| CliError::caused(ErrorKind::Failure, doing(), e);
+        let action = || format!("drive {}", options.socket.display());
+        let failed = |e: VhostError| CliError::caused(ErrorKind::Failure, action(), e);
         if !(1..=DEPTH_MAX).contains(&options.depth) {
             let error = VhostError::Depth { depth: options.depth };
-            return Err(CliError::caused(ErrorKind::Usage, doing(), error));
+            return Err(CliError::caused(ErrorKind::Usage, action(), error));
         }
-        let unreachable = |e| CliError::caused(ErrorKind::Unavailable, doing(), e);
+        let unreachable = |e| CliError::caused(ErrorKind::Unavailable, action(), e);
         let connection = UnixStream::connect(&options.socket).map_err(unreachable)?;
         let stream = connection.try_clone().map_err(unreachable)?;
         let mut front = Frontend::from_stream(stream, u64::from(options.num_queues));

@@ -3,7 +3,7 @@
 use crate::{Context, Result};
 use ogee_bench::{BenchContext, Process, Report};
 use ogee_client::Cluster;
-use ogee_dev::{DaemonPlace, DevCluster};
+use ogee_dev::{DaemonSpec, DevCluster};
 use std::time::Duration;
 
 impl BenchContext for Context {
@@ -13,7 +13,7 @@ impl BenchContext for Context {
 
     fn daemons(&self) -> Result<Vec<Process>> {
         let Some(dir) = self.dev_cluster() else { return Ok(vec![]) };
-        let running = |d: DaemonPlace| {
+        let running = |d: DaemonSpec| {
             ogee_dev::find(&d).map(|found| Process {
                 name: d.name,
                 pid: found.pid,

@@ -4,7 +4,7 @@ use crate::Result;
 use crate::connect::{Context, end_reading, open_for_reading};
 use crate::output::{Progress, elapsed_seconds};
 use clap::Args;
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
@@ -38,7 +38,7 @@ pub(crate) async fn run(context: &Context, args: ChecksumArgs) -> Result<()> {
     let progress = Progress::new("checksum", bytes, context.out.json);
     let hashed = ogee_image::content_hash::sha256(&volume, args.tree, &progress).await;
     end_reading(context, &volume, &progress).await;
-    let sum = hashed.doing(format!("checksum {name}"))?;
+    let sum = hashed.context(format!("checksum {name}"))?;
     let (sha256, sha256_tree) =
         if args.tree { (None, Some(sum.clone())) } else { (Some(sum.clone()), None) };
     let result = Checksum { sha256, sha256_tree, bytes, seconds: elapsed_seconds(start) };

@@ -14,7 +14,7 @@ use crate::output::{Output, fields, joined, or_dash, table};
 use crate::space::SpaceView;
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_cli_support::text::hex;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
@@ -416,7 +416,7 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 }
 
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
-    let view = StatusView::ask(&*context.mds()?).await.doing("cluster status")?;
+    let view = StatusView::ask(&*context.mds()?).await.context("cluster status")?;
     context.out.result(&view, StatusView::text)?;
     if args.exit_code {
         view.health.exit_unless_served();
@@ -446,13 +446,13 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
     match command {
         PoolCommand::Create { name, replicas, copysets } => {
             let request = m::CreatePoolRequest { name: name.clone(), replicas, copysets };
-            let pool = mds.create_pool(request).await.doing(format!("create pool {name}"))?;
+            let pool = mds.create_pool(request).await.context(format!("create pool {name}"))?;
             wait_led(&mds, context.out, &pool).await;
             let text = |p: &PoolView| format!("created pool {name} with {} copysets", p.copysets);
             context.out.result(&PoolView::from(pool), text)
         }
         PoolCommand::Ls => {
-            let reply = mds.list_pools().await.doing("list pools")?;
+            let reply = mds.list_pools().await.context("list pools")?;
             let pools: Vec<PoolView> = reply.pools.into_iter().map(PoolView::from).collect();
             context.out.result(&pools, |pools| {
                 table(pools)
@@ -468,7 +468,7 @@ pub(crate) async fn run_pool(context: &Context, command: PoolCommand) -> Result<
 }
 
 async fn chunkservers(context: &Context) -> Result<()> {
-    let reply = context.mds()?.list_chunkservers().await.doing("list chunkservers")?;
+    let reply = context.mds()?.list_chunkservers().await.context("list chunkservers")?;
     let list: Vec<_> = reply.chunkservers.iter().cloned().map(ChunkserverView::from).collect();
     context.out.result(&list, |_| {
         table(&reply.chunkservers)
@@ -490,7 +490,7 @@ async fn chunkservers(context: &Context) -> Result<()> {
 async fn set_out(context: &Context, id: u32, out: bool) -> Result<()> {
     let mds = context.mds()?;
     let request = m::SetOutRequest { chunkserver: id, out };
-    mds.set_out(request).await.doing(format!("chunkserver {id}"))?;
+    mds.set_out(request).await.context(format!("chunkserver {id}"))?;
     if out && let Ok(list) = mds.list_moves().await {
         moves::warn_of_stranded(context, list.stranded);
     }
@@ -505,12 +505,12 @@ async fn set_out(context: &Context, id: u32, out: bool) -> Result<()> {
 async fn remove(context: &Context, id: u32) -> Result<()> {
     let removed =
         context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
-    removed.doing(format!("remove chunkserver {id}"))?;
+    removed.context(format!("remove chunkserver {id}"))?;
     context.out.result(&json!({"removed": id}), |_| format!("chunkserver {id} is forgotten"))
 }
 
 async fn copysets(context: &Context) -> Result<()> {
-    let reply = context.mds()?.list_copysets().await.doing("list copysets")?;
+    let reply = context.mds()?.list_copysets().await.context("list copysets")?;
     let list: Vec<CopysetView> = reply.copysets.into_iter().map(CopysetView::from).collect();
     context.out.result(&list, |list| {
         table(list)

@@ -9,7 +9,7 @@ use crate::Result;
 use crate::open::{close_volume, open_volume};
 use crate::output::{Output, Progress};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_client::{
     BackupOpener, Cluster, ClusterConfig, LimitsPolicy, MdsClient, OpenMode, Volume,
 };
@@ -132,7 +132,7 @@ impl Context {
         let Some(path) = path else { return Ok(None) };
         let all = SnapcloneConfig::load_repositories(&path);
         let all = all.or_usage(format!("repositories of {}", path.display()))?;
-        Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.place)))))
+        Ok(Some(Repositories::new(all.into_iter().map(|r| (r.name, r.location)))))
     }
 
     /// An MDS client for commands that open no volume.
@@ -143,7 +143,7 @@ impl Context {
     /// Like [`Context::mds`], but connects now, so that later timings exclude connection setup.
     pub(crate) async fn connected_mds(&self) -> Result<Mds> {
         let mds = self.mds()?;
-        mds.cluster_status().await.doing("connect")?;
+        mds.cluster_status().await.context("connect")?;
         Ok(mds)
     }
 
@@ -243,7 +243,7 @@ fn mds_variable() -> Option<String> {
 }
 
 fn connect(config: ClusterConfig) -> Result<Cluster> {
-    Cluster::connect_lazy(config).doing("connect")
+    Cluster::connect_lazy(config).context("connect")
 }
 
 /// The MDS client together with the connection that carries it.

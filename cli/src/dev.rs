@@ -4,9 +4,9 @@ use crate::cluster::StatusView;
 use crate::output::{counted, elapsed_ms, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{Doing, OrError};
+use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_common::clock;
-use ogee_dev::{DaemonPlace, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
+use ogee_dev::{DaemonSpec, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
 use serde::Serialize;
 use std::path::Path;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub(crate) async fn run(context: &Context, command: DevCommand) -> Result<()> {
     match command {
         DevCommand::Up(args) => {
             let dir = context.dev_dir();
-            up(context, &dir, args).await.doing(format!("start the cluster in {}", dir.display()))
+            up(context, &dir, args).await.context(format!("start the cluster in {}", dir.display()))
         }
         DevCommand::Status => status(context).await,
         DevCommand::Down => down(context).await,
@@ -99,10 +99,10 @@ enum DaemonState {
 }
 
 impl DaemonView {
-    fn new(place: &DaemonPlace, pid: Option<u32>, state: DaemonState) -> Self {
-        let addr = place.addr.to_string();
-        let log = place.log().display().to_string();
-        Self { name: place.name.clone(), pid, addr, log, state }
+    fn new(spec: &DaemonSpec, pid: Option<u32>, state: DaemonState) -> Self {
+        let addr = spec.addr.to_string();
+        let log = spec.log().display().to_string();
+        Self { name: spec.name.clone(), pid, addr, log, state }
     }
 
     fn is_dead(&self) -> bool {
@@ -145,7 +145,7 @@ async fn up(context: &Context, dir: &Path, args: UpArgs) -> Result<()> {
     };
     let (dev, members) = ogee_dev::up(dir, &request, &|line| context.out.warn(line)).await?;
     let view = |m: &Member| {
-        DaemonView::new(&m.place, Some(m.pid()), DaemonState::Started(m.started().is_some()))
+        DaemonView::new(&m.spec, Some(m.pid()), DaemonState::Started(m.started().is_some()))
     };
     let daemons = members.iter().map(view).collect();
     let dir = dev.root.display().to_string();
@@ -210,10 +210,10 @@ async fn status(context: &Context) -> Result<()> {
     })
 }
 
-fn view(place: &DaemonPlace) -> DaemonView {
-    let running = ogee_dev::find(place).map(|r| r.pid);
-    let pid = running.or_else(|| ogee_dev::recorded_pid(place));
-    DaemonView::new(place, pid, DaemonState::Alive(running.is_some()))
+fn view(spec: &DaemonSpec) -> DaemonView {
+    let running = ogee_dev::find(spec).map(|r| r.pid);
+    let pid = running.or_else(|| ogee_dev::recorded_pid(spec));
+    DaemonView::new(spec, pid, DaemonState::Alive(running.is_some()))
 }
 
 async fn ask(dev: &DevCluster) -> Option<StatusView> {

@@ -5,7 +5,7 @@ use crate::output::{Progress, bytes_per_second, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::{Result, names};
 use clap::Args;
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
@@ -61,8 +61,8 @@ struct ExportView {
 
 /// A failed export never leaves a partial file under the target's name.
 pub(crate) async fn run(context: &Context, args: ExportArgs) -> Result<()> {
-    let doing = format!("export {} to {}", args.source, shown(&args.target));
-    export(context, args).await.doing(doing)
+    let action = format!("export {} to {}", args.source, shown(&args.target));
+    export(context, args).await.context(action)
 }
 
 async fn export(context: &Context, args: ExportArgs) -> Result<()> {

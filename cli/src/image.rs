@@ -9,9 +9,9 @@ use crate::signals::StopSignals;
 use crate::volume::{sector_size, volume_size};
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::Doing;
-use ogee_cli_support::half_made::{
-    VolumeSpec, create, fill_with, or_take_back, refuse_taken, rename,
+use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::staging::{
+    VolumeSpec, create, delete_on_error, fill_with, refuse_taken, rename,
 };
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::Volume;
@@ -98,8 +98,8 @@ struct ImportView {
 /// A failure leaves at most an `.importing` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<()> {
     let ImageCommand::Import(args) = command;
-    let doing = format!("import {} as {}", args.file.display(), args.volume);
-    import(context, args).await.doing(doing)
+    let action = format!("import {} as {}", args.file.display(), args.volume);
+    import(context, args).await.context(action)
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<()> {
@@ -109,7 +109,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     let mut signals = StopSignals::listen()?;
     let cluster = context.copying_cluster()?;
     refuse_taken(&cluster, &args.volume).await?;
-    let wish = VolumeSpec {
+    let spec = VolumeSpec {
         path: &args.volume,
         suffix: SUFFIX,
         size_bytes,
@@ -122,7 +122,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
         context.out.warn(&warning);
     }
     let has_gpt = has_gpt(&image)?;
-    let temporary = create(&cluster, &wish).await?;
+    let temporary = create(&cluster, &spec).await?;
     let start = clock::now();
     let format = image.format_name();
     let copy = async |volume: &Volume| {
@@ -132,8 +132,8 @@ async fn import(context: &Context, args: ImportArgs) -> Result<()> {
     };
     let filled = unless_stopped(&mut signals, fill_with(&cluster, &temporary, copy)).await;
     progress.finish();
-    let copied = or_take_back(&cluster, &temporary, filled).await?;
-    or_take_back(&cluster, &temporary, rename(&cluster, &temporary, &args.volume).await).await?;
+    let copied = delete_on_error(&cluster, &temporary, filled).await?;
+    delete_on_error(&cluster, &temporary, rename(&cluster, &temporary, &args.volume).await).await?;
     let seconds = elapsed_seconds(start);
     let report = ImportView {
         volume: args.volume.to_string(),

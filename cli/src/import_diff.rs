@@ -4,7 +4,7 @@ use crate::output::elapsed_seconds;
 use crate::signals::StopSignals;
 use crate::{Context, Result};
 use clap::Args;
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::clock;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
@@ -50,8 +50,8 @@ pub(crate) async fn run(context: &Context, args: ImportDiffArgs) -> Result<()> {
         true => "standard input".to_owned(),
         false => args.file.display().to_string(),
     };
-    let doing = format!("bring {} up to date from {from}", args.volume);
-    import(context, args).await.doing(doing)
+    let action = format!("bring {} up to date from {from}", args.volume);
+    import(context, args).await.context(action)
 }
 
 async fn import(context: &Context, args: ImportDiffArgs) -> Result<()> {

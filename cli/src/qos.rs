@@ -6,7 +6,7 @@
 
 use crate::Result;
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::name::VolumePath;
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
@@ -76,7 +76,7 @@ pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume> {
         )));
     }
     let request = m::SetVolumeLimitsRequest { path: path.clone(), limits: Some(changes.into()) };
-    mds.set_volume_limits(request).await.doing(format!("set volume {path}"))
+    mds.set_volume_limits(request).await.context(format!("set volume {path}"))
 }
 
 fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {

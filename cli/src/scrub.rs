@@ -4,14 +4,14 @@ use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, joined, table};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::clock;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
 
 /// Poll interval of `--watch`.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long to wait for a chunkserver to start. It normally starts at its next heartbeat.
 pub(crate) const BEGIN_LIMIT: Duration = Duration::from_secs(30);
 
@@ -133,7 +133,7 @@ pub(crate) fn text(list: &[ScrubView]) -> String {
 }
 
 async fn list(mds: &Mds) -> Result<Vec<ScrubView>> {
-    let reply = mds.list_scrubs().await.doing("list scrubs")?;
+    let reply = mds.list_scrubs().await.context("list scrubs")?;
     Ok(reply.scrubs.into_iter().map(ScrubView::from).collect())
 }
 
@@ -195,7 +195,7 @@ async fn watch(context: &Context, mds: &Mds, ids: &[u32]) -> Result<Vec<ScrubVie
         if own.iter().all(|s| s.state != "ordered") {
             show_progress(context, &mut progress, "scrub", &own);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -208,7 +208,7 @@ struct OrderView {
 async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView> {
     let WhichArgs { ids: chunkservers, pool } = which;
     let request = m::OrderScrubRequest { chunkservers, pool, cancel, ..Default::default() };
-    let reply = mds.order_scrub(request).await.doing("order a scrub")?;
+    let reply = mds.order_scrub(request).await.context("order a scrub")?;
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
 

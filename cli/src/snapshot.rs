@@ -8,7 +8,7 @@ use crate::trash::how_to_restore;
 use crate::volume::VolumeDetails;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::clock;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
@@ -149,7 +149,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             [snapshot] => {
                 let start = clock::now();
                 let reply = mds.create_snapshot(request_of(snapshot)).await;
-                let reply = reply.doing(format!("create snapshot {snapshot}"))?;
+                let reply = reply.context(format!("create snapshot {snapshot}"))?;
                 let timed =
                     Timed { result: SnapshotView::from(reply), elapsed_ms: elapsed_ms(start) };
                 out.result(&timed, |t| {
@@ -161,7 +161,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 let start = clock::now();
                 let reply =
                     mds.create_snapshot_group(m::CreateSnapshotGroupRequest { members }).await;
-                let reply = reply.doing(format!("create snapshots {}", first_names(several)))?;
+                let reply = reply.context(format!("create snapshots {}", first_names(several)))?;
                 let snapshots = reply.snapshots.into_iter().map(SnapshotView::from).collect();
                 let result = GroupView { group: reply.group, snapshots };
                 let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
@@ -183,7 +183,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             } else {
                 mds.trash_snapshot(request).await
             };
-            let until = done.doing(format!("delete snapshot {snapshot}"))?.until_unix_ms;
+            let until = done.context(format!("delete snapshot {snapshot}"))?.until_unix_ms;
             let result =
                 serde_json::json!({"deleted": snapshot.to_string(), "until_unix_ms": until});
             let timed = Timed { result, elapsed_ms: elapsed_ms(start) };
@@ -223,7 +223,7 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
         create_parents: true,
     };
     let start = clock::now();
-    let reply = mds.clone_volume(request).await.doing(format!("clone {source} to {target}"))?;
+    let reply = mds.clone_volume(request).await.context(format!("clone {source} to {target}"))?;
     let timed = Timed { result: VolumeDetails::from(reply), elapsed_ms: elapsed_ms(start) };
     context.out.result(&timed, |t| format!("cloned {source} to {target} in {:.1} ms", t.elapsed_ms))
 }

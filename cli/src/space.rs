@@ -53,9 +53,9 @@ impl SpaceView {
             (self.log_bytes + self.metadata_bytes, "logs and metadata"),
         ];
         let total: u64 = parts.iter().map(|(bytes, _)| bytes).sum();
-        let told = parts.iter().filter(|(bytes, _)| *bytes > 0);
-        let told = joined(told.map(|(bytes, what)| format!("{what} {}", ByteLen(*bytes))), ", ");
-        let split = if told.is_empty() { told } else { format!(": {told}") };
+        let shown = parts.iter().filter(|(bytes, _)| *bytes > 0);
+        let shown = joined(shown.map(|(bytes, what)| format!("{what} {}", ByteLen(*bytes))), ", ");
+        let split = if shown.is_empty() { shown } else { format!(": {shown}") };
         let missing = match self.disks - self.disks_counted.min(self.disks) {
             0 => String::new(),
             n => format!("; {n} of {} disks not counted", self.disks),

@@ -6,7 +6,7 @@ use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, date, table};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::rng;
 use ogee_common::size::ByteLen;
@@ -16,7 +16,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Poll interval. Task owners report progress once per second.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TaskCommand {
@@ -101,7 +101,7 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<()> {
         TaskCommand::Watch(TaskArg { task }) => watch(context, &mds, task).await,
         TaskCommand::Cancel(TaskArg { task }) => {
             let done = mds.cancel_service_task(m::ServiceTaskRequest { id: task }).await;
-            let view = TaskView::from(done.doing(format!("cancel task {task}"))?);
+            let view = TaskView::from(done.context(format!("cancel task {task}"))?);
             context.out.result(&view, |v| match v.state.as_str() {
                 "cancelling" => format!("task {task} is being cancelled: ogee task watch {task}"),
                 state => format!("task {task} has ended: {state}"),
@@ -138,12 +138,12 @@ async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskVi
         key: key.into(),
     };
     let made = mds.create_service_task(request).await;
-    made.map(TaskView::from).doing(format!("make a task of kind {}", work.kind()))
+    made.map(TaskView::from).context(format!("make a task of kind {}", work.kind()))
 }
 
 async fn stat(mds: &Mds, id: u64) -> Result<TaskView> {
     let found = mds.stat_service_task(m::ServiceTaskRequest { id }).await;
-    found.map(TaskView::from).doing(format!("task {id}"))
+    found.map(TaskView::from).context(format!("task {id}"))
 }
 
 async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
@@ -151,7 +151,7 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
     loop {
         let start_after = tasks.last().map_or(0, |t| t.task);
         let request = m::ListServiceTasksRequest { start_after, limit: 0, open };
-        let page = mds.list_service_tasks(request).await.doing("list tasks")?;
+        let page = mds.list_service_tasks(request).await.context("list tasks")?;
         let more = page.more && !page.tasks.is_empty();
         tasks.extend(page.tasks.into_iter().map(TaskView::from));
         if !more {
@@ -181,7 +181,7 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
             // A new owner restarts from zero but catches up quickly; hold the bar until then.
             bar.get_or_insert_with(new).reach(view.done_bytes);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         view = stat(mds, id).await?;
     }
     drop(bar);

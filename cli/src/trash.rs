@@ -4,7 +4,7 @@ use crate::output::{counted, date, or_dash, table};
 use crate::sdk_error::call_failed;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_common::size::ByteLen;
@@ -128,7 +128,7 @@ impl TrashView {
 }
 
 async fn list(mds: &MdsClient) -> Result<Vec<TrashView>> {
-    let reply = mds.list_trash().await.doing("list the trash")?;
+    let reply = mds.list_trash().await.context("list the trash")?;
     let mut all: Vec<TrashView> = reply.items.into_iter().map(TrashView::from).collect();
     all.sort_by_key(|item| item.deleted_unix_ms);
     Ok(all)
@@ -169,7 +169,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
             let item = find(&mds, &which).await?;
             let (volume, snapshot) = item.numbers();
             let done = mds.purge_trash(m::PurgeTrashRequest { volume, snapshot }).await;
-            done.doing(format!("delete {} for good", item.name()))?;
+            done.context(format!("delete {} for good", item.name()))?;
             out.result(&serde_json::json!({"deleted": item.name()}), |_| {
                 format!("{} is deleted for good", item.name())
             })
@@ -181,7 +181,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
         }
         TrashCommand::Empty => {
             let done = mds.purge_trash(m::PurgeTrashRequest::default()).await;
-            let m::PurgeTrashReply { purged, kept } = done.doing("empty the trash")?;
+            let m::PurgeTrashReply { purged, kept } = done.context("empty the trash")?;
             out.result(&serde_json::json!({"deleted": purged, "kept": kept}), |_| match kept {
                 0 => format!("the trash is empty; {purged} deleted for good"),
                 _ => format!("{purged} deleted for good; {kept} stay, because clones depend on them (ogee trash ls)"),
@@ -193,7 +193,7 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
 /// Sets a volume's trash retention time; `None` selects the cluster default.
 pub(crate) async fn keep(mds: &MdsClient, volume: &VolumePath, hours: Option<u32>) -> Result<()> {
     let done = mds.set_trash_time(m::SetTrashTimeRequest { path: volume.to_string(), hours }).await;
-    done.map(drop).doing(format!("set the trash time of {volume}"))
+    done.map(drop).context(format!("set the trash time of {volume}"))
 }
 
 pub(crate) fn describe_time(hours: Option<u32>) -> String {
@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_is_told_apart() {
+    fn each_kind_is_distinguished() {
         let item = |volume, name: &str, to: &str| {
             let item = m::TrashItem {
                 volume,

@@ -9,14 +9,14 @@ use crate::connect::{Context, Mds};
 use crate::output::joined;
 use crate::scrub::{BEGIN_LIMIT, ScrubView, judge, show_progress, text};
 use clap::Subcommand;
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds as m;
 use std::time::Duration;
 
 /// Poll interval.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VerifyCommand {
@@ -66,7 +66,7 @@ async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubR
     let volume = of.path.to_string();
     let snapshot = of.snapshot.clone().unwrap_or_default();
     let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
-    mds.order_scrub(request).await.doing("order a verification")
+    mds.order_scrub(request).await.context("order a verification")
 }
 
 /// Shows progress until no chunkserver is verifying.
@@ -79,7 +79,7 @@ async fn watch(
     let mut begun = clock::now();
     let mut progress = None;
     loop {
-        let all = mds.list_scrubs().await.doing("list verifications")?.scrubs;
+        let all = mds.list_scrubs().await.context("list verifications")?.scrubs;
         let own: Vec<m::Scrub> =
             all.into_iter().filter(|s| ordered.chunkservers.contains(&s.chunkserver)).collect();
         let obeyed = |s: &m::Scrub| s.verify.map_or(0, |r| r.order);
@@ -95,7 +95,7 @@ async fn watch(
         };
         if own.iter().any(is_lost) && !is_late {
             ordered = order(mds, source, false).await?;
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         let waits = own.iter().any(|s| obeyed(s) < ordered.order);
@@ -111,6 +111,6 @@ async fn watch(
             begun = clock::now();
             show_progress(context, &mut progress, "verify", &views);
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -7,7 +7,7 @@ use crate::trash::how_to_restore;
 use crate::volume_space::{InfoArgs, info};
 use crate::{Context, Result, names, task};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::{list, stat};
 use ogee_client::MdsClient;
 use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
@@ -19,7 +19,7 @@ use serde::Serialize;
 use std::time::Duration;
 
 /// Poll interval of `flatten --wait`.
-const FLATTEN_LOOK: Duration = Duration::from_millis(500);
+const FLATTEN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -229,7 +229,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
         VolumeCommand::Resize { volume, size } => {
             let path = volume.to_string();
             let request = m::ExtendVolumeRequest { path: path.clone(), size_bytes: size };
-            let volume = mds.extend_volume(request).await.doing(format!("resize volume {path}"))?;
+            let volume =
+                mds.extend_volume(request).await.context(format!("resize volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} has {}", ByteLen(v.view.size_bytes))
             })
@@ -262,7 +263,8 @@ pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()>
                 create_parents: true,
                 with_schedules: true,
             };
-            let volume = mds.rename_volume(request).await.doing(format!("rename volume {path}"))?;
+            let volume =
+                mds.rename_volume(request).await.context(format!("rename volume {path}"))?;
             out.result(&VolumeDetails::from(volume), |v| {
                 format!("{path} is now {}, also in its backup schedule if it has one", v.view.path)
             })
@@ -281,7 +283,7 @@ async fn create(mds: &MdsClient, out: Output, args: CreateArgs) -> Result<()> {
         sector_bytes: args.sector_size,
         limits: Some(args.limits.changes().into()),
     };
-    let volume = mds.create_volume(request).await.doing(format!("create volume {path}"))?;
+    let volume = mds.create_volume(request).await.context(format!("create volume {path}"))?;
     out.result(&VolumeDetails::from(volume), |v| {
         format!("created {} with {}", v.view.path, ByteLen(v.view.size_bytes))
     })
@@ -313,12 +315,12 @@ async fn remove(mds: &MdsClient, out: Output, args: RmArgs) -> Result<()> {
 async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()> {
     let path = args.volume.to_string();
     let request = m::FlattenVolumeRequest { path: path.clone(), cancel: args.cancel };
-    let mut volume = mds.flatten_volume(request).await.doing(format!("flatten volume {path}"))?;
+    let mut volume = mds.flatten_volume(request).await.context(format!("flatten volume {path}"))?;
     if args.wait && volume.flatten_total > 0 {
         let bar = Progress::items("flatten", u64::from(volume.flatten_total), out.json);
         while volume.flatten_total > 0 {
             bar.reach(volume.flatten_done.into());
-            tokio::time::sleep(FLATTEN_LOOK).await;
+            tokio::time::sleep(FLATTEN_POLL_INTERVAL).await;
             volume = stat(mds, &args.volume).await?;
         }
         bar.finish();

@@ -74,7 +74,7 @@ pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) ->
     context.out.result(&view, |view| {
         let trash = describe_time(view.trash_hours);
         let space = SpaceView::describe(view.space.as_ref());
-        let more = fields(&[("trash time", trash), ("data", told(view)), ("space", space)]);
+        let more = fields(&[("trash time", trash), ("data", data_text(view)), ("space", space)]);
         format!("{}\n{more}", describe(&view.volume))
     })
 }
@@ -91,7 +91,7 @@ async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace> {
     closed.map(|()| space)
 }
 
-fn told(view: &InfoView) -> String {
+fn data_text(view: &InfoView) -> String {
     match (view.data_bytes, view.own_bytes) {
         (Some(data), Some(own)) if view.volume.view.depth > 0 => {
             format!("{} in one replica, {} of it its own", ByteLen(data), ByteLen(own))

@@ -3,8 +3,8 @@
 use crate::output::{counted, table};
 use crate::{Context, Result, qos};
 use clap::Args;
-use ogee_cli_support::blame::{DelayCause, blame};
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
+use ogee_cli_support::latency_breakdown::{DelayCause, latency_breakdown};
 use ogee_common::clock::Micros;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
@@ -42,7 +42,7 @@ struct CauseView {
 struct WhyView {
     volume: String,
     answer: String,
-    /// What the answer blames, if it is one thing.
+    /// The main cause, if there is one.
     culprit: Option<DelayCause>,
     iops: u64,
     bytes_per_second: u64,
@@ -148,7 +148,7 @@ impl WhyView {
             iops: client.ios * 1000 / millis,
             bytes_per_second: client.bytes * 1000 / millis,
             mean_micros: client.io_micros / ios,
-            causes: blame(sample, &client).into_iter().map(cause).collect(),
+            causes: latency_breakdown(sample, &client).into_iter().map(cause).collect(),
             notes: notes(sample, &client),
             ..Self::default()
         };
@@ -215,7 +215,7 @@ impl WhyView {
 pub(crate) async fn run(context: &Context, args: WhyArgs) -> Result<()> {
     let request = m::SampleIoRequest { path: args.volume.to_string(), millis: 1000 * args.seconds };
     let sample = context.mds()?.sample_io(request).await;
-    let sample = sample.doing(format!("watch volume {}", args.volume))?;
+    let sample = sample.context(format!("watch volume {}", args.volume))?;
     context.out.result(&WhyView::of(&sample), WhyView::text)
 }
 

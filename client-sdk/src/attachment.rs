@@ -5,7 +5,7 @@
 //! are not shared: each handle has its own.
 
 use crate::backed::profile::ProfileRecorder;
-use crate::block_device::{IoErrorKind, Moment};
+use crate::block_device::{IoErrorKind, SnapshotPosition};
 use crate::cluster::{ClusterInner, LimitsPolicy};
 use crate::limits::throttle::{self, Throttle};
 use crate::path::admission::Admission;
@@ -114,21 +114,22 @@ impl Attachment {
     }
 
     /// The layers that reads search, nearest first, each with the seq it is read at.
-    pub(crate) fn moments(&self) -> impl Iterator<Item = Moment> {
+    pub(crate) fn positions(&self) -> impl Iterator<Item = SnapshotPosition> {
         // A writer's own seq must not be given out: later writes carry it too, and after the next
-        // snapshot nothing would tell it from that snapshot's moment.
+        // snapshot nothing would tell it from that snapshot's position.
         let seq = if self.is_read_only() { self.admission.seq() } else { LIVE_READ_SEQ };
-        let own = Moment { layer: self.info.layer, seq };
-        std::iter::once(own).chain(self.chain.iter().map(|a| Moment { layer: a.layer, seq: a.seq }))
+        let own = SnapshotPosition { layer: self.info.layer, seq };
+        std::iter::once(own)
+            .chain(self.chain.iter().map(|a| SnapshotPosition { layer: a.layer, seq: a.seq }))
     }
 
     /// See [`crate::Volume::can_compare`].
-    pub(crate) fn can_compare(&self, moment: Moment) -> bool {
-        if moment.layer == self.info.layer && self.info.name.snapshot.is_none() {
-            return moment.seq < self.admission.seq();
+    pub(crate) fn can_compare(&self, position: SnapshotPosition) -> bool {
+        if position.layer == self.info.layer && self.info.name.snapshot.is_none() {
+            return position.seq < self.admission.seq();
         }
-        let seen = self.moments().find(|seen| seen.layer == moment.layer);
-        seen.is_some_and(|seen| moment.seq <= seen.seq)
+        let seen = self.positions().find(|seen| seen.layer == position.layer);
+        seen.is_some_and(|seen| position.seq <= seen.seq)
     }
 
     /// Applies a size reported by the MDS. The size never shrinks.

@@ -94,14 +94,15 @@ pub struct Extent {
     pub len: u64,
     /// The allocation state.
     pub kind: ExtentKind,
-    /// Whether the extent may have changed since the given moment. True without a comparison.
+    /// Whether the extent may have changed since the given position. True without a comparison.
     pub changed: bool,
 }
 
 /// A point in a layer's history, such as a volume snapshot: the layer's content up to a seq. A
-/// cluster never reuses either number, so a moment keeps its meaning after its snapshot is deleted.
+/// cluster never reuses either number, so a position keeps its meaning after its snapshot is
+/// deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Moment {
+pub struct SnapshotPosition {
     /// The layer.
     pub layer: LayerId,
     /// The newest visible seq.
@@ -198,7 +199,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Makes the range read as zeros. Fails like [`BlockDevice::write`].
     fn write_zeroes(&self, offset: u64, len: u64) -> impl Future<Output = IoResult<()>> + Send;
 
-    /// Reports which parts of a range hold data, and which may have changed since a moment.
+    /// Reports which parts of a range hold data, and which may have changed since a position.
     ///
     /// The extents start at `offset` and cover at most `len` bytes, possibly fewer. There is at
     /// least one unless `len` is 0. No change is missed; rewriting the same content counts as a
@@ -207,7 +208,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
         &self,
         _offset: u64,
         len: u64,
-        _since: Option<Moment>,
+        _since: Option<SnapshotPosition>,
     ) -> impl Future<Output = IoResult<Vec<Extent>>> + Send {
         async move { Ok(vec![Extent { len, kind: ExtentKind::Data, changed: true }]) }
     }

@@ -3,22 +3,22 @@
 //! One reply from a device may cover terabytes without data, so the walk caches it. Invariants:
 //! every byte is reported once, in order. A range that the device does not describe counts as data.
 
-use crate::block_device::{BlockDevice, Extent, ExtentKind, IoError, Moment};
+use crate::block_device::{BlockDevice, Extent, ExtentKind, IoError, SnapshotPosition};
 use std::collections::VecDeque;
 
 /// A position in a device, and the cached extents that follow it.
 #[derive(Debug)]
 pub struct ExtentWalk<D> {
     device: D,
-    since: Option<Moment>,
+    since: Option<SnapshotPosition>,
     size_bytes: u64,
     position: u64,
     known: VecDeque<Extent>,
 }
 
 impl<D: BlockDevice> ExtentWalk<D> {
-    /// Starts at byte 0. With `since`, extents also report changes after that moment.
-    pub fn new(device: &D, since: Option<Moment>) -> Self {
+    /// Starts at byte 0. With `since`, extents also report changes after that position.
+    pub fn new(device: &D, since: Option<SnapshotPosition>) -> Self {
         let size_bytes = device.info().size_bytes;
         Self { device: device.clone(), since, size_bytes, position: 0, known: VecDeque::new() }
     }
@@ -135,7 +135,7 @@ mod tests {
             &self,
             offset: u64,
             len: u64,
-            _: Option<Moment>,
+            _: Option<SnapshotPosition>,
         ) -> Result<Vec<Extent>, IoError> {
             self.asked.fetch_add(1, Relaxed);
             let mut start = 0;

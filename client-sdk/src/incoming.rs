@@ -29,7 +29,8 @@
 
 use crate::backed::source::can_read;
 use crate::block_device::{
-    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, Moment, ReadData,
+    Arrival, BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData,
+    SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::mds_client::MdsCallError;
@@ -349,7 +350,12 @@ impl BlockDevice for IncomingVolume {
         self.volume("write zeroes", offset, len).await?.write_zeroes(offset, len).await
     }
 
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<SnapshotPosition>,
+    ) -> IoResult<Vec<Extent>> {
         self.volume("extents", offset, len).await?.extents(offset, len, since).await
     }
 

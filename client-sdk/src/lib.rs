@@ -32,8 +32,8 @@ pub use backed::source::{
     UnknownRepository,
 };
 pub use block_device::{
-    Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, Moment, ReadData,
-    ReadPiece,
+    Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, ReadData,
+    ReadPiece, SnapshotPosition,
 };
 pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, NoSpacePolicy, Timing};
 pub use extent_walk::ExtentWalk;

@@ -17,7 +17,7 @@
 //! (docs/adr/0015-upgrade-without-reconnection.md).
 
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, Moment, ReadData,
+    BlockDevice, DeviceInfo, Extent, IoError, IoErrorKind, IoResult, ReadData, SnapshotPosition,
 };
 use crate::cluster::Cluster;
 use crate::volume::{OpenError, OpenMode, Volume};
@@ -148,7 +148,12 @@ impl BlockDevice for StandbyVolume {
         self.volume("write zeroes", offset, len)?.write_zeroes(offset, len).await
     }
 
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<SnapshotPosition>,
+    ) -> IoResult<Vec<Extent>> {
         self.volume("extents", offset, len)?.extents(offset, len, since).await
     }
 

@@ -14,7 +14,7 @@ use crate::backed::device::BackedDevice;
 use crate::backed::fetch::LazyBackup;
 use crate::backed::profile::{PageRun, ProfileRecorder};
 use crate::block_device::{
-    BlockDevice, DeviceInfo, Extent, IoErrorKind, IoResult, Moment, ReadData,
+    BlockDevice, DeviceInfo, Extent, IoErrorKind, IoResult, ReadData, SnapshotPosition,
 };
 use crate::limits::token_bucket::Lane;
 use crate::mds_client::MdsCallError;
@@ -130,7 +130,12 @@ impl BlockDevice for Volume {
     /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
     /// changed, as it does on older chunkservers. Sends one query per placed chunk (16 MiB). Not
     /// counted as an IO.
-    async fn extents(&self, offset: u64, len: u64, since: Option<Moment>) -> IoResult<Vec<Extent>> {
+    async fn extents(
+        &self,
+        offset: u64,
+        len: u64,
+        since: Option<SnapshotPosition>,
+    ) -> IoResult<Vec<Extent>> {
         let io = async {
             self.check(offset, len, u64::MAX)?;
             let _permit = self.at.admission.enter_read()?;
@@ -178,18 +183,18 @@ impl Volume {
     /// The visible layers with the seq that each is read at: the attached layer (for a snapshot, at
     /// the snapshot's seq), then its ancestors, nearest first.
     ///
-    /// Only a snapshot records a point in time. For a live volume the first moment means "the
+    /// Only a snapshot records a point in time. For a live volume the first position means "the
     /// newest content", and every page counts as changed since then. To track changes, take a
     /// snapshot.
-    pub fn moments(&self) -> Vec<Moment> {
-        self.at.moments().collect()
+    pub fn positions(&self) -> Vec<SnapshotPosition> {
+        self.at.positions().collect()
     }
 
-    /// Whether the pages changed since `moment` can be computed. It must be the moment of a
+    /// Whether the pages changed since `position` can be computed. It must be the position of a
     /// snapshot, even a deleted one, that this content descends from. Otherwise (say, if a rollback
     /// left that snapshot behind) every page counts as changed.
-    pub fn can_compare(&self, moment: Moment) -> bool {
-        self.at.can_compare(moment)
+    pub fn can_compare(&self, position: SnapshotPosition) -> bool {
+        self.at.can_compare(position)
     }
 
     /// The limits currently enforced.

@@ -16,24 +16,24 @@ pub(super) fn folder(root: &Path) -> PathBuf {
     root.join("tls")
 }
 
-fn place(root: &Path, who: &str) -> PathBuf {
+fn folder_for(root: &Path, who: &str) -> PathBuf {
     folder(root).join(who)
 }
 
 /// The daemons' TLS configuration; `None` for a cluster without TLS.
 pub(crate) fn daemon_tls(root: &Path, record: &DevClusterRecord) -> Option<TlsConfig> {
-    record.tls.then(|| TlsConfig { dir: place(root, "daemon"), loopback: true })
+    record.tls.then(|| TlsConfig { dir: folder_for(root, "daemon"), loopback: true })
 }
 
 /// The clients' TLS configuration; `None` for a cluster without TLS.
 pub fn client_tls(dir: &Path) -> Result<Option<TlsConfig>> {
     let uses_tls = DevClusterRecord::load(dir)?.is_some_and(|record| record.tls);
-    Ok(uses_tls.then(|| TlsConfig { dir: place(dir, "client"), loopback: true }))
+    Ok(uses_tls.then(|| TlsConfig { dir: folder_for(dir, "client"), loopback: true }))
 }
 
 /// Creates the certificates if needed. The client key is written last, so it marks a complete set.
 pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
-    if !record.tls || place(root, "client").join(KEY_FILE).exists() {
+    if !record.tls || folder_for(root, "client").join(KEY_FILE).exists() {
         return Ok(());
     }
     let all = folder(root);
@@ -43,8 +43,8 @@ pub(crate) fn prepare(root: &Path, record: &DevClusterRecord) -> Result<()> {
     }
     std::fs::create_dir(&all).on_file("create", &all)?;
     let addresses = ["127.0.0.1", "::1", "localhost"].map(str::to_owned);
-    let authority = place(root, "authority");
+    let authority = folder_for(root, "authority");
     tls::authority(&authority)?;
-    tls::issue(&authority, &place(root, "daemon"), Holder::Daemon(&addresses), DAYS)?;
-    tls::issue(&authority, &place(root, "client"), Holder::Client("dev"), DAYS)
+    tls::issue(&authority, &folder_for(root, "daemon"), Holder::Daemon(&addresses), DAYS)?;
+    tls::issue(&authority, &folder_for(root, "client"), Holder::Client("dev"), DAYS)
 }

@@ -48,7 +48,7 @@ pub async fn destroy(dev: &DevCluster) -> Result<()> {
     let DevCluster { root, record } = dev;
     let _lock = layout::lock(root)?;
     stop_all(dev).await?;
-    let daemons = dev.daemons().into_iter().map(|place| place.dir);
+    let daemons = dev.daemons().into_iter().map(|spec| spec.dir);
     for dir in daemons.chain(record.tls.then(|| certificates::folder(root))) {
         match std::fs::remove_dir_all(&dir) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -69,19 +69,19 @@ pub async fn destroy(dev: &DevCluster) -> Result<()> {
 
 /// Sends SIGTERM to all daemons at once, and kills those that do not exit in time.
 async fn stop_all(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
-    let find = |place| (process::find(&place), place);
+    let find = |spec| (process::find(&spec), spec);
     let found: Vec<_> = dev.daemons().into_iter().map(find).collect();
     for running in found.iter().filter_map(|(running, _)| running.as_ref()) {
         running.terminate()?;
     }
     let deadline = now() + TERM_LIMIT;
     let mut views = Vec::new();
-    for (running, place) in found {
+    for (running, spec) in found {
         let outcome = match &running {
             None => StopOutcome::NotRunning,
-            Some(running) => stop_one(&place.name, running, deadline).await?,
+            Some(running) => stop_one(&spec.name, running, deadline).await?,
         };
-        views.push(StoppedDaemon { name: place.name, pid: running.map(|r| r.pid), outcome });
+        views.push(StoppedDaemon { name: spec.name, pid: running.map(|r| r.pid), outcome });
     }
     Ok(views)
 }

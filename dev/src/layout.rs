@@ -43,7 +43,7 @@ impl Role {
 
 /// One daemon of a dev cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DaemonPlace {
+pub struct DaemonSpec {
     /// `mds-1`, `cs-2`.
     pub name: String,
     /// MDS or chunkserver.
@@ -58,7 +58,7 @@ pub struct DaemonPlace {
     pub dir: PathBuf,
 }
 
-impl DaemonPlace {
+impl DaemonSpec {
     pub(crate) fn config(&self) -> PathBuf {
         self.dir.join(format!("{}.toml", self.role.command()))
     }
@@ -111,7 +111,7 @@ impl DaemonPlace {
 }
 
 /// The daemons of a cluster, the MDS first.
-pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace> {
+pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonSpec> {
     let mut all = vec![];
     for (role, short, addrs, metrics) in [
         (Role::Mds, "mds", &record.mds, &record.mds_metrics),
@@ -121,7 +121,7 @@ pub(crate) fn daemons(root: &Path, record: &DevClusterRecord) -> Vec<DaemonPlace
         for (number, &addr) in (1u32..).zip(addrs) {
             let name = format!("{short}-{number}");
             let metrics = metrics.next();
-            all.push(DaemonPlace { dir: root.join(&name), name, role, number, addr, metrics });
+            all.push(DaemonSpec { dir: root.join(&name), name, role, number, addr, metrics });
         }
     }
     all

@@ -26,7 +26,7 @@ mod up;
 
 pub use certificates::client_tls;
 pub use down::{StopOutcome, StoppedDaemon, destroy, down};
-pub use layout::{DaemonPlace, Role};
+pub use layout::{DaemonSpec, Role};
 pub use process::{NEW_DISK_VARIABLE, find, recorded_pid};
 pub use ready::Member;
 pub use record::{is_dev_dir, mds_addrs};
@@ -34,7 +34,7 @@ pub use up::{UpRequest, up};
 
 use error::CliError;
 use ogee_cli_support::error;
-use ogee_cli_support::fail::{Doing, OnFile, OrError};
+use ogee_cli_support::fail::{ErrorContext, OnFile, OrError};
 use ogee_client::{Cluster, ClusterConfig};
 use ogee_proto::net::Network;
 use record::DevClusterRecord;
@@ -59,7 +59,7 @@ impl DevCluster {
     }
 
     /// Its daemons, the MDS first.
-    pub fn daemons(&self) -> Vec<DaemonPlace> {
+    pub fn daemons(&self) -> Vec<DaemonSpec> {
         layout::daemons(&self.root, &self.record)
     }
 
@@ -74,6 +74,6 @@ impl DevCluster {
         let description = description.to_owned();
         let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set TLS up")?;
         let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };
-        Cluster::connect_lazy(config).doing("connect")
+        Cluster::connect_lazy(config).context("connect")
     }
 }

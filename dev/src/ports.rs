@@ -39,14 +39,14 @@ pub(crate) fn choose(count: usize) -> Result<Vec<SocketAddr>> {
 /// disappears. Fails with `ErrorKind::Conflict` if the port is still in use after `limit`.
 pub(crate) async fn wait_free(daemon: &str, addr: SocketAddr, limit: Duration) -> Result<()> {
     let deadline = now() + limit;
-    let doing = format!("{daemon} cannot listen on {addr}");
+    let action = format!("{daemon} cannot listen on {addr}");
     while let Err(e) = TcpListener::bind(addr) {
         if e.kind() != std::io::ErrorKind::AddrInUse {
-            return Err(e).or_failure(doing);
+            return Err(e).or_failure(action);
         }
         if now() >= deadline {
             let why = "another process uses the port; stop that process";
-            return Err(fail::conflict(format!("{doing}: {why}")));
+            return Err(fail::conflict(format!("{action}: {why}")));
         }
         tokio::time::sleep(POLL).await;
     }

@@ -4,7 +4,7 @@
 //! pidfd opened before that check. So a reused process id is never hit. A daemon is found by its
 //! pid file or, if a crash lost the file, by scanning `/proc`.
 
-use super::layout::DaemonPlace;
+use super::layout::DaemonSpec;
 use crate::Result;
 use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, program};
@@ -22,7 +22,7 @@ const LOG_TAIL_BYTES: u64 = 4096;
 
 /// The process that runs this daemon, if any.
 #[must_use]
-pub fn find(daemon: &DaemonPlace) -> Option<ProcessHandle> {
+pub fn find(daemon: &DaemonSpec) -> Option<ProcessHandle> {
     let config = daemon.config();
     let own = [daemon.role.command().as_bytes(), b"--config", config.as_os_str().as_bytes()];
     let is_daemon = |arguments: &[&[u8]]| arguments == own;
@@ -32,13 +32,13 @@ pub fn find(daemon: &DaemonPlace) -> Option<ProcessHandle> {
 
 /// The process id of the daemon's last start. It may be stale.
 #[must_use]
-pub fn recorded_pid(daemon: &DaemonPlace) -> Option<u32> {
+pub fn recorded_pid(daemon: &DaemonSpec) -> Option<u32> {
     std::fs::read_to_string(daemon.pid_file()).ok()?.trim().parse().ok()
 }
 
 /// Starts the daemon from this executable in the background, with output to its log. With
 /// `on_new_disk`, a chunkserver treats an empty folder as a new disk.
-pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child> {
+pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
     let log = daemon.log();
     let out = ogee_cli_support::open_to_append(&log)?;
     let err = out.try_clone().on_file("open", &log)?;
@@ -58,7 +58,7 @@ pub(crate) fn start(daemon: &DaemonPlace, on_new_disk: bool) -> Result<Child> {
     Ok(child)
 }
 
-pub(crate) fn last_log_line(daemon: &DaemonPlace) -> String {
+pub(crate) fn last_log_line(daemon: &DaemonSpec) -> String {
     let tail = || -> std::io::Result<Vec<u8>> {
         let mut file = std::fs::File::open(daemon.log())?;
         let len = file.metadata()?.len();
@@ -79,9 +79,9 @@ mod tests {
     use crate::layout::Role;
     use std::ffi::OsStr;
 
-    fn place(dir: &std::path::Path) -> DaemonPlace {
+    fn spec(dir: &std::path::Path) -> DaemonSpec {
         let addr = std::net::SocketAddr::from(([127, 0, 0, 1], 1));
-        DaemonPlace {
+        DaemonSpec {
             name: "cs-1".to_owned(),
             role: Role::Chunkserver,
             number: 1,
@@ -105,7 +105,7 @@ mod tests {
     #[tokio::test]
     async fn a_stranger_with_the_recorded_process_id_is_never_found() {
         let dir = tempfile::tempdir().expect("a folder");
-        let daemon = place(dir.path());
+        let daemon = spec(dir.path());
         let mut stranger = process(&[]);
         std::fs::write(daemon.pid_file(), stranger.id().to_string()).expect("written");
         assert!(find(&daemon).is_none());
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn the_last_line_of_a_log_is_found() {
         let dir = tempfile::tempdir().expect("a folder");
-        let daemon = place(dir.path());
+        let daemon = spec(dir.path());
         assert_eq!(last_log_line(&daemon), "(its log is empty)");
         std::fs::write(daemon.log(), format!("{}\nthe end\n\n", "x".repeat(10_000)))
             .expect("written");

@@ -4,11 +4,11 @@
 //! The conditions are polled until a deadline. If a newly started daemon exits, the wait fails with
 //! the last line of its log.
 
-use super::layout::{DaemonPlace, Role};
+use super::layout::{DaemonSpec, Role};
 use super::ports;
 use super::process::{self, last_log_line};
 use crate::{Result, UpRequest};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::process::ProcessHandle;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::{Instant, now};
@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub struct Member {
     /// Its name, address and folder.
-    pub place: DaemonPlace,
+    pub spec: DaemonSpec,
     /// Whether a chunkserver with an empty folder starts as a new one.
     pub on_new_disk: bool,
     pub(crate) process: Process,
@@ -44,14 +44,14 @@ pub(crate) enum Process {
 
 impl Member {
     /// Finds the daemon, or starts it.
-    pub(crate) async fn ensure(place: DaemonPlace, on_new_disk: bool) -> Result<Self> {
-        if let Some(running) = process::find(&place) {
-            return Ok(Self { place, on_new_disk, process: Process::Found(running) });
+    pub(crate) async fn ensure(spec: DaemonSpec, on_new_disk: bool) -> Result<Self> {
+        if let Some(running) = process::find(&spec) {
+            return Ok(Self { spec, on_new_disk, process: Process::Found(running) });
         }
-        ports::wait_free(&place.name, place.addr, PORT_LIMIT).await?;
+        ports::wait_free(&spec.name, spec.addr, PORT_LIMIT).await?;
         let at = now();
-        let child = process::start(&place, on_new_disk)?;
-        Ok(Self { place, on_new_disk, process: Process::Started(child, at) })
+        let child = process::start(&spec, on_new_disk)?;
+        Ok(Self { spec, on_new_disk, process: Process::Started(child, at) })
     }
 
     /// Its process id.
@@ -91,7 +91,7 @@ pub(crate) async fn wait(
         missing = still;
         tokio::time::sleep(POLL).await;
     }
-    let root = members.first().and_then(|m| m.place.dir.parent());
+    let root = members.first().and_then(|m| m.spec.dir.parent());
     let logs = root.map(|root| root.display().to_string()).unwrap_or_default();
     let late = format!("the cluster does not serve after {} s", limit.as_secs());
     let text = format!("{late}: still waiting for {missing}; see the logs {logs}/*/log");
@@ -132,15 +132,15 @@ async fn revive(members: &mut [Member]) -> Result<Option<String>> {
     for member in members {
         match &mut member.process {
             Process::Found(running) if running.has_ended() => {
-                *member = Member::ensure(member.place.clone(), member.on_new_disk).await?;
-                return Ok(Some(format!("the start of {}", member.place.name)));
+                *member = Member::ensure(member.spec.clone(), member.on_new_disk).await?;
+                return Ok(Some(format!("the start of {}", member.spec.name)));
             }
             Process::Found(_) => {}
             Process::Started(child, _) => {
                 if let Ok(Some(status)) = child.try_wait() {
-                    let name = &member.place.name;
-                    let line = last_log_line(&member.place);
-                    let log = member.place.log();
+                    let name = &member.spec.name;
+                    let line = last_log_line(&member.spec);
+                    let log = member.spec.log();
                     let text =
                         format!("{name} ended with {status}: {line} (see {})", log.display());
                     return Err(fail::failure(text));
@@ -161,11 +161,11 @@ struct ExpectedChunkserver {
 
 impl ExpectedChunkserver {
     fn of(member: &Member) -> Option<Self> {
-        let place = &member.place;
+        let spec = &member.spec;
         let started = member.started();
-        let name = place.name.clone();
-        let addr = place.addr.to_string();
-        (place.role == Role::Chunkserver).then_some(Self { name, addr, started })
+        let name = spec.name.clone();
+        let addr = spec.addr.to_string();
+        (spec.role == Role::Chunkserver).then_some(Self { name, addr, started })
     }
 
     /// Whether the MDS has heard from this process, not only from its predecessor.
@@ -235,14 +235,14 @@ async fn ensure_pool(
         Ok(_) => Ok(None),
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => Ok(None),
         Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(Some("the pool".to_owned())),
-        Err(e) => Err(e).doing(format!("create pool {POOL}")),
+        Err(e) => Err(e).context(format!("create pool {POOL}")),
     }
 }
 
 /// The reply to a call, or `None` while the MDS has no leader.
-fn answer<T>(reply: Result<T, MdsCallError>, doing: &str) -> Result<Option<T>> {
+fn answer<T>(reply: Result<T, MdsCallError>, action: &str) -> Result<Option<T>> {
     match reply {
         Err(e) if e.kind == MdsErrorKind::Unavailable => Ok(None),
-        reply => reply.map(Some).doing(doing),
+        reply => reply.map(Some).context(action),
     }
 }

@@ -13,7 +13,7 @@
 use crate::Result;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::replace_file;
-use ogee_cli_support::text::read_if_there;
+use ogee_cli_support::text::read_if_exists;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -45,7 +45,7 @@ impl DevClusterRecord {
     /// Reads the record in `dir`. Returns `None` if there is none, and an error if it is damaged.
     pub(crate) fn load(dir: &Path) -> Result<Option<Self>> {
         let path = dir.join(FILE);
-        let Some(text) = read_if_there(&path)? else { return Ok(None) };
+        let Some(text) = read_if_exists(&path)? else { return Ok(None) };
         let record: Self = toml::from_str(&text).or_failure(format!("read {}", path.display()))?;
         if record.mds.is_empty() {
             return Err(fail::failure(format!("{} names no mds", path.display())));

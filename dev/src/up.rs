@@ -40,15 +40,15 @@ pub async fn up(
     certificates::prepare(&root, &record)?;
     let tls = certificates::daemon_tls(&root, &record);
     let mut members = Vec::new();
-    for place in layout::daemons(&root, &record) {
-        place.prepare(&record.mds, tls.as_ref())?;
-        members.push(Member::ensure(place, args.new_disks).await?);
+    for spec in layout::daemons(&root, &record) {
+        spec.prepare(&record.mds, tls.as_ref())?;
+        members.push(Member::ensure(spec, args.new_disks).await?);
     }
     let dev = DevCluster { root, record };
     let cluster = dev.connect("ogee dev up")?;
     ready::wait(cluster.mds(), &mut members, warn, args).await?;
     for member in &members {
-        member.place.settle()?;
+        member.spec.settle()?;
     }
     Ok((dev, members))
 }

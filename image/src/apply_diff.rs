@@ -10,17 +10,17 @@
 
 use crate::Result;
 use crate::error::{CliError, ErrorKind};
-use crate::open::{close_volume, give_back, grow_volume};
+use crate::open::{close_volume, grow_volume, release};
 use crate::rbd_diff::{DiffError, DiffHeader, DiffRange, DiffReader};
 use crate::sdk_error::io_failed;
 use crate::signals::StopSignals;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
-use ogee_cli_support::lookup::{find_snapshot, moment_of, open_to_write};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
+use ogee_cli_support::lookup::{find_snapshot, open_to_write, position_of};
 use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::{blocking, unless_stopped};
-use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, Moment, Volume};
+use ogee_client::{BlockDevice, Cluster, ExtentKind, ExtentWalk, SnapshotPosition, Volume};
 use ogee_common::limits::REQUEST_BYTES_MAX;
 use ogee_common::name::{VolumePath, check_name};
 use ogee_common::size::ByteLen;
@@ -80,11 +80,11 @@ impl Difference {
         let fits = unless_stopped(signals, check_content(cluster, &device, since, &header)).await;
         if let Err(e) = fits {
             // Nothing was written, so no rollback is needed.
-            give_back(&device).await;
+            release(&device).await;
             return Err(e);
         }
         let progress = Progress::new("import-diff", header.size_bytes, quiet);
-        let applied = write_then_seal(
+        let applied = write_then_snapshot(
             write_difference(&device, self, &progress),
             signals.wait(),
             take_snapshot(cluster, volume, header.to.as_deref()),
@@ -116,12 +116,12 @@ fn open(path: &Path) -> Result<Difference> {
     Ok(Difference { header, reader })
 }
 
-/// Checks that the start snapshot exists and the end snapshot does not. Returns the start moment.
+/// Checks that the start snapshot exists and the end snapshot does not. Returns the start position.
 async fn check(
     cluster: &Cluster,
     volume: &VolumePath,
     header: &DiffHeader,
-) -> Result<Option<Moment>> {
+) -> Result<Option<SnapshotPosition>> {
     let known = find_snapshot(cluster, volume, header.to.as_deref().unwrap_or_default()).await;
     let known = known.map_err(|e| match (e.kind(), &header.from) {
         (ErrorKind::NotFound, None) => {
@@ -144,7 +144,7 @@ async fn check(
             first apply the one that ends there"
         ))
     })?;
-    Ok(Some(moment_of(&snapshot)))
+    Ok(Some(position_of(&snapshot)))
 }
 
 async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) -> Result<()> {
@@ -154,9 +154,9 @@ async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) 
         return Err(fail::usage(text));
     };
     let path = volume.to_string();
-    let doing = format!("roll back to {volume}@{snapshot}");
+    let action = format!("roll back to {volume}@{snapshot}");
     let request = m::RollbackVolumeRequest { path, snapshot, detach: false };
-    cluster.mds().rollback_volume(request).await.map(drop).doing(&doing)
+    cluster.mds().rollback_volume(request).await.map(drop).context(&action)
 }
 
 /// Checks that the volume is unchanged after `since`, and grows it if needed. Our attach keeps
@@ -164,7 +164,7 @@ async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) 
 async fn check_content(
     cluster: &Cluster,
     device: &Volume,
-    since: Option<Moment>,
+    since: Option<SnapshotPosition>,
     header: &DiffHeader,
 ) -> Result<()> {
     let volume = &device.attach_info().name.path;
@@ -207,18 +207,18 @@ enum ApplyFailure {
     Snapshot(CliError),
 }
 
-/// Runs `write`, then `seal`. `stop` cancels `write`, but never `seal`.
-async fn write_then_seal<T>(
+/// Runs `write`, then `snapshot`. `stop` cancels `write`, but never `snapshot`.
+async fn write_then_snapshot<T>(
     write: impl Future<Output = Result<T>>,
     stop: impl Future<Output = ()>,
-    seal: impl Future<Output = Result<()>>,
+    snapshot: impl Future<Output = Result<()>>,
 ) -> Result<T, ApplyFailure> {
     let written = tokio::select! {
         written = write => written,
         () = stop => Err(fail::interrupted()),
     };
     let written = written.map_err(ApplyFailure::Data)?;
-    seal.await.map_err(ApplyFailure::Snapshot)?;
+    snapshot.await.map_err(ApplyFailure::Snapshot)?;
     Ok(written)
 }
 
@@ -241,7 +241,7 @@ async fn take_snapshot(cluster: &Cluster, volume: &VolumePath, name: Option<&str
     let Some(name) = name else { return Ok(()) };
     let request = m::CreateSnapshotRequest { path: volume.to_string(), name: name.to_owned() };
     let made = cluster.mds().create_snapshot(request).await;
-    made.map(drop).doing(format!("create snapshot {volume}@{name}"))
+    made.map(drop).context(format!("create snapshot {volume}@{name}"))
 }
 
 /// Reads all changes, cut into requests. Blocks.
@@ -367,18 +367,19 @@ mod tests {
     #[tokio::test]
     async fn a_stop_does_not_leave_a_snapshot_that_was_asked_for() {
         let stop = tokio::sync::Notify::new();
-        let sealed = std::cell::Cell::new(false);
-        let seal = async {
+        let taken = std::cell::Cell::new(false);
+        let snapshot = async {
             stop.notify_one();
             tokio::task::yield_now().await;
-            sealed.set(true);
+            taken.set(true);
             Ok(())
         };
-        let done = write_then_seal(async { Ok(7) }, stop.notified(), seal).await;
-        assert!(matches!(done, Ok(7)) && sealed.get());
-        let stopped = write_then_seal(std::future::pending::<Result<u64, _>>(), async {}, async {
-            panic!("sealed what is not complete")
-        });
+        let done = write_then_snapshot(async { Ok(7) }, stop.notified(), snapshot).await;
+        assert!(matches!(done, Ok(7)) && taken.get());
+        let stopped =
+            write_then_snapshot(std::future::pending::<Result<u64, _>>(), async {}, async {
+                panic!("took a snapshot of incomplete data")
+            });
         assert!(matches!(stopped.await, Err(ApplyFailure::Data(_))));
     }
 }

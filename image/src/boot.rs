@@ -72,10 +72,10 @@ impl BootArgs {
     pub async fn run(&self, volume: &Volume) -> Result<Duration> {
         let scratch = ScratchFolder::make("drill")?;
         let socket = scratch.0.join("disk");
-        let doing = "serve the disk to QEMU";
+        let action = "serve the disk to QEMU";
         let server =
-            bind(volume, EXPORT, ListenOn::Unix { path: socket.clone(), mode: None }, doing)?;
-        serve_during(server, doing, self.watch(&scratch.0, &socket, volume.info().sector_bytes))
+            bind(volume, EXPORT, ListenOn::Unix { path: socket.clone(), mode: None }, action)?;
+        serve_during(server, action, self.watch(&scratch.0, &socket, volume.info().sector_bytes))
             .await
     }
 

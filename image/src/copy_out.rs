@@ -10,7 +10,9 @@ use crate::sdk_error::io_failed;
 use futures_util::{Stream, StreamExt, TryStreamExt, stream};
 use ogee_cli_support::fail::OrError;
 use ogee_cli_support::progress::Progress;
-use ogee_client::{BlockDevice, Extent, ExtentKind, ExtentWalk, IoError, Moment, ReadData};
+use ogee_client::{
+    BlockDevice, Extent, ExtentKind, ExtentWalk, IoError, ReadData, SnapshotPosition,
+};
 use ogee_common::limits::REQUEST_BYTES_MAX;
 use tokio::sync::mpsc;
 
@@ -43,7 +45,7 @@ pub(crate) async fn copy_out<D: BlockDevice, S: Sink>(
 /// `None`. The sink gets ranges of any length, with at most 1 MiB of data per call.
 pub(crate) async fn copy_changes<D: BlockDevice, S: Sink>(
     device: &D,
-    since: Option<Moment>,
+    since: Option<SnapshotPosition>,
     sink: S,
     progress: &Progress,
 ) -> Result<S> {
@@ -57,8 +59,8 @@ async fn copy<D: BlockDevice, S: Sink>(
     progress: &Progress,
 ) -> Result<S> {
     let (sender, receiver) = mpsc::channel(PIECES_IN_FLIGHT);
-    let told = progress.clone();
-    let writer = tokio::task::spawn_blocking(move || drain(sink, receiver, &told));
+    let writer_progress = progress.clone();
+    let writer = tokio::task::spawn_blocking(move || drain(sink, receiver, &writer_progress));
     // Returns early if the sink fails, because that drops the receiver.
     let fed = feed(device, pieces, &sender).await;
     drop(sender);
@@ -105,7 +107,7 @@ fn pieces<D: BlockDevice>(device: &D) -> impl Stream<Item = Result<CopyRange, Io
 /// The ranges for [`copy_changes`], in order. Skipped ranges count as progress.
 fn changes<D: BlockDevice>(
     device: &D,
-    since: Option<Moment>,
+    since: Option<SnapshotPosition>,
     progress: Progress,
 ) -> impl Stream<Item = Result<CopyRange, IoError>> {
     // The range is the remainder of the current data extent.

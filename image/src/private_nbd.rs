@@ -27,23 +27,23 @@ impl Drop for ScratchFolder {
     }
 }
 
-/// A server with `device` as its only export. `doing` names it in an error.
+/// A server with `device` as its only export. `action` names it in an error.
 pub(crate) fn bind<D: BlockDevice>(
     device: &D,
     name: &str,
     listen: ListenOn,
-    doing: &str,
+    action: &str,
 ) -> Result<NbdServer<D>> {
     let name = name.to_owned();
     let description = String::new();
     let export = Export { name, description, device: device.clone(), changed_since: vec![] };
-    NbdServer::bind(vec![export], NbdConfig::new(vec![listen])).or_failure(doing)
+    NbdServer::bind(vec![export], NbdConfig::new(vec![listen])).or_failure(action)
 }
 
 /// Serves while `work` runs. An error of `work` takes precedence.
 pub(crate) async fn serve_during<D: BlockDevice, T>(
     server: NbdServer<D>,
-    doing: &str,
+    action: &str,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let (stop, stopped) = oneshot::channel::<()>();
@@ -52,11 +52,11 @@ pub(crate) async fn serve_during<D: BlockDevice, T>(
     let done = tokio::select! {
         done = work => done,
         ended = &mut serving => {
-            ended.or_failure(doing)?;
+            ended.or_failure(action)?;
             return Err(fail::failure("the disk is not served any more"));
         }
     };
     drop(stop);
-    let drained = serving.await.or_failure(doing);
+    let drained = serving.await.or_failure(action);
     done.and_then(|done| drained.map(|()| done))
 }

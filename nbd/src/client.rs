@@ -128,9 +128,9 @@ fn negotiate(
         let (reply, data) = receive_reply(stream)?;
         match reply {
             option_reply::ACK => {
-                let told = |(size_bytes, flags)| Negotiated { size_bytes, flags, block_bytes };
+                let complete = |(size_bytes, flags)| Negotiated { size_bytes, flags, block_bytes };
                 return negotiated
-                    .map(told)
+                    .map(complete)
                     .ok_or(NegotiationError::Protocol("no size of the export"));
             }
             option_reply::INFO => {

@@ -88,8 +88,8 @@ pub struct ContextExtents {
     pub extents: Vec<StatusExtent>,
 }
 
-/// Appends a device's extents to `told`, merging neighbours with equal flags.
-pub(crate) fn tell(context: usize, told: &mut Vec<StatusExtent>, extents: &[Extent]) {
+/// Appends a device's extents to `reported`, merging neighbours with equal flags.
+pub(crate) fn append_extents(context: usize, reported: &mut Vec<StatusExtent>, extents: &[Extent]) {
     for extent in extents.iter().filter(|extent| extent.len > 0) {
         let flags = match (context, extent.kind) {
             (0, ExtentKind::Data) => 0,
@@ -97,9 +97,9 @@ pub(crate) fn tell(context: usize, told: &mut Vec<StatusExtent>, extents: &[Exte
             _ if extent.changed => STATE_CHANGED,
             _ => 0,
         };
-        match told.last_mut().filter(|last| last.flags == flags) {
+        match reported.last_mut().filter(|last| last.flags == flags) {
             Some(last) => last.len += extent.len,
-            None => told.push(StatusExtent { len: extent.len, flags }),
+            None => reported.push(StatusExtent { len: extent.len, flags }),
         }
     }
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_alike_in_a_context_is_told_as_one() {
+    fn what_is_alike_in_a_context_is_reported_as_one() {
         let extent = |len, kind, changed| Extent { len, kind, changed };
         let data = ExtentKind::Data;
         let zero = ExtentKind::Zero;
@@ -120,12 +120,14 @@ mod tests {
             extent(3, hole, false),
             extent(4, data, false),
         ];
-        let told = |context| {
-            let mut told = vec![];
-            all.iter().for_each(|extent| tell(context, &mut told, std::slice::from_ref(extent)));
-            told.into_iter().map(|e| (e.len, e.flags)).collect::<Vec<_>>()
+        let reported = |context| {
+            let mut reported = vec![];
+            all.iter().for_each(|extent| {
+                append_extents(context, &mut reported, std::slice::from_ref(extent))
+            });
+            reported.into_iter().map(|e| (e.len, e.flags)).collect::<Vec<_>>()
         };
-        assert_eq!(told(0), [(1, 0), (5, 3), (4, 0)]);
-        assert_eq!(told(1), [(3, 1), (7, 0)]);
+        assert_eq!(reported(0), [(1, 0), (5, 3), (4, 0)]);
+        assert_eq!(reported(1), [(3, 1), (7, 0)]);
     }
 }

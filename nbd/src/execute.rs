@@ -1,7 +1,7 @@
 //! Executes one request against the device. `transmission.rs` owns the futures.
 //!
 //! Invariants: a failed IO fails only its own request. A read of the wrong length is an error, and
-//! its data never reaches the client. A write holds its place in the export's write order from
+//! its data never reaches the client. A write holds its slot in the export's write order from
 //! before it starts until it ends. Every completed write is durable, so FUA needs no extra work.
 
 use crate::context::{self, ContextExtents, StatusExtent};
@@ -12,7 +12,7 @@ use crate::wire::Errno;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ogee_client::{BlockDevice, IoError, IoErrorKind, Moment, QueuedWrite, WriteOrder};
+use ogee_client::{BlockDevice, IoError, IoErrorKind, QueuedWrite, SnapshotPosition, WriteOrder};
 use ogee_common::limits::{
     NBD_CACHE_BYTES_MAX, NBD_EXTENTS_MAX, NBD_STATUS_QUESTIONS_MAX, NBD_ZERO_WRITES_PARALLEL,
     REQUEST_BYTES_MAX,
@@ -30,10 +30,10 @@ pub(crate) struct OpenExport<D> {
     /// Shared by all threads.
     pub(crate) order: Arc<WriteOrder>,
     /// The snapshot of each `ogee:changed:` context, in order.
-    pub(crate) changed_since: Vec<Moment>,
+    pub(crate) changed_since: Vec<SnapshotPosition>,
 }
 
-/// A request that is ready to run. A write already has its place in the write order.
+/// A request that is ready to run. A write already has its slot in the write order.
 #[derive(Debug)]
 pub(crate) struct RequestWork {
     command: Command,
@@ -135,13 +135,13 @@ async fn call<D: BlockDevice>(
             read_ahead(device, sectors.start, sectors.end - sectors.start, gone).await?;
         }
         Command::BlockStatus { offset, len, one, contexts } => {
-            let mut told = Vec::new();
+            let mut reported = Vec::new();
             for context in contexts.iter() {
                 let extents_max = if one { 1 } else { NBD_EXTENTS_MAX };
                 let extents = block_status(export, context, (offset, len), extents_max).await?;
-                told.push(ContextExtents { id: context::id(context), extents });
+                reported.push(ContextExtents { id: context::id(context), extents });
             }
-            return Ok(RequestOutcome::Extents(told));
+            return Ok(RequestOutcome::Extents(reported));
         }
         Command::Disconnect => {}
     }
@@ -160,19 +160,19 @@ async fn block_status<D: BlockDevice>(
     let start = sectors.start;
     let wanted = sectors.end - sectors.start;
     let since = context.checked_sub(1).and_then(|i| export.changed_since.get(i)).copied();
-    let mut told = Vec::new();
+    let mut reported = Vec::new();
     let mut known = 0;
     for _ in 0..NBD_STATUS_QUESTIONS_MAX {
         let extents = export.device.extents(start + known, wanted - known, since).await?;
         known += extents.iter().map(|extent| extent.len).sum::<u64>();
-        context::tell(context, &mut told, &extents);
-        if known >= wanted || told.len() != 1 {
+        context::append_extents(context, &mut reported, &extents);
+        if known >= wanted || reported.len() != 1 {
             break;
         }
     }
-    odd_range::part_of_extents(&mut told, offset - start, len);
-    told.truncate(extents_max);
-    Ok(told)
+    odd_range::part_of_extents(&mut reported, offset - start, len);
+    reported.truncate(extents_max);
+    Ok(reported)
 }
 
 /// Writes allocated zeros, as NO_HOLE requires.

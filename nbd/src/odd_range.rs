@@ -2,7 +2,7 @@
 //! not ask for block sizes may send any range (proto.md, "Size constraints"). The kernel's client
 //! does so on volumes with 4,096-byte sectors.
 //!
-//! Invariant: a partial-sector write is a read-modify-write. Its place in the export's write order
+//! Invariant: a partial-sector write is a read-modify-write. Its slot in the export's write order
 //! covers whole sectors ([`whole`]), so no other write can interleave. Aligned requests cost only a
 //! comparison.
 
@@ -94,14 +94,14 @@ fn part(data: ReadData, mut skip: usize, mut len: usize) -> ReadData {
 }
 
 /// Trims sector-aligned extents to the `len` bytes that start at `skip`.
-pub(crate) fn part_of_extents(told: &mut Vec<StatusExtent>, mut skip: u64, mut len: u64) {
-    for extent in told.iter_mut() {
+pub(crate) fn part_of_extents(reported: &mut Vec<StatusExtent>, mut skip: u64, mut len: u64) {
+    for extent in reported.iter_mut() {
         let skipped = skip.min(extent.len);
         skip -= skipped;
         extent.len = (extent.len - skipped).min(len);
         len -= extent.len;
     }
-    told.retain(|extent| extent.len > 0);
+    reported.retain(|extent| extent.len > 0);
 }
 
 #[cfg(test)]

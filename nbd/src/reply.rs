@@ -180,17 +180,17 @@ impl Replies {
         // A short reply is allowed: the client asks again from the end of the last extent.
         let whole = extents.iter().take_while(|extent| extent.len <= EXTENT_32_MAX).count();
         let cut = extents.get(whole).map(|extent| StatusExtent { len: EXTENT_32_MAX, ..*extent });
-        let told = || extents[..whole].iter().copied().chain(cut);
-        self.chunk(to, chunk::BLOCK_STATUS, flags, 4 + 8 * told().count() as u64);
+        let reported = || extents[..whole].iter().copied().chain(cut);
+        self.chunk(to, chunk::BLOCK_STATUS, flags, 4 + 8 * reported().count() as u64);
         self.heads.put_u32(id);
-        for extent in told() {
+        for extent in reported() {
             self.heads.put_u32(u32::try_from(extent.len).expect("it was cut"));
             self.heads.put_u32(extent.flags);
         }
     }
 
     fn data(&mut self, pieces: impl Iterator<Item = ReadPiece>) {
-        self.seal();
+        self.finish_piece();
         for piece in pieces {
             match piece {
                 ReadPiece::Data(bytes) => self.enqueue(bytes),
@@ -213,7 +213,7 @@ impl Replies {
         }
     }
 
-    fn seal(&mut self) {
+    fn finish_piece(&mut self) {
         if !self.heads.is_empty() {
             let heads = self.heads.split().freeze();
             self.enqueue(heads);
@@ -222,7 +222,7 @@ impl Replies {
 
     /// The first buffers, for a vectored write.
     pub fn slices(&mut self) -> smallvec::SmallVec<[IoSlice<'_>; SLICES_MAX]> {
-        self.seal();
+        self.finish_piece();
         self.queue.iter().take(SLICES_MAX).map(|bytes| IoSlice::new(bytes)).collect()
     }
 

@@ -14,7 +14,7 @@ use crate::stats::NbdStats;
 use crate::stream::Accepted;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use ogee_client::{BlockDevice, Moment, WriteOrder};
+use ogee_client::{BlockDevice, SnapshotPosition, WriteOrder};
 use ogee_common::limits::{
     NBD_ACCEPT_PAUSE, NBD_CHANGED_CONTEXTS_MAX, NBD_CONNECTIONS_DEFAULT, NBD_CONNECTIONS_MAX,
     NBD_EXPORTS_MAX, NBD_HANDSHAKE_TIMEOUT, NBD_STOP_DRAIN, NBD_STRING_BYTES_MAX, NBD_THREADS_MAX,
@@ -40,7 +40,7 @@ pub struct Export<D> {
     /// The device, which also determines whether the export is read-only.
     pub device: D,
     /// Full name and snapshot of each `ogee:changed:` context; at most `NBD_CHANGED_CONTEXTS_MAX`.
-    pub changed_since: Vec<(String, Moment)>,
+    pub changed_since: Vec<(String, SnapshotPosition)>,
 }
 
 /// Which clients must use TLS.
@@ -287,7 +287,7 @@ impl<D: BlockDevice> NbdServer<D> {
             device: export.device.for_thread(),
             sector_bytes: export.device.info().sector_bytes,
             order: order.clone(),
-            changed_since: export.changed_since.iter().map(|(_, moment)| *moment).collect(),
+            changed_since: export.changed_since.iter().map(|(_, position)| *position).collect(),
         };
         let info = |export: &Export<D>| {
             let device = export.device.info();

@@ -111,7 +111,7 @@ impl Stream {
         let now = Timespec { tv_sec: 0, tv_nsec: 0 };
         // HUP and ERR are reported even with no events requested. A failed poll counts as open.
         let mut look = [PollFd::from_borrowed_fd(fd, PollFlags::empty())];
-        poll(&mut look, Some(&now)).is_ok_and(|told| told > 0)
+        poll(&mut look, Some(&now)).is_ok_and(|reported| reported > 0)
     }
 }
 

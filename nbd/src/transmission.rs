@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - Requests run concurrently and are answered in any order.
-//! - A request is accepted once it has its place in the SDK's `WriteOrder` while the client is
+//! - A request is accepted once it has its slot in the SDK's `WriteOrder` while the client is
 //!   still connected. It then runs to its end even if the client leaves (`WriteOrder` explains
 //!   why).
 //! - A client that hangs up may retry elsewhere at once, so requests it left in the socket or
@@ -53,7 +53,7 @@ struct RequestReceipt {
     held: usize,
 }
 
-/// A request that has its place in the write order but has not started.
+/// A request that has its slot in the write order but has not started.
 type PendingRequest = (RequestReceipt, RequestWork);
 
 enum NextRequest {

@@ -4,7 +4,7 @@
 //! `EnvironmentFile=`. The host's daemon units read the same file.
 
 use crate::Result;
-use ogee_cli_support::text::read_if_there;
+use ogee_cli_support::text::read_if_exists;
 use std::collections::HashMap;
 use std::path::PathBuf;
 
@@ -22,7 +22,7 @@ impl HostConf {
     pub fn load() -> Result<Self> {
         let path =
             std::env::var_os(PATH_VARIABLE).map_or_else(|| PathBuf::from(PATH), PathBuf::from);
-        Ok(Self::parse(&read_if_there(&path)?.unwrap_or_default()))
+        Ok(Self::parse(&read_if_exists(&path)?.unwrap_or_default()))
     }
 
     fn parse(text: &str) -> Self {

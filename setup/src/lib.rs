@@ -12,7 +12,7 @@ pub mod tls;
 use self::plan::{Disk, HostFiles, SetupPlan, SetupRequest};
 use error::CliError;
 use ogee_cli_support::error;
-use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
 use std::io::{self, Write};
@@ -83,7 +83,7 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
         disks,
     };
     let SetupPlan { write, folders, units, new_units } =
-        plan::plan(&request, &files).doing(format!("set up {}", config_dir.display()))?;
+        plan::plan(&request, &files).context(format!("set up {}", config_dir.display()))?;
     let owner = owner(args.root)?;
     for folder in folders {
         make_folder(args.root, &folder, 0o700, owner)?;
@@ -115,15 +115,15 @@ fn disk(root: &Path, dir: &Path) -> Result<Disk> {
     if !dir.is_absolute() {
         return Err(refused("give an absolute path"));
     }
-    let place = within(root, dir);
-    match is_mount_point(&place) {
+    let mount_point = within(root, dir);
+    match is_mount_point(&mount_point) {
         Ok(true) => Disk::mounted(dir).ok_or_else(|| {
             refused("give a folder whose name has only letters, digits, '.', '_' and '-'")
         }),
         Ok(false) => {
             Err(refused("no disk is mounted there; mount one first, and name it in /etc/fstab"))
         }
-        Err(e) => Err(CliError::file("open", &place, e)),
+        Err(e) => Err(CliError::file("open", &mount_point, e)),
     }
 }
 

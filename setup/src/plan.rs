@@ -7,7 +7,7 @@ use crate::Result;
 use crate::error::CliError;
 use ogee_chunkserver::ChunkserverConfig;
 use ogee_cli_support::fail;
-use ogee_cli_support::text::read_if_there;
+use ogee_cli_support::text::read_if_exists;
 use ogee_common::name::check_name;
 use ogee_mds::{MdsConfig, PeerConfig};
 use std::collections::{BTreeMap, BTreeSet};
@@ -91,14 +91,14 @@ impl HostFiles {
             for path in entries.flatten().map(|entry| entry.path()) {
                 let name = path.file_stem().and_then(|name| name.to_str());
                 if let (Some(name), true) = (name, path.extension().is_some_and(|e| e == "toml"))
-                    && let Some(text) = read_if_there(&path)?
+                    && let Some(text) = read_if_exists(&path)?
                 {
                     chunkservers.insert(name.to_owned(), text);
                 }
             }
         }
-        let mds = read_if_there(&dir.join(MDS_FILE))?;
-        let client = read_if_there(&dir.join(CLIENT_FILE))?;
+        let mds = read_if_exists(&dir.join(MDS_FILE))?;
+        let client = read_if_exists(&dir.join(CLIENT_FILE))?;
         Ok(Self { mds, client, chunkservers })
     }
 }

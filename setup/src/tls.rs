@@ -40,9 +40,9 @@ pub enum Holder<'a> {
 
 /// Creates a CA in `dir`, which must not exist yet.
 pub fn authority(dir: &Path) -> Result<()> {
-    let doing = "make an authority";
-    let key = KeyPair::generate().or_failure(doing)?;
-    let certificate = authority_params().self_signed(&key).or_failure(doing)?;
+    let action = "make an authority";
+    let key = KeyPair::generate().or_failure(action)?;
+    let certificate = authority_params().self_signed(&key).or_failure(action)?;
     make_folder(dir)?;
     write_new(&dir.join(CA_KEY_FILE), &key.serialize_pem(), 0o600)?;
     write_new(&dir.join(CA_FILE), &certificate.pem(), 0o644)
@@ -79,8 +79,8 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
     };
     let ca = read(CA_FILE)?;
     let ca_key = read(CA_KEY_FILE)?;
-    let doing = format!("read {}", authority.join(CA_KEY_FILE).display());
-    let issuer = Issuer::new(authority_params(), KeyPair::from_pem(&ca_key).or_usage(doing)?);
+    let action = format!("read {}", authority.join(CA_KEY_FILE).display());
+    let issuer = Issuer::new(authority_params(), KeyPair::from_pem(&ca_key).or_usage(action)?);
     let (names, common, usages) = match holder {
         Holder::Daemon(addresses) => {
             let usages =
@@ -97,9 +97,9 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
-    let doing = "make a certificate";
-    let key = KeyPair::generate().or_failure(doing)?;
-    let certificate = params.signed_by(&key, &issuer).or_failure(doing)?;
+    let action = "make a certificate";
+    let key = KeyPair::generate().or_failure(action)?;
+    let certificate = params.signed_by(&key, &issuer).or_failure(action)?;
     make_folder(out)?;
     write_new(&out.join(CA_FILE), &ca, 0o644)?;
     write_new(&out.join(CERTIFICATE_FILE), &certificate.pem(), 0o644)?;

@@ -5,11 +5,11 @@
 //! its own bounded retries. Storage without create-if-absent is detected and refused before it is
 //! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)).
 
+use crate::codec::KeyFile;
 use crate::dir::DirBackend;
 use crate::error::{RepoError, RepoErrorKind, Result, if_found};
 use crate::repository::{NewRepository, Repository};
 use crate::s3::{S3Backend, S3Options};
-use crate::seal::KeyFile;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -38,10 +38,10 @@ impl Backend {
     }
 
     /// The location as a URL.
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         match &self.0 {
-            BackendKind::Dir(dir) => dir.place(),
-            BackendKind::S3(s3) => s3.place(),
+            BackendKind::Dir(dir) => dir.url(),
+            BackendKind::S3(s3) => s3.url(),
         }
     }
 
@@ -58,7 +58,7 @@ impl Backend {
                 "there is no repository; look at the server, the bucket and the prefix"
             }
         };
-        RepoError::new(RepoErrorKind::NoRepository, "open", self.place(), why)
+        RepoError::new(RepoErrorKind::NoRepository, "open", self.url(), why)
     }
 
     /// Checks that the storage can accept backups now.
@@ -156,7 +156,7 @@ impl Backend {
 /// Invariant: invalid options are rejected before any server is contacted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Place {
+pub struct RepoLocation {
     /// `file:///folder` or `s3://bucket/prefix`.
     pub url: String,
     /// Key file of an encrypted repository: 64 hexadecimal digits.
@@ -176,13 +176,13 @@ pub struct Place {
     pub profile: Option<String>,
 }
 
-impl Place {
-    /// Opens the repository. Fails like [`Place::backend`] and [`Repository::open`].
+impl RepoLocation {
+    /// Opens the repository. Fails like [`RepoLocation::backend`] and [`Repository::open`].
     pub async fn open(&self) -> Result<Repository> {
         Repository::open(self.backend()?, self.key()?).await
     }
 
-    /// Creates the repository. Fails like [`Place::backend`] and [`Repository::create`].
+    /// Creates the repository. Fails like [`RepoLocation::backend`] and [`Repository::create`].
     pub async fn create(&self, block_bytes: Option<u32>) -> Result<Repository> {
         let new = NewRepository { key: self.key()?, block_bytes };
         Repository::create(self.backend()?, new).await
@@ -229,16 +229,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_that_makes_no_sense_is_refused() {
-        let place = |url: &str| Place {
+    fn an_invalid_location_is_refused() {
+        let location = |url: &str| RepoLocation {
             url: url.to_owned(),
             endpoint: Some("ftp://x".to_owned()),
-            ..Place::default()
+            ..RepoLocation::default()
         };
-        assert!(place("file:///srv/backup").backend().is_ok());
+        assert!(location("file:///srv/backup").backend().is_ok());
         for bad in ["", "/srv", "file://srv", "s3://", "s3:///a", "s3://bucket", "main"] {
             assert_eq!(
-                place(bad).backend().map(drop).expect_err(bad).kind,
+                location(bad).backend().map(drop).expect_err(bad).kind,
                 RepoErrorKind::Unusable,
                 "{bad}"
             );

@@ -41,7 +41,7 @@ impl DirBackend {
         }
     }
 
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("file://{}", self.root.display())
     }
 

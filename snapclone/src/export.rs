@@ -14,7 +14,9 @@ use crate::succession::{RunGuard, RunName, Unguarded};
 use crate::throttle::Throttle;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_client::{BlockDevice, ExtentKind, ExtentWalk, IoError, Moment, ReadData, ReadPiece};
+use ogee_client::{
+    BlockDevice, ExtentKind, ExtentWalk, IoError, ReadData, ReadPiece, SnapshotPosition,
+};
 use ogee_common::clock;
 use ogee_common::limits::{BACKUP_BLOCKS_PARALLEL, BACKUP_LEAF_BLOCKS};
 use std::cmp::Reverse;
@@ -34,9 +36,9 @@ pub struct Source {
     pub snapshot: String,
     /// When the snapshot was taken, milliseconds since 1970.
     pub snapshot_unix_ms: u64,
-    /// The snapshot's moment, then those of its ancestors, nearest first. If empty (unknown), all
+    /// The snapshot's position, then those of its ancestors, nearest first. If empty (unknown), all
     /// data is read, and the next backup cannot use this one as its base.
-    pub moments: Vec<Moment>,
+    pub positions: Vec<SnapshotPosition>,
     /// Read all data instead of building on an earlier backup.
     pub full: bool,
 }
@@ -95,8 +97,8 @@ pub async fn export_guarded<D: BlockDevice>(
         volume: source.volume,
         snapshot: source.snapshot,
         snapshot_unix_ms: source.snapshot_unix_ms,
-        layer: source.moments.first().map_or(0, |m| m.layer.0),
-        seq: source.moments.first().map_or(0, |m| m.seq.0),
+        layer: source.positions.first().map_or(0, |m| m.layer.0),
+        seq: source.positions.first().map_or(0, |m| m.seq.0),
         made_unix_ms: 0,
         size_bytes: device.info().size_bytes,
         sector_bytes: Some(device.info().sector_bytes),
@@ -108,12 +110,12 @@ pub async fn export_guarded<D: BlockDevice>(
         leaves: Vec::new(),
     };
     let bases: &[Index] = if source.full { &[] } else { &run.bases };
-    let base = Base::choose(bases, &index.cluster, &source.moments);
-    let mut merkle = Merkle::new(&repo.sealer);
+    let base = Base::choose(bases, &index.cluster, &source.positions);
+    let mut merkle = Merkle::new(&repo.codec);
     let mut read_bytes = 0;
     let mut kept_bytes = 0;
     let leaves = index.blocks().div_ceil(BACKUP_LEAF_BLOCKS as u64);
-    let mut walk = ExtentWalk::new(device, base.map(|base| base.moment));
+    let mut walk = ExtentWalk::new(device, base.map(|base| base.position));
     let too_large =
         |_| RepoError::new(RepoErrorKind::Limit, "back up", "volume", "it is too large");
     for leaf in 0..leaves {
@@ -245,24 +247,24 @@ fn contiguous(data: &ReadData) -> Option<Bytes> {
 /// The base of an incremental backup: the export reuses its unchanged blocks without reading them.
 ///
 /// Invariants: the base is one of the run's bases, so it is intact and its blocks are protected. It
-/// comes from the same cluster, at a moment that the snapshot can be compared with. When in doubt,
-/// the export reads the block. The device, not this type, determines what changed.
+/// comes from the same cluster, at a position that the snapshot can be compared with. When in
+/// doubt, the export reads the block. The device, not this type, determines what changed.
 #[derive(Debug, Clone, Copy)]
 struct Base<'a> {
     index: &'a Index,
-    moment: Moment,
+    position: SnapshotPosition,
 }
 
 impl<'a> Base<'a> {
-    /// Picks the closest base: in the nearest layer of `moments`, the newest backup that is not
-    /// newer than that layer's moment.
-    fn choose(bases: &'a [Index], cluster: &str, moments: &[Moment]) -> Option<Self> {
+    /// Picks the closest base: in the nearest layer of `positions`, the newest backup that is not
+    /// newer than that layer's position.
+    fn choose(bases: &'a [Index], cluster: &str, positions: &[SnapshotPosition]) -> Option<Self> {
         let of_cluster = bases.iter().filter(|index| index.cluster == cluster);
         let ranked = of_cluster.filter_map(|index| {
-            let moment = index.moment()?;
-            let depth = moments.iter().position(|seen| seen.layer == moment.layer)?;
-            (moment.seq <= moments[depth].seq)
-                .then_some(((Reverse(depth), moment.seq), Self { index, moment }))
+            let position = index.position()?;
+            let depth = positions.iter().position(|seen| seen.layer == position.layer)?;
+            (position.seq <= positions[depth].seq)
+                .then_some(((Reverse(depth), position.seq), Self { index, position }))
         });
         // Of two backups of one snapshot, the newer may have replaced damaged blocks. `bases` has
         // it first, and `max_by_key` takes the last of equals.
@@ -272,8 +274,10 @@ impl<'a> Base<'a> {
     /// Returns the base's blocks in a leaf, up to the first whose length differs in the new backup.
     /// A damaged leaf yields no blocks.
     async fn leaf(&self, repo: &Repository, new: &Index, leaf: usize) -> Result<Vec<BlockRef>> {
-        let Some(place) = self.index.leaf_refs().nth(leaf).flatten() else { return Ok(Vec::new()) };
-        let mut blocks = match repo.leaf(self.index, leaf, place).await {
+        let Some(block_ref) = self.index.leaf_refs().nth(leaf).flatten() else {
+            return Ok(Vec::new());
+        };
+        let mut blocks = match repo.leaf(self.index, leaf, block_ref).await {
             Err(e) if e.kind == RepoErrorKind::Corrupt => {
                 tracing::warn!(target: "controlpath", error = %e, "a leaf of the base is damaged: everything is read");
                 return Ok(Vec::new());
@@ -323,11 +327,11 @@ mod tests {
 
     #[test]
     fn the_nearest_base_is_chosen_and_none_that_cannot_be_compared() {
-        let moment = |layer, seq| Moment { layer: LayerId(layer), seq: VolumeSeq(seq) };
-        let chosen = |bases: &[Index], moments: &[Moment]| {
-            Base::choose(bases, "c", moments).map(|b| (b.moment.layer.0, b.moment.seq.0))
+        let position = |layer, seq| SnapshotPosition { layer: LayerId(layer), seq: VolumeSeq(seq) };
+        let chosen = |bases: &[Index], positions: &[SnapshotPosition]| {
+            Base::choose(bases, "c", positions).map(|b| (b.position.layer.0, b.position.seq.0))
         };
-        let seen = [moment(5, 7), moment(4, 3)];
+        let seen = [position(5, 7), position(4, 3)];
         let all = [
             index("c", 4, 3),
             index("c", 5, 2),

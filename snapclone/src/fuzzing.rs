@@ -1,29 +1,29 @@
 //! Runs this crate's decoders on untrusted bytes, for the fuzz targets in `testing/fuzz/src`. Each
 //! function panics if a decoder violates its contract. Not a public API.
 
-use crate::index::{leaf_content, open_index, parse_leaf, seal_index};
+use crate::codec::ObjectCodec;
+use crate::index::{decode_index, encode_index, leaf_content, parse_leaf};
 use crate::profile::BootProfile;
-use crate::seal::Sealer;
 
 /// Maximum content size of an object, in bytes.
 const CONTENT_MAX: usize = 1 << 16;
 
-/// Decodes `data` as a sealed object, a correctly sealed index, a boot profile and a leaf.
+/// Decodes `data` as an encoded object, a correctly encoded index, a boot profile and a leaf.
 pub fn backup_objects(data: &[u8]) {
-    let sealer = Sealer::default();
-    if let Ok(content) = sealer.open("name", data, CONTENT_MAX) {
+    let codec = ObjectCodec::default();
+    if let Ok(content) = codec.decode("name", data, CONTENT_MAX) {
         assert!(content.len() <= CONTENT_MAX);
     }
-    let sealed = sealer.seal("name", data);
+    let encoded = codec.encode("name", data);
     assert_eq!(
-        sealer.open("name", &sealed, data.len()).ok().as_deref(),
+        codec.decode("name", &encoded, data.len()).ok().as_deref(),
         Some(data),
-        "what was sealed opens"
+        "what was encoded decodes"
     );
-    if let Ok(Some(index)) = open_index(&sealer, "name", &sealed, CONTENT_MAX) {
-        let again = seal_index(&sealer, "name", Some(&index));
+    if let Ok(Some(index)) = decode_index(&codec, "name", &encoded, CONTENT_MAX) {
+        let again = encode_index(&codec, "name", Some(&index));
         assert!(
-            open_index(&sealer, "name", &again, 2 * CONTENT_MAX).is_ok_and(|i| i.is_some()),
+            decode_index(&codec, "name", &again, 2 * CONTENT_MAX).is_ok_and(|i| i.is_some()),
             "an index that was read is sound"
         );
     }

@@ -6,7 +6,7 @@
 //! disappears and no other object explains why, the collection distrusts the storage and stops.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{IndexKey, seal_index};
+use crate::index::{IndexKey, encode_index};
 use crate::layout::{BLOCKS, BlockRef, RUNS, parse_run_record, profile_key, run_record};
 use crate::removal;
 use crate::repository::{IndexSlot, Repository};
@@ -117,7 +117,7 @@ async fn give_up(
         // If the key exists, the run published and died before deleting its record, or it was
         // already abandoned.
         report.runs_given_up +=
-            u64::from(repo.backend.create(&key, seal_index(&repo.sealer, &key, None)).await?);
+            u64::from(repo.backend.create(&key, encode_index(&repo.codec, &key, None)).await?);
         repo.backend.settle().await?;
         repo.backend.delete(&run_record(*run)).await?;
     }

@@ -4,10 +4,10 @@
 //! a block. Invariant: the root depends only on the volume's size and content and on the
 //! repository's key, so equal content has equal roots wherever its blocks are stored.
 
+use crate::codec::ObjectCodec;
 use crate::error::{RepoError, Result};
 use crate::layout::{Address, BlockRef, INDEXES, REMOVED, hex, parse_run, unhex};
-use crate::seal::Sealer;
-use ogee_client::Moment;
+use ogee_client::SnapshotPosition;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, BACKUP_LEAF_BLOCKS, VOLUME_BYTES_MAX,
@@ -136,9 +136,10 @@ impl Index {
         self.leaves.iter().map(|text| parse_ref(text))
     }
 
-    /// The snapshot's moment, if known.
-    pub fn moment(&self) -> Option<Moment> {
-        (self.layer != 0).then_some(Moment { layer: LayerId(self.layer), seq: VolumeSeq(self.seq) })
+    /// The snapshot's position, if known.
+    pub fn position(&self) -> Option<SnapshotPosition> {
+        (self.layer != 0)
+            .then_some(SnapshotPosition { layer: LayerId(self.layer), seq: VolumeSeq(self.seq) })
     }
 
     /// The backup's id.
@@ -163,11 +164,11 @@ pub(crate) fn is_block_size(bytes: u32) -> bool {
     bytes.is_power_of_two() && (BACKUP_BLOCK_BYTES_MIN..=BACKUP_BLOCK_BYTES_MAX).contains(&bytes)
 }
 
-pub(crate) fn ref_text(place: BlockRef) -> String {
-    if place.is_zeros() {
+pub(crate) fn ref_text(block_ref: BlockRef) -> String {
+    if block_ref.is_zeros() {
         String::new()
     } else {
-        format!("{:016x}/{}", place.run, hex(&place.address))
+        format!("{:016x}/{}", block_ref.run, hex(&block_ref.address))
     }
 }
 
@@ -180,22 +181,22 @@ fn parse_ref(text: &str) -> Option<BlockRef> {
 }
 
 /// Encodes an index or, for `None`, the tombstone that stops an abandoned run from publishing.
-pub(crate) fn seal_index(sealer: &Sealer, key: &str, index: Option<&Index>) -> Vec<u8> {
+pub(crate) fn encode_index(codec: &ObjectCodec, key: &str, index: Option<&Index>) -> Vec<u8> {
     let json = serde_json::to_vec(&index).expect("an index is text and numbers");
-    sealer.seal(key, &[&sealer.address(&[&json])[..], &json].concat())
+    codec.encode(key, &[&codec.address(&[&json])[..], &json].concat())
 }
 
-/// Decodes and validates the output of [`seal_index`].
-pub(crate) fn open_index(
-    sealer: &Sealer,
+/// Decodes and validates the output of [`encode_index`].
+pub(crate) fn decode_index(
+    codec: &ObjectCodec,
     key: &str,
     object: &[u8],
     max: usize,
 ) -> Result<Option<Index>> {
-    let content = sealer.open(key, object, max)?;
+    let content = codec.decode(key, object, max)?;
     let bad = |why| RepoError::corrupt(key, why);
     let (address, json) = content.split_at_checked(32).ok_or_else(|| bad("it is cut short"))?;
-    if sealer.address(&[json])[..] != *address {
+    if codec.address(&[json])[..] != *address {
         return Err(bad("its checksum is wrong"));
     }
     let index: Option<Index> =
@@ -231,15 +232,15 @@ pub(crate) fn parse_leaf(content: &[u8], len: usize) -> Option<Vec<BlockRef>> {
 /// Computes the Merkle root from the leaves, in order.
 #[derive(Debug)]
 pub(crate) struct Merkle {
-    sealer: Sealer,
+    codec: ObjectCodec,
     leaves: Vec<u8>,
     /// Cached block count and digest of an all-zero leaf. Large volumes have thousands of those.
     zeros: Option<(usize, Address)>,
 }
 
 impl Merkle {
-    pub(crate) fn new(sealer: &Sealer) -> Self {
-        Self { sealer: sealer.clone(), leaves: Vec::new(), zeros: None }
+    pub(crate) fn new(codec: &ObjectCodec) -> Self {
+        Self { codec: codec.clone(), leaves: Vec::new(), zeros: None }
     }
 
     /// Adds the next leaf.
@@ -262,7 +263,7 @@ impl Merkle {
 
     fn digest(&self, blocks: &[BlockRef]) -> Address {
         let addresses: Vec<u8> = blocks.iter().flat_map(|b| b.address).collect();
-        self.sealer.address(&[b"leaf", &addresses])
+        self.codec.address(&[b"leaf", &addresses])
     }
 
     /// Fails unless the leaves that were added yield the root of `index`.
@@ -275,7 +276,7 @@ impl Merkle {
 
     /// Returns the root in hexadecimal.
     pub(crate) fn root(&self, size_bytes: u64) -> String {
-        hex(&self.sealer.address(&[b"root", &size_bytes.to_le_bytes(), &self.leaves]))
+        hex(&self.codec.address(&[b"root", &size_bytes.to_le_bytes(), &self.leaves]))
     }
 }
 
@@ -311,15 +312,15 @@ mod tests {
 
     #[test]
     fn an_index_comes_back_and_nonsense_does_not() {
-        let sealer = Sealer::default();
+        let codec = ObjectCodec::default();
         let key = IndexKey { volume: "v".to_owned(), generation: 1, run: 5 };
         assert_eq!(IndexKey::parse(INDEXES, &key.key()), Some(key.clone()));
         assert_eq!(IndexKey::parse(REMOVED, &key.removed_key()), Some(key.clone()));
         let key = key.key();
-        let object = seal_index(&sealer, &key, Some(&sample()));
-        assert_eq!(open_index(&sealer, &key, &object, 1 << 20).expect("opens"), Some(sample()));
-        let object = seal_index(&sealer, &key, None);
-        assert_eq!(open_index(&sealer, &key, &object, 1 << 20).expect("opens"), None);
+        let object = encode_index(&codec, &key, Some(&sample()));
+        assert_eq!(decode_index(&codec, &key, &object, 1 << 20).expect("opens"), Some(sample()));
+        let object = encode_index(&codec, &key, None);
+        assert_eq!(decode_index(&codec, &key, &object, 1 << 20).expect("opens"), None);
         let nonsense: [fn(&mut Index); 6] = [
             |i| i.format = 2,
             |i| i.block_bytes = 0,
@@ -331,8 +332,8 @@ mod tests {
         for change in nonsense {
             let mut index = sample();
             change(&mut index);
-            let object = seal_index(&sealer, &key, Some(&index));
-            assert!(open_index(&sealer, &key, &object, 1 << 20).is_err(), "{index:?}");
+            let object = encode_index(&codec, &key, Some(&index));
+            assert!(decode_index(&codec, &key, &object, 1 << 20).is_err(), "{index:?}");
         }
     }
 

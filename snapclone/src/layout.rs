@@ -16,8 +16,8 @@ pub(crate) const REMOVED: &str = "removed/";
 pub(crate) const REMOVALS: &str = "removals/";
 /// Suffix of a decision's key.
 const DECISION: &str = "-decision";
-/// Prefix of claims, followed by the backup's run, a cluster and a random number.
-pub(crate) const CLAIMS: &str = "claims/";
+/// Prefix of pins, followed by the backup's run, a cluster and a random number.
+pub(crate) const PINS: &str = "pins/";
 /// Prefix of the records of open runs.
 pub(crate) const RUNS: &str = "runs/";
 /// Prefix of boot profiles, followed by the backup's run.

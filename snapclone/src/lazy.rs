@@ -10,12 +10,12 @@
 //!   unmounted directory or a misspelt bucket looks just like a deleted backup. Only wrong content
 //!   in a reachable repository counts as damage.
 
-use crate::backend::Place;
+use crate::backend::RepoLocation;
+use crate::codec::ObjectCodec;
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index, Merkle};
 use crate::layout::{BlockRef, REPOSITORY, unhex};
 use crate::repository::Repository;
-use crate::seal::Sealer;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryStreamExt};
@@ -34,33 +34,33 @@ use tokio::sync::OnceCell;
 /// The repositories that a process has access to, by name.
 #[derive(Debug, Clone, Default)]
 pub struct Repositories {
-    places: BTreeMap<String, Place>,
+    locations: BTreeMap<String, RepoLocation>,
     /// Backups that volumes are currently using.
     opened: Arc<Mutex<Vec<Weak<RepositoryBackup>>>>,
 }
 
 impl Repositories {
     /// Takes pairs of name and location.
-    pub fn new(places: impl IntoIterator<Item = (String, Place)>) -> Self {
-        Self { places: places.into_iter().collect(), opened: Arc::default() }
+    pub fn new(locations: impl IntoIterator<Item = (String, RepoLocation)>) -> Self {
+        Self { locations: locations.into_iter().collect(), opened: Arc::default() }
     }
 
     /// Looks up a repository's location.
     #[must_use]
-    pub fn place(&self, name: &str) -> Option<&Place> {
-        self.places.get(name)
+    pub fn location(&self, name: &str) -> Option<&RepoLocation> {
+        self.locations.get(name)
     }
 
     /// The names of all repositories.
     pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.places.keys().map(String::as_str)
+        self.locations.keys().map(String::as_str)
     }
 }
 
 impl BackupOpener for Repositories {
     fn open(&self, parent: &BackupParent) -> Result<Arc<dyn BackupSource>, UnknownRepository> {
         let unknown = || UnknownRepository(parent.repository.clone());
-        let place = self.place(&parent.repository).ok_or_else(unknown)?;
+        let location = self.location(&parent.repository).ok_or_else(unknown)?;
         // Ignore the layer, so that volumes on the same backup share a source.
         let parent = BackupParent { layer: LayerId(0), ..parent.clone() };
         let mut opened = self.opened.lock();
@@ -68,7 +68,7 @@ impl BackupOpener for Repositories {
         if let Some(backup) = opened.iter().filter_map(Weak::upgrade).find(|b| b.parent == parent) {
             return Ok(backup);
         }
-        let backup = Arc::new(RepositoryBackup::new(place.clone(), parent));
+        let backup = Arc::new(RepositoryBackup::new(location.clone(), parent));
         opened.push(Arc::downgrade(&backup));
         Ok(backup)
     }
@@ -81,7 +81,7 @@ fn pin(index: &Index) -> [u8; 32] {
     let block = index.block_bytes.to_le_bytes();
     let leaves: Vec<u8> =
         index.leaves.iter().flat_map(|leaf| [leaf.as_bytes(), b"\n"].concat()).collect();
-    Sealer::default().address(&[&size, &block, &leaves])
+    ObjectCodec::default().address(&[&size, &block, &leaves])
 }
 
 /// Builds the record that the MDS keeps for a volume whose parent is this backup. Fails with
@@ -120,7 +120,7 @@ struct LeafCache {
 /// A backup that is a volume's parent. It is opened on first use.
 #[derive(Debug)]
 pub struct RepositoryBackup {
-    place: Place,
+    location: RepoLocation,
     parent: BackupParent,
     opened: OnceCell<(Repository, Index)>,
     leaves: Mutex<LeafCache>,
@@ -129,17 +129,17 @@ pub struct RepositoryBackup {
 }
 
 impl RepositoryBackup {
-    /// Creates a source for `parent` in the repository at `place`.
-    pub fn new(place: Place, parent: BackupParent) -> Self {
+    /// Creates a source for `parent` in the repository at `location`.
+    pub fn new(location: RepoLocation, parent: BackupParent) -> Self {
         let (opened, leaves, reading) = Default::default();
-        Self { place, parent, opened, leaves, reading }
+        Self { location, parent, opened, leaves, reading }
     }
 
     /// Returns the repository and the index, opening them on first use.
     pub(crate) async fn open(&self) -> Result<&(Repository, Index), BackupError> {
         // Boxed because the future is large and runs only once per volume.
         let open = Box::pin(async {
-            let repo = self.place.open().await.map_err(unavailable)?;
+            let repo = self.location.open().await.map_err(unavailable)?;
             let index = find(&repo, self.parent.backup).await.map_err(judge)?;
             if is_of(&index, &self.parent) {
                 return Ok((repo, index));
@@ -150,25 +150,25 @@ impl RepositoryBackup {
         self.opened.get_or_try_init(|| open).await
     }
 
-    async fn place_of(&self, block: u64) -> Result<BlockRef, BackupError> {
+    async fn ref_of(&self, block: u64) -> Result<BlockRef, BackupError> {
         let (repo, index) = self.open().await?;
-        if let Some(place) = self.known_place(block) {
-            return Ok(place);
+        if let Some(block_ref) = self.known_ref(block) {
+            return Ok(block_ref);
         }
         let _one_at_a_time = self.reading.lock().await;
         let outside = || damaged(RepoError::corrupt(&index.id, "the backup has no such block"));
         let (number, _) = leaf_of(block);
         let is_cached = self.leaves.lock().by_number.contains_key(&number);
         if !is_cached {
-            let place = index.leaf_refs().nth(number).flatten().ok_or_else(outside)?;
-            let read = repo.leaf(index, number, place).await;
+            let block_ref = index.leaf_refs().nth(number).flatten().ok_or_else(outside)?;
+            let read = repo.leaf(index, number, block_ref).await;
             self.keep_leaf(number, self.judged(repo, read).await?);
         }
-        self.known_place(block).ok_or_else(outside)
+        self.known_ref(block).ok_or_else(outside)
     }
 
     /// Returns a block's reference if its leaf is cached.
-    fn known_place(&self, block: u64) -> Option<BlockRef> {
+    fn known_ref(&self, block: u64) -> Option<BlockRef> {
         let (number, within) = leaf_of(block);
         self.leaves.lock().by_number.get(&number)?.get(within).copied()
     }
@@ -186,12 +186,12 @@ impl RepositoryBackup {
     }
 
     async fn read(&self, block: u64) -> Result<Option<Bytes>, BackupError> {
-        let place = self.place_of(block).await?;
-        if place.is_zeros() {
+        let block_ref = self.ref_of(block).await?;
+        if block_ref.is_zeros() {
             return Ok(None);
         }
         let (repo, _) = self.open().await?;
-        let read = repo.block(place, self.parent.block_len(block)).await;
+        let read = repo.block(block_ref, self.parent.block_len(block)).await;
         Ok(Some(Bytes::from(self.judged(repo, read).await?)))
     }
 
@@ -201,7 +201,7 @@ impl RepositoryBackup {
         mut each: impl FnMut(usize, &[BlockRef]),
     ) -> Result<(), BackupError> {
         let (repo, index) = self.open().await?;
-        let mut merkle = Merkle::new(&repo.sealer);
+        let mut merkle = Merkle::new(&repo.codec);
         let mut leaves = std::pin::pin!(repo.leaves(index));
         loop {
             let next = leaves.try_next().await;
@@ -228,8 +228,8 @@ fn leaf_of(block: u64) -> (usize, usize) {
     (block / BACKUP_LEAF_BLOCKS, block % BACKUP_LEAF_BLOCKS)
 }
 
-fn digest_of(place: BlockRef) -> BlockDigest {
-    (!place.is_zeros()).then_some(place.address)
+fn digest_of(block_ref: BlockRef) -> BlockDigest {
+    (!block_ref.is_zeros()).then_some(block_ref.address)
 }
 
 /// Finds a run's index, even if it is marked as removed: its blocks remain until collection.
@@ -255,11 +255,11 @@ fn judge(error: RepoError) -> BackupError {
 
 impl BackupSource for RepositoryBackup {
     fn known_digest(&self, block: u64) -> Option<BlockDigest> {
-        self.known_place(block).map(digest_of)
+        self.known_ref(block).map(digest_of)
     }
 
     fn digest(&self, block: u64) -> BoxFuture<'_, Result<BlockDigest, BackupError>> {
-        async move { self.place_of(block).await.map(digest_of) }.boxed()
+        async move { self.ref_of(block).await.map(digest_of) }.boxed()
     }
 
     fn block(&self, block: u64) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>> {
@@ -282,8 +282,9 @@ mod tests {
 
     #[test]
     fn volumes_on_one_backup_share_what_is_known_of_it() {
-        let place = Place { url: "file:///nowhere".to_owned(), ..Place::default() };
-        let all = Repositories::new([("main".to_owned(), place)]);
+        let location =
+            RepoLocation { url: "file:///nowhere".to_owned(), ..RepoLocation::default() };
+        let all = Repositories::new([("main".to_owned(), location)]);
         let parent = |layer, backup, repository: &str| BackupParent {
             layer: LayerId(layer),
             repository: repository.to_owned(),

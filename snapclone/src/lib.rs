@@ -6,10 +6,10 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `backend.rs`, `dir.rs`, `s3.rs` | a repository's location and storage: a local directory, S3 |
-//! | `seal.rs`, `compress.rs` | object encoding: compression, encryption, content addresses |
+//! | `codec.rs`, `compress.rs` | object encoding: compression, encryption, content addresses |
 //! | `layout.rs`, `index.rs` | object keys; a backup's index, leaves and Merkle root |
 //! | `repository.rs` | creating, opening, listing and reading |
-//! | `removal.rs`, `claim.rs` | removing backups without racing lazy restores |
+//! | `removal.rs`, `pin.rs` | removing backups without racing lazy restores |
 //! | `run.rs` | a backup in progress: its record, deduplication, publishing |
 //! | `succession.rs` | publishing at most once when a backup changes owners |
 //! | `service/` | the daemon that runs tasks from the MDS |
@@ -22,7 +22,7 @@
 //! Placement is left to the MDS and policy to the caller. Only the service resolves volume names.
 
 mod backend;
-mod claim;
+mod codec;
 mod compress;
 mod dir;
 mod error;
@@ -33,31 +33,31 @@ mod gc;
 mod index;
 mod layout;
 mod lazy;
+mod pin;
 mod profile;
 mod removal;
 mod repository;
 mod restore;
 mod run;
 mod s3;
-mod seal;
 pub mod service;
 mod succession;
 mod throttle;
 mod verify;
 
-pub use backend::{Backend, Place};
-pub use claim::BackupDependents;
+pub use backend::{Backend, RepoLocation};
+pub use codec::KeyFile;
 pub use error::{RepoError, RepoErrorKind, TransferError};
 pub use export::{ExportReport, Source, export, export_guarded};
 pub use gc::{GcReport, collect};
 pub use index::{BackupId, Index};
 pub use lazy::{Repositories, RepositoryBackup, parent_of};
+pub use pin::BackupDependents;
 pub use profile::BootProfile;
 pub use removal::Removal;
 pub use repository::{NewRepository, Repository};
 pub use restore::{RestoreReport, restore};
 pub use s3::S3Options;
-pub use seal::KeyFile;
 pub use succession::{NoRunName, RunGuard, RunName, Unguarded, bury, forget, published};
 pub use throttle::Throttle;
 pub use verify::{CompareReport, VerifyReport, compare, verify};

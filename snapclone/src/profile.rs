@@ -83,7 +83,7 @@ impl Repository {
         let name = profile_key(backup.0);
         let max = BACKUP_PROFILE_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
         let Some(object) = self.backend.find(&name, max).await? else { return Ok(None) };
-        let json = self.sealer.open(&name, &object, BACKUP_PROFILE_BYTES_MAX)?;
+        let json = self.codec.decode(&name, &object, BACKUP_PROFILE_BYTES_MAX)?;
         BootProfile::parse(&name, &json).map(Some)
     }
 
@@ -95,7 +95,7 @@ impl Repository {
             let why = "the profile is too large; record less";
             return Err(RepoError::new(RepoErrorKind::Limit, "write", name, why));
         }
-        self.backend.replace(&name, self.sealer.seal(&name, &json)).await?;
+        self.backend.replace(&name, self.codec.encode(&name, &json)).await?;
         self.backend.settle().await
     }
 }

@@ -16,7 +16,7 @@
 //! - The record is deleted after the mark is written, and the mark after the index is deleted. A
 //!   reader that checks record, mark and index in this order cannot miss a removal.
 //!
-//! The remover cannot ask other clusters. It reads their claims instead (`claim.rs`).
+//! The remover cannot ask other clusters. It reads their pins instead (`pin.rs`).
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, IndexKey};

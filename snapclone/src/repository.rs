@@ -3,12 +3,12 @@
 //! Invariant: a read returns only content that matches the requested address.
 
 use crate::backend::Backend;
+use crate::codec::{KeyFile, ObjectCodec};
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{
-    BackupId, FORMAT, Index, IndexKey, REF_BYTES, is_block_size, open_index, parse_leaf,
+    BackupId, FORMAT, Index, IndexKey, REF_BYTES, decode_index, is_block_size, parse_leaf,
 };
 use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY, hex};
-use crate::seal::{KeyFile, Sealer};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::limits::{
     BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
@@ -48,7 +48,7 @@ struct Encryption {
 #[derive(Debug, Clone)]
 pub struct Repository {
     pub(crate) backend: Backend,
-    pub(crate) sealer: Sealer,
+    pub(crate) codec: ObjectCodec,
     pub(crate) block_bytes: u32,
     id: String,
 }
@@ -63,8 +63,8 @@ impl Repository {
     pub async fn create(backend: Backend, new: NewRepository) -> Result<Self> {
         let exists = || {
             let why = "there is a repository already; nothing was changed";
-            let place = backend.place();
-            RepoError::new(RepoErrorKind::RepositoryExists, "make a repository at", place, why)
+            let url = backend.url();
+            RepoError::new(RepoErrorKind::RepositoryExists, "make a repository at", url, why)
         };
         let description = describe(&new)?;
         if backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
@@ -105,7 +105,7 @@ impl Repository {
                 "this is not the repository's key"
             }
             (None, None) | (Some(_), Some(_)) => {
-                return Ok(Self { backend, sealer: Sealer { key }, block_bytes, id });
+                return Ok(Self { backend, codec: ObjectCodec { key }, block_bytes, id });
             }
         };
         Err(bad(RepoErrorKind::WrongKey, why))
@@ -197,7 +197,7 @@ impl Repository {
         let read = || async {
             let found = self.backend.find(&name, BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD);
             let Some(object) = found.await? else { return Ok(IndexSlot::Gone) };
-            let index = open_index(&self.sealer, &name, &object, BACKUP_INDEX_BYTES_MAX)?;
+            let index = decode_index(&self.codec, &name, &object, BACKUP_INDEX_BYTES_MAX)?;
             Ok(index.map_or(IndexSlot::GivenUp, |index| IndexSlot::Index(Box::new(index))))
         };
         twice(read).await
@@ -224,10 +224,10 @@ impl Repository {
             }
             object => object?,
         };
-        let sealer = self.sealer.clone();
+        let codec = self.codec.clone();
         let opened = tokio::task::spawn_blocking(move || {
-            let content = sealer.open(&name, &object, len)?;
-            if content.len() != len || sealer.address(&[&content]) != block.address {
+            let content = codec.decode(&name, &object, len)?;
+            if content.len() != len || codec.address(&[&content]) != block.address {
                 return Err(RepoError::corrupt(&name, "its content is not what was stored"));
             }
             Ok(content)
@@ -240,14 +240,15 @@ impl Repository {
         &self,
         index: &Index,
         i: usize,
-        place: BlockRef,
+        leaf_ref: BlockRef,
     ) -> Result<Vec<BlockRef>> {
         let len = index.leaf_len(i);
-        if place.is_zeros() {
+        if leaf_ref.is_zeros() {
             return Ok(vec![BlockRef::ZEROS; len]);
         }
-        let content = self.block(place, len * REF_BYTES).await?;
-        parse_leaf(&content, len).ok_or_else(|| RepoError::corrupt(&place.key(), "it is no leaf"))
+        let content = self.block(leaf_ref, len * REF_BYTES).await?;
+        parse_leaf(&content, len)
+            .ok_or_else(|| RepoError::corrupt(&leaf_ref.key(), "it is no leaf"))
     }
 
     /// Streams all leaves of an index in order, with read-ahead.
@@ -255,10 +256,10 @@ impl Repository {
         &'a self,
         index: &'a Index,
     ) -> impl futures_util::Stream<Item = Result<(usize, Vec<BlockRef>)>> + 'a {
-        let read = move |(i, place): (usize, Option<BlockRef>)| async move {
-            let place =
-                place.ok_or_else(|| RepoError::corrupt(&index.id, "a leaf has no place"))?;
-            Ok((i, self.leaf(index, i, place).await?))
+        let read = move |(i, leaf_ref): (usize, Option<BlockRef>)| async move {
+            let leaf_ref =
+                leaf_ref.ok_or_else(|| RepoError::corrupt(&index.id, "a leaf has no place"))?;
+            Ok((i, self.leaf(index, i, leaf_ref).await?))
         };
         stream::iter(index.leaf_refs().enumerate()).map(read).buffered(BACKUP_BLOCKS_PARALLEL)
     }

@@ -47,7 +47,7 @@ pub async fn restore<D: BlockDevice>(
     let window_blocks = (WINDOW_BYTES / index.block_bytes).max(1) as usize;
     // More reads at once would time out on a slow line.
     let reads = Semaphore::new(BACKUP_BLOCKS_PARALLEL);
-    let mut merkle = Merkle::new(&repo.sealer);
+    let mut merkle = Merkle::new(&repo.codec);
     let mut leaves = std::pin::pin!(repo.leaves(index));
     while let Some((leaf, blocks)) = leaves.try_next().await? {
         merkle.leaf(&blocks);

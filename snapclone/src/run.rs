@@ -11,7 +11,7 @@
 
 use crate::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::index::{Index, IndexKey, leaf_content, seal_index};
+use crate::index::{Index, IndexKey, encode_index, leaf_content};
 use crate::layout::{Address, BlockRef, RUNS, parse_run_record, run_blocks, run_record};
 use crate::repository::{Repository, twice};
 use crate::throttle::Throttle;
@@ -230,12 +230,12 @@ impl Run {
         if is_zero(content) {
             return PackedBlock::Zeros;
         }
-        let address = self.repo.sealer.address(&[content]);
+        let address = self.repo.codec.address(&[content]);
         if let Some(run) = self.known.lock().get(&address) {
             return PackedBlock::Known(BlockRef { run: *run, address });
         }
         let block = BlockRef { run: self.record.target.run, address };
-        PackedBlock::New(block, self.repo.sealer.seal(&block.key(), content))
+        PackedBlock::New(block, self.repo.codec.encode(&block.key(), content))
     }
 
     /// Writes a heartbeat to the run's record if one is due.
@@ -255,7 +255,7 @@ impl Run {
         let backend = &self.repo.backend;
         let target = &self.record.target;
         backend.settle().await?;
-        let object = seal_index(&self.repo.sealer, &target.key(), Some(index));
+        let object = encode_index(&self.repo.codec, &target.key(), Some(index));
         // The existing object may be from our own put whose reply was lost.
         if !backend.create(&target.key(), object).await?
             && self.repo.index(target).await?.as_ref() != Some(index)

@@ -110,7 +110,7 @@ impl S3Backend {
         format!("{}{key}", self.prefix)
     }
 
-    pub(crate) fn place(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         format!("s3://{}/{}", self.bucket, self.prefix.trim_end_matches('/'))
     }
 
@@ -176,7 +176,7 @@ impl S3Backend {
     /// this process dies, a later [`S3Backend::sweep`] deletes the object.
     async fn probe(&self) -> Result<()> {
         let key = probe_key(clock::unix_ms(), rng::nonzero_u64());
-        let unfit = |why| RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.place(), why);
+        let unfit = |why| RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.url(), why);
         if let Err(error) = self.put(&key, b"first".to_vec(), true).await {
             // Find out whether the server rejects the header or every put.
             let is_header = matches!(error.kind, RepoErrorKind::Failure | RepoErrorKind::Unusable)

@@ -10,7 +10,7 @@
 //! protects them.
 
 use crate::error::{Result, TransferError};
-use crate::index::{Index, IndexKey, seal_index};
+use crate::index::{Index, IndexKey, encode_index};
 use crate::layout::run_record;
 use crate::repository::Repository;
 use serde::{Deserialize, Serialize};
@@ -79,7 +79,7 @@ pub async fn bury(repo: &Repository, runs: &[RunName]) -> Result<Option<Index>> 
     for RunName(key) in runs {
         let name = key.key();
         // The existing object may be our own tombstone whose reply was lost. It holds no index.
-        if !repo.backend.create(&name, seal_index(&repo.sealer, &name, None)).await? {
+        if !repo.backend.create(&name, encode_index(&repo.codec, &name, None)).await? {
             found = found.or(repo.index(key).await?);
         }
     }

@@ -52,15 +52,15 @@ pub async fn verify(
     progress: impl Fn(u64),
 ) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
-    let mut merkle = Merkle::new(&repo.sealer);
+    let mut merkle = Merkle::new(&repo.codec);
     let mut whole = true;
     let mut seen = HashSet::new();
-    for (leaf, place) in index.leaf_refs().enumerate() {
-        let place = place.unwrap_or(BlockRef::ZEROS);
-        if !place.is_zeros() {
-            repo.backend.evict(place.key()).await?;
+    for (leaf, block_ref) in index.leaf_refs().enumerate() {
+        let block_ref = block_ref.unwrap_or(BlockRef::ZEROS);
+        if !block_ref.is_zeros() {
+            repo.backend.evict(block_ref.key()).await?;
         }
-        let blocks = match repo.leaf(index, leaf, place).await {
+        let blocks = match repo.leaf(index, leaf, block_ref).await {
             Ok(blocks) => blocks,
             Err(e) => {
                 whole = false;
@@ -69,7 +69,7 @@ pub async fn verify(
             }
         };
         merkle.leaf(&blocks);
-        report.blocks += u64::from(!place.is_zeros());
+        report.blocks += u64::from(!block_ref.is_zeros());
         seen.clear();
         let chosen = (first_block(leaf)..)
             .zip(blocks.iter().copied())
@@ -118,7 +118,7 @@ pub async fn compare<D: BlockDevice>(
     progress: impl Fn(u64),
 ) -> Result<CompareReport, TransferError> {
     let mut report = CompareReport::default();
-    let mut merkle = Merkle::new(&repo.sealer);
+    let mut merkle = Merkle::new(&repo.codec);
     let mut walk = ExtentWalk::new(device, None);
     let mut leaves = std::pin::pin!(repo.leaves(index));
     while let Some((leaf, blocks)) = leaves.try_next().await? {
@@ -159,13 +159,13 @@ async fn is_equal<D: BlockDevice>(
     (i, block): (u64, BlockRef),
 ) -> Result<bool, TransferError> {
     let data = device.read(i * u64::from(index.block_bytes), index.block_len(i)).await?;
-    let sealer = repo.sealer.clone();
+    let codec = repo.codec.clone();
     let compared = tokio::task::spawn_blocking(move || {
         let content = data.to_vec();
         if block.is_zeros() {
             is_zero(&content)
         } else {
-            sealer.address(&[&content]) == block.address
+            codec.address(&[&content]) == block.address
         }
     });
     Ok(compared.await.map_err(|e| RepoError::thread("compare", &block.key(), e))?)

@@ -385,7 +385,7 @@ impl<D: BlockDevice> Backend<D> {
     /// starts.
     pub(crate) fn must_tell_size(&self) -> bool {
         self.has_begun.swap(false, Ordering::AcqRel)
-            && !self.config.is_size_told(&self.device.info())
+            && !self.config.is_size_reported(&self.device.info())
     }
 
     /// The index of the last started ring plus one, or 0 if none is started.

@@ -94,13 +94,13 @@ pub(crate) struct ConfigSpace {
     /// guest may omit flushes in write-through mode.
     writeback: AtomicBool,
     /// The device size that this front end last read, or 0 if it never did.
-    told_bytes: AtomicU64,
+    reported_bytes: AtomicU64,
 }
 
 impl ConfigSpace {
     pub(crate) fn new(num_queues: u16, queue_size: u16) -> Self {
         let seg_max = u32::from(queue_size.saturating_sub(2)).max(1);
-        Self { num_queues, seg_max, writeback: true.into(), told_bytes: 0.into() }
+        Self { num_queues, seg_max, writeback: true.into(), reported_bytes: 0.into() }
     }
 
     /// Reads `len` bytes at `offset`. An out-of-range read returns no bytes, which the front end
@@ -110,14 +110,14 @@ impl ConfigSpace {
         let asked = bytes.get(offset as usize..).and_then(|rest| rest.get(..len as usize));
         let answer = asked.unwrap_or_default().to_vec();
         if offset == 0 && answer.len() >= CAPACITY_BYTES {
-            self.told_bytes.store(info.size_bytes, Ordering::Relaxed);
+            self.reported_bytes.store(info.size_bytes, Ordering::Relaxed);
         }
         answer
     }
 
     /// Whether the front end has read the current size. It does not reread it when it reconnects.
-    pub(crate) fn is_size_told(&self, info: &DeviceInfo) -> bool {
-        self.told_bytes.load(Ordering::Relaxed) == info.size_bytes
+    pub(crate) fn is_size_reported(&self, info: &DeviceInfo) -> bool {
+        self.reported_bytes.load(Ordering::Relaxed) == info.size_bytes
     }
 
     /// Sets the write cache byte. Any non-zero value turns the cache on.

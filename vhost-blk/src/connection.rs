@@ -1,8 +1,8 @@
 //! One front-end connection: its socket, its message handler and the protocol thread's loop.
 //!
-//! The server creates one per front end, and so does a hand-over (`handover/taker.rs`). Invariants:
-//! a rejected message ends only this connection; the protocol thread can be parked between two
-//! messages (`parking.rs`).
+//! The server creates one per front end, and so does a hand-over (`handover/target.rs`).
+//! Invariants: a rejected message ends only this connection; the protocol thread can be parked
+//! between two messages (`parking.rs`).
 
 use crate::backend::Backend;
 use crate::channel::{Channel, peek_channel};

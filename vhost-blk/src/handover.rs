@@ -14,7 +14,7 @@
 //!   │ reaches the cluster, starts threads, connects       │ serves
 //!   │ Ready                                               │
 //!   ├────────────────────────────────────────────────────►│ parks its protocol thread, stops its rings
-//!   │         Estate: sockets, descriptors, ring states   │ (or Refused: not now)
+//!   │          State: sockets, descriptors, ring states   │ (or Refused: not now)
 //!   │◄────────────────────────────────────────────────────┤ stands still
 //!   │ maps memory, checks everything                      │
 //!   │ Accepted                                            │
@@ -41,11 +41,11 @@
 //! Design and failure cases: docs/adr/0015-upgrade-without-reconnection.md. Attaching the volume
 //! and managing processes are left to the caller.
 
-pub(crate) mod doorman;
+pub(crate) mod acceptor;
 mod exchange;
-pub(crate) mod giver;
+pub(crate) mod source;
 pub(crate) mod state;
-pub(crate) mod taker;
+pub(crate) mod target;
 pub(crate) mod wire;
 
 use ogee_proto::unix_socket::SocketError;
@@ -64,8 +64,8 @@ pub struct HandOverTerms {
     pub client: u64,
     /// The volume's id, which survives renames, or 0. Sent with `client`.
     pub volume: u64,
-    /// The lock file that claims the socket. The lock travels with the descriptor.
-    pub claim: Option<File>,
+    /// The lock file that guards the socket. The lock travels with the descriptor.
+    pub socket_lock: Option<File>,
 }
 
 /// Why the running daemon refused a hand-over.
@@ -167,10 +167,10 @@ pub enum HandOverError {
     Stopped,
     /// The running daemon sent an unexpected message.
     #[error("the running daemon said something out of place")]
-    OutOfPlace,
+    UnexpectedMessage,
     /// The transferred state is malformed.
     #[error(transparent)]
-    Estate(#[from] state::EstateError),
+    State(#[from] state::StateError),
     /// This daemon cannot adopt the state that the front end negotiated.
     #[error("go on with the hypervisor's connection")]
     FrontEnd(#[source] vhost::vhost_user::Error),

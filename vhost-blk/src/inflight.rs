@@ -291,7 +291,7 @@ impl QueueRecord {
     /// be answered.
     pub(crate) fn taken(&mut self, head: u16) {
         let entry = match &mut self.slots {
-            Some(slots) => slots.claim(head),
+            Some(slots) => slots.allocate(head),
             None => self.noted_at(head),
         };
         let Some(entry) = entry.map(|entry| self.entry(entry)) else { return };

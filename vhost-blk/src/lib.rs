@@ -57,8 +57,8 @@ mod stats;
 mod stop;
 
 pub use guest_buffer::{ReplyArea, Segment, Segments};
-pub use handover::state::EstateError;
-pub use handover::taker::{PreparedUpgrade, TakenOver, Upgrade};
+pub use handover::state::StateError;
+pub use handover::target::{PreparedUpgrade, TakenOver, Upgrade};
 pub use handover::wire::WireError;
 pub use handover::{HandOverError, HandOverRefusal, HandOverTerms};
 pub use hypervisor::{QemuOptions, QemuReconnect, qemu_args};

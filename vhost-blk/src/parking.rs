@@ -41,7 +41,7 @@ pub(crate) enum ProtocolStep {
 pub(crate) struct Parking {
     state: Mutex<ParkingState>,
     changed: Condvar,
-    wish: EventPair,
+    spec: EventPair,
 }
 
 const STREAM: u32 = 0;
@@ -49,15 +49,15 @@ const WISH: u32 = 1;
 
 impl Parking {
     pub(crate) fn new() -> io::Result<Self> {
-        let wish = new_event()?;
-        Ok(Self { state: Mutex::new(ParkingState::Driving), changed: Condvar::new(), wish })
+        let spec = new_event()?;
+        Ok(Self { state: Mutex::new(ParkingState::Driving), changed: Condvar::new(), spec })
     }
 
     /// Called by the protocol thread: waits for the next message on `stream`, and parks on request.
     pub(crate) fn next(&self, stream: &UnixStream) -> io::Result<ProtocolStep> {
         let poll = PollContext::new()?;
         poll.add(stream, STREAM)?;
-        poll.add(&self.wish.0, WISH)?;
+        poll.add(&self.spec.0, WISH)?;
         loop {
             let mut message = false;
             let mut asked = false;
@@ -81,7 +81,7 @@ impl Parking {
     /// Parks if the request is still pending. Returns the state after waking.
     fn park_here(&self) -> ParkingState {
         // The event may already have been consumed.
-        let _ = self.wish.0.consume();
+        let _ = self.spec.0.consume();
         let mut state = self.state.lock();
         if *state == ParkingState::Asked {
             *state = ParkingState::Parked;
@@ -94,7 +94,7 @@ impl Parking {
     /// Parks the protocol thread. Returns false if it does not park within `limit`.
     pub(crate) fn park(&self, limit: Duration) -> bool {
         *self.state.lock() = ParkingState::Asked;
-        if self.wish.1.notify().is_err() {
+        if self.spec.1.notify().is_err() {
             *self.state.lock() = ParkingState::Driving;
             return false;
         }

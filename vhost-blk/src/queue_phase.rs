@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn when_a_log_is_set_no_turn_without_it_is_under_way() {
+    fn when_a_log_is_set_no_turn_without_it_is_in_progress() {
         use crate::dirty_log::DirtyLog;
         use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
         use std::sync::Arc;
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn giving_up_is_told_to_who_waits_for_the_drain() {
+    fn giving_up_is_reported_to_who_waits_for_the_drain() {
         let queue = QueuePhase::default();
         let running = queue.enter().expect("idle queue starts");
         queue.drain();

@@ -39,7 +39,7 @@ pub(crate) enum ResubmitError {
     Map(#[source] MmapRegionError),
     /// The front end has put guest memory at the private ring's address.
     #[error("recover requests in flight: place private ring")]
-    Place(#[source] Option<GuestRegionCollectionError>),
+    Insert(#[source] Option<GuestRegionCollectionError>),
     #[error("recover requests in flight: write private ring")]
     Write(#[source] GuestMemoryError),
 }
@@ -72,10 +72,10 @@ fn chains(
 ) -> Result<VecDeque<TakenChain>, ResubmitError> {
     let bytes = (ENTRIES_AT + 2 * u64::from(queue.size()) + 2).next_multiple_of(PAGE_BYTES);
     let base = PRIVATE_RING_AT;
-    let len = usize::try_from(bytes).map_err(|_| ResubmitError::Place(None))?;
+    let len = usize::try_from(bytes).map_err(|_| ResubmitError::Insert(None))?;
     let mapping = MmapRegion::new(len).map_err(ResubmitError::Map)?;
-    let region = Arc::new(GuestRegionMmap::new(mapping, base).ok_or(ResubmitError::Place(None))?);
-    let extended = memory.insert_region(region).map_err(|e| ResubmitError::Place(Some(e)))?;
+    let region = Arc::new(GuestRegionMmap::new(mapping, base).ok_or(ResubmitError::Insert(None))?);
+    let extended = memory.insert_region(region).map_err(|e| ResubmitError::Insert(Some(e)))?;
     let extended = Arc::new(extended);
     for (at, head) in (base.0 + ENTRIES_AT..).step_by(2).zip(heads) {
         extended.write_obj(head.to_le(), GuestAddress(at)).map_err(ResubmitError::Write)?;

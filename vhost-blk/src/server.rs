@@ -12,8 +12,8 @@ use crate::backend::Backend;
 use crate::channel::ResizeWatch;
 use crate::connection::{Connection, ConnectionEnd, Requests};
 use crate::handover::HandOverTerms;
-use crate::handover::doorman::Doorman;
-use crate::handover::giver::give;
+use crate::handover::acceptor::Acceptor;
+use crate::handover::source::hand_over;
 use crate::identity::Identity;
 use crate::queue_phase::PhaseEvent;
 use crate::stats::VhostBlkStats;
@@ -200,19 +200,19 @@ pub struct VhostBlkServer<D: BlockDevice> {
     stats: Arc<VhostBlkStats>,
     stop: StopHandle,
     socket: Option<BoundSocket>,
-    doorman: Option<Doorman>,
+    acceptor: Option<Acceptor>,
     taken: Option<TakenConnection<D>>,
     /// The back end of the connected front end.
     current: Mutex<Option<Arc<Backend<D>>>>,
 }
 
 /// Stops the hand-over listener's thread, even if the server thread panics.
-struct EndOnDrop<'a>(Option<&'a Doorman>);
+struct EndOnDrop<'a>(Option<&'a Acceptor>);
 
 impl Drop for EndOnDrop<'_> {
     fn drop(&mut self) {
-        if let Some(doorman) = self.0 {
-            doorman.end();
+        if let Some(acceptor) = self.0 {
+            acceptor.end();
         }
     }
 }
@@ -259,7 +259,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             stats,
             stop,
             socket: None,
-            doorman: None,
+            acceptor: None,
             taken: None,
             current,
         })
@@ -269,7 +269,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// `handover.rs`.
     /// Fails if that socket cannot be bound. Its path is 8 bytes longer than the server's.
     pub fn allow_upgrade(&mut self, terms: HandOverTerms) -> Result<(), ServeError> {
-        self.doorman = Some(Doorman::bind(&self.config, terms)?);
+        self.acceptor = Some(Acceptor::bind(&self.config, terms)?);
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         taken: Option<TakenConnection<D>>,
     ) -> Result<(), ServeError> {
         self.socket = Some(BoundSocket::adopt(&self.config.socket)?);
-        self.doorman = Some(Doorman::adopt(&self.config, terms, upgrades)?);
+        self.acceptor = Some(Acceptor::adopt(&self.config, terms, upgrades)?);
         self.stats = stats;
         self.taken = taken;
         Ok(())
@@ -291,7 +291,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// Drops the server but keeps the socket files, which belong to another daemon.
     pub(crate) fn leave(self) {
         self.socket.into_iter().for_each(BoundSocket::leave);
-        self.doorman.into_iter().for_each(Doorman::leave);
+        self.acceptor.into_iter().for_each(Acceptor::leave);
     }
 
     /// The counters, readable while the server runs.
@@ -310,9 +310,9 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         let taken = self.taken.take();
         let server = &self;
         let end = std::thread::scope(|scope| {
-            let doorman = EndOnDrop(server.doorman.as_ref());
-            if let Some(doorman) = doorman.0 {
-                scope.spawn(move || doorman.run(|| server.queues_in_use()));
+            let acceptor = EndOnDrop(server.acceptor.as_ref());
+            if let Some(acceptor) = acceptor.0 {
+                scope.spawn(move || acceptor.run(|| server.queues_in_use()));
             }
             server.serve_all(taken)
         })?;
@@ -341,7 +341,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         loop {
             match self.wait_or(&self.listener)? {
                 WakeReason::Stop => return Ok(ServeEnd::Stopped),
-                WakeReason::Successor if self.give(None) => return Ok(ServeEnd::HandedOver),
+                WakeReason::Successor if self.hand_over(None) => return Ok(ServeEnd::HandedOver),
                 WakeReason::Successor => continue,
                 WakeReason::Other => {}
             }
@@ -360,7 +360,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// Waits until the stop is asked for, `other` is readable, or a daemon is ready to take over.
     fn wait_or(&self, other: &dyn AsRawFd) -> Result<WakeReason, ServeError> {
         let mut wanted: Vec<&dyn AsRawFd> = vec![self.stop.event(), other];
-        wanted.extend(self.doorman.as_ref().map(Doorman::ready_event));
+        wanted.extend(self.acceptor.as_ref().map(Acceptor::ready_event));
         Ok(match wait_for_one(&wanted, None)? {
             Some(1) => WakeReason::Other,
             Some(2) => WakeReason::Successor,
@@ -369,11 +369,11 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     }
 
     /// Hands over to the successor that is ready, if any. Returns true on success.
-    fn give(&self, connection: Option<&Connection<D>>) -> bool {
-        let Some(doorman) = &self.doorman else { return false };
-        let successor = doorman.successor();
+    fn hand_over(&self, connection: Option<&Connection<D>>) -> bool {
+        let Some(acceptor) = &self.acceptor else { return false };
+        let successor = acceptor.successor();
         successor.is_some_and(|successor| {
-            give(doorman, &successor, &self.listener, &self.device, connection)
+            hand_over(acceptor, &successor, &self.listener, &self.device, connection)
         })
     }
 
@@ -442,7 +442,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             Ok(Ok(ConnectionEnd::Closed(reason))) => {
                 tracing::info!(target: "controlpath", %reason, "front end left")
             }
-            // `give` has already logged this.
+            // `hand_over` has already logged this.
             Ok(Ok(ConnectionEnd::Left)) => {}
             Ok(Err(error)) => {
                 tracing::warn!(target: "controlpath", %error, "end of connection not signalled")
@@ -462,7 +462,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             let woken = self.wait_or(gone);
             match woken {
                 Ok(WakeReason::Other) => return Ok(ServeEnd::Stopped),
-                Ok(WakeReason::Successor) if self.give(Some(connection)) => {
+                Ok(WakeReason::Successor) if self.hand_over(Some(connection)) => {
                     return Ok(ServeEnd::HandedOver);
                 }
                 Ok(WakeReason::Successor) => continue,

@@ -4,7 +4,7 @@
 //! temporary one. Several such volumes are snapshotted at one consistency point. After `kill -9`
 //! these snapshots (named `backup-*`) remain until the user deletes them.
 
-use super::place::{RepoArgs, transfer_failed};
+use super::repo_args::{RepoArgs, transfer_failed};
 use crate::connect::{Context, end_reading};
 use crate::open::open_volume;
 use crate::output::{Progress, elapsed_seconds, joined};
@@ -12,7 +12,7 @@ use crate::sdk_error::call_failed;
 use crate::signals::StopSignals;
 use crate::{Result, task};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::find_snapshot;
 use ogee_cli_support::text::hex;
 use ogee_client::{BlockDevice, Cluster, OpenMode};
@@ -62,8 +62,8 @@ struct CreatedBackup {
 
 /// A failed copy leaves no backup of that volume.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<()> {
-    let doing = format!("back up {}", joined(&args.sources, ", "));
-    create(context, args).await.doing(doing)
+    let action = format!("back up {}", joined(&args.sources, ", "));
+    create(context, args).await.context(action)
 }
 
 async fn create(context: &Context, args: CreateArgs) -> Result<()> {
@@ -79,7 +79,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
         let mut reports = vec![];
         for name in &names {
             let copied = copy(context, &cluster, &repo, name, (&args, &throttle)).await;
-            reports.push(if names.len() > 1 { copied.doing(name.to_string()) } else { copied }?);
+            reports.push(if names.len() > 1 { copied.context(name.to_string()) } else { copied }?);
         }
         Ok(reports)
     };
@@ -121,7 +121,7 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     for source in &args.sources {
         let volume = source.path.to_string();
         let request = m::ListSnapshotsRequest { path: volume.clone() };
-        let list = cluster.mds().list_snapshots(request).await.doing("look for the volume")?;
+        let list = cluster.mds().list_snapshots(request).await.context("look for the volume")?;
         let is_missing = |name: &&String| list.snapshots.iter().all(|s| s.name != **name);
         if let Some(name) = source.snapshot.as_ref().filter(is_missing) {
             let text = format!("there is no snapshot {name:?} of volume {volume:?}");
@@ -172,7 +172,7 @@ async fn snapshots_of(
             cluster.mds().create_snapshot_group(group).await.map(drop)
         }
     };
-    made.doing(format!("create snapshot {}", joined(&taken, ", ")))?;
+    made.context(format!("create snapshot {}", joined(&taken, ", ")))?;
     let all = sources
         .iter()
         .map(|source| if source.snapshot.is_some() { source.clone() } else { named(source) });
@@ -187,7 +187,7 @@ async fn copy(
     (args, throttle): (&CreateArgs, &Throttle),
 ) -> Result<CreatedBackup> {
     let start = clock::now();
-    let status = cluster.mds().cluster_status().await.doing("ask for the cluster")?;
+    let status = cluster.mds().cluster_status().await.context("ask for the cluster")?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let found = find_snapshot(cluster, &name.path, &snapshot).await?;
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
@@ -197,7 +197,7 @@ async fn copy(
         volume: name.path.to_string(),
         snapshot,
         snapshot_unix_ms: found.map_or(0, |s| s.created_unix_ms),
-        moments: volume.moments(),
+        positions: volume.positions(),
         full: args.full,
     };
     let progress = Progress::new("backup", volume.info().size_bytes, context.out.json);

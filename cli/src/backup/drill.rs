@@ -5,7 +5,7 @@
 //! volume. All reads go through the cluster, and every block read is checked against the backup's
 //! Merkle root. The report of a failed drill goes only to the `--report` file.
 
-use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
+use super::repo_args::{RepoArgs, open_configured, repo_failed, transfer_failed};
 use crate::open::close_volume;
 use crate::output::{Progress, date, elapsed_ms, elapsed_seconds, milliseconds};
 use crate::sdk_error::call_failed;
@@ -13,9 +13,9 @@ use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{Context, Result, names};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing, OrError};
-use ogee_cli_support::half_made::{VolumeSpec, create_on, volume_bytes_for};
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::lookup::open_to_write;
+use ogee_cli_support::staging::{VolumeSpec, create_on, volume_bytes_for};
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::{BlockDevice, Cluster};
 use ogee_common::limits::SECTOR_BYTES;
@@ -114,7 +114,7 @@ impl DrillReport {
 }
 
 pub(crate) async fn run(context: &Context, args: DrillArgs) -> Result<()> {
-    drill_and_report(context, &args).await.doing(format!("drill of {}", args.backup))
+    drill_and_report(context, &args).await.context(format!("drill of {}", args.backup))
 }
 
 async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
@@ -172,7 +172,7 @@ async fn repository(
     args: &RepoArgs,
 ) -> Result<(String, Repositories, Repository)> {
     if args.repo.contains("://") {
-        let all = Repositories::new([(UNNAMED.to_owned(), args.place())]);
+        let all = Repositories::new([(UNNAMED.to_owned(), args.location())]);
         return Ok((UNNAMED.to_owned(), all, args.open().await?));
     }
     let name = args.name()?;
@@ -191,7 +191,7 @@ async fn try_out(
     (args, report): (&DrillArgs, &mut DrillReport),
 ) -> Result<()> {
     let start = clock::now();
-    let wish = VolumeSpec {
+    let spec = VolumeSpec {
         path,
         suffix: "",
         size_bytes: volume_bytes_for(index.size_bytes),
@@ -200,7 +200,7 @@ async fn try_out(
         sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
         limits: None,
     };
-    create_on(cluster, &wish, parent_of(index, repository).map_err(repo_failed)?).await?;
+    create_on(cluster, &spec, parent_of(index, repository).map_err(repo_failed)?).await?;
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.
     repo.refuse_removed(index.backup_id()).await.map_err(repo_failed)?;
@@ -216,8 +216,8 @@ async fn try_out(
     report.checked_bytes = compared.data_bytes;
     report.check_seconds = elapsed_seconds(start);
     if let Some(at) = compared.differs_at {
-        let place = format!("it differs in the block at byte {at}");
-        return Err(fail::failure(format!("the volume is not what was backed up: {place}")));
+        let detail = format!("it differs in the block at byte {at}");
+        return Err(fail::failure(format!("the volume is not what was backed up: {detail}")));
     }
     if args.boot.boot {
         report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);

@@ -3,7 +3,7 @@
 //! Invariant: no other command, service or API creates one. Otherwise a backup to an unmounted disk
 //! would create a repository under the mount point and report success.
 
-use super::place::{RepoArgs, repo_failed};
+use super::repo_args::{RepoArgs, repo_failed};
 use crate::{Context, Result, task};
 use clap::Args;
 use ogee_common::limits::{BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN};
@@ -29,7 +29,7 @@ pub(crate) async fn run(context: &Context, args: &InitArgs) -> Result<()> {
         let work = Work::Init(InitTask { block_bytes: args.block_size });
         return task::leave(context, &work, args.repo.name()?).await;
     }
-    let repo = args.repo.place().create(args.block_size).await.map_err(repo_failed)?;
+    let repo = args.repo.location().create(args.block_size).await.map_err(repo_failed)?;
     let view = serde_json::json!({"repository": args.repo.repo, "id": repo.id()});
     context.out.result(&view, |_| format!("made repository {}", args.repo.repo))
 }

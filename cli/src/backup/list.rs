@@ -1,10 +1,10 @@
 //! `ogee backup ls`, `show`, `verify`, `rm` and `gc`.
 
-use super::place::{RepoArgs, repo_failed};
+use super::repo_args::{RepoArgs, repo_failed};
 use crate::output::{Progress, counted, date, elapsed_seconds, table};
 use crate::{Context, Result, task};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
@@ -129,7 +129,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
 
 /// Runs `backup rm`. A damaged backup must be named by its full id. Asks the cluster whether a
 /// volume depends on the backup. If no cluster is configured, as on a host that only holds the
-/// repository, relies on the claims in the repository and warns.
+/// repository, relies on the pins in the repository and warns.
 pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let RmArgs { one: args, detach, force } = args;
     if *detach {
@@ -147,8 +147,8 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = repo.begin_removal(id).await.map_err(repo_failed)?;
     if !*force && let Err(refused) = refuse_needed(&repo, cluster.as_deref(), id).await {
         if let Err(e) = removal.take_back().await {
-            let doing = "take the removal back; ogee backup gc does it after an hour";
-            context.out.warn(&repo_failed(e).within(doing).chain());
+            let action = "take the removal back; ogee backup gc does it after an hour";
+            context.out.warn(&repo_failed(e).within(action).chain());
         }
         return Err(refused);
     }
@@ -167,7 +167,7 @@ async fn refuse_needed(repo: &Repository, mds: Option<&MdsClient>, id: BackupId)
         Some(mds) => BackupDependents::ask(mds).await,
         None => Ok(BackupDependents::default()),
     };
-    let own = own.doing("ask whether a volume depends on the backup");
+    let own = own.context("ask whether a volume depends on the backup");
     let advice = "nothing was removed; without asking: ogee backup rm --force";
     let own = own.map_err(|e| e.with_advice(advice))?;
     let why = repo.why_needed(id, &own).await.map_err(repo_failed)?;

@@ -2,7 +2,7 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `place.rs` | `--repo` and related options; conversion of repository errors |
+//! | `repo_args.rs` | `--repo` and related options; conversion of repository errors |
 //! | `init.rs` | `backup init` |
 //! | `create.rs` | `backup create` |
 //! | `list.rs` | `backup ls`, `show`, `verify`, `rm`, `gc` |
@@ -15,8 +15,8 @@ mod create;
 mod drill;
 mod init;
 mod list;
-mod place;
 mod profile;
+mod repo_args;
 mod restore;
 mod schedule;
 
@@ -44,7 +44,7 @@ pub(crate) enum BackupCommand {
     Create(create::CreateArgs),
     /// List the backups
     #[command(after_help = "Example:\n  ogee backup ls --repo file:///srv/backup")]
-    Ls(place::RepoArgs),
+    Ls(repo_args::RepoArgs),
     /// Show one backup
     #[command(after_help = "Example:\n  ogee backup show vm1@nightly --repo file:///srv/backup")]
     Show(list::OneArgs),

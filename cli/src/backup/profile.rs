@@ -2,7 +2,7 @@
 //! them. It is stored with the backup and guides hydration.
 
 use super::list::OneArgs;
-use super::place::{RepoArgs, repo_failed};
+use super::repo_args::{RepoArgs, repo_failed};
 use crate::{Context, Result};
 use clap::Subcommand;
 use ogee_cli_support::fail::OrError;
@@ -39,17 +39,17 @@ pub(crate) async fn run(context: &Context, command: ProfileCommand) -> Result<()
             let profile = BootProfile::parse(&name, &read).map_err(repo_failed)?;
             let (repo, index) = repo.find(&backup).await?;
             repo.set_profile(index.backup_id(), &profile).await.map_err(repo_failed)?;
-            tell(context, &index.id, Some(&profile))
+            print_profile(context, &index.id, Some(&profile))
         }
         ProfileCommand::Show(args) => {
             let (repo, index) = args.repo.find(&args.backup).await?;
             let profile = repo.profile(index.backup_id()).await.map_err(repo_failed)?;
-            tell(context, &index.id, profile.as_ref())
+            print_profile(context, &index.id, profile.as_ref())
         }
     }
 }
 
-fn tell(context: &Context, backup: &str, profile: Option<&BootProfile>) -> Result<()> {
+fn print_profile(context: &Context, backup: &str, profile: Option<&BootProfile>) -> Result<()> {
     let (bytes, runs) = profile.map_or((0, 0), |p| (p.bytes(), p.runs()));
     let view = serde_json::json!({"backup": backup, "profile": profile.is_some(), "bytes": bytes, "runs": runs});
     context.out.result(&view, |_| match profile {

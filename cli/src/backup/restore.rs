@@ -4,19 +4,19 @@
 //! is renamed once it references the backup and no removal of that backup is in progress.
 //! `--replace` keeps the old volume under another name, so the rollback can be undone.
 
-use super::place::{RepoArgs, open_configured, repo_failed, transfer_failed};
+use super::repo_args::{RepoArgs, open_configured, repo_failed, transfer_failed};
 use crate::open::look_up;
 use crate::output::{Progress, elapsed_seconds};
 use crate::signals::StopSignals;
 use crate::volume::sector_size;
 use crate::{Context, Result, names, task};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing};
-use ogee_cli_support::half_made::{
-    ReplacedVolume, VolumeSpec, create, create_on, fill_with, or_take_back, refuse_taken, rename,
-    take_place, volume_bytes_for,
-};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::whole;
+use ogee_cli_support::staging::{
+    ReplacedVolume, VolumeSpec, create, create_on, delete_on_error, fill_with, refuse_taken,
+    rename, replace_volume, volume_bytes_for,
+};
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
@@ -126,7 +126,7 @@ async fn look_first(
         return Err(fail::conflict(text).with_reason(MdsErrorKind::Attached.as_str()));
     }
     let owner = args.owner.clone().or(Some(old.owner).filter(|owner| !owner.is_empty()));
-    let list = cluster.mds().list_pools().await.doing("list pools")?;
+    let list = cluster.mds().list_pools().await.context("list pools")?;
     Ok(VolumeSettings {
         owner,
         pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
@@ -152,7 +152,7 @@ async fn name_it(
         if old.trash_hours.is_some() {
             crate::trash::keep(cluster.mds(), temporary, old.trash_hours).await?;
         }
-        return take_place(cluster, temporary, &args.volume).await.map(Some);
+        return replace_volume(cluster, temporary, &args.volume).await.map(Some);
     }
     rename(cluster, temporary, &args.volume).await.map(|()| None)
 }
@@ -163,8 +163,8 @@ fn and_replaced(replaced: Option<&ReplacedVolume>) -> String {
 
 /// A failure leaves at most a `.restoring` volume, which the error mentions.
 pub(crate) async fn run(context: &Context, args: RestoreArgs) -> Result<()> {
-    let doing = format!("restore {} as {}", args.backup, args.volume);
-    act(context, args).await.doing(doing)
+    let action = format!("restore {} as {}", args.backup, args.volume);
+    act(context, args).await.context(action)
 }
 
 async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
@@ -179,8 +179,8 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
     let cluster = context.copying_cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
     let start = clock::now();
-    let wish = traits.spec(&args.volume, &index);
-    let temporary = create(&cluster, &wish).await?;
+    let spec = traits.spec(&args.volume, &index);
+    let temporary = create(&cluster, &spec).await?;
     let throttle = Throttle::new(args.throttle.unwrap_or(0));
     let progress = Progress::new("restore", index.size_bytes, context.out.json);
     let copy = async |volume: &Volume| {
@@ -189,13 +189,13 @@ async fn act(context: &Context, args: RestoreArgs) -> Result<()> {
     };
     let filled = unless_stopped(&mut signals, fill_with(&cluster, &temporary, copy)).await;
     progress.finish();
-    let report = or_take_back(&cluster, &temporary, filled).await?;
+    let report = delete_on_error(&cluster, &temporary, filled).await?;
     let named = name_it(&cluster, &temporary, &args).await;
-    let replaced = or_take_back(&cluster, &temporary, named).await?;
+    let replaced = delete_on_error(&cluster, &temporary, named).await?;
     let report = RestoreView {
         volume: args.volume.to_string(),
         backup: index.id,
-        size_bytes: wish.size_bytes,
+        size_bytes: spec.size_bytes,
         read_bytes: report.read_bytes,
         seconds: elapsed_seconds(start),
         replaced,
@@ -229,13 +229,13 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.cluster()?;
     let traits = look_first(&cluster, &args, &index).await?;
-    let wish = traits.spec(&args.volume, &index);
+    let spec = traits.spec(&args.volume, &index);
     let parent = parent_of(&index, &name).map_err(repo_failed)?;
-    let (temporary, volume) = create_on(&cluster, &wish, parent).await?;
+    let (temporary, volume) = create_on(&cluster, &spec, parent).await?;
     let kept = keep_backup(context, &cluster, &repo, index.backup_id()).await;
-    or_take_back(&cluster, &temporary, kept).await?;
+    delete_on_error(&cluster, &temporary, kept).await?;
     let named = name_it(&cluster, &temporary, &args).await;
-    let replaced = or_take_back(&cluster, &temporary, named).await?;
+    let replaced = delete_on_error(&cluster, &temporary, named).await?;
     let path = args.volume.to_string();
     let throttle = args.throttle.unwrap_or(0);
     let task = match volume.backup.as_ref().filter(|_| !args.no_hydrate) {
@@ -245,7 +245,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     let advice = format!("the volume is there; have it filled: ogee volume hydrate {path}");
     let task = task.map_err(|e| e.with_advice(&advice))?;
     let backup = index.id;
-    let size_bytes = wish.size_bytes;
+    let size_bytes = spec.size_bytes;
     let report = LazyRestoreView { volume: path, backup, size_bytes, task, replaced };
     context.out.result(&report, |r| {
         let who = if task == 0 { "nobody".to_owned() } else { format!("task {task}") };
@@ -263,14 +263,14 @@ async fn keep_backup(
     id: BackupId,
 ) -> Result<()> {
     use RepoErrorKind::{Denied, NoCreateIfAbsent, NoSpace};
-    let status = cluster.mds().cluster_status().await.doing("ask for the cluster")?;
-    match repo.claim(id, &status.cluster).await {
+    let status = cluster.mds().cluster_status().await.context("ask for the cluster")?;
+    match repo.pin(id, &status.cluster).await {
         // After a disaster, a repository that can only be read must be enough.
         Err(e) if matches!(e.kind, Denied | NoCreateIfAbsent | NoSpace) => {
             let risk = format!("other clusters can remove backup {id} while the volume needs it");
             context.out.warn(&repo_failed(e).within(risk).chain());
         }
-        claimed => claimed.map_err(repo_failed)?,
+        pinned => pinned.map_err(repo_failed)?,
     }
     // A concurrent `backup rm` may have checked for dependent volumes before ours existed. If so,
     // it left a record or a mark in the repository.

@@ -4,7 +4,7 @@ use crate::connect::{Context, Mds};
 use crate::output::{counted, date, table};
 use crate::{Result, names};
 use clap::{ArgGroup, Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
 use ogee_proto::mds as m;
@@ -118,7 +118,7 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
         ScheduleCommand::Rm { name } => {
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
-            gone.doing(format!("end the schedule of {name}"))?;
+            gone.context(format!("end the schedule of {name}"))?;
             context.out.result(&serde_json::json!({"removed": name.to_string()}), |_| {
                 format!("{name} is not backed up by a schedule any more")
             })
@@ -128,12 +128,12 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
 
 async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
     let volumes: Vec<String> = args.volumes.iter().map(ToString::to_string).collect();
-    let doing = format!("schedule backups of {}", volumes.join(", "));
+    let action = format!("schedule backups of {}", volumes.join(", "));
     for (i, path) in volumes.iter().enumerate() {
         if volumes[..i].contains(path) {
-            return Err(fail::usage(format!("{doing}: {path} is named twice")));
+            return Err(fail::usage(format!("{action}: {path} is named twice")));
         }
-        mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await.doing(&doing)?;
+        mds.stat_volume(m::StatVolumeRequest { path: path.clone() }).await.context(&action)?;
     }
     let keep = Keep {
         last: args.keep_last,
@@ -142,7 +142,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
         weekly: args.keep_weekly,
     };
     if !keep.keeps_any() {
-        return Err(fail::usage(format!("{doing}: at least one backup must stay: --keep-last 1")));
+        return Err(fail::usage(format!("{action}: at least one backup must stay: --keep-last 1")));
     }
     let throttle = args.throttle.unwrap_or(0);
     let full = false;
@@ -157,7 +157,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
         }
         (None, _) => {
             let why = "several volumes are a group, which needs a name: --group NAME";
-            return Err(fail::usage(format!("{doing}: {why}")));
+            return Err(fail::usage(format!("{action}: {why}")));
         }
     };
     let request = m::SetScheduleRequest {
@@ -167,7 +167,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
         arguments: work.arguments(),
         every_ms: u64::try_from(args.every.as_millis()).unwrap_or(u64::MAX),
     };
-    let view = ScheduleView::from(mds.set_schedule(request).await.doing(&doing)?);
+    let view = ScheduleView::from(mds.set_schedule(request).await.context(&action)?);
     context.out.result(&view, |v| {
         let what = v.volumes.join(", ");
         let every = interval(v.every_seconds);
@@ -181,7 +181,7 @@ async fn ls(context: &Context, mds: &Mds) -> Result<()> {
     loop {
         let start_after = list.last().map_or_else(String::new, |s| s.volume.clone());
         let page = mds.list_schedules(m::ListSchedulesRequest { start_after }).await;
-        let page = page.doing("list schedules")?;
+        let page = page.context("list schedules")?;
         let more = page.more && !page.schedules.is_empty();
         list.extend(page.schedules.into_iter().map(ScheduleView::from));
         if !more {

@@ -4,7 +4,7 @@ use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, table};
 use indicatif::HumanDuration;
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
@@ -12,7 +12,7 @@ use serde::Serialize;
 use std::time::Duration;
 
 /// Poll interval. The MDS plans moves once per second.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Serialize)]
 pub(super) struct MoveView {
@@ -82,7 +82,7 @@ impl MovesView {
 
 async fn list(mds: &Mds) -> Result<MovesView> {
     let m::MoveList { moves, waiting, stranded, bytes_left, bytes_per_second } =
-        mds.list_moves().await.doing("list moves")?;
+        mds.list_moves().await.context("list moves")?;
     let moves = moves.into_iter().map(MoveView::from).collect();
     Ok(MovesView { moves, waiting, stranded, bytes_left, bytes_per_second })
 }
@@ -105,7 +105,7 @@ pub(super) async fn run(context: &Context, watch: bool) -> Result<()> {
     if watch {
         let progress = Progress::new("rebuild", view.bytes_left, context.global.json);
         while !view.moves.is_empty() || view.waiting > 0 {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             view = list(&mds).await?;
             progress.set_left(view.bytes_left);
         }

@@ -3,7 +3,7 @@
 use super::OkToStopArgs;
 use crate::output::{counted, joined};
 use crate::{Context, Result};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::net::{IpAddr, SocketAddr};
@@ -100,10 +100,10 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<()> {
     let mds = context.mds()?;
     let mut view = OkToStopView { ok: true, chunkservers: args.chunkservers, mds: args.mds_node };
     if !args.host.is_empty() {
-        let doing = "list the daemons";
-        let disks = mds.list_chunkservers().await.doing(doing)?.chunkservers;
+        let action = "list the daemons";
+        let disks = mds.list_chunkservers().await.context(action)?.chunkservers;
         let m::ClusterStatusReply { mds: nodes, mds_may_fail, .. } =
-            mds.cluster_status().await.doing(doing)?;
+            mds.cluster_status().await.context(action)?;
         args.host.iter().try_for_each(|host| view.add_host(host, &disks, &nodes))?;
         // A node on another network than the disks may be on any host, so assume the worst.
         let is_elsewhere =
@@ -121,12 +121,12 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<()> {
     let mut objections = vec![];
     if !view.chunkservers.is_empty() {
         let request = m::CheckStopRequest { chunkservers: view.chunkservers.clone() };
-        let reply = mds.check_stop(request).await.doing("look at the copysets")?;
+        let reply = mds.check_stop(request).await.context("look at the copysets")?;
         objections.extend(objection(&reply));
     }
     if !view.mds.is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(NODES_AWAITED_MS)).await;
-        let status = mds.cluster_status().await.doing("look at the MDS")?;
+        let status = mds.cluster_status().await.context("look at the MDS")?;
         objections.extend(mds_objection(&status, &view.mds)?);
     }
     if !objections.is_empty() {

@@ -2,7 +2,7 @@
 
 use crate::output::table;
 use crate::{Context, Result};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -21,7 +21,7 @@ pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
 
 pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<()> {
     let mds = context.mds()?;
-    let list = mds.list_orphans().await.doing("list orphans")?.orphans;
+    let list = mds.list_orphans().await.context("list orphans")?.orphans;
     let view =
         |m::Orphan { chunkserver, replica, copyset }| OrphanView { chunkserver, replica, copyset };
     let Some((chunkserver, replica)) = delete else {
@@ -34,11 +34,11 @@ pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result
                 .counted("orphan")
         });
     };
-    let doing = format!("delete orphan {chunkserver}:{replica}");
+    let action = format!("delete orphan {chunkserver}:{replica}");
     let orphan = list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica));
-    let none = || fail::not_found(format!("{doing}: there is none; see: ogee cluster orphans"));
+    let none = || fail::not_found(format!("{action}: there is none; see: ogee cluster orphans"));
     let orphan = orphan.ok_or_else(none)?;
-    mds.delete_orphan(orphan).await.doing(&doing)?;
+    mds.delete_orphan(orphan).await.context(&action)?;
     context.out.result(&view(orphan), |o| {
         format!("replica {} is deleted from chunkserver {}", o.replica, o.chunkserver)
     })

@@ -3,7 +3,7 @@
 use crate::output::table;
 use crate::{Context, Result};
 use futures_util::{StreamExt, TryStreamExt, stream};
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::limits::{CHUNK_BYTES, CHUNKS_PER_SEGMENT, LAYOUT_PREFETCH_SEGMENTS};
 use ogee_proto::{MdsErrorKind, mds as m};
@@ -59,11 +59,11 @@ async fn affected(
 
 pub(super) async fn run(context: &Context) -> Result<()> {
     let mds = context.mds()?;
-    let doing = "find the affected volumes";
+    let action = "find the affected volumes";
     // An older MDS reports no states, which would look like health. It refuses this call.
-    mds.check_stop(m::CheckStopRequest::default()).await.doing(doing)?;
+    mds.check_stop(m::CheckStopRequest::default()).await.context(action)?;
     let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
-    let copysets = mds.list_copysets().await.doing(doing)?.copysets;
+    let copysets = mds.list_copysets().await.context(action)?.copysets;
     let troubled: HashMap<_, _> =
         copysets.iter().filter_map(|c| Some((c.id, rank(&c.state)?))).collect();
     let volumes = if troubled.is_empty() {
@@ -72,7 +72,7 @@ pub(super) async fn run(context: &Context) -> Result<()> {
         ogee_cli_support::lookup::list(&mds, "", true).await?
     };
     let calls = stream::iter(volumes).map(|volume| affected(&mds, volume, &troubled));
-    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.doing(doing)?;
+    let found: Vec<_> = calls.buffered(CALLS_AT_ONCE).try_collect().await.context(action)?;
     let mut found: Vec<AffectedVolume> = found.into_iter().flatten().collect();
     found.sort_by_key(|v| (rank(v.state), v.attached_by.is_empty()));
     context.out.result(&found, |found| {

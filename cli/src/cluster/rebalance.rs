@@ -5,13 +5,13 @@ use super::moves::{self, MoveView};
 use crate::Result;
 use crate::connect::{Context, Mds};
 use crate::output::{Progress, counted, table};
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_common::size::ByteLen;
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::time::Duration;
 
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize)]
 struct DiskShareView {
@@ -47,9 +47,9 @@ struct RebalanceView {
 
 impl RebalanceView {
     async fn ask(mds: &Mds) -> Result<Self> {
-        let doing = "show the balance of replicas";
-        let running = mds.list_moves().await.doing(doing)?;
-        let r = mds.show_rebalance().await.doing(doing)?;
+        let action = "show the balance of replicas";
+        let running = mds.list_moves().await.context(action)?;
+        let r = mds.show_rebalance().await.context(action)?;
         let disk =
             |m::DiskShare { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }| {
                 DiskShareView { chunkserver, replicas, replicas_then, capacity_bytes, free_bytes }
@@ -111,18 +111,18 @@ pub(super) async fn run(context: &Context, args: RebalanceArgs) -> Result<()> {
     let mds = context.mds()?;
     if let Some(bytes_per_second) = args.limit {
         let limited = mds.limit_rebalance(m::LimitRebalanceRequest { bytes_per_second }).await;
-        limited.doing("limit the moves of replicas")?;
+        limited.context("limit the moves of replicas")?;
     }
     if args.pause || args.resume {
         let request = m::PauseRebalanceRequest { paused: args.pause };
-        mds.pause_rebalance(request).await.doing("change the balance of replicas")?;
+        mds.pause_rebalance(request).await.context("change the balance of replicas")?;
     }
     let mut view = RebalanceView::ask(&mds).await?;
     let progress = Progress::new("balance", view.bytes_left, context.global.json || !args.watch);
     while args.watch
         && (view.running + view.waiting > 0 || !view.paused && (view.waits || view.moves > 0))
     {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         view = RebalanceView::ask(&mds).await?;
         progress.set_left(view.bytes_left);
     }

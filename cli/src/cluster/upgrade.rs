@@ -3,7 +3,7 @@
 use super::UpgradeArgs;
 use crate::output::{Table, counted};
 use crate::{Context, Result};
-use ogee_cli_support::fail::Doing;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_proto::mds as m;
 use serde::Serialize;
 
@@ -102,8 +102,8 @@ pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<()> {
     let mds = context.mds()?;
     let request =
         m::UpgradeClusterRequest { finalize: args.finalize, without_silent: args.without_silent };
-    let doing = if args.finalize { "finalise the upgrade" } else { "show the versions" };
-    let versions = mds.upgrade_cluster(request).await.doing(doing)?;
+    let action = if args.finalize { "finalise the upgrade" } else { "show the versions" };
+    let versions = mds.upgrade_cluster(request).await.context(action)?;
     context.out.result(&UpgradeView::from(versions), UpgradeView::text)
 }
 

@@ -36,19 +36,19 @@ pub(crate) fn run(args: &ChunkserverArgs) -> Result<()> {
     detach_if_asked();
     allow_many_files();
     let file = &args.daemon.config;
-    let doing = format!("chunkserver {}", file.display());
+    let action = format!("chunkserver {}", file.display());
     let unit_user = std::env::var_os("NOTIFY_SOCKET").and(std::env::var("USER").ok());
     let options = StartOptions {
         new_disk: args.new_disk || std::env::var_os(NEW_DISK_VARIABLE).is_some(),
         accept_older_copy: args.accept_older_copy,
         command: own_command(&file.display().to_string(), unit_user),
     };
-    let config = ChunkserverConfig::load(file).or_usage(&doing)?;
+    let config = ChunkserverConfig::load(file).or_usage(&action)?;
     let flags = [(args.new_disk, " --new-disk"), (args.accept_older_copy, " --accept-older-copy")];
     let flags: String = flags.iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| *flag).collect();
     let command = format!("ogee chunkserver --config {}{flags}", file.display());
     refuse_root_on(&config.data_dir, &command)?;
-    on_one_thread(doing, async |mut signals| {
+    on_one_thread(action, async |mut signals| {
         ogee_chunkserver::run_with(config, options, async move { signals.wait().await }).await
     })
 }

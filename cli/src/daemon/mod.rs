@@ -25,10 +25,10 @@ pub(crate) struct DaemonArgs {
 /// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
 pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
     detach_if_asked();
-    let doing = format!("mds {}", args.config.display());
-    let config = MdsConfig::load(&args.config).or_usage(&doing)?;
+    let action = format!("mds {}", args.config.display());
+    let config = MdsConfig::load(&args.config).or_usage(&action)?;
     refuse_root_on(&config.data_dir, &format!("ogee mds --config {}", args.config.display()))?;
-    on_one_thread(doing, async |mut signals| {
+    on_one_thread(action, async |mut signals| {
         ogee_mds::run(config, async move { signals.wait().await }).await
     })
 }
@@ -36,15 +36,15 @@ pub(crate) fn run_mds(args: &DaemonArgs) -> Result<()> {
 /// Runs snapclone until SIGINT or SIGTERM, then releases its unfinished tasks.
 pub(crate) fn run_snapclone(args: &DaemonArgs) -> Result<()> {
     allow_many_files();
-    let doing = || format!("snapclone {}", args.config.display());
-    let config = SnapcloneConfig::load(&args.config).or_usage(doing())?;
+    let action = || format!("snapclone {}", args.config.display());
+    let config = SnapcloneConfig::load(&args.config).or_usage(action())?;
     logging::start_for_daemon();
     // Tasks run on the calling thread; lease renewals run on the workers.
     let runtime = crate::two_threads()?;
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;
         let shutdown = async move { signals.wait().await };
-        Box::pin(service::run(config, shutdown)).await.or_failure(doing())
+        Box::pin(service::run(config, shutdown)).await.or_failure(action())
     });
     // Do not wait for the block writes of released tasks; nothing depends on them.
     runtime.shutdown_background();
@@ -62,11 +62,11 @@ pub(crate) fn allow_many_files() {
 
 /// Runs a daemon on a single-threaded runtime. `run` must end when its signals come.
 fn on_one_thread<E: Error + Send + 'static>(
-    doing: String,
+    action: String,
     run: impl AsyncFnOnce(StopSignals) -> Result<(), E>,
 ) -> Result<()> {
     logging::start_for_daemon();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.or_failure("start the runtime")?;
-    runtime.block_on(async { run(StopSignals::listen()?).await.or_failure(doing) })
+    runtime.block_on(async { run(StopSignals::listen()?).await.or_failure(action) })
 }

@@ -6,7 +6,7 @@ use crate::error::CliError;
 use crate::output::{Progress, counted, date, joined};
 use bytes::Bytes;
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_common::clock;
 use ogee_common::size::ByteLen;
 use ogee_image::export::{PartialFile, Replace};
@@ -22,7 +22,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be put back. Name a copy that \
     `ogee mds backup` wrote: ogee mds recover --from FILE";
 /// Poll interval.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Bytes per request when uploading a copy.
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -61,14 +61,14 @@ struct BackupView {
 }
 
 pub(super) async fn backup(context: &Context, file: &Path) -> Result<()> {
-    let doing = "copy the metadata";
+    let action = "copy the metadata";
     let mds = context.mds()?;
     let first =
-        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.doing(doing)?;
+        mds.copy_metadata(m::CopyMetadataRequest { copy: 0, page: 0 }).await.context(action)?;
     let mut pages = vec![first.page];
     for page in 1..first.pages {
         let request = m::CopyMetadataRequest { copy: first.copy, page };
-        pages.push(mds.copy_metadata(request).await.doing(doing)?.page);
+        pages.push(mds.copy_metadata(request).await.context(action)?.page);
     }
     let cluster = first.cluster[..].try_into().unwrap_or_default();
     let version = first.version.unwrap_or_default();
@@ -148,8 +148,9 @@ impl RecoveryView {
 /// Rebuilds the metadata from its newest copy and the chunkservers' reports.
 pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> {
     let mds = context.mds()?;
-    let doing = "recover the metadata";
-    let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.doing(doing)?;
+    let action = "recover the metadata";
+    let state =
+        mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.context(action)?;
     if !state.outdated {
         let text = "the metadata is as new as the cluster: there is nothing to recover";
         return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
@@ -163,13 +164,13 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
     };
     if state.copy_unix_ms == 0 && !args.dry_run && !args.without_copy {
         // Do a dry run first: after a real recovery, a copy found later cannot be used.
-        let planned = finish(true).await.doing(doing)?;
+        let planned = finish(true).await.context(action)?;
         // Refuse even if no data was reported: freshly started chunkservers may not list it yet.
         if planned.volumes == 0 {
             return Err(fail::conflict(NO_COPY));
         }
     }
-    let done = finish(args.dry_run).await.doing(doing)?;
+    let done = finish(args.dry_run).await.context(action)?;
     let view = RecoveryView {
         dry_run: args.dry_run,
         copy_unix_ms: state.copy_unix_ms,
@@ -185,14 +186,14 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
 
 async fn offer(mds: &Mds, recovery: u64, file: &Path) -> Result<()> {
     let bytes = Bytes::from(std::fs::read(file).on_file("read", file)?);
-    let doing = || format!("use {}", file.display());
-    MetadataCopy::decode(&bytes).or_usage(doing())?;
+    let action = || format!("use {}", file.display());
+    MetadataCopy::decode(&bytes).or_usage(action())?;
     for offset in (0..bytes.len()).step_by(PIECE_BYTES) {
         let end = (offset + PIECE_BYTES).min(bytes.len());
         let last = end == bytes.len();
         let bytes = bytes.slice(offset..end);
         let piece = m::CopyPiece { recovery, chunkserver: 0, offset: offset as u64, bytes, last };
-        if !mds.offer_copy(piece).await.doing(doing())?.wanted {
+        if !mds.offer_copy(piece).await.context(action())?.wanted {
             break;
         }
     }
@@ -210,7 +211,7 @@ async fn gather(
     let mut progress = None;
     loop {
         let state = mds.gather_recovery(m::GatherRecoveryRequest { recovery }).await;
-        let state = state.doing("recover the metadata")?;
+        let state = state.context("recover the metadata")?;
         let is_silent =
             |c: &&m::RecoveryMember| !c.reported && !args.without.contains(&c.chunkserver);
         let silent: Vec<_> = state.members.iter().filter(is_silent).collect();
@@ -226,7 +227,7 @@ async fn gather(
             bar.finish();
             return Err(no_report(&silent, &state, args));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -7,7 +7,7 @@ use crate::daemon::{self, DaemonArgs};
 use crate::output::{counted, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_proto::mds as m;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -143,7 +143,7 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<()> {
         MdsCommand::Rm { node } => {
             let removed =
                 context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
-            removed.doing(format!("remove MDS node {node}"))?;
+            removed.context(format!("remove MDS node {node}"))?;
             context.out.result(&serde_json::json!({"removed": node}), |_| {
                 format!("MDS node {node} is removed; its process ends by itself")
             })
@@ -152,7 +152,7 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<()> {
 }
 
 async fn list(context: &Context) -> Result<()> {
-    let reply = context.mds()?.list_mds_nodes().await.doing("list MDS nodes")?;
+    let reply = context.mds()?.list_mds_nodes().await.context("list MDS nodes")?;
     let margin = margin(reply.may_fail);
     let nodes: Vec<MdsNodeView> = reply.nodes.into_iter().map(MdsNodeView::from).collect();
     context.out.result(&nodes, |nodes| {

@@ -1,5 +1,5 @@
 //! `ogee nbd map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD client.
-//! The keeper and the records of mappings are in [`ogee_host::nbd::map`].
+//! The supervisor and the records of mappings are in [`ogee_host::nbd::map`].
 
 use super::nbdtab::{self, NbdtabEntry, TABLE_DEFAULT};
 use super::options::{MapOptions, device_index};
@@ -8,7 +8,7 @@ use crate::connect::{Context, cluster_arguments};
 use crate::error::{CliError, ErrorKind};
 use crate::output::{joined, or_dash, table};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::process::DETACH_VARIABLE;
 use ogee_cli_support::work::blocking;
 use ogee_common::name::VolumeRef;
@@ -98,20 +98,20 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
                 format!("ready: {} on {}", mapped.volume, mapped.device.display())
             })
         };
-        let kept = mapping::keep(plan, ready).await;
+        let kept = mapping::supervise(plan, ready).await;
         // In the background, the parent command adds this context.
         let is_background = std::env::var_os(DETACH_VARIABLE).is_some();
         return kept.map_err(|e| if is_background { e } else { e.within(within) });
     }
-    let mapped = map_one(context, plan).await.doing(within)?;
+    let mapped = map_one(context, plan).await.context(within)?;
     out.result(&mapped, |mapped| mapped.device.display().to_string())
 }
 
 fn plan(context: &Context, dir: &DirArgs, entry: NbdtabEntry) -> MappingPlan {
     let volume = entry.volume;
     let options = entry.options.into();
-    let place = MappingFiles::of(&dir.socket_dir, &volume.to_string());
-    MappingPlan { volume, options, place, cluster: cluster_arguments(&context.global) }
+    let files = MappingFiles::of(&dir.socket_dir, &volume.to_string());
+    MappingPlan { volume, options, files, cluster: cluster_arguments(&context.global) }
 }
 
 /// Maps the table's entries in order. Existing mappings stay as they are.
@@ -124,7 +124,7 @@ async fn map_all(context: &Context, args: &MapArgs) -> Result<()> {
     for entry in nbdtab::read(&args.table)? {
         let within = format!("map {}", entry.volume);
         let done = map_one(context, plan(context, &args.dir, entry)).await;
-        mapped.extend(keep_first_error(context, &mut failed, done.doing(within)));
+        mapped.extend(keep_first_error(context, &mut failed, done.context(within)));
     }
     failed.map_or(Ok(()), Err)?;
     let line = |one: &Mapped| {
@@ -150,13 +150,13 @@ fn keep_first_error<T>(
 /// Maps in the background, unless it is mapped.
 async fn map_one(context: &Context, plan: MappingPlan) -> Result<Mapped> {
     let path = plan.volume.path.to_string();
-    let place = plan.place.clone();
-    // A new keeper may adopt the device of a dead one.
-    let had_record = place.record().is_some();
-    let mapped = blocking("start the keeper", move || mapping::start_keeper(&plan)).await?;
-    if had_record && let Some(volume_id) = place.record().and_then(|record| record.volume_id) {
+    let files = plan.files.clone();
+    // A new supervisor may adopt the device of a dead one.
+    let had_record = files.record().is_some();
+    let mapped = blocking("start the supervisor", move || mapping::start_supervisor(&plan)).await?;
+    if had_record && let Some(volume_id) = files.record().and_then(|record| record.volume_id) {
         let found = context.mds()?.stat_volume(StatVolumeRequest { path }).await;
-        match found.doing(format!("check that {} is this volume", mapped.device.display())) {
+        match found.context(format!("check that {} is this volume", mapped.device.display())) {
             // It was renamed, and no other volume has the name.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => check_same(&mapped.device, volume_id, found?.id)?,
@@ -219,7 +219,7 @@ pub(crate) fn ls(context: &Context, args: &DirArgs) -> Result<()> {
             .column("STATE", |it| it.state.word())
             .column("CONNECTIONS", |it| format!("{}/{}", it.live_connections, it.connections))
             .column("SERVER", |it| or_dash(it.server_pid))
-            .column("KEEPER", |it| or_dash(it.keeper_pid))
+            .column("SUPERVISOR", |it| or_dash(it.supervisor_pid))
             .to_string()
     })
 }

@@ -6,7 +6,7 @@ use super::{AttachArgs, ControlArgs, DetachArgs};
 use crate::error::CliError;
 use crate::output::{date, or_dash, table};
 use crate::{Context, Result};
-use ogee_cli_support::fail::{self, Doing, OnFile};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::ByteLen;
 use ogee_host::vhost::protocol::{
@@ -59,7 +59,7 @@ pub(super) async fn attach(context: &Context, args: AttachArgs) -> Result<()> {
     };
     let request =
         Request::Attach(Attach { spec: spec.clone(), steal: args.steal, guest: args.guest });
-    order(&args.control, request).await.doing(format!("attach {}", spec.volume))?;
+    order(&args.control, request).await.context(format!("attach {}", spec.volume))?;
     let text = format!("attached: {} on {}", spec.volume, spec.socket.display());
     context.out.result(&attached, |_| text)
 }
@@ -71,21 +71,21 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
         (None, None) => return Err(fail::usage("name a volume, or give --socket")),
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
-    order(&args.control, request).await.doing(format!("detach {what}"))?;
+    order(&args.control, request).await.context(format!("detach {what}"))?;
     let volume = args.volume.as_ref().map(ToString::to_string);
     let detached = DetachView { detached: true, volume, socket: args.socket.as_deref() };
     context.out.result(&detached, |_| format!("detached: {what}"))
 }
 
 pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<()> {
-    match ask(&args.control, Request::List).await.doing("list volumes")? {
+    match ask(&args.control, Request::List).await.context("list volumes")? {
         Reply::List(volumes) => context.out.result(&volumes, |volumes| list_table(volumes)),
         _ => Err(not_asked_for()),
     }
 }
 
 pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<()> {
-    match ask(&args.control, Request::Stats).await.doing("ask for figures")? {
+    match ask(&args.control, Request::Stats).await.context("ask for figures")? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),
     }

@@ -8,7 +8,7 @@
 use super::{HookArgs, client};
 use crate::Result;
 use crate::error::ErrorKind;
-use ogee_cli_support::fail::{Doing, OrError};
+use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_cli_support::shell_words;
 use ogee_common::limits::VHOST_QUEUES_MAX;
 use ogee_host::vhost::protocol::{Attach, Detach, Reply, Request, Which};
@@ -47,16 +47,18 @@ pub(super) async fn run(args: &HookArgs) -> Result<()> {
     let control = client::absolute(&args.control.control)?;
     for mut disk in disks(&xml, control.parent().unwrap_or(Path::new("/")))? {
         disk.incoming = event == HookEvent::Migrate && !disk.read_only;
-        let doing = format!("{} of {}", disk.socket.display(), args.guest);
+        let action = format!("{} of {}", disk.socket.display(), args.guest);
         match event {
             HookEvent::Migrate | HookEvent::Prepare => {
-                attach(&control, disk, &args.guest).await.doing(doing)?;
+                attach(&control, disk, &args.guest).await.context(action)?;
             }
-            HookEvent::Restore => check_restore(&control, disk, &args.guest).await.doing(doing)?,
+            HookEvent::Restore => {
+                check_restore(&control, disk, &args.guest).await.context(action)?
+            }
             HookEvent::Release => {
                 if let Err(error) = detach(&control, disk.socket, &args.guest).await {
                     // Only log: the VM is gone anyway, and the daemon detects that by itself.
-                    eprintln!("ogee: {doing}: {}", error.chain());
+                    eprintln!("ogee: {action}: {}", error.chain());
                 }
             }
         }

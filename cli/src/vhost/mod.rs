@@ -15,7 +15,7 @@ mod single;
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::name::VolumeRef;
 use ogee_host::vhost::spec::serial;
 use single::VhostBlkArgs;
@@ -208,8 +208,8 @@ struct DetachArgs {
 pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<()> {
     match (args.many, args.one) {
         (Some(ManyCommand::Serve(args)), _) => {
-            let doing = format!("serve volumes by {}", args.control.display());
-            serve::run(context, &args).await.doing(doing)
+            let action = format!("serve volumes by {}", args.control.display());
+            serve::run(context, &args).await.context(action)
         }
         (Some(ManyCommand::Attach(args)), _) => client::attach(context, args).await,
         (Some(ManyCommand::Plug(args)), _) => plug::run(context, &args).await,

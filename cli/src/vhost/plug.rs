@@ -9,7 +9,7 @@ use crate::Result;
 use crate::connect::{Context, open_for_reading};
 use crate::open::close_volume;
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_common::name::VolumeRef;
 use ogee_host::vhost::protocol::{Attach, Detach, Request, Which};
 use ogee_host::vhost::spec::Spec;
@@ -46,7 +46,7 @@ pub(super) struct PlugArgs {
 pub(super) async fn run(context: &Context, args: &PlugArgs) -> Result<()> {
     let volume = args.volume.to_string();
     let guest = &args.guest;
-    let target = plug(context, args).await.doing(format!("add {volume} to {guest}"))?;
+    let target = plug(context, args).await.context(format!("add {volume} to {guest}"))?;
     let plugged = serde_json::json!({"volume": volume, "guest": guest, "target": target});
     context.out.result(&plugged, |_| format!("{volume} is {target} of {guest}"))
 }
@@ -111,13 +111,13 @@ impl DomainInfo {
 
 /// Runs virsh with this standard input, and returns what it printed.
 fn virsh(words: &[&str], input: &str) -> Result<String> {
-    let doing = "run virsh";
+    let action = "run virsh";
     let mut command = Command::new("virsh");
     command.args(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().or_failure(doing)?;
+    let mut child = command.spawn().or_failure(action)?;
     // Ignore write errors: if virsh does not read, it has failed and reports why.
     drop(child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes())));
-    let done = child.wait_with_output().or_failure(doing)?;
+    let done = child.wait_with_output().or_failure(action)?;
     if !done.status.success() {
         let said = String::from_utf8_lossy(&done.stderr).replace("error: ", "");
         return Err(fail::failure(format!("virsh: {}", said.trim().replace('\n', ": "))));

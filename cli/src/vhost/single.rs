@@ -3,7 +3,7 @@
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
 use clap::Args;
-use ogee_cli_support::fail::{Doing, OnFile};
+use ogee_cli_support::fail::{ErrorContext, OnFile};
 use ogee_cli_support::shell_words;
 use ogee_client::Cluster;
 use ogee_common::limits::PAGE_BYTES;
@@ -134,15 +134,15 @@ pub(super) async fn run(context: &Context, args: &VhostBlkArgs) -> Result<()> {
         socket_mode: args.socket_mode,
         socket_group: args.socket_group,
     };
-    let doing = format!("serve {} on {}", spec.volume, args.socket.display());
+    let action = format!("serve {} on {}", spec.volume, args.socket.display());
     let launch = SingleLauncher { context, args };
     if let Some(size_bytes) = args.null {
-        return single::run_null(&launch, &spec, size_bytes).await.doing(doing);
+        return single::run_null(&launch, &spec, size_bytes).await.context(action);
     }
     let VhostBlkArgs { steal, upgrade, metrics, .. } = *args;
     let records_reads = args.record_profile.is_some();
     let config = SingleConfig { spec, steal, upgrade, metrics, records_reads };
-    let served = single::run(&launch, &config).await.doing(doing)?;
+    let served = single::run(&launch, &config).await.context(action)?;
     let Some((path, volume)) = args.record_profile.as_ref().zip(served) else { return Ok(()) };
     std::fs::write(path, BootProfile::new(&volume.recorded()).json()).on_file("write", path)
 }

@@ -37,19 +37,19 @@ pub fn interrupted() -> CliError {
 }
 
 /// For errors that know their kind.
-pub trait Doing<T> {
+pub trait ErrorContext<T> {
     /// Names the operation that failed: `create volume golden`.
-    fn doing(self, what: impl AsRef<str>) -> Result<T, CliError>;
+    fn context(self, what: impl AsRef<str>) -> Result<T, CliError>;
 }
 
-impl<T> Doing<T> for Result<T, MdsCallError> {
-    fn doing(self, what: impl AsRef<str>) -> Result<T, CliError> {
+impl<T> ErrorContext<T> for Result<T, MdsCallError> {
+    fn context(self, what: impl AsRef<str>) -> Result<T, CliError> {
         self.map_err(|e| call_failed(what.as_ref(), &e))
     }
 }
 
-impl<T> Doing<T> for Result<T, CliError> {
-    fn doing(self, what: impl AsRef<str>) -> Result<T, CliError> {
+impl<T> ErrorContext<T> for Result<T, CliError> {
+    fn context(self, what: impl AsRef<str>) -> Result<T, CliError> {
         self.map_err(|e| e.within(what.as_ref()))
     }
 }

@@ -1,10 +1,9 @@
 //! What the commands and the daemons of `ogee` share: errors for users, progress bars, signals,
 //! processes and files.
 
-pub mod blame;
 pub mod error;
 pub mod fail;
-pub mod half_made;
+pub mod latency_breakdown;
 pub mod logging;
 pub mod lookup;
 pub mod open;
@@ -12,6 +11,7 @@ pub mod process;
 pub mod progress;
 pub mod sdk_error;
 pub mod signals;
+pub mod staging;
 pub mod text;
 pub mod work;
 

@@ -1,9 +1,9 @@
 //! Questions to the MDS that several commands ask.
 
 use crate::error::CliError;
-use crate::fail::Doing;
+use crate::fail::ErrorContext;
 use crate::open::open_volume;
-use ogee_client::{Cluster, MdsClient, Moment, OpenMode, Volume};
+use ogee_client::{Cluster, MdsClient, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::mds as m;
@@ -11,7 +11,7 @@ use ogee_proto::mds as m;
 /// Looks up a volume.
 pub async fn stat(mds: &MdsClient, path: &VolumePath) -> Result<m::Volume, CliError> {
     let reply = mds.stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
-    reply.doing(format!("volume {path}"))
+    reply.context(format!("volume {path}"))
 }
 
 /// All pages of a folder's listing.
@@ -30,7 +30,7 @@ pub async fn list(
         };
         let reply = mds.list_volumes(request).await;
         let name = if folder.is_empty() { "/" } else { folder };
-        let reply = reply.doing(format!("list folder {name}"))?;
+        let reply = reply.context(format!("list folder {name}"))?;
         let more = reply.more && !reply.volumes.is_empty();
         volumes.extend(reply.volumes);
         if !more {
@@ -53,8 +53,8 @@ pub async fn find_snapshot(
 
 /// The moment that a snapshot shows.
 #[must_use]
-pub fn moment_of(snapshot: &m::Snapshot) -> Moment {
-    Moment { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }
+pub fn position_of(snapshot: &m::Snapshot) -> SnapshotPosition {
+    SnapshotPosition { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }
 }
 
 /// The volume itself, not one of its snapshots.
@@ -70,5 +70,5 @@ pub async fn open_to_write(cluster: &Cluster, path: &VolumePath) -> Result<Volum
 /// The snapshots of a volume.
 pub async fn snapshots(mds: &MdsClient, volume: &VolumePath) -> Result<Vec<m::Snapshot>, CliError> {
     let reply = mds.list_snapshots(m::ListSnapshotsRequest { path: volume.to_string() }).await;
-    Ok(reply.doing(format!("list snapshots of {volume}"))?.snapshots)
+    Ok(reply.context(format!("list snapshots of {volume}"))?.snapshots)
 }

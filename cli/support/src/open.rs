@@ -1,7 +1,7 @@
 //! Opening and closing volumes for a command.
 
 use crate::error::{CliError, ErrorKind, Result};
-use crate::fail::{self, Doing, OrError};
+use crate::fail::{self, ErrorContext, OrError};
 use crate::sdk_error::call_failed;
 use ogee_client::{
     BlockDevice, Cluster, DetachError, IncomingEnd, IncomingVolume, OpenError, OpenMode, Volume,
@@ -22,7 +22,7 @@ const STOP_IT_FIRST: &str = "stop that client first; a guest that migrates here 
 /// Looks up a volume by name. For a snapshot, returns its volume.
 pub async fn look_up(cluster: &Cluster, name: &VolumeRef) -> Result<mds::Volume> {
     let request = mds::StatVolumeRequest { path: name.path.to_string() };
-    cluster.mds().stat_volume(request).await.doing(format!("open {name}"))
+    cluster.mds().stat_volume(request).await.context(format!("open {name}"))
 }
 
 /// Looks up a volume by id, even if it is no longer called `last_name`. Fails with
@@ -33,7 +33,7 @@ pub async fn look_up_known(
     volume_id: VolumeId,
 ) -> Result<mds::Volume> {
     let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
-    found.doing(format!("open volume {} ({last_name})", volume_id.0))
+    found.context(format!("open volume {} ({last_name})", volume_id.0))
 }
 
 /// Like [`look_up`], for a restarted daemon. If the name no longer exists, falls back to `before`,
@@ -67,25 +67,25 @@ pub async fn open_same(
 }
 
 fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume> {
-    let doing = format!("open {name}");
+    let action = format!("open {name}");
     outcome.map_err(|error| match error {
         OpenError::Attach { source, .. } if source.kind == MdsErrorKind::Attached => {
-            call_failed(&doing, &source).with_advice(STOP_IT_FIRST)
+            call_failed(&action, &source).with_advice(STOP_IT_FIRST)
         }
-        OpenError::Attach { source, .. } => call_failed(&doing, &source),
-        OpenError::OtherVolume { .. } => CliError::caused(ErrorKind::Conflict, doing, error),
-        OpenError::SnapshotIsReadOnly { .. } => CliError::caused(ErrorKind::Usage, doing, error),
-        _ => CliError::caused(ErrorKind::Failure, doing, error),
+        OpenError::Attach { source, .. } => call_failed(&action, &source),
+        OpenError::OtherVolume { .. } => CliError::caused(ErrorKind::Conflict, action, error),
+        OpenError::SnapshotIsReadOnly { .. } => CliError::caused(ErrorKind::Usage, action, error),
+        _ => CliError::caused(ErrorKind::Failure, action, error),
     })
 }
 
 /// Grows an attached volume to at least `size_bytes` and waits until this client sees the new size.
 pub async fn grow_volume(cluster: &Cluster, volume: &Volume, size_bytes: u64) -> Result<()> {
     let path = volume.attach_info().name.path.to_string();
-    let doing = format!("grow {path}");
+    let action = format!("grow {path}");
     let grown = cluster.mds().extend_volume(mds::ExtendVolumeRequest { path, size_bytes }).await;
-    grown.doing(&doing)?;
-    volume.resized().wait_for(|size| *size >= size_bytes).await.map(drop).or_failure(doing)
+    grown.context(&action)?;
+    volume.resized().wait_for(|size| *size >= size_bytes).await.map(drop).or_failure(action)
 }
 
 /// Waits for IO in flight and detaches the volume. If the MDS does not answer or the IO times out,
@@ -112,7 +112,7 @@ pub async fn look_up_incoming(
 }
 
 /// Detaches a volume that turned out not to be needed. A failure is only logged.
-pub async fn give_back(volume: &Volume) {
+pub async fn release(volume: &Volume) {
     if let Err(error) = close_volume(volume).await {
         let name = &volume.attach_info().name;
         tracing::warn!(target: "controlpath", volume = %name, error = error.chain(), "volume not given back");

@@ -5,13 +5,13 @@ use crate::error::{CliError, ErrorKind};
 use ogee_client::{IoError, IoErrorKind, MdsCallError};
 use ogee_proto::MdsErrorKind;
 
-/// Converts a failed MDS call. `doing` names the operation and its object: `create volume golden`.
+/// Converts a failed MDS call. `action` names the operation and its object: `create volume golden`.
 #[must_use]
-pub fn call_failed(doing: &str, error: &MdsCallError) -> CliError {
+pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
     let (kind, hint) = advice(error.kind);
     let unknown = error.outcome_unknown && !only_asks(error.rpc);
     let unknown = if unknown { "; it may have been carried out all the same" } else { "" };
-    let text = format!("{doing}: {}{unknown}{hint}", error.message);
+    let text = format!("{action}: {}{unknown}{hint}", error.message);
     CliError::new(kind, text).with_reason(error.kind.as_str())
 }
 
@@ -97,11 +97,11 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_outcome_is_told_only_of_changes() {
-        let told =
+    fn an_unknown_outcome_is_reported_only_of_changes() {
+        let reported =
             |rpc| refusal(MdsErrorKind::Unavailable, rpc, true).chain().contains("carried out");
-        assert!(told("create_volume") && told("rollback_volume"));
-        assert!(!told("stat_volume") && !told("cluster_status"));
+        assert!(reported("create_volume") && reported("rollback_volume"));
+        assert!(!reported("stat_volume") && !reported("cluster_status"));
     }
 
     #[test]

@@ -4,12 +4,12 @@ use crate::error::CliError;
 use crate::fail::{self, OrError};
 use crate::signals::StopSignals;
 
-/// Runs blocking file work off the runtime. `doing` names it if it panics.
+/// Runs blocking file work off the runtime. `action` names it if it panics.
 pub async fn blocking<T: Send + 'static>(
-    doing: &str,
+    action: &str,
     work: impl FnOnce() -> Result<T, CliError> + Send + 'static,
 ) -> Result<T, CliError> {
-    tokio::task::spawn_blocking(work).await.or_failure(doing)?
+    tokio::task::spawn_blocking(work).await.or_failure(action)?
 }
 
 /// Drops `work` and fails if SIGINT or SIGTERM comes first.

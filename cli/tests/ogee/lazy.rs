@@ -243,7 +243,7 @@ impl Cluster {
             .iter()
             .map(|a| a.as_str().expect("text").to_owned())
             .collect();
-        let all = Repositories::new(places.into_iter().map(|r| (r.name, r.place)));
+        let all = Repositories::new(places.into_iter().map(|r| (r.name, r.location)));
         Client::connect_lazy(ClusterConfig {
             mds,
             backups: Some(Arc::new(all)),

@@ -14,7 +14,7 @@
 //! - Reads never depend on copy-up, so background copy-ups may fail or be dropped.
 
 use crate::backed::fetch::{BackupAnswer, LazyBackup};
-use crate::block_device::{Moment, ReadPiece};
+use crate::block_device::{ReadPiece, SnapshotPosition};
 use crate::path::admission::WritePermit;
 use crate::path::attempt::{DataPath, Result};
 use crate::path::io::ChunkDevice;
@@ -138,7 +138,7 @@ impl ChunkDevice for BackedDevice<'_> {
         &self,
         copyset: CopysetId,
         chunk: ChunkIndex,
-        since: Option<Moment>,
+        since: Option<SnapshotPosition>,
     ) -> Result<PageMapReply> {
         // Check before fetching the map. If the layer became complete after the fetch, the map's
         // holes would hide the pages copied up in between.

@@ -1,11 +1,11 @@
-//! Reports which pages of a volume hold data, and which may have changed since an earlier moment.
+//! Reports which pages of a volume hold data, and which may have changed since an earlier position.
 //!
 //! Called by `volume.rs`. Unplaced segments are holes; every other chunk costs one page map query.
 //! Invariants: a result starts at the requested offset, has no gaps, and may end early
 //! (`EXTENT_CHUNKS_MAX`). Unknown ranges count as changed data. Chunks are queried in parallel only
 //! while the first extent continues, so a short first extent costs one or two queries.
 
-use crate::block_device::{Extent, ExtentKind, Moment};
+use crate::block_device::{Extent, ExtentKind, SnapshotPosition};
 use crate::path::attempt::{IoFailure, Result};
 use crate::path::io::{ChunkDevice, Unplaced, chunk_at};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -54,10 +54,10 @@ pub(crate) async fn extents(
     device: &impl ChunkDevice,
     offset: u64,
     len: u64,
-    since: Option<Moment>,
+    since: Option<SnapshotPosition>,
 ) -> Result<Vec<Extent>> {
     let plain = device.plain();
-    let since = since.filter(|moment| plain.at.can_compare(*moment));
+    let since = since.filter(|position| plain.at.can_compare(*position));
     let mut runs = ExtentList::default();
     let mut at = offset;
     let end = offset + len;

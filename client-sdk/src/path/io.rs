@@ -8,7 +8,7 @@
 //! - A part counts against the session's limits while it is in flight.
 
 use crate::attachment::Attachment;
-use crate::block_device::{IoErrorKind, Moment, ReadData, ReadPiece};
+use crate::block_device::{IoErrorKind, ReadData, ReadPiece, SnapshotPosition};
 use crate::cluster::NoSpacePolicy;
 use crate::mds_client::MdsCallError;
 use crate::path::admission::WritePermit;
@@ -100,7 +100,7 @@ impl ChunkDevice for DataPath<'_> {
         &self,
         copyset: CopysetId,
         chunk: ChunkIndex,
-        since: Option<Moment>,
+        since: Option<SnapshotPosition>,
     ) -> Result<PageMapReply> {
         let map = self.ask_pages(copyset, chunk, CopysetAction::PageMap(since)).await?;
         Ok(map.unwrap_or_else(PageMapReply::unknown))
@@ -162,7 +162,7 @@ pub(crate) trait ChunkDevice: Sync {
         &self,
         copyset: CopysetId,
         chunk: ChunkIndex,
-        since: Option<Moment>,
+        since: Option<SnapshotPosition>,
     ) -> impl SpanIo<PageMapReply>;
 }
 

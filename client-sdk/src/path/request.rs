@@ -3,7 +3,7 @@
 //! Invariant: the data of a reply is returned only if it matches its checksums.
 
 use crate::attachment::Attachment;
-use crate::block_device::{Moment, ReadPiece};
+use crate::block_device::{ReadPiece, SnapshotPosition};
 use crate::path::routing::LeaderTarget;
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
@@ -29,8 +29,8 @@ pub(crate) enum CopysetAction {
     Open,
     /// Read the span.
     Read,
-    /// Get the chunk's page map, optionally with the pages that may have changed since a moment.
-    PageMap(Option<Moment>),
+    /// Get the chunk's page map, optionally with the pages that may have changed since a position.
+    PageMap(Option<SnapshotPosition>),
     /// Read the span and report its missing pages.
     ReadThin,
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
@@ -113,7 +113,8 @@ impl Request {
                 (Opcode::PageMap, PageMapHeader { at, since: None, chain: chain() }.encode(), none)
             }
             CopysetAction::PageMap(since) => {
-                let since = since.map(|moment| Ancestor { layer: moment.layer, seq: moment.seq });
+                let since =
+                    since.map(|position| Ancestor { layer: position.layer, seq: position.seq });
                 (Opcode::PageMap, PageMapHeader { at, since, chain: chain() }.encode(), none)
             }
             CopysetAction::Zero { masks } => {

@@ -4,7 +4,7 @@
 //! replica and excludes data kept only by a backup or by snapshots. It is not atomic with respect
 //! to concurrent writes. A failed query is an error, not a guess.
 
-use crate::block_device::Moment;
+use crate::block_device::SnapshotPosition;
 use crate::path::attempt::{DataPath, Result};
 use crate::path::io::{ChunkDevice, Unplaced};
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -43,7 +43,7 @@ impl DataPath<'_> {
         size: u64,
         mut on_progress: impl FnMut(u32, u32),
     ) -> Result<VolumeSpace> {
-        let parent: Option<Moment> = self.at.moments().nth(1);
+        let parent: Option<SnapshotPosition> = self.at.positions().nth(1);
         let segments = u32::try_from(size.div_ceil(SEGMENT_BYTES)).expect("volumes are bounded");
         let mut space = VolumeSpace::default();
         for segment in 0..segments {
@@ -67,7 +67,11 @@ impl DataPath<'_> {
     }
 
     /// The chunk's page map; empty if the chunk is unplaced.
-    async fn stored(&self, chunk: ChunkIndex, since: Option<Moment>) -> Result<PageMapReply> {
+    async fn stored(
+        &self,
+        chunk: ChunkIndex,
+        since: Option<SnapshotPosition>,
+    ) -> Result<PageMapReply> {
         let none = ChunkPages::none;
         match self.copyset(chunk, Unplaced::Fine).await? {
             Some(copyset) => self.page_map(copyset, chunk, since).await,

@@ -4,7 +4,7 @@ use crate::chunkserver::Reaction;
 use crate::mds::{FakeVolume, LAYER, SIZE};
 use crate::{Fixture, eventually, pattern, within, write};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, ExtentKind, Moment, OpenMode, Volume};
+use ogee_client::{BlockDevice, ExtentKind, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds as m;
@@ -13,10 +13,13 @@ use ExtentKind::{Data, Hole, Zero};
 
 const PAGE: u64 = 4096;
 const CHUNK: u64 = 16 << 20;
-const FIRST: Moment = Moment { layer: LayerId(LAYER), seq: VolumeSeq(1) };
+const FIRST: SnapshotPosition = SnapshotPosition { layer: LayerId(LAYER), seq: VolumeSeq(1) };
 
 /// Extents of the whole volume, joined: (bytes, kind, changed).
-pub(crate) async fn map(v: &Volume, since: Option<Moment>) -> Vec<(u64, ExtentKind, bool)> {
+pub(crate) async fn map(
+    v: &Volume,
+    since: Option<SnapshotPosition>,
+) -> Vec<(u64, ExtentKind, bool)> {
     let mut all: Vec<(u64, ExtentKind, bool)> = vec![];
     let mut at = 0;
     while at < SIZE {
@@ -41,7 +44,7 @@ pub(crate) async fn map(v: &Volume, since: Option<Moment>) -> Vec<(u64, ExtentKi
 async fn snapshot(f: &Fixture, v: &Volume) {
     let seq = f.mds.commit_snapshot();
     f.mds.send_state();
-    let taken = Moment { seq: VolumeSeq(seq - 1), ..FIRST };
+    let taken = SnapshotPosition { seq: VolumeSeq(seq - 1), ..FIRST };
     eventually("the new seq", || v.can_compare(taken)).await;
 }
 
@@ -128,7 +131,7 @@ async fn changes_since_a_snapshot() {
     write(&v, 0, pattern(1, 8192)).await;
     snapshot(&f, &v).await;
     let s1 = f.open_as("vol@s1", OpenMode::ReadOnly).await;
-    assert_eq!(s1.moments(), [FIRST]);
+    assert_eq!(s1.positions(), [FIRST]);
     write(&v, PAGE, pattern(2, 4096)).await;
     write(&v, 5 * PAGE, pattern(3, 512)).await;
     let changed = [
@@ -148,25 +151,25 @@ async fn changes_since_a_snapshot() {
         [(2 * PAGE, Data, false), (SIZE - 2 * PAGE, Hole, false)]
     );
     let asked = f.data.arrived(Opcode::PageMap);
-    // A later moment, and one of a foreign layer.
-    for foreign in [s2.moments()[0], Moment { layer: LayerId(999), ..FIRST }] {
+    // A later position, and one of a foreign layer.
+    for foreign in [s2.positions()[0], SnapshotPosition { layer: LayerId(999), ..FIRST }] {
         assert!(map(&s1, Some(foreign)).await.iter().all(|(.., changed)| *changed), "{foreign:?}");
     }
     assert!(f.data.arrived(Opcode::PageMap) > asked, "the allocation is told all the same");
 }
 
 #[tokio::test]
-async fn no_change_is_missed_since_a_moment_of_a_live_volume() {
+async fn no_change_is_missed_since_a_position_of_a_live_volume() {
     let f = Fixture::new().await;
     let writer = f.open_watched().await;
     write(&writer, 0, pattern(1, 4096)).await;
     let reader = f.open_as("vol", OpenMode::ReadOnly).await;
-    let moments = [writer.moments()[0], reader.moments()[0]];
+    let positions = [writer.positions()[0], reader.positions()[0]];
     write(&writer, 0, pattern(2, 4096)).await;
     let check = async |volume: &Volume| {
-        for moment in moments {
-            assert_eq!(map(volume, Some(moment)).await[0], (PAGE, Data, true), "{moment:?}");
-            assert!(!volume.can_compare(moment), "{moment:?}");
+        for position in positions {
+            assert_eq!(map(volume, Some(position)).await[0], (PAGE, Data, true), "{position:?}");
+            assert!(!volume.can_compare(position), "{position:?}");
         }
     };
     check(&writer).await;
@@ -207,7 +210,7 @@ async fn a_clone_is_seen_through_to_its_parent() {
     for device in [&clone, &reader] {
         let expected = [(PAGE, Zero, true), (PAGE, Data, true), (SIZE - 2 * PAGE, Hole, false)];
         assert_eq!(map(device, Some(FIRST)).await, expected);
-        assert_eq!(device.moments()[1], FIRST);
+        assert_eq!(device.positions()[1], FIRST);
         let space = within(device.space(|_, _| ())).await.expect("counted");
         assert_eq!(
             (space.data_bytes, space.own_bytes),

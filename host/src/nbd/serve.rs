@@ -6,18 +6,18 @@
 //! detached again, even if a later step fails.
 
 use super::file_device::FileDevice;
-use crate::claim::Claim;
 use crate::served::{ServedRecord, VolumeVersion};
+use crate::socket_lock::SocketLock;
 use crate::volume_metrics::{self, serve_figures};
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
-use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_cli_support::logging;
-use ogee_cli_support::lookup::moment_of;
+use ogee_cli_support::lookup::position_of;
 use ogee_cli_support::open::{
     close_volume, look_up_incoming, look_up_known, look_up_served, open_same,
 };
 use ogee_cli_support::signals::StopSignals;
-use ogee_client::{BlockDevice, Cluster, Moment, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NBD_CHANGED_CONTEXTS_MAX;
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -86,16 +86,19 @@ impl NbdServeConfig {
         file.unwrap_or_else(|| self.names().join(", "))
     }
 
-    fn places(&self) -> Vec<ListenOn> {
+    fn endpoints(&self) -> Vec<ListenOn> {
         let unix = self.socket.clone().map(|path| ListenOn::Unix { path, mode: self.socket_mode });
-        let places: Vec<_> = unix.into_iter().chain(self.listen.map(ListenOn::Tcp)).collect();
-        if places.is_empty() { vec![ListenOn::Inherited] } else { places }
+        let endpoints: Vec<_> = unix.into_iter().chain(self.listen.map(ListenOn::Tcp)).collect();
+        if endpoints.is_empty() { vec![ListenOn::Inherited] } else { endpoints }
     }
 
-    /// Claims the UNIX socket. If this process is killed, a successor with the same socket and
+    /// Locks the UNIX socket. If this process is killed, a successor with the same socket and
     /// volumes attaches immediately as the same client.
-    fn claim(&self) -> Result<Option<Claim>> {
-        self.socket.as_ref().map(|socket| Claim::take(socket, &self.names().join(" "))).transpose()
+    fn lock_socket(&self) -> Result<Option<SocketLock>> {
+        self.socket
+            .as_ref()
+            .map(|socket| SocketLock::take(socket, &self.names().join(" ")))
+            .transpose()
     }
 
     fn mode(&self, volume: &VolumeRef) -> OpenMode {
@@ -125,7 +128,7 @@ pub struct ReadyExport {
     contexts: Vec<String>,
 }
 
-/// What the daemon serves, and where. The keeper of a mapping reads this as JSON.
+/// What the daemon serves, and where. The supervisor of a mapping reads this as JSON.
 #[derive(Debug, Serialize)]
 pub struct NbdReadyView {
     ready: bool,
@@ -155,7 +158,7 @@ fn uris(name: &str, schemes: Schemes, socket: Option<&Path>, listen: &[SocketAdd
 
 /// Serves until a signal, and detaches the volumes.
 pub async fn run(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
-    serve(launcher, config).await.doing(format!("serve {} over NBD", config.subject()))
+    serve(launcher, config).await.context(format!("serve {} over NBD", config.subject()))
 }
 
 async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()> {
@@ -163,26 +166,28 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
     let tls = config.tls.as_ref().map(TlsOptions::load).transpose()?;
     if let Some(path) = &config.file {
         let export = file_export(path)?;
-        let place = NbdListeners::open(config, &[&export.name], tls)?;
-        return serve_open(launcher, config, vec![export], place, &mut signals).await;
+        let listeners = NbdListeners::open(config, &[&export.name], tls)?;
+        return serve_open(launcher, config, vec![export], listeners, &mut signals).await;
     }
-    let mut claim = config.claim()?;
+    let mut socket_lock = config.lock_socket()?;
     let mut volumes = vec![];
-    let opened = open_all(launcher, config, tls, claim.as_mut(), &mut volumes).await;
+    let opened = open_all(launcher, config, tls, socket_lock.as_mut(), &mut volumes).await;
     let was_opened = opened.is_ok();
     let served = match opened {
-        Ok((place, exports)) => serve_open(launcher, config, exports, place, &mut signals).await,
+        Ok((listeners, exports)) => {
+            serve_open(launcher, config, exports, listeners, &mut signals).await
+        }
         Err(error) => Err(error),
     };
     let closed = tokio::select! {
         closed = close_all(&volumes) => closed,
         () = signals.wait() => Err(fail::failure("second signal: the volumes stay attached")),
     };
-    match claim {
+    match socket_lock {
         // An unanswered attach may have been granted. The next server must know it as its own.
         Some(_) if !was_opened && config.number.is_some() => {}
-        Some(claim) if !was_opened => claim.not_attached(),
-        Some(claim) if closed.is_ok() => claim.given_back(),
+        Some(socket_lock) if !was_opened => socket_lock.not_attached(),
+        Some(socket_lock) if closed.is_ok() => socket_lock.released(),
         _ => {}
     }
     served?;
@@ -198,7 +203,7 @@ struct NbdListeners {
 
 impl NbdListeners {
     fn open(config: &NbdServeConfig, names: &[&str], tls: Option<NbdTls>) -> Result<Self> {
-        let mut server = NbdConfig::new(config.places());
+        let mut server = NbdConfig::new(config.endpoints());
         server.connections_max = config.connections;
         server.threads = config.threads.unwrap_or(server.threads);
         server.tls = tls;
@@ -227,21 +232,21 @@ async fn open_all(
     launcher: &dyn NbdLauncher,
     config: &NbdServeConfig,
     tls: Option<NbdTls>,
-    claim: Option<&mut Claim>,
+    socket_lock: Option<&mut SocketLock>,
     volumes: &mut Vec<Volume>,
 ) -> Result<(NbdListeners, Vec<Export<Volume>>)> {
     let names = config.names();
-    let place =
+    let listeners =
         NbdListeners::open(config, &names.iter().map(String::as_str).collect::<Vec<_>>(), tls)?;
-    let client = claim.as_ref().and_then(|claim| NonZeroU64::new(claim.client()));
+    let client = socket_lock.as_ref().and_then(|socket_lock| NonZeroU64::new(socket_lock.client()));
     let cluster = launcher.connect(client)?;
-    let before = claim.as_ref().and_then(|claim| claim.served_before());
+    let before = socket_lock.as_ref().and_then(|socket_lock| socket_lock.served_before());
     let mut looked = vec![];
     for name in &config.volumes {
         looked.push(look(&cluster, config, name, before).await?);
     }
-    if let (Some(claim), [only]) = (claim, &looked[..]) {
-        claim.identify_nameless(only.volume_id)?;
+    if let (Some(socket_lock), [only]) = (socket_lock, &looked[..]) {
+        socket_lock.identify_nameless(only.volume_id)?;
     }
     let record = config.socket.as_deref().filter(|_| config.mapped).map(ServedRecord::beside);
     let last = record.as_ref().map_or(Ok(None), ServedRecord::read)?;
@@ -253,14 +258,17 @@ async fn open_all(
         record.write(VolumeVersion::attached(only))?;
     }
     opened.sort_by_key(|(index, _)| *index);
-    place.figures.volumes.get_or_init(|| opened.iter().map(|(_, volume)| volume.clone()).collect());
+    listeners
+        .figures
+        .volumes
+        .get_or_init(|| opened.iter().map(|(_, volume)| volume.clone()).collect());
     let export = |(index, volume): (usize, Volume)| Export {
         name: names[index].clone(),
         description: format!("Ogee {} {}", names[index], volume.info().serial),
         changed_since: changed_since(&volume, &looked[index].snapshots),
         device: volume,
     };
-    Ok((place, opened.into_iter().map(export).collect()))
+    Ok((listeners, opened.into_iter().map(export).collect()))
 }
 
 /// Attaches the volume of a mapped device, unless it has changed since it was `last` served.
@@ -358,7 +366,7 @@ async fn look<'a>(
         look_up_incoming(cluster, &VolumeRef { path, snapshot: None }, None).await?;
     }
     let list = cluster.mds().list_snapshots(ListSnapshotsRequest { path: path.clone() }).await;
-    let snapshots = list.doing(format!("list snapshots of {path}"))?.snapshots;
+    let snapshots = list.context(format!("list snapshots of {path}"))?.snapshots;
     if let Some(wanted) = &name.snapshot
         && !snapshots.iter().any(|snapshot| snapshot.name == *wanted)
     {
@@ -379,13 +387,13 @@ async fn close_all(volumes: &[Volume]) -> Result<()> {
 }
 
 /// The snapshots that the export can be compared with, newest first, with their context names.
-fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, Moment)> {
+fn changed_since(volume: &Volume, snapshots: &[Snapshot]) -> Vec<(String, SnapshotPosition)> {
     let mut list: Vec<&Snapshot> = snapshots.iter().collect();
     list.sort_by_key(|snapshot| std::cmp::Reverse((snapshot.layer, snapshot.seq)));
     let served = volume.attach_info().name.snapshot.as_deref();
     let others = list.into_iter().filter(|s| s.ready && Some(s.name.as_str()) != served);
-    let moments = others.map(|s| (format!("ogee:changed:{}", s.name), moment_of(s)));
-    moments.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
+    let positions = others.map(|s| (format!("ogee:changed:{}", s.name), position_of(s)));
+    positions.filter(|(_, at)| volume.can_compare(*at)).take(NBD_CHANGED_CONTEXTS_MAX).collect()
 }
 
 fn file_export(path: &Path) -> Result<Export<FileDevice>> {
@@ -400,10 +408,10 @@ async fn serve_open<D: BlockDevice>(
     launcher: &dyn NbdLauncher,
     config: &NbdServeConfig,
     exports: Vec<Export<D>>,
-    place: NbdListeners,
+    listeners: NbdListeners,
     signals: &mut StopSignals,
 ) -> Result<()> {
-    let NbdListeners { listening, metrics, figures } = place;
+    let NbdListeners { listening, metrics, figures } = listeners;
     let server = listening.serve(exports.clone()).map_err(serve_failed)?;
     let at = metrics.as_ref().map(MetricsServer::addr);
     launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), at, figures.volumes()))?;

@@ -27,7 +27,7 @@ use crate::served::VolumeVersion;
 use crate::volume_metrics::KINDS;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail;
-use ogee_cli_support::open::{give_back, look_up, look_up_incoming, look_up_known, open_same};
+use ogee_cli_support::open::{look_up, look_up_incoming, look_up_known, open_same, release};
 use ogee_cli_support::shell_words;
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
@@ -67,7 +67,7 @@ pub(super) enum ResumeWhen {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AttachmentEnd {
     /// The volume was detached.
-    GivenBack,
+    Released,
     /// This daemon detached nothing. The volume may still be attached under its client id.
     NotAttached,
     /// Another daemon took over.
@@ -104,7 +104,7 @@ struct EndGuard<'a>(&'a Attachment);
 impl Drop for EndGuard<'_> {
     fn drop(&mut self) {
         if self.0.ended.borrow().is_none() {
-            let why = "its keeper panicked; see the daemon's log";
+            let why = "its task panicked; see the daemon's log";
             let refusal = ControlRefusal::new(ErrorKind::Failure, why);
             self.0.ended.send_replace(Some(AttachmentEnd::Failed(refusal)));
         }
@@ -217,25 +217,25 @@ impl Attachment {
     /// Attaches and serves until told to end. The outcome of the first attempt goes to `first`.
     pub(super) async fn keep(
         self: Arc<Self>,
-        site: Arc<DaemonContext>,
+        context: Arc<DaemonContext>,
         begin: StartReason,
         first: oneshot::Sender<Result<()>>,
     ) {
-        let tell = EndGuard(&self);
-        let ended = self.live(&site, begin, first).await;
+        let report = EndGuard(&self);
+        let ended = self.live(&context, begin, first).await;
         self.ended.send_replace(Some(ended));
-        drop(tell);
+        drop(report);
     }
 
     async fn live(
         &self,
-        site: &DaemonContext,
+        context: &DaemonContext,
         mut begin: StartReason,
         first: oneshot::Sender<Result<()>>,
     ) -> AttachmentEnd {
         let mut end = self.end.subscribe();
         let mut first = Some(first);
-        let mut tell = |outcome| {
+        let mut report = |outcome| {
             // Serve the volume even if the receiver is gone.
             drop(first.take().map(|first| first.send(outcome)));
         };
@@ -243,11 +243,12 @@ impl Attachment {
             let permit = tokio::select! {
                 biased;
                 _ = end.wait_for(Option::is_some) => return AttachmentEnd::NotAttached,
-                permit = site.attaches.acquire() => permit,
+                permit = context.attaches.acquire() => permit,
             };
             let is_repeated = matches!(begin, StartReason::Kept);
             // Do not cancel this: an attach that the MDS grants must be detached again.
-            let started = self.start(site, std::mem::replace(&mut begin, StartReason::Kept)).await;
+            let started =
+                self.start(context, std::mem::replace(&mut begin, StartReason::Kept)).await;
             drop(permit);
             match started {
                 Ok(running) => {
@@ -255,8 +256,8 @@ impl Attachment {
                     let stats = Arc::clone(&running.server.stats);
                     let since_unix_ms = clock::unix_ms();
                     *self.view.lock() = AttachmentView::Serving { disk, stats, since_unix_ms };
-                    tell(Ok(()));
-                    match self.serve(site, running, &mut end).await {
+                    report(Ok(()));
+                    match self.serve(context, running, &mut end).await {
                         Ok(ended) => return ended,
                         Err(refusal) => self.wait_because(&refusal),
                     }
@@ -264,7 +265,7 @@ impl Attachment {
                 Err(error) => {
                     let refusal = ControlRefusal::new(error.kind(), error.chain());
                     self.wait_because(&refusal);
-                    tell(Err(error));
+                    report(Err(error));
                     if !is_repeated {
                         return AttachmentEnd::Failed(refusal);
                     }
@@ -280,27 +281,27 @@ impl Attachment {
 
     /// Attaches the volume and starts serving it. All checks come first, because the attach may
     /// take the volume from another client.
-    async fn start(&self, site: &DaemonContext, begin: StartReason) -> Result<ServedVolume> {
+    async fn start(&self, context: &DaemonContext, begin: StartReason) -> Result<ServedVolume> {
         let asked = match begin {
             StartReason::Asked { steal } => Some(OpenMode::ReadWrite { steal }),
             StartReason::Kept => None,
             StartReason::TakenOver(running) => {
                 if let Disk::Attached(volume) = &running.disk {
                     self.is_called(&volume.attach_info().name.path.to_string());
-                    self.note_attach(site, volume).await;
-                    self.note_served(site, volume);
+                    self.note_attach(context, volume).await;
+                    self.note_served(context, volume);
                 }
                 return Ok(*running);
             }
         };
-        let socket = reserve(site, &self.spec).await?;
-        let (before, found) = self.find(site).await?;
+        let socket = reserve(context, &self.spec).await?;
+        let (before, found) = self.find(context).await?;
         let known = before.begun(&found, self.spec.incoming);
         if known != before && !self.spec.read_only {
-            self.remember(site, known).await?;
+            self.remember(context, known).await?;
         }
         let name = self.name();
-        let record = site.served_record(&self.spec);
+        let record = context.served_record(&self.spec);
         if self.spec.incoming {
             match record {
                 // Without a source, this is no live migration.
@@ -311,56 +312,56 @@ impl Attachment {
                 Some(record) if asked.is_some() => record.forget()?,
                 _ => {}
             }
-            let volume = self.expect(site, known.volume_id).await?;
+            let volume = self.expect(context, known.volume_id).await?;
             let identity = Identity { layer: volume.layer().0, attaches: known.attaches() };
-            let server = ServerThread::listen(site, socket, volume.clone(), identity, &name)?;
+            let server = ServerThread::listen(context, socket, volume.clone(), identity, &name)?;
             return Ok(ServedVolume { disk: Disk::Incoming(volume), server });
         }
-        let volume = self.spec.with_serial(self.open(site, asked, known, &found).await?);
-        if site.alone().is_some_and(|alone| alone.records_reads) {
+        let volume = self.spec.with_serial(self.open(context, asked, known, &found).await?);
+        if context.single().is_some_and(|single| single.records_reads) {
             volume.record(BOOT_PROFILE_RECORD_BYTES);
         }
-        let known = self.note_attach(site, &volume).await;
+        let known = self.note_attach(context, &volume).await;
         let layer = volume.attach_info().layer;
         let listen = || {
             if let Some(record) = record {
                 record
                     .mark_if_outdated(VolumeVersion { layer, epoch: AttachEpoch(known.first) })?;
             }
-            self.note_served(site, &volume);
+            self.note_served(context, &volume);
             let identity = Identity { layer: layer.0, attaches: known.attaches() };
-            ServerThread::listen(site, socket, volume.clone(), identity, &name)
+            ServerThread::listen(context, socket, volume.clone(), identity, &name)
         };
         match listen() {
             Ok(server) => Ok(ServedVolume { disk: Disk::Attached(volume), server }),
             Err(error) => {
-                give_back(&volume).await;
+                release(&volume).await;
                 Err(error)
             }
         }
     }
 
     /// Looks up the volume by id, or by name if an older daemon's state file has no id.
-    async fn find(&self, site: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
+    async fn find(&self, context: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
         let known = self.known();
         let name = self.name();
         let found = match known {
-            Some(known) => look_up_known(&site.cluster, &name, known.volume_id)
+            Some(known) => look_up_known(&context.cluster, &name, known.volume_id)
                 .await
-                .map_err(|e| self.if_gone(site, known, e))?,
-            None => look_up(&site.cluster, &name).await?,
+                .map_err(|e| self.if_gone(context, known, e))?,
+            None => look_up(&context.cluster, &name).await?,
         };
         self.is_called(&found.path);
         if known.is_none() {
-            site.book.table().identify(self, VolumeId(found.id))?;
+            context.store.table().identify(self, VolumeId(found.id))?;
         }
         Ok((known.unwrap_or(AttachHistory::unattached(VolumeId(found.id))), found))
     }
 
     /// Prepares the volume for an incoming migration.
-    async fn expect(&self, site: &DaemonContext, volume_id: VolumeId) -> Result<IncomingVolume> {
+    async fn expect(&self, context: &DaemonContext, volume_id: VolumeId) -> Result<IncomingVolume> {
         let name = self.name();
-        let volume = look_up_incoming(&site.cluster, &name, self.spec.serial.as_deref()).await?;
+        let volume = look_up_incoming(&context.cluster, &name, self.spec.serial.as_deref()).await?;
         if volume.id() != volume_id {
             return Err(fail::unavailable(format!("{name} was renamed just now")));
         }
@@ -371,13 +372,13 @@ impl Attachment {
     /// request (`asked`).
     async fn open(
         &self,
-        site: &DaemonContext,
+        context: &DaemonContext,
         asked: Option<OpenMode>,
         known: AttachHistory,
         found: &mds::Volume,
     ) -> Result<Volume> {
         let name = self.name();
-        let open = |mode| open_same(&site.cluster, &name, mode, known.volume_id);
+        let open = |mode| open_same(&context.cluster, &name, mode, known.volume_id);
         if self.spec.read_only {
             return open(OpenMode::ReadOnly).await;
         }
@@ -390,7 +391,7 @@ impl Attachment {
                     opened => return opened,
                 };
                 // Either the volume is in use, or another client came after our lookup.
-                if self.find(site).await?.1.attach_epoch == epoch.0 {
+                if self.find(context).await?.1.attach_epoch == epoch.0 {
                     return Err(refusal);
                 }
             }
@@ -404,11 +405,11 @@ impl Attachment {
             let text = format!(
                 "{name} was attached by another client, or rolled back, since it was served here"
             );
-            return Err(self.guest_ends_first(site, fail::conflict(text)));
+            return Err(self.guest_ends_first(context, fail::conflict(text)));
         };
         // Save this before the attach. Otherwise, after a crash right after the attach, the next
         // daemon would consider the range unbroken.
-        self.remember(site, known.interrupted()).await?;
+        self.remember(context, known.interrupted()).await?;
         open(mode).await
     }
 
@@ -416,20 +417,20 @@ impl Attachment {
     /// just before its request is answered.
     async fn remember(
         &self,
-        site: &DaemonContext,
+        context: &DaemonContext,
         known: AttachHistory,
     ) -> Result<(), ControlRefusal> {
         self.learn(known);
-        let is_kept = site.book.table().is_kept(self);
-        if is_kept { site.book.save().await } else { Ok(()) }
+        let is_kept = context.store.table().is_kept(self);
+        if is_kept { context.store.save().await } else { Ok(()) }
     }
 
     /// Records a successful attach.
-    async fn note_attach(&self, site: &DaemonContext, volume: &Volume) -> AttachHistory {
+    async fn note_attach(&self, context: &DaemonContext, volume: &Volume) -> AttachHistory {
         let info = volume.attach_info();
         let known =
             self.known().unwrap_or(AttachHistory::unattached(info.volume)).attached(info.epoch);
-        if let Err(error) = self.remember(site, known).await {
+        if let Err(error) = self.remember(context, known).await {
             // Serve it anyway: the next daemon has the same client id and can resume the attach.
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
                 "the attach is not written down");
@@ -438,8 +439,8 @@ impl Attachment {
     }
 
     /// Updates the socket's record. A full disk must not keep a running guest from its volume.
-    fn note_served(&self, site: &DaemonContext, volume: &Volume) {
-        if let Some(record) = site.served_record(&self.spec)
+    fn note_served(&self, context: &DaemonContext, volume: &Volume) {
+        if let Some(record) = context.served_record(&self.spec)
             && let Err(error) = record.write(VolumeVersion::attached(volume))
         {
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.chain(),
@@ -448,18 +449,18 @@ impl Attachment {
     }
 
     /// Improves the error if a volume that was served here has been deleted.
-    fn if_gone(&self, site: &DaemonContext, known: AttachHistory, error: CliError) -> CliError {
+    fn if_gone(&self, context: &DaemonContext, known: AttachHistory, error: CliError) -> CliError {
         if error.kind() != ErrorKind::NotFound || known.epoch.0 == 0 {
             return error;
         }
         let text = format!("{} (volume {}) was deleted", self.name(), known.volume_id.0);
-        self.guest_ends_first(site, fail::not_found(text))
+        self.guest_ends_first(context, fail::not_found(text))
     }
 
     /// Adds advice for a volume that must no longer be served. The user must stop the guest first,
     /// or it would reconnect to whatever volume is attached to the socket next.
-    fn guest_ends_first(&self, site: &DaemonContext, error: CliError) -> CliError {
-        let DaemonMode::Control { path, .. } = &site.entrance else {
+    fn guest_ends_first(&self, context: &DaemonContext, error: CliError) -> CliError {
+        let DaemonMode::Control { path, .. } = &context.mode else {
             return error
                 .with_advice("end the virtual machine that has this socket, then this daemon");
         };
@@ -473,7 +474,7 @@ impl Attachment {
     /// Serves until asked to stop. Returns an error if the server exits by itself.
     async fn serve(
         &self,
-        site: &DaemonContext,
+        context: &DaemonContext,
         running: ServedVolume,
         end: &mut watch::Receiver<Option<ResumeWhen>>,
     ) -> Result<AttachmentEnd, ControlRefusal> {
@@ -483,21 +484,21 @@ impl Attachment {
         let stats = Arc::clone(&server.stats);
         tokio::select! {
             biased;
-            never = self.note_guests(site, &disk, &stats) => match never {},
+            never = self.note_guests(context, &disk, &stats) => match never {},
             _ = end.wait_for(Option::is_some) => {}
             () = server.ended() => {}
         }
         *self.view.lock() = AttachmentView::Leaving;
         let until = *end.borrow();
         // A signal during a take-over stops the server directly.
-        let was_told = until.is_some() || server.is_stopped();
+        let was_requested = until.is_some() || server.is_stopped();
         let served = server.end().await.map_err(ControlRefusal::from);
         if served == Ok(ServeEnd::HandedOver) {
             return Ok(AttachmentEnd::HandedOver);
         }
         let stays = until != Some(ResumeWhen::Asked);
         let closed = disk.close(&self.name(), stays).await.map_err(ControlRefusal::from);
-        if !was_told {
+        if !was_requested {
             if let Err(refusal) = closed {
                 tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
                     "volume not given back");
@@ -509,8 +510,8 @@ impl Attachment {
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
         let was_ever_attached = self.known().is_some_and(|known| known.epoch.0 != 0);
         Ok(match served.and(closed) {
-            Ok(IncomingEnd::GivenBack) => AttachmentEnd::GivenBack,
-            Ok(IncomingEnd::NeverAttached) if !was_ever_attached => AttachmentEnd::GivenBack,
+            Ok(IncomingEnd::GivenBack) => AttachmentEnd::Released,
+            Ok(IncomingEnd::NeverAttached) if !was_ever_attached => AttachmentEnd::Released,
             // The volume may still be attached, for a guest that reconnects to the next daemon.
             Ok(_) => AttachmentEnd::NotAttached,
             Err(refusal) => AttachmentEnd::Failed(refusal),
@@ -520,18 +521,18 @@ impl Attachment {
     /// Records each front end that connects, and the attach that a migrated guest triggers.
     async fn note_guests(
         &self,
-        site: &DaemonContext,
+        context: &DaemonContext,
         disk: &Disk,
         stats: &VhostBlkStats,
     ) -> Infallible {
         let arrival = async {
             let volume = disk.arrived().await;
-            self.note_served(site, &volume);
-            self.note_attach(site, &volume).await
+            self.note_served(context, &volume);
+            self.note_attach(context, &volume).await
         };
         let front_ends = async {
-            if let Some(alone) = site.alone() {
-                alone.note_front_ends(stats).await;
+            if let Some(single) = context.single() {
+                single.note_front_ends(stats).await;
             }
         };
         tokio::join!(arrival, front_ends);

@@ -47,28 +47,28 @@ pub(super) enum DaemonMode {
         records: Option<PathBuf>,
     },
     /// On the command line, with a single volume.
-    Alone(Arc<SingleVolumeState>),
+    Single(Arc<SingleVolumeState>),
 }
 
 /// State shared by all of the daemon's volumes.
 pub(super) struct DaemonContext {
-    pub(super) entrance: DaemonMode,
+    pub(super) mode: DaemonMode,
     pub(super) cluster: Cluster,
     /// Limits concurrent attaches.
     pub(super) attaches: Semaphore,
-    pub(super) book: PersistentTable,
+    pub(super) store: PersistentTable,
 }
 
 impl DaemonContext {
     pub(super) fn served_record(&self, spec: &Spec) -> Option<ServedRecord> {
-        match &self.entrance {
+        match &self.mode {
             DaemonMode::Control { records, .. } => spec.served_record(records.as_deref()),
-            DaemonMode::Alone(_) => spec.served_record(None),
+            DaemonMode::Single(_) => spec.served_record(None),
         }
     }
 
-    pub(super) fn alone(&self) -> Option<&SingleVolumeState> {
-        if let DaemonMode::Alone(alone) = &self.entrance { Some(alone) } else { None }
+    pub(super) fn single(&self) -> Option<&SingleVolumeState> {
+        if let DaemonMode::Single(single) = &self.mode { Some(single) } else { None }
     }
 }
 
@@ -76,13 +76,13 @@ impl DaemonContext {
 pub(super) type FirstAttempt = oneshot::Receiver<Result<()>>;
 
 pub(super) struct Daemon {
-    site: Arc<DaemonContext>,
+    context: Arc<DaemonContext>,
 }
 
 impl Daemon {
-    pub(super) fn new(entrance: DaemonMode, cluster: Cluster, book: PersistentTable) -> Arc<Self> {
+    pub(super) fn new(mode: DaemonMode, cluster: Cluster, store: PersistentTable) -> Arc<Self> {
         let attaches = Semaphore::new(VHOST_ATTACHES_PARALLEL);
-        Arc::new(Self { site: Arc::new(DaemonContext { entrance, cluster, attaches, book }) })
+        Arc::new(Self { context: Arc::new(DaemonContext { mode, cluster, attaches, store }) })
     }
 
     pub(super) async fn answer(&self, request: Request) -> Reply {
@@ -104,7 +104,7 @@ impl Daemon {
             volumes.into_iter().partition(|kept| kept.guest.as_ref().is_some_and(Guest::is_gone));
         for kept in gone {
             self.table().leave(kept.clone());
-            drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), kept)));
+            drop(tokio::spawn(guests::release(Arc::clone(&self.context), kept)));
         }
         for kept in volumes {
             match self.add(kept) {
@@ -126,7 +126,7 @@ impl Daemon {
     pub(super) async fn miss_guests(self: Arc<Self>) {
         let mut idle: HashMap<PathBuf, Instant> = HashMap::new();
         loop {
-            tokio::time::sleep(guests::LOOK).await;
+            tokio::time::sleep(guests::POLL_INTERVAL).await;
             let mut all = self.attachments();
             all.retain(|one| one.guest().is_some() && one.is_idle());
             idle.retain(|socket, _| all.iter().any(|one| one.spec.socket == *socket));
@@ -195,7 +195,7 @@ impl Daemon {
         let guest = guest.map(Guest::now);
         // Check for conflicts by id. The volume may be attached here under an old name, and a
         // second attach would take it from that guest.
-        let found = look_up(&self.site.cluster, &name).await?;
+        let found = look_up(&self.context.cluster, &name).await?;
         let known = AttachHistory::unattached(VolumeId(found.id));
         let there = self.table().on_socket(&spec.socket);
         if let (Some(guest), Some(there)) = (&guest, there)
@@ -217,15 +217,15 @@ impl Daemon {
         attachment.end(ResumeWhen::Asked);
         attachment.wait_ended().await;
         self.table().remove(&attachment);
-        self.site.book.save_or_warn().await;
+        self.context.store.save_or_warn().await;
         Err(error)
     }
 
     /// Lets libvirt refuse a restore before QEMU starts. Later, we could only let the disk hang.
     async fn check_restore(&self, spec: &Spec) -> Result<(), ControlRefusal> {
         let name = spec.check()?;
-        let Some(record) = self.site.served_record(spec) else { return Ok(()) };
-        let now = VolumeVersion::found(&look_up(&self.site.cluster, &name).await?);
+        let Some(record) = self.context.served_record(spec) else { return Ok(()) };
+        let now = VolumeVersion::found(&look_up(&self.context.cluster, &name).await?);
         if record.read()?.is_some_and(|last| last.is_outdated_by(now))
             || record.marker.try_exists().on_file("look for", &record.marker)?
         {
@@ -268,7 +268,7 @@ impl Daemon {
                 .known()
                 .filter(|known| known.volume_id != has_it && attachment.name().path == name.path);
             let Some(before) = before else { continue };
-            if let Ok(found) = look_up_known(&self.site.cluster, name, before.volume_id).await {
+            if let Ok(found) = look_up_known(&self.context.cluster, name, before.volume_id).await {
                 attachment.is_called(&found.path);
             }
         }
@@ -279,7 +279,7 @@ impl Daemon {
         let Which::Volume(text) = which else { return Ok(None) };
         let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
         let advice = "which volume has this name now is not known; name the socket: --socket PATH";
-        match look_up(&self.site.cluster, &name).await {
+        match look_up(&self.context.cluster, &name).await {
             Ok(found) => Ok(Some(VolumeId(found.id))),
             Err(e) if e.kind() == ErrorKind::Unavailable => Err(e.with_advice(advice).into()),
             Err(_) => Ok(None),
@@ -297,10 +297,10 @@ impl Daemon {
 
     /// Spawns the task of an added attachment.
     fn begin(&self, attachment: &Arc<Attachment>, begin: StartReason) -> FirstAttempt {
-        let (first, told) = oneshot::channel();
+        let (first, outcome) = oneshot::channel();
         // `wait_ended` replaces the join handle. It also reports a panic.
-        drop(tokio::spawn(Arc::clone(attachment).keep(Arc::clone(&self.site), begin, first)));
-        told
+        drop(tokio::spawn(Arc::clone(attachment).keep(Arc::clone(&self.context), begin, first)));
+        outcome
     }
 
     async fn detach(&self, Detach { of, force, guest }: Detach) -> Result<(), ControlRefusal> {
@@ -352,10 +352,10 @@ impl Daemon {
         attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
         self.table().remove(attachment);
-        if ended == AttachmentEnd::GivenBack || left.attach.is_none_or(|known| known.epoch.0 == 0) {
-            self.site.book.forget(&left).await;
+        if ended == AttachmentEnd::Released || left.attach.is_none_or(|known| known.epoch.0 == 0) {
+            self.context.store.forget(&left).await;
         } else {
-            drop(tokio::spawn(guests::give_back(Arc::clone(&self.site), left)));
+            drop(tokio::spawn(guests::release(Arc::clone(&self.context), left)));
         }
         if let AttachmentEnd::Failed(refusal) = ended { Err(refusal) } else { Ok(()) }
     }
@@ -379,11 +379,11 @@ impl Daemon {
     pub(super) async fn end(&self) -> Result<bool> {
         let all = self.table().close();
         all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
-        let mut is_given_back = !self.table().has_left();
+        let mut is_released = !self.table().has_left();
         let mut result = Ok(());
         for attachment in all {
             let ended = attachment.wait_ended().await;
-            is_given_back &= ended == AttachmentEnd::GivenBack;
+            is_released &= ended == AttachmentEnd::Released;
             if let AttachmentEnd::Failed(refusal) = ended {
                 let volume = attachment.name();
                 tracing::warn!(target: "controlpath", %volume, error = refusal.message, "volume may still be attached");
@@ -391,16 +391,16 @@ impl Daemon {
                 result = result.and(Err(CliError::new(refusal.kind, text)));
             }
         }
-        result.map(|()| is_given_back)
+        result.map(|()| is_released)
     }
 
     /// Writes the table to the state file, if there is one.
     async fn save(&self) -> Result<(), ControlRefusal> {
-        self.site.book.save().await
+        self.context.store.save().await
     }
 
     fn table(&self) -> MutexGuard<'_, AttachmentTable> {
-        self.site.book.table()
+        self.context.store.table()
     }
 }
 

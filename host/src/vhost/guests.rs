@@ -21,7 +21,7 @@ use std::time::Duration;
 /// second, but may have to preallocate a lot of memory before it first connects.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Interval between checks for disconnected VMs.
-pub(super) const LOOK: Duration = Duration::from_secs(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay before retrying a detach.
 const PAUSE: Duration = Duration::from_secs(2);
 
@@ -58,25 +58,25 @@ impl Guest {
 
 /// Detaches a volume that is no longer served. Retries until the MDS confirms, or until another
 /// client has the volume.
-pub(super) async fn give_back(site: Arc<DaemonContext>, kept: SavedAttachment) {
+pub(super) async fn release(context: Arc<DaemonContext>, kept: SavedAttachment) {
     let (Some(known), Ok(name)) = (kept.attach, VolumeRef::parse(&kept.spec.volume)) else {
-        return site.book.forget(&kept).await;
+        return context.store.forget(&kept).await;
     };
-    while let Err(error) = given_back(&site, &name, known).await {
+    while let Err(error) = released(&context, &name, known).await {
         tracing::debug!(target: "controlpath", volume = %name, error, "volume is not given back yet");
         tokio::time::sleep(PAUSE).await;
     }
     tracing::info!(target: "controlpath", volume = %name, "nobody here has the volume any more: it is given back");
-    site.book.forget(&kept).await;
+    context.store.forget(&kept).await;
 }
 
-async fn given_back(
-    site: &DaemonContext,
+async fn released(
+    context: &DaemonContext,
     name: &VolumeRef,
     known: AttachHistory,
 ) -> Result<(), String> {
     let AttachHistory { volume_id, epoch, .. } = known;
-    match look_up_known(&site.cluster, name, volume_id).await {
+    match look_up_known(&context.cluster, name, volume_id).await {
         Ok(found)
             if found.attached && epoch.0 != 0 && known.since(&found) == LaterWriter::Nobody => {}
         Err(error) if error.kind() != ogee_cli_support::error::ErrorKind::NotFound => {
@@ -86,7 +86,7 @@ async fn given_back(
     }
     // Unclean, because IO in flight when the host died may still reach a chunkserver.
     let request = mds::DetachVolumeRequest { volume: volume_id.0, epoch: epoch.0, unclean: true };
-    match site.cluster.mds().detach_volume(request).await {
+    match context.cluster.mds().detach_volume(request).await {
         Err(error) if !matches!(error.kind, MdsErrorKind::Fenced | MdsErrorKind::NotFound) => {
             Err(error.to_string())
         }

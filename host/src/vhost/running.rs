@@ -33,18 +33,18 @@ pub(super) fn serve_failed(error: ServeError) -> CliError {
 /// Creates a volume's socket before the attach. The socket accepts no connections yet. Fails if the
 /// directory is missing ([`ErrorKind::NotFound`]), the path is not a socket ([`ErrorKind::Usage`]),
 /// the socket is in use ([`ErrorKind::Conflict`]), or the group or mode cannot be set.
-pub(super) async fn reserve(site: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
+pub(super) async fn reserve(context: &DaemonContext, spec: &Spec) -> Result<VhostBlkSocket> {
     let mut config = spec.config();
     let mut folder = None;
-    config.change_marker = site.served_record(spec).map(|record| record.marker);
-    if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &site.entrance {
+    config.change_marker = context.served_record(spec).map(|record| record.marker);
+    if let DaemonMode::Control { path, socket_mode, socket_group, .. } = &context.mode {
         config.socket_mode = spec.socket_mode.or(*socket_mode);
         config.socket_group = spec.socket_group.or(*socket_group);
         // One guest must not be able to crash the shared daemon.
         config.sealed_memory = true;
         // The default socket path mirrors the volume's folder, so create that directory.
-        let has_its_place = spec.socket == path.with_file_name(format!("{}.sock", spec.volume));
-        folder = spec.socket.parent().filter(|_| has_its_place).map(Path::to_owned);
+        let is_default_path = spec.socket == path.with_file_name(format!("{}.sock", spec.volume));
+        folder = spec.socket.parent().filter(|_| is_default_path).map(Path::to_owned);
     }
     // Probing another process's socket at this path may block.
     let reserve = tokio::task::spawn_blocking(move || {
@@ -124,7 +124,7 @@ pub(super) struct ServerThread {
 impl ServerThread {
     /// Listens on a reserved socket and serves `device` there.
     pub(super) fn listen(
-        site: &DaemonContext,
+        context: &DaemonContext,
         socket: VhostBlkSocket,
         device: impl BlockDevice,
         identity: Identity,
@@ -133,8 +133,8 @@ impl ServerThread {
         let stop = StopHandle::new().map_err(serve_failed)?;
         let mut server =
             VhostBlkServer::on(socket, device, identity, stop.clone()).map_err(serve_failed)?;
-        if let Some(alone) = site.alone()
-            && let Err(error) = server.allow_upgrade(alone.terms()?)
+        if let Some(single) = context.single()
+            && let Err(error) = server.allow_upgrade(single.terms()?)
         {
             logging::start_for_daemon();
             tracing::warn!(target: "controlpath", error = serve_failed(error).chain(),

@@ -1,17 +1,17 @@
 //! `ogee vhost-blk serve`: startup and shutdown of the multi-volume daemon.
 //!
-//! The daemon claims and binds the control socket, starts attaching the state file's volumes, and
+//! The daemon locks and binds the control socket, starts attaching the state file's volumes, and
 //! serves requests. It reports `ready` after one attempt per volume. On SIGINT or SIGTERM it closes
 //! the control socket, drains and detaches all volumes concurrently, and exits with 0. A second
-//! signal exits immediately, which loses no acknowledged write. The claim (`claim.rs`) holds the
-//! daemon's client id. A killed daemon's successor reuses it, so the MDS grants each attach
-//! immediately.
+//! signal exits immediately, which loses no acknowledged write. The lock file (`socket_lock.rs`)
+//! holds the daemon's client id. A killed daemon's successor reuses it, so the MDS grants each
+//! attach immediately.
 
 use super::Launcher;
 use super::control::ControlSocket;
 use super::daemon::{Daemon, DaemonMode};
 use super::state::{PersistentTable, SavedAttachment, StateFile, TableStore};
-use crate::claim::Claim;
+use crate::socket_lock::SocketLock;
 use crate::volume_metrics::serve_figures;
 use ogee_cli_support::beside;
 use ogee_cli_support::error::Result;
@@ -26,8 +26,8 @@ use std::num::NonZeroU64;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Stands in for the volume name in the claim. Real names have no spaces.
-const CLAIMED: &str = "many volumes";
+/// Stands in for the volume name in the lock file. Real names have no spaces.
+const MANY_VOLUMES: &str = "many volumes";
 
 /// Options of `ogee vhost-blk serve`.
 #[derive(Debug, Clone)]
@@ -50,9 +50,10 @@ pub struct ServeConfig {
 /// state file is invalid, or a detach fails at shutdown.
 pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let mut signals = StopSignals::listen()?;
-    let claim = Claim::take(&config.control, CLAIMED)?;
+    let socket_lock = SocketLock::take(&config.control, MANY_VOLUMES)?;
     let PreparedDaemon { daemon, control, metrics, volumes } =
-        prepare(launcher, config, claim.client()).inspect_err(|_| claim.not_attached())?;
+        prepare(launcher, config, socket_lock.client())
+            .inspect_err(|_| socket_lock.not_attached())?;
     logging::start_for_daemon();
     let begun = daemon.resume(volumes);
     let accepting = tokio::spawn(control.serve(Arc::clone(&daemon)));
@@ -83,7 +84,7 @@ pub async fn run(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     };
     // If a volume may still be attached, keep the client id for the next daemon.
     if let Ok(true) = ended {
-        claim.given_back();
+        socket_lock.released();
     }
     served?;
     ended.map(drop)
@@ -107,13 +108,13 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         None => (None, vec![]),
     };
     let cluster = launcher.connect(NonZeroU64::new(client))?;
-    let entrance = DaemonMode::Control {
+    let mode = DaemonMode::Control {
         path: std::path::absolute(&config.control).unwrap_or_else(|_| config.control.clone()),
         socket_mode: config.socket_mode,
         socket_group: config.socket_group,
         records: config.state.as_ref().map(|state| beside(state, ".sockets")),
     };
-    let daemon = Daemon::new(entrance, cluster, PersistentTable::new(state.map(TableStore::State)));
+    let daemon = Daemon::new(mode, cluster, PersistentTable::new(state.map(TableStore::State)));
     let metrics = config.metrics.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
     Ok(PreparedDaemon { daemon, control, metrics, volumes })
 }

@@ -1,6 +1,6 @@
 //! `ogee vhost-blk VOLUME`: the daemon with one volume and no control socket.
 //!
-//! The socket's claim file replaces the state file. SIGINT or SIGTERM drains and detaches the
+//! The socket's lock file replaces the state file. SIGINT or SIGTERM drains and detaches the
 //! volume. A second signal exits immediately, which loses no acknowledged write. After a hand-over,
 //! the daemon exits without detaching.
 
@@ -13,7 +13,7 @@ use super::running::{ServerThread, serve_failed};
 use super::spec::Spec;
 use super::state::{PersistentTable, SavedAttachment, TableStore};
 use super::{Launcher, take_over};
-use crate::claim::{Claim, Follows};
+use crate::socket_lock::{Follows, SocketLock};
 use crate::volume_metrics::serve_figures;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail;
@@ -52,7 +52,7 @@ pub struct SingleConfig {
 
 /// State that only a single-volume daemon has.
 pub(super) struct SingleVolumeState {
-    pub(super) claim: Mutex<Claim>,
+    pub(super) socket_lock: Mutex<SocketLock>,
     /// See [`HandOverTerms::subject`].
     subject: String,
     pub(super) records_reads: bool,
@@ -61,18 +61,23 @@ pub(super) struct SingleVolumeState {
 impl SingleVolumeState {
     /// Returns the terms to offer a successor.
     pub(super) fn terms(&self) -> Result<HandOverTerms> {
-        let claim = self.claim.lock();
+        let socket_lock = self.socket_lock.lock();
         let subject = self.subject.clone();
-        let volume = claim.served_before().map_or(0, |id| id.0);
-        Ok(HandOverTerms { subject, client: claim.client(), volume, claim: Some(claim.file()?) })
+        let volume = socket_lock.served_before().map_or(0, |id| id.0);
+        Ok(HandOverTerms {
+            subject,
+            client: socket_lock.client(),
+            volume,
+            socket_lock: Some(socket_lock.file()?),
+        })
     }
 
-    /// Writes each front end that connects into the claim.
+    /// Writes each front end that connects into the lock file.
     pub(super) async fn note_front_ends(&self, stats: &VhostBlkStats) -> Infallible {
         let mut pids = stats.front_end_pid();
         loop {
             let pid = *pids.borrow_and_update();
-            if let Some(Err(error)) = pid.map(|pid| self.claim.lock().serves(pid)) {
+            if let Some(Err(error)) = pid.map(|pid| self.socket_lock.lock().serves(pid)) {
                 tracing::warn!(target: "controlpath", error = error.chain(), "the guest is not written down");
             }
             // The sender lives as long as `stats`.
@@ -81,9 +86,9 @@ impl SingleVolumeState {
     }
 }
 
-/// A claimed socket whose volume is known.
-pub(super) struct ClaimedSocket {
-    pub(super) claim: Claim,
+/// A locked socket whose volume is known.
+pub(super) struct LockedSocket {
+    pub(super) socket_lock: SocketLock,
     pub(super) cluster: Cluster,
     pub(super) volume_id: VolumeId,
     pub(super) begin: StartReason,
@@ -97,18 +102,18 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
     let name = config.spec.name()?;
     let upgrade = if config.upgrade { take_over::ask(spec, &mut signals).await? } else { None };
     let late_metrics = config.metrics.filter(|_| upgrade.is_some());
-    let ClaimedSocket { claim, cluster, volume_id, begin } = match upgrade {
+    let LockedSocket { socket_lock, cluster, volume_id, begin } = match upgrade {
         Some(upgrade) => take_over::run(launcher, spec, upgrade, &mut signals).await?,
-        None => claim(launcher, config, &name).await?,
+        None => lock_socket(launcher, config, &name).await?,
     };
-    let known = AttachHistory::new(volume_id, claim.attaches());
-    let alone = Arc::new(SingleVolumeState {
-        claim: Mutex::new(claim),
+    let known = AttachHistory::new(volume_id, socket_lock.attaches());
+    let single = Arc::new(SingleVolumeState {
+        socket_lock: Mutex::new(socket_lock),
         subject: take_over::subject(spec),
         records_reads: config.records_reads,
     });
-    let book = PersistentTable::new(Some(TableStore::Claim(Arc::clone(&alone))));
-    let daemon = Daemon::new(DaemonMode::Alone(Arc::clone(&alone)), cluster, book);
+    let store = PersistentTable::new(Some(TableStore::SocketLock(Arc::clone(&single))));
+    let daemon = Daemon::new(DaemonMode::Single(Arc::clone(&single)), cluster, store);
     let saved = SavedAttachment { spec: spec.clone(), attach: Some(known), guest: None };
     let attachment = Arc::new(Attachment::new(saved, name));
     // The attach comes last: it may take the volume from a guest elsewhere.
@@ -117,7 +122,7 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
         let metrics = addr.map(|addr| serve_figures(addr, daemon.clone())).transpose()?;
         daemon.start_only(&attachment, begin).await.map(|()| metrics)
     };
-    let metrics = start.await.inspect_err(|_| alone.claim.lock().not_attached())?;
+    let metrics = start.await.inspect_err(|_| single.socket_lock.lock().not_attached())?;
     let volume = attachment.volume();
     let said =
         launcher.ready(daemon.list(), metrics.as_ref().map(MetricsServer::addr).or(late_metrics));
@@ -137,45 +142,48 @@ pub async fn run(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Optio
         }
     };
     match ended {
-        AttachmentEnd::GivenBack => {
-            alone.claim.lock().given_back_by_guest(guest);
+        AttachmentEnd::Released => {
+            single.socket_lock.lock().released_by_guest(guest);
             said.map(|()| volume)
         }
-        // Keep the claim, so that the next daemon reuses the client id.
+        // Keep the lock file, so that the next daemon reuses the client id.
         AttachmentEnd::HandedOver | AttachmentEnd::NotAttached => said.map(|()| None),
         AttachmentEnd::Failed(refusal) => Err(refusal.into()),
     }
 }
 
-async fn claim(
+async fn lock_socket(
     launcher: &dyn Launcher,
     config: &SingleConfig,
     name: &VolumeRef,
-) -> Result<ClaimedSocket> {
-    let mut claim = Claim::take(&config.spec.socket, &config.spec.volume)?;
+) -> Result<LockedSocket> {
+    let mut socket_lock = SocketLock::take(&config.spec.socket, &config.spec.volume)?;
     let identify = async {
-        let mut cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
-        let volume_id = meant(&cluster, name, &claim, config.steal || config.spec.incoming).await?;
-        if claim.identify(volume_id)? == Follows::Another {
-            cluster = launcher.connect(NonZeroU64::new(claim.client()))?;
+        let mut cluster = launcher.connect(NonZeroU64::new(socket_lock.client()))?;
+        let volume_id =
+            resolve_volume(&cluster, name, &socket_lock, config.steal || config.spec.incoming)
+                .await?;
+        if socket_lock.identify(volume_id)? == Follows::Another {
+            cluster = launcher.connect(NonZeroU64::new(socket_lock.client()))?;
         }
         Ok::<_, CliError>((cluster, volume_id))
     };
-    let (cluster, volume_id) = identify.await.inspect_err(|_| claim.not_attached())?;
+    let (cluster, volume_id) = identify.await.inspect_err(|_| socket_lock.not_attached())?;
     let begin = StartReason::Asked { steal: config.steal };
-    Ok(ClaimedSocket { claim, cluster, volume_id, begin })
+    Ok(LockedSocket { socket_lock, cluster, volume_id, begin })
 }
 
 /// Resolves the name to a volume id. A waiting guest keeps its volume, even if the name now refers
 /// to another one.
-async fn meant(
+async fn resolve_volume(
     cluster: &Cluster,
     name: &VolumeRef,
-    claim: &Claim,
+    socket_lock: &SocketLock,
     takes: bool,
 ) -> Result<VolumeId> {
-    let named = VolumeId(look_up_served(cluster, name, claim.served_before()).await?.id);
-    let awaited = claim.served_before().filter(|before| *before != named && claim.guest_runs());
+    let named = VolumeId(look_up_served(cluster, name, socket_lock.served_before()).await?.id);
+    let awaited =
+        socket_lock.served_before().filter(|before| *before != named && socket_lock.guest_runs());
     let Some(before) = awaited else { return Ok(named) };
     match look_up_known(cluster, name, before).await {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(named),

@@ -161,15 +161,15 @@ pub(super) enum TableStore {
     /// Any number of volumes.
     State(StateFile),
     /// One volume, beside its socket.
-    Claim(Arc<SingleVolumeState>),
+    SocketLock(Arc<SingleVolumeState>),
 }
 
 impl TableStore {
     fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
         match self {
             Self::State(file) => file.save(volumes),
-            Self::Claim(alone) => alone
-                .claim
+            Self::SocketLock(single) => single
+                .socket_lock
                 .lock()
                 .attached(volumes.first().and_then(|kept| kept.attach?.attaches())),
         }

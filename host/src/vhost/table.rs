@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_of_one_volume_are_told_apart_by_socket() {
+    fn readers_of_one_volume_are_distinguished_by_socket() {
         let mut table = AttachmentTable::default();
         for socket in ["/a", "/b"] {
             let reader = attachment(Spec { read_only: true, ..spec("golden@v1", socket) });

@@ -1,15 +1,15 @@
 //! Takes over from the daemon that serves a socket, without making the guest reconnect (ADR 0015).
 //!
 //! This daemon first opens the volume without attaching it for writing, and starts its threads. It
-//! then takes the sockets, the claim and the front end, and attaches last. If it fails before the
+//! then takes the sockets, the lock and the front end, and attaches last. If it fails before the
 //! running daemon has stopped, that daemon keeps serving.
 
 use super::Launcher;
 use super::attachment::StartReason;
 use super::running::{Disk, ServedVolume, ServerThread, serve_failed};
-use super::single::ClaimedSocket;
+use super::single::LockedSocket;
 use super::spec::Spec;
-use crate::claim::Claim;
+use crate::socket_lock::SocketLock;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail;
 use ogee_cli_support::open::{look_up_incoming, look_up_known, open_same};
@@ -60,7 +60,7 @@ pub(super) async fn run(
     spec: &Spec,
     upgrade: Upgrade,
     signals: &mut StopSignals,
-) -> Result<ClaimedSocket> {
+) -> Result<LockedSocket> {
     let cluster = launcher.connect(NonZeroU64::new(upgrade.client()))?;
     let name = spec.name()?;
     let volume_id = VolumeId(upgrade.volume());
@@ -69,7 +69,7 @@ pub(super) async fn run(
     let found = or_stopped(signals, look_up_known(&cluster, &name, volume_id)).await?;
     let path = VolumePath::parse(&found.path).unwrap_or(name.path);
     let name = &VolumeRef { path, snapshot: name.snapshot };
-    let (claim, running) = if spec.incoming {
+    let (socket_lock, running) = if spec.incoming {
         let volume = or_stopped(signals, look_up_incoming(&cluster, name, serial)).await?;
         check_volume(name, volume.id(), &upgrade)?;
         let taken = take(spec, upgrade, volume.clone(), volume.layer(), signals).await?;
@@ -98,20 +98,20 @@ pub(super) async fn run(
         taken.run(Disk::Attached(volume), name)?
     };
     let begin = StartReason::TakenOver(Box::new(running));
-    Ok(ClaimedSocket { claim, cluster, volume_id, begin })
+    Ok(LockedSocket { socket_lock, cluster, volume_id, begin })
 }
 
 /// A server that was taken over but is not running yet.
 struct TakenServer<D: BlockDevice> {
     server: VhostBlkServer<D>,
     stop: StopHandle,
-    claim: Claim,
+    socket_lock: SocketLock,
 }
 
 impl<D: BlockDevice> TakenServer<D> {
-    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(Claim, ServedVolume)> {
+    fn run(self, disk: Disk, name: &VolumeRef) -> Result<(SocketLock, ServedVolume)> {
         let server = ServerThread::spawn(self.server, self.stop, &name.to_string())?;
-        Ok((self.claim, ServedVolume { disk, server }))
+        Ok((self.socket_lock, ServedVolume { disk, server }))
     }
 }
 
@@ -137,7 +137,7 @@ async fn take<D: BlockDevice>(
     layer: LayerId,
     signals: &mut StopSignals,
 ) -> Result<TakenServer<D>> {
-    let attaches = Claim::attaches_beside(&spec.socket);
+    let attaches = SocketLock::attaches_beside(&spec.socket);
     let identity = Identity { layer: layer.0, attaches };
     let change_marker = spec.served_record(None).map(|record| record.marker);
     let config = VhostBlkConfig { identity, change_marker, ..spec.config() };
@@ -154,10 +154,11 @@ async fn take<D: BlockDevice>(
             taking.await
         }
     };
-    let TakenOver { server, claim } = taken?;
-    let lost = || fail::failure("the running daemon handed no claim over");
-    let claim = Claim::handed_over(&spec.socket, &spec.volume, claim.ok_or_else(lost)?, client)?;
-    Ok(TakenServer { server, stop, claim })
+    let TakenOver { server, socket_lock } = taken?;
+    let lost = || fail::failure("the running daemon handed no lock over");
+    let socket_lock =
+        SocketLock::handed_over(&spec.socket, &spec.volume, socket_lock.ok_or_else(lost)?, client)?;
+    Ok(TakenServer { server, stop, socket_lock })
 }
 
 fn not_attached(name: &VolumeRef, error: OpenError) -> CliError {

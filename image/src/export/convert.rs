@@ -37,9 +37,9 @@ pub(super) async fn check() -> Result<()> {
 pub(super) async fn convert(volume: &Volume, path: &Path, output: &[&str]) -> Result<u64> {
     let folder = ScratchFolder::make("export")?;
     let socket = folder.0.join("nbd");
-    let doing = "serve the disk to qemu-img";
+    let action = "serve the disk to qemu-img";
     let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
-    serve_during(bind(volume, EXPORT, listen, doing)?, doing, run(&socket, path, output)).await?;
+    serve_during(bind(volume, EXPORT, listen, action)?, action, run(&socket, path, output)).await?;
     Ok(volume.stats().read.bytes)
 }
 

@@ -8,7 +8,7 @@
 use crate::Result;
 use crate::copy_out::Sink;
 use crate::error::{CliError, ErrorKind};
-use crate::import::{claim_for_writing, open_exclusively};
+use crate::import::{lock_for_writing, open_exclusively};
 use crate::sparse::zero_pieces;
 use ogee_cli_support::fail::OnFile;
 use ogee_client::{ReadData, ReadPiece};
@@ -28,7 +28,7 @@ const ZEROS_MIN: u64 = 64 << 10;
 /// [`ErrorKind::Conflict`] if it is in use, [`ErrorKind::NoSpace`] if it is too small.
 pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File> {
     let mut file = open_exclusively(path, true)?;
-    claim_for_writing(&file, path)?;
+    lock_for_writing(&file, path)?;
     let has = file.seek(SeekFrom::End(0)).on_file("measure", path)?;
     if has < size_bytes {
         let has = ByteLen(has);

@@ -6,7 +6,7 @@
 
 use crate::Result;
 use crate::error::CliError;
-use crate::import::claim_for_writing;
+use crate::import::lock_for_writing;
 use ogee_cli_support::fail::{self, OnFile};
 use ogee_cli_support::{beside, lock_file, sync_folder_of};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -25,7 +25,7 @@ pub struct PartialFile {
     /// The file that will be replaced, locked so that no VM starts on it.
     _old: Option<File>,
     /// A scratch folder in which an external program writes the file.
-    workshop: Option<PathBuf>,
+    scratch_dir: Option<PathBuf>,
     committed: bool,
 }
 
@@ -44,7 +44,7 @@ impl PartialFile {
         }
         let old = exists.then(|| File::open(target)).transpose().on_file("open", target)?;
         if let Some(old) = &old {
-            claim_for_writing(old, target)?;
+            lock_for_writing(old, target)?;
         }
         let partial = beside(target, ".partial");
         let open =
@@ -54,7 +54,7 @@ impl PartialFile {
         lock_file(&file, &partial, &in_use)?;
         let target = target.to_owned();
         let this =
-            Self { file, partial, target, replace, _old: old, workshop: None, committed: false };
+            Self { file, partial, target, replace, _old: old, scratch_dir: None, committed: false };
         // Data from an earlier attempt must not show through the holes.
         this.file.set_len(0).on_file("empty", &this.partial)?;
         Ok(this)
@@ -67,14 +67,14 @@ impl PartialFile {
 
     /// Returns a path for an external program to write to. It has the final file name, because some
     /// formats embed that name. Call [`PartialFile::take_over`] afterwards.
-    pub(crate) fn workshop(&mut self) -> Result<PathBuf> {
+    pub(crate) fn scratch_path(&mut self) -> Result<PathBuf> {
         let folder = self.partial.with_added_extension("d");
         // Remove leftovers of a killed process. We hold the lock, so they are not in use.
         let _ = std::fs::remove_dir_all(&folder);
         std::fs::create_dir(&folder).on_file("create", &folder)?;
-        let place = folder.join(self.target.file_name().unwrap_or_default());
-        self.workshop = Some(folder);
-        Ok(place)
+        let scratch = folder.join(self.target.file_name().unwrap_or_default());
+        self.scratch_dir = Some(folder);
+        Ok(scratch)
     }
 
     /// Adopts the file that an external program wrote.
@@ -120,7 +120,7 @@ fn rename_if_free(from: &Path, to: &Path) -> io::Result<()> {
 
 impl Drop for PartialFile {
     fn drop(&mut self) {
-        if let Some(folder) = &self.workshop {
+        if let Some(folder) = &self.scratch_dir {
             // Best effort: the next attempt removes a leftover folder.
             let _ = std::fs::remove_dir_all(folder);
         }
@@ -181,10 +181,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let target = dir.path().join("a.vmdk");
         let mut partial = PartialFile::create(&target, Replace::No).expect("created");
-        let place = partial.workshop().expect("a folder");
-        assert_eq!(place.file_name(), target.file_name());
-        std::fs::write(&place, b"made").expect("written");
-        partial.take_over(&place).expect("taken over");
+        let scratch = partial.scratch_path().expect("a folder");
+        assert_eq!(scratch.file_name(), target.file_name());
+        std::fs::write(&scratch, b"made").expect("written");
+        partial.take_over(&scratch).expect("taken over");
         assert!(
             !target.exists() && PartialFile::create(&target, Replace::No).is_err(),
             "still locked"

@@ -86,13 +86,13 @@ pub(super) fn sync_if_stored(file: &File) -> io::Result<()> {
 
 /// Converts a write error on a file or pipe.
 pub(super) fn failed(name: &str, error: io::Error) -> CliError {
-    let doing = format!("write to {name}");
+    let action = format!("write to {name}");
     match error.kind() {
         io::ErrorKind::BrokenPipe => {
-            fail::failure(format!("{doing}: its reader ended before the disk did"))
+            fail::failure(format!("{action}: its reader ended before the disk did"))
         }
-        io::ErrorKind::StorageFull => CliError::caused(ErrorKind::NoSpace, doing, error),
-        _ => CliError::caused(ErrorKind::Failure, doing, error),
+        io::ErrorKind::StorageFull => CliError::caused(ErrorKind::NoSpace, action, error),
+        _ => CliError::caused(ErrorKind::Failure, action, error),
     }
 }
 

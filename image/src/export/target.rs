@@ -80,9 +80,9 @@ impl Target {
     /// Whether the target is standard output, which must then carry no messages.
     pub fn is_stdout(&self) -> bool {
         let Self::Stream(file) = self else { return false };
-        let place = |file: &File| file.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
+        let inode = |file: &File| file.metadata().map(|meta| (meta.dev(), meta.ino())).ok();
         let stdout = std::io::stdout().as_fd().try_clone_to_owned().map(File::from);
-        stdout.is_ok_and(|stdout| place(file).is_some() && place(file) == place(&stdout))
+        stdout.is_ok_and(|stdout| inode(file).is_some() && inode(file) == inode(&stdout))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::rbd_diff::DiffHeader;
 use crate::signals::StopSignals;
 use clap::ValueEnum;
 use ogee_cli_support::fail;
-use ogee_cli_support::lookup::{find_snapshot, moment_of};
+use ogee_cli_support::lookup::{find_snapshot, position_of};
 use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::{blocking, unless_stopped};
 use ogee_client::{BlockDevice, Cluster, Volume};
@@ -157,9 +157,9 @@ async fn write_file(
     let mut partial = PartialFile::create(path, args.replace)?;
     let size_bytes = volume.info().size_bytes;
     let data_bytes = if let Some(conversion) = args.conversion() {
-        let place = partial.workshop()?;
-        let data_bytes = convert(volume, &place, conversion).await?;
-        partial.take_over(&place)?;
+        let scratch = partial.scratch_path()?;
+        let data_bytes = convert(volume, &scratch, conversion).await?;
+        partial.take_over(&scratch)?;
         data_bytes
     } else if args.format == ExportFormat::RbdDiff {
         write_difference((cluster, volume), partial.handle()?, args, progress).await?
@@ -187,7 +187,7 @@ async fn write_difference(
     let mut since = None;
     if let Some(name) = &args.since {
         let missing = || fail::not_found(format!("there is no {path}@{name}"));
-        since = Some(moment_of(&find_snapshot(cluster, path, name).await?.ok_or_else(missing)?));
+        since = Some(position_of(&find_snapshot(cluster, path, name).await?.ok_or_else(missing)?));
     }
     let sink = DiffSink::new(file, shown(&args.target), &header)?;
     let sink = copy_changes(volume, since, sink, progress).await?;

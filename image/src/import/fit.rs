@@ -4,7 +4,7 @@ use super::kind::{FileKind, gpt_sector_bytes, recognise};
 use super::open::Image;
 use crate::Result;
 use ogee_cli_support::fail;
-use ogee_cli_support::half_made::volume_bytes_for;
+use ogee_cli_support::staging::volume_bytes_for;
 use ogee_common::limits::{SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::size::ByteLen;
 

@@ -65,7 +65,7 @@ impl FileStamp {
 
 /// Keeps VMs from starting on `file` until it is closed. Fails with `ErrorKind::Conflict` if QEMU
 /// has it open, even as a backing file. `file` must be open for reading.
-pub(crate) fn claim_for_writing(file: &File, path: &Path) -> Result<()> {
+pub(crate) fn lock_for_writing(file: &File, path: &Path) -> Result<()> {
     if !is_taken(file, &WRITER_LOCKS, &AGAINST_WRITER) {
         return Ok(());
     }

@@ -33,7 +33,7 @@ mod tests;
 
 pub use checksum::{Checksum, WantedChecksum};
 pub use fit::{has_gpt, rounded_up, sector_bytes, target_size, warnings};
-pub(crate) use in_use::{claim_for_writing, open_exclusively};
+pub(crate) use in_use::{lock_for_writing, open_exclusively};
 pub use open::{Image, ImageFormat, ImageRequest, OpenedImage, PackedImage};
 pub use qemu::SafetyOverrides;
 pub use upload::UploadStats;

@@ -18,7 +18,7 @@ use crate::Result;
 use crate::error::CliError;
 use crate::qcow2::{Feature, Qcow2Error, Reader};
 use clap::ValueEnum;
-use ogee_cli_support::fail::{self, Doing, OnFile, OrError};
+use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use ogee_cli_support::progress::Progress;
 use ogee_cli_support::work::blocking;
 use ogee_client::BlockDevice;
@@ -163,10 +163,10 @@ impl OpenedImage {
 
 /// Resolves `--checksum`, reading the list if it names one.
 async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>> {
-    let place = match &wanted.checksum {
+    let location = match &wanted.checksum {
         None => return Ok(None),
         Some(WantedChecksum::Known(checksum)) => return Ok(Some(checksum.clone())),
-        Some(WantedChecksum::Listed(place)) => place.clone(),
+        Some(WantedChecksum::Listed(location)) => location.clone(),
     };
     let path = wanted.path.to_string_lossy();
     if is_stdin(&wanted.path) {
@@ -175,15 +175,15 @@ async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>> {
         return Err(fail::usage(text));
     }
     let name = web::file_name(&path).to_owned();
-    let doing = format!("read the checksums in {place}");
+    let action = format!("read the checksums in {location}");
     let list = blocking(READING, move || {
-        if web::is_address(&place) {
-            return Ok(Client::of_host(place.starts_with("https:")).text(&place)?);
+        if web::is_address(&location) {
+            return Ok(Client::of_host(location.starts_with("https:")).text(&location)?);
         }
-        let list = std::fs::read(&place).on_file("open", Path::new(&place));
+        let list = std::fs::read(&location).on_file("open", Path::new(&location));
         list.map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     });
-    list.await.and_then(|list| find_in_list(&list, &name)).map(Some).doing(doing)
+    list.await.and_then(|list| find_in_list(&list, &name)).map(Some).context(action)
 }
 
 impl PackedImage {
@@ -211,8 +211,8 @@ impl PackedImage {
             }
             Ok(unpacked)
         });
-        let doing = format!("unpack {}", path.display());
-        match unpacked.await.doing(doing)? {
+        let action = format!("unpack {}", path.display());
+        match unpacked.await.context(action)? {
             UnpackedImage::File(file) => Image::of_file(file, &wanted, None).await,
             UnpackedImage::Disk { head, disk, was_packed } => {
                 let known = if was_packed { None } else { input.total_bytes() };

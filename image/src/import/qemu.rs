@@ -27,7 +27,7 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::process::{Child, Command};
 
 /// Inspecting an image takes milliseconds, unless it was crafted to hang `qemu-img`.
-const LOOK_TIMEOUT: Duration = Duration::from_secs(30);
+const INFO_TIMEOUT: Duration = Duration::from_secs(30);
 /// Memory limit for `qemu-img`, because a header can make it allocate gigabytes.
 const MEMORY_BYTES: u64 = 2 << 30;
 /// The name of the volume on the private socket.
@@ -141,13 +141,13 @@ impl QemuImage {
 
     /// Fails if a file ends before its data. The map can be long, so it is read line by line.
     async fn refuse_cut_files(&self) -> Result<()> {
-        let doing = "run qemu-img";
+        let action = "run qemu-img";
         let mut child = self.start(&["map", "--output=json", &self.node])?;
         let stdout = child.stdout.take();
         let check = async {
             let Some(stdout) = stdout else { return Ok(()) };
             let mut lines = BufReader::new(stdout).lines();
-            while let Some(line) = lines.next_line().await.or_failure(doing)? {
+            while let Some(line) = lines.next_line().await.or_failure(action)? {
                 if let Some(file) = self.data_files.cut_file(&line)? {
                     let file =
                         if file == Path::new(&self.seen_as) { self.path.as_path() } else { file };
@@ -159,7 +159,7 @@ impl QemuImage {
             }
             Ok(())
         };
-        let ended = async { child.wait_with_output().await.or_failure(doing) };
+        let ended = async { child.wait_with_output().await.or_failure(action) };
         let ((), output) = tokio::try_join!(check, ended)?;
         if output.status.success() { Ok(()) } else { Err(self.refused(&output.stderr)) }
     }
@@ -176,7 +176,7 @@ impl QemuImage {
 
     /// Runs a short `qemu-img` command with a timeout.
     async fn ask(&self, args: &[&str]) -> Result<Output> {
-        let ended = tokio::time::timeout(LOOK_TIMEOUT, self.finish(self.start(args)?)).await;
+        let ended = tokio::time::timeout(INFO_TIMEOUT, self.finish(self.start(args)?)).await;
         let path = self.path.display();
         let hangs = || format!("qemu-img does not finish reading the header of {path}");
         ended.map_err(|_| fail::failure(hangs()))?
@@ -235,8 +235,8 @@ impl QemuImage {
         let folder = private_folder()?;
         let socket = folder.path().join("nbd");
         let listen = ListenOn::Unix { path: socket.clone(), mode: Some(0o600) };
-        let doing = "serve the volume to qemu-img";
-        let server = bind(device, EXPORT, listen, doing)?;
+        let action = "serve the volume to qemu-img";
+        let server = bind(device, EXPORT, listen, action)?;
         let stats = server.stats();
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
         let serving = server.run(async {
@@ -251,7 +251,7 @@ impl QemuImage {
         };
         let (served_well, copied) = tokio::join!(serving, copying);
         copied?;
-        served_well.or_failure(doing)?;
+        served_well.or_failure(action)?;
         device.flush().await.map_err(io_failed)?;
         let written_bytes = stats.now().of(CommandKind::Write).bytes;
         Ok(UploadStats { image_bytes: self.size_bytes, read_bytes: written_bytes, written_bytes })

@@ -84,8 +84,8 @@ impl ImageSource {
     }
 
     fn damaged(&self, source: crate::qcow2::Qcow2Error) -> CliError {
-        let doing = format!("read qcow2 image {}", self.path.display());
-        CliError::caused(ErrorKind::Failure, doing, source)
+        let action = format!("read qcow2 image {}", self.path.display());
+        CliError::caused(ErrorKind::Failure, action, source)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::Result;
 use crate::error::CliError;
 use crate::sparse::nonzero_runs;
 use liblzma::stream::{CONCATENATED, Stream};
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::limits::VOLUME_BYTES_MAX;
 use ogee_common::size::ByteLen;
 use std::fs::File;
@@ -175,7 +175,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
             return Err(fail::usage(text));
         }
         let disk = layer(&mut Cursor::new(&head).chain(&mut entry), layers);
-        found = Some((name.clone(), disk.doing(format!("{name:?}"))?));
+        found = Some((name.clone(), disk.context(format!("{name:?}"))?));
     }
     // A decoder verifies its checksum only at its own end, which lies behind the end of the tar.
     io::copy(archive.into_inner(), &mut io::sink()).map_err(not_read)?;

@@ -135,7 +135,7 @@ fn a_socket_that_nobody_took_has_no_limit() {
 }
 
 #[test]
-fn a_kernel_without_the_module_is_told_apart() {
+fn a_kernel_without_the_module_is_distinguished() {
     // Here or there: the question itself works on every kernel.
     match KernelNbd::open() {
         Ok(mut kernel) => assert!(kernel.status().is_ok()),

@@ -254,7 +254,7 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
         all.put_slice(&data);
         all
     };
-    let told = |code, queries: &[&str]| {
+    let reported = |code, queries: &[&str]| {
         let mut input = hex(&format!("00000003 {OPT} 00000008 00000000"));
         input.put_slice(&option(code, queries));
         input.put_slice(&hex(&format!("{OPT} 00000007 0000000b 00000005 'vm1@s' 0000")));
@@ -272,7 +272,7 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
         (found, agreed.contexts)
     };
     let names = |code, queries: &[&str]| {
-        told(code, queries).0.into_iter().map(|(_, name)| name).collect::<Vec<_>>()
+        reported(code, queries).0.into_iter().map(|(_, name)| name).collect::<Vec<_>>()
     };
     let list = 9;
     let set = 10;
@@ -284,12 +284,14 @@ fn contexts_are_listed_by_namespace_and_chosen_by_name() {
         names(list, &["base:", "ogee:changed:b", "qemu:"]),
         ["base:allocation", "ogee:changed:b"]
     );
-    let (chosen, contexts) =
-        told(set, &["ogee:changed:b", "ogee:changed:b", "base:allocation", "ogee:changed:none"]);
+    let (chosen, contexts) = reported(
+        set,
+        &["ogee:changed:b", "ogee:changed:b", "base:allocation", "ogee:changed:none"],
+    );
     assert_eq!(chosen, [(1, "base:allocation".to_owned()), (3, "ogee:changed:b".to_owned())]);
     assert_eq!(contexts, Contexts::ALLOCATION.with(2));
     assert_eq!(contexts.iter().collect::<Vec<_>>(), [0, 2]);
-    assert!(told(set, &["ogee:changed:"]).1.is_empty(), "nothing is chosen by a namespace");
+    assert!(reported(set, &["ogee:changed:"]).1.is_empty(), "nothing is chosen by a namespace");
 }
 
 #[test]

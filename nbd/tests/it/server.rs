@@ -4,7 +4,7 @@
 use crate::certificates;
 use bytes::{BufMut, Bytes, BytesMut};
 use certificates::Authority;
-use ogee_client::{BlockDevice, DeviceInfo, IoError, MemoryDevice, Moment, ReadData};
+use ogee_client::{BlockDevice, DeviceInfo, IoError, MemoryDevice, ReadData, SnapshotPosition};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::NBD_CONNECTION_REQUESTS_MAX;
 use ogee_nbd::client::ClientError;
@@ -610,9 +610,9 @@ async fn bad_configurations_are_named() {
         bind(vec![device()], NbdConfig { threads: 0, ..tcp() }),
         Err(ServeError::Threads { .. })
     ));
-    let moment = Moment { layer: LayerId(1), seq: VolumeSeq(1) };
+    let position = SnapshotPosition { layer: LayerId(1), seq: VolumeSeq(1) };
     let of = |names: &[String]| Export {
-        changed_since: names.iter().map(|n| (n.clone(), moment)).collect(),
+        changed_since: names.iter().map(|n| (n.clone(), position)).collect(),
         ..device()
     };
     let many: Vec<String> = (0..64).map(|i| format!("ogee:changed:{i}")).collect();

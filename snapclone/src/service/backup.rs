@@ -13,9 +13,9 @@
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
+use super::maintenance::{gc_daily, remove_unless_needed};
 use super::retention::Keep;
 use super::task::BackupTask;
-use super::upkeep::{gc_daily, remove_unless_needed};
 use crate::error::TransferError;
 use crate::export::{Source, export_guarded};
 use crate::index::Index;
@@ -103,7 +103,7 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
         volume: task.volume.clone(),
         snapshot,
         snapshot_unix_ms: taken,
-        moments: volume.moments(),
+        positions: volume.positions(),
         full: task.full,
     };
     job.lease.begin(volume.info().size_bytes);

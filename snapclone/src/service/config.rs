@@ -5,7 +5,7 @@
 
 use super::failure::chain;
 use super::listen::ListenAddr;
-use crate::backend::Place;
+use crate::backend::RepoLocation;
 use crate::error::RepoError;
 use ogee_common::limits::{SERVICE_TASK_CHOICES_MAX, SNAPCLONE_TASKS_MAX};
 use ogee_common::name::{NameError, check_name};
@@ -74,7 +74,7 @@ pub struct RepositoryConfig {
     /// Its name, the same in all instances.
     pub name: String,
     /// Its location.
-    pub place: Place,
+    pub location: RepoLocation,
 }
 
 impl TryFrom<toml::Table> for RepositoryConfig {
@@ -83,7 +83,7 @@ impl TryFrom<toml::Table> for RepositoryConfig {
     fn try_from(mut table: toml::Table) -> Result<Self, toml::de::Error> {
         let missing = || <toml::de::Error as serde::de::Error>::custom("a repository needs a name");
         let name = String::deserialize(table.remove("name").ok_or_else(missing)?)?;
-        Ok(Self { name, place: Place::deserialize(toml::Value::Table(table))? })
+        Ok(Self { name, location: RepoLocation::deserialize(toml::Value::Table(table))? })
     }
 }
 
@@ -124,7 +124,7 @@ pub enum ConfigProblem {
     Twice(String),
     /// A repository's location is invalid.
     #[error("repository {0:?}: {text}", text = chain(.1))]
-    Place(String, RepoError),
+    RepoLocation(String, RepoError),
     /// A relative path.
     #[error("{0} = {1:?}: give an absolute path")]
     RelativePath(&'static str, PathBuf),
@@ -199,8 +199,8 @@ impl SnapcloneConfig {
             if !names.insert(name.clone()) {
                 problems.push(ConfigProblem::Twice(name.clone()));
             }
-            if let Err(e) = repository.place.backend() {
-                problems.push(ConfigProblem::Place(name, e));
+            if let Err(e) = repository.location.backend() {
+                problems.push(ConfigProblem::RepoLocation(name, e));
             }
         }
         problems
@@ -243,11 +243,11 @@ mod tests {
         let text = "mds = [\"10.0.0.1:7000\"]\n[[repository]]\nname = \"main\"\nurl = \"file:///srv/backup\"\nkey_file = \"/etc/key\"\n";
         let config = read(text).expect("a configuration");
         assert_eq!((config.tasks, config.repositories.len()), (4, 1));
-        assert_eq!(config.repositories[0].place.key_file, Some("/etc/key".into()));
+        assert_eq!(config.repositories[0].location.key_file, Some("/etc/key".into()));
     }
 
     #[test]
-    fn all_mistakes_are_told_at_once() {
+    fn all_mistakes_are_reported_at_once() {
         let text = "mds = [\"nowhere\"]\ntasks = 0\n[[repository]]\nname = \"a b\"\nurl = \"main\"\n\
             [[repository]]\nname = \"x\"\nurl = \"file:///x\"\n[[repository]]\nname = \"x\"\nurl = \"file:///y\"\n[tls]\ndir = \"tls\"\n";
         let error = read(text).expect_err("mistakes").to_string();

@@ -19,8 +19,8 @@ use super::lease::{Lease, LeaseState};
 use super::listen::{HttpListener, ListenError};
 use super::metrics::{ServiceFigures, watch_repositories};
 use super::task::{InitTask, KINDS, TaskNote, Work};
-use super::{backup, curve, group, hydrate, restore, upkeep};
-use crate::backend::Place;
+use super::{backup, curve, group, hydrate, maintenance, restore};
+use crate::backend::RepoLocation;
 use crate::lazy::Repositories;
 use crate::repository::Repository;
 use ogee_client::{Cluster, ClusterConfig, MdsCallError};
@@ -56,7 +56,7 @@ pub enum ServiceError {
     Connect(#[from] MdsCallError),
     /// A listener cannot be set up.
     #[error("listen")]
-    Listen(#[from] DoorError),
+    Listen(#[from] ApiStartError),
 }
 
 /// Runs tasks and serves the APIs until `shutdown`, then releases its tasks and drains requests.
@@ -67,26 +67,27 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), ServiceError> {
     // All listeners are opened before any of them serves, so a bad setup fails at startup.
-    let api_door = config.api.as_ref().map(open_api).transpose()?;
-    let curve_door = config.curve.as_ref().map(open_curve).transpose()?;
+    let api_listener = config.api.as_ref().map(open_api).transpose()?;
+    let curve_listener = config.curve.as_ref().map(open_curve).transpose()?;
     let limit = config.tasks;
     let metrics = config.metrics;
     let daemon = Rc::new(Daemon::new(config)?);
     let _metrics = metrics.and_then(|addr| daemon.figures.serve(addr));
     let mds = daemon.cluster.mds();
-    let places = &daemon.places;
+    let locations = &daemon.locations;
     let figures = &daemon.figures;
-    let _watch = AbortOnDrop(tokio::spawn(watch_repositories(places.clone(), figures.clone())));
+    let _watch = AbortOnDrop(tokio::spawn(watch_repositories(locations.clone(), figures.clone())));
     let stop = watch::Sender::new(false);
     let mut serving = JoinSet::new();
-    if let Some((door, tokens)) = api_door {
-        let api = Api::new(mds.clone(), places.clone(), tokens, figures.clone());
-        serving.spawn(door.serve(api::router(Arc::new(api)), stop.subscribe()));
+    if let Some((listener, tokens)) = api_listener {
+        let api = Api::new(mds.clone(), locations.clone(), tokens, figures.clone());
+        serving.spawn(listener.serve(api::router(Arc::new(api)), stop.subscribe()));
     }
-    if let Some(door) = curve_door {
-        serving.spawn(door.serve(curve::router(mds.clone(), figures.clone()), stop.subscribe()));
+    if let Some(listener) = curve_listener {
+        serving
+            .spawn(listener.serve(curve::router(mds.clone(), figures.clone()), stop.subscribe()));
     }
-    tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.places.len(), "snapclone serves");
+    tracing::info!(target: "controlpath", owner = daemon.owner, repositories = daemon.locations.len(), "snapclone serves");
     notify_ready();
     let shutdown = async {
         shutdown.await;
@@ -105,15 +106,15 @@ pub async fn run(
 #[derive(Debug)]
 struct Daemon {
     cluster: Cluster,
-    places: BTreeMap<String, Place>,
+    locations: BTreeMap<String, RepoLocation>,
     owner: u64,
     figures: Arc<ServiceFigures>,
 }
 
 impl Daemon {
     fn new(config: SnapcloneConfig) -> Result<Self, ServiceError> {
-        let places: BTreeMap<String, Place> =
-            config.repositories.into_iter().map(|r| (r.name, r.place)).collect();
+        let locations: BTreeMap<String, RepoLocation> =
+            config.repositories.into_iter().map(|r| (r.name, r.location)).collect();
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let cluster = Cluster::connect_lazy(ClusterConfig {
             mds: config.mds,
@@ -121,10 +122,10 @@ impl Daemon {
             description: format!("{} snapclone {}", host.trim(), std::process::id()),
             io_timeout: Some(IO_TIMEOUT),
             // Needed to back up a volume whose parent is a backup.
-            backups: Some(Arc::new(Repositories::new(places.clone()))),
+            backups: Some(Arc::new(Repositories::new(locations.clone()))),
             ..ClusterConfig::default()
         })?;
-        Ok(Self { cluster, places, owner: rng::nonzero_u64(), figures: Arc::default() })
+        Ok(Self { cluster, locations, owner: rng::nonzero_u64(), figures: Arc::default() })
     }
 
     async fn serve(self: Rc<Self>, limit: usize, shutdown: impl Future<Output = ()>) {
@@ -162,7 +163,7 @@ impl Daemon {
     async fn take(&self) -> Option<(m::ServiceTask, Instant)> {
         let asked = clock::now();
         let kinds = KINDS.iter().map(ToString::to_string).collect();
-        let repositories = self.places.keys().cloned().collect();
+        let repositories = self.locations.keys().cloned().collect();
         let request = m::TakeServiceTaskRequest { owner: self.owner, kinds, repositories };
         match self.cluster.mds().take_service_task(request).await {
             Ok(reply) => reply.task.map(|task| (task, asked)),
@@ -194,7 +195,7 @@ impl Daemon {
         };
         let lease = Arc::new(Lease::new(mds, &task, note, asked));
         let kept = lease.clone();
-        let keeper = AbortOnDrop(tokio::spawn(async move { kept.keep().await }));
+        let renewer = AbortOnDrop(tokio::spawn(async move { kept.keep().await }));
         let _running = self.figures.begin(work.kind());
         let cluster = &self.cluster;
         let repository = &task.repository;
@@ -204,7 +205,7 @@ impl Daemon {
             () = lease.until(LeaseState::Lost) => tracing::warn!(target: "controlpath", task = task.id, "task lost"),
             () = job.part(outcome) => {}
         }
-        drop(keeper);
+        drop(renewer);
     }
 }
 
@@ -261,13 +262,13 @@ pub(super) struct Job<'a> {
 impl Job<'_> {
     /// Opens the task's repository.
     pub(super) async fn open(&self) -> Result<Repository> {
-        let opened = self.place_of(self.repository)?.open().await;
+        let opened = self.location_of(self.repository)?.open().await;
         opened.map_err(|e| TaskFailure::repository(self.repository, &e))
     }
 
     /// Looks up a repository in this instance's configuration.
-    pub(super) fn place_of(&self, repository: &str) -> Result<&Place> {
-        self.daemon.places.get(repository).ok_or_else(|| {
+    pub(super) fn location_of(&self, repository: &str) -> Result<&RepoLocation> {
+        self.daemon.locations.get(repository).ok_or_else(|| {
             TaskFailure::Final(format!("this snapclone does not know repository {repository:?}"))
         })
     }
@@ -311,10 +312,10 @@ impl Job<'_> {
             Work::Group(task) => Box::pin(group::make(self, task)).await,
             Work::Restore(task) => Box::pin(restore::make(self, task)).await,
             Work::Hydrate(task) => Box::pin(hydrate::make(self, task)).await,
-            Work::Remove(task) => upkeep::remove(self, task).await,
-            Work::Verify(task) => upkeep::check(self, task).await,
-            Work::Gc(task) => upkeep::gc(self, task).await,
-            Work::Init(InitTask { block_bytes }) => upkeep::init(self, *block_bytes).await,
+            Work::Remove(task) => maintenance::remove(self, task).await,
+            Work::Verify(task) => maintenance::check(self, task).await,
+            Work::Gc(task) => maintenance::gc(self, task).await,
+            Work::Init(InitTask { block_bytes }) => maintenance::init(self, *block_bytes).await,
         }
     }
 
@@ -377,7 +378,7 @@ impl Job<'_> {
 
 /// An API that cannot be served.
 #[derive(Debug, thiserror::Error)]
-pub enum DoorError {
+pub enum ApiStartError {
     /// The listener cannot be opened.
     #[error("serve {api}")]
     Listen {
@@ -398,23 +399,25 @@ pub enum DoorError {
     },
 }
 
-fn open_api(api: &ApiConfig) -> Result<(HttpListener, Option<Tokens>), DoorError> {
+fn open_api(api: &ApiConfig) -> Result<(HttpListener, Option<Tokens>), ApiStartError> {
     let load = |path: &PathBuf| {
-        Tokens::load(path).map_err(|source| DoorError::Tokens { path: path.clone(), source })
+        Tokens::load(path).map_err(|source| ApiStartError::Tokens { path: path.clone(), source })
     };
     let tokens = api.tokens.as_ref().map(load).transpose()?;
-    let door = HttpListener::open(&api.listen, api.tls_dir.as_deref());
-    let door = door.map_err(|source| DoorError::Listen { api: "the REST API", source })?;
+    let listener = HttpListener::open(&api.listen, api.tls_dir.as_deref());
+    let listener =
+        listener.map_err(|source| ApiStartError::Listen { api: "the REST API", source })?;
     if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
         tracing::warn!(target: "controlpath", listen = %api.listen, "tokens travel in the clear: set api.tls_dir");
     }
     tracing::info!(target: "controlpath", listen = %api.listen, "the REST API is served");
-    Ok((door, tokens))
+    Ok((listener, tokens))
 }
 
-fn open_curve(curve: &CurveConfig) -> Result<HttpListener, DoorError> {
-    let door = HttpListener::open(&curve.listen, None);
-    let door = door.map_err(|source| DoorError::Listen { api: "Curve's API", source })?;
+fn open_curve(curve: &CurveConfig) -> Result<HttpListener, ApiStartError> {
+    let listener = HttpListener::open(&curve.listen, None);
+    let listener =
+        listener.map_err(|source| ApiStartError::Listen { api: "Curve's API", source })?;
     tracing::info!(target: "controlpath", listen = %curve.listen, "Curve's API is served");
-    Ok(door)
+    Ok(listener)
 }

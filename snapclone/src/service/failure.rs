@@ -53,15 +53,15 @@ impl TaskFailure {
     }
 
     /// A failed MDS call.
-    pub(super) fn call(doing: &str, error: &MdsCallError) -> Self {
-        Self::of(error.kind.passes(), format!("{doing}: {}", error.message))
+    pub(super) fn call(action: &str, error: &MdsCallError) -> Self {
+        Self::of(error.kind.passes(), format!("{action}: {}", error.message))
     }
 
     /// A failed attach.
-    pub(super) fn open(doing: &str, error: OpenError) -> Self {
+    pub(super) fn open(action: &str, error: OpenError) -> Self {
         match error {
-            OpenError::Attach { source, .. } => Self::call(doing, &source),
-            other => Self::Final(format!("{doing}: {}", chain(&other))),
+            OpenError::Attach { source, .. } => Self::call(action, &source),
+            other => Self::Final(format!("{action}: {}", chain(&other))),
         }
     }
 
@@ -75,11 +75,11 @@ impl TaskFailure {
 pub(super) fn tolerate<T>(
     answer: Result<T, MdsCallError>,
     harmless: MdsErrorKind,
-    doing: &str,
+    action: &str,
 ) -> Result<Option<T>> {
     match answer {
         Err(e) if e.kind == harmless => Ok(None),
-        answer => answer.map(Some).map_err(|e| TaskFailure::call(doing, &e)),
+        answer => answer.map(Some).map_err(|e| TaskFailure::call(action, &e)),
     }
 }
 

@@ -15,9 +15,9 @@
 use super::backup::{self, bury_and_forget, delete_taken, remove_old, unscheduled};
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
+use super::maintenance::gc_daily;
 use super::retention::{Keep, PointPart};
 use super::task::{BackupTask, GroupTask};
-use super::upkeep::gc_daily;
 use crate::index::Index;
 use crate::repository::Repository;
 use ogee_common::failpoint;
@@ -121,9 +121,9 @@ async fn take(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {
     let request =
         m::CreateSnapshotGroupRequest { members: task.volumes.iter().map(member).collect() };
     let made = job.cluster.mds().create_snapshot_group(request).await;
-    let doing = format!("take snapshots {point} of {}", task.volumes.join(", "));
+    let action = format!("take snapshots {point} of {}", task.volumes.join(", "));
     // The consistency point is atomic: if one snapshot exists, all do.
-    tolerate(made, AlreadyExists, &doing).map(drop)
+    tolerate(made, AlreadyExists, &action).map(drop)
 }
 
 async fn delete_snapshots(job: &Job<'_>, task: &GroupTask, point: &str) -> Result<()> {

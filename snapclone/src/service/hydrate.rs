@@ -13,14 +13,14 @@
 //!
 //! The volume may be attached, cloned, rolled back or deleted meanwhile; a layer that no longer
 //! depends on a backup needs no work. Guests have priority: the hydrator backs off when latency
-//! rises (`pace.rs`), and a guest's client copies up the blocks it reads, and their neighbours,
-//! itself.
+//! rises (`congestion.rs`), and a guest's client copies up the blocks it reads, and their
+//! neighbours, itself.
 
+use super::congestion::{CongestionWindow, LatencySource};
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
-use super::pace::{LatencySource, Pace};
+use super::maintenance::release_pins;
 use super::task::HydrateTask;
-use super::upkeep::release_claims;
 use crate::export::first_block;
 use crate::layout::BlockRef;
 use crate::lazy::RepositoryBackup;
@@ -67,14 +67,14 @@ struct Hydrator<'a> {
     source: RepositoryBackup,
     data: DataBlocks,
     throttle: Throttle,
-    pace: Pace,
+    congestion: CongestionWindow,
     read_bytes: AtomicU64,
 }
 
 /// Runs the task, resuming an earlier owner's work.
 pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     let done = Box::pin(fill_layer(job, task)).await?;
-    release_claims(job).await;
+    release_pins(job).await;
     Ok(done)
 }
 
@@ -83,8 +83,8 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     let Some((identity, parent)) = backing_backup(job, task.layer).await? else {
         return Ok(result(task, 0));
     };
-    let place = job.place_of(&parent.repository)?;
-    let source = RepositoryBackup::new(place.clone(), parent.clone());
+    let location = job.location_of(&parent.repository)?;
+    let source = RepositoryBackup::new(location.clone(), parent.clone());
     let data = with_retries(|| proved(&source)).await?;
     failpoint::hit("hydrate-proved");
     let layer = BackupLayer::new(job.cluster, identity, parent);
@@ -94,9 +94,9 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         tracing::warn!(target: "controlpath", layer = task.layer, error = chain(&e), "a boot profile is not used");
         vec![]
     });
-    let pace = Pace::new();
+    let congestion = CongestionWindow::new();
     let read_bytes = AtomicU64::new(0);
-    let filling = Hydrator { job, layer, source, data, throttle, pace, read_bytes };
+    let filling = Hydrator { job, layer, source, data, throttle, congestion, read_bytes };
     let done = || Ok(result(task, filling.read_bytes.load(Ordering::Relaxed)));
     match filling.first(wanted).await {
         Err(PassError::Gone) => return Ok(result(task, 0)),
@@ -252,17 +252,18 @@ impl Hydrator<'_> {
     async fn fill(&self, block: u64) -> Result<(), PassError> {
         let len = self.layer.parent().block_len(block) as u64;
         self.throttle.pass(len).await;
-        let under_way = self.pace.begin().await;
-        let read =
-            self.pace.timed(LatencySource::Repository, with_retries(|| self.source.block(block)));
+        let in_flight = self.congestion.begin().await;
+        let read = self
+            .congestion
+            .timed(LatencySource::Repository, with_retries(|| self.source.block(block)));
         // The block should hold data. If it is all zeros anyway, there is nothing to copy up.
         if let Some(content) = read.await.map_err(PassError::Failed)? {
             self.read_bytes.fetch_add(len, Ordering::Relaxed);
-            self.pace
+            self.congestion
                 .timed(LatencySource::Chunkservers, self.layer.copy_up(block, &content))
                 .await?;
         }
-        under_way.end().await;
+        in_flight.end().await;
         Ok(())
     }
 }

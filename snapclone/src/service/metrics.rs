@@ -6,7 +6,7 @@
 
 use super::failure::not_opened;
 use super::task::KINDS;
-use crate::backend::{Backend, Place};
+use crate::backend::{Backend, RepoLocation};
 use crate::error::RepoError;
 use crate::repository::Repository;
 use ogee_common::rng;
@@ -104,11 +104,11 @@ const WATCH_EVERY: Duration = Duration::from_secs(60);
 /// This reveals an unmounted disk, a deleted bucket or wrong credentials before a backup fails.
 /// Invariant: the check writes nothing except the S3 probe, once per process.
 pub(super) async fn watch_repositories(
-    places: BTreeMap<String, Place>,
+    locations: BTreeMap<String, RepoLocation>,
     figures: Arc<ServiceFigures>,
 ) {
     let mut watched: Vec<WatchedRepository> =
-        places.into_iter().map(WatchedRepository::from).collect();
+        locations.into_iter().map(WatchedRepository::from).collect();
     loop {
         for repository in &mut watched {
             let is_usable = repository.look().await;
@@ -120,15 +120,15 @@ pub(super) async fn watch_repositories(
 
 struct WatchedRepository {
     name: String,
-    place: Place,
+    location: RepoLocation,
     /// Cached, so that the S3 server is probed only once.
     backend: Option<Backend>,
     was_usable: bool,
 }
 
-impl From<(String, Place)> for WatchedRepository {
-    fn from((name, place): (String, Place)) -> Self {
-        Self { name, place, backend: None, was_usable: true }
+impl From<(String, RepoLocation)> for WatchedRepository {
+    fn from((name, location): (String, RepoLocation)) -> Self {
+        Self { name, location, backend: None, was_usable: true }
     }
 }
 
@@ -154,9 +154,9 @@ impl WatchedRepository {
     async fn open(&mut self) -> Result<(), RepoError> {
         let backend = match &self.backend {
             Some(backend) => backend.clone(),
-            None => self.backend.insert(self.place.backend()?).clone(),
+            None => self.backend.insert(self.location.backend()?).clone(),
         };
-        Repository::open(backend.clone(), self.place.key()?).await?;
+        Repository::open(backend.clone(), self.location.key()?).await?;
         backend.is_fit().await
     }
 }
@@ -195,10 +195,11 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let repo = folder.path().join("repo");
         let away = folder.path().join("away");
-        let place = Place { url: format!("file://{}", repo.display()), ..Place::default() };
-        let mut watched = WatchedRepository::from(("main".to_owned(), place.clone()));
+        let location =
+            RepoLocation { url: format!("file://{}", repo.display()), ..RepoLocation::default() };
+        let mut watched = WatchedRepository::from(("main".to_owned(), location.clone()));
         assert!(!watched.look().await && !repo.exists());
-        place.create(None).await.expect("made");
+        location.create(None).await.expect("made");
         assert!(watched.look().await);
         std::fs::rename(&repo, &away).expect("taken away");
         assert!(!watched.look().await);

@@ -7,8 +7,8 @@
 //! | `daemon.rs` | opens the listeners; takes, runs and ends tasks |
 //! | `lease.rs` | an owner's lease on a task |
 //! | `failure.rs` | failure classes: lease lost, transient, permanent |
-//! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `upkeep.rs` | the tasks and their undo |
-//! | `pace.rs` | a hydrator's congestion control |
+//! | `backup.rs`, `group.rs`, `restore.rs`, `hydrate.rs`, `maintenance.rs` | the tasks and their undo |
+//! | `congestion.rs` | a hydrator's congestion control |
 //! | `retention.rs` | which scheduled backups to keep |
 //! | `listen.rs` | the HTTP server |
 //! | `api/`, `curve/` | the REST API; Curve's API |
@@ -23,6 +23,7 @@
 mod api;
 mod backup;
 mod config;
+mod congestion;
 mod curve;
 mod daemon;
 mod failure;
@@ -30,19 +31,18 @@ mod group;
 mod hydrate;
 mod lease;
 mod listen;
+mod maintenance;
 mod metrics;
-mod pace;
 mod restore;
 mod retention;
 mod task;
-mod upkeep;
 mod views;
 
 pub use api::{TokenRole, Tokens, TokensError, openapi_json};
 pub use config::{
     ApiConfig, ConfigError, ConfigProblem, CurveConfig, RepositoryConfig, SnapcloneConfig,
 };
-pub use daemon::{DoorError, ServiceError, run};
+pub use daemon::{ApiStartError, ServiceError, run};
 pub use listen::{HttpListener, ListenAddr, ListenError};
 pub use retention::Keep;
 pub use task::{

@@ -14,8 +14,8 @@
 use super::backup::volume_path;
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, tolerate};
+use super::maintenance::resolve;
 use super::task::RestoreTask;
-use super::upkeep::resolve;
 use crate::index::Index;
 use crate::repository::Repository;
 use crate::restore::restore;

@@ -5,7 +5,7 @@
 use crate::support;
 use bytes::Bytes;
 use ogee_client::{
-    BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, MemoryDevice, Moment, ReadData,
+    BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, MemoryDevice, ReadData, SnapshotPosition,
 };
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_snapclone::{Backend, ExportReport, Repository, Source, Throttle, collect, export};
@@ -25,9 +25,9 @@ type Change = fn(&mut Source);
 #[derive(Debug, Clone)]
 struct Snapshot {
     device: MemoryDevice,
-    moments: Vec<Moment>,
-    /// Page: the moment it was last written at.
-    written: Arc<BTreeMap<usize, Moment>>,
+    positions: Vec<SnapshotPosition>,
+    /// Page: the position it was last written at.
+    written: Arc<BTreeMap<usize, SnapshotPosition>>,
     /// Blocks that were read.
     reads: Arc<Mutex<BTreeSet<u64>>>,
 }
@@ -67,15 +67,16 @@ impl BlockDevice for Snapshot {
         &self,
         offset: u64,
         len: u64,
-        since: Option<Moment>,
+        since: Option<SnapshotPosition>,
     ) -> Result<Vec<Extent>, IoError> {
-        let depth = |layer| self.moments.iter().position(|m| m.layer == layer);
-        let since = since.filter(|s| depth(s.layer).is_some_and(|d| s.seq <= self.moments[d].seq));
+        let depth = |layer| self.positions.iter().position(|m| m.layer == layer);
+        let since =
+            since.filter(|s| depth(s.layer).is_some_and(|d| s.seq <= self.positions[d].seq));
         let first = usize::try_from(offset).expect("small") / PAGE;
         let end = first + (usize::try_from(len).expect("small") / PAGE).min(100);
         let extent = |page: usize| {
             let written = self.written.get(&page);
-            let is_newer = |s: Moment, w: &Moment| {
+            let is_newer = |s: SnapshotPosition, w: &SnapshotPosition| {
                 depth(w.layer) < depth(s.layer) || (w.layer == s.layer && w.seq > s.seq)
             };
             let kind = if written.is_some() { ExtentKind::Data } else { ExtentKind::Hole };
@@ -94,36 +95,36 @@ impl BlockDevice for Snapshot {
 #[derive(Debug, Clone)]
 struct Disk {
     bytes: Vec<u8>,
-    written: BTreeMap<usize, Moment>,
+    written: BTreeMap<usize, SnapshotPosition>,
     /// The head first.
-    moments: Vec<Moment>,
+    positions: Vec<SnapshotPosition>,
 }
 
 impl Disk {
     fn new(len: usize) -> Self {
-        Self { bytes: vec![0; len], written: BTreeMap::new(), moments: vec![moment(1, 1)] }
+        Self { bytes: vec![0; len], written: BTreeMap::new(), positions: vec![position(1, 1)] }
     }
 
     fn write(&mut self, page: usize, seed: u64) {
         self.bytes[page * PAGE..(page + 1) * PAGE].copy_from_slice(&patterned(PAGE, seed));
-        self.written.insert(page, self.moments[0]);
+        self.written.insert(page, self.positions[0]);
     }
 
     fn snapshot(&mut self) -> Snapshot {
         let device = MemoryDevice::with_data(self.bytes.clone(), true);
-        let moments = self.moments.clone();
+        let positions = self.positions.clone();
         let written = Arc::new(self.written.clone());
-        self.moments[0].seq.0 += 1;
-        Snapshot { device, moments, written, reads: Arc::default() }
+        self.positions[0].seq.0 += 1;
+        Snapshot { device, positions, written, reads: Arc::default() }
     }
 }
 
 impl Snapshot {
     /// A volume on it.
     fn clone_volume(&self, layer: u64, bytes: &[u8]) -> Disk {
-        let moments =
-            std::iter::once(moment(layer, 1)).chain(self.moments.iter().copied()).collect();
-        Disk { bytes: bytes.to_vec(), written: (*self.written).clone(), moments }
+        let positions =
+            std::iter::once(position(layer, 1)).chain(self.positions.iter().copied()).collect();
+        Disk { bytes: bytes.to_vec(), written: (*self.written).clone(), positions }
     }
 
     /// Blocks in which anything was written.
@@ -136,8 +137,8 @@ impl Snapshot {
     }
 }
 
-fn moment(layer: u64, seq: u64) -> Moment {
-    Moment { layer: LayerId(layer), seq: VolumeSeq(seq) }
+fn position(layer: u64, seq: u64) -> SnapshotPosition {
+    SnapshotPosition { layer: LayerId(layer), seq: VolumeSeq(seq) }
 }
 
 async fn back_up(
@@ -145,7 +146,7 @@ async fn back_up(
     snapshot: &Snapshot,
     change: impl FnOnce(&mut Source),
 ) -> ExportReport {
-    let mut what = Source { moments: snapshot.moments.clone(), ..source(1, "s") };
+    let mut what = Source { positions: snapshot.positions.clone(), ..source(1, "s") };
     change(&mut what);
     export(repo, snapshot, what, &Throttle::default(), |_| ()).await.expect("backed up")
 }
@@ -233,7 +234,7 @@ async fn after_one_per_cent_of_pages_changed_only_their_blocks_are_read_and_sent
     assert!(restored(&repo, &second.index).await.expect("restored") == disk.bytes);
 }
 
-/// What cannot be compared is read: no base, one of an unknown moment, of another cluster, of a
+/// What cannot be compared is read: no base, one of an unknown position, of another cluster, of a
 /// foreign layer, of later.
 #[tokio::test]
 async fn without_a_base_that_can_be_compared_everything_is_read() {
@@ -243,9 +244,9 @@ async fn without_a_base_that_can_be_compared_everything_is_read() {
     disk.write(1, 77);
     let later = disk.snapshot();
     let strange: [(&Snapshot, Change); 4] = [
-        (&earlier, |s| s.moments.clear()),
+        (&earlier, |s| s.positions.clear()),
         (&earlier, |s| s.cluster = "cd".repeat(16)),
-        (&earlier, |s| s.moments[0].layer.0 = 99),
+        (&earlier, |s| s.positions[0].layer.0 = 99),
         (&later, |_| ()),
     ];
     for (i, (base, change)) in strange.into_iter().enumerate() {
@@ -351,7 +352,8 @@ async fn a_volume_that_grew_and_one_on_another_are_built_on_it() {
     );
 }
 
-/// `tests/golden/plain` was written before indexes had moments, `tests/golden/plain-moment` after.
+/// `tests/golden/plain` was written before indexes had positions, `tests/golden/plain-position`
+/// after.
 #[tokio::test]
 async fn indexes_of_both_ages_are_read_and_only_the_new_ones_are_built_on() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
@@ -365,11 +367,11 @@ async fn indexes_of_both_ages_are_read_and_only_the_new_ones_are_built_on() {
     }
     let mut snapshot = disk.snapshot();
     if std::env::var_os("OGEE_BLESS").is_some() {
-        let root = golden.join("plain-moment");
+        let root = golden.join("plain-position");
         let _ = std::fs::remove_dir_all(&root);
         back_up(&repository(&root).await, &snapshot, |_| ()).await;
     }
-    for (name, known) in [("plain", None), ("plain-moment", Some(moment(1, 1)))] {
+    for (name, known) in [("plain", None), ("plain-position", Some(position(1, 1)))] {
         let folder = tempfile::tempdir().expect("a folder");
         for (path, object) in files(&golden.join(name)) {
             let copy = folder.path().join(path.strip_prefix(golden.join(name)).expect("below it"));
@@ -378,7 +380,7 @@ async fn indexes_of_both_ages_are_read_and_only_the_new_ones_are_built_on() {
         }
         let repo = Repository::open(Backend::directory(folder.path()), None).await.expect("opened");
         let index = repo.find("vms/1@s").await.expect("there");
-        assert_eq!(index.moment(), known, "{name}");
+        assert_eq!(index.position(), known, "{name}");
         assert!(restored(&repo, &index).await.expect("restored") == disk.bytes, "{name}");
         snapshot.reads = Arc::default();
         let next = back_up(&repo, &snapshot, |_| ()).await;

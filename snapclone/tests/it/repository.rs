@@ -116,20 +116,23 @@ async fn an_encrypted_repository_shows_no_content_and_wants_its_key() {
 #[tokio::test]
 async fn a_repository_is_made_once_and_only_when_it_is_asked_for() {
     let folder = folder();
-    let place = folder.path().join("mounted/here");
-    let opened = || Repository::open(Backend::directory(&place), None);
+    let location = folder.path().join("mounted/here");
+    let opened = || Repository::open(Backend::directory(&location), None);
     let error = opened().await.expect_err("there is none");
     assert!(
         error.kind == RepoErrorKind::NoRepository && error.to_string().contains("mounted"),
         "{error}"
     );
-    assert!(error.object == format!("file://{}", place.display()), "it names the place: {error}");
+    assert!(
+        error.object == format!("file://{}", location.display()),
+        "it names the place: {error}"
+    );
     assert!(!folder.path().join("mounted").exists(), "nothing was made");
-    let made = Repository::create(Backend::directory(&place), NewRepository::default())
+    let made = Repository::create(Backend::directory(&location), NewRepository::default())
         .await
         .expect("made");
     assert_eq!(opened().await.expect("opened").id(), made.id());
-    let again = Repository::create(Backend::directory(&place), NewRepository::default()).await;
+    let again = Repository::create(Backend::directory(&location), NewRepository::default()).await;
     assert_eq!(again.expect_err("there is one").kind, RepoErrorKind::RepositoryExists);
     assert_eq!(opened().await.expect("opened").id(), made.id(), "it is the old one");
 }

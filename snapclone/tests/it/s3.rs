@@ -182,7 +182,7 @@ async fn the_life_of_a_repository_in_a_bucket() {
 
 /// Against a server that checks them: radosgw, or moto when it is told to.
 #[tokio::test]
-async fn keys_that_the_server_does_not_know_are_told_apart_from_wrong_ones() {
+async fn keys_that_the_server_does_not_know_are_distinguished_from_wrong_ones() {
     let server = Server::start().await;
     let folder = tempfile::tempdir().expect("a folder");
     let (id, secret) = if server.child.is_some() { server.check_keys().await } else { keys() };
@@ -252,7 +252,7 @@ async fn played(play: Play) -> (SocketAddr, Arc<AtomicUsize>) {
 }
 
 #[tokio::test]
-async fn what_servers_refuse_is_told_and_retries_are_bounded() {
+async fn what_servers_refuse_is_reported_and_retries_are_bounded() {
     let folder = tempfile::tempdir().expect("a folder");
     let cases = [
         (

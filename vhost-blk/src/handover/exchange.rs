@@ -29,8 +29,8 @@ impl FdSlot {
         // alive. `ManuallyDrop` never closes it, so only the owner does. The owner expects a UNIX
         // stream socket and has one before and after. There is no concurrent use: the handler has
         // not been passed to its thread yet.
-        let mut place = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(self.0) });
-        dup3(by.as_fd(), &mut place, DupFlags::CLOEXEC).map_err(io::Error::from)
+        let mut slot = ManuallyDrop::new(unsafe { OwnedFd::from_raw_fd(self.0) });
+        dup3(by.as_fd(), &mut slot, DupFlags::CLOEXEC).map_err(io::Error::from)
     }
 }
 

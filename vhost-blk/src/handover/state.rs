@@ -1,4 +1,4 @@
-//! The state that a hand-over transfers, and its encoding: the listening sockets, the claim on
+//! The state that a hand-over transfers, and its encoding: the listening sockets, the lock on
 //! them, and the front end's state.
 //!
 //! Numbers are little-endian. Descriptors are sent separately from the bytes, in field order. `?`
@@ -7,7 +7,7 @@
 //! | field | bytes |
 //! | --- | --- |
 //! | listening socket, listening socket for the next hand-over | 2 descriptors |
-//! | claim | ?, descriptor |
+//! | lock | ?, descriptor |
 //! | front end | ?, then all that follows |
 //! | connection | descriptor |
 //! | features, protocol features, size of the device (for older daemons) | 8, 8, 8 |
@@ -101,16 +101,16 @@ pub(crate) struct FrontEndState {
 
 /// Everything that the old daemon transfers to the new one.
 #[derive(Debug)]
-pub(crate) struct Estate {
+pub(crate) struct HandOverState {
     pub(crate) listener: UnixListener,
     pub(crate) upgrades: UnixListener,
-    pub(crate) claim: Option<File>,
+    pub(crate) socket_lock: Option<File>,
     pub(crate) front_end: Option<(UnixStream, FrontEndState)>,
 }
 
 /// Why the transferred state could not be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum EstateError {
+pub enum StateError {
     /// The data is truncated.
     #[error("the state of the running daemon is cut short")]
     Short,
@@ -130,12 +130,12 @@ pub enum EstateError {
 
 /// Bytes and descriptors being written.
 #[derive(Debug, Default)]
-pub(crate) struct EncodedEstate<'a> {
+pub(crate) struct EncodedState<'a> {
     pub(crate) bytes: Vec<u8>,
     pub(crate) files: Vec<BorrowedFd<'a>>,
 }
 
-impl<'a> EncodedEstate<'a> {
+impl<'a> EncodedState<'a> {
     fn u8(&mut self, value: u8) {
         self.bytes.push(value);
     }
@@ -218,57 +218,57 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], EstateError> {
-        let (array, rest) = self.bytes.split_first_chunk().ok_or(EstateError::Short)?;
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], StateError> {
+        let (array, rest) = self.bytes.split_first_chunk().ok_or(StateError::Short)?;
         self.bytes = rest;
         Ok(*array)
     }
 
-    fn u16(&mut self) -> Result<u16, EstateError> {
+    fn u16(&mut self) -> Result<u16, StateError> {
         self.array().map(u16::from_le_bytes)
     }
 
-    fn u64(&mut self) -> Result<u64, EstateError> {
+    fn u64(&mut self) -> Result<u64, StateError> {
         self.array().map(u64::from_le_bytes)
     }
 
-    fn flag(&mut self, field: &'static str) -> Result<bool, EstateError> {
+    fn flag(&mut self, field: &'static str) -> Result<bool, StateError> {
         match self.array()? {
             [0] => Ok(false),
             [1] => Ok(true),
-            _ => Err(EstateError::Value { field }),
+            _ => Err(StateError::Value { field }),
         }
     }
 
-    fn file<T: From<OwnedFd>>(&mut self) -> Result<T, EstateError> {
-        self.files.pop_front().map(T::from).ok_or(EstateError::NoDescriptor)
+    fn file<T: From<OwnedFd>>(&mut self) -> Result<T, StateError> {
+        self.files.pop_front().map(T::from).ok_or(StateError::NoDescriptor)
     }
 
     fn option<T>(
         &mut self,
         field: &'static str,
-        get: impl FnOnce(&mut Self) -> Result<T, EstateError>,
-    ) -> Result<Option<T>, EstateError> {
+        get: impl FnOnce(&mut Self) -> Result<T, StateError>,
+    ) -> Result<Option<T>, StateError> {
         if self.flag(field)? { get(self).map(Some) } else { Ok(None) }
     }
 
     fn list<T>(
         &mut self,
         (field, max): (&'static str, usize),
-        get: impl Fn(&mut Self) -> Result<T, EstateError>,
-    ) -> Result<Vec<T>, EstateError> {
+        get: impl Fn(&mut Self) -> Result<T, StateError>,
+    ) -> Result<Vec<T>, StateError> {
         let count = usize::from(self.u16()?);
         if count > max {
-            return Err(EstateError::Value { field });
+            return Err(StateError::Value { field });
         }
         (0..count).map(|_| get(self)).collect()
     }
 
-    fn memory(&mut self) -> Result<SharedMemory, EstateError> {
+    fn memory(&mut self) -> Result<SharedMemory, StateError> {
         Ok(SharedMemory { size: self.u64()?, offset: self.u64()?, file: self.file()? })
     }
 
-    fn queue(&mut self) -> Result<QueueState, EstateError> {
+    fn queue(&mut self) -> Result<QueueState, StateError> {
         Ok(QueueState {
             size: self.u16()?,
             next_avail: self.u16()?,
@@ -284,7 +284,7 @@ impl Decoder<'_> {
         })
     }
 
-    fn front_end(&mut self) -> Result<FrontEndState, EstateError> {
+    fn front_end(&mut self) -> Result<FrontEndState, StateError> {
         Ok(FrontEndState {
             features: self.u64()?,
             protocol_features: self.u64()?,
@@ -295,7 +295,7 @@ impl Decoder<'_> {
                 [0] => KnownArrival::Unknown,
                 [1] => KnownArrival::New,
                 [2] => KnownArrival::Used,
-                _ => return Err(EstateError::Value { field: "arrival" }),
+                _ => return Err(StateError::Value { field: "arrival" }),
             },
             regions: self.list(("number of memory regions", VHOST_MEMORY_REGIONS_MAX), |from| {
                 Ok(RegionState { guest: from.u64()?, user: from.u64()?, memory: from.memory()? })
@@ -314,12 +314,12 @@ impl Decoder<'_> {
     }
 }
 
-impl Estate {
-    pub(crate) fn encode(&self) -> EncodedEstate<'_> {
-        let mut out = EncodedEstate::default();
+impl HandOverState {
+    pub(crate) fn encode(&self) -> EncodedState<'_> {
+        let mut out = EncodedState::default();
         out.file(&self.listener);
         out.file(&self.upgrades);
-        out.option(self.claim.as_ref(), EncodedEstate::file);
+        out.option(self.socket_lock.as_ref(), EncodedState::file);
         out.option(self.front_end.as_ref(), |out, (connection, state)| {
             out.file(connection);
             out.front_end(state);
@@ -327,16 +327,16 @@ impl Estate {
         out
     }
 
-    pub(crate) fn decode(bytes: &[u8], files: Vec<OwnedFd>) -> Result<Self, EstateError> {
+    pub(crate) fn decode(bytes: &[u8], files: Vec<OwnedFd>) -> Result<Self, StateError> {
         let mut from = Decoder { bytes, files: files.into() };
-        let estate = Self {
+        let state = Self {
             listener: from.file()?,
             upgrades: from.file()?,
-            claim: from.option("claim", Decoder::file)?,
+            socket_lock: from.option("lock", Decoder::file)?,
             front_end: from.option("front end", |from| Ok((from.file()?, from.front_end()?)))?,
         };
         let nothing_left = from.bytes.is_empty() && from.files.is_empty();
-        if nothing_left { Ok(estate) } else { Err(EstateError::Trailing) }
+        if nothing_left { Ok(state) } else { Err(StateError::Trailing) }
     }
 }
 

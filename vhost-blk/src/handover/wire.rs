@@ -49,7 +49,7 @@ pub(crate) enum FrameKind {
     /// New daemon: asks the old one to pause its rings.
     Ready = 4,
     /// Old daemon: has paused its rings. Body and descriptors: see `state.rs`.
-    Estate = 5,
+    State = 5,
     /// New daemon: has validated the state.
     Accepted = 6,
     /// Old daemon: has stopped all IO permanently.
@@ -62,7 +62,7 @@ impl FrameKind {
         Self::Refused,
         Self::Welcome,
         Self::Ready,
-        Self::Estate,
+        Self::State,
         Self::Accepted,
         Self::Go,
     ];
@@ -239,12 +239,12 @@ mod tests {
             file.write_all_at(&[u8::try_from(number).unwrap()], 0).unwrap();
         }
         let borrowed: Vec<_> = files.iter().map(AsFd::as_fd).collect();
-        send(&ours, FrameKind::Estate, b"body", &borrowed).unwrap();
+        send(&ours, FrameKind::State, b"body", &borrowed).unwrap();
         send(&ours, FrameKind::Go, &[], &[]).unwrap();
         let frame = receive(&theirs, LIMIT).unwrap();
         assert_eq!(
             (frame.version, frame.kind, &frame.body[..]),
-            (VERSION, Some(FrameKind::Estate), &b"body"[..])
+            (VERSION, Some(FrameKind::State), &b"body"[..])
         );
         let number = |file: OwnedFd| {
             let mut byte = [0];

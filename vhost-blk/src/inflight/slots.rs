@@ -24,17 +24,17 @@ impl Slots {
     /// Adds an entry that records `head`. Returns false if `head` is out of range or already has an
     /// entry.
     pub(super) fn occupy(&mut self, entry: u16, head: u16) -> bool {
-        let place = self.of_head.get_mut(usize::from(head)).filter(|place| place.is_none());
-        place.is_some_and(|place| place.replace(entry).is_none())
+        let slot = self.of_head.get_mut(usize::from(head)).filter(|slot| slot.is_none());
+        slot.is_some_and(|slot| slot.replace(entry).is_none())
     }
 
     /// Assigns a free entry to `head`. If the guest published the head twice, it keeps its entry.
-    pub(super) fn claim(&mut self, head: u16) -> Option<u16> {
-        let place = self.of_head.get_mut(usize::from(head))?;
-        if place.is_none() {
-            *place = self.free.pop();
+    pub(super) fn allocate(&mut self, head: u16) -> Option<u16> {
+        let slot = self.of_head.get_mut(usize::from(head))?;
+        if slot.is_none() {
+            *slot = self.free.pop();
         }
-        *place
+        *slot
     }
 
     pub(super) fn of(&self, head: u16) -> Option<u16> {

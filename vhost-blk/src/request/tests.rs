@@ -262,7 +262,7 @@ fn sectors_beyond_64_bits_are_refused() {
 }
 
 #[test]
-fn chains_without_a_place_for_the_status_are_unanswerable() {
+fn chains_without_a_status_byte_are_unanswerable() {
     let memory = memory();
     header(&memory, VIRTIO_BLK_T_FLUSH, 0);
     let cases: [(&[Piece], &str); 5] = [

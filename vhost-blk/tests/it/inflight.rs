@@ -322,7 +322,7 @@ fn foreign_in_flight_memory_ends_the_connection_and_nothing_else() {
 
 /// The front end keeps the size that it has read, over reconnections and the guest's reboots.
 #[test]
-fn a_volume_that_grew_while_nobody_served_it_is_told_when_the_guest_goes_on() {
+fn a_volume_that_grew_while_nobody_served_it_is_reported_when_the_guest_goes_on() {
     let guest = Guest::new();
     let device = FaultDevice::new(MemoryDevice::new(MIB));
     for ring_runs_between in [false, true] {
@@ -332,16 +332,16 @@ fn a_volume_that_grew_while_nobody_served_it_is_told_when_the_guest_goes_on() {
         let mut ours = channel(&mut front);
         // Does not look at the size, as QEMU when it reconnects.
         let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
-        told(&mut ours);
+        expect_config_change(&mut ours);
         config(&mut front, 0, 60).unwrap();
         if ring_runs_between {
             // The guest reboots, and the size changes before its driver is there: QEMU ignores what
             // it is told then.
             front.get_vring_base(0).unwrap();
             device.memory.resize(2 * MIB);
-            told(&mut ours);
+            expect_config_change(&mut ours);
             ring = Ring::start(&mut front, &guest, 0, FEATURES);
-            told(&mut ours);
+            expect_config_change(&mut ours);
         }
         // One that knows the size is left alone.
         config(&mut front, 0, 60).unwrap();
@@ -357,7 +357,7 @@ fn a_volume_that_grew_while_nobody_served_it_is_told_when_the_guest_goes_on() {
 /// Only a guest that has run elsewhere may take its volume from another client
 /// (`client-sdk/src/incoming.rs`).
 #[test]
-fn a_guest_that_boots_is_told_from_one_that_was_migrated() {
+fn a_guest_that_boots_is_distinguished_from_one_that_was_migrated() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
     let server = start(&device, 2);
     let guest = Guest::new();
@@ -423,7 +423,7 @@ fn channel(front: &mut Frontend) -> UnixStream {
 }
 
 /// Waits for CONFIG_CHANGE_MSG.
-fn told(ours: &mut UnixStream) {
+fn expect_config_change(ours: &mut UnixStream) {
     let mut message = [0; 12];
     ours.read_exact(&mut message).unwrap();
     let words: Vec<u32> =
@@ -433,7 +433,7 @@ fn told(ours: &mut UnixStream) {
 
 /// CONFIG_CHANGE_MSG on the channel of SET_BACKEND_REQ_FD.
 #[test]
-fn a_resize_is_told_to_the_front_end() {
+fn a_resize_is_reported_to_the_front_end() {
     let device = MemoryDevice::new(MIB);
     let server = TestServer::start(device.clone(), 1);
     let guest = Guest::new();
@@ -442,7 +442,7 @@ fn a_resize_is_told_to_the_front_end() {
     let mut ours = channel(&mut front);
     for size in [2 * MIB, 3 * MIB] {
         device.resize(size);
-        told(&mut ours);
+        expect_config_change(&mut ours);
         let sectors = config(&mut front, 0, 8).unwrap();
         assert_eq!(sectors, (size as u64 / 512).to_le_bytes());
     }

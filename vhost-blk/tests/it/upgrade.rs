@@ -46,16 +46,16 @@ impl Daemon {
         Self { stats, stop, thread: Some(std::thread::spawn(move || server.run())) }
     }
 
-    fn first(dir: &TempDir, device: &FaultDevice, claim: bool) -> Self {
+    fn first(dir: &TempDir, device: &FaultDevice, socket_lock: bool) -> Self {
         let stop = StopHandle::new().unwrap();
         let mut server = VhostBlkServer::bind(device.clone(), shape(dir), stop.clone()).unwrap();
-        let claim = claim.then(|| tempfile::tempfile().unwrap());
+        let socket_lock = socket_lock.then(|| tempfile::tempfile().unwrap());
         server
             .allow_upgrade(HandOverTerms {
                 subject: SUBJECT.to_owned(),
                 client: 77,
                 volume: 5,
-                claim,
+                socket_lock,
             })
             .unwrap();
         Self::run(server, stop)
@@ -77,9 +77,9 @@ impl Daemon {
         };
         assert_eq!(upgrade.client(), 77);
         let stop = StopHandle::new().unwrap();
-        let TakenOver { server, claim } =
+        let TakenOver { server, socket_lock } =
             upgrade.prepare(device.clone(), shape(dir), stop.clone())?.take()?;
-        assert!(claim.is_some());
+        assert!(socket_lock.is_some());
         Ok(Self::run(server, stop))
     }
 
@@ -305,7 +305,7 @@ fn answer(stream: &mut UnixStream) -> (u16, Vec<u8>) {
     (u16::from_le_bytes([header[6], header[7]]), body)
 }
 
-fn visitor(path: &Path, bytes: &[u8]) -> UnixStream {
+fn peer(path: &Path, bytes: &[u8]) -> UnixStream {
     let mut stream = UnixStream::connect(path).unwrap();
     stream.write_all(bytes).unwrap();
     stream
@@ -313,7 +313,7 @@ fn visitor(path: &Path, bytes: &[u8]) -> UnixStream {
 
 const REFUSED: u16 = 2;
 const WELCOME: u16 = 3;
-const ESTATE: u16 = 5;
+const STATE: u16 = 5;
 
 /// A new daemon that dies at each of its steps, with requests in flight: the old one goes on with
 /// them, and answers each once.
@@ -334,7 +334,7 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
         let (status, _) = ring.submit(OUT, 8, &[(data, 512, 0)], false);
         ring.kick_if_wanted();
         wait_until("at the device", || device.started() == started + 1);
-        let mut dying = visitor(&upgrades(&dir), &frame(1, 1, &hello()));
+        let mut dying = peer(&upgrades(&dir), &frame(1, 1, &hello()));
         if step > 0 {
             loop {
                 match answer(&mut dying) {
@@ -342,14 +342,14 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
                     // The one before is not forgotten yet.
                     refused => assert_eq!(refused, (REFUSED, vec![2, 0])),
                 }
-                dying = visitor(&upgrades(&dir), &frame(1, 1, &hello()));
+                dying = peer(&upgrades(&dir), &frame(1, 1, &hello()));
             }
         }
         if step > 1 {
             dying.write_all(&frame(1, 4, &[])).unwrap();
         }
         if step > 2 {
-            assert_eq!(answer(&mut dying).0, ESTATE);
+            assert_eq!(answer(&mut dying).0, STATE);
             // What ends while the rings stand still is not answered until they go on.
             device.hold(false);
             std::thread::sleep(Duration::from_millis(20));
@@ -388,15 +388,15 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
     ];
     for (bytes, reason) in cases {
         assert_eq!(
-            answer(&mut visitor(&upgrades(&dir), &bytes)),
+            answer(&mut peer(&upgrades(&dir), &bytes)),
             (REFUSED, vec![reason, 0]),
             "{bytes:?}"
         );
     }
     // Noise, half a frame, and silence end themselves.
-    drop(visitor(&upgrades(&dir), b"GET / HTTP/1.1\r\n\r\n"));
-    drop(visitor(&upgrades(&dir), &frame(1, 1, &hello())[..10]));
-    drop(visitor(&upgrades(&dir), &[]));
+    drop(peer(&upgrades(&dir), b"GET / HTTP/1.1\r\n\r\n"));
+    drop(peer(&upgrades(&dir), &frame(1, 1, &hello())[..10]));
+    drop(peer(&upgrades(&dir), &[]));
     write(&guest, &mut ring, 0, 1);
 
     let config = VhostBlkConfig { num_queues: 3, ..shape(&dir) };
@@ -413,7 +413,7 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
 
 /// The new daemon meets an old one of another version.
 #[test]
-fn an_old_daemon_of_another_version_is_told_from_a_refusal() {
+fn an_old_daemon_of_another_version_is_distinguished_from_a_refusal() {
     let dir = tempfile::tempdir().unwrap();
     let listener = std::os::unix::net::UnixListener::bind(upgrades(&dir)).unwrap();
     let old = std::thread::spawn(move || {
@@ -469,7 +469,7 @@ fn an_old_daemon_that_is_stopped_takes_nobody_along() {
 /// The channel for changes of the configuration goes along, and a size that changed meanwhile is
 /// told.
 #[test]
-fn a_resize_between_the_two_is_told_by_the_new_one() {
+fn a_resize_between_the_two_is_reported_by_the_new_one() {
     let dir = tempfile::tempdir().unwrap();
     let guest = Guest::new();
     let memory = MemoryDevice::new(MIB);

@@ -60,7 +60,7 @@ impl Guest {
 
 #[test]
 #[ignore = "needs User-Mode Linux and root"]
-fn a_mapped_volume_outlives_its_server_and_its_keeper_and_is_mapped_again_from_the_table()
+fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_from_the_table()
 -> Result<()> {
     let mut guest = Guest(Uml::boot("mapped-device")?);
     let cluster = Cluster::start("mapped-device", 3, 1)?;
@@ -124,7 +124,7 @@ fn rolled_back_under_the_device(guest: &mut Guest) -> Result<()> {
     guest.ogee("nbd unmap disk").map(drop)
 }
 
-/// Load on the mounted device over kills of the server, one of the keeper, and a restart of the
+/// Load on the mounted device over kills of the server, one of the supervisor, and a restart of the
 /// server by SIGTERM.
 fn under_kills(guest: &mut Guest) -> Result<Hammer> {
     let hammer = Hammer::start(&mut guest.0, "nbd-map")?;
@@ -136,14 +136,14 @@ fn under_kills(guest: &mut Guest) -> Result<Hammer> {
         guest.until_mapped(Some(before)).with_context(|| format!("after kill {kill}"))?;
         hammer.goes_on(&mut guest.0).with_context(|| format!("after kill {kill}"))?;
     }
-    let keeper = guest.mapping()?["keeper_pid"].as_u64().context("a keeper runs")?;
-    guest.0.run_ok(&format!("kill -KILL {keeper}"))?;
-    hammer.goes_on(&mut guest.0).context("without a keeper")?;
+    let supervisor = guest.mapping()?["supervisor_pid"].as_u64().context("a supervisor runs")?;
+    guest.0.run_ok(&format!("kill -KILL {supervisor}"))?;
+    hammer.goes_on(&mut guest.0).context("without a supervisor")?;
     let left = guest.mapping()?;
     ensure!(left["state"] == "unattended", "{left}");
     guest.prints(&format!("nbd map disk {RESEND}"), "/dev/nbd0").context("the same device")?;
     guest.until_mapped(None)?;
-    hammer.goes_on(&mut guest.0).context("with a new keeper")?;
+    hammer.goes_on(&mut guest.0).context("with a new supervisor")?;
     flood.finish(&mut guest.0)?;
     Ok(hammer)
 }

@@ -1,4 +1,4 @@
-//! The processes of a mapping: the server (`ogee nbd serve`) and the keeper (`ogee nbd map
+//! The processes of a mapping: the server (`ogee nbd serve`) and the supervisor (`ogee nbd map
 //! --foreground`). Both run this executable and write to the mapping's log. Each signals readiness
 //! with one line of JSON on stdout.
 //!
@@ -6,7 +6,7 @@
 //! Processes are identified by [`ProcessHandle`], so an unrelated one is never signalled. A child
 //! outlives its parent.
 
-use super::place::MappingFiles;
+use super::files::MappingFiles;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::process::{DETACH_VARIABLE, ProcessHandle, is_readable, program};
@@ -51,12 +51,12 @@ pub(crate) enum ChildSession {
 /// the process and returns `Ok(None)`. If the process exits first, returns its error kind and
 /// message.
 pub(crate) fn start(
-    place: &MappingFiles,
+    files: &MappingFiles,
     arguments: &[OsString],
     session: ChildSession,
     stop: Option<&UnixStream>,
 ) -> Result<Option<ReadyChild>> {
-    let log = place.open_log()?;
+    let log = files.open_log()?;
     let logged = log.metadata().map_or(0, |log| log.len());
     let mut command = Command::new(program());
     command.arg0("ogee").args(arguments).arg("--json");
@@ -85,7 +85,7 @@ pub(crate) fn start(
             let status = child.wait().map_err(failed)?;
             let kind = ErrorKind::of_exit_code(status.code());
             let said =
-                last_error(place, logged).unwrap_or_else(|| format!("it ended with {status}"));
+                last_error(files, logged).unwrap_or_else(|| format!("it ended with {status}"));
             Err(CliError::new(kind, said))
         }
     }
@@ -119,8 +119,8 @@ fn first_line(
 }
 
 /// The last error that a process logged after byte `from`.
-fn last_error(place: &MappingFiles, from: u64) -> Option<String> {
-    let mut file = File::open(place.log()).ok()?;
+fn last_error(files: &MappingFiles, from: u64) -> Option<String> {
+    let mut file = File::open(files.log()).ok()?;
     let len = file.metadata().ok()?.len();
     file.seek(SeekFrom::Start(from.max(len.saturating_sub(LOG_TAIL_BYTES)))).ok()?;
     let mut bytes = vec![];
@@ -138,14 +138,14 @@ fn error_in(text: &str) -> Option<String> {
 }
 
 /// The server of a mapping, whoever started it.
-pub(crate) fn find_server(place: &MappingFiles) -> Option<ProcessHandle> {
-    let socket = place.socket();
+pub(crate) fn find_server(files: &MappingFiles) -> Option<ProcessHandle> {
+    let socket = files.socket();
     ProcessHandle::search(|arguments| is_server(arguments, socket.as_os_str().as_bytes()))
 }
 
 /// Stops the server of a mapping, if one runs.
-pub(crate) fn end_server(place: &MappingFiles) -> Result<()> {
-    find_server(place).map_or(Ok(()), |server| server.end(END_LIMIT))
+pub(crate) fn end_server(files: &MappingFiles) -> Result<()> {
+    find_server(files).map_or(Ok(()), |server| server.end(END_LIMIT))
 }
 
 fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
@@ -153,12 +153,12 @@ fn is_server(arguments: &[&[u8]], socket: &[u8]) -> bool {
         && arguments.windows(2).any(|pair| *pair == [&b"--socket"[..], socket])
 }
 
-/// The keeper of a volume's mapping, if this is still its process.
-pub(crate) fn find_keeper(pid: u32, volume: &str) -> Option<ProcessHandle> {
-    ProcessHandle::open(pid, |arguments| is_keeper(arguments, volume))
+/// The supervisor of a volume's mapping, if this is still its process.
+pub(crate) fn find_supervisor(pid: u32, volume: &str) -> Option<ProcessHandle> {
+    ProcessHandle::open(pid, |arguments| is_supervisor(arguments, volume))
 }
 
-fn is_keeper(arguments: &[&[u8]], volume: &str) -> bool {
+fn is_supervisor(arguments: &[&[u8]], volume: &str) -> bool {
     // A user may put options first and write the volume with a leading slash.
     let is_volume = |word: &&[u8]| word.strip_prefix(b"/").unwrap_or(word) == volume.as_bytes();
     arguments.contains(&&b"map"[..])
@@ -179,9 +179,11 @@ mod tests {
                 && !is_server(&server[..4], b"/run/s")
                 && !is_server(&server[1..], b"/run/s")
         );
-        let keeper: [&[u8]; 4] = [b"nbd", b"map", b"vm1", b"--foreground"];
+        let supervisor: [&[u8]; 4] = [b"nbd", b"map", b"vm1", b"--foreground"];
         assert!(
-            is_keeper(&keeper, "vm1") && !is_keeper(&keeper, "vm") && !is_keeper(&server, "vm1")
+            is_supervisor(&supervisor, "vm1")
+                && !is_supervisor(&supervisor, "vm")
+                && !is_supervisor(&server, "vm1")
         );
     }
 

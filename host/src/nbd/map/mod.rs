@@ -2,31 +2,30 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `place.rs` | sockets, records, locks, logs; the state of each mapping |
-//! | `keeper.rs` | the options of a mapping, and the process that keeps it (drawing) |
-//! | `child.rs` | starting and finding keeper and server |
+//! | `files.rs` | sockets, records, locks, logs; the state of each mapping |
+//! | `supervisor.rs` | the options of a mapping, and the process that keeps it (drawing) |
+//! | `child.rs` | starting and finding supervisor and server |
 //! | `device.rs` | what `/sys` and `/proc` say of a device |
 //! | `unmap.rs` | taking a mapping down |
 //!
-//! If the *server* (`ogee nbd serve`) dies, the *keeper* restarts it while the kernel holds the IO.
-//! If the keeper dies, the device and the server keep working, and another `map` starts a new
-//! keeper. Invariant: a device in use is detached only with `--force`.
+//! If the *server* (`ogee nbd serve`) dies, the *supervisor* restarts it while the kernel holds the
+//! IO. If the supervisor dies, the device and the server keep working, and another `map` starts a
+//! new supervisor. Invariant: a device in use is detached only with `--force`.
 
 mod child;
 mod device;
-mod keeper;
-mod place;
+mod files;
+mod supervisor;
 mod unmap;
 
-pub use keeper::{MappingOptions, MappingPlan};
-pub use place::{
+pub use files::{
     DIR_DEFAULT, MappingFiles, MappingRecord, MappingRow, MappingState, list, records,
 };
+pub use supervisor::{MappingOptions, MappingPlan};
 pub use unmap::{Unmapped, find_device, unmap};
 
 use child::ChildSession;
 use device::{System, device_path};
-use keeper::{kernel_failed, mapped_already};
 use ogee_cli_support::error::Result;
 use ogee_cli_support::fail::{self, OrError};
 use ogee_cli_support::process::detach_if_asked;
@@ -36,8 +35,9 @@ use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use supervisor::{kernel_failed, mapped_already};
 
-/// A mapping that is ready. A keeper in the background sends this to its parent as JSON.
+/// A mapping that is ready. A supervisor in the background sends this to its parent as JSON.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Mapped {
     /// `/dev/nbdN`.
@@ -58,12 +58,12 @@ impl Mapped {
     }
 }
 
-/// Starts a keeper in the background, unless one runs. Blocks until the mapping is ready.
-pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped> {
+/// Starts a supervisor in the background, unless one runs. Blocks until the mapping is ready.
+pub fn start_supervisor(plan: &MappingPlan) -> Result<Mapped> {
     let volume = plan.volume.to_string();
-    if let Some(record) = plan.place.record()
+    if let Some(record) = plan.files.record()
         && System::default().is_attached_to(record.index, &plan.backend())
-        && child::find_keeper(record.keeper_pid, &volume).is_some()
+        && child::find_supervisor(record.supervisor_pid, &volume).is_some()
     {
         return match plan.options.device {
             Some(wanted) if wanted != record.index => Err(mapped_already(record.index)),
@@ -75,34 +75,34 @@ pub fn start_keeper(plan: &MappingPlan) -> Result<Mapped> {
     }
     // Report the most common mistakes directly instead of in a log.
     KernelNbd::open().map_err(kernel_failed)?;
-    plan.place.make_dir()?;
+    plan.files.make_dir()?;
     let mut arguments: Vec<OsString> =
         vec!["nbd".into(), "map".into(), volume.into(), "--foreground".into()];
     arguments.extend(plan.options.arguments().into_iter().map(OsString::from));
-    arguments.extend([OsString::from("--socket-dir"), plan.place.dir().into()]);
+    arguments.extend([OsString::from("--socket-dir"), plan.files.dir().into()]);
     arguments.extend(plan.cluster.iter().cloned());
-    let ready = child::start(&plan.place, &arguments, ChildSession::Own, None)?;
-    let ready = ready.ok_or_else(|| fail::failure("the keeper was stopped"))?;
-    serde_json::from_value(ready.line).or_failure("read what the keeper says")
+    let ready = child::start(&plan.files, &arguments, ChildSession::Own, None)?;
+    let ready = ready.ok_or_else(|| fail::failure("the supervisor was stopped"))?;
+    serde_json::from_value(ready.line).or_failure("read what the supervisor says")
 }
 
-/// Runs the keeper in this process. Calls `ready` once with the mapping.
-pub async fn keep(
+/// Runs the supervisor in this process. Calls `ready` once with the mapping.
+pub async fn supervise(
     plan: MappingPlan,
     ready: impl FnOnce(&Mapped) -> Result<()> + Send + 'static,
 ) -> Result<()> {
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
-    plan.place.make_dir()?;
+    plan.files.make_dir()?;
     let (stop, stopped) = UnixStream::pair().or_failure("make a pair of sockets")?;
-    let mut keeping = tokio::task::spawn_blocking(move || {
-        keeper::keep(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
+    let mut supervising = tokio::task::spawn_blocking(move || {
+        supervisor::supervise(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
     });
     let ended = tokio::select! {
-        ended = &mut keeping => ended,
+        ended = &mut supervising => ended,
         () = signals.wait() => {
             drop(stop);
-            keeping.await
+            supervising.await
         }
     };
     ended.or_failure("keep the mapping")?

@@ -2,14 +2,14 @@
 //!
 //! 1. Open the device exclusively. This fails if it is mounted, and prevents new mounts.
 //! 2. Flush the kernel's cache to the server.
-//! 3. Stop the keeper, so that it does not repair the mapping.
+//! 3. Stop the supervisor, so that it does not repair the mapping.
 //! 4. Disconnect the device.
 //! 5. Stop the server, which drains its requests and detaches the volume.
 
 use super::child::{self, END_LIMIT};
 use super::device::{System, device_path};
-use super::keeper::kernel_failed;
-use super::place::{MappingFiles, MappingRecord};
+use super::files::{MappingFiles, MappingRecord};
+use super::supervisor::kernel_failed;
 use ogee_cli_support::error::{CliError, Result};
 use ogee_cli_support::fail::{self, OrError};
 use ogee_nbd::kernel::KernelNbd;
@@ -21,8 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// How often to check a device that a process has open. udev briefly opens every new device.
-const LOOKS: u32 = 10;
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const POLLS_MAX: u32 = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A mapping that was taken down.
 #[derive(Debug, Serialize)]
@@ -38,7 +38,7 @@ pub fn find_device(mapped: &[MappingRecord], index: u32) -> Option<usize> {
 }
 
 /// The position of a device's record. Stale records may name the same device, so this prefers the
-/// one that the kernel confirms, and then one whose keeper runs.
+/// one that the kernel confirms, and then one whose supervisor runs.
 fn record_of_device(
     mapped: &[MappingRecord],
     index: u32,
@@ -46,7 +46,10 @@ fn record_of_device(
 ) -> Option<usize> {
     (0..mapped.len()).filter(|at| mapped[*at].index == index).max_by_key(|at| {
         let record = &mapped[*at];
-        (is_attached(record), child::find_keeper(record.keeper_pid, &record.volume).is_some())
+        (
+            is_attached(record),
+            child::find_supervisor(record.supervisor_pid, &record.volume).is_some(),
+        )
     })
 }
 
@@ -54,20 +57,20 @@ fn record_of_device(
 pub async fn unmap(dir: &Path, record: MappingRecord, force: bool) -> Result<Unmapped> {
     let device = device_path(record.index);
     let within = format!("unmap {} ({})", device.display(), record.volume);
-    let place = MappingFiles::of(dir, &record.volume);
+    let files = MappingFiles::of(dir, &record.volume);
     let work = tokio::task::spawn_blocking(move || {
-        take_down(&place, &record, force)?;
+        take_down(&files, &record, force)?;
         Ok(Unmapped { unmapped: device, volume: record.volume })
     });
     work.await.or_failure("unmap")?.map_err(|e: CliError| e.within(within))
 }
 
-fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
+fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
     // Another mapping may own the device by now.
     let is_ours = record.is_attached();
-    let held = if is_ours && !force { Some(flushed(place, record)?) } else { None };
-    if let Some(keeper) = child::find_keeper(record.keeper_pid, &record.volume) {
-        keeper.end(END_LIMIT)?;
+    let held = if is_ours && !force { Some(flushed(files, record)?) } else { None };
+    if let Some(supervisor) = child::find_supervisor(record.supervisor_pid, &record.volume) {
+        supervisor.end(END_LIMIT)?;
     }
     if is_ours {
         let mut kernel = KernelNbd::open().map_err(kernel_failed)?;
@@ -75,23 +78,23 @@ fn take_down(place: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
     }
     // The last close lets the kernel forget size and name.
     drop(held);
-    child::end_server(place)?;
-    place.forget();
+    child::end_server(files)?;
+    files.forget();
     Ok(())
 }
 
 /// Opens the device exclusively and flushes it.
-fn flushed(place: &MappingFiles, record: &MappingRecord) -> Result<File> {
+fn flushed(files: &MappingFiles, record: &MappingRecord) -> Result<File> {
     let in_use = |how: &str| fail::conflict(format!("it is {how}; stop that first, or --force"));
-    let mut looks = 0;
+    let mut polls = 0;
     while let Some(user) = System::default().user(record.index)? {
-        looks += 1;
-        if looks >= LOOKS || !user.starts_with("opened") {
+        polls += 1;
+        if polls >= POLLS_MAX || !user.starts_with("opened") {
             return Err(in_use(&user));
         }
-        std::thread::sleep(LOOK_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     }
-    if child::find_server(place).is_none() {
+    if child::find_server(files).is_none() {
         return Err(fail::conflict(format!(
             "its server does not run; ogee nbd map {} starts it, --force loses what is not written",
             record.volume
@@ -123,7 +126,7 @@ mod tests {
             read_only: false,
             connections: 1,
             live: 1,
-            keeper_pid: std::process::id(),
+            supervisor_pid: std::process::id(),
             server_pid: None,
         };
         let mapped = [record("a", 0), record("live", 0), record("b", 0), record("c", 1)];

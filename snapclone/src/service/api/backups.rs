@@ -96,7 +96,7 @@ pub(super) struct NewCollection {
 }
 
 async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
-    let opened = api.place(repository)?.open().await;
+    let opened = api.location(repository)?.open().await;
     opened.map_err(|e| Problem { detail: not_opened(repository, &e), ..Problem::repo(&e) })
 }
 
@@ -111,7 +111,7 @@ fn backup_name(text: &str) -> Result<String, Problem> {
 #[utoipa::path(get, operation_id = "list_repositories", path = "/v1/repositories", tag = "backups",
     responses((status = 200, description = "their names", body = RepositoriesView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn repositories(api: Shared) -> Answer<RepositoriesView> {
-    Ok(Json::ok(RepositoriesView { items: api.places.keys().cloned().collect() }))
+    Ok(Json::ok(RepositoriesView { items: api.locations.keys().cloned().collect() }))
 }
 
 /// Lists backups, sorted by id.
@@ -168,10 +168,10 @@ pub(super) async fn create(
     caller: Caller,
     Body(new): Body<NewBackup>,
 ) -> Answer<TaskView> {
-    api.place(&repository)?;
+    api.location(&repository)?;
     let volume = volume_path("volume", &new.volume)?;
     let list = api.mds.list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
-    let list = list.doing("look for the volume")?;
+    let list = list.context("look for the volume")?;
     let NewBackup { snapshot, throttle, full, .. } = new;
     if let Some(name) = &snapshot
         && list.snapshots.iter().all(|s| s.name != *name)
@@ -192,7 +192,7 @@ pub(super) async fn remove(
     Parted((repository, backup)): Parted<(String, String)>,
     caller: Caller,
 ) -> Answer<TaskView> {
-    api.place(&repository)?;
+    api.location(&repository)?;
     let work = Work::Remove(OneTask { backup: backup_name(&backup)? });
     make(&api, &work, repository, &caller).await
 }
@@ -207,7 +207,7 @@ pub(super) async fn verify(
     caller: Caller,
     Body(new): Body<NewCheck>,
 ) -> Answer<TaskView> {
-    api.place(&repository)?;
+    api.location(&repository)?;
     let sample = new.sample.unwrap_or(1);
     if sample == 0 {
         return Err(Problem::invalid("sample: 1 reads every block, 2 every second one"));
@@ -226,7 +226,7 @@ pub(super) async fn gc(
     caller: Caller,
     Body(new): Body<NewCollection>,
 ) -> Answer<TaskView> {
-    api.place(&repository)?;
+    api.location(&repository)?;
     let abandon_after_seconds = new.abandon_after_seconds.unwrap_or(ABANDON_AFTER_SECONDS);
     let work = Work::Gc(GcTask { abandon_after_seconds });
     make(&api, &work, repository, &caller).await
@@ -242,7 +242,7 @@ pub(super) async fn restore(
     caller: Caller,
     Body(new): Body<NewRestore>,
 ) -> Answer<TaskView> {
-    api.place(&repository)?;
+    api.location(&repository)?;
     if new.lazy {
         let why = "leave lazy out: the volume shows when all its data is there";
         return Err(Problem::new(ProblemKind::LazyRestore, why));

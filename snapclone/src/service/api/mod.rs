@@ -32,7 +32,7 @@ pub use tokens::{TokenRole, Tokens, TokensError};
 
 use self::problem::{Problem, ProblemKind};
 use super::metrics::ServiceFigures;
-use crate::backend::Place;
+use crate::backend::RepoLocation;
 use axum::extract::State;
 use ogee_client::MdsClient;
 use ogee_common::clock::Instant;
@@ -44,7 +44,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) struct Api {
     mds: MdsClient,
-    places: BTreeMap<String, Place>,
+    locations: BTreeMap<String, RepoLocation>,
     /// `None` disables authentication.
     tokens: Option<Tokens>,
     figures: Arc<ServiceFigures>,
@@ -55,16 +55,16 @@ pub(super) struct Api {
 impl Api {
     pub(super) fn new(
         mds: MdsClient,
-        places: BTreeMap<String, Place>,
+        locations: BTreeMap<String, RepoLocation>,
         tokens: Option<Tokens>,
         figures: Arc<ServiceFigures>,
     ) -> Self {
-        Self { mds, places, tokens, figures, health: Mutex::new(None) }
+        Self { mds, locations, tokens, figures, health: Mutex::new(None) }
     }
 
     /// The location of a repository that the configuration names.
-    fn place(&self, repository: &str) -> Result<&Place, Problem> {
-        self.places.get(repository).ok_or_else(|| {
+    fn location(&self, repository: &str) -> Result<&RepoLocation, Problem> {
+        self.locations.get(repository).ok_or_else(|| {
             let why = format!("there is no repository {repository:?} in the configuration");
             Problem::new(ProblemKind::UnknownRepository, why)
         })

@@ -107,7 +107,7 @@ impl Problem {
     }
 
     /// A failed call to the MDS.
-    pub(super) fn call(doing: &str, error: &MdsCallError) -> Self {
+    pub(super) fn call(action: &str, error: &MdsCallError) -> Self {
         let kind = match error.kind {
             MdsErrorKind::NotFound => ProblemKind::NotFound,
             MdsErrorKind::AlreadyExists => ProblemKind::AlreadyExists,
@@ -123,7 +123,7 @@ impl Problem {
             }
         };
         let unknown = if error.outcome_unknown { " (it may have been done)" } else { "" };
-        Self::new(kind, format!("{doing}: {}{unknown}", error.message))
+        Self::new(kind, format!("{action}: {}{unknown}", error.message))
     }
 
     /// A failed repository operation.
@@ -142,12 +142,12 @@ impl Problem {
 /// The result of a call to the MDS.
 pub(super) trait MdsResult<T> {
     /// Turns a failure into a problem that names what the call was for.
-    fn doing(self, doing: &str) -> Result<T, Problem>;
+    fn context(self, action: &str) -> Result<T, Problem>;
 }
 
 impl<T> MdsResult<T> for Result<T, MdsCallError> {
-    fn doing(self, doing: &str) -> Result<T, Problem> {
-        self.map_err(|e| Problem::call(doing, &e))
+    fn context(self, action: &str) -> Result<T, Problem> {
+        self.map_err(|e| Problem::call(action, &e))
     }
 }
 

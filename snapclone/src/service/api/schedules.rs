@@ -50,7 +50,7 @@ pub(super) async fn put(
     Body(new): Body<NewSchedule>,
 ) -> Answer<ScheduleView> {
     let volume = volume_path("volume", &volume)?;
-    api.place(&new.repository)?;
+    api.location(&new.repository)?;
     let keep = Keep {
         last: new.keep_last,
         hourly: new.keep_hourly,
@@ -64,7 +64,7 @@ pub(super) async fn put(
         return Err(Problem::invalid("every_seconds: 10 seconds to 366 days are possible"));
     };
     let found = api.mds.stat_volume(m::StatVolumeRequest { path: volume.clone() }).await;
-    found.doing("look for the volume")?;
+    found.context("look for the volume")?;
     let work = Work::Backup(BackupTask {
         volume: volume.clone(),
         snapshot: None,
@@ -79,7 +79,7 @@ pub(super) async fn put(
         arguments: work.arguments(),
         every_ms,
     };
-    Ok(Json::ok(api.mds.set_schedule(request).await.doing("set the schedule")?.into()))
+    Ok(Json::ok(api.mds.set_schedule(request).await.context("set the schedule")?.into()))
 }
 
 /// Lists schedules, sorted by volume path.
@@ -92,7 +92,7 @@ pub(super) async fn list(
     let limit = page_limit(page.limit)?;
     let last = after(LIST, page.cursor.as_deref())?;
     let request = m::ListSchedulesRequest { start_after: last.unwrap_or_default() };
-    let found = api.mds.list_schedules(request).await.doing("list schedules")?;
+    let found = api.mds.list_schedules(request).await.context("list schedules")?;
     // One MDS page is enough: it is at least as long as our largest page.
     let more = found.more || found.schedules.len() > limit;
     let items: Vec<ScheduleView> =
@@ -110,6 +110,6 @@ pub(super) async fn delete(
     Parted(volume): Parted<String>,
 ) -> Result<StatusCode, Problem> {
     let name = volume_path("volume", &volume)?;
-    api.mds.delete_schedule(m::DeleteScheduleRequest { name }).await.doing("end the schedule")?;
+    api.mds.delete_schedule(m::DeleteScheduleRequest { name }).await.context("end the schedule")?;
     Ok(StatusCode::NO_CONTENT)
 }

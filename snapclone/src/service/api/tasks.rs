@@ -80,7 +80,7 @@ pub(super) async fn list(
     // The MDS keeps a bounded number of tasks, so this ends.
     loop {
         let request = m::ListServiceTasksRequest { start_after, limit: 0, open };
-        let page = api.mds.list_service_tasks(request).await.doing("list tasks")?;
+        let page = api.mds.list_service_tasks(request).await.context("list tasks")?;
         let seen = page.tasks.last().map(|t| t.id);
         found.extend(page.tasks.into_iter().filter(|t| query.suits(t)));
         match seen {
@@ -96,7 +96,7 @@ pub(super) async fn list(
     responses((status = 200, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn get(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
     let found = api.mds.stat_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
-    Ok(Json::ok(found.doing("look for the task")?.into()))
+    Ok(Json::ok(found.context("look for the task")?.into()))
 }
 
 /// Cancels a task and undoes its partial work. Has no effect on a finished task.
@@ -104,7 +104,7 @@ pub(super) async fn get(api: Shared, Parted(task): Parted<String>) -> Answer<Tas
     responses((status = 202, description = "it is being cancelled, or has ended: its state tells", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn cancel(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
     let done = api.mds.cancel_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
-    Ok(Json::accepted(done.doing("cancel the task")?.into()))
+    Ok(Json::accepted(done.context("cancel the task")?.into()))
 }
 
 /// Who asks for a task, and the headers that may hold an idempotency key.

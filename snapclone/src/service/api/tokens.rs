@@ -162,7 +162,7 @@ mod tests {
     const B: &str = "0123456789abcdef0123456789abcdee";
 
     #[test]
-    fn tokens_are_told_apart_by_their_last_character() {
+    fn tokens_are_distinguished_by_their_last_character() {
         let tokens = Tokens::parse(&format!(
             "# who\nops read-write {A}\n\nmonitor read-only {B} # scraper\n"
         ))

@@ -72,7 +72,7 @@ pub(super) async fn create_snapshot(
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.name)?;
     let made = api.mds.create_snapshot(m::CreateSnapshotRequest { path, name: new.name }).await;
-    Ok(Json::created(made.doing("take the snapshot")?.into()))
+    Ok(Json::created(made.context("take the snapshot")?.into()))
 }
 
 /// Lists the snapshots of a volume, oldest first.
@@ -88,7 +88,7 @@ pub(super) async fn list_snapshots(
     let limit = page_limit(page.limit)?;
     let last = after_id(LIST, page.cursor.as_deref())?;
     let all = api.mds.list_snapshots(m::ListSnapshotsRequest { path }).await;
-    let rest = all.doing("list snapshots")?.snapshots.into_iter().filter(|s| s.id > last);
+    let rest = all.context("list snapshots")?.snapshots.into_iter().filter(|s| s.id > last);
     Ok(Json::ok(PageView::first(LIST, rest, limit, |s: &SnapshotView| s.id.to_string())))
 }
 
@@ -105,7 +105,7 @@ pub(super) async fn delete_snapshot(
     let path = volume_path("volume", &volume)?;
     name("snapshot", &snapshot)?;
     let gone = api.mds.trash_snapshot(m::DeleteSnapshotRequest { path, name: snapshot }).await;
-    gone.doing("delete the snapshot")?;
+    gone.context("delete the snapshot")?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -116,7 +116,7 @@ pub(super) async fn delete_snapshot(
 pub(super) async fn volume(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
     let path = volume_path("volume", &volume)?;
     let found = api.mds.stat_volume(m::StatVolumeRequest { path }).await;
-    Ok(Json::ok(found.doing("look for the volume")?.into()))
+    Ok(Json::ok(found.context("look for the volume")?.into()))
 }
 
 /// Clones a volume or snapshot of any size in one transaction. The clone is usable immediately.
@@ -135,7 +135,7 @@ pub(super) async fn create_clone(api: Shared, Body(new): Body<NewClone>) -> Answ
     let owner = new.owner;
     let request =
         m::CloneVolumeRequest { path, source_snapshot, new_path, owner, create_parents: true };
-    Ok(Json::created(api.mds.clone_volume(request).await.doing("clone")?.into()))
+    Ok(Json::created(api.mds.clone_volume(request).await.context("clone")?.into()))
 }
 
 /// Rolls a volume back to one of its snapshots.
@@ -154,7 +154,7 @@ pub(super) async fn rollback(
     let path = volume_path("volume", &volume)?;
     name("snapshot", &new.snapshot)?;
     let request = m::RollbackVolumeRequest { path, snapshot: new.snapshot, detach: new.detach };
-    Ok(Json::ok(api.mds.rollback_volume(request).await.doing("roll back")?.into()))
+    Ok(Json::ok(api.mds.rollback_volume(request).await.context("roll back")?.into()))
 }
 
 /// Starts copying the parents' data into a volume. GET the volume to see the progress.
@@ -179,6 +179,6 @@ pub(super) async fn stop_flatten(
 async fn flatten_or_stop(api: &Api, volume: &str, cancel: bool) -> Answer<VolumeView> {
     let path = volume_path("volume", volume)?;
     let done = api.mds.flatten_volume(m::FlattenVolumeRequest { path, cancel }).await;
-    let doing = if cancel { "stop the flatten" } else { "flatten" };
-    Ok(Json::accepted(done.doing(doing)?.into()))
+    let action = if cancel { "stop the flatten" } else { "flatten" };
+    Ok(Json::accepted(done.context(action)?.into()))
 }

@@ -124,7 +124,7 @@ impl Code {
     }
 
     /// The default mapping of MDS errors. Some actions override it.
-    pub(super) fn of(doing: &'static str, error: &MdsCallError) -> Self {
+    pub(super) fn of(action: &'static str, error: &MdsCallError) -> Self {
         match error.kind {
             MdsErrorKind::NotFound => Self::NoFile,
             MdsErrorKind::AlreadyExists => Self::FileExists,
@@ -139,7 +139,7 @@ impl Code {
             | MdsErrorKind::WrongCluster
             | MdsErrorKind::Outdated
             | MdsErrorKind::Unavailable => {
-                tracing::warn!(target: "controlpath", doing, error = error as &dyn std::error::Error, "a request of Curve's API failed");
+                tracing::warn!(target: "controlpath", action, error = error as &dyn std::error::Error, "a request of Curve's API failed");
                 Self::Internal
             }
         }

@@ -66,7 +66,7 @@ async fn what_passes_is_waited_out() {
 }
 
 #[tokio::test]
-async fn what_does_not_pass_is_told_and_costs_nothing() {
+async fn what_does_not_pass_is_reported_and_costs_nothing() {
     let real = Server::start().await;
     let folder = tempfile::tempdir().expect("a folder");
     let real = &real;
@@ -168,7 +168,7 @@ async fn lasting_failures(real: &Server, folder: &Path) {
 
 /// What is done with a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Doing {
+enum Operation {
     BackUp,
     Find,
     Verify,
@@ -178,7 +178,7 @@ enum Doing {
 
 async fn work(
     at: &Setting,
-    what: Doing,
+    what: Operation,
     (index, content): (&Index, &[u8]),
 ) -> Result<(), RepoError> {
     let of_transfer = |error| match error {
@@ -186,7 +186,7 @@ async fn work(
         other => panic!("{other:?}"),
     };
     match what {
-        Doing::BackUp => {
+        Operation::BackUp => {
             let device = device(&patterned(2 * BLOCK, 9));
             let throttle = Throttle::default();
             export(&at.repo, &device, source(2, "new"), &throttle, |_| ())
@@ -194,12 +194,12 @@ async fn work(
                 .map(drop)
                 .map_err(of_transfer)
         }
-        Doing::Find => at.repo.find("vms/1").await.map(|found| assert_eq!(found, *index)),
-        Doing::Verify => verify(&at.repo, index, 1, |_| ())
+        Operation::Find => at.repo.find("vms/1").await.map(|found| assert_eq!(found, *index)),
+        Operation::Verify => verify(&at.repo, index, 1, |_| ())
             .await
             .map(|report| assert_eq!(report.damaged, 0, "{report:?}")),
-        Doing::Collect => collect(&at.repo, HOUR).await.map(drop),
-        Doing::Restore => restored(&at.repo, index)
+        Operation::Collect => collect(&at.repo, HOUR).await.map(drop),
+        Operation::Restore => restored(&at.repo, index)
             .await
             .map(|found| assert!(found == content))
             .map_err(of_transfer),
@@ -233,11 +233,16 @@ async fn refusals(real: &Server, folder: &Path) {
             let at = Setting::new(real, folder, name).await;
             let content = patterned(2 * BLOCK, 1);
             let index = back_up(&at.repo, &device(&content), 1, "one").await.index;
-            for what in [Doing::Find, Doing::Verify, Doing::Collect, Doing::Restore, Doing::BackUp]
-            {
+            for what in [
+                Operation::Find,
+                Operation::Verify,
+                Operation::Collect,
+                Operation::Restore,
+                Operation::BackUp,
+            ] {
                 // A collection could do most harm: each of its requests is the first that is
                 // refused.
-                let stride = if what == Doing::Collect && name == "bucket" { 1 } else { 4 };
+                let stride = if what == Operation::Collect && name == "bucket" { 1 } else { 4 };
                 let mut refused = 0;
                 for from in (0..).step_by(stride) {
                     let is_write_only = kind == RepoErrorKind::NoSpace;
@@ -256,7 +261,7 @@ async fn refusals(real: &Server, folder: &Path) {
                         error.kind == kind && text.contains(words),
                         "{name}, {what:?}, request {from}: {error:?}"
                     );
-                    if what == Doing::Collect {
+                    if what == Operation::Collect {
                         assert_eq!(
                             verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged,
                             0,
@@ -265,7 +270,7 @@ async fn refusals(real: &Server, folder: &Path) {
                     }
                 }
                 assert!(
-                    refused > 0 || kind == RepoErrorKind::NoSpace && what != Doing::BackUp,
+                    refused > 0 || kind == RepoErrorKind::NoSpace && what != Operation::BackUp,
                     "{name}, {what:?}"
                 );
             }
@@ -306,7 +311,7 @@ async fn lies(real: &Server, folder: &Path) {
             export(&at.repo, &device_, source(2, "s"), &throttle, |_| ())
                 .await
                 .expect_err("refused");
-            let mut told = 0;
+            let mut reported = 0;
             for lied_at in 0.. {
                 let lie = lie.clone();
                 let met = Arc::new(AtomicUsize::new(0));
@@ -317,7 +322,7 @@ async fn lies(real: &Server, folder: &Path) {
                         && counter.fetch_add(1, Relaxed) == lied_at
                 };
                 at.server.does(move |r| if is_lie(r) { lie.clone() } else { Fault::None });
-                told += usize::from(collect(&at.repo, HOUR).await.is_err());
+                reported += usize::from(collect(&at.repo, HOUR).await.is_err());
                 at.server.does(|_| Fault::None);
                 assert_eq!(
                     verify(&at.repo, &index, 1, |_| ()).await.expect("read").damaged,
@@ -329,7 +334,7 @@ async fn lies(real: &Server, folder: &Path) {
                 }
             }
             assert!(
-                name == "once-empty" || told > 0,
+                name == "once-empty" || reported > 0,
                 "an object that is gone without a reason is told"
             );
             assert_eq!(

@@ -76,7 +76,7 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
 }
 
 #[tokio::test]
-async fn a_server_that_refuses_the_header_is_told_from_one_that_refuses_everything() {
+async fn a_server_that_refuses_the_header_is_distinguished_from_one_that_refuses_everything() {
     let moto = Server::own().await;
     let folder = tempfile::tempdir().expect("a folder");
     for (status, code) in
@@ -133,10 +133,10 @@ async fn of_many_who_create_one_repository_at_once_one_wins() {
     let folder = tempfile::tempdir().expect("a folder");
     let rounds = if server.child.is_some() { 2 } else { 30 };
     for round in 0..rounds {
-        let place = format!("race{round}");
+        let location = format!("race{round}");
         let makers = (0..8).map(|_| {
             Repository::create(
-                backend(folder.path(), &server.addr, &place),
+                backend(folder.path(), &server.addr, &location),
                 NewRepository::default(),
             )
         });

@@ -74,7 +74,7 @@ pub(crate) fn source(volume: u64, snapshot: &str) -> Source {
         volume: format!("vms/{volume}"),
         snapshot: snapshot.to_owned(),
         snapshot_unix_ms: 1,
-        moments: vec![],
+        positions: vec![],
         full: false,
     }
 }

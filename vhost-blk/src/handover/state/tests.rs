@@ -1,4 +1,4 @@
-//! The layout of an estate byte by byte, and what is refused.
+//! The layout of a state byte by byte, and what is refused.
 
 use super::*;
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ fn memory(size: u64, offset: u64) -> SharedMemory {
     SharedMemory { size, offset, file: tempfile::tempfile().unwrap() }
 }
 
-fn estate() -> Estate {
+fn state() -> HandOverState {
     let queue = QueueState {
         size: 128,
         next_avail: 0xfffe,
@@ -44,24 +44,29 @@ fn estate() -> Estate {
         queues: vec![queue],
     };
     let front_end = Some((UnixStream::pair().unwrap().0, state));
-    Estate {
+    HandOverState {
         listener: listener(),
         upgrades: listener(),
-        claim: Some(tempfile::tempfile().unwrap()),
+        socket_lock: Some(tempfile::tempfile().unwrap()),
         front_end,
     }
 }
 
-fn decoded(bytes: &[u8], files: usize) -> Result<Estate, EstateError> {
-    Estate::decode(
+fn decoded(bytes: &[u8], files: usize) -> Result<HandOverState, StateError> {
+    HandOverState::decode(
         bytes,
         (0..files).map(|_| OwnedFd::from(tempfile::tempfile().unwrap())).collect(),
     )
 }
 
 #[test]
-fn an_estate_without_a_front_end_is_two_bytes() {
-    let poor = Estate { listener: listener(), upgrades: listener(), claim: None, front_end: None };
+fn a_state_without_a_front_end_is_two_bytes() {
+    let poor = HandOverState {
+        listener: listener(),
+        upgrades: listener(),
+        socket_lock: None,
+        front_end: None,
+    };
     let encoded = poor.encode();
     assert_eq!((&encoded.bytes[..], encoded.files.len()), (&[0, 0][..], 2));
     assert!(decoded(&[0, 0], 2).unwrap().front_end.is_none());
@@ -69,8 +74,8 @@ fn an_estate_without_a_front_end_is_two_bytes() {
 
 #[test]
 fn the_layout_is_as_documented() {
-    let estate = estate();
-    let encoded = estate.encode();
+    let state = state();
+    let encoded = state.encode();
     let mut golden = vec![1, 1];
     for value in [1_u64 << 32, 0x1_0203, 1 << 30] {
         golden.extend(value.to_le_bytes());
@@ -89,7 +94,7 @@ fn the_layout_is_as_documented() {
     }
     golden.extend([&[1][..], &0x3000_u64.to_le_bytes(), &[1, 1, 1, 1, 0]].concat());
     assert_eq!(encoded.bytes, golden);
-    // Two listeners, claim, connection, region, in-flight memory, log, channel, kick, call.
+    // Two listeners, lock, connection, region, in-flight memory, log, channel, kick, call.
     assert_eq!(encoded.files.len(), 10);
     let again = decoded(&golden, 10).unwrap();
     assert_eq!(again.encode().bytes, golden);
@@ -97,32 +102,32 @@ fn the_layout_is_as_documented() {
 
 #[test]
 fn what_is_cut_short_or_too_long_is_refused() {
-    let bytes = estate().encode().bytes;
+    let bytes = state().encode().bytes;
     for len in 0..bytes.len() {
-        assert_eq!(decoded(&bytes[..len], 10).unwrap_err(), EstateError::Short, "{len} bytes");
+        assert_eq!(decoded(&bytes[..len], 10).unwrap_err(), StateError::Short, "{len} bytes");
     }
     for files in 0..10 {
         assert_eq!(
             decoded(&bytes, files).unwrap_err(),
-            EstateError::NoDescriptor,
+            StateError::NoDescriptor,
             "{files} descriptors"
         );
     }
-    assert_eq!(decoded(&bytes, 11).unwrap_err(), EstateError::Trailing);
-    assert_eq!(decoded(&[bytes, vec![0]].concat(), 10).unwrap_err(), EstateError::Trailing);
+    assert_eq!(decoded(&bytes, 11).unwrap_err(), StateError::Trailing);
+    assert_eq!(decoded(&[bytes, vec![0]].concat(), 10).unwrap_err(), StateError::Trailing);
 }
 
 proptest! {
     /// Nothing that another process says makes this one panic.
     #[test]
-    fn any_bytes_are_an_estate_or_refused(flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)) {
-        let mut bytes = estate().encode().bytes;
+    fn any_bytes_are_a_state_or_refused(flips in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..8)) {
+        let mut bytes = state().encode().bytes;
         for (at, value) in flips {
             let at = at.index(bytes.len());
             bytes[at] = value;
         }
-        if let Ok(estate) = decoded(&bytes, 10) {
-            prop_assert_eq!(estate.encode().bytes, bytes);
+        if let Ok(state) = decoded(&bytes, 10) {
+            prop_assert_eq!(state.encode().bytes, bytes);
         }
     }
 }

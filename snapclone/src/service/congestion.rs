@@ -61,16 +61,16 @@ impl LatencyStats {
 }
 
 #[derive(Debug, Default)]
-struct PaceState {
+struct WindowState {
     /// Blocks allowed in flight.
     window: f64,
-    under_way: u32,
+    in_flight: u32,
     repository: LatencyStats,
     chunkservers: LatencyStats,
     halved: Option<Instant>,
 }
 
-impl PaceState {
+impl WindowState {
     fn note(&mut self, asked: LatencySource, took: Duration, now: Instant) {
         let answers = match asked {
             LatencySource::Repository => &mut self.repository,
@@ -101,40 +101,41 @@ impl PaceState {
 }
 
 #[derive(Debug)]
-pub(super) struct Pace {
-    state: Mutex<PaceState>,
+pub(super) struct CongestionWindow {
+    state: Mutex<WindowState>,
     ended: Notify,
 }
 
 /// Counts a block as in flight until dropped.
-pub(super) struct UnderWay<'a> {
-    pace: &'a Pace,
+pub(super) struct InFlight<'a> {
+    congestion: &'a CongestionWindow,
     begun: Instant,
 }
 
-impl Drop for UnderWay<'_> {
+impl Drop for InFlight<'_> {
     fn drop(&mut self) {
-        self.pace.state.lock().under_way -= 1;
-        self.pace.ended.notify_waiters();
+        self.congestion.state.lock().in_flight -= 1;
+        self.congestion.ended.notify_waiters();
     }
 }
 
-impl Pace {
+impl CongestionWindow {
     /// Starts with the largest window.
     pub(super) fn new() -> Self {
-        let state = PaceState { window: HYDRATE_BLOCKS_PARALLEL as f64, ..PaceState::default() };
+        let state =
+            WindowState { window: HYDRATE_BLOCKS_PARALLEL as f64, ..WindowState::default() };
         Self { state: Mutex::new(state), ended: Notify::new() }
     }
 
     /// Waits until the window has room for another block.
-    pub(super) async fn begin(&self) -> UnderWay<'_> {
+    pub(super) async fn begin(&self) -> InFlight<'_> {
         loop {
             let ended = self.ended.notified();
             {
                 let mut state = self.state.lock();
-                if f64::from(state.under_way) < state.window.max(1.0).floor() {
-                    state.under_way += 1;
-                    return UnderWay { pace: self, begun: clock::now() };
+                if f64::from(state.in_flight) < state.window.max(1.0).floor() {
+                    state.in_flight += 1;
+                    return InFlight { congestion: self, begun: clock::now() };
                 }
             }
             ended.await;
@@ -151,10 +152,10 @@ impl Pace {
     }
 }
 
-impl UnderWay<'_> {
+impl InFlight<'_> {
     /// Completes the block, after a pause if the window is below one.
     pub(super) async fn end(self) {
-        let pause = self.pace.state.lock().pause(self.begun.elapsed());
+        let pause = self.congestion.state.lock().pause(self.begun.elapsed());
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
@@ -169,54 +170,59 @@ mod tests {
     const QUICK: Duration = Duration::from_millis(20);
 
     /// Feeds `answers` consecutive chunkserver samples of `took` and returns the window.
-    fn after(pace: &Pace, now: &mut Instant, answers: u32, took: Duration) -> f64 {
+    fn after(
+        congestion: &CongestionWindow,
+        now: &mut Instant,
+        answers: u32,
+        took: Duration,
+    ) -> f64 {
         for _ in 0..answers {
             *now += took;
-            pace.state.lock().note(LatencySource::Chunkservers, took, *now);
+            congestion.state.lock().note(LatencySource::Chunkservers, took, *now);
         }
-        pace.state.lock().window
+        congestion.state.lock().window
     }
 
     #[test]
     fn it_backs_off_while_answers_are_late_and_comes_back() {
-        let pace = Pace::new();
+        let congestion = CongestionWindow::new();
         let mut now = clock::now();
         let most = HYDRATE_BLOCKS_PARALLEL as f64;
-        assert_eq!(after(&pace, &mut now, 50, QUICK), most);
-        assert_eq!(after(&pace, &mut now, 1, QUICK * 10), most, "one of them is nothing");
-        assert_eq!(after(&pace, &mut now, 50, QUICK), most);
-        assert_eq!(after(&pace, &mut now, 100, QUICK * 10), WINDOW_MIN);
-        assert_eq!(pace.state.lock().pause(QUICK), QUICK * 7);
-        let back = after(&pace, &mut now, 30, QUICK);
+        assert_eq!(after(&congestion, &mut now, 50, QUICK), most);
+        assert_eq!(after(&congestion, &mut now, 1, QUICK * 10), most, "one of them is nothing");
+        assert_eq!(after(&congestion, &mut now, 50, QUICK), most);
+        assert_eq!(after(&congestion, &mut now, 100, QUICK * 10), WINDOW_MIN);
+        assert_eq!(congestion.state.lock().pause(QUICK), QUICK * 7);
+        let back = after(&congestion, &mut now, 30, QUICK);
         assert!(back > 1.0 && back < most, "{back}");
-        assert_eq!(after(&pace, &mut now, 200, QUICK), most);
+        assert_eq!(after(&congestion, &mut now, 200, QUICK), most);
         // The minimum survives three minutes, but not fifteen.
-        assert_eq!(after(&pace, &mut now, 180, Duration::from_secs(1)), WINDOW_MIN);
-        assert_eq!(after(&pace, &mut now, 720, Duration::from_secs(1)), most);
+        assert_eq!(after(&congestion, &mut now, 180, Duration::from_secs(1)), WINDOW_MIN);
+        assert_eq!(after(&congestion, &mut now, 720, Duration::from_secs(1)), most);
     }
 
     #[test]
     fn a_slow_repository_is_not_measured_by_quick_chunkservers() {
-        let pace = Pace::new();
+        let congestion = CongestionWindow::new();
         let mut now = clock::now();
         for _ in 0..100 {
             now += QUICK;
-            pace.state.lock().note(LatencySource::Chunkservers, QUICK / 10, now);
-            pace.state.lock().note(LatencySource::Repository, QUICK * 10, now);
+            congestion.state.lock().note(LatencySource::Chunkservers, QUICK / 10, now);
+            congestion.state.lock().note(LatencySource::Repository, QUICK * 10, now);
         }
-        assert_eq!(pace.state.lock().window, HYDRATE_BLOCKS_PARALLEL as f64);
+        assert_eq!(congestion.state.lock().window, HYDRATE_BLOCKS_PARALLEL as f64);
     }
 
     #[tokio::test]
-    async fn no_more_than_that_is_under_way() {
-        let pace = Pace::new();
-        pace.state.lock().window = 2.9;
-        let first = pace.begin().await;
-        let _second = pace.begin().await;
-        let mut third = Box::pin(pace.begin());
+    async fn no_more_than_the_window_is_in_flight() {
+        let congestion = CongestionWindow::new();
+        congestion.state.lock().window = 2.9;
+        let first = congestion.begin().await;
+        let _second = congestion.begin().await;
+        let mut third = Box::pin(congestion.begin());
         assert!(third.as_mut().now_or_never().is_none());
         first.end().await;
         let _third = third.await;
-        assert_eq!(pace.state.lock().under_way, 2);
+        assert_eq!(congestion.state.lock().in_flight, 2);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! One thread of the old daemon listens on `PATH.sock.upgrade`. It lets one successor at a time
 //! prepare and refuses others immediately. When the successor sends `Ready`, the server thread does
-//! the rest (`giver.rs`).
+//! the rest (`source.rs`).
 //!
 //! ```text
 //!          Hello is right                Ready                  the server's thread
@@ -36,7 +36,7 @@ enum SuccessorSlot {
 }
 
 #[derive(Debug)]
-pub(crate) struct Doorman {
+pub(crate) struct Acceptor {
     pub(crate) listener: UnixListener,
     pub(crate) terms: HandOverTerms,
     /// Number of queues, and entries per ring.
@@ -51,12 +51,12 @@ pub(crate) struct Doorman {
 #[derive(Debug)]
 pub(crate) struct Successor<'a> {
     pub(crate) stream: UnixStream,
-    doorman: &'a Doorman,
+    acceptor: &'a Acceptor,
 }
 
 impl Drop for Successor<'_> {
     fn drop(&mut self) {
-        *self.doorman.slot.lock() = SuccessorSlot::Free;
+        *self.acceptor.slot.lock() = SuccessorSlot::Free;
     }
 }
 
@@ -68,7 +68,7 @@ fn events() -> Result<(EventPair, EventPair), ServeError> {
     Ok((new_event().map_err(failed)?, new_event().map_err(failed)?))
 }
 
-impl Doorman {
+impl Acceptor {
     /// Listens on the hand-over socket.
     pub(crate) fn bind(config: &VhostBlkConfig, terms: HandOverTerms) -> Result<Self, ServeError> {
         let events = events()?;
@@ -110,7 +110,7 @@ impl Doorman {
         let _ = self.ready.0.consume();
         let mut slot = self.slot.lock();
         match std::mem::replace(&mut *slot, SuccessorSlot::Giving) {
-            SuccessorSlot::Ready(stream) => Some(Successor { stream, doorman: self }),
+            SuccessorSlot::Ready(stream) => Some(Successor { stream, acceptor: self }),
             other => {
                 *slot = other;
                 None
@@ -118,7 +118,7 @@ impl Doorman {
         }
     }
 
-    /// Stops [`Doorman::run`], even if it has not started yet.
+    /// Stops [`Acceptor::run`], even if it has not started yet.
     pub(crate) fn end(&self) {
         if let Err(error) = self.end.1.notify() {
             tracing::error!(target: "controlpath", %error, "end of hand-overs not signalled");
@@ -130,7 +130,7 @@ impl Doorman {
         self.socket.leave();
     }
 
-    /// Accepts successors until [`Doorman::end`].
+    /// Accepts successors until [`Acceptor::end`].
     pub(crate) fn run(&self, queues_in_use: impl Fn() -> usize) {
         let mut preparing: Option<(UnixStream, Instant)> = None;
         loop {
@@ -140,10 +140,10 @@ impl Doorman {
             let mut wanted: Vec<&dyn AsRawFd> = vec![&self.end.0];
             wanted.extend(preparing.as_ref().map(|(stream, _)| stream as &dyn AsRawFd));
             wanted.push(&self.listener);
-            let visitor = wanted.len() - 1;
+            let peer = wanted.len() - 1;
             match wait_for_one(&wanted, left) {
                 Ok(Some(0)) => return,
-                Ok(Some(at)) if at == visitor => {
+                Ok(Some(at)) if at == peer => {
                     if let Some(stream) = self.accept()
                         && let Some(welcome) = self.greet(stream, queues_in_use())
                     {
@@ -168,7 +168,7 @@ impl Doorman {
         let stream = match self.listener.accept() {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::debug!(target: "controlpath", %error, "visitor gone");
+                tracing::debug!(target: "controlpath", %error, "peer gone");
                 return None;
             }
         };
@@ -190,7 +190,7 @@ impl Doorman {
         let hello = match receive(&stream, VHOST_UPGRADE_ACCEPT) {
             Ok(hello) => hello,
             Err(error) => {
-                tracing::debug!(target: "controlpath", %error, "visitor said nothing");
+                tracing::debug!(target: "controlpath", %error, "peer said nothing");
                 return None;
             }
         };
@@ -209,7 +209,7 @@ impl Doorman {
                 Some(stream)
             }
             Err(error) => {
-                tracing::debug!(target: "controlpath", %error, "visitor gone");
+                tracing::debug!(target: "controlpath", %error, "peer gone");
                 *self.slot.lock() = SuccessorSlot::Free;
                 None
             }

@@ -1,12 +1,12 @@
-//! Claims tell other clusters that a lazily restored volume depends on a backup.
+//! Pins tell other clusters that a lazily restored volume depends on a backup.
 //!
-//! A cluster's MDS knows its own dependent layers, so a cluster ignores its own claims. Invariant:
-//! a claim is written after its layer exists, under a key that is never used again. So a claim may
-//! be deleted if the MDS, asked after the claim was listed, has no layer on that backup.
+//! A cluster's MDS knows its own dependent layers, so a cluster ignores its own pins. Invariant:
+//! a pin is written after its layer exists, under a key that is never used again. So a pin may
+//! be deleted if the MDS, asked after the pin was listed, has no layer on that backup.
 
 use crate::error::Result;
 use crate::index::BackupId;
-use crate::layout::{CLAIMS, hex, parse_run};
+use crate::layout::{PINS, hex, parse_run};
 use crate::repository::Repository;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::rng;
@@ -15,15 +15,15 @@ use std::collections::HashMap;
 
 /// A cluster's note in the repository that it needs a backup.
 #[derive(Debug)]
-pub(crate) struct Claim {
+pub(crate) struct BackupPin {
     pub key: String,
     backup: BackupId,
     cluster: String,
 }
 
-impl Claim {
+impl BackupPin {
     fn parse(key: &str) -> Option<Self> {
-        let mut parts = key.strip_prefix(CLAIMS)?.split('-');
+        let mut parts = key.strip_prefix(PINS)?.split('-');
         let backup = BackupId(parse_run(parts.next()?)?);
         Some(Self { key: key.to_owned(), backup, cluster: parts.next()?.to_owned() })
     }
@@ -57,23 +57,23 @@ impl BackupDependents {
         }
     }
 
-    /// Whether `claim`, listed before the cluster was asked, is this cluster's and has ended.
-    pub(crate) fn has_ended(&self, claim: &Claim) -> bool {
-        claim.cluster == self.cluster && !self.first.contains_key(&claim.backup)
+    /// Whether `pin`, listed before the cluster was asked, is this cluster's and has ended.
+    pub(crate) fn has_ended(&self, pin: &BackupPin) -> bool {
+        pin.cluster == self.cluster && !self.first.contains_key(&pin.backup)
     }
 }
 
 impl Repository {
     /// Keeps other clusters from removing a backup. Call this after creating a volume on it, and
     /// before [`Repository::refuse_removed`]. Fails if the repository cannot be written.
-    pub async fn claim(&self, backup: BackupId, cluster: &[u8]) -> Result<()> {
-        let key = format!("{CLAIMS}{backup}-{}-{:016x}", hex(cluster), rng::nonzero_u64());
-        self.backend.create(&key, b"claimed".to_vec()).await?;
+    pub async fn pin(&self, backup: BackupId, cluster: &[u8]) -> Result<()> {
+        let key = format!("{PINS}{backup}-{}-{:016x}", hex(cluster), rng::nonzero_u64());
+        self.backend.create(&key, b"pinned".to_vec()).await?;
         self.backend.settle().await
     }
 
-    pub(crate) async fn claims(&self) -> Result<Vec<Claim>> {
-        self.backend.list(CLAIMS, Claim::parse).await
+    pub(crate) async fn pins(&self) -> Result<Vec<BackupPin>> {
+        self.backend.list(PINS, BackupPin::parse).await
     }
 
     /// Explains to the user why a backup must stay, if a volume of any cluster depends on it. `own`
@@ -85,8 +85,8 @@ impl Repository {
                  ogee task ls --open"
             )));
         }
-        let is_foreign = |claim: &Claim| claim.backup == id && claim.cluster != own.cluster;
-        Ok(self.claims().await?.into_iter().find(is_foreign).map(|Claim { cluster, .. }| {
+        let is_foreign = |pin: &BackupPin| pin.backup == id && pin.cluster != own.cluster;
+        Ok(self.pins().await?.into_iter().find(is_foreign).map(|BackupPin { cluster, .. }| {
             format!(
                 "cluster {cluster} restored backup {id} lazily and may still need it; \
                  in that cluster, run: ogee backup rm {id}"

@@ -1,4 +1,4 @@
-//! A daemon's claim on its socket: a locked file next to the socket that holds the client id under
+//! A daemon's lock on its socket: a file next to the socket that holds the client id under
 //! which the daemon attached its volume.
 //!
 //! The MDS keeps a killed daemon's attach for a few seconds, which would stall the guest. The next
@@ -48,19 +48,19 @@ const MAGIC: &str = "ogee-client 1";
 const NAMED: &str = "named";
 const ATTACHES: &str = "attaches ";
 const GUEST: &str = "guest ";
-/// Larger than any valid claim file.
+/// Larger than any valid lock file.
 const FILE_BYTES_MAX: u64 = 8192;
 /// Locking is retried because an exiting daemon may remove the file between our open and our lock.
 const ATTEMPTS: u32 = 5;
 
-/// A held claim.
+/// A held lock.
 #[derive(Debug)]
-pub struct Claim {
+pub struct SocketLock {
     path: PathBuf,
     /// Holds the lock.
     file: File,
     is_new: bool,
-    contents: ClaimContents,
+    contents: LockFileContents,
 }
 
 /// How a daemon relates to its predecessor on the socket.
@@ -68,28 +68,28 @@ pub struct Claim {
 pub enum Follows {
     /// There was no predecessor, or it served the same volume.
     Itself,
-    /// The predecessor served a different volume, so [`Claim::client`] has changed.
+    /// The predecessor served a different volume, so [`SocketLock::client`] has changed.
     Another,
 }
 
-/// What a claim file says.
+/// What a lock file says.
 #[derive(Debug, Default)]
-struct ClaimContents {
+struct LockFileContents {
     /// The volume name that the daemon was started with.
     volume: String,
     client: u64,
     volume_id: Option<VolumeId>,
     /// Whether every guest that may reconnect carries its volume's identity.
     is_named: bool,
-    /// See [`Claim::attaches`].
+    /// See [`SocketLock::attaches`].
     attaches: Option<(u64, u64)>,
     /// The process that connected last.
     guest: Option<String>,
 }
 
-impl Claim {
-    /// Claims `socket` for a daemon that will attach `volume`. Fails with `ErrorKind::Conflict`
-    /// if another process holds the claim or the file is not a claim file.
+impl SocketLock {
+    /// Locks `socket` for a daemon that will attach `volume`. Fails with `ErrorKind::Conflict`
+    /// if another process holds the lock or the file is not a lock file.
     pub fn take(socket: &Path, volume: &str) -> Result<Self> {
         let path = beside(socket, ENDING);
         let file = Self::lock(&path, socket)?;
@@ -101,13 +101,13 @@ impl Claim {
         let contents = same.unwrap_or_else(|| {
             let volume = volume.to_owned();
             let client = rng::nonzero_u64();
-            ClaimContents { volume, client, is_named, ..ClaimContents::default() }
+            LockFileContents { volume, client, is_named, ..LockFileContents::default() }
         });
-        let claim = Self { path, file, is_new, contents };
+        let lock = Self { path, file, is_new, contents };
         if !is_same {
-            claim.write()?;
+            lock.write()?;
         }
-        Ok(claim)
+        Ok(lock)
     }
 
     /// Records the id of the volume that this daemon will serve. Fails with `ErrorKind::Conflict`
@@ -145,7 +145,7 @@ impl Claim {
         self.contents.attaches
     }
 
-    /// Saves a new value for [`Claim::attaches`].
+    /// Saves a new value for [`SocketLock::attaches`].
     pub fn attached(&mut self, attaches: Option<(u64, u64)>) -> Result<()> {
         self.contents.attaches = attaches;
         self.save()
@@ -183,24 +183,30 @@ impl Claim {
         self.file.set_len(text.len() as u64).map_err(failed)
     }
 
-    /// Like [`Claim::identify`], but always refuses a name that now refers to a different volume.
-    /// NBD needs this: the protocol has no volume identity, and the kernel reconnects by itself.
+    /// Like [`SocketLock::identify`], but always refuses a name that now refers to a different
+    /// volume. NBD needs this: the protocol has no volume identity, and the kernel reconnects by
+    /// itself.
     pub fn identify_nameless(&mut self, volume_id: VolumeId) -> Result<()> {
         self.contents.is_named = false;
         self.identify(volume_id).map(drop)
     }
 
-    /// Adopts the claim file received in a hand-over. The lock stays held as long as either process
+    /// Adopts the lock file received in a hand-over. The lock stays held as long as either process
     /// has the file open.
     pub fn handed_over(socket: &Path, volume: &str, file: File, client: u64) -> Result<Self> {
         let path = beside(socket, ENDING);
         let found = Self::read(&file, &path)?;
         let volume = volume.to_owned();
         let found = found.unwrap_or_default();
-        Ok(Self { path, file, is_new: false, contents: ClaimContents { volume, client, ..found } })
+        Ok(Self {
+            path,
+            file,
+            is_new: false,
+            contents: LockFileContents { volume, client, ..found },
+        })
     }
 
-    /// Reads [`Claim::attaches`] of the daemon that serves `socket`, without taking the lock.
+    /// Reads [`SocketLock::attaches`] of the daemon that serves `socket`, without taking the lock.
     pub fn attaches_beside(socket: &Path) -> Option<(u64, u64)> {
         let path = beside(socket, ENDING);
         Self::read(&File::open(&path).ok()?, &path).ok()??.attaches
@@ -208,10 +214,10 @@ impl Claim {
 
     /// Duplicates the locked file's descriptor for a hand-over.
     pub fn file(&self) -> Result<File> {
-        self.file.try_clone().or_failure("duplicate the claim")
+        self.file.try_clone().or_failure("duplicate the lock")
     }
 
-    /// The recorded volume id, if any. Until [`Claim::identify`], this is the predecessor's.
+    /// The recorded volume id, if any. Until [`SocketLock::identify`], this is the predecessor's.
     pub fn served_before(&self) -> Option<VolumeId> {
         self.contents.volume_id
     }
@@ -224,23 +230,23 @@ impl Claim {
     /// Cleans up after a failed attach. Keeps a predecessor's file, as it may still be attached.
     pub fn not_attached(&self) {
         if self.is_new {
-            self.given_back();
+            self.released();
         }
     }
 
     /// Removes the file after a detach, unless a guest is waiting for the next daemon. `guest` says
     /// whether a guest was still connected at the end, or is `None` if none ever connected.
-    pub fn given_back_by_guest(&self, guest: Option<bool>) {
+    pub fn released_by_guest(&self, guest: Option<bool>) {
         // If no guest connected, a predecessor's guest may still be waiting.
         if !guest.unwrap_or(!self.is_new) {
-            self.given_back();
+            self.released();
         }
     }
 
     /// Removes the file after a detach.
-    pub fn given_back(&self) {
+    pub fn released(&self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(target: "controlpath", file = %self.path.display(), %error, "claim not removed");
+            tracing::warn!(target: "controlpath", file = %self.path.display(), %error, "lock file not removed");
         }
     }
 
@@ -266,7 +272,7 @@ impl Claim {
     }
 
     /// Parses the file. Returns `None` if it is empty or ends before the client id.
-    fn read(mut file: &File, path: &Path) -> Result<Option<ClaimContents>> {
+    fn read(mut file: &File, path: &Path) -> Result<Option<LockFileContents>> {
         let mut text = String::new();
         let failed = |e| CliError::file("read", path, e);
         file.rewind().map_err(failed)?;
@@ -291,7 +297,7 @@ impl Claim {
         let rest: Vec<_> = lines.filter(|_| volume_id.is_some()).collect();
         let attaches = rest.iter().find_map(|line| line.strip_prefix(ATTACHES)?.split_once(' '));
         let attaches = attaches.filter(|(_, last)| last.len() == 16);
-        Ok(Some(ClaimContents {
+        Ok(Some(LockFileContents {
             volume: volume.to_owned(),
             client,
             volume_id,
@@ -321,23 +327,23 @@ mod tests {
     fn a_dead_daemon_is_followed_as_the_same_client_and_a_live_one_is_not() {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
-        let live = Claim::take(&socket, "vm1").expect("nobody else");
-        let refused = Claim::take(&socket, "vm1").expect_err("the first one lives");
+        let live = SocketLock::take(&socket, "vm1").expect("nobody else");
+        let refused = SocketLock::take(&socket, "vm1").expect_err("the first one lives");
         assert_eq!(refused.kind(), ErrorKind::Conflict);
         let client = live.client();
         drop(live); // as a kill does: the file stays, the lock goes
-        let next = Claim::take(&socket, "vm1").expect("the first one is dead");
+        let next = SocketLock::take(&socket, "vm1").expect("the first one is dead");
         assert_eq!(next.client(), client);
         next.not_attached();
         drop(next);
-        let next = Claim::take(&socket, "vm1").expect("nobody else");
+        let next = SocketLock::take(&socket, "vm1").expect("nobody else");
         assert_eq!(next.client(), client, "a failed start does not forget the dead one");
         drop(next);
-        let other = Claim::take(&socket, "vm2").expect("nobody else");
+        let other = SocketLock::take(&socket, "vm2").expect("nobody else");
         assert_ne!(other.client(), client, "another volume, another client");
-        other.given_back();
+        other.released();
         assert_eq!(fs::read_dir(dir.path()).expect("the folder").count(), 0);
-        Claim::take(&socket, "vm1").expect("nobody else").not_attached();
+        SocketLock::take(&socket, "vm1").expect("nobody else").not_attached();
         assert_eq!(
             fs::read_dir(dir.path()).expect("the folder").count(),
             0,
@@ -351,7 +357,7 @@ mod tests {
         let socket = dir.path().join("s");
         let path = dir.path().join("s.client");
         fs::write(&path, "ogee-client 1\nvm1\n12").expect("an older daemon's file");
-        let mut next = Claim::take(&socket, "vm1").expect("nobody else");
+        let mut next = SocketLock::take(&socket, "vm1").expect("nobody else");
         next.identify(VolumeId(7)).expect("it did not say which volume");
         next.identify(VolumeId(7)).expect("once more");
         drop(next); // as a kill does
@@ -359,7 +365,7 @@ mod tests {
             fs::read_to_string(&path).expect("the file"),
             "ogee-client 1\nvm1\n0000000000000012\n0000000000000007\n"
         );
-        let mut next = Claim::take(&socket, "vm1").expect("the first one is dead");
+        let mut next = SocketLock::take(&socket, "vm1").expect("the first one is dead");
         assert_eq!(next.client(), 0x12);
         next.identify(VolumeId(7)).expect("the same volume");
         let refused = next.identify(VolumeId(8)).expect_err("another one has the name");
@@ -367,9 +373,9 @@ mod tests {
         assert!(refused.chain().contains("(8, was 7)"), "{}", refused.chain());
         next.not_attached();
         drop(next);
-        let mut other = Claim::take(&socket, "vm2").expect("nobody else");
+        let mut other = SocketLock::take(&socket, "vm2").expect("nobody else");
         other.identify(VolumeId(7)).expect("it was renamed");
-        other.given_back();
+        other.released();
         assert!(!path.exists());
     }
 
@@ -377,7 +383,7 @@ mod tests {
     fn a_volume_made_anew_is_served_if_every_guest_knows_its_volume() {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
-        let mut first = Claim::take(&socket, "vm1").expect("nobody else");
+        let mut first = SocketLock::take(&socket, "vm1").expect("nobody else");
         assert_eq!(first.identify(VolumeId(7)).expect("a new socket"), Follows::Itself);
         let client = first.client();
         drop(first); // as a kill does
@@ -387,7 +393,7 @@ mod tests {
             (8, Follows::Itself),
             (9, Follows::Another),
         ] {
-            let mut next = Claim::take(&socket, "vm1").expect("the one before is dead");
+            let mut next = SocketLock::take(&socket, "vm1").expect("the one before is dead");
             let before = next.client();
             assert_eq!(next.identify(VolumeId(volume)).expect("guests know their volume"), follows);
             assert_eq!(
@@ -397,43 +403,51 @@ mod tests {
             );
             assert_eq!(next.client() == client, volume == 7);
         }
-        Claim::take(&socket, "vm1").expect("the one before is dead").given_back();
+        SocketLock::take(&socket, "vm1").expect("the one before is dead").released();
         assert_eq!(fs::read_dir(dir.path()).expect("the folder").count(), 0);
     }
 
     #[test]
-    fn a_claim_that_is_handed_over_is_held_without_a_gap() {
+    fn a_lock_that_is_handed_over_is_held_without_a_gap() {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
-        let old = Claim::take(&socket, "vm1").expect("nobody else");
-        let new =
-            Claim::handed_over(&socket, "vm1", old.file().expect("a descriptor"), old.client())
-                .expect("our file");
+        let old = SocketLock::take(&socket, "vm1").expect("nobody else");
+        let new = SocketLock::handed_over(
+            &socket,
+            "vm1",
+            old.file().expect("a descriptor"),
+            old.client(),
+        )
+        .expect("our file");
         drop(old);
         assert_eq!(
-            Claim::take(&socket, "vm1").expect_err("it is held").kind(),
+            SocketLock::take(&socket, "vm1").expect_err("it is held").kind(),
             ErrorKind::Conflict
         );
         let client = new.client();
         drop(new); // as a kill does
-        assert_eq!(Claim::take(&socket, "vm1").expect("nobody holds it").client(), client);
+        assert_eq!(SocketLock::take(&socket, "vm1").expect("nobody holds it").client(), client);
     }
 
     #[test]
     fn the_attaches_of_a_dead_daemon_are_known_until_the_volume_is_another_one() {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
-        let mut claim = Claim::take(&socket, "vm1").expect("nobody else");
-        claim.identify(VolumeId(7)).expect("a new socket");
-        assert_eq!(claim.attaches(), None);
-        claim.attached(Some((3, 5))).expect("written");
-        assert_eq!(Claim::attaches_beside(&socket), Some((3, 5)));
-        let next =
-            Claim::handed_over(&socket, "vm1", claim.file().expect("a descriptor"), claim.client())
-                .expect("our file");
+        let mut lock = SocketLock::take(&socket, "vm1").expect("nobody else");
+        lock.identify(VolumeId(7)).expect("a new socket");
+        assert_eq!(lock.attaches(), None);
+        lock.attached(Some((3, 5))).expect("written");
+        assert_eq!(SocketLock::attaches_beside(&socket), Some((3, 5)));
+        let next = SocketLock::handed_over(
+            &socket,
+            "vm1",
+            lock.file().expect("a descriptor"),
+            lock.client(),
+        )
+        .expect("our file");
         assert_eq!(next.attaches(), Some((3, 5)));
-        drop((claim, next)); // as a kill does
-        let mut next = Claim::take(&socket, "vm1").expect("the one before is dead");
+        drop((lock, next)); // as a kill does
+        let mut next = SocketLock::take(&socket, "vm1").expect("the one before is dead");
         assert_eq!(next.attaches(), Some((3, 5)));
         next.identify(VolumeId(7)).expect("the same volume");
         assert_eq!(next.attaches(), Some((3, 5)));
@@ -441,7 +455,7 @@ mod tests {
         assert_eq!(next.attaches(), None);
         next.attached(Some((1, 1))).expect("written");
         next.attached(None).expect("written");
-        assert_eq!(Claim::attaches_beside(&socket), None);
+        assert_eq!(SocketLock::attaches_beside(&socket), None);
     }
 
     #[test]
@@ -449,7 +463,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
         let is_left = |guest| {
-            Claim::take(&socket, "vm1").expect("nobody else").given_back_by_guest(guest);
+            SocketLock::take(&socket, "vm1").expect("nobody else").released_by_guest(guest);
             dir.path().join("s.client").exists()
         };
         assert!(!is_left(None), "nobody ever came");
@@ -464,16 +478,19 @@ mod tests {
         let socket = dir.path().join("s");
         let path = dir.path().join("s.client");
         fs::write(&path, "my notes\n").expect("a file");
-        assert_eq!(Claim::take(&socket, "vm1").expect_err("not ours").kind(), ErrorKind::Conflict);
+        assert_eq!(
+            SocketLock::take(&socket, "vm1").expect_err("not ours").kind(),
+            ErrorKind::Conflict
+        );
         assert_eq!(fs::read_to_string(&path).expect("the file"), "my notes\n");
         fs::remove_file(&path).expect("the file");
         std::os::unix::fs::symlink(dir.path().join("elsewhere"), &path).expect("a link");
-        Claim::take(&socket, "vm1").expect_err("a link");
+        SocketLock::take(&socket, "vm1").expect_err("a link");
         assert!(!dir.path().join("elsewhere").exists());
         fs::remove_file(&path).expect("the link");
         fs::write(&path, "ogee-client 1\nvm1\n12").expect("a file");
-        assert_eq!(Claim::take(&socket, "vm1").expect("ours").client(), 0x12);
+        assert_eq!(SocketLock::take(&socket, "vm1").expect("ours").client(), 0x12);
         fs::write(&path, "ogee-client 1\nvm").expect("a file");
-        assert_ne!(Claim::take(&socket, "vm1").expect("cut short").client(), 0);
+        assert_ne!(SocketLock::take(&socket, "vm1").expect("cut short").client(), 0);
     }
 }

@@ -11,9 +11,9 @@ use crate::backend::Backend;
 use crate::channel::Channel;
 use crate::connection::{Connection, Requests};
 use crate::handler::Handler;
-use crate::handover::doorman::shape_bytes;
+use crate::handover::acceptor::shape_bytes;
 use crate::handover::exchange::FdSlot;
-use crate::handover::state::{Estate, FrontEndState};
+use crate::handover::state::{FrontEndState, HandOverState};
 use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{
     HandOverError, HandOverRefusal, HandOverTerms, io_error, socket_beside, stranger,
@@ -34,9 +34,9 @@ use std::time::Duration;
 use vhost::vhost_user::BackendReqHandler;
 use vhost::vhost_user::message::FrontendReq;
 
-/// Timeout from `Ready` to `Estate`. The old daemon may still be waiting for the requests of a
+/// Timeout from `Ready` to `State`. The old daemon may still be waiting for the requests of a
 /// disconnected front end.
-const ESTATE_LIMIT: Duration = Duration::from_secs(VHOST_STOP_DRAIN.as_secs() * 2);
+const STATE_TIMEOUT: Duration = Duration::from_secs(VHOST_STOP_DRAIN.as_secs() * 2);
 /// Timeout from `Accepted` to `Go`. It is generous for slow machines: waiting is safe, because
 /// neither daemon touches the guest meanwhile.
 const GO_LIMIT: Duration = Duration::from_secs(60);
@@ -78,10 +78,11 @@ impl Upgrade {
         let hello =
             [&shape_bytes((config.num_queues, config.queue_size))[..], subject.as_bytes()].concat();
         send(&stream, FrameKind::Hello, &hello, &[])?;
-        let welcome = expect(&stream, FrameKind::Welcome, ESTATE_LIMIT)?;
-        let (client, rest) = welcome.body.split_first_chunk().ok_or(HandOverError::OutOfPlace)?;
+        let welcome = expect(&stream, FrameKind::Welcome, STATE_TIMEOUT)?;
+        let (client, rest) =
+            welcome.body.split_first_chunk().ok_or(HandOverError::UnexpectedMessage)?;
         let Some((volume, &[q0, q1])) = rest.split_first_chunk::<8>() else {
-            return Err(HandOverError::OutOfPlace);
+            return Err(HandOverError::UnexpectedMessage);
         };
         Ok(Some(Self {
             stream,
@@ -137,8 +138,8 @@ pub struct PreparedUpgrade<D: BlockDevice> {
 pub struct TakenOver<D: BlockDevice> {
     /// The server, with its front end if there was one.
     pub server: VhostBlkServer<D>,
-    /// The claim on the socket.
-    pub claim: Option<File>,
+    /// The lock on the socket.
+    pub socket_lock: Option<File>,
 }
 
 impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
@@ -151,7 +152,7 @@ impl<D: BlockDevice> Drop for PreparedUpgrade<D> {
 }
 
 impl<D: BlockDevice> PreparedUpgrade<D> {
-    /// Stops the running daemon and takes its sockets, its claim and its front end.
+    /// Stops the running daemon and takes its sockets, its lock and its front end.
     ///
     /// # Errors
     /// The running daemon keeps serving. This is not guaranteed after [`HandOverError::NoGo`] or a
@@ -160,20 +161,27 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         let stream = self.upgrade.stream.try_clone().map_err(io_error("duplicate connection"))?;
         self.check_stop()?;
         send(&stream, FrameKind::Ready, &[], &[])?;
-        let frame = expect(&stream, FrameKind::Estate, ESTATE_LIMIT)?;
-        let Estate { listener, upgrades, claim, front_end } =
-            Estate::decode(&frame.body, frame.files)?;
+        let frame = expect(&stream, FrameKind::State, STATE_TIMEOUT)?;
+        let HandOverState { listener, upgrades, socket_lock, front_end } =
+            HandOverState::decode(&frame.body, frame.files)?;
         let backend = self.backend.as_ref().map(Arc::clone);
         let taken = front_end
             .zip(backend)
             .map(|((connection, state), backend)| self.adopt(connection, state, backend));
         let taken = taken.transpose()?;
-        let again =
-            claim.as_ref().map(File::try_clone).transpose().map_err(io_error("duplicate claim"))?;
+        let again = socket_lock
+            .as_ref()
+            .map(File::try_clone)
+            .transpose()
+            .map_err(io_error("duplicate lock"))?;
         let is_taken = taken.is_some();
         let Upgrade { client, volume, .. } = self.upgrade;
-        let terms =
-            HandOverTerms { subject: self.upgrade.subject.clone(), client, volume, claim: again };
+        let terms = HandOverTerms {
+            subject: self.upgrade.subject.clone(),
+            client,
+            volume,
+            socket_lock: again,
+        };
         // Do all fallible work now, while the old daemon can still resume.
         let device = self.device.clone();
         let config = self.config.clone();
@@ -188,7 +196,7 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         if is_taken {
             self.backend = None;
         }
-        Ok(TakenOver { server, claim })
+        Ok(TakenOver { server, socket_lock })
     }
 
     /// A stopped daemon must not take over, because that would leave the guest unserved.
@@ -225,7 +233,7 @@ fn led<D: BlockDevice>(
     state: &FrontEndState,
 ) -> Result<Requests<D>, HandOverError> {
     let (ours, mut theirs) = UnixStream::pair().map_err(io_error("make a socket pair"))?;
-    let place = FdSlot::of(&ours);
+    let slot = FdSlot::of(&ours);
     let mut requests = BackendReqHandler::from_stream(ours, Arc::clone(handler));
     let mut say = |request: FrontendReq, value: Option<u64>| {
         let mut message = Vec::new();
@@ -245,7 +253,7 @@ fn led<D: BlockDevice>(
     if state.protocol_features != 0 {
         say(FrontendReq::SET_PROTOCOL_FEATURES, Some(state.protocol_features))?;
     }
-    place.take(stream).map_err(io_error("put the connection in place"))?;
+    slot.take(stream).map_err(io_error("put the connection in place"))?;
     Ok(requests)
 }
 
@@ -255,7 +263,7 @@ fn expect(stream: &UnixStream, kind: FrameKind, limit: Duration) -> Result<Frame
     if frame.version == VERSION && frame.kind == Some(kind) {
         Ok(frame)
     } else {
-        Err(misplaced(&frame))
+        Err(unexpected(&frame))
     }
 }
 
@@ -265,13 +273,13 @@ fn agree(stream: &UnixStream) -> Result<(), HandOverError> {
     match receive(stream, GO_LIMIT) {
         Ok(frame) if frame.kind == Some(FrameKind::Go) => Ok(()),
         // The old daemon timed out and sent a refusal before `Accepted` arrived.
-        Ok(frame) => Err(misplaced(&frame)),
+        Ok(frame) => Err(unexpected(&frame)),
         Err(error) => Err(HandOverError::NoGo(error)),
     }
 }
 
 /// Converts an unexpected frame into an error.
-fn misplaced(frame: &Frame) -> HandOverError {
+fn unexpected(frame: &Frame) -> HandOverError {
     if frame.version != VERSION {
         return HandOverError::Version { theirs: frame.version };
     }
@@ -279,6 +287,6 @@ fn misplaced(frame: &Frame) -> HandOverError {
         (Some(FrameKind::Refused), [a, b]) => {
             HandOverError::Refused(HandOverRefusal::of(u16::from_le_bytes([*a, *b])))
         }
-        _ => HandOverError::OutOfPlace,
+        _ => HandOverError::UnexpectedMessage,
     }
 }

@@ -3,7 +3,7 @@
 //! The client measures limits, retries, transit and the time in each leader. The rest is estimated
 //! from what the chunkservers measured meanwhile:
 //! - A late event loop delays all that passes through it, so its part is taken out first.
-//! - A write waits for a majority. Only the slowest replica of the fastest majority is blamed.
+//! - A write waits for a majority. Only the slowest replica of the fastest majority counts.
 //!
 //! Invariant: the parts add up to the IOs' time, apart from rounding.
 
@@ -60,7 +60,7 @@ impl DelayLedger<'_> {
         *self.micros.entry(cause).or_default() += micros;
     }
 
-    /// Books a percentage of `micros`, and returns the rest.
+    /// Attributes a percentage of `micros`, and returns the rest.
     fn take(&mut self, cause: DelayCause, percent: u64, micros: u64) -> u64 {
         self.add(cause, micros * percent / 100);
         micros - micros * percent / 100
@@ -80,7 +80,7 @@ impl DelayLedger<'_> {
         Some(loads)
     }
 
-    fn book(&mut self, times: &RequestTimes, client_lag: LoopLag) {
+    fn attribute(&mut self, times: &RequestTimes, client_lag: LoopLag) {
         let leader = times.chunkserver;
         let requests = times.reads + times.writes;
         self.add(DelayCause::Retries, times.retry_micros);
@@ -111,19 +111,19 @@ impl DelayLedger<'_> {
 }
 
 /// Microseconds of all IOs by cause, largest first.
-pub fn blame(sample: &IoSample, client: &ClientSample) -> Vec<(DelayCause, u64)> {
+pub fn latency_breakdown(sample: &IoSample, client: &ClientSample) -> Vec<(DelayCause, u64)> {
     let mut ledger = DelayLedger { sample, micros: BTreeMap::new() };
     let lag = client.lag.unwrap_or_default();
-    client.requests.iter().for_each(|times| ledger.book(times, lag));
+    client.requests.iter().for_each(|times| ledger.attribute(times, lag));
     let limits = client.limit_micros.min(client.io_micros);
     let rest = client.io_micros - limits;
-    let booked = ledger.micros.values().sum::<u64>();
+    let attributed = ledger.micros.values().sum::<u64>();
     // The requests of a large IO overlap.
-    for micros in ledger.micros.values_mut().filter(|_| booked > rest) {
-        let scaled = u128::from(*micros) * u128::from(rest) / u128::from(booked);
+    for micros in ledger.micros.values_mut().filter(|_| attributed > rest) {
+        let scaled = u128::from(*micros) * u128::from(rest) / u128::from(attributed);
         *micros = u64::try_from(scaled).unwrap_or(rest);
     }
-    let own = rest.saturating_sub(booked);
+    let own = rest.saturating_sub(attributed);
     let own = ledger.take(DelayCause::ClientHost, lag_percent(lag, client.ios, own), own);
     ledger.add(DelayCause::Client, own);
     ledger.add(DelayCause::Limits, limits);
@@ -169,13 +169,13 @@ mod tests {
             requests: vec![write],
             ..ClientSample::default()
         };
-        let parts = blame(&sample, &client);
+        let parts = latency_breakdown(&sample, &client);
         assert_eq!(parts.iter().map(|(_, micros)| micros).sum::<u64>(), client.io_micros);
         parts[0].0
     }
 
     #[test]
-    fn a_slow_disk_is_blamed_only_if_the_majority_needs_it() {
+    fn a_slow_disk_counts_only_if_the_majority_needs_it() {
         assert_eq!(first_cause(50, [1, 0, 50]), DelayCause::Disk(3));
         assert_eq!(first_cause(50, [1, 1, 50]), DelayCause::Replication(1));
     }

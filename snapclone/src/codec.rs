@@ -32,14 +32,14 @@ const HEAD: usize = 16;
 const SALT: usize = 32;
 const TAG: usize = 16;
 
-/// How objects of a repository are sealed.
+/// How objects of a repository are encoded.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sealer {
+pub(crate) struct ObjectCodec {
     /// The key, if the repository is encrypted.
     pub key: Option<KeyFile>,
 }
 
-impl Sealer {
+impl ObjectCodec {
     /// Computes the content address of the concatenated `parts`.
     pub(crate) fn address(&self, parts: &[&[u8]]) -> Address {
         if let Some(key) = &self.key {
@@ -53,7 +53,7 @@ impl Sealer {
     }
 
     /// Encodes `content` (at most 4 GiB) as an object to be stored under `name`.
-    pub(crate) fn seal(&self, name: &str, content: &[u8]) -> Vec<u8> {
+    pub(crate) fn encode(&self, name: &str, content: &[u8]) -> Vec<u8> {
         let packed = compress(content).filter(|p| p.len() < content.len());
         let flags = if packed.is_some() { ZSTD } else { 0 }
             | if self.key.is_some() { ENCRYPTED } else { 0 };
@@ -87,7 +87,7 @@ impl Sealer {
 
     /// Decodes the object stored under `name` into at most `content_max` bytes. Every failure is
     /// [`crate::RepoErrorKind::Corrupt`].
-    pub(crate) fn open(&self, name: &str, object: &[u8], content_max: usize) -> Result<Vec<u8>> {
+    pub(crate) fn decode(&self, name: &str, object: &[u8], content_max: usize) -> Result<Vec<u8>> {
         let bad = |why| RepoError::corrupt(name, why);
         let (head, rest) = object.split_at_checked(HEAD).ok_or_else(|| bad("it is cut short"))?;
         if head[..4] != MAGIC {
@@ -107,14 +107,14 @@ impl Sealer {
         let body = match (&self.key, head[5] & ENCRYPTED != 0) {
             (None, false) => rest,
             (Some(key), true) => {
-                let (salt, sealed) =
+                let (salt, buffer) =
                     rest.split_at_checked(SALT).ok_or_else(|| bad("it is cut short"))?;
-                let mut sealed = sealed.to_vec();
+                let mut buffer = buffer.to_vec();
                 let opened =
-                    cipher(key, salt, name).open_in_place(nonce(), Aad::from(head), &mut sealed);
+                    cipher(key, salt, name).open_in_place(nonce(), Aad::from(head), &mut buffer);
                 let len = opened.map_err(|_| bad("it does not decrypt: it was changed"))?.len();
-                sealed.truncate(len);
-                decrypted = sealed;
+                buffer.truncate(len);
+                decrypted = buffer;
                 &decrypted[..]
             }
             (None, true) => return Err(bad("it is encrypted, and the repository is not")),
@@ -208,50 +208,54 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn sealers() -> [Sealer; 2] {
-        [Sealer::default(), Sealer { key: Some(KeyFile::new(&[7; 32])) }]
+    fn codecs() -> [ObjectCodec; 2] {
+        [ObjectCodec::default(), ObjectCodec { key: Some(KeyFile::new(&[7; 32])) }]
     }
 
     proptest! {
         #[test]
-        fn what_was_sealed_opens_and_any_change_is_found(
+        fn what_was_encoded_decodes_and_any_change_is_found(
             content in proptest::collection::vec(0u8..4, 0..600), at in any::<prop::sample::Index>(), bit in 0u8..8,
         ) {
-            for sealer in sealers() {
-                let address = sealer.address(&[&content]);
-                let object = sealer.seal("blocks/x", &content);
-                prop_assert_eq!(&sealer.open("blocks/x", &object, 600).expect("opens"), &content);
+            for codec in codecs() {
+                let address = codec.address(&[&content]);
+                let object = codec.encode("blocks/x", &content);
+                prop_assert_eq!(&codec.decode("blocks/x", &object, 600).expect("opens"), &content);
                 let mut changed = object.clone();
                 changed[at.index(object.len())] ^= 1 << bit;
                 // Without encryption, only the address reveals some changes.
-                let is_same = sealer.open("blocks/x", &changed, 600).is_ok_and(|c| sealer.address(&[&c]) == address);
-                prop_assert!(!is_same || sealer.open("blocks/x", &changed, 600).expect("opened") == content);
-                prop_assert!(sealer.open("blocks/x", &object[..at.index(object.len())], 600).is_err());
+                let is_same = codec.decode("blocks/x", &changed, 600).is_ok_and(|c| codec.address(&[&c]) == address);
+                prop_assert!(!is_same || codec.decode("blocks/x", &changed, 600).expect("opened") == content);
+                prop_assert!(codec.decode("blocks/x", &object[..at.index(object.len())], 600).is_err());
             }
         }
 
         #[test]
         fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            for sealer in sealers() {
+            for codec in codecs() {
                 let headed = [&b"OGEB\x01\x01\0\0"[..], &bytes].concat();
-                let _ = (sealer.open("x", &bytes, 1 << 20), sealer.open("x", &headed, 1 << 20));
+                let _ = (codec.decode("x", &bytes, 1 << 20), codec.decode("x", &headed, 1 << 20));
             }
         }
     }
 
     #[test]
     fn an_encrypted_object_opens_under_its_name_and_key_only() {
-        let [plain, sealer] = sealers();
-        let object = sealer.seal("a", b"content");
-        assert_ne!(object, sealer.seal("a", b"content"), "every object has its own key");
-        assert!(sealer.open("b", &object, 100).is_err() && plain.open("a", &object, 100).is_err());
-        assert!(Sealer { key: Some(KeyFile::new(&[8; 32])) }.open("a", &object, 100).is_err());
+        let [plain, codec] = codecs();
+        let object = codec.encode("a", b"content");
+        assert_ne!(object, codec.encode("a", b"content"), "every object has its own key");
         assert!(
-            sealer.open("a", &plain.seal("a", b"content"), 100).is_err(),
+            codec.decode("b", &object, 100).is_err() && plain.decode("a", &object, 100).is_err()
+        );
+        assert!(
+            ObjectCodec { key: Some(KeyFile::new(&[8; 32])) }.decode("a", &object, 100).is_err()
+        );
+        assert!(
+            codec.decode("a", &plain.encode("a", b"content"), 100).is_err(),
             "encryption cannot be left out"
         );
-        assert!(sealer.open("a", &object, 6).is_err(), "longer than the caller expects");
-        assert_ne!(plain.address(&[b"content"]), sealer.address(&[b"content"]));
+        assert!(codec.decode("a", &object, 6).is_err(), "longer than the caller expects");
+        assert_ne!(plain.address(&[b"content"]), codec.address(&[b"content"]));
         assert_eq!(plain.address(&[b"con", b"tent"]), plain.address(&[b"content"]));
     }
 }

@@ -1,13 +1,13 @@
-//! Volumes that are being filled. Such a volume has a temporary name until all its data is flushed,
-//! so it never looks complete too early, even after `kill -9`.
+//! Staging volumes, which are still being filled. Such a volume has a temporary name until all its
+//! data is flushed, so it never looks complete too early, even after `kill -9`.
 //!
 //! Used by `image import` and `restore`. Invariant: a failure leaves at most the volume under its
 //! temporary name, and the error then says so.
 
 use crate::error::{CliError, ErrorKind};
-use crate::fail::{self, Doing, OrError};
+use crate::fail::{self, ErrorContext, OrError};
 use crate::lookup::open_to_write;
-use crate::open::{close_volume, give_back};
+use crate::open::{close_volume, release};
 use crate::sdk_error::call_failed;
 use ogee_client::{Cluster, MdsCallError, Volume};
 use ogee_common::clock;
@@ -53,8 +53,8 @@ pub async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), Cl
 }
 
 /// Creates the volume under its temporary name.
-pub async fn create(cluster: &Cluster, wish: &VolumeSpec<'_>) -> Result<VolumePath, CliError> {
-    let (path, request) = wish.request()?;
+pub async fn create(cluster: &Cluster, spec: &VolumeSpec<'_>) -> Result<VolumePath, CliError> {
+    let (path, request) = spec.request()?;
     let made = cluster.mds().create_volume(request).await;
     made.map_err(|e| not_created(&path, &e))?;
     Ok(path)
@@ -63,10 +63,10 @@ pub async fn create(cluster: &Cluster, wish: &VolumeSpec<'_>) -> Result<VolumePa
 /// Creates the volume under its temporary name, with a backup as its parent.
 pub async fn create_on(
     cluster: &Cluster,
-    wish: &VolumeSpec<'_>,
+    spec: &VolumeSpec<'_>,
     backup: m::BackupParent,
 ) -> Result<(VolumePath, m::Volume), CliError> {
-    let (path, request) = wish.request()?;
+    let (path, request) = spec.request()?;
     let request = m::CreateLazyVolumeRequest { volume: Some(request), backup: Some(backup) };
     let made = cluster.mds().create_lazy_volume(request).await;
     Ok((path.clone(), made.map_err(|e| not_created(&path, &e))?))
@@ -106,7 +106,7 @@ pub async fn rename(cluster: &Cluster, from: &VolumePath, to: &VolumePath) -> Re
     let path = from.to_string();
     let new_path = to.to_string();
     let request = m::RenameVolumeRequest { path, new_path, ..Default::default() };
-    cluster.mds().rename_volume(request).await.map(drop).doing(format!("rename {from} to {to}"))
+    cluster.mds().rename_volume(request).await.map(drop).context(format!("rename {from} to {to}"))
 }
 
 /// Describes a volume that another one replaced.
@@ -136,38 +136,38 @@ impl fmt::Display for ReplacedVolume {
 /// # Errors
 /// The old volume is in use, or the MDS does not answer. Both volumes then keep their names, unless
 /// the error says otherwise.
-pub async fn take_place(
+pub async fn replace_volume(
     cluster: &Cluster,
     from: &VolumePath,
     to: &VolumePath,
 ) -> Result<ReplacedVolume, CliError> {
-    let aside = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
-    let aside = VolumePath::parse(&aside).or_usage(aside.clone())?;
+    let old_name = format!("{to}.replaced-{}", clock::unix_ms() / 1000);
+    let old_name = VolumePath::parse(&old_name).or_usage(old_name.clone())?;
     let new = crate::lookup::stat(cluster.mds(), from).await?;
     let held = open_to_write(cluster, to).await?;
-    let moved = match rename(cluster, to, &aside).await {
+    let moved = match rename(cluster, to, &old_name).await {
         Ok(()) => rename(cluster, from, to).await,
         refused => refused,
     };
     // A rename whose reply was lost may have succeeded, so try to undo after either failure.
     let done = match moved {
         Ok(()) => Ok(()),
-        Err(e) => match rename(cluster, &aside, to).await {
+        Err(e) => match rename(cluster, &old_name, to).await {
             Err(back) if back.kind() != ErrorKind::NotFound => {
-                Err(e.with_advice(&format!("what {to} was is called {aside} now")))
+                Err(e.with_advice(&format!("what {to} was is called {old_name} now")))
             }
             _ => Err(e),
         },
     };
-    give_back(&held).await;
+    release(&held).await;
     done?;
     let [serial, serial_before] =
         [VolumeId(new.id), held.attach_info().volume].map(ogee_client::serial);
-    Ok(ReplacedVolume { replaced: aside.to_string(), serial, serial_before })
+    Ok(ReplacedVolume { replaced: old_name.to_string(), serial, serial_before })
 }
 
 /// Deletes the incomplete volume if `step` has failed. Adds cleanup advice if that fails too.
-pub async fn or_take_back<T>(
+pub async fn delete_on_error<T>(
     cluster: &Cluster,
     path: &VolumePath,
     step: Result<T, CliError>,
@@ -177,7 +177,7 @@ pub async fn or_take_back<T>(
     if step.is_ok() || cluster.mds().take_and_delete_volume(request).await.is_ok() {
         return step;
     }
-    let advice = format!("the half-made volume is left; delete it: ogee volume rm {path} --force");
+    let advice = format!("the staging volume is left; delete it: ogee volume rm {path} --force");
     step.map_err(|why| why.with_advice(&advice))
 }
 

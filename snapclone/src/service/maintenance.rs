@@ -8,10 +8,10 @@
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain};
 use super::task::{ABANDON_AFTER_SECONDS, GcTask, OneTask, VerifyTask, Work};
-use crate::claim::BackupDependents;
 use crate::error::RepoErrorKind;
 use crate::gc::collect;
 use crate::index::{BackupId, Index};
+use crate::pin::BackupDependents;
 use crate::repository::Repository;
 use crate::verify::verify;
 use ogee_common::clock;
@@ -38,20 +38,20 @@ async fn dependents(job: &Job<'_>) -> Result<BackupDependents> {
     asked.map_err(|e| TaskFailure::call("ask which layers have backing backups", &e))
 }
 
-/// Deletes this cluster's claims on backups that it no longer needs. A failure is only logged,
-/// because a claim that stays merely keeps a backup.
-pub(super) async fn release_claims(job: &Job<'_>) {
+/// Deletes this cluster's pins on backups that it no longer needs. A failure is only logged,
+/// because a pin that stays merely keeps a backup.
+pub(super) async fn release_pins(job: &Job<'_>) {
     let release = async {
         let repo = job.open().await?;
-        let claims = repo.claims().await?;
+        let pins = repo.pins().await?;
         let own = dependents(job).await?;
-        for claim in claims.iter().filter(|claim| own.has_ended(claim)) {
-            repo.backend.delete(&claim.key).await?;
+        for pin in pins.iter().filter(|pin| own.has_ended(pin)) {
+            repo.backend.delete(&pin.key).await?;
         }
         Ok::<_, TaskFailure>(())
     };
     if let Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) = Box::pin(release).await {
-        tracing::warn!(target: "controlpath", why, "claims on backups stay until the next gc task");
+        tracing::warn!(target: "controlpath", why, "pins on backups stay until the next gc task");
     }
 }
 
@@ -124,7 +124,7 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
 /// Creates the repository. Fails if it already exists.
 pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value> {
     job.lease.check().await?;
-    let repo = match job.place_of(job.repository)?.create(block_bytes).await {
+    let repo = match job.location_of(job.repository)?.create(block_bytes).await {
         // An earlier owner of the task may have made it.
         Err(e) if e.kind == RepoErrorKind::RepositoryExists && job.lease.fence() > 1 => {
             job.open().await?
@@ -155,7 +155,7 @@ pub(super) async fn gc(job: &Job<'_>, task: &GcTask) -> Result<Value> {
     job.lease.check().await?;
     let report = collect(&repo, Duration::from_secs(task.abandon_after_seconds)).await?;
     failpoint::hit("gc-collected");
-    release_claims(job).await;
+    release_pins(job).await;
     Ok(json!({
         "blocks_deleted": report.blocks, "blocks_kept": report.kept_blocks, "backups_deleted": report.backups,
         "runs_given_up": report.runs_given_up, "removals_given_up": report.removals_given_up, "temporary_deleted": report.temporary,

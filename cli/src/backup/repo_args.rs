@@ -5,11 +5,11 @@ use crate::output::joined;
 use crate::sdk_error::io_failed;
 use crate::{Context, Result};
 use clap::Args;
-use ogee_cli_support::fail::{self, Doing};
+use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::shell_words;
 use ogee_common::name::check_name;
 use ogee_snapclone::{
-    Index, Place, RepoError, RepoErrorKind, Repositories, Repository, TransferError,
+    Index, RepoError, RepoErrorKind, RepoLocation, Repositories, Repository, TransferError,
 };
 use std::error::Error;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ pub(crate) struct RepoArgs {
 
 impl RepoArgs {
     pub(crate) async fn open(&self) -> Result<Repository> {
-        self.place().open().await.map_err(|e| {
+        self.location().open().await.map_err(|e| {
             let is_missing = e.kind == RepoErrorKind::NoRepository;
             let error = repo_failed(e);
             if is_missing {
@@ -84,8 +84,8 @@ impl RepoArgs {
         format!("{}{hosts}", given.collect::<String>())
     }
 
-    pub(crate) fn place(&self) -> Place {
-        Place {
+    pub(crate) fn location(&self) -> RepoLocation {
+        RepoLocation {
             url: self.repo.clone(),
             key_file: self.key_file.clone(),
             endpoint: self.endpoint.clone(),
@@ -100,8 +100,8 @@ impl RepoArgs {
     /// The repository's name in snapclone's configuration. Fails if the user gave a URL or
     /// connection options.
     pub(crate) fn name(&self) -> Result<String> {
-        let plain = Place { url: self.repo.clone(), ..Place::default() };
-        if self.place() != plain || check_name(&self.repo).is_err() {
+        let plain = RepoLocation { url: self.repo.clone(), ..RepoLocation::default() };
+        if self.location() != plain || check_name(&self.repo).is_err() {
             let text = "with --detach or --lazy --repo is the name of a repository in snapclone's configuration, and says how to reach it by itself";
             return Err(fail::usage(text));
         }
@@ -120,8 +120,8 @@ pub(crate) async fn open_configured(
     let all = context.repositories()?.ok_or_else(|| fail::usage(no_config))?;
     let names = joined(all.names(), ", ");
     let unknown = || fail::usage(format!("{unknown} in the configuration, which has: {names}"));
-    let repo = all.place(name).ok_or_else(unknown)?.open().await.map_err(repo_failed);
-    Ok((all, repo.doing(format!("open repository {name}"))?))
+    let repo = all.location(name).ok_or_else(unknown)?.open().await.map_err(repo_failed);
+    Ok((all, repo.context(format!("open repository {name}"))?))
 }
 
 /// Quotes a word for the shell if needed.

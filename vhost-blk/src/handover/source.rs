@@ -8,8 +8,8 @@
 use crate::backend::{Backend, FreezeError};
 use crate::connection::Connection;
 use crate::handover::HandOverRefusal;
-use crate::handover::doorman::{Doorman, Successor, refuse};
-use crate::handover::state::Estate;
+use crate::handover::acceptor::{Acceptor, Successor, refuse};
+use crate::handover::state::HandOverState;
 use crate::handover::wire::{FrameKind, WireError, receive, send};
 use crate::queue_phase::PhaseEvent;
 use ogee_client::BlockDevice;
@@ -20,7 +20,7 @@ use std::os::unix::net::UnixListener;
 use std::sync::PoisonError;
 
 #[derive(Debug, thiserror::Error)]
-enum GiveError {
+enum SourceError {
     /// The protocol thread is still handling a message.
     #[error("stop answering messages")]
     NotParked,
@@ -38,10 +38,10 @@ enum GiveError {
     #[error("speak with the new daemon")]
     Wire(#[from] WireError),
     #[error("the new daemon said something out of place")]
-    OutOfPlace,
+    UnexpectedMessage,
 }
 
-impl GiveError {
+impl SourceError {
     const fn refusal(&self) -> HandOverRefusal {
         match self {
             Self::NotParked => HandOverRefusal::FrontEndBusy,
@@ -53,8 +53,8 @@ impl GiveError {
 }
 
 /// Tries to hand over to `successor`. Returns true if this daemon must now exit.
-pub(crate) fn give<D: BlockDevice>(
-    doorman: &Doorman,
+pub(crate) fn hand_over<D: BlockDevice>(
+    acceptor: &Acceptor,
     successor: &Successor<'_>,
     listener: &UnixListener,
     device: &D,
@@ -62,12 +62,12 @@ pub(crate) fn give<D: BlockDevice>(
 ) -> bool {
     let began = clock::now();
     let still = connection.map_or(Ok(()), |connection| stand_still(connection, device));
-    let given = still.and_then(|()| offer(doorman, successor, listener, connection));
+    let given = still.and_then(|()| offer(acceptor, successor, listener, connection));
     if let Err(error) = given {
         tracing::warn!(target: "controlpath", %error, source = ?std::error::Error::source(&error), stood = ?began.elapsed(),
             "no hand-over: this daemon goes on");
         // If the protocol thread did not park, it may be stopping a ring. Do not thaw that ring.
-        if let Some(connection) = connection.filter(|_| !matches!(error, GiveError::NotParked)) {
+        if let Some(connection) = connection.filter(|_| !matches!(error, SourceError::NotParked)) {
             connection.backend.thaw();
             connection.parking.release();
         }
@@ -89,41 +89,50 @@ pub(crate) fn give<D: BlockDevice>(
     true
 }
 
-fn stand_still<D: BlockDevice>(connection: &Connection<D>, device: &D) -> Result<(), GiveError> {
+fn stand_still<D: BlockDevice>(connection: &Connection<D>, device: &D) -> Result<(), SourceError> {
     if !connection.parking.park(VHOST_UPGRADE_STEP) {
-        return Err(GiveError::NotParked);
+        return Err(SourceError::NotParked);
     }
-    connection.backend.freeze().map_err(GiveError::NotStill)?;
+    connection.backend.freeze().map_err(SourceError::NotStill)?;
     // No ring can start now, so no new attach can begin.
-    if device.may_leave() { Ok(()) } else { Err(GiveError::Attaching) }
+    if device.may_leave() { Ok(()) } else { Err(SourceError::Attaching) }
 }
 
 /// Sends the state and waits for `Accepted`.
 fn offer<D: BlockDevice>(
-    doorman: &Doorman,
+    acceptor: &Acceptor,
     successor: &Successor<'_>,
     listener: &UnixListener,
     connection: Option<&Connection<D>>,
-) -> Result<(), GiveError> {
+) -> Result<(), SourceError> {
     let front_end = match connection {
         Some(connection) => {
             let handler = connection.handler.lock().unwrap_or_else(PoisonError::into_inner);
-            let mut state = handler.state().map_err(GiveError::State)?;
+            let mut state = handler.state().map_err(SourceError::State)?;
             state.channel = connection.channel.duplicate()?;
             Some((connection.stream.try_clone()?, state))
         }
         None => None,
     };
-    let estate = Estate {
+    let state = HandOverState {
         listener: listener.try_clone()?,
-        upgrades: doorman.listener.try_clone()?,
-        claim: doorman.terms.claim.as_ref().map(|claim| claim.try_clone()).transpose()?,
+        upgrades: acceptor.listener.try_clone()?,
+        socket_lock: acceptor
+            .terms
+            .socket_lock
+            .as_ref()
+            .map(|socket_lock| socket_lock.try_clone())
+            .transpose()?,
         front_end,
     };
-    let encoded = estate.encode();
-    send(&successor.stream, FrameKind::Estate, &encoded.bytes, &encoded.files)?;
+    let encoded = state.encode();
+    send(&successor.stream, FrameKind::State, &encoded.bytes, &encoded.files)?;
     let answer = receive(&successor.stream, VHOST_UPGRADE_ACCEPT)?;
-    if answer.kind == Some(FrameKind::Accepted) { Ok(()) } else { Err(GiveError::OutOfPlace) }
+    if answer.kind == Some(FrameKind::Accepted) {
+        Ok(())
+    } else {
+        Err(SourceError::UnexpectedMessage)
+    }
 }
 
 /// Drops requests in flight and stops the queue loops. The new daemon resubmits the requests.

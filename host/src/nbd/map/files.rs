@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! DIR/NAME.sock          the server's socket
-//! DIR/NAME.sock.client   the client that the server attached as (claim.rs)
+//! DIR/NAME.sock.client   the client that the server attached as (socket_lock.rs)
 //! DIR/NAME.sock.served   the state of the volume that the device knows (served.rs)
-//! DIR/NAME.lock          locked by the keeper
+//! DIR/NAME.lock          locked by the supervisor
 //! DIR/NAME.json          the record, for `ls` and `unmap`
-//! DIR/NAME.log           log of keeper and server
+//! DIR/NAME.log           log of supervisor and server
 //! ```
 //!
 //! NAME is the volume's name and 16 hex digits of its SHA-256. Invariants: a record is replaced
@@ -15,7 +15,7 @@
 
 use super::child;
 use super::device::{System, device_path};
-use super::keeper::backend;
+use super::supervisor::backend;
 use ogee_cli_support::error::{CliError, Result};
 use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_cli_support::lock_file;
@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 pub const DIR_DEFAULT: &str = "/run/ogee/nbd";
 /// How much of a volume's name goes into a file name. A socket path is limited to 107 bytes.
 const READABLE_BYTES_MAX: usize = 32;
-/// A longer log is truncated when a keeper or server starts.
+/// A longer log is truncated when a supervisor or server starts.
 const LOG_BYTES_MAX: u64 = 4 << 20;
 
 /// The file paths of one mapping.
@@ -40,13 +40,13 @@ pub struct MappingFiles {
     name: String,
 }
 
-/// The state of a mapping, as saved by its keeper.
+/// The state of a mapping, as saved by its supervisor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MappingRecord {
     /// The volume's name when it was mapped.
     pub volume: String,
-    /// The volume's permanent id; `None` in records of older keepers.
+    /// The volume's permanent id; `None` in records of older supervisors.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume_id: Option<u64>,
     /// The `N` of `/dev/nbdN`.
@@ -59,8 +59,8 @@ pub struct MappingRecord {
     pub connections: u16,
     /// Number of live connections.
     pub live: u16,
-    /// Process id of the keeper.
-    pub keeper_pid: u32,
+    /// Process id of the supervisor.
+    pub supervisor_pid: u32,
     /// Process id of the server; `None` while it is down.
     pub server_pid: Option<u32>,
 }
@@ -88,7 +88,7 @@ impl MappingFiles {
         self.file("sock")
     }
 
-    /// The shared log of keeper and server.
+    /// The shared log of supervisor and server.
     pub(crate) fn log(&self) -> PathBuf {
         self.file("log")
     }
@@ -115,7 +115,7 @@ impl MappingFiles {
         Ok(file)
     }
 
-    /// Makes this process the only keeper while the returned file is open. Fails with
+    /// Makes this process the only supervisor while the returned file is open. Fails with
     /// `ErrorKind::Conflict` if there is another one.
     pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
@@ -163,7 +163,7 @@ pub fn records(dir: &Path) -> Result<Vec<MappingRecord>> {
 ///
 /// ```text
 /// Mapped <── a connection dies, is replaced ──> Reconnecting
-///    └── the keeper dies ──> Unattended ── map ──> Mapped        any ── the device is detached ──> Gone ── map or unmap ──> (nothing)
+///    └── the supervisor dies ──> Unattended ── map ──> Mapped        any ── the device is detached ──> Gone ── map or unmap ──> (nothing)
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -172,7 +172,7 @@ pub enum MappingState {
     Mapped,
     /// Some connections are down. IO uses the others, or waits.
     Reconnecting,
-    /// The keeper is gone, so dead connections are not replaced. Run `map` again.
+    /// The supervisor is gone, so dead connections are not replaced. Run `map` again.
     Unattended,
     /// The device is no longer attached to the volume.
     Gone,
@@ -218,8 +218,8 @@ pub struct MappingRow {
     pub live_connections: u16,
     /// Process id of the server, as last recorded.
     pub server_pid: Option<u32>,
-    /// Process id of the keeper, if it runs.
-    pub keeper_pid: Option<u32>,
+    /// Process id of the supervisor, if it runs.
+    pub supervisor_pid: Option<u32>,
 }
 
 /// The mappings recorded in `dir`, sorted by device.
@@ -229,8 +229,8 @@ pub fn list(dir: &Path) -> Result<Vec<MappingRow>> {
 
 fn line(record: MappingRecord) -> MappingRow {
     let is_attached = record.is_attached();
-    let keeper = child::find_keeper(record.keeper_pid, &record.volume);
-    let state = MappingState::of(&record, is_attached, keeper.is_some());
+    let supervisor = child::find_supervisor(record.supervisor_pid, &record.volume);
+    let state = MappingState::of(&record, is_attached, supervisor.is_some());
     MappingRow {
         device: device_path(record.index),
         size_bytes: record.size_bytes,
@@ -239,7 +239,7 @@ fn line(record: MappingRecord) -> MappingRow {
         connections: record.connections,
         live_connections: if state == MappingState::Gone { 0 } else { record.live },
         server_pid: record.server_pid,
-        keeper_pid: keeper.map(|keeper| keeper.pid),
+        supervisor_pid: supervisor.map(|supervisor| supervisor.pid),
         volume: record.volume,
     }
 }
@@ -258,7 +258,7 @@ mod tests {
             read_only: false,
             connections: 4,
             live: 3,
-            keeper_pid: 7,
+            supervisor_pid: 7,
             server_pid: None,
         }
     }
@@ -292,13 +292,13 @@ mod tests {
     }
 
     #[test]
-    fn there_is_one_keeper() {
+    fn there_is_one_supervisor() {
         let dir = tempfile::tempdir().expect("a folder");
-        let place = MappingFiles::of(dir.path(), "vm1");
-        let held = place.lock().expect("nobody else");
-        assert_eq!(place.lock().expect_err("held").kind(), ErrorKind::Conflict);
+        let files = MappingFiles::of(dir.path(), "vm1");
+        let held = files.lock().expect("nobody else");
+        assert_eq!(files.lock().expect_err("held").kind(), ErrorKind::Conflict);
         drop(held);
-        place.lock().expect("free again");
+        files.lock().expect("free again");
     }
 
     #[test]
@@ -311,7 +311,7 @@ mod tests {
             read_only: false,
             connections: 4,
             live,
-            keeper_pid: 1,
+            supervisor_pid: 1,
             server_pid: Some(2),
         };
         assert_eq!(MappingState::of(&record(4), true, true), MappingState::Mapped);

@@ -1,12 +1,12 @@
-//! The keeper of one mapping. It starts the server, hands connections to the kernel, and replaces
-//! either when it dies.
+//! The supervisor of one mapping. It starts the server, hands connections to the kernel, and
+//! replaces either when it dies.
 //!
 //! ```text
 //!            server ready, CONNECT                      all sockets live
-//! (nothing) ───────────────────────> mended ─────────────────────────────> watching
+//! (nothing) ───────────────────────> repair ─────────────────────────────> watching
 //!     device found attached to us ─────^  ^────── a socket or the server died ──┘
-//! watching, mended ── SIGTERM: the keeper goes, device and server stay ──> left
-//! watching, mended ── the kernel has no such device any more: the server is ended ──> detached
+//! watching, repair ── SIGTERM: the supervisor goes, device and server stay ──> left
+//! watching, repair ── the kernel has no such device any more: the server is ended ──> detached
 //! ```
 //!
 //! If the server dies, the kernel resends each request in flight on a new connection after
@@ -16,13 +16,13 @@
 //! connection (`nbd/src/transmission.rs`). So each write is applied once, or twice with no newer
 //! write in between.
 //!
-//! Invariants: a lock ensures one keeper per mapping. A socket is live only if the kernel accepted
-//! it and it has not hung up. The keeper holds its own descriptors only to detect that, and never
-//! reads from them. It runs on a dedicated blocking thread.
+//! Invariants: a lock ensures one supervisor per mapping. A socket is live only if the kernel
+//! accepted it and it has not hung up. The supervisor holds its own descriptors only to detect
+//! that, and never reads from them. It runs on a dedicated blocking thread.
 
 use super::child::{self, ChildSession, ReadyChild};
 use super::device::{System, device_path};
-use super::place::{MappingFiles, MappingRecord};
+use super::files::{MappingFiles, MappingRecord};
 use crate::served::ServedRecord;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OrError};
@@ -42,7 +42,7 @@ use std::time::Duration;
 /// Timeout of the handshake with the local server.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
 /// Retry delay after the kernel or the server refused a connection.
-const MEND_PAUSE: Duration = Duration::from_millis(100);
+const REPAIR_INTERVAL: Duration = Duration::from_millis(100);
 /// Backoff between attempts to start the server.
 const START_PAUSE_MIN: Duration = Duration::from_millis(200);
 const START_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ pub struct MappingPlan {
     /// The options of `ogee nbd map`.
     pub options: MappingOptions,
     /// Its files.
-    pub place: MappingFiles,
+    pub files: MappingFiles,
     /// Arguments that select the cluster.
     pub cluster: Vec<OsString>,
 }
@@ -77,9 +77,9 @@ pub(crate) fn backend(volume: &str) -> String {
     format!("ogee:{volume}")
 }
 
-/// Why the keeper ended.
+/// Why the supervisor ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum KeeperExit {
+enum SupervisorExit {
     /// It was asked to stop. The mapping stays.
     Left,
     /// The device is not ours any more.
@@ -87,11 +87,11 @@ enum KeeperExit {
 }
 
 #[derive(Debug)]
-struct Keeper<'a> {
+struct Supervisor<'a> {
     plan: &'a MappingPlan,
     kernel: KernelNbd,
     system: System,
-    /// Becomes readable or is closed when the keeper must stop.
+    /// Becomes readable or is closed when the supervisor must stop.
     stop: &'a UnixStream,
     server: Option<ReadyChild>,
     /// Sockets that the kernel took and that have not hung up.
@@ -106,52 +106,52 @@ struct Keeper<'a> {
 /// Maps the volume and maintains the mapping until `stop` fires or the device is detached. Calls
 /// `ready` once with the mapping. Blocks. Fails if the volume cannot be served or the device cannot
 /// be attached. After `ready`, server and connection failures are retried instead.
-pub(crate) fn keep(
+pub(crate) fn supervise(
     plan: &MappingPlan,
     stop: &UnixStream,
     ready: impl FnOnce(&MappingRecord) -> Result<()>,
 ) -> Result<()> {
-    let lock = plan.place.lock()?;
+    let lock = plan.files.lock()?;
     let kernel = KernelNbd::open().map_err(kernel_failed)?;
-    // Stop a server left by a previous keeper, because we cannot watch its sockets. The kernel
+    // Stop a server left by a previous supervisor, because we cannot watch its sockets. The kernel
     // resends its requests in flight to the new server.
-    child::end_server(&plan.place)?;
+    child::end_server(&plan.files)?;
     let system = System::default();
     let found = system.find(&plan.backend());
-    let number = found.and_then(|_| plan.place.record()?.volume_id);
+    let number = found.and_then(|_| plan.files.record()?.volume_id);
     let server = None;
     let live = vec![];
     let saved = None;
-    let mut keeper =
-        Keeper { plan, kernel, system, stop, server, live, saved, number, _lock: lock };
+    let mut supervisor =
+        Supervisor { plan, kernel, system, stop, server, live, saved, number, _lock: lock };
     let (index, size_bytes) = match (found, plan.options.device) {
         (Some(index), Some(wanted)) if index != wanted => return Err(mapped_already(index)),
-        (Some(index), _) => (index, plan.place.record().map_or(0, |record| record.size_bytes)),
-        (None, _) => match keeper.attach()? {
+        (Some(index), _) => (index, plan.files.record().map_or(0, |record| record.size_bytes)),
+        (None, _) => match supervisor.attach()? {
             Some(attached) => attached,
             None => return Ok(()),
         },
     };
-    keeper.save(index, size_bytes)?;
-    if let Some(record) = &keeper.saved {
+    supervisor.save(index, size_bytes)?;
+    if let Some(record) = &supervisor.saved {
         ready(record)?;
     }
     logging::start_for_daemon();
     tracing::info!(target: "controlpath", volume = %plan.volume, device = %device_path(index).display(), adopted = found.is_some(), "mapped");
-    match keeper.watch(index, size_bytes)? {
-        KeeperExit::Left => {
-            tracing::info!(target: "controlpath", "the keeper goes, the mapping stays")
+    match supervisor.watch(index, size_bytes)? {
+        SupervisorExit::Left => {
+            tracing::info!(target: "controlpath", "the supervisor goes, the mapping stays")
         }
-        KeeperExit::Detached => {
+        SupervisorExit::Detached => {
             tracing::info!(target: "controlpath", device = %device_path(index).display(), "detached by the kernel or by somebody else");
-            keeper.end_server()?;
-            plan.place.forget();
+            supervisor.end_server()?;
+            plan.files.forget();
         }
     }
     Ok(())
 }
 
-impl Keeper<'_> {
+impl Supervisor<'_> {
     /// Starts the server and attaches a device. Returns its index and size, or `None` if stopped.
     fn attach(&mut self) -> Result<Option<(u32, u64)>> {
         let MappingOptions { steal, device, .. } = self.plan.options;
@@ -163,7 +163,7 @@ impl Keeper<'_> {
             self.kernel.check_permission().map_err(kernel_failed)?;
         }
         // A new device has no caches.
-        ServedRecord::beside(&self.plan.place.socket()).forget()?;
+        ServedRecord::beside(&self.plan.files.socket()).forget()?;
         let Some(server) = self.start_server(steal)? else { return Ok(None) };
         self.server = Some(server);
         let attached = self.attach_to_server();
@@ -192,7 +192,7 @@ impl Keeper<'_> {
 
     fn connect(&self) -> Result<(UnixStream, Negotiated)> {
         let name = self.plan.volume.to_string();
-        let connected = client::connect(&self.plan.place.socket(), &name, HANDSHAKE_LIMIT);
+        let connected = client::connect(&self.plan.files.socket(), &name, HANDSHAKE_LIMIT);
         connected.or_failure("connect the kernel")
     }
 
@@ -217,13 +217,13 @@ impl Keeper<'_> {
     }
 
     /// Restarts the server and replaces dead connections until stopped or detached.
-    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<KeeperExit> {
+    fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<SupervisorExit> {
         let mut backoff = Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX);
         loop {
             let wait = if self.server.is_none() {
                 // Never steal on a restart: another client may own the volume by now.
                 match self.start_server(false) {
-                    Ok(None) => return Ok(KeeperExit::Left),
+                    Ok(None) => return Ok(SupervisorExit::Left),
                     Ok(Some(server)) => {
                         tracing::info!(target: "controlpath", pid = server.child.id(), "the server runs again");
                         self.server = Some(server);
@@ -236,12 +236,12 @@ impl Keeper<'_> {
                     }
                 }
             } else if self.missing() > 0 {
-                match self.mend(index, size_bytes) {
-                    Ok(None) => return Ok(KeeperExit::Detached),
+                match self.repair(index, size_bytes) {
+                    Ok(None) => return Ok(SupervisorExit::Detached),
                     Ok(Some(now)) => size_bytes = now,
                     Err(error) => tracing::warn!(target: "controlpath", "{}", error.chain()),
                 }
-                (self.missing() > 0).then_some(MEND_PAUSE)
+                (self.missing() > 0).then_some(REPAIR_INTERVAL)
             } else {
                 None
             };
@@ -260,7 +260,7 @@ impl Keeper<'_> {
 
     /// Replaces as many dead sockets as the kernel currently accepts. Returns the device's size,
     /// which a new socket updates, or `None` if there is no such device any more.
-    fn mend(&mut self, index: u32, mut size_bytes: u64) -> Result<Option<u64>> {
+    fn repair(&mut self, index: u32, mut size_bytes: u64) -> Result<Option<u64>> {
         let backend = self.plan.backend();
         let has = self.system.block_bytes(index);
         while self.missing() > 0 {
@@ -282,8 +282,8 @@ impl Keeper<'_> {
     }
 
     /// Waits for a stop request, server exit, hangup or timeout, and forgets whatever died. Says
-    /// why the keeper must end, if it must.
-    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<KeeperExit>> {
+    /// why the supervisor must end, if it must.
+    fn wait(&mut self, index: u32, limit: Option<Duration>) -> Result<Option<SupervisorExit>> {
         let pid = self.server.as_ref().map(|server| server.child.id());
         let server = pid.and_then(|pid| ProcessHandle::open(pid, |_| true));
         // A server that has already exited has no pidfd, so do not wait.
@@ -297,12 +297,12 @@ impl Keeper<'_> {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(e) => return Err(CliError::caused(ErrorKind::Failure, "wait for connections", e)),
         }
-        let told: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
+        let reported: Vec<bool> = waits.iter().map(|wait| !wait.revents().is_empty()).collect();
         drop(waits);
-        if told[0] {
-            return Ok(Some(KeeperExit::Left));
+        if reported[0] {
+            return Ok(Some(SupervisorExit::Left));
         }
-        let mut dead = told[1..].iter().copied();
+        let mut dead = reported[1..].iter().copied();
         self.live.retain(|_| !dead.next().unwrap_or(false));
         if let Some(running) = &mut self.server
             && let Ok(Some(status)) = running.child.try_wait()
@@ -310,30 +310,31 @@ impl Keeper<'_> {
             tracing::warn!(target: "controlpath", pid, %status, "the server ended; IO waits for the next one");
             self.server = None;
         }
-        Ok((!self.system.is_attached(index)).then_some(KeeperExit::Detached))
+        Ok((!self.system.is_attached(index)).then_some(SupervisorExit::Detached))
     }
 
     fn start_server(&mut self, steal: bool) -> Result<Option<ReadyChild>> {
-        let MappingPlan { volume, options, place, cluster } = self.plan;
+        let MappingPlan { volume, options, files, cluster } = self.plan;
         let volume = volume.to_string();
         let connections = SERVER_CONNECTIONS.to_string();
         let mut arguments =
             Vec::from(["nbd", "serve", &volume, "--mapped", "--socket"].map(OsString::from));
-        arguments.push(place.socket().into());
+        arguments.push(files.socket().into());
         arguments
             .extend(["--socket-mode", "600", "--connections", &connections].map(OsString::from));
         arguments.extend(options.read_only.then(|| OsString::from("--read-only")));
         arguments.extend(steal.then(|| OsString::from("--steal")));
         arguments.extend(self.number.map(|number| OsString::from(format!("--number={number}"))));
         arguments.extend(cluster.iter().cloned());
-        let ready = child::start(place, &arguments, ChildSession::Parents, Some(self.stop))?;
-        let told = ready.as_ref().and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64());
-        self.number = told.or(self.number);
+        let ready = child::start(files, &arguments, ChildSession::Parents, Some(self.stop))?;
+        let reported =
+            ready.as_ref().and_then(|ready| ready.line["exports"][0]["volume_id"].as_u64());
+        self.number = reported.or(self.number);
         Ok(ready)
     }
 
     fn end_server(&mut self) -> Result<()> {
-        child::end_server(&self.plan.place)?;
+        child::end_server(&self.plan.files)?;
         if let Some(mut server) = self.server.take() {
             // Reap the exited server.
             let _ = server.child.wait();
@@ -351,11 +352,11 @@ impl Keeper<'_> {
             read_only: self.plan.options.read_only || self.plan.volume.snapshot.is_some(),
             connections: self.plan.options.connections,
             live: u16::try_from(self.live.len()).unwrap_or(u16::MAX),
-            keeper_pid: std::process::id(),
+            supervisor_pid: std::process::id(),
             server_pid: self.server.as_ref().map(|server| server.child.id()),
         };
         if self.saved.as_ref() != Some(&record) {
-            self.plan.place.save(&record)?;
+            self.plan.files.save(&record)?;
             self.saved = Some(record);
         }
         Ok(())
