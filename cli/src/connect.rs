@@ -114,12 +114,16 @@ impl Context {
         let network = self.network()?;
         let backups = self.repositories()?.map(|all| -> Arc<dyn BackupOpener> { Arc::new(all) });
         let io_timeout = Some(COMMAND_IO_TIMEOUT);
-        let mut config =
-            ClusterConfig { mds, network, description, io_timeout, backups, ..Default::default() };
-        if std::env::var_os("OGEE_POLL").is_some_and(|value| value == "0") {
-            config.timing.poll_window = Duration::ZERO;
-        }
-        Ok(config)
+        let never_polls = std::env::var_os("OGEE_POLL").is_some_and(|value| value == "0");
+        Ok(ClusterConfig {
+            mds,
+            network,
+            description,
+            io_timeout,
+            backups,
+            never_polls,
+            ..Default::default()
+        })
     }
 
     /// Loads the repositories available to this process; `None` if no file is configured.

@@ -40,42 +40,6 @@ pub enum LimitsPolicy {
     Ignore,
 }
 
-/// Timeouts and intervals. The defaults come from [`ogee_common::limits`]; tests shorten them.
-#[derive(Debug, Clone, Copy)]
-pub struct Timing {
-    /// Timeout for one attempt of a data request.
-    pub attempt_timeout: Duration,
-    /// How long a lone read may poll for its reply before the thread sleeps. Zero never polls.
-    pub poll_window: Duration,
-    /// Timeout for asking a replica who the leader is.
-    pub status_timeout: Duration,
-    /// Pause before the first retry.
-    pub backoff_min: Duration,
-    /// Longest pause between retries.
-    pub backoff_max: Duration,
-    /// In-flight writes must drain within this time for a quiesce to be acknowledged.
-    pub quiesce_timeout: Duration,
-    /// An unacknowledged quiesce is released after this time.
-    pub quiesce_release_after: Duration,
-    /// How often replica addresses are refreshed from the MDS, even without IO.
-    pub replicas_interval: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        Self {
-            attempt_timeout: l::ATTEMPT_TIMEOUT,
-            poll_window: l::POLL_WINDOW,
-            status_timeout: l::STATUS_TIMEOUT,
-            backoff_min: l::RETRY_BACKOFF_MIN,
-            backoff_max: l::RETRY_BACKOFF_MAX,
-            quiesce_timeout: l::QUIESCE_TIMEOUT,
-            quiesce_release_after: l::QUIESCE_RELEASE_AFTER,
-            replicas_interval: l::REPLICAS_INTERVAL,
-        }
-    }
-}
-
 /// How to reach a cluster and how its volumes behave.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterConfig {
@@ -100,8 +64,8 @@ pub struct ClusterConfig {
     /// The repositories this client can read. If `None`, the MDS refuses it any volume that still
     /// needs a backup.
     pub backups: Option<Arc<dyn BackupOpener>>,
-    /// Timeouts and intervals of individual steps.
-    pub timing: Timing,
+    /// Always sleep for a reply. By default a lone read polls briefly first (ADR 0023).
+    pub never_polls: bool,
 }
 
 #[derive(Debug)]
@@ -156,8 +120,7 @@ impl Cluster {
         let client = config.client.map_or_else(rng::nonzero_u64, NonZeroU64::get);
         let inner =
             Arc::new(ClusterInner { config, mds, client, routes, blocks: Arc::default(), control });
-        let interval = inner.config.timing.replicas_interval;
-        inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner), interval));
+        inner.control().spawn(resolve::follow_replicas(Arc::downgrade(&inner)));
         Ok(Self(inner))
     }
 

@@ -38,7 +38,9 @@ use crate::volume::{DetachError, OpenError, OpenMode, Volume, serial as own_seri
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MAX};
+use ogee_common::limits::{
+    PAGE_BYTES, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN, SECTOR_BYTES, VOLUME_BYTES_MAX,
+};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind;
 use ogee_proto::mds::StatVolumeRequest;
@@ -251,8 +253,7 @@ impl IncomingShared {
 
     /// Attaches, however long it takes.
     async fn attach(self: Arc<Self>, arrival: Arrival) {
-        let timing = self.cluster.0.config.timing;
-        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         let mut said = None;
         let mode = match arrival {
             Arrival::New => OpenMode::ReadWrite { steal: false },

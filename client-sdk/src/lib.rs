@@ -5,6 +5,25 @@
 //! invariants. The arguments for them are in `path/session.rs` (order of retries),
 //! `path/admission.rs` (exact snapshots), `path/fence.rs` (one writer) and `limits/token_bucket.rs`
 //! (limits).
+//!
+//! # Example
+//!
+//! ```no_run
+//! use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Volume};
+//! use ogee_common::name::VolumeRef;
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let config = ClusterConfig { mds: vec!["mds1:7000".into()], ..ClusterConfig::default() };
+//! let cluster = Cluster::connect(config).await?;
+//! let name = VolumeRef::parse("vm1")?;
+//! let volume = Volume::open(&cluster, &name, OpenMode::ReadWrite { steal: false }).await?;
+//!
+//! volume.write(0, vec![7; 4096].into()).await?;
+//! assert_eq!(volume.read(0, 4096).await?.to_vec(), [7; 4096]);
+//! volume.detach().await?;
+//! # Ok(())
+//! # }
+//! ```
 
 mod attachment;
 mod backed;
@@ -35,7 +54,7 @@ pub use block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, ExtentKind, IoError, IoErrorKind, ReadData,
     ReadPiece, SnapshotPosition,
 };
-pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, NoSpacePolicy, Timing};
+pub use cluster::{Cluster, ClusterConfig, LimitsPolicy, NoSpacePolicy};
 pub use extent_walk::ExtentWalk;
 pub use incoming::{IncomingEnd, IncomingVolume};
 pub use mds_client::{MdsCallError, MdsClient};

@@ -24,6 +24,7 @@ use crate::volume::{OpenError, OpenMode, Volume};
 use bytes::Bytes;
 use ogee_common::backoff::Backoff;
 use ogee_common::id::{LayerId, VolumeId};
+use ogee_common::limits::{RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN};
 use ogee_common::name::VolumeRef;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::watch;
@@ -79,8 +80,7 @@ impl StandbyVolume {
     /// Another client has the volume, or the volume is gone.
     pub async fn attach(&self) -> Result<Volume, OpenError> {
         let StandbyShared { cluster, name, attached } = &*self.shared;
-        let timing = cluster.0.config.timing;
-        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         loop {
             if let Some(volume) = attached.get() {
                 return Ok(self.reader.with_attach_of(volume));

@@ -19,7 +19,9 @@ use crate::path::layout::LayoutQuery;
 use crate::stats::bump;
 use ogee_common::backoff::Backoff;
 use ogee_common::clock;
-use ogee_common::limits::IO_SAMPLE_MAX;
+use ogee_common::limits::{
+    IO_SAMPLE_MAX, QUIESCE_RELEASE_AFTER, QUIESCE_TIMEOUT, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
+};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
 use ogee_proto::mds::{
     AckQuiesceRequest, AttachEvent, Build, ClientSample, WatchAttachRequest, attach_event::Event,
@@ -48,7 +50,6 @@ pub(crate) fn start(at: &Arc<Attachment>, backup: Option<&Arc<LazyBackup>>) {
         mds: at.cluster.mds.clone(),
         request,
         resubscribe: at.resubscribe.clone(),
-        backoff: (at.cluster.config.timing.backoff_min, at.cluster.config.timing.backoff_max),
         quiescing: None,
     };
     at.spawn(watcher.run());
@@ -79,19 +80,17 @@ struct AttachWatcher {
     mds: MdsClient,
     request: WatchAttachRequest,
     resubscribe: Arc<Notify>,
-    backoff: (Duration, Duration),
     /// The task that drains and acknowledges the present quiesce.
     quiescing: Option<AbortOnDrop<()>>,
 }
 
 impl AttachWatcher {
     async fn run(mut self) {
-        let (min, max) = self.backoff;
-        let mut backoff = Backoff::new(min, max);
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         loop {
             match self.mds.watch_attach(self.request.clone()).await {
                 Ok(stream) => {
-                    backoff = Backoff::new(min, max);
+                    backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
                     if self.follow(stream).await.is_break() {
                         return;
                     }
@@ -186,10 +185,8 @@ impl AttachWatcher {
 /// One quiesce from its announcement to its end. See the drawing in `path/admission.rs`.
 async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     let Some(strong) = at.upgrade() else { return };
-    let timing = strong.cluster.config.timing;
     let began = clock::now();
-    let drained =
-        tokio::time::timeout(timing.quiesce_timeout, strong.admission.drained(token)).await;
+    let drained = tokio::time::timeout(QUIESCE_TIMEOUT, strong.admission.drained(token)).await;
     if let Ok(DrainOutcome::Yes) = drained {
         let request =
             AckQuiesceRequest { volume: strong.info.volume.0, epoch: strong.info.epoch.0, token };
@@ -209,8 +206,8 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         drop(strong);
     }
     loop {
-        let until = began + timing.quiesce_release_after;
-        let wait = until.saturating_duration_since(clock::now()).max(timing.backoff_max);
+        let until = began + QUIESCE_RELEASE_AFTER;
+        let wait = until.saturating_duration_since(clock::now()).max(RETRY_BACKOFF_MAX);
         tokio::time::sleep(wait).await;
         let Some(at) = at.upgrade() else { return };
         if !at.admission.release_unacknowledged(token) {

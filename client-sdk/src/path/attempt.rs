@@ -29,7 +29,9 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::clock::{self, Instant};
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkserverId, CopysetId, VolumeSeq};
-use ogee_common::limits::CORRUPT_RETRIES_MAX;
+use ogee_common::limits::{
+    ATTEMPT_TIMEOUT, CORRUPT_RETRIES_MAX, POLL_WINDOW, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
+};
 use ogee_common::rng;
 use ogee_proto::data::{Frame, Opcode, PageMapReply, Status};
 use ogee_proto::mds::RequestTimes;
@@ -65,7 +67,7 @@ impl<'a> DataPath<'a> {
         request: &mut Request,
         mut account: Option<&mut UnsettledAttempts<'_>>,
     ) -> Result<RequestOutcome> {
-        let mut pauses = RetryBackoff::new(self.at);
+        let mut pauses = RetryBackoff::new();
         let began = clock::now();
         loop {
             self.at.admission.check()?;
@@ -132,11 +134,10 @@ impl<'a> DataPath<'a> {
         let at = self.at;
         let session = self.session;
         let chunkserver = target.chunkserver;
-        let timing = &at.cluster.config.timing;
-        let is_read = opcode == Opcode::Read;
+        let polls = opcode == Opcode::Read && !at.cluster.config.never_polls;
         async move {
-            let reply = pin!(tokio::time::timeout(timing.attempt_timeout, reply));
-            let window = if is_read { timing.poll_window } else { Duration::ZERO };
+            let reply = pin!(tokio::time::timeout(ATTEMPT_TIMEOUT, reply));
+            let window = if polls { POLL_WINDOW } else { Duration::ZERO };
             match session.polling.wait(window, || session.has_lone_request(), reply).await {
                 Ok(Ok(frame)) => return Some(frame),
                 Ok(Err(error)) => {
@@ -221,7 +222,7 @@ impl<'a> DataPath<'a> {
 
     /// Revokes a session's connection to the copyset's leader. Retries until a leader answers.
     async fn revoke(&self, session: &ClientSession, copyset: CopysetId) -> Result<()> {
-        let mut pauses = RetryBackoff::new(self.at);
+        let mut pauses = RetryBackoff::new();
         loop {
             self.at.admission.check()?;
             if let Some(target) = resolve(&self.at.cluster, self.session, copyset).await {
@@ -372,15 +373,13 @@ fn too_old(request: &Request, target: &LeaderTarget, to: &Connection) -> Option<
 
 struct RetryBackoff {
     next: Duration,
-    max: Duration,
     quick: u32,
     mismatches: u32,
 }
 
 impl RetryBackoff {
-    fn new(at: &Attachment) -> Self {
-        let timing = &at.cluster.config.timing;
-        Self { next: timing.backoff_min, max: timing.backoff_max, quick: 0, mismatches: 0 }
+    fn new() -> Self {
+        Self { next: RETRY_BACKOFF_MIN, quick: 0, mismatches: 0 }
     }
 
     async fn pause(&mut self) {
@@ -388,7 +387,7 @@ impl RetryBackoff {
         tokio::time::sleep(rng::jitter(self.next)).await;
         // Grow by 1.5, not 2: once a leader is back, the extra wait is at most a third of the
         // outage.
-        self.next = (self.next * 3 / 2).min(self.max);
+        self.next = (self.next * 3 / 2).min(RETRY_BACKOFF_MAX);
     }
 
     async fn quick(&mut self) {

@@ -22,8 +22,8 @@ use ogee_common::backoff::Backoff;
 use ogee_common::geometry::{ChunkSpan, chunk_spans, segment_of};
 use ogee_common::id::{ChunkIndex, CopysetId, SegmentIndex};
 use ogee_common::limits::{
-    CHUNK_BYTES, IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, SEGMENT_BYTES,
-    ZERO_BYTES_MAX, ZERO_SPANS_PARALLEL,
+    CHUNK_BYTES, IO_BYTES_MAX, LAYOUT_PREFETCH_SEGMENTS, REQUEST_BYTES_MAX, RETRY_BACKOFF_MAX,
+    RETRY_BACKOFF_MIN, SEGMENT_BYTES, ZERO_BYTES_MAX, ZERO_SPANS_PARALLEL,
 };
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::PageMapReply;
@@ -257,8 +257,7 @@ impl DataPath<'_> {
     async fn confirm_layout(&self, first: SegmentIndex, count: u32) -> Result<SegmentIndex> {
         let at = self.at;
         let behind = SegmentIndex(first.0 + count.min(LAYOUT_PREFETCH_SEGMENTS));
-        let timing = &at.cluster.config.timing;
-        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         loop {
             at.admission.check()?;
             match at.layout.confirm(at, first.0..behind.0).await {
@@ -292,8 +291,7 @@ impl DataPath<'_> {
         unplaced: Unplaced,
     ) -> Result<Option<CopysetId>> {
         let at = self.at;
-        let timing = &at.cluster.config.timing;
-        let mut backoff = Backoff::new(timing.backoff_min, timing.backoff_max);
+        let mut backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX);
         loop {
             at.admission.check()?;
             let asked = match at.layout.lookup(chunk, self.oldest_query) {

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  admission ──> write_order ──> io ──────────> attempt ────────────> session
-//!  quiesces overlaps        splits it      sends and retries     connections
-//!                           └ layout       ├ request, verdict, fence, abandoned
-//!                                          └ routing, resolve
+//!  quiesces      overlaps        splits it      sends and retries     connections
+//!                                └ layout       ├ request, verdict, fence, abandoned
+//!                                               └ routing, resolve
 //! ```
 //! Nothing here reads a backup; [`crate::backed`] lies on top.
 

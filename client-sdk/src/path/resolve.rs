@@ -12,6 +12,7 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use ogee_common::clock;
 use ogee_common::id::{ChunkserverId, CopysetId};
+use ogee_common::limits::{REPLICAS_INTERVAL, STATUS_TIMEOUT};
 use ogee_common::rng;
 use ogee_proto::data::{Opcode, Status, StatusHeader, StatusReply};
 use ogee_proto::mds::GetCopysetsRequest;
@@ -60,9 +61,9 @@ pub(crate) async fn resolve(
 }
 
 /// Refreshes the replicas of all known copysets periodically, so that IO does not need the MDS.
-pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>, interval: Duration) {
+pub(crate) async fn follow_replicas(cluster: Weak<ClusterInner>) {
     loop {
-        tokio::time::sleep(rng::jitter(interval)).await;
+        tokio::time::sleep(rng::jitter(REPLICAS_INTERVAL)).await;
         let Some(cluster) = cluster.upgrade() else { return };
         for ids in cluster.routes.known().chunks(REFRESH_COPYSETS_MAX) {
             refresh(&cluster, ids.to_vec()).await;
@@ -83,7 +84,7 @@ async fn refresh(cluster: &ClusterInner, ids: Vec<u32>) {
 async fn ask_replicas(cluster: &ClusterInner, session: &ClientSession, copyset: CopysetId) {
     let replicas = cluster.routes.replicas(copyset);
     let mut answers: FuturesUnordered<_> =
-        replicas.iter().map(|replica| ask(cluster, session, copyset, *replica)).collect();
+        replicas.iter().map(|replica| ask(session, copyset, *replica)).collect();
     let mut answered = 0;
     loop {
         let limit = if 2 * answered > replicas.len() { STRAGGLER_GRACE } else { Duration::MAX };
@@ -100,13 +101,14 @@ async fn ask_replicas(cluster: &ClusterInner, session: &ClientSession, copyset: 
 }
 
 async fn ask(
-    cluster: &ClusterInner,
     session: &ClientSession,
     copyset: CopysetId,
     replica: ReplicaAddr,
 ) -> Option<(ChunkserverId, StatusReply)> {
-    let limit = cluster.config.timing.status_timeout;
-    let connection = match tokio::time::timeout(limit, session.connect(replica)).await.ok()? {
+    let connection = match tokio::time::timeout(STATUS_TIMEOUT, session.connect(replica))
+        .await
+        .ok()?
+    {
         Ok(connection) => connection,
         Err(error) => {
             tracing::debug!(target: "datapath", chunkserver = %replica.chunkserver, %error, "connect");
@@ -115,7 +117,7 @@ async fn ask(
     };
     let header = StatusHeader { copyset }.encode();
     let reply = connection.link.call(Opcode::Status, &header, SmallVec::new());
-    match tokio::time::timeout(limit, reply).await {
+    match tokio::time::timeout(STATUS_TIMEOUT, reply).await {
         Ok(Ok(frame)) if Status::parse(frame.header.status) == Status::Ok => {
             StatusReply::decode(frame.op_header()).ok().map(|reply| (replica.chunkserver, reply))
         }

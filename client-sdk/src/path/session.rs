@@ -99,7 +99,7 @@ pub(crate) type Round = Arc<tokio::sync::Mutex<LastRound>>;
 /// requests in flight, each of two timers would otherwise waste a system call and a loop iteration.
 #[derive(Debug, Default)]
 struct KeepaliveTimer {
-    ticks: AtomicBool,
+    is_running: AtomicBool,
     /// Set by each request, cleared by each tick.
     wanted: AtomicBool,
 }
@@ -108,9 +108,9 @@ impl KeepaliveTimer {
     fn keep(self: &Arc<Self>) {
         self.wanted.store(true, Ordering::Relaxed);
         // A simulation has no system calls to save, and an extra task would change its seeded runs.
-        if self.ticks.load(Ordering::Relaxed)
+        if self.is_running.load(Ordering::Relaxed)
             || sim::running()
-            || self.ticks.swap(true, Ordering::Relaxed)
+            || self.is_running.swap(true, Ordering::Relaxed)
         {
             return;
         }
@@ -119,7 +119,7 @@ impl KeepaliveTimer {
             while keepalive_timer.wanted.swap(false, Ordering::Relaxed) {
                 tokio::time::sleep(TIMER_PERIOD).await;
             }
-            keepalive_timer.ticks.store(false, Ordering::Relaxed);
+            keepalive_timer.is_running.store(false, Ordering::Relaxed);
         });
     }
 }
@@ -285,8 +285,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_chunkserver_that_hangs_costs_all_who_want_it_one_wait() {
-        // The kernel accepts, and nobody answers.
-        let hung = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        // The connection opens, but nobody answers the hello.
+        ogee_testkit::net::use_memory_network();
+        let hung = ogee_proto::net::listen(ogee_testkit::net::new_address()).await.expect("a port");
         let to = ReplicaAddr {
             chunkserver: ChunkserverId(1),
             addr: hung.local_addr().expect("an address"),
@@ -298,30 +299,27 @@ mod tests {
         let results: Vec<_> = futures_util::StreamExt::collect(all).await;
         assert!(results.iter().all(Result::is_err));
         let took = start.elapsed();
-        assert!(
-            took < Duration::from_millis(1500),
-            "one attempt times out after a second, all took {took:?}"
-        );
+        assert_eq!(took, Duration::from_secs(1), "all share one attempt and its timeout");
         tokio::time::advance(took).await;
         let again = clock::now();
         assert!(session.connect(to).await.is_err());
-        assert!(again.elapsed() >= Duration::from_millis(500), "later it is tried anew");
+        assert_eq!(again.elapsed(), took, "a later call makes a new attempt");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_timer_runs_while_there_are_requests() {
         let keepalive_timer = Arc::new(KeepaliveTimer::default());
-        let ticks = || keepalive_timer.ticks.load(Ordering::Relaxed);
+        let is_running = || keepalive_timer.is_running.load(Ordering::Relaxed);
         for _ in 0..3 {
             keepalive_timer.keep();
             tokio::time::sleep(TIMER_PERIOD * 3 / 4).await;
-            assert!(ticks());
+            assert!(is_running());
         }
         tokio::time::sleep(TIMER_PERIOD * 2).await;
-        assert!(!ticks(), "an idle thread is left alone");
+        assert!(!is_running(), "an idle thread is left alone");
         keepalive_timer.keep();
         tokio::task::yield_now().await;
-        assert!(ticks());
+        assert!(is_running());
     }
 
     #[test]

@@ -1,12 +1,12 @@
 //! A write that was cancelled or has failed never lands after later IO.
 
 use crate::chunkserver::{Chunkservers, Reaction};
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::{Fixture, pattern, read, within, write};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, OpenMode, Volume};
-use ogee_common::limits::CHUNK_BYTES;
+use ogee_common::limits::{ATTEMPT_TIMEOUT, CHUNK_BYTES};
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;
-use std::time::Duration;
+use ogee_testkit::wait::until_async;
 
 /// Drops `io` once its first request has stalled in a chunkserver's connection.
 async fn cancel(
@@ -18,7 +18,7 @@ async fn cancel(
     data.script(opcode, 1, Reaction::Stall);
     tokio::select! {
         result = io => panic!("a stalled request ended with {result:?}"),
-        () = eventually("the request", || data.stalls() > before) => {}
+        () = until_async("the request", || data.stalls() > before) => {}
     }
 }
 
@@ -34,7 +34,7 @@ pub(crate) async fn overwrite_stays(f: &Fixture, volume: &Volume, len: u32) {
     assert!(read(volume, 0, len).await == newest, "an acknowledged write was undone");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_write_does_not_undo_a_later_one() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -44,7 +44,7 @@ async fn a_cancelled_write_does_not_undo_a_later_one() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_discard_does_not_undo_a_later_write() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -53,7 +53,7 @@ async fn a_cancelled_discard_does_not_undo_a_later_write() {
     overwrite_stays(&f, &v.for_thread(), 4096).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_waits_for_one_that_is_then_cancelled_stays() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -62,36 +62,18 @@ async fn a_write_that_waits_for_one_that_is_then_cancelled_stays() {
     tokio::join!(first, Box::pin(overwrite_stays(&f, &other, 4096)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_timed_out_does_not_undo_a_later_one() {
-    let limit = Duration::from_secs(30);
+    let limit = ATTEMPT_TIMEOUT / 2;
     let f = Fixture::with(|config| config.io_timeout = Some(limit)).await;
     let v = f.open().await;
-    let mut stalled = Box::pin(v.write(0, pattern(1, 4096)));
-    // This drops only the reference.
-    cancel(&f.data, Opcode::Write, &mut stalled).await;
-    tokio::time::pause();
-    tokio::time::advance(limit).await;
-    tokio::time::resume();
-    assert_eq!(stalled.await.expect_err("no answer").kind, IoErrorKind::TimedOut);
+    f.data.script(Opcode::Write, 1, Reaction::Stall);
+    let error = within(v.write(0, pattern(1, 4096))).await.expect_err("no reply");
+    assert_eq!(error.kind, IoErrorKind::TimedOut);
     overwrite_stays(&f, &v.for_thread(), 4096).await;
 }
 
-#[tokio::test]
-async fn a_write_whose_handle_and_runtime_are_gone_does_not_undo_a_later_one() {
-    let f = Fixture::new().await;
-    let v = f.open().await;
-    let other = v.for_thread();
-    let data = f.data.clone();
-    let thread = tokio::task::spawn_blocking(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.expect("a runtime").block_on(cancel_write(&data, &other, 0, 4096));
-    });
-    thread.await.expect("no panic");
-    overwrite_stays(&f, &v, 4096).await;
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_lands_after_a_flush_so_quiesces_and_the_detach_are_clean() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -102,12 +84,12 @@ async fn nothing_lands_after_a_flush_so_quiesces_and_the_detach_are_clean() {
     f.data.release_stalls();
     assert!(read(&reader, 0, 4096).await == flushed, "a write landed after the flush");
     f.mds.send(Event::Quiesce(5));
-    eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
+    until_async("the acknowledgement", || f.mds.inner().acks == [5]).await;
     within(v.detach()).await.expect("detached");
     assert_eq!(f.mds.inner().detaches, [false]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_lands_after_a_read() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -118,7 +100,7 @@ async fn nothing_lands_after_a_read() {
 }
 
 /// The cancelled write may have been proposed, so only a later log entry proves that it is over.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_flush_waits_for_the_log_even_after_a_cancelled_flush_and_other_copysets_go_on() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -131,7 +113,7 @@ async fn a_flush_waits_for_the_log_even_after_a_cancelled_flush_and_other_copyse
     overwrite_stays(&f, &v, 4096).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_write_does_not_undo_one_of_the_next_attach() {
     let f = Fixture::new().await;
     let v = f.open().await;

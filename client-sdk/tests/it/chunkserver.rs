@@ -1,4 +1,4 @@
-//! Fake chunkservers on real sockets: one in-memory state machine for all of them, and scripted
+//! Fake chunkservers: one in-memory state machine for all of them, and scripted
 //! misbehaviour.
 //!
 //! The rules of the state machine are those of the real one: fence, minimum seq, term, ancestry,
@@ -16,10 +16,12 @@ use ogee_proto::data::{
 };
 use ogee_proto::link::{Handler, Responder, serve_up_to};
 use ogee_proto::net;
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::net::{Shutdown, SocketAddr};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 use tokio::sync::Notify;
+use tokio::task::{JoinHandle, JoinSet};
 
 /// What a rule does to a request.
 #[derive(Clone)]
@@ -36,6 +38,8 @@ pub(crate) enum Reaction {
     Stall,
     /// Executes it when notified.
     Wait(Arc<Notify>),
+    /// Executes it after a delay.
+    Delay(Duration),
     /// Executes it and damages the payload of the reply.
     Damage,
 }
@@ -48,7 +52,7 @@ struct Rule {
 
 /// Something a chunkserver saw.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Seen {
+pub(crate) enum Observed {
     Hello {
         chunkserver: u32,
         session: u64,
@@ -94,7 +98,7 @@ pub(crate) struct Copyset {
 pub(crate) struct State {
     pub(crate) copysets: HashMap<u32, Copyset>,
     rules: Vec<Rule>,
-    pub(crate) log: Vec<Seen>,
+    pub(crate) log: Vec<Observed>,
     generations: HashMap<(u64, u32), u64>,
     /// The version of the protocol that they speak, if it is an older one.
     pub(crate) version: Option<u16>,
@@ -102,6 +106,8 @@ pub(crate) struct State {
     pub(crate) ignores_generations: bool,
     /// Never forgotten, so that what a connection holds back outlives its socket.
     connections: Vec<Arc<Conn>>,
+    /// By chunkserver. Each task owns the sockets that it has accepted.
+    listeners: HashMap<u32, JoinHandle<()>>,
 }
 
 /// All chunkservers.
@@ -115,7 +121,7 @@ struct Conn {
     chunkserver: u32,
     session: u64,
     generation: u64,
-    socket: std::net::TcpStream,
+    close: Arc<Notify>,
     stalled: Mutex<Option<VecDeque<(Frame, Responder)>>>,
 }
 
@@ -139,39 +145,48 @@ impl Chunkservers {
         this
     }
 
-    /// Listens for chunkserver `id` on a new address.
+    /// Listens for chunkserver `id` on a new address. Closes its old listener and connections.
     pub(crate) async fn listen(self: &Arc<Self>, id: u32) {
-        let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
+        let listener = crate::listen().await;
         self.addrs
             .lock()
             .expect("no test panics under the lock")
             .insert(id, listener.local_addr().expect("an address"));
         let all = self.clone();
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
+            let mut connections = JoinSet::new();
             while let Ok(accepted) = net::accept(&listener).await {
                 let all = all.clone();
-                tokio::spawn(async move {
-                    let socket = accepted.second_descriptor().expect("a second descriptor");
+                connections.spawn(async move {
+                    let close = Arc::new(Notify::new());
                     let stream =
                         net::Network::default().admit(accepted).await.expect("a plain connection");
                     let version = all.state().version.unwrap_or(PROTOCOL_MAX);
-                    let _ = serve_up_to(version, stream, id, |hello| all.accept(id, hello, socket))
-                        .await;
+                    let serving = serve_up_to(version, stream, id, |hello| {
+                        all.accept(id, hello, close.clone())
+                    });
+                    tokio::select! {
+                        _ = serving => {}
+                        () = close.notified() => {}
+                    }
                 });
             }
         });
+        if let Some(old) = self.state().listeners.insert(id, task) {
+            old.abort();
+        }
     }
 
     fn accept(
         self: &Arc<Self>,
         id: u32,
         hello: &HelloHeader,
-        socket: std::net::TcpStream,
+        close: Arc<Notify>,
     ) -> Result<ConnHandler, Status> {
         let mut state = self.state();
         let session = hello.session.0;
         let generation = hello.generation.0;
-        state.log.push(Seen::Hello { chunkserver: id, session, generation });
+        state.log.push(Observed::Hello { chunkserver: id, session, generation });
         if hello.target != id {
             return Err(Status::WrongTarget);
         }
@@ -195,7 +210,7 @@ impl Chunkservers {
             chunkserver: id,
             session,
             generation,
-            socket,
+            close,
             stalled,
         });
         state.connections.push(conn.clone());
@@ -220,10 +235,10 @@ impl Chunkservers {
     }
 
     pub(crate) fn mark(&self, text: &'static str) {
-        self.state().log.push(Seen::Mark(text));
+        self.state().log.push(Observed::Mark(text));
     }
 
-    pub(crate) fn log(&self) -> Vec<Seen> {
+    pub(crate) fn log(&self) -> Vec<Observed> {
         self.state().log.clone()
     }
 
@@ -235,7 +250,7 @@ impl Chunkservers {
 
     /// How many requests of a kind arrived.
     pub(crate) fn arrived(&self, wanted: Opcode) -> usize {
-        let is = |s: &&Seen| matches!(s, Seen::Arrived { opcode, .. } if *opcode == wanted);
+        let is = |s: &&Observed| matches!(s, Observed::Arrived { opcode, .. } if *opcode == wanted);
         self.state().log.iter().filter(is).count()
     }
 
@@ -306,7 +321,7 @@ impl Conn {
             let (copyset, seq, term) = summary(&frame);
             let chunkserver = self.chunkserver;
             let opcode = frame.header.opcode;
-            state.log.push(Seen::Arrived { chunkserver, opcode, copyset, seq, term });
+            state.log.push(Observed::Arrived { chunkserver, opcode, copyset, seq, term });
             let newest = state.generations[&(self.session, chunkserver)];
             if self.generation < newest && !state.ignores_generations {
                 return responder.status(Status::OldGeneration);
@@ -337,6 +352,13 @@ impl Conn {
                 *self.stalled.lock().expect("no test panics under the lock") =
                     Some(VecDeque::from([(frame, responder)]));
             }
+            Some(Reaction::Delay(delay)) => {
+                let this = self.clone();
+                tokio::spawn(async move {
+                    tokio::time::sleep(delay).await;
+                    this.execute_and_reply(&frame, Some(responder), false);
+                });
+            }
             Some(Reaction::Wait(notify)) => {
                 let this = self.clone();
                 tokio::spawn(async move {
@@ -348,7 +370,7 @@ impl Conn {
     }
 
     fn close(&self) {
-        let _ = self.socket.shutdown(Shutdown::Both);
+        self.close.notify_one();
     }
 
     fn execute_and_reply(&self, frame: &Frame, responder: Option<Responder>, damage: bool) {
@@ -359,7 +381,7 @@ impl Conn {
             let chunkserver = self.chunkserver;
             let opcode = frame.header.opcode;
             let status = reply.0;
-            state.log.push(Seen::Executed { chunkserver, opcode, status, seq });
+            state.log.push(Observed::Executed { chunkserver, opcode, status, seq });
             reply
         };
         if damage {
@@ -550,7 +572,9 @@ fn page_map(c: &Copyset, header: &PageMapHeader) -> Reply {
         .chain(chain.iter().map(|a| (a.layer.0, a.seq.0)))
         .collect();
     let mut rows = [[[0u8; 32]; 3]; 16];
-    for page in 0..4096u32 {
+    let keys = c.layers.values().flat_map(|layer| layer.pages.keys());
+    let pages: BTreeSet<u32> = keys.filter(|key| key.0 == at.chunk.0).map(|key| key.1).collect();
+    for page in pages {
         let held = levels.iter().enumerate().flat_map(|(depth, (layer, seq))| {
             let pages = c.layers.get(layer).and_then(|l| l.pages.get(&(at.chunk.0, page)));
             pages.into_iter().flat_map(move |p| {

@@ -2,7 +2,7 @@
 
 use crate::chunkserver::Chunkservers;
 use crate::mds::FakeMds;
-use crate::{Fixture, eventually, pattern, within, write};
+use crate::{Fixture, pattern, within, write};
 use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenError, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
@@ -10,6 +10,7 @@ use ogee_proto::mds::{
     CreateSnapshotGroupRequest, CreateSnapshotRequest, CreateVolumeRequest, DeleteVolumeRequest,
     StatVolumeRequest,
 };
+use ogee_testkit::wait::until_async;
 
 fn create(path: &str) -> CreateVolumeRequest {
     CreateVolumeRequest { path: path.into(), size_bytes: 1 << 20, ..Default::default() }
@@ -19,8 +20,9 @@ fn stat(path: &str) -> StatVolumeRequest {
     StatVolumeRequest { path: path.into() }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_follower_redirects_to_the_leader_and_the_leader_may_change() {
+    crate::simulate();
     let data = Chunkservers::start(1).await;
     let mds = FakeMds::start(data, 2).await;
     let cluster = Cluster::connect(mds.config()).await.expect("the leader is found");
@@ -34,15 +36,13 @@ async fn a_follower_redirects_to_the_leader_and_the_leader_may_change() {
     assert_eq!(cluster.mds().addrs()[0], mds.inner().nodes[0]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dead_node_is_skipped() {
+    crate::simulate();
     let data = Chunkservers::start(1).await;
     let mds = FakeMds::start(data, 1).await;
     let mut config = mds.config();
-    // Bound and closed again: nobody listens there.
-    let dead = std::net::TcpListener::bind("127.0.0.1:0")
-        .and_then(|l| l.local_addr())
-        .expect("an address");
+    let dead = ogee_testkit::net::new_address();
     config.mds.insert(0, dead.to_string());
     let cluster = within(Cluster::connect(config)).await.expect("the other node answers");
     // Whatever became of the first attempt, what never was is not called deleted.
@@ -54,7 +54,7 @@ async fn a_dead_node_is_skipped() {
     within(cluster.mds().stat_volume(stat("vol"))).await.expect("there");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn lost_replies_do_not_become_errors() {
     let f = Fixture::new().await;
     let mds = f.cluster.mds();
@@ -74,7 +74,7 @@ async fn lost_replies_do_not_become_errors() {
     write(&v, 0, pattern(1, 512)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn older_snapshots_are_not_taken_for_those_of_a_lost_reply() {
     let f = Fixture::new().await;
     let mds = f.cluster.mds();
@@ -89,7 +89,7 @@ async fn older_snapshots_are_not_taken_for_those_of_a_lost_reply() {
     let fake = f.mds.clone();
     let request = group("s");
     let call = tokio::spawn(async move { mds.create_snapshot_group(request).await });
-    eventually("an attempt that failed", || fake.calls("create_snapshot_group") > 1).await;
+    until_async("an attempt that failed", || fake.calls("create_snapshot_group") > 1).await;
     fake.inner().fail.clear();
     assert_eq!(
         call.await.expect("task").expect_err("another group's").kind,
@@ -97,7 +97,7 @@ async fn older_snapshots_are_not_taken_for_those_of_a_lost_reply() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn refusals_are_returned_at_once() {
     let f = Fixture::new().await;
     let error = f.cluster.mds().create_volume(create("vol")).await.expect_err("the name is taken");
@@ -108,7 +108,7 @@ async fn refusals_are_returned_at_once() {
     assert_eq!(error.kind, MdsErrorKind::InvalidArgument);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn opening_says_why_it_failed() {
     let f = Fixture::new().await;
     let open = |name: &str, mode| {
@@ -141,12 +141,12 @@ async fn opening_says_why_it_failed() {
     assert!(matches!(error, OpenError::BadGrant { field: "size", .. }));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_dropped_volume_ends_its_stream() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     drop(v);
-    eventually("the end of the stream", || {
+    until_async("the end of the stream", || {
         f.mds.send_state();
         f.mds.watchers() == 0
     })

@@ -2,12 +2,13 @@
 
 use crate::chunkserver::Reaction;
 use crate::mds::{FakeVolume, LAYER, SIZE};
-use crate::{Fixture, eventually, pattern, within, write};
+use crate::{Fixture, pattern, within, write};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, ExtentKind, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds as m;
+use ogee_testkit::wait::until_async;
 
 use ExtentKind::{Data, Hole, Zero};
 
@@ -45,10 +46,10 @@ async fn snapshot(f: &Fixture, v: &Volume) {
     let seq = f.mds.commit_snapshot();
     f.mds.send_state();
     let taken = SnapshotPosition { seq: VolumeSeq(seq - 1), ..FIRST };
-    eventually("the new seq", || v.can_compare(taken)).await;
+    until_async("the new seq", || v.can_compare(taken)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn pages_are_data_zeros_or_never_written() {
     let f = Fixture::new().await;
     f.mds.commit_snapshot();
@@ -80,7 +81,7 @@ async fn pages_are_data_zeros_or_never_written() {
     assert!(within(v.extents(SIZE, 512, None)).await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn space_is_what_is_written_and_comes_back_with_a_discard() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -109,7 +110,7 @@ async fn space_is_what_is_written_and_comes_back_with_a_discard() {
     assert!(within(v.space(|_, _| ())).await.is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_first_extent_costs_one_question() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -124,7 +125,7 @@ async fn the_first_extent_costs_one_question() {
     assert_eq!(f.data.arrived(Opcode::PageMap), 1 + 64, "a whole segment of one kind");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn changes_since_a_snapshot() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -158,7 +159,7 @@ async fn changes_since_a_snapshot() {
     assert!(f.data.arrived(Opcode::PageMap) > asked, "the allocation is told all the same");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_change_is_missed_since_a_position_of_a_live_volume() {
     let f = Fixture::new().await;
     let writer = f.open_watched().await;
@@ -180,7 +181,7 @@ async fn no_change_is_missed_since_a_position_of_a_live_volume() {
     check(&f.open_as("vol@s1", OpenMode::ReadOnly).await).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_clone_is_seen_through_to_its_parent() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -220,7 +221,7 @@ async fn a_clone_is_seen_through_to_its_parent() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
     let f = Fixture::new().await;
     f.data.state().version = Some(1);
@@ -233,9 +234,9 @@ async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
     assert_eq!(v.stats().retries, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn trouble_is_not_felt_and_what_makes_no_sense_is_an_error() {
-    let f = Fixture::with(crate::short_attempts).await;
+    let f = Fixture::new().await;
     let v = f.open().await;
     write(&v, PAGE, pattern(1, 4096)).await;
     let expected = map(&v, None).await;

@@ -2,12 +2,13 @@
 //! and what ends.
 
 use crate::mds::{FakeVolume, SIZE};
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::{Fixture, pattern, read, within, write};
 use ogee_client::{
     Arrival, BlockDevice, Cluster, IncomingEnd, IncomingVolume, IoErrorKind, OpenError,
 };
 use ogee_common::name::VolumePath;
 use ogee_proto::MdsErrorKind;
+use ogee_testkit::wait::until_async;
 use std::time::Duration;
 
 /// Another host: a cluster connection, so another client, and the volume that it expects.
@@ -27,7 +28,7 @@ async fn kind_of_write(device: &IncomingVolume) -> Result<(), IoErrorKind> {
     within(device.write(0, pattern(9, 512))).await.map_err(|error| error.kind)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_source_keeps_the_volume_until_the_guest_starts_and_loses_it_then() {
     let f = Fixture::new().await;
     let source = f.open().await;
@@ -58,7 +59,7 @@ async fn the_source_keeps_the_volume_until_the_guest_starts_and_loses_it_then() 
 }
 
 /// The volume is renamed during the migration, and another guest's volume gets the name.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guest_that_arrives_gets_its_volume_and_not_the_one_that_has_the_name_now() {
     let f = Fixture::new().await;
     let source = f.open().await;
@@ -92,7 +93,7 @@ async fn a_guest_that_arrives_gets_its_volume_and_not_the_one_that_has_the_name_
 
 /// Started by mistake, while the guest runs elsewhere: `virsh migrate` leaves the domain defined at
 /// the source.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guest_that_boots_waits_until_nobody_else_has_the_volume() {
     let f = Fixture::new().await;
     let holder = f.open().await;
@@ -101,7 +102,7 @@ async fn a_guest_that_boots_waits_until_nobody_else_has_the_volume() {
     incoming.guest_starts(Arrival::New);
     let queue = incoming.for_thread();
     let waiting = tokio::spawn(async move { queue.write(0, pattern(5, 512)).await });
-    eventually("two attempts to attach", || f.mds.calls("attach_volume") > 2).await;
+    until_async("two attempts to attach", || f.mds.calls("attach_volume") > 2).await;
     assert!(!waiting.is_finished());
     write(&holder, 0, pattern(1, 512)).await;
     assert_eq!(f.mds.inner().volumes["vol"].volume.attach_epoch, epoch, "nothing was taken");
@@ -109,7 +110,7 @@ async fn a_guest_that_boots_waits_until_nobody_else_has_the_volume() {
     within(waiting).await.expect("no panic").expect("it is free now");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_guest_that_comes_back_takes_from_nobody() {
     let f = Fixture::new().await;
     let holder = f.open().await;
@@ -132,7 +133,7 @@ async fn a_guest_that_comes_back_takes_from_nobody() {
     assert_eq!(kind_of_write(&stale.for_thread()).await, Ok(()), "a new guest is served");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_daemon_that_ends_under_its_guest_leaves_the_volume_to_the_next_one() {
     let f = Fixture::new().await;
     let (cluster, first) = destination(&f).await;
@@ -160,7 +161,7 @@ async fn a_daemon_that_ends_under_its_guest_leaves_the_volume_to_the_next_one() 
     assert_eq!(kind_of_write(&elsewhere).await, Err(IoErrorKind::Fenced));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
     let f = Fixture::new().await;
     let source = f.open().await;
@@ -170,20 +171,16 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
     incoming.guest_starts(Arrival::Migrated);
     let queue = incoming.for_thread();
     let waiting = tokio::spawn(async move { queue.write(0, pattern(5, 512)).await });
-    eventually("an attempt to attach", || f.mds.calls("attach_volume") > 1).await;
+    until_async("an attempt to attach", || f.mds.calls("attach_volume") > 1).await;
     assert!(!waiting.is_finished());
     incoming.guest_left();
     let ended = within(waiting).await.expect("no panic").expect_err("its guest is gone");
     assert_eq!(ended.kind, IoErrorKind::Closed);
-    // An attempt that is on its way cannot be called back. No further one may follow it.
-    within(async {
-        let mut seen = 0;
-        while std::mem::replace(&mut seen, f.mds.calls("attach_volume")) != seen {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
-    })
-    .await;
+    crate::run_until_idle().await;
+    let attempts = f.mds.calls("attach_volume");
     f.mds.come_back();
+    tokio::time::sleep(Duration::from_secs(60)).await;
+    assert_eq!(f.mds.calls("attach_volume"), attempts, "no attempt after the guest has left");
     write(&source, 0, pattern(2, 512)).await;
     assert_eq!(
         within(incoming.detach()).await.expect("ended"),
@@ -203,12 +200,12 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
     let queue = incoming.for_thread();
     let waiting = tokio::spawn(async move { queue.write(0, pattern(5, 512)).await });
     let before = f.mds.calls("attach_volume");
-    eventually("another attempt", || f.mds.calls("attach_volume") > before).await;
+    until_async("another attempt", || f.mds.calls("attach_volume") > before).await;
     f.mds.come_back();
     within(waiting).await.expect("no panic").expect("written");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_cannot_be_served_is_said_at_once_or_in_time() {
     let f = Fixture::with(|config| config.io_timeout = Some(Duration::from_millis(50))).await;
     let error =
@@ -226,16 +223,7 @@ async fn what_cannot_be_served_is_said_at_once_or_in_time() {
     incoming.guest_left();
     f.mds.inner().fail.insert("attach_volume", MdsErrorKind::NotFound);
     incoming.guest_starts(Arrival::Migrated);
-    // The answer may take longer than an IO does.
-    let refused = async {
-        loop {
-            match kind_of_write(&incoming).await {
-                Err(IoErrorKind::TimedOut) => {}
-                other => return other,
-            }
-        }
-    };
-    assert_eq!(within(Box::pin(refused)).await, Err(IoErrorKind::Fenced), "deleted meanwhile");
+    assert_eq!(kind_of_write(&incoming).await, Err(IoErrorKind::Fenced), "deleted meanwhile");
     f.mds.inner().volumes.get_mut("vol").expect("there").volume.size_bytes = 1000;
     let error =
         IncomingVolume::look_up(&f.cluster, &VolumePath::parse("vol").expect("valid"), None)

@@ -2,7 +2,7 @@
 
 use crate::chunkserver::Reaction;
 use crate::mds::{GIB, LAYER, SIZE};
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::{Fixture, pattern, read, within, write};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, IoError, IoErrorKind, NoSpacePolicy, OpenMode};
 use ogee_proto::MdsErrorKind;
@@ -19,7 +19,7 @@ fn status(status: Status) -> Reaction {
     Reaction::Reply(status, Bytes::new())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_input() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -36,7 +36,7 @@ async fn invalid_input() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn read_only() {
     let f = Fixture::new().await;
     let v = f.open_as("vol", OpenMode::ReadOnly).await;
@@ -46,7 +46,7 @@ async fn read_only() {
     assert_eq!(kind(v.write_zeroes(0, 512).await), IoErrorKind::ReadOnly);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fenced_by_a_copyset_is_sticky_for_all_handles() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -64,7 +64,7 @@ async fn fenced_by_a_copyset_is_sticky_for_all_handles() {
 
 /// Nobody but the MDS can say so where no copyset is asked; what the client knows of the layout is
 /// older.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_was_taken_over_zeroes_nothing_where_nothing_is_placed() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -81,31 +81,28 @@ async fn a_client_that_was_taken_over_zeroes_nothing_where_nothing_is_placed() {
 
 /// Another writer had it placed meanwhile, and was given up again: what the MDS says counts, not
 /// what was known.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn zeroes_go_where_the_mds_says_that_something_is() {
     let f = Fixture::new().await;
     let v = f.open().await;
     assert_eq!(read(&v, 0, 4096).await, vec![0; 4096]);
     f.mds.place(LAYER, 0);
     within(v.discard(0, SIZE)).await.expect("discarded");
-    assert!(f.data.arrived(Opcode::Zero) >= 64, "every chunk of the placed segment");
+    assert_eq!(f.data.arrived(Opcode::Zero), 64, "every chunk of the placed segment");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn fenced_by_the_mds() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     f.mds.send(Event::Detached(Empty {}));
-    eventually("the fence", || {
-        f.mds.inner().subscriptions == 1
-            && futures_util::FutureExt::now_or_never(v.flush()).is_some_and(|r| r.is_err())
-    })
-    .await;
+    crate::run_until_idle().await;
+    assert_eq!(kind(v.flush().await), IoErrorKind::Fenced);
     assert_eq!(kind(v.write(0, pattern(1, 512)).await), IoErrorKind::Fenced);
     assert_eq!(kind(v.read(0, 512).await), IoErrorKind::Fenced);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn no_space_fails_or_waits_by_policy() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -121,7 +118,7 @@ async fn no_space_fails_or_waits_by_policy() {
     assert_eq!(f.data.arrived(Opcode::Write), 4);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn timed_out() {
     let f = Fixture::with(|c| c.io_timeout = Some(Duration::from_millis(300))).await;
     let v = f.open().await;
@@ -133,7 +130,7 @@ async fn timed_out() {
     assert_eq!(read(&v, 0, 512).await, pattern(1, 512), "it resumes by itself");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn corrupt_reads_are_tried_again_and_then_fail() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -148,7 +145,7 @@ async fn corrupt_reads_are_tried_again_and_then_fail() {
     assert_eq!(kind(within(v.read(0, 8192)).await), IoErrorKind::Corrupt);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_was_damaged_on_the_way_is_sent_again() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -159,7 +156,7 @@ async fn a_write_that_was_damaged_on_the_way_is_sent_again() {
     assert_eq!(kind(within(v.write(0, pattern(2, 512))).await), IoErrorKind::Corrupt);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn closed() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -175,7 +172,7 @@ async fn closed() {
 }
 
 /// Of a snapshot that was deleted, and of a live volume that was deleted or rolled back.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reader_is_told_that_what_it_reads_is_gone() {
     let f = Fixture::new().await;
     write(&f.open().await, 0, pattern(1, 4096)).await;
@@ -190,7 +187,7 @@ async fn a_reader_is_told_that_what_it_reads_is_gone() {
 }
 
 /// Segments that the old layer lacks read as zeros without a question to a chunkserver.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clients_see_the_new_layer()
  {
     let f = Fixture::new().await;

@@ -1,10 +1,10 @@
 //! Volumes that have a backing backup: missing pages, partial writes, zeroings, copy-ups, and
 //! repositories that fail.
 
-use crate::chunkserver::{Reaction, Seen};
+use crate::chunkserver::{Observed, Reaction};
 use crate::extents::map;
 use crate::mds::{CLUSTER, GIB, LAYER, SIZE};
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::{Fixture, pattern, read, within, write};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -17,6 +17,7 @@ use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
 use ogee_proto::data::{Opcode, PAGE_MAP_SINCE, Status};
 use ogee_proto::mds as m;
+use ogee_testkit::wait::until_async;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -178,7 +179,7 @@ fn executed(f: &Fixture, wanted: Opcode) -> usize {
     f.data
         .log()
         .iter()
-        .filter(|seen| matches!(seen, Seen::Executed { opcode, .. } if *opcode == wanted))
+        .filter(|seen| matches!(seen, Observed::Executed { opcode, .. } if *opcode == wanted))
         .count()
 }
 
@@ -198,7 +199,7 @@ async fn other(f: &Fixture) -> (Volume, Repo, Cluster) {
     (v, repo, cluster)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_pages_are_read_from_the_backup_once_and_copied_up() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -210,14 +211,14 @@ async fn missing_pages_are_read_from_the_backup_once_and_copied_up() {
     is_read(&v, HELD - 4096, 16384).await;
     is_read(&v, 3 * BLOCK, 4096).await;
     assert_eq!(read(&v, GIB, 4096).await, [0; 4096], "behind the backup, without a placement");
-    eventually("two copy-ups", || copied_up(&f) == 2).await;
+    until_async("two copy-ups", || copied_up(&f) == 2).await;
     let (v, repo, _cluster) = other(&f).await;
     is_read(&v, 0, 65536).await;
     is_read(&v, HELD - 4096, 4096).await;
     assert_eq!(repo.fetched(), 0, "what was copied up is not missing any more");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn volumes_of_a_process_share_what_was_fetched() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -238,13 +239,13 @@ async fn volumes_of_a_process_share_what_was_fetched() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_profile_is_fetched_and_copied_up_before_the_guest_asks() {
     let repo = Repo::default();
     repo.store().profile = vec![2, 0, 1, 77];
     let (f, _) = lazy(|config| config.backups = Some(Arc::new(repo.clone()))).await;
     let v = f.open().await;
-    eventually("two copy-ups", || copied_up(&f) == 2).await;
+    until_async("two copy-ups", || copied_up(&f) == 2).await;
     is_read(&v, 0, u32::try_from(HELD - PAGE).expect("small")).await;
     let fetched = [(0, 1), (2, 1), (LEAF, 1), (LEAF + 1, 1), (LEAF + 2, 1)];
     assert_eq!(repo.store().fetched, fetched.into(), "each once, and nothing behind the end");
@@ -253,11 +254,11 @@ async fn a_profile_is_fetched_and_copied_up_before_the_guest_asks() {
     let name = VolumeRef::parse("vol").expect("a valid name");
     let reader = Volume::open(&f.cluster, &name, OpenMode::ReadOnly).await.expect("opens");
     is_read(&reader, 0, 4096).await;
-    eventually("a copy-up", || copied_up(&f) == 1).await;
+    until_async("a copy-up", || copied_up(&f) == 1).await;
     assert_eq!(repo.store().fetched.get(&2), Some(&1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -285,7 +286,7 @@ async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
     let len = u32::try_from(3 * BLOCK).expect("small");
     let before = copied_up(&f);
     assert!(read(&v, 0, len).await == model);
-    eventually("the two blocks that were read to be copied up", || copied_up(&f) == before + 2)
+    until_async("the two blocks that were read to be copied up", || copied_up(&f) == before + 2)
         .await;
     let (v, repo, _cluster) = other(&f).await;
     assert!(read(&v, 0, len).await == model, "and when it was copied up");
@@ -296,9 +297,9 @@ async fn what_a_guest_wrote_wins_and_the_rest_of_its_pages_is_the_backups() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_that_was_repeated_keeps_the_rest_of_its_page() {
-    let (f, _repo) = lazy(crate::short_attempts).await;
+    let (f, _repo) = lazy(|_| ()).await;
     let v = f.open().await;
     f.data.script(Opcode::CopyUp, 1, Reaction::CloseAfter);
     f.data.script(Opcode::Write, 1, Reaction::SilentAfter);
@@ -308,7 +309,7 @@ async fn a_write_that_was_repeated_keeps_the_rest_of_its_page() {
     assert_eq!(read(&v, 3 * PAGE, 4096).await, page);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn io_waits_for_a_repository_that_does_not_answer() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -329,7 +330,7 @@ async fn io_waits_for_a_repository_that_does_not_answer() {
     assert!(first.is_err(), "it was given up");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -346,7 +347,7 @@ async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
     assert_eq!(f.data.arrived(Opcode::Write), 1, "the partial write was not sent");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_who_reads_backups_opens_the_volume() {
     let (f, _repo) = lazy(|config| config.backups = None).await;
     let name = VolumeRef::parse("vol").expect("a valid name");
@@ -376,7 +377,7 @@ async fn only_who_reads_backups_opens_the_volume() {
     assert!(matches!(refused, OpenError::BadGrant { field: "backup layer", .. }), "{refused}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_writer_is_not_taken_from_by_who_cannot_read_the_backup() {
     let (f, _repo) = lazy(|_| ()).await;
     let writer = f.open().await;
@@ -395,7 +396,7 @@ async fn a_writer_is_not_taken_from_by_who_cannot_read_the_backup() {
     write(&writer, 4096, pattern(2, 4096)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn extents_tell_what_the_backup_holds() {
     use ExtentKind::{Data, Hole, Zero};
     let (f, _repo) = lazy(|_| ()).await;
@@ -408,18 +409,18 @@ async fn extents_tell_what_the_backup_holds() {
     assert_eq!(map(&v, None).await, all);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_copy_up_that_is_refused_ends_nothing() {
     let (f, _repo) = lazy(|_| ()).await;
     let v = f.open().await;
     f.data.script(Opcode::CopyUp, 1, Reaction::Reply(Status::LayerGone, Bytes::new()));
     is_read(&v, 0, 4096).await;
-    eventually("a copy-up", || f.data.arrived(Opcode::CopyUp) == 1).await;
+    until_async("a copy-up", || f.data.arrived(Opcode::CopyUp) == 1).await;
     write(&v, 8192, pattern(7, 4096)).await;
     is_read(&v, 0, 4096).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn chunkservers_that_cannot_tell_missing_pages_are_waited_for() {
     let (f, _repo) = lazy(|config| config.io_timeout = Some(Duration::from_millis(300))).await;
     f.data.state().version = Some(PAGE_MAP_SINCE);
@@ -446,7 +447,7 @@ async fn fill(f: &Fixture) {
 
 /// Once the first snapshot is deleted nobody may read at its seq: the hydrator looks below
 /// everything that was written.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_hydrator_goes_on_when_the_first_snapshot_is_deleted_and_ends_with_the_layer() {
     let (f, _repo) = lazy(|_| ()).await;
     write(&f.open().await, 0, pattern(7, 4096)).await;
@@ -462,7 +463,7 @@ async fn a_hydrator_goes_on_when_the_first_snapshot_is_deleted_and_ends_with_the
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_from_before_the_layer_was_complete_needs_no_backup() {
     // Objects that are gone are damage, a backup whose index is gone does not answer; a server may
     // also just hang.
@@ -487,7 +488,7 @@ async fn a_client_from_before_the_layer_was_complete_needs_no_backup() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -495,7 +496,7 @@ async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
     // The copyset says that the pages are missing; then they are filled, and the backup goes before
     // it has answered.
     let filled = async {
-        eventually("the copyset's answer", || executed(&f, Opcode::Read) == 1).await;
+        until_async("the copyset's answer", || executed(&f, Opcode::Read) == 1).await;
         fill(&f).await;
         let mut store = repo.store();
         store.damaged = true;
@@ -506,7 +507,7 @@ async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
     let v = f.open().await;
     repo.store().hangs = true;
     let filled = async {
-        eventually("the look at the page", || executed(&f, Opcode::Read) == 1).await;
+        until_async("the look at the page", || executed(&f, Opcode::Read) == 1).await;
         fill(&f).await;
         let mut store = repo.store();
         store.damaged = true;
@@ -518,7 +519,7 @@ async fn what_was_missing_before_the_layer_was_complete_is_read_again() {
     assert_eq!(read(&v, 3 * PAGE, 4096).await, page, "the rest of the page is what was filled in");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn extents_need_no_backup_when_the_layer_is_complete() {
     use ExtentKind::{Data, Hole, Zero};
     let (f, repo) = lazy(|_| ()).await;
@@ -537,7 +538,7 @@ async fn extents_need_no_backup_when_the_layer_is_complete() {
     assert_eq!(map(&v, None).await, all, "what was copied up");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_state_of_the_attach_tells_that_the_layer_is_complete() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open_watched().await;
@@ -545,12 +546,12 @@ async fn the_state_of_the_attach_tells_that_the_layer_is_complete() {
     // The size, so that it is seen when the state was heard.
     f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.size_bytes += PAGE;
     f.mds.send_state();
-    eventually("the state", || v.info().size_bytes == SIZE + PAGE).await;
+    until_async("the state", || v.info().size_bytes == SIZE + PAGE).await;
     is_read(&v, BLOCK, 65536).await;
     assert_eq!((repo.fetched(), f.mds.calls("list_backup_parents")), (0, 0));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_made_up_while_the_mds_says_nothing_or_the_volume_is_gone() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open_watched().await;
@@ -560,7 +561,7 @@ async fn nothing_is_made_up_while_the_mds_says_nothing_or_the_volume_is_gone() {
     repo.store().damaged = true;
     f.mds.go_away();
     let back = async {
-        eventually("an attempt", || repo.fetched() > 0).await;
+        until_async("an attempt", || repo.fetched() > 0).await;
         f.mds.come_back();
     };
     Box::pin(async { tokio::join!(is_read(&v, BLOCK, 4096), back) }).await;
@@ -574,7 +575,7 @@ async fn nothing_is_made_up_while_the_mds_says_nothing_or_the_volume_is_gone() {
     assert_eq!(within(v.read(0, 4096)).await.expect_err("never zeros").kind, IoErrorKind::Closed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_cancelled_write_over_a_backup_does_not_undo_a_later_one() {
     let (f, _repo) = lazy(|_| ()).await;
     let v = f.open().await;
@@ -583,7 +584,7 @@ async fn a_cancelled_write_over_a_backup_does_not_undo_a_later_one() {
     is_read(&v, 1024, 3072).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_new_client_never_gets_the_old_content_of_a_name_that_is_known_to_be_replaced() {
     let f = Fixture::new().await;
     write(&f.open().await, 0, pattern(1, 4096)).await;

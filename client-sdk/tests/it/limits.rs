@@ -1,13 +1,13 @@
-//! Limits and sector sizes of a volume, as the MDS says them. Rates are asserted from above only:
-//! how slow the machine is makes no difference.
+//! Limits and sector sizes of a volume, as the MDS sets them.
 
-use crate::chunkserver::Seen;
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::chunkserver::Observed;
+use crate::{Fixture, pattern, read, run_until_idle, time_of, within, write};
 use ogee_client::{BlockDevice, IoError, IoErrorKind, LimitsPolicy, OpenError, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_proto::data::Opcode;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::{Empty, RateLimit, VolumeLimits};
+use ogee_testkit::wait::until_async;
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
@@ -39,46 +39,38 @@ async fn all_succeed(writes: Vec<JoinHandle<Result<(), IoError>>>) {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_limit_holds_from_the_attach_on_and_is_lifted_live() {
     let f = Fixture::new().await;
     limit(&f, writes(10));
     let v = f.open_watched().await;
-    let began = tokio::time::Instant::now();
     let started = start(&v, 400);
-    eventually("four writes", || v.stats().write.ops >= 4).await;
-    for _ in 0..20 {
-        let done = v.stats().write.ops;
-        let elapsed = began.elapsed();
-        assert!(
-            u128::from(done) <= elapsed.as_millis() / 100 + 2,
-            "{done} writes in {elapsed:?} at 10 a second"
-        );
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    tokio::time::sleep(Duration::from_millis(50)).await;
+    for done in 1..=20 {
+        assert_eq!(v.stats().write.ops, done, "one write every 100 ms");
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    assert_eq!(read(&v, 800 * 4096, 4096).await, vec![0; 4096], "reads are not limited");
-    // At the old rate the rest would take half a minute.
+    let one_read = async { drop(read(&v, 0, 4096).await) };
+    assert_eq!(time_of(one_read).await, Duration::ZERO, "reads are not limited");
+
     limit(&f, None);
     f.mds.send_state();
-    all_succeed(started).await;
-    assert!(v.stats().throttled > 100, "{}", v.stats().throttled);
+    assert_eq!(time_of(all_succeed(started)).await, Duration::ZERO);
+    assert_eq!(v.stats().throttled, 399);
+
     limit(&f, writes(1));
     f.mds.send_state();
-    let before = v.stats().throttled;
-    eventually("a write that waits", || {
-        drop(start(&v, 1));
-        v.stats().inflight >= 3 || v.stats().throttled > before
-    })
-    .await;
+    run_until_idle().await;
+    let started = start(&v, 3);
+    run_until_idle().await;
+    assert_eq!(v.stats().inflight, 2);
     limit(&f, writes(100_000));
     f.mds.send_state();
-    eventually("the end of all writes", || v.stats().inflight == 0).await;
+    assert_eq!(time_of(all_succeed(started)).await, Duration::from_millis(1), "one timer tick");
 }
 
-/// What waits for limits has not begun: a quiesce is acknowledged at once, and none of it is sent
-/// with the old seq. A new file system discards the whole disk first. At one request a second that
-/// took minutes.
-#[tokio::test]
+/// A new file system first discards the whole disk, which would take minutes under a low limit.
+#[tokio::test(start_paused = true)]
 async fn what_was_never_written_is_discarded_without_a_limit() {
     let f = Fixture::new().await;
     limit(&f, writes(1));
@@ -94,28 +86,28 @@ async fn what_was_never_written_is_discarded_without_a_limit() {
     for _ in 0..3 {
         within(v.discard(0, 4096)).await.expect("discarded");
     }
-    assert!(v.stats().throttled > throttled, "what was written is");
+    assert_eq!(v.stats().throttled, throttled + 3, "discards of written data are limited");
 }
 
-#[tokio::test]
+/// A throttled write has not begun. So it delays no quiesce, and it is sent with the new seq.
+#[tokio::test(start_paused = true)]
 async fn a_quiesce_and_a_flush_do_not_wait_for_throttled_writes() {
     let f = Fixture::new().await;
     limit(&f, writes(1));
     let v = f.open_watched().await;
     let started = start(&v, 100);
-    eventually("the first write", || v.stats().write.ops >= 1).await;
+    until_async("the first write", || v.stats().write.ops >= 1).await;
     within(v.flush()).await.expect("a flush");
     f.mds.send(Event::Quiesce(5));
-    eventually("the acknowledgement", || f.mds.inner().acks == [5]).await;
-    assert!(v.stats().write.ops < 60, "most writes still wait: it would take them a minute");
+    until_async("the acknowledgement", || f.mds.inner().acks == [5]).await;
+    assert_eq!(v.stats().write.ops, 1, "the other writes still wait");
     let seq = f.mds.commit_snapshot();
     limit(&f, None);
     f.mds.send_state();
     all_succeed(started).await;
     let log = f.data.log();
-    let ack = log.iter().rposition(|s| *s == Seen::Mark("ack")).expect("the mark of the ack");
-    let is_old =
-        |s: &Seen| matches!(s, Seen::Arrived { opcode: Opcode::Write, seq: s, .. } if *s < seq);
+    let ack = log.iter().rposition(|s| *s == Observed::Mark("ack")).expect("the mark of the ack");
+    let is_old = |s: &Observed| matches!(s, Observed::Arrived { opcode: Opcode::Write, seq: s, .. } if *s < seq);
     assert!(
         !log[ack..].iter().any(is_old),
         "no write with the old seq is sent after the acknowledgement"
@@ -124,7 +116,7 @@ async fn a_quiesce_and_a_flush_do_not_wait_for_throttled_writes() {
 
 /// Two writers to the same pages under limits: each sees what it wrote, while snapshots are taken
 /// and limits change.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn writers_under_changing_limits_keep_their_order() {
     let f = Fixture::new().await;
     limit(&f, writes(10));
@@ -145,7 +137,7 @@ async fn writers_under_changing_limits_keep_their_order() {
     let writers: Vec<_> = (0..4).map(writer).collect();
     for round in 1..=5_u64 {
         f.mds.send(Event::Quiesce(round));
-        eventually("the acknowledgement", || f.mds.inner().acks.last() == Some(&round)).await;
+        until_async("the acknowledgement", || f.mds.inner().acks.last() == Some(&round)).await;
         f.mds.commit_snapshot();
         limit(&f, writes(100 * round));
         f.mds.send_state();
@@ -156,14 +148,14 @@ async fn writers_under_changing_limits_keep_their_order() {
     assert!(v.stats().throttled > 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_end_of_an_attach_ends_what_waits_for_limits() {
     for fenced in [false, true] {
         let f = Fixture::new().await;
         limit(&f, writes(1));
         let v = f.open_watched().await;
         let started = start(&v, 50);
-        eventually("the first write", || v.stats().write.ops >= 1).await;
+        until_async("the first write", || v.stats().write.ops >= 1).await;
         if fenced {
             f.mds.send(Event::Detached(Empty {}));
         } else {
@@ -174,24 +166,24 @@ async fn the_end_of_an_attach_ends_what_waits_for_limits() {
             kinds.extend(within(write).await.expect("no panic").err().map(|e| e.kind));
         }
         let expected = if fenced { IoErrorKind::Fenced } else { IoErrorKind::Closed };
-        assert!(kinds.len() > 20 && kinds.iter().all(|kind| *kind == expected), "{kinds:?}");
+        assert_eq!(kinds, [expected; 49]);
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_io_timeout_does_not_count_the_wait_for_limits() {
     let f = Fixture::with(|c| c.io_timeout = Some(Duration::from_secs(3))).await;
-    // Of 64 KiB a second 256 KiB are taken at once: a debt of 4 s.
+    // The bucket holds 6.4 KiB. The second read waits for 256 - 6.4 + 4 KiB at 64 KiB/s.
     let slow = RateLimit { rate: 64 << 10, ..Default::default() };
     limit(&f, Some(VolumeLimits { bytes: Some(slow), ..Default::default() }));
     let v = f.open().await;
     let began = tokio::time::Instant::now();
     within(v.read(0, 256 << 10)).await.expect("reads");
     within(v.read(0, 4096)).await.expect("it waited longer than the IO timeout");
-    assert!(began.elapsed() >= Duration::from_millis(3900), "{:?}", began.elapsed());
+    assert_eq!(began.elapsed(), Duration::from_millis(3963));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_copies_for_an_administrator_is_not_limited() {
     let f = Fixture::with(|c| c.limits = LimitsPolicy::Ignore).await;
     limit(&f, writes(1));
@@ -200,7 +192,7 @@ async fn a_client_that_copies_for_an_administrator_is_not_limited() {
     assert_eq!(v.stats().throttled, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn large_sectors_are_enforced_and_odd_ones_refused() {
     let f = Fixture::new().await;
     let sectors = |bytes| {

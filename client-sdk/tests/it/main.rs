@@ -1,4 +1,8 @@
-//! The SDK against scripted chunkservers and a scripted MDS, on real sockets, in one process.
+//! The SDK against scripted chunkservers and a scripted MDS, in one process.
+//!
+//! The tests run with production timeouts on tokio's paused clock and an in-memory network. Time
+//! passes only when every task waits, so durations are exact, and a sleep proves that nothing was
+//! left to do. Only `threads.rs` uses real sockets, real time and the control thread.
 
 mod abandoned;
 mod chunkserver;
@@ -14,35 +18,32 @@ mod order;
 mod quiesce;
 mod routing;
 mod standby;
+mod threads;
+mod timeouts;
 
 use bytes::Bytes;
 use chunkserver::Chunkservers;
 use mds::FakeMds;
-use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Timing, Volume};
+use ogee_client::{BlockDevice, Cluster, ClusterConfig, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
+use ogee_common::{clock, sim};
+use ogee_proto::net;
+use ogee_testkit::net::{new_address, use_memory_network};
+use ogee_testkit::wait::{until_async, watched};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Short pauses. Requests do not time out: on a busy machine their retries would spoil the counts.
-fn timing() -> Timing {
-    let ms = Duration::from_millis;
-    Timing {
-        poll_window: ogee_common::limits::POLL_WINDOW,
-        attempt_timeout: ms(60_000),
-        status_timeout: ms(60_000),
-        backoff_min: ms(1),
-        backoff_max: ms(20),
-        quiesce_timeout: ms(200),
-        quiesce_release_after: ms(400),
-        replicas_interval: ms(50),
-    }
+/// Makes this thread use an in-memory network, and run the SDK's control tasks itself.
+fn simulate() {
+    sim::set_ns(0);
+    use_memory_network();
 }
 
-/// For tests in which a chunkserver does not answer.
-fn short_attempts(config: &mut ClusterConfig) {
-    config.timing.attempt_timeout = Duration::from_millis(200);
-    config.timing.status_timeout = Duration::from_millis(100);
+/// Listens on an unused address.
+async fn listen() -> net::Listener {
+    let addr = if sim::running() { new_address() } else { ([127, 0, 0, 1], 0).into() };
+    net::listen(addr).await.expect("listen")
 }
 
 /// Three chunkservers, one MDS node, and a client.
@@ -58,6 +59,16 @@ impl Fixture {
     }
 
     async fn with(change: impl FnOnce(&mut ClusterConfig)) -> Self {
+        simulate();
+        Self::start(change).await
+    }
+
+    async fn on_real_sockets() -> Self {
+        assert!(!sim::running());
+        Self::start(|_| ()).await
+    }
+
+    async fn start(change: impl FnOnce(&mut ClusterConfig)) -> Self {
         let data = Chunkservers::start(3).await;
         let mds = FakeMds::start(data.clone(), 1).await;
         let mut config = mds.config();
@@ -79,17 +90,17 @@ impl Fixture {
     async fn open_watched(&self) -> Volume {
         let before = self.mds.inner().subscriptions;
         let volume = self.open().await;
-        eventually("the event stream", || self.mds.inner().subscriptions > before).await;
+        until_async("the event stream", || self.mds.inner().subscriptions > before).await;
         volume
     }
 }
 
 /// A pattern that differs in every 512 bytes.
 fn pattern(tag: u8, len: usize) -> Bytes {
-    let byte = |i: usize| {
-        u8::try_from((usize::from(tag) * 31 + i / 512 + i % 7) % 251).expect("below 251")
-    };
-    (0..len).map(byte).collect()
+    let ramp: Vec<u8> = (0..251).cycle().take(251 + 512).collect();
+    let sector = |n: usize| &ramp[(usize::from(tag) * 31 + n) % 251..][..512];
+    let sectors: Vec<_> = (0..len.div_ceil(512)).map(sector).collect();
+    Bytes::from(sectors.concat()).slice(..len)
 }
 
 async fn read(volume: &Volume, offset: u64, len: u32) -> Vec<u8> {
@@ -102,16 +113,22 @@ async fn write(volume: &Volume, offset: u64, data: Bytes) {
     within(volume.write(offset, data)).await.expect("the write succeeds");
 }
 
-/// Waits for something that must happen soon.
-async fn within<T>(what: impl Future<Output = T>) -> T {
-    tokio::time::timeout(Duration::from_secs(20), what).await.expect("in time")
+/// Awaits a call under the watchdog.
+fn within<T>(call: impl Future<Output = T>) -> impl Future<Output = T> {
+    watched("a call of the SDK", call)
 }
 
-/// Waits until a condition holds.
-async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(20);
-    while !condition() {
-        assert!(tokio::time::Instant::now() < deadline, "{what} did not come");
-        tokio::time::sleep(Duration::from_millis(2)).await;
+/// Returns once no task can go on without a timer.
+async fn run_until_idle() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
+
+/// The virtual time that `work` takes.
+fn time_of(work: impl Future<Output = ()>) -> impl Future<Output = Duration> {
+    let work = Box::pin(work);
+    async {
+        let began = clock::now();
+        work.await;
+        began.elapsed()
     }
 }

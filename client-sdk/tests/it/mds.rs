@@ -7,11 +7,12 @@ use ogee_client::ClusterConfig;
 use ogee_proto::mds::attach_event::Event;
 use ogee_proto::mds::mds_server::{Mds, MdsServer};
 use ogee_proto::mds::*;
+use ogee_proto::net;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind, REQUEST_METADATA};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 pub(crate) const CLUSTER: [u8; 16] = [7; 16];
@@ -75,12 +76,16 @@ impl FakeMds {
     pub(crate) async fn start(data: Arc<Chunkservers>, nodes: usize) -> Arc<Self> {
         let shared = Arc::new(Self { inner: Mutex::default(), data });
         for number in 0..nodes {
-            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
+            let listener = crate::listen().await;
             let addr = listener.local_addr().expect("an address").to_string();
             shared.inner().nodes.push(addr);
             let service = MdsServer::new(Node { shared: shared.clone(), number });
             let server = tonic::transport::Server::builder().add_service(service);
-            tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+            let incoming = futures_util::stream::try_unfold(listener, |listener| async {
+                let stream = net::Network::default().admit(net::accept(&listener).await?).await?;
+                std::io::Result::Ok(Some((stream, listener)))
+            });
+            tokio::spawn(server.serve_with_incoming(incoming));
         }
         shared.inner().leader = nodes - 1;
         let volume = Volume {
@@ -101,12 +106,7 @@ impl FakeMds {
 
     pub(crate) fn config(&self) -> ClusterConfig {
         let first = self.inner().nodes[0].clone();
-        ClusterConfig {
-            mds: vec![first],
-            description: "test".into(),
-            timing: crate::timing(),
-            ..Default::default()
-        }
+        ClusterConfig { mds: vec![first], description: "test".into(), ..Default::default() }
     }
 
     pub(crate) fn calls(&self, rpc: &str) -> usize {

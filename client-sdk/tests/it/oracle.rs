@@ -117,13 +117,8 @@ async fn run(steps: Vec<(Step, usize)>) {
             Step::Extents { offset, len } => {
                 let mut at = offset;
                 for extent in within(v.extents(offset, len, None)).await.expect("in range") {
-                    let zeros = oracle
-                        .read(at, small(extent.len))
-                        .await
-                        .expect("in range")
-                        .to_vec()
-                        .iter()
-                        .all(|b| *b == 0);
+                    let data = oracle.read(at, small(extent.len)).await.expect("in range").to_vec();
+                    let zeros = data == vec![0; data.len()];
                     assert!(
                         extent.kind == ExtentKind::Data || zeros,
                         "{step:?}: {extent:?} at {at}"
@@ -145,12 +140,12 @@ proptest! {
     #![proptest_config(Config { cases: 24, max_shrink_iters: 40, ..Config::default() })]
     #[test]
     fn random_io_agrees_with_memory(steps in prop::collection::vec((step(), 0usize..3), 1..40)) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().expect("a runtime");
         runtime.block_on(run(steps));
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn payload_is_not_copied_and_unwritten_ranges_are_zeros() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -168,7 +163,7 @@ async fn payload_is_not_copied_and_unwritten_ranges_are_zeros() {
     assert_eq!(f.data.arrived(Opcode::Read), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_large_io_is_split_and_runs_side_by_side() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -182,7 +177,7 @@ async fn a_large_io_is_split_and_runs_side_by_side() {
 }
 
 /// Front ends keep one future per request in flight; it must not cost a page.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_future_of_an_io_is_small() {
     let f = Fixture::new().await;
     let v = f.open().await;

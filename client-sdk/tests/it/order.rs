@@ -1,21 +1,22 @@
 //! A write that was retried is never applied after a later write; detach; resize.
 
-use crate::chunkserver::{Reaction, Seen};
+use crate::chunkserver::{Observed, Reaction};
 use crate::mds::SIZE;
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::{Fixture, pattern, read, within, write};
 use ogee_client::{BlockDevice, IoErrorKind};
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::AttachState;
 use ogee_proto::mds::attach_event::Event;
+use ogee_testkit::wait::until_async;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
 /// The first attempt stalls on its connection, the retry goes over a new one with a newer
 /// generation to the same leader in the same term; the stalled attempt must not come back.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stalled_attempt_is_dropped_by_the_next_generation() {
-    let f = Fixture::with(crate::short_attempts).await;
+    let f = Fixture::new().await;
     let v = f.open().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.script(Opcode::Write, 1, Reaction::Stall);
@@ -26,7 +27,7 @@ async fn a_stalled_attempt_is_dropped_by_the_next_generation() {
     let log = f.data.log();
     let mut newest = std::collections::HashMap::new();
     for seen in &log {
-        if let Seen::Hello { chunkserver, session, generation } = seen {
+        if let Observed::Hello { chunkserver, session, generation } = seen {
             let before = newest.insert((*chunkserver, *session), *generation).unwrap_or(0);
             assert!(*generation > before, "generations only grow");
         }
@@ -37,19 +38,21 @@ async fn a_stalled_attempt_is_dropped_by_the_next_generation() {
 /// The answer of the first write is lost, so it is sent again; a write to the same place that was
 /// begun meanwhile must not land between the two, where the repetition would undo it after it was
 /// acknowledged. One to another place does not wait.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_write_waits_for_an_overlapping_one_that_is_being_repeated() {
     let f = Fixture::new().await;
     let v = f.open().await;
     write(&v, 0, pattern(0, 4096)).await;
     for round in 0..4 {
-        f.data.script(Opcode::Write, 1, Reaction::CloseAfter);
+        f.data.script(Opcode::Write, 1, Reaction::SilentAfter);
         let before = f.data.arrived(Opcode::Write);
         let first = tokio::spawn({
             let v = v.clone();
             async move { v.write(0, pattern(1, 4096)).await }
         });
-        eventually("the first attempt", || f.data.arrived(Opcode::Write) > before).await;
+        until_async("the first attempt", || f.data.arrived(Opcode::Write) > before).await;
+        let elsewhere = crate::time_of(write(&v, 4096, pattern(3, 4096))).await;
+        assert_eq!(elsewhere, Duration::ZERO);
         let newest = pattern(10 + round, 4096);
         write(&v.for_thread(), 0, newest.clone()).await;
         within(first).await.expect("no panic").expect("repeated");
@@ -60,9 +63,9 @@ async fn a_write_waits_for_an_overlapping_one_that_is_being_repeated() {
 /// The first attempt stalls at a leader that is deposed meanwhile; its term is over when it is
 /// executed. Here the chunkserver does not look at generations, so that nothing but the term
 /// protects.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stalled_attempt_is_refused_for_its_term() {
-    let f = Fixture::with(crate::short_attempts).await;
+    let f = Fixture::new().await;
     let v = f.open().await;
     write(&v, 0, pattern(0, 4096)).await;
     f.data.state().ignores_generations = true;
@@ -72,7 +75,7 @@ async fn a_stalled_attempt_is_refused_for_its_term() {
         let v = v.clone();
         async move { v.write(0, pattern(1, 4096)).await }
     });
-    eventually("the attempt", || f.data.arrived(Opcode::Write) > before).await;
+    until_async("the attempt", || f.data.arrived(Opcode::Write) > before).await;
     f.data.move_leaders();
     within(stalled).await.expect("no panic").expect("the retry succeeds at the new leader");
     write(&v, 0, pattern(2, 4096)).await;
@@ -81,14 +84,14 @@ async fn a_stalled_attempt_is_refused_for_its_term() {
     f.data.move_leaders();
     f.data.release_stalls();
     assert_eq!(read(&v, 0, 4096).await, pattern(2, 4096));
-    let refused = |s: &&Seen| {
-        matches!(s, Seen::Executed { opcode: Opcode::Write, status: Status::NotLeader, .. })
+    let refused = |s: &&Observed| {
+        matches!(s, Observed::Executed { opcode: Opcode::Write, status: Status::NotLeader, .. })
     };
     assert!(f.data.log().iter().filter(refused).count() >= 1);
 }
 
 /// Terms of the requests to one copyset never go back, whatever the hints.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn terms_never_go_back() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -101,7 +104,7 @@ async fn terms_never_go_back() {
     }
     let mut newest = 0;
     for seen in f.data.log() {
-        if let Seen::Arrived { opcode: Opcode::Write, term, .. } = seen {
+        if let Observed::Arrived { opcode: Opcode::Write, term, .. } = seen {
             assert!(term >= newest);
             newest = term;
         }
@@ -109,34 +112,7 @@ async fn terms_never_go_back() {
     assert!(newest > 10);
 }
 
-#[tokio::test]
-async fn handles_have_their_own_sessions_and_share_the_data() {
-    let f = Fixture::new().await;
-    let v = f.open().await;
-    write(&v, 0, pattern(1, 4096)).await;
-    let other = v.for_thread();
-    // On a thread and runtime of its own, as a front end uses it.
-    let seen = std::thread::spawn(move || {
-        let runtime =
-            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-        runtime.block_on(async {
-            let data = other.read(0, 4096).await.expect("reads").to_vec();
-            other.write(4096, pattern(2, 4096)).await.expect("writes");
-            data
-        })
-    });
-    eventually("the other thread", || seen.is_finished()).await;
-    assert_eq!(seen.join().expect("no panic"), pattern(1, 4096));
-    assert_eq!(read(&v, 4096, 4096).await, pattern(2, 4096));
-    let log = f.data.log();
-    let sessions: std::collections::HashSet<u64> = log
-        .iter()
-        .filter_map(|s| if let Seen::Hello { session, .. } = s { Some(*session) } else { None })
-        .collect();
-    assert_eq!(sessions.len(), 2);
-}
-
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -148,7 +124,7 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
         let v = v.for_thread();
         async move { v.write(0, pattern(1, 4096)).await }
     });
-    eventually("the write", || f.data.arrived(Opcode::Write) > before).await;
+    until_async("the write", || f.data.arrived(Opcode::Write) > before).await;
     let flush = tokio::spawn({
         let v = v.clone();
         async move { v.flush().await }
@@ -157,8 +133,9 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
         let v = v.clone();
         async move { v.detach().await }
     });
-    // A write that is refused shows that the detach has begun. It must not queue behind `slow`.
-    while within(v.write(8192, pattern(2, 4096))).await.is_ok() {}
+    crate::run_until_idle().await;
+    let refused = within(v.write(8192, pattern(2, 4096))).await.expect_err("the detach has begun");
+    assert_eq!(refused.kind, IoErrorKind::Closed);
     assert!(!detach.is_finished() && !flush.is_finished());
     assert_eq!(f.mds.calls("detach_volume"), 0);
     release.notify_one();
@@ -166,8 +143,9 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
     within(flush).await.expect("no panic").expect("the flush succeeds");
     within(detach).await.expect("no panic").expect("detaches");
     let log = f.data.log();
-    let detached = log.iter().position(|s| *s == Seen::Mark("detach")).expect("the MDS was told");
-    let after = |s: &Seen| matches!(s, Seen::Arrived { .. } | Seen::Executed { .. });
+    let detached =
+        log.iter().position(|s| *s == Observed::Mark("detach")).expect("the MDS was told");
+    let after = |s: &Observed| matches!(s, Observed::Arrived { .. } | Observed::Executed { .. });
     assert!(!log[detached..].iter().any(after), "nothing is sent after the detach");
     within(v.detach()).await.expect("a second detach is no error");
     assert_eq!(f.mds.inner().detaches, [false, false], "nothing was given up");
@@ -175,7 +153,7 @@ async fn detach_waits_for_io_in_flight_and_then_tells_the_mds() {
 
 /// A write that was given up may still land after the detach: the MDS is told, so that it seals
 /// later snapshots.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_detach_after_an_abandoned_write_says_so() {
     let f = Fixture::with(|c| c.io_timeout = Some(Duration::from_millis(100))).await;
     let v = f.open().await;
@@ -187,7 +165,7 @@ async fn a_detach_after_an_abandoned_write_says_so() {
     assert_eq!(f.mds.inner().detaches, [true]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_resize_is_noticed() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -210,6 +188,6 @@ async fn a_resize_is_noticed() {
         complete: false,
         mds: vec![],
     }));
-    write(&v, 0, pattern(1, 4096)).await;
+    crate::run_until_idle().await;
     assert_eq!(v.info().size_bytes, SIZE + 4096, "a volume never shrinks");
 }

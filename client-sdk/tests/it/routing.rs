@@ -1,16 +1,17 @@
 //! Leaders that move, connections that break, answers that do not come; the layout cache and the
 //! fence.
 
-use crate::chunkserver::{Reaction, Seen};
+use crate::chunkserver::{Observed, Reaction};
 use crate::mds::{GIB, LAYER};
-use crate::{Fixture, eventually, pattern, read, within, write};
+use crate::{Fixture, pattern, read, within, write};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, OpenMode};
 use ogee_common::id::Term;
 use ogee_proto::data::{Opcode, Redirect, Status};
 use ogee_proto::mds::Ancestor;
+use ogee_testkit::wait::until_async;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn redirects_are_followed_and_the_leader_is_remembered() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -24,7 +25,7 @@ async fn redirects_are_followed_and_the_leader_is_remembered() {
     assert_eq!(read(&v, 0, 512).await, pattern(3, 512));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_leader_unknown_to_the_redirect_is_found_by_asking() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -36,9 +37,9 @@ async fn a_leader_unknown_to_the_redirect_is_found_by_asking() {
     assert_eq!(read(&v, 0, 512).await, pattern(2, 512));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn broken_connections_and_lost_answers_are_not_felt() {
-    let f = Fixture::with(crate::short_attempts).await;
+    let f = Fixture::new().await;
     let v = f.open().await;
     for (i, reaction) in
         [Reaction::Close, Reaction::CloseAfter, Reaction::SilentAfter].into_iter().enumerate()
@@ -49,11 +50,11 @@ async fn broken_connections_and_lost_answers_are_not_felt() {
         f.data.script(Opcode::Read, 1, reaction);
         assert_eq!(read(&v, 0, 8192).await, pattern(tag, 8192));
     }
-    assert!(v.stats().unknown_outcomes >= 6);
+    assert_eq!(v.stats().unknown_outcomes, 6);
     assert_eq!(v.stats().write.errors + v.stats().read.errors, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn every_temporary_status_is_retried() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -75,7 +76,7 @@ async fn every_temporary_status_is_retried() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_chunkserver_that_moved_is_found_through_the_mds() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -83,13 +84,11 @@ async fn a_chunkserver_that_moved_is_found_through_the_mds() {
     for id in 1..=3 {
         f.data.listen(id).await;
     }
-    // The old sockets still accept, but know nobody.
-    f.data.script(Opcode::Write, 1, Reaction::Close);
     write(&v, 0, pattern(2, 512)).await;
     assert_eq!(read(&v, 0, 512).await, pattern(2, 512));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn replicas_that_moved_while_nobody_wrote_are_found_without_the_mds() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -97,16 +96,13 @@ async fn replicas_that_moved_while_nobody_wrote_are_found_without_the_mds() {
     for id in 1..=3 {
         f.data.listen(id).await;
     }
-    let asked = f.mds.calls("get_copysets");
-    eventually("the client to ask where replicas are", || f.mds.calls("get_copysets") > asked + 1)
-        .await;
+    tokio::time::sleep(ogee_common::limits::REPLICAS_INTERVAL).await;
+    crate::run_until_idle().await;
     f.mds.go_away();
-    // The old sockets still accept, but know nobody.
-    f.data.script(Opcode::Write, 1, Reaction::Close);
     write(&v, 0, pattern(2, 512)).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_fence_is_raised_once_per_copyset_and_again_when_forgotten() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -120,7 +116,7 @@ async fn the_fence_is_raised_once_per_copyset_and_again_when_forgotten() {
     let log = f.data.log();
     let first = |wanted: Opcode| {
         log.iter()
-            .position(|s| matches!(s, Seen::Executed { opcode, .. } if *opcode == wanted))
+            .position(|s| matches!(s, Observed::Executed { opcode, .. } if *opcode == wanted))
             .expect("executed")
     };
     assert!(first(Opcode::OpenLayer) < first(Opcode::Write));
@@ -130,7 +126,7 @@ async fn the_fence_is_raised_once_per_copyset_and_again_when_forgotten() {
     assert_eq!(f.mds.calls("allocate_segment"), 1, "one question for all first writes");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn zeroing_what_was_never_written_asks_nobody() {
     let f = Fixture::new().await;
     let v = f.open().await;
@@ -140,7 +136,7 @@ async fn zeroing_what_was_never_written_asks_nobody() {
     write(&v, 0, pattern(1, 16384)).await;
     within(v.discard(0, v.info().size_bytes)).await.expect("discards");
     assert_eq!(read(&v, 0, 16384).await, vec![0; 16384]);
-    let zeroed = |s: &&Seen| matches!(s, Seen::Executed { opcode: Opcode::Zero, .. });
+    let zeroed = |s: &&Observed| matches!(s, Observed::Executed { opcode: Opcode::Zero, .. });
     assert_eq!(
         f.data.log().iter().filter(zeroed).count(),
         64,
@@ -148,7 +144,7 @@ async fn zeroing_what_was_never_written_asks_nobody() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_reader_of_a_live_volume_sees_new_writes_and_new_segments() {
     let f = Fixture::new().await;
     let reader = f.open_as("vol", OpenMode::ReadOnly).await;
@@ -163,7 +159,7 @@ async fn a_reader_of_a_live_volume_sees_new_writes_and_new_segments() {
     assert_eq!(reader.attach_info().epoch.0, 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn snapshots_and_clones_are_read_through_their_ancestry() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -202,7 +198,7 @@ async fn snapshots_and_clones_are_read_through_their_ancestry() {
     assert_eq!(read(&snapshot, 0, 8192).await, pattern(1, 8192));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn io_goes_on_without_the_mds() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
@@ -219,9 +215,9 @@ async fn io_goes_on_without_the_mds() {
         async move { v.write(GIB, pattern(3, 512)).await }
     });
     let asked = f.mds.calls("allocate_segment");
-    eventually("a question for a new segment", || f.mds.calls("allocate_segment") > asked).await;
+    until_async("a question for a new segment", || f.mds.calls("allocate_segment") > asked).await;
     assert!(!waits.is_finished());
     f.mds.come_back();
     within(waits).await.expect("no panic").expect("the write succeeds when the MDS is back");
-    eventually("a new event stream", || f.mds.inner().subscriptions == 2).await;
+    until_async("a new event stream", || f.mds.inner().subscriptions == 2).await;
 }

@@ -1,12 +1,13 @@
 //! A volume that is made ready beside the process that writes it, and attached when that one has
 //! left.
 
-use crate::{Fixture, eventually, pattern, within, write};
+use crate::{Fixture, pattern, within, write};
 use ogee_client::{
     BlockDevice, Cluster, ClusterConfig, IoErrorKind, OpenError, OpenMode, StandbyVolume, Volume,
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
+use ogee_testkit::wait::until_async;
 use std::num::NonZeroU64;
 
 fn name() -> VolumeRef {
@@ -29,7 +30,7 @@ async fn standby(cluster: &Cluster) -> StandbyVolume {
     within(StandbyVolume::prepare(cluster, &name(), Some("disk7"))).await.expect("prepared")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
     let f = Fixture::new().await;
     let old_process = process(&f).await;
@@ -67,7 +68,7 @@ async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
     assert_eq!(within(queue.read(0, 512)).await.expect_err("given back").kind, IoErrorKind::Closed);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn it_is_refused_what_somebody_else_has_and_waits_for_an_mds() {
     let f = Fixture::new().await;
     let old_process = process(&f).await;
@@ -82,7 +83,7 @@ async fn it_is_refused_what_somebody_else_has_and_waits_for_an_mds() {
         let new = new.clone();
         async move { new.attach().await.map(drop) }
     });
-    eventually("another attempt", || f.mds.calls("attach_volume") > before + 1).await;
+    until_async("another attempt", || f.mds.calls("attach_volume") > before + 1).await;
     assert!(!waiting.is_finished());
     f.mds.come_back();
     within(waiting).await.expect("no panic").expect("attached");

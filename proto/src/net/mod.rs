@@ -163,15 +163,6 @@ impl Accepted {
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
-
-    /// Duplicates the socket, so that a test can shut it down while it is in use.
-    pub fn second_descriptor(&self) -> io::Result<std::net::TcpStream> {
-        use std::os::fd::AsFd;
-        match &self.stream {
-            AcceptedStream::Socket(stream) => stream.as_fd().try_clone_to_owned().map(Into::into),
-            AcceptedStream::Wire(_) => Err(io::ErrorKind::Unsupported.into()),
-        }
-    }
 }
 
 /// Listens on `addr`; port 0 picks a free one.
