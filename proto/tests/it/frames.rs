@@ -299,14 +299,9 @@ fn reclaim(layer: LayerId, pages: ReclaimPages) -> Command {
 }
 
 fn check_golden(name: &str, bytes: &[u8]) {
-    use std::fmt::Write as _;
     let path =
         PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(format!("{name}.hex"));
-    let mut text = String::new();
-    for line in bytes.chunks(32) {
-        line.iter().for_each(|b| write!(text, "{b:02x}").expect("a string takes everything"));
-        text.push('\n');
-    }
+    let text: String = bytes.chunks(32).map(|line| hex::encode(line) + "\n").collect();
     if std::env::var_os("OGEE_BLESS").is_some() {
         std::fs::write(&path, &text).expect("write the golden file");
     }

@@ -62,6 +62,7 @@ fn payload(i: u32) -> smallvec::SmallVec<[Bytes; 2]> {
 
 #[tokio::test]
 async fn calls_arrive_in_order_and_replies_find_their_caller() {
+    crate::freeze_clock();
     let (addr, seen, _task) = start(None).await;
     let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
     assert_eq!(link.process(), 9);
@@ -83,6 +84,7 @@ async fn calls_arrive_in_order_and_replies_find_their_caller() {
 
 #[tokio::test]
 async fn big_payloads_pass_whole() {
+    crate::freeze_clock();
     let (addr, _, _task) = start(None).await;
     let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
     let big = Bytes::from((0..4 << 20).map(|i: u32| (i % 253) as u8).collect::<Vec<u8>>());
@@ -93,6 +95,7 @@ async fn big_payloads_pass_whole() {
 
 #[tokio::test]
 async fn an_ended_connection_ends_its_calls() {
+    crate::freeze_clock();
     let (addr, _, task) = start(None).await;
     let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
     let unanswered = link.call(Opcode::Status, b"", smallvec::smallvec![]);
@@ -107,6 +110,7 @@ async fn an_ended_connection_ends_its_calls() {
 
 #[tokio::test]
 async fn a_dropped_connection_ends_its_calls() {
+    crate::freeze_clock();
     let (addr, _, _task) = start(None).await;
     let link = Link::connect(&Network::default(), addr, &hello(1)).await.expect("connect");
     let unanswered = link.call(Opcode::Status, b"", smallvec::smallvec![]);
@@ -114,13 +118,14 @@ async fn a_dropped_connection_ends_its_calls() {
     answered.await.expect("a reply");
     let closed = link.closed();
     drop(link);
-    let ended = tokio::time::timeout(std::time::Duration::from_secs(5), unanswered).await;
-    assert!(matches!(ended.expect("at once"), Err(LinkError::Closed)));
+    let ended = ogee_testkit::wait::watched("the end of the call", unanswered).await;
+    assert!(matches!(ended, Err(LinkError::Closed)));
     closed.await;
 }
 
 #[tokio::test]
 async fn refusals_and_foreign_versions_are_told() {
+    crate::freeze_clock();
     let (addr, _, _t) = start(Some(Status::WrongTarget)).await;
     let refused =
         Link::connect(&Network::default(), addr, &hello(1)).await.expect_err("must be refused");
@@ -134,6 +139,7 @@ async fn refusals_and_foreign_versions_are_told() {
 
 #[tokio::test]
 async fn the_highest_common_version_is_chosen() {
+    crate::freeze_clock();
     for (min, max, chosen) in [
         (1, 1, 1),
         (1, PROTOCOL_MAX, PROTOCOL_MAX),
@@ -149,9 +155,9 @@ async fn the_highest_common_version_is_chosen() {
 
 #[tokio::test]
 async fn nobody_listening_is_a_connect_error() {
-    let listener = net::listen("127.0.0.1:0".parse().expect("an address")).await.expect("listen");
-    let addr = listener.local_addr().expect("bound");
-    drop(listener);
+    crate::freeze_clock();
+    // Nobody can listen on port 0.
+    let addr = SocketAddr::from(([127, 0, 0, 1], 0));
     let error =
         Link::connect(&Network::default(), addr, &hello(1)).await.expect_err("nobody is there");
     assert!(matches!(error, LinkError::Connect { .. }), "{error}");

@@ -109,6 +109,7 @@ fn text(error: &LinkError) -> String {
 
 #[tokio::test]
 async fn many_and_large_frames_pass_both_ways() {
+    crate::freeze_clock();
     let authority = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
     let link = connect(&authority.network(&[], &CLIENT), addr).await.expect("connect");
@@ -120,10 +121,7 @@ async fn many_and_large_frames_pass_both_ways() {
         .map(|i| link.call(Opcode::Status, &i.to_le_bytes(), smallvec![payload(i)]))
         .collect();
     for (i, call) in (0..500u32).zip(calls) {
-        let reply = tokio::time::timeout(Duration::from_secs(30), call)
-            .await
-            .expect("in time")
-            .expect("a reply");
+        let reply = ogee_testkit::wait::watched("a reply", call).await.expect("a reply");
         assert_eq!(reply.op_header(), i.to_le_bytes());
         assert!(reply.payload() == payload(i), "frame {i}");
     }
@@ -131,6 +129,7 @@ async fn many_and_large_frames_pass_both_ways() {
 
 #[tokio::test]
 async fn who_has_no_certificate_of_the_authority_is_refused() {
+    crate::freeze_clock();
     let authority = Authority::new();
     let other = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
@@ -157,6 +156,7 @@ async fn who_has_no_certificate_of_the_authority_is_refused() {
 
 #[tokio::test]
 async fn a_server_without_certificates_from_the_client_learns_of_it() {
+    crate::freeze_clock();
     let authority = Authority::new();
     let other = Authority::new();
     // The client believes the server, the server does not believe the client.
@@ -169,6 +169,7 @@ async fn a_server_without_certificates_from_the_client_learns_of_it() {
 
 #[tokio::test]
 async fn a_clients_certificate_is_not_good_for_a_daemon() {
+    crate::freeze_clock();
     let authority = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], &DAEMON)).await;
     let client = authority.network(&[], &CLIENT);
@@ -186,6 +187,7 @@ async fn a_clients_certificate_is_not_good_for_a_daemon() {
 
 #[tokio::test]
 async fn the_plane_and_the_peer_are_known_before_a_byte_is_said() {
+    crate::freeze_clock();
     let authority = Authority::new();
     let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
     let addr = listener.local_addr().expect("bound");
@@ -234,6 +236,7 @@ async fn tap(to: SocketAddr) -> (SocketAddr, Arc<Mutex<Vec<u8>>>) {
 #[tokio::test]
 async fn nothing_readable_passes_the_wire() {
     const SECRET: &[u8] = b"the quick brown fox jumps over the lazy dog";
+    crate::freeze_clock();
     let authority = Authority::new();
     for (server, client, readable) in [
         (Network::default(), Network::default(), true),
@@ -251,6 +254,7 @@ async fn nothing_readable_passes_the_wire() {
 
 #[tokio::test]
 async fn changed_certificates_are_used_and_bad_ones_are_not() {
+    crate::freeze_clock();
     let old = Authority::new();
     let new = Authority::new();
     let dir = tempfile::tempdir().expect("a folder");
@@ -271,6 +275,7 @@ async fn changed_certificates_are_used_and_bad_ones_are_not() {
 
 #[tokio::test]
 async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while() {
+    crate::freeze_clock();
     // Both have the same name, as those that `ogee tls` makes.
     let old = Authority::new();
     let new = Authority::new();
@@ -292,6 +297,7 @@ async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while(
 
 #[tokio::test]
 async fn a_certificate_that_says_nothing_of_its_use_is_a_daemons() {
+    crate::freeze_clock();
     let authority = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], &[])).await;
     let silent = authority.network(&["10.0.0.1"], &[]);
@@ -300,9 +306,7 @@ async fn a_certificate_that_says_nothing_of_its_use_is_a_daemons() {
 
 /// Lets the time pass after which files are looked at again.
 async fn later() {
-    tokio::time::pause();
     tokio::time::advance(Duration::from_secs(11)).await;
-    tokio::time::resume();
 }
 
 #[test]

@@ -134,11 +134,9 @@ mod tests {
 
     /// Whether the kernel was asked for huge pages at `address`.
     fn is_advised(address: usize) -> bool {
-        let maps = std::fs::read_to_string("/proc/self/smaps").expect("smaps");
-        let end =
-            |line: &str| usize::from_str_radix(line.split_once('-')?.1.split(' ').next()?, 16).ok();
-        let mut own = maps.lines().skip_while(|line| end(line).is_none_or(|end| end <= address));
-        own.find(|line| line.starts_with("VmFlags:")).expect("a mapping").contains(" hg")
+        let maps = procfs::process::Process::myself().and_then(|me| me.smaps()).expect("smaps");
+        let own = maps.iter().find(|map| map.address.1 > address as u64).expect("a mapping");
+        own.extension.vm_flags.contains(procfs::process::VmFlags::HG)
     }
 
     #[test]

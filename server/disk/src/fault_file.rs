@@ -55,7 +55,7 @@ fn reload(path: &Path, known: &mut String, plan: &FaultPlan) {
     match parse(&text) {
         Ok(rules) => plan.replace(rules),
         Err(reason) => {
-            tracing::error!(target: "controlpath", path = %path.display(), reason, "disk faults not understood")
+            tracing::error!(target: "controlpath", path = %path.display(), reason, "invalid disk fault file")
         }
     }
     *known = text;
@@ -75,11 +75,11 @@ fn rule(line: &str) -> Result<FaultRule, String> {
     let words: Vec<&str> = line.split_whitespace().collect();
     let [op, part, skip, times, fault] = words[..] else {
         return Err(format!(
-            "{line:?} has {} words; wanted: OPERATION PATH-PART SKIP TIMES FAULT",
+            "{line:?} has {} words; expected: OPERATION PATH-PART SKIP TIMES FAULT",
             words.len()
         ));
     };
-    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("{text:?} is no number"));
+    let number = |text: &str| text.parse::<u64>().map_err(|_| format!("invalid number {text:?}"));
     let op = match op {
         "create" => DiskOp::Create,
         "read" => DiskOp::Read,
@@ -90,18 +90,20 @@ fn rule(line: &str) -> Result<FaultRule, String> {
         "unlink" => DiskOp::Unlink,
         _ => {
             return Err(format!(
-                "{op:?} is no operation (create, read, write, sync, punch, rename, unlink)"
+                "invalid operation {op:?} (create, read, write, sync, punch, rename, unlink)"
             ));
         }
     };
     let fault = match fault.split_once(':') {
-        Some(("errno", n)) => Fault::Errno(n.parse().map_err(|_| format!("{n:?} is no errno"))?),
+        Some(("errno", n)) => Fault::Errno(n.parse().map_err(|_| format!("invalid errno {n:?}"))?),
         Some(("torn", n)) => {
-            Fault::Torn { bytes: n.parse().map_err(|_| format!("{n:?} is no number of bytes"))? }
+            Fault::Torn { bytes: n.parse().map_err(|_| format!("invalid number of bytes {n:?}"))? }
         }
         Some(("delay", n)) => Fault::Delay(Duration::from_millis(number(n)?)),
         _ => {
-            return Err(format!("{fault:?} is no fault (errno:N, torn:BYTES, delay:MILLISECONDS)"));
+            return Err(format!(
+                "invalid fault {fault:?} (errno:N, torn:BYTES, delay:MILLISECONDS)"
+            ));
         }
     };
     Ok(FaultRule {
@@ -136,10 +138,10 @@ mod tests {
         );
         for (text, part) in [
             ("sync - 0 1", "line 1: \"sync - 0 1\" has 4 words"),
-            ("\nflush - 0 1 errno:5", "line 2: \"flush\" is no operation"),
-            ("sync - x 1 errno:5", "\"x\" is no number"),
-            ("sync - 0 1 boom", "\"boom\" is no fault"),
-            ("sync - 0 1 errno:EIO", "\"EIO\" is no errno"),
+            ("\nflush - 0 1 errno:5", "line 2: invalid operation \"flush\""),
+            ("sync - x 1 errno:5", "invalid number \"x\""),
+            ("sync - 0 1 boom", "invalid fault \"boom\""),
+            ("sync - 0 1 errno:EIO", "invalid errno \"EIO\""),
         ] {
             let said = parse(text).expect_err(text);
             assert!(said.contains(part), "{said}");
@@ -155,28 +157,29 @@ mod tests {
         let file = dir.create_data("x").expect("create");
         file.sync_data().expect("no file, no rules");
         let until = |wanted: Result<(), DiskErrorKind>| {
-            for _ in 0..500 {
-                if file.sync_data().map_err(|e| e.kind()) == wanted {
-                    return;
-                }
-                std::thread::sleep(POLL_INTERVAL);
-            }
-            panic!("never {wanted:?}");
+            ogee_testkit::wait::until("the new rules", || {
+                file.sync_data().map_err(|e| e.kind()) == wanted
+            });
         };
-        std::fs::write(&path, "sync - 0 always errno:5\n").expect("plant");
+        std::fs::write(&path, "sync - 0 always errno:5\n").expect("write");
         until(Err(DiskErrorKind::Io));
-        std::fs::write(&path, "nonsense").expect("plant");
-        std::thread::sleep(POLL_INTERVAL * 5);
-        assert_eq!(file.sync_data().expect_err("the rules stay").kind(), DiskErrorKind::Io);
-        std::fs::remove_file(&path).expect("heal");
+        std::fs::remove_file(&path).expect("remove");
         until(Ok(()));
-        std::fs::write(&path, "sync - 0 1 delay:300\n").expect("plant");
-        let slow = (0..500).any(|_| {
-            let began = ogee_common::clock::now();
-            file.sync_data().expect("slow, not failed");
-            std::thread::sleep(POLL_INTERVAL);
-            began.elapsed() >= Duration::from_millis(300)
-        });
-        assert!(slow, "no flush was slow");
+    }
+
+    #[test]
+    fn an_invalid_file_keeps_the_rules() {
+        let file = tempfile::NamedTempFile::new().expect("temp file");
+        let plan = FaultPlan::new();
+        let mut known = String::new();
+        for text in ["sync - 0 1 delay:30", "nonsense"] {
+            std::fs::write(&file, text).expect("write");
+            reload(file.path(), &mut known, &plan);
+        }
+        let began = ogee_common::clock::now();
+        crate::fault::check(&Some(plan.clone()), DiskOp::Sync, "flush", file.path())
+            .expect("delayed");
+        assert_eq!(plan.fired(), 1);
+        assert!(began.elapsed() >= Duration::from_millis(30));
     }
 }

@@ -4,6 +4,8 @@
 //! cut does to the unsynced end of a file is no damage.
 
 use ogee_disk::{Batch, Durability, MetaStore, RocksStore, StoreError, StoreErrorKind, Table};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -11,16 +13,6 @@ use std::path::{Path, PathBuf};
 const T: Table = Table::new(9, "t");
 
 type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
-
-struct Lcg(u64);
-
-impl Lcg {
-    fn below(&mut self, n: usize) -> usize {
-        self.0 =
-            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        usize::try_from((self.0 >> 33) % n as u64).expect("below n")
-    }
-}
 
 fn key(i: u32) -> Vec<u8> {
     i.to_be_bytes().to_vec()
@@ -84,17 +76,17 @@ fn a_flipped_byte_is_noticed_or_means_nothing() {
     let tmp = tempfile::tempdir().expect("a temporary directory");
     let origin = tmp.path().join("origin");
     let expected = fill(&origin);
-    let mut random = Lcg(11);
+    let mut random = StdRng::seed_from_u64(11);
     let mut noticed = 0;
     let mut dead = 0;
     let mut wrong = vec![];
     for round in 0..200 {
         let flipped = tmp.path().join(format!("{round}"));
         let files = copy(&origin, &flipped);
-        let path = &files[random.below(files.len())];
+        let path = &files[random.random_range(0..files.len())];
         let mut bytes = std::fs::read(path).expect("read");
-        let at = random.below(bytes.len());
-        let bit = 1u8 << random.below(8);
+        let at = random.random_range(0..bytes.len());
+        let bit = 1u8 << random.random_range(0..8);
         bytes[at] ^= bit;
         std::fs::write(path, &bytes).expect("write");
         match read(&flipped) {

@@ -162,12 +162,8 @@ mod tests {
         }
     }
 
-    fn ask(addr: SocketAddr, request: &str) -> String {
-        let mut stream = std::net::TcpStream::connect(addr).expect("connected");
-        stream.write_all(request.as_bytes()).expect("sent");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).expect("the server closes");
-        answer
+    fn client() -> ureq::Agent {
+        ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build().into()
     }
 
     fn server() -> MetricsServer {
@@ -178,31 +174,30 @@ mod tests {
     #[test]
     fn every_scrape_reads_the_figures_anew() {
         let server = server();
-        let get = || ask(server.addr(), "GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
-        let first = get();
-        assert!(first.starts_with("HTTP/1.1 200") && first.contains("openmetrics-text"), "{first}");
-        assert!(first.contains("\nogee_scrapes_total 1\n"), "{first}");
-        assert!(get().contains("\nogee_scrapes_total 2\n"));
+        for count in 1..=2 {
+            let url = format!("http://{}/metrics", server.addr());
+            let mut reply = client().get(url).call().expect("a reply");
+            assert_eq!(reply.status(), 200);
+            assert_eq!(reply.body().mime_type(), Some("application/openmetrics-text"));
+            let page = reply.body_mut().read_to_string().expect("text");
+            assert!(page.contains(&format!("\nogee_scrapes_total {count}\n")), "{page}");
+        }
     }
 
     #[test]
     fn anything_else_is_refused() {
         let server = server();
-        assert!(
-            ask(server.addr(), "GET / HTTP/1.1\r\nHost: x\r\n\r\n").starts_with("HTTP/1.1 404")
-        );
-        assert!(
-            ask(server.addr(), "PUT /metrics HTTP/1.1\r\nHost: x\r\n\r\n")
-                .starts_with("HTTP/1.1 405")
-        );
-        assert!(ask(server.addr(), "nonsense\r\n\r\n").starts_with("HTTP/1.1 400"));
+        let root = format!("http://{}/", server.addr());
+        assert_eq!(client().get(&root).call().expect("a reply").status(), 404);
+        assert_eq!(client().put(root + "metrics").send_empty().expect("a reply").status(), 405);
+        assert!(send_raw(server.addr(), "nonsense\r\n\r\n").starts_with("HTTP/1.1 400"));
         let long =
             format!("GET /metrics HTTP/1.1\r\nX: {}\r\n\r\n", "x".repeat(2 * HEAD_BYTES_MAX));
-        assert!(!ask_lossy(server.addr(), &long).contains("200 OK"));
+        assert!(!send_raw(server.addr(), &long).contains("200 OK"));
     }
 
-    /// As [`ask`], for a server that may close before it has read everything.
-    fn ask_lossy(addr: SocketAddr, request: &str) -> String {
+    /// Sends what no HTTP client would. The server may close before it has read everything.
+    fn send_raw(addr: SocketAddr, request: &str) -> String {
         let mut stream = std::net::TcpStream::connect(addr).expect("connected");
         let _ = stream.write_all(request.as_bytes());
         let mut answer = vec![];

@@ -1,8 +1,8 @@
 //! Fuzz targets for every decoder of the workspace. Each target checks that, for any input, the
 //! decoder does not panic or allocate by an unchecked length, and that decoded values round-trip.
 //!
-//! `make fuzz` runs the targets under libFuzzer (`testing/fuzz/libfuzzer`). In the gate, the test
-//! `fuzz_smoke` replays libFuzzer's corpora (`testing/fuzz/corpus`) and seeded mutations of them.
+//! `make fuzz` runs the targets under libFuzzer (`testing/fuzz/libfuzzer`). In CI, the test
+//! `corpus` replays libFuzzer's corpora (`testing/fuzz/corpus`) and seeded mutations of them.
 //! Each crate exposes its private decoders through its `fuzzing` module.
 
 mod config;
@@ -18,7 +18,7 @@ pub struct Target {
     pub name: &'static str,
     /// Runs one input.
     pub run: fn(&[u8]),
-    /// Number of runs in the gate. It is lower for slow targets, such as those that use files.
+    /// Number of runs in CI. It is lower for slow targets, such as those that use files.
     pub smoke_runs: u32,
 }
 

@@ -1,4 +1,4 @@
-//! Every fuzz target over its corpus and over changes of it, by seed: a smoke run for the gate.
+//! Every fuzz target over its corpus and over changes of it, by seed: a smoke run for CI.
 //! `make fuzz` looks for new paths.
 
 use ogee_fuzz::{TARGETS, Target};
@@ -46,7 +46,7 @@ fn change(input: &mut Vec<u8>, other: &[u8], rng: &mut StdRng) {
 }
 
 #[test]
-fn no_target_breaks_a_promise() {
+fn no_target_panics() {
     // `make torture` asks for more.
     let rounds: u32 = std::env::var("OGEE_FUZZ_ROUNDS").map_or(2, |n| n.parse().expect("a number"));
     let mut broken = vec![];

@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        let hex: String = example().encode().iter().map(|b| format!("{b:02x}")).collect();
+        let hex = hex::encode(example().encode());
         assert_eq!(
             &hex[..120],
             concat!(

@@ -199,9 +199,9 @@ impl CopysetStore {
         let mut copied = 0;
         for source in sources {
             let given = self.sources_of(&ChunkView::Version(source), pages.clone()).await?;
-            for (lacking, source) in lacking.iter_mut().zip(&given) {
-                copied += usize::from(*lacking && *source != PageSource::Absent);
-                *lacking &= *source == PageSource::Absent;
+            for (lacking, page) in lacking.iter_mut().zip(&given) {
+                copied += usize::from(*lacking && *page != PageSource::Absent);
+                *lacking &= *page == PageSource::Absent;
             }
         }
         Ok(Some(copied))

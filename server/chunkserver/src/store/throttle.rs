@@ -112,11 +112,7 @@ mod tests {
         };
         tokio::join!(take(), take());
         // 20 batches of 1/16 s; nothing waits for the last one.
-        let took = start.elapsed();
-        assert!(
-            took >= Duration::from_millis(1180) && took <= Duration::from_millis(1200),
-            "{took:?}"
-        );
+        assert_eq!(start.elapsed(), Duration::from_millis(1188));
         tokio::time::advance(Duration::from_secs(60)).await;
         let start = clock::now();
         throttle.pass(1 << 20).await;
@@ -126,7 +122,7 @@ mod tests {
             "idle time is no credit, but the first batch waits for nobody"
         );
         throttle.pass(1).await;
-        assert!(start.elapsed() >= Duration::from_secs(1), "and the minute was not saved up");
+        assert_eq!(start.elapsed(), Duration::from_secs(1), "and the minute was not saved up");
     }
 
     #[tokio::test(start_paused = true)]
@@ -147,12 +143,9 @@ mod tests {
         let time = Duration::from_millis(10);
         assert_eq!(work(false, time).await, Duration::ZERO, "nobody to give way to");
         let rest = work(true, time).await;
-        assert!(rest >= time * BACKGROUND_REST && rest < time * (BACKGROUND_REST + 1), "{rest:?}");
+        assert_eq!(rest, time * BACKGROUND_REST);
         let rest = work(true, Duration::from_secs(3600)).await;
-        assert!(
-            rest <= BACKGROUND_REST_MAX + Duration::from_millis(1),
-            "{rest:?}: guests do not stop it altogether"
-        );
+        assert_eq!(rest, BACKGROUND_REST_MAX, "guests do not stop it altogether");
         let many: Vec<_> = (0..16).map(|_| throttle.work(&guests)).collect();
         guests.served();
         tokio::time::advance(Duration::from_secs(1)).await;
@@ -160,10 +153,7 @@ mod tests {
         let start = clock::now();
         throttle.pass(1).await;
         let rest = start.elapsed();
-        assert!(
-            rest <= BACKGROUND_REST_MAX + Duration::from_millis(1),
-            "{rest:?}: the rests of many do not add up"
-        );
+        assert_eq!(rest, BACKGROUND_REST_MAX, "the rests of many do not add up");
     }
 
     #[tokio::test(start_paused = true)]

@@ -69,9 +69,7 @@ fn reads_go_on_while_an_entry_waits() {
             parts.machine.apply(vec![entry]).await.expect("apply at last");
             parts
         });
-        while faults.fired() < 5 {
-            tokio::time::sleep(tiny().no_space_pause).await;
-        }
+        ogee_testkit::wait::until_async("five attempts", || faults.fired() >= 5).await;
         let header = ogee_proto::data::ReadHeader {
             at: at(1, 0, 8192),
             reports_missing: false,

@@ -26,7 +26,7 @@ const VERSION: VersionKey = VersionKey::new(LayerId(0x1122), ChunkIndex(0x33), V
 /// CRC32C of key and body.
 fn golden(key: &[u8], found: &[u8], hex: &str) {
     let hex: String = hex.split_whitespace().collect();
-    let found_hex: String = found.iter().map(|b| format!("{b:02x}")).collect();
+    let found_hex = hex::encode(found);
     let (body, crc) = found.split_last_chunk::<4>().expect("a checksum");
     assert_eq!(found_hex[..found_hex.len() - 8], hex, "golden bytes");
     assert_eq!(u32::from_le_bytes(*crc), crc32c(&[key, body].concat()));

@@ -28,7 +28,7 @@ struct Sender {
 impl Sender {
     fn new(replica: Replica, log: &Arc<Vec<Step>>, seed: u64, entries_per_fetch: u64) -> Self {
         Self {
-            state: Mutex::new((replica, Rng(seed), u64::MAX)),
+            state: Mutex::new((replica, Rng::new(seed), u64::MAX)),
             log: Arc::clone(log),
             entries_per_fetch,
         }
@@ -139,7 +139,7 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
 }
 
 async fn history(seed: u64, events: u32, mut world: World) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     (0..events).for_each(|_| world.event(&mut rng));
     let log = Arc::new(world.log.clone());
     let sent_at = part(&mut rng, log.len() - 1) + 1;
@@ -163,7 +163,7 @@ async fn history(seed: u64, events: u32, mut world: World) {
 /// The sender was restarted and has no majority without the receiver: it cannot replay its log, and
 /// its files are newer than its rows.
 async fn history_of_a_restart(seed: u64, events: u32, mut world: World) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     (0..events).for_each(|_| world.event(&mut rng));
     let log = Arc::new(world.log.clone());
     let sent_at = part(&mut rng, log.len() - 1) + 1;
@@ -219,7 +219,7 @@ proptest! {
 #[test]
 fn a_damaged_answer_is_refused() {
     run(async {
-        let mut rng = Rng(5);
+        let mut rng = Rng::new(5);
         let mut world = World::default();
         (0..30).for_each(|_| world.event(&mut rng));
         let mut sender = Replica::new(tiny()).await;
@@ -253,7 +253,7 @@ fn a_damaged_answer_is_refused() {
 #[test]
 fn a_lagging_replica_fetches_only_what_changed() {
     run(async {
-        let mut rng = Rng(11);
+        let mut rng = Rng::new(11);
         let mut world = World::default();
         (0..60).for_each(|_| world.event(&mut rng));
         let mut sender = Replica::new(tiny()).await;
@@ -278,7 +278,7 @@ fn a_lagging_replica_fetches_only_what_changed() {
 #[test]
 fn a_half_installed_replica_is_not_read() {
     run(async {
-        let mut rng = Rng(3);
+        let mut rng = Rng::new(3);
         let mut world = World::default();
         (0..60).for_each(|_| world.event(&mut rng));
         let log = Arc::new(world.log.clone());

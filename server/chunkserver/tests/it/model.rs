@@ -11,7 +11,7 @@ use support::{Rng, run};
 
 /// One history: events, checkpoints, kills, power cuts, sometimes in the middle of a replay.
 async fn history(seed: u64, events: u32, mut world: World) {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let mut replica = Replica::new(tiny()).await;
     let mut found = vec![];
     for _ in 0..events {

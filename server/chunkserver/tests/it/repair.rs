@@ -163,11 +163,11 @@ fn a_damaged_page_is_repaired_while_its_row_is_written() {
                 own.apply(&next).await;
             }
         };
-        let repair_from_peers = async {
+        let repair = async {
             let others = [Ahead { replica: tokio::sync::Mutex::new(other), written }];
             store.repair_queued(&others).await.expect("no fault");
         };
-        tokio::join!(follow, repair_from_peers);
+        tokio::join!(follow, repair);
         assert_eq!(store.rows_awaiting_repair(), 0, "repaired");
         let mut expected = vec![7; 4096];
         expected[512..1024].fill(9);
@@ -328,9 +328,7 @@ fn a_full_disk_does_not_hold_up_the_copyset() {
         });
         let others = [Other(Some(other.store()))];
         let read = read_with_repair(&own, &others, 1, 0, 4096);
-        let result = tokio::time::timeout(std::time::Duration::from_secs(20), read)
-            .await
-            .expect("no waiting for space");
+        let result = ogee_testkit::wait::watched("the read to give up", read).await;
         assert!(must_wait(&result));
         own.apply(&zero(1, 4096, 4096)).await;
         own.faults.clear();

@@ -120,7 +120,7 @@ fn the_count_of_space_follows_changes_that_leave_the_files_as_large_as_they_were
         }
         replica.apply(&write(2, 2 * MIB, vec![2; 4096])).await;
         assert!(replica.shadow_write_without_entry(2).await.is_some());
-        assert_eq!(older_mib(&replica).await, 0, "bypasses the log");
+        assert_eq!(older_mib(&replica).await, 0, "written but not applied");
         replica.apply(&write(2, 0, content(1))).await;
         assert_eq!(older_mib(&replica).await, 1, "applied");
         replica.apply(&zero(2, MIB, MIB)).await;
@@ -375,13 +375,18 @@ fn a_slot_that_is_being_freed_takes_no_new_data_with_it() {
         });
         let store = replica.store();
         let freeing = tokio::spawn(async move { store.free_spare_slots(usize::MAX).await });
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        // A sleep would last until the punch is over.
+        while replica.faults.fired() == 0 {
+            assert!(!freeing.is_finished(), "no hole was punched");
+            tokio::task::yield_now().await;
+        }
         freeing.abort();
         replica
             .append_and_apply(&write(1, 0, content(3)))
             .await
             .expect("reuses the slots of the first write");
-        tokio::time::sleep(Duration::from_millis(400)).await;
+        // The paused clock advances only after all disk IO has ended.
+        tokio::time::sleep(Duration::from_millis(1)).await;
         assert_eq!(replica.read_at(1, 0, MIB).await.expect("read"), content(3));
     });
 }

@@ -7,21 +7,20 @@ pub mod page_maps;
 pub mod replica;
 pub mod world;
 
-/// Small pseudo-random numbers from a seed that the test case gives (splitmix64).
-pub struct Rng(pub u64);
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng};
+
+/// The random choices of one test case.
+pub struct Rng(SmallRng);
 
 impl Rng {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        z ^ (z >> 31)
+    pub fn new(seed: u64) -> Self {
+        Self(SmallRng::seed_from_u64(seed))
     }
 
     /// A number below `n`.
     pub fn below(&mut self, n: u64) -> u64 {
-        self.next() % n.max(1)
+        self.0.random_range(0..n.max(1))
     }
 
     pub fn below32(&mut self, n: u32) -> u32 {
@@ -37,10 +36,12 @@ impl Rng {
     }
 }
 
-/// Runs a test on one current-thread runtime, as the chunkserver does.
+/// Runs a test on one current-thread runtime, as the chunkserver does. The clock is paused: it
+/// stands still during disk IO, so a slow disk causes no timeout.
 pub fn run<T>(test: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        .start_paused(true)
         .build()
         .expect("runtime")
         .block_on(test)

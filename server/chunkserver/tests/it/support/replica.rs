@@ -478,7 +478,7 @@ impl Replica {
         let map = self.store().page_map_of(&view, None).await.expect("a map");
         for (page, bytes) in (range.offset / 4096..).zip(found.chunks_mut(4096)) {
             if !map.data.contains(page) && !map.zero.contains(page) {
-                assert!(bytes.iter().all(|b| *b == 0), "page {page} is missing and not zeros");
+                assert!(*bytes == [0; 4096], "page {page} is missing and not zeros");
                 bytes.copy_from_slice(&backup_page(range.at.chunk.0, page));
             }
         }
@@ -536,7 +536,8 @@ pub fn status_of(reply: &Bytes) -> Status {
 }
 
 fn region_bytes(image: &Image, region: usize) -> Vec<u8> {
-    image[region * 48..(region + 1) * 48].iter().flat_map(|token| sector_bytes(*token)).collect()
+    let tokens = image[region * 48..(region + 1) * 48].iter();
+    tokens.map(|token| sector_bytes(*token)).collect::<Vec<_>>().into_flattened()
 }
 
 /// Bytes of all regions in one half of a data file.

@@ -36,15 +36,13 @@ fn sector_index(offset: u32) -> Option<usize> {
 
 /// The bytes of a sector with a token.
 pub fn sector_bytes(token: u32) -> [u8; 512] {
-    let mut out = [0; 512];
-    if token != 0 {
-        out.chunks_exact_mut(4).enumerate().for_each(|(i, b)| {
-            let salt = u32::try_from(i).expect("small").wrapping_mul(0x0101_0001);
-            b.copy_from_slice(&(token ^ salt).to_le_bytes());
-        });
-        out[511] |= 1; // never all zero
+    if token == 0 {
+        return [0; 512];
     }
-    out
+    // The odd period shows data that is shifted within the sector. Unoptimised, `repeat` is much
+    // faster than a loop.
+    let [a, b, c, d] = token.to_le_bytes();
+    *[a, b, c, d, 0xA5, !a, !b].repeat(74).first_chunk().expect("518 bytes")
 }
 
 /// What the backup holds of a chunk: some pages of it are zeros.
@@ -240,18 +238,17 @@ impl World {
         let chunk = at.chunk.0;
         let seq = at.seq.0;
         let mut image = self.view(id, chunk, seq);
-        let mut offset = at.offset;
-        while offset < at.offset + at.len {
-            if let Some(i) = sector_index(offset) {
-                image[i] = token(offset);
+        let sectors = REGIONS.iter().flat_map(|(from, to)| (*from..*to).step_by(SECTOR as usize));
+        let mut pages = BTreeSet::new();
+        for (sector, offset) in image.iter_mut().zip(sectors) {
+            if (at.offset..at.offset + at.len).contains(&offset) {
+                *sector = token(offset);
+                pages.insert(offset / 4096);
             }
-            offset += SECTOR;
         }
         let layer = self.layers.get_mut(&id).expect("a layer");
         layer.min_seq = layer.min_seq.max(seq);
         layer.images.entry(chunk).or_default().insert(seq, image);
-        let pages = (at.offset / 4096..(at.offset + at.len).div_ceil(4096))
-            .filter(|p| sector_index(p * 4096).is_some());
         layer.touched.entry(chunk).or_default().entry(seq).or_default().extend(pages);
     }
 
@@ -311,7 +308,8 @@ impl World {
         pages: std::ops::Range<u32>,
         wanted: impl Fn(u32) -> bool,
     ) {
-        let content: Vec<u8> = pages.clone().flat_map(|page| backup_page(chunk, page)).collect();
+        let content =
+            pages.clone().map(|page| backup_page(chunk, page)).collect::<Vec<_>>().concat();
         let row = u8::try_from(pages.start / 256).expect("few rows");
         let (pages, data) = CopyUpPages::of(row, pages.start % 256, &content, wanted);
         let header = CopyUpHeader {
