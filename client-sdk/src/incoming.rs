@@ -269,7 +269,7 @@ impl IncomingShared {
                     let next = after(&error, arrival);
                     if said.as_ref() != Some(&text) {
                         tracing::warn!(target: "controlpath", volume = %self.name, ?arrival, error = %text, then = ?next,
-                            "a guest has started here and the volume is not attached; its IO waits unless that is for good");
+                            "a guest has started here and the volume is not attached; its IO waits unless the error is permanent");
                         said = Some(text);
                     }
                     if next == AttachRefusal::ForGood {

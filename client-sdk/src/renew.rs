@@ -43,7 +43,7 @@ async fn reopen_if_replaced(volume: &Volume) -> Option<Volume> {
         ..AttachVolumeRequest::default()
     };
     let failed = |error: &(dyn std::error::Error + 'static)| {
-        tracing::warn!(target: "controlpath", volume = %info.name, error, "look whether a volume was rolled back");
+        tracing::warn!(target: "controlpath", volume = %info.name, error, "check whether a volume was rolled back");
     };
     let grant = cluster.mds().attach_volume(request).await.inspect_err(|e| failed(e)).ok()?;
     let found = (LayerId(grant.layer), VolumeId(grant.volume.as_ref().map_or(0, |v| v.id)));
@@ -54,6 +54,6 @@ async fn reopen_if_replaced(volume: &Volume) -> Option<Volume> {
     }
     let opened = Volume::open(&cluster, &info.name, OpenMode::ReadOnly).await;
     let opened = opened.inspect_err(|e| failed(e)).ok()?;
-    tracing::info!(target: "controlpath", volume = %info.name, "the volume shows something else now; new clients see that");
+    tracing::info!(target: "controlpath", volume = %info.name, "the volume was rolled back or replaced; new clients see the new content");
     Some(opened)
 }

@@ -194,7 +194,7 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         drop(strong);
         match mds.ack_quiesce(request).await {
             Err(error) if error.kind != MdsErrorKind::Unavailable && !error.outcome_unknown => {
-                tracing::debug!(target: "controlpath", token, %error, "the MDS does not count on this quiesce");
+                tracing::debug!(target: "controlpath", token, %error, "the MDS refused the acknowledgement of a quiesce");
                 let Some(at) = at.upgrade() else { return };
                 at.admission.ack_refused(token);
                 at.admission.release_unacknowledged(token);

@@ -22,10 +22,10 @@ pub enum NameError {
     #[error("'.' and '..' are not names")]
     Dots,
     /// Expected a volume, but got `volume@snapshot`.
-    #[error("a volume is wanted here, not volume@snapshot")]
+    #[error("expected a volume, not volume@snapshot")]
     UnexpectedSnapshot,
     /// Expected `volume@snapshot`, but got a volume.
-    #[error("a snapshot is wanted here, written volume@snapshot")]
+    #[error("expected a snapshot, written volume@snapshot")]
     MissingSnapshot,
 }
 

@@ -89,7 +89,7 @@ impl LimitProblem {
         match self {
             Self::Iops => "1 to 100,000,000 IOs a second",
             Self::Bytes => "64 KiB to 1 TiB a second",
-            Self::Burst => "a burst is above the rate, and within what a rate may be",
+            Self::Burst => "a burst must be above the rate and within the range of rates",
             Self::BurstSeconds => "a burst lasts 1 to 3,600 seconds",
         }
     }

@@ -52,7 +52,7 @@ pub fn parse_bytes(text: &str) -> Result<u64, ParseBytesError> {
 
 /// An invalid size.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a size; write for example 10G, 512MiB or 4096")]
+#[error("invalid size {0:?}; write for example 10G, 512MiB or 4096")]
 pub struct ParseBytesError(String);
 
 #[cfg(test)]

@@ -281,7 +281,7 @@ async fn read_replies(
                 }
             }
             Ok(Some(_)) => {
-                tracing::warn!(target: "datapath", %addr, "a request came on the asking side of a connection");
+                tracing::warn!(target: "datapath", %addr, "received a request on the client side of a connection");
                 break;
             }
             Ok(None) => break,
@@ -371,7 +371,7 @@ pub async fn serve_up_to<H: Handler>(
     let outcome = if version < hello.version_min.max(PROTOCOL_MIN) {
         Err(Status::Version)
     } else if peer == Peer::Client && hello.role != Role::Client {
-        tracing::warn!(target: "datapath", role = ?hello.role, process = hello.process, "a client's certificate for a daemon");
+        tracing::warn!(target: "datapath", role = ?hello.role, process = hello.process, "refused a daemon's role to a peer with a client certificate");
         Err(Status::Forbidden)
     } else {
         accept(&hello)

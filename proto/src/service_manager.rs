@@ -15,7 +15,7 @@ const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 pub fn notify_ready() {
     let Some(socket) = std::env::var_os(SOCKET_VARIABLE) else { return };
     if let Err(error) = send(&socket, b"READY=1") {
-        tracing::warn!(%error, ?socket, "tell systemd that the daemon serves");
+        tracing::warn!(%error, ?socket, "notify systemd of readiness");
     }
 }
 

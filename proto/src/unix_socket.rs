@@ -143,7 +143,7 @@ impl BoundSocket {
     /// Takes ownership of the existing socket at `path`, e.g. after another process handed over its
     /// listener. Dropping the result removes the socket.
     pub fn adopt(path: &Path) -> Result<Self, SocketError> {
-        let metadata = fs::symlink_metadata(path).map_err(io_error("look at", path))?;
+        let metadata = fs::symlink_metadata(path).map_err(io_error("inspect", path))?;
         if !metadata.file_type().is_socket() {
             return Err(SocketError::NotASocket { path: path.to_owned() });
         }
@@ -189,7 +189,7 @@ fn check_path(path: &Path) -> Result<(), SocketError> {
 fn has_stale(path: &Path) -> Result<bool, SocketError> {
     let metadata = match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        other => other.map_err(io_error("look at", path))?,
+        other => other.map_err(io_error("inspect", path))?,
     };
     if !metadata.file_type().is_socket() {
         return Err(SocketError::NotASocket { path: path.to_owned() });

@@ -99,7 +99,7 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
         plain.join().expect("refused");
         why
     });
-    assert!(why.contains("is not of an authority"), "it does not say why: {why}");
+    assert!(why.contains("is not signed by an authority"), "it does not say why: {why}");
     speak_plainly(up["daemons"].as_array().expect("daemons"));
     cluster.json(&["dev", "destroy", "--yes"]);
     assert!(!cluster.path("cluster").exists(), "the keys go with the cluster");

@@ -83,6 +83,6 @@ pub(crate) async fn release_grant(cluster: &Cluster, grant: &AttachGrant) {
     let Some(volume) = grant.volume.as_ref().filter(|_| grant.epoch != 0) else { return };
     let request = DetachVolumeRequest { volume: volume.id, epoch: grant.epoch, unclean: false };
     if let Err(error) = cluster.mds().detach_volume(request).await {
-        tracing::warn!(target: "controlpath", volume = volume.id, error = &error as &dyn std::error::Error, "give an attach back");
+        tracing::warn!(target: "controlpath", volume = volume.id, error = &error as &dyn std::error::Error, "release an attach");
     }
 }

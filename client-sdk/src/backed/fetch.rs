@@ -123,7 +123,7 @@ impl LazyBackup {
     /// Records that the layer is complete, so that the backup is no longer read.
     pub(crate) fn complete(&self) {
         if !self.complete.swap(true, Ordering::AcqRel) {
-            tracing::info!(target: "controlpath", layer = self.parent.layer.0, backup = self.parent.backup, "the volume needs its backup no more");
+            tracing::info!(target: "controlpath", layer = self.parent.layer.0, backup = self.parent.backup, "the volume no longer needs its backup");
             self.cache.leave();
             self.ahead.wake();
         }
@@ -205,7 +205,7 @@ impl LazyBackup {
     pub(crate) async fn profile(&self) -> Vec<u64> {
         self.source.profile().await.unwrap_or_else(|error| {
             let why: &dyn std::error::Error = &error;
-            tracing::warn!(target: "datapath", backup = self.parent.backup, error = why, "a boot profile is not used");
+            tracing::warn!(target: "datapath", backup = self.parent.backup, error = why, "cannot use the boot profile");
             vec![]
         })
     }
@@ -254,12 +254,12 @@ impl LazyBackup {
             }
             if is_damaged && status == RestoreStatus::OnBackup {
                 let why: &dyn std::error::Error = &error;
-                tracing::error!(target: "datapath", repository, backup, block, error = why, "the backup below the volume is damaged");
+                tracing::error!(target: "datapath", repository, backup, block, error = why, "the backing backup is damaged");
                 return Err(IoFailure::caused(IoErrorKind::Corrupt, error));
             }
             if failures.is_multiple_of(LOG_EVERY) {
                 let why: &dyn std::error::Error = &error;
-                tracing::warn!(target: "datapath", repository, backup, block, failures, error = why, "the backup below the volume is not read; IO waits");
+                tracing::warn!(target: "datapath", repository, backup, block, failures, error = why, "cannot read the backing backup; IO waits");
             }
             failures = failures.saturating_add(1);
             backoff.wait().await;

@@ -103,7 +103,7 @@ impl BackupLayer {
         let len = u64::from(CHUNK_BYTES);
         at.with_io_timeout(ask)
             .await
-            .map_err(|e| e.during("look at", u64::from(chunk.0) * len, len))
+            .map_err(|e| e.during("inspect", u64::from(chunk.0) * len, len))
     }
 
     /// Copies a backup block up into the pages that the layer is missing.

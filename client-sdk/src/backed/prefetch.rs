@@ -113,7 +113,7 @@ async fn one(at: &Weak<Attachment>, lazy: &LazyBackup, session: &Arc<ClientSessi
     let filled = Box::pin(fill(DataPath::new(&at, session), lazy, block));
     if !matches!(tokio::time::timeout(LAZY_COPY_UP_TIMEOUT, filled).await, Ok(Ok(()))) {
         lazy.unreserve(block);
-        tracing::debug!(target: "datapath", block, "a block was not fetched ahead");
+        tracing::debug!(target: "datapath", block, "cannot prefetch a block");
     }
 }
 

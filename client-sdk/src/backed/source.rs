@@ -114,7 +114,7 @@ pub trait BackupSource: Debug + Send + Sync {
 
 /// A repository that this process has no access to.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the configuration of repositories has none of the name {0:?}")]
+#[error("repository {0:?} is not configured")]
 pub struct UnknownRepository(pub String);
 
 /// The repositories that a process has access to.

@@ -13,10 +13,10 @@ pub(super) type Result<T> = std::result::Result<T, DecodeError>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// Fewer bytes than the fields need.
-    #[error("message cut short while reading {0}")]
+    #[error("message truncated while reading {0}")]
     Short(&'static str),
     /// More bytes than the fields need.
-    #[error("{0} bytes too many at the end of the message")]
+    #[error("{0} extra bytes at the end of the message")]
     Trailing(usize),
     /// A field has a value that is not allowed.
     #[error("field {0} is out of range")]

@@ -170,7 +170,7 @@ impl<T> Watched<T> {
         }
         match (self.read)(&self.dir) {
             Ok(loaded) => {
-                tracing::info!(dir = %self.dir.display(), "certificates were read anew");
+                tracing::info!(dir = %self.dir.display(), "reloaded the certificates");
                 state.loaded = Arc::new(loaded);
                 state.stamps = now;
             }
@@ -178,7 +178,7 @@ impl<T> Watched<T> {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(
                     error,
-                    "changed certificates are of no use; the old ones stay in use"
+                    "the changed certificates are invalid; the old ones stay in use"
                 );
             }
         }

@@ -112,11 +112,15 @@ pub(super) fn explain(error: io::Error) -> io::Error {
         rustls::Error::InvalidMessage(_) => {
             "the peer does not speak TLS; configure it there as well".to_owned()
         }
-        rustls::Error::NoCertificatesPresented => "TLS: the peer shows no certificate".to_owned(),
+        rustls::Error::NoCertificatesPresented => {
+            "TLS: the peer presented no certificate".to_owned()
+        }
         rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => "TLS: the peer's certificate is not of an authority in ca.pem".to_owned(),
-        rustls::Error::AlertReceived(alert) => format!("TLS: the peer refuses: {alert:?}"),
+        ) => "TLS: the peer's certificate is not signed by an authority in ca.pem".to_owned(),
+        rustls::Error::AlertReceived(alert) => {
+            format!("TLS: the peer refused the connection: {alert:?}")
+        }
         other => format!("TLS: {other}"),
     };
     io::Error::new(io::ErrorKind::InvalidData, text)

@@ -140,7 +140,7 @@ async fn who_has_no_certificate_of_the_authority_is_refused() {
     );
     let stranger =
         connect(&other.network(&[], &CLIENT), addr).await.expect_err("another authority");
-    assert!(text(&stranger).contains("is not of an authority"), "{}", text(&stranger));
+    assert!(text(&stranger).contains("is not signed by an authority"), "{}", text(&stranger));
     let friend = authority.network(&[], &CLIENT);
     let elsewhere = start(authority.network(&["10.1.2.3"], &DAEMON)).await;
     let error = connect(&friend, elsewhere).await.expect_err("a certificate for another address");

@@ -142,7 +142,7 @@ fn answer(request: &Request<Incoming>, figures: &Arc<dyn Figures>) -> Response<F
             response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
             response
         }
-        Err(_) => plain(StatusCode::INTERNAL_SERVER_ERROR, "the figures cannot be written\n"),
+        Err(_) => plain(StatusCode::INTERNAL_SERVER_ERROR, "cannot render the metrics\n"),
     }
 }
 

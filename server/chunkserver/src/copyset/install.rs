@@ -162,7 +162,7 @@ impl<S: SnapshotSource> Install<'_, S> {
             }
             column = now;
         }
-        Err(ChunkStoreError::Fetch { what: "column (its versions keep going)" }.into())
+        Err(ChunkStoreError::Fetch { what: "column (its versions keep changing)" }.into())
     }
 
     /// Writes a column's data to the files and returns its rows; `None` if a version vanished.

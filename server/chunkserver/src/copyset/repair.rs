@@ -301,7 +301,13 @@ impl CopysetStore {
             }
             Err(error) => {
                 let error = &*error as &dyn Error;
-                tracing::debug!(copyset = self.id.0, ?version, row, error, "no help to repair");
+                tracing::debug!(
+                    copyset = self.id.0,
+                    ?version,
+                    row,
+                    error,
+                    "cannot fetch pages for a repair"
+                );
                 None
             }
         }

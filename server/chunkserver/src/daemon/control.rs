@@ -158,7 +158,7 @@ impl Control {
             let copyset = CopysetId(order.copyset);
             let heir = ReplicaId(order.replica);
             if let Some(hosted) = self.copysets.get(copyset).filter(|h| h.group.is_leader()) {
-                tracing::info!(%copyset, to = %heir, "the lead is handed over");
+                tracing::info!(%copyset, to = %heir, "transferring leadership");
                 tokio::spawn(async move { hosted.group.transfer_leader(heir).await });
             }
         }
@@ -190,7 +190,7 @@ impl Control {
         self.report_to(reply.recovery);
         if reply.outdated {
             return Err(tonic::Status::unavailable(
-                "its metadata is older than the cluster; nothing it says is done: ogee mds recover",
+                "its metadata is older than the cluster; its orders are ignored; run: ogee mds recover",
             ));
         }
         if let Some(version) = &reply.version {
@@ -270,7 +270,7 @@ impl Control {
                 Ok(_) => CopyOutcome::Done,
                 Err(error) => {
                     tracing::debug!(copyset = %hosted.copyset, %error,
-                        "layer task is tried again with the next heartbeat");
+                        "layer task failed; will retry with the next heartbeat");
                     CopyOutcome::Broken
                 }
             },

@@ -256,7 +256,7 @@ pub(super) async fn proposed(hosted: &HostedReplica, command: Command) -> bool {
             .first_chunk()
             .is_some_and(|code| Status::parse(u16::from_le_bytes(*code)) == Status::Ok),
         Err(error) => {
-            tracing::debug!(copyset = %hosted.copyset, %error, "copying is tried again with the next heartbeat");
+            tracing::debug!(copyset = %hosted.copyset, %error, "copying failed; will retry with the next heartbeat");
             false
         }
     }

@@ -296,7 +296,7 @@ impl Copysets {
             match self.get(id) {
                 Some(hosted) if hosted.replica.0 == join.replica => {}
                 Some(hosted) => {
-                    tracing::info!(copyset = %id, have = %hosted.replica, wanted = join.replica, "an old replica has to go first");
+                    tracing::info!(copyset = %id, have = %hosted.replica, wanted = join.replica, "an old replica must be deleted first");
                     continue;
                 }
                 None if join.create && began.elapsed() > CREATE_BUDGET => continue,
@@ -346,7 +346,7 @@ impl Copysets {
         });
         if let Err(error) = self.take_down(copyset, replica, hosted).await {
             let error = &error as &dyn std::error::Error;
-            tracing::error!(%copyset, %replica, error, "delete replica; tried again at the next start");
+            tracing::error!(%copyset, %replica, error, "delete replica; will retry at the next start");
             return;
         }
         self.table.lock().dropping.remove(&copyset);

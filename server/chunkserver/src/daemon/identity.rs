@@ -182,7 +182,7 @@ impl Registration {
                 Ok(RegistrationReply::Granted(grant)) => return Ok(grant),
                 Ok(RegistrationReply::Held(holder)) => return Err(self.held(holder)),
                 Ok(RegistrationReply::Wait) if !said => tracing::info!(
-                    "the MDS finds out whether another process has the identity of this disk"
+                    "the MDS is checking whether another process has the identity of this disk"
                 ),
                 Err(status) if refuses(&status) => return Err(self.refused(&status)),
                 Err(status) if !said => {
@@ -345,7 +345,7 @@ impl Identity {
                 let why = match self.high_water_mark.quarantine(grant.older_than, &[]) {
                     Ok(_) => self
                         .registration
-                        .fail("go on with data directory", RegistrationRefusal::OlderCopy),
+                        .fail("keep using data directory", RegistrationRefusal::OlderCopy),
                     Err(error) => disk(&self.registration, error),
                 };
                 self.end(why);

@@ -139,7 +139,7 @@ impl Maintenance {
             match hosted.store.free_spare_slots(most).await {
                 Ok(freed) => most -= freed,
                 Err(error) => {
-                    tracing::warn!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "free what no page needs");
+                    tracing::warn!(copyset = %hosted.copyset, error = &error as &dyn std::error::Error, "free spare slots");
                 }
             }
         }
@@ -173,7 +173,7 @@ fn save_peers(meta: &dyn MetaStore, peers: &[(u32, SocketAddr)]) {
     let bytes = postcard::to_stdvec(peers).expect("addresses always encode");
     batch.put(TABLE_PEERS, PEERS_KEY, &bytes);
     if let Err(error) = meta.write(batch, Durability::Deferred) {
-        tracing::warn!(error = &error as &dyn std::error::Error, "keep the address book");
+        tracing::warn!(error = &error as &dyn std::error::Error, "save the address book");
     }
 }
 

@@ -63,9 +63,9 @@ impl MdsChannel {
         match sim::spawn_blocking(move || dir.write_small(FILE, text.as_bytes())).await {
             Ok(Ok(())) => *self.learned.lock() = new,
             Ok(Err(error)) => {
-                tracing::warn!(%error, "keep the addresses of the MDS; tried again with the next heartbeat")
+                tracing::warn!(%error, "save the addresses of the MDS; will retry with the next heartbeat")
             }
-            Err(error) => tracing::warn!(%error, "keep the addresses of the MDS"),
+            Err(error) => tracing::warn!(%error, "save the addresses of the MDS"),
         }
     }
 
@@ -82,7 +82,7 @@ impl MdsChannel {
         let channel = channel(&self.network, &addr.to_string(), CALL_TIMEOUT);
         channel
             .map(MdsClient::new)
-            .ok_or_else(|| Status::invalid_argument(format!("{addr} makes no URI")))
+            .ok_or_else(|| Status::invalid_argument(format!("invalid address {addr}")))
     }
 
     /// Calls the leader, trying each address once and following redirects. Returns the leader's

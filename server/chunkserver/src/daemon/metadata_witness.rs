@@ -83,7 +83,7 @@ impl MetadataWitness {
         if version.is_some() && seen.is_none() {
             tracing::warn!(
                 file = VERSION_FILE,
-                "what this disk knew of the metadata version is damaged; it learns it anew"
+                "the saved metadata version is damaged; the MDS will resend it"
             );
         }
         let copy = read(COPY_FILE, COPY_BYTES_MAX)?;
@@ -133,10 +133,10 @@ impl MetadataWitness {
             Ok(()) => self.known.lock().seen = Some(version.clone()),
             // The reply may carry orders that free space. Other chunkservers keep the version.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
-                tracing::warn!(%error, "the disk has no room to remember how new the metadata is; tried again with the next heartbeat");
+                tracing::warn!(%error, "the disk has no room to save the metadata version; will retry with the next heartbeat");
             }
             Err(error) => {
-                let why = format!("remember how new the metadata is: {error}");
+                let why = format!("save the metadata version: {error}");
                 return Err(Status::unavailable(why));
             }
         }
@@ -152,7 +152,7 @@ impl MetadataWitness {
         match self.try_fetch(&mds).await {
             Ok(version) => self.known.lock().copy = version,
             Err(error) => {
-                tracing::info!(%error, "a copy of the metadata was not fetched; tried again later")
+                tracing::info!(%error, "cannot fetch a copy of the metadata; will retry")
             }
         }
         self.fetching.store(false, Ordering::Release);
@@ -184,7 +184,7 @@ impl MetadataWitness {
         };
         let written = ogee_common::sim::spawn_blocking(write).await;
         let written = written.map_err(|e| Status::unavailable(e.to_string()))?;
-        written.map_err(|e| Status::unavailable(format!("keep a copy of the metadata: {e}")))?;
+        written.map_err(|e| Status::unavailable(format!("save a copy of the metadata: {e}")))?;
         Ok(first.version)
     }
 

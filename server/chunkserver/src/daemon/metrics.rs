@@ -107,7 +107,7 @@ impl Metrics {
         page.counter("store_flattened_pages", meaning, get(&c.flattened_pages))?;
         let meaning = "Pages copied up from backups into their layer";
         page.counter("store_copied_up_pages", meaning, get(&c.copied_up_pages))?;
-        let meaning = "Pages of large writes, written once";
+        let meaning = "Pages of large writes that bypassed the WAL";
         page.counter("store_wal_bypass_pages", meaning, get(&c.wal_bypass_pages))?;
         let meaning = "Damaged pages repaired from another replica";
         page.counter("store_repaired_pages", meaning, get(&c.repaired_pages))?;
@@ -123,7 +123,11 @@ impl Metrics {
         page.gauge("store_cached_rows", meaning, count(store.cached_rows()))?;
         page.gauge("store_open_files", "Clean data files kept open", count(store.cached_files()))?;
         let is_full = store.space_state() == SpaceState::Full;
-        page.gauge("store_full", "1 if new data is refused for want of space", is_full.into())
+        page.gauge(
+            "store_full",
+            "1 if new data is refused because the disk is full",
+            is_full.into(),
+        )
     }
 
     fn scrubs(&self, page: &mut Page<'_>) -> fmt::Result {
@@ -142,13 +146,13 @@ impl Metrics {
         let of = "Own records that differ from another replica's, found by the deep scrub (or the daily comparison)";
         page.gauge("scrub_different_records", of, now.different)?;
         page.gauge("compare_different_records", of, daily.different)?;
-        let meaning = "Unix time at which a comparison last came to its end; 0: never";
+        let meaning = "Unix time at which a comparison last finished; 0: never";
         page.gauge("compare_finished_seconds", meaning, daily.finished_unix_ms / 1000)?;
         page.gauge("scrub_running", "1 while a scrub runs", now.running.into())?;
         let meaning = "Rows of 256 pages that this or the last scrub has done";
         page.gauge("scrub_done_rows", meaning, now.done_rows)?;
-        page.gauge("scrub_total_rows", "Rows that there were when it began", now.total_rows)?;
-        let meaning = "Unix time at which a scrub last came to its end; 0: never";
+        page.gauge("scrub_total_rows", "Rows at the start of that scrub", now.total_rows)?;
+        let meaning = "Unix time at which a scrub last finished; 0: never";
         page.gauge("scrub_finished_seconds", meaning, now.finished_unix_ms / 1000)?;
         let damaged = count(self.control.copysets.damaged().len());
         let meaning = "Replicas that are damaged or missing here and are to be rebuilt";

@@ -82,7 +82,7 @@ impl Moves {
                 tracing::info!(copyset = %hosted.copyset, ?step, %added, %removed, "change of members");
             }
             if let Err(error) = take(&hosted, step, added, process).await {
-                tracing::info!(copyset = %hosted.copyset, %error, "change of members is tried again");
+                tracing::info!(copyset = %hosted.copyset, %error, "membership change failed; will retry");
             }
             this.0.lock().remove(&hosted.copyset);
         });

@@ -53,7 +53,7 @@ async fn free(hosted: &HostedReplica, copying: &Copying, at: ChunkKey) -> bool {
         Ok(entries) => entries,
         Err(error) => {
             let error = &error as &dyn std::error::Error;
-            tracing::error!(copyset = %hosted.copyset, error, "look for what nobody can read");
+            tracing::error!(copyset = %hosted.copyset, error, "find pages to reclaim");
             return false;
         }
     };

@@ -186,7 +186,7 @@ impl Process {
             why = control.identity.lost() => Err(why),
             why = damage::found(store.damage()) => Err(damage::mark_damaged(dir, path, &why)),
             why = damage::found(store.failure()) => {
-                Err(Kind::Disk.error("go on with the disk of", path, &*why))
+                Err(Kind::Disk.error("keep using the disk of", path, &*why))
             }
             why = log_end(self.wal.ended()) => Err(Kind::Disk.error("write log in", path, why)),
         };
@@ -268,8 +268,8 @@ async fn open_and_listen(
         None => listen().await?,
     };
     let mut registration = Registration::new(config, options, &superblock, mds);
-    let witness = MetadataWitness::open(dir.clone())
-        .map_err(|e| fail("read what is known of the metadata in", e))?;
+    let witness =
+        MetadataWitness::open(dir.clone()).map_err(|e| fail("read the metadata version in", e))?;
     registration.measure(&dir, witness.seen());
     if superblock.id.0 == 0 {
         let is_fresh = superblock == fresh;

@@ -217,7 +217,7 @@ impl Scrub {
         if let Err(error) = self.meta.write(batch, Durability::Deferred) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "keep the progress of the scrub"
+                "save the progress of the scrub"
             );
         }
     }
@@ -302,7 +302,7 @@ impl Scrub {
 
     fn skip(&self) {
         if let Some((hosted, _)) = self.current() {
-            tracing::warn!(target: "scrub", copyset = %hosted.copyset, "a replica is not in order and is not scrubbed");
+            tracing::warn!(target: "scrub", copyset = %hosted.copyset, "the scrub skips a replica that is not ready");
             let mut p = self.progress.lock();
             p.skipped += 1;
             p.copyset = next(hosted.copyset);

@@ -60,7 +60,7 @@ impl Space {
             match count(&dir, &copysets, &copying, &mut caches).await {
                 Ok(report) => *self.last.lock() = Some(report),
                 Err(error) => {
-                    tracing::warn!(error = &*error, "count the space that everything takes")
+                    tracing::warn!(error = &*error, "measure disk usage")
                 }
             }
             if counts.is_multiple_of(CACHED_COUNTS_MAX) {

@@ -77,7 +77,7 @@ pub enum LayerRefusal {
     #[error("layer gone")]
     LayerGone,
     /// The snapshot that was read is deleted, and its versions were merged into newer ones.
-    #[error("nobody may read at {0} any more: its snapshot was deleted")]
+    #[error("{0} is no longer readable: its snapshot was deleted")]
     SeqGone(VolumeSeq),
     /// The read asks for the live content of a layer that is no longer its volume's head.
     #[error("the volume was rolled back and has left this layer behind")]

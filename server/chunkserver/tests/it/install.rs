@@ -108,7 +108,7 @@ async fn bring_up(receiver: &mut Replica, sender: &Sender, world: &World, rng: &
             Err(e) => {
                 // A sender that merges faster than it is read from is the other legal reason.
                 let chased = std::error::Error::source(&e)
-                    .is_some_and(|s| format!("{s:?}").contains("keep going"));
+                    .is_some_and(|s| format!("{s:?}").contains("keep changing"));
                 assert!(fails || chased, "{e}: {:?}", std::error::Error::source(&e));
                 if rng.chance(2) {
                     receiver.kill().await;

@@ -184,8 +184,8 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     eprintln!("{said}");
     ensure!(said.ends_with("ok\n"), "{said}");
     for reason in [
-        "the peer's certificate is not of an authority in ca.pem",
-        "the peer shows no certificate",
+        "the peer's certificate is not signed by an authority in ca.pem",
+        "the peer presented no certificate",
         // GnuTLS ends a handshake with a server that it does not believe without an alert, and
         // libnbd the connection.
         "TLS handshake: ",
