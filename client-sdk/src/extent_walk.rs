@@ -169,30 +169,30 @@ mod tests {
         let mut walk = ExtentWalk::new(&device, None);
         for _ in 0..1 << 10 {
             let end = walk.position() + (MIB << 14);
-            assert_eq!(walk.skip_empty(MIB << 8, end).await.expect("told"), MIB << 14);
+            assert_eq!(walk.skip_empty(MIB << 8, end).await.expect("extents"), MIB << 14);
         }
-        assert_eq!(walk.next(u64::MAX).await.expect("told"), None);
+        assert_eq!(walk.next(u64::MAX).await.expect("extents"), None);
         assert_eq!(device.asked.load(Relaxed), 1);
     }
 
     #[tokio::test]
-    async fn whole_units_are_skipped_and_the_rest_is_told_once_and_in_order() {
+    async fn whole_units_are_skipped_and_the_rest_is_reported_once_and_in_order() {
         let start = [(3 * MIB, Hole), (2 * MIB + 4096, Zero), (4096, Data), (5 * MIB, Hole)];
         let device = mapped(&[&start[..], &[(MIB / 2, Data), (4096, Hole)]].concat());
         let mut walk = ExtentWalk::new(&device, None);
-        assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("told"), 5 * MIB);
-        assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("told"), 0);
+        assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("extents"), 5 * MIB);
+        assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("extents"), 0);
         let mut reported = vec![];
-        while let Some(extent) = walk.next(6 * MIB).await.expect("told") {
+        while let Some(extent) = walk.next(6 * MIB).await.expect("extents") {
             reported.push((extent.len, extent.kind));
         }
         assert_eq!(reported, [(4096, Zero), (4096, Data), (MIB - 8192, Hole)]);
-        assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("told"), 4 * MIB);
+        assert_eq!(walk.skip_empty(MIB, u64::MAX).await.expect("extents"), 4 * MIB);
         for expected in [(8192, Hole), (MIB / 2, Data)] {
-            let extent = walk.next(u64::MAX).await.expect("told").expect("one more");
+            let extent = walk.next(u64::MAX).await.expect("extents").expect("one more");
             assert_eq!((extent.len, extent.kind), expected);
         }
-        let last = walk.skip_empty(MIB, u64::MAX).await.expect("told");
+        let last = walk.skip_empty(MIB, u64::MAX).await.expect("extents");
         assert_eq!(last, 4096, "the last unit is shorter");
         assert_eq!(walk.position(), device.info().size_bytes);
     }

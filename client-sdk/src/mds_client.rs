@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_mds_says_comes_before_what_was_configured() {
+    async fn reported_addresses_precede_configured_ones() {
         let text = |addrs: &[&str]| addrs.iter().map(|a| (*a).to_owned()).collect::<Vec<_>>();
         let client = MdsClient::new(Handle::current(), &text(&["a:1", "b:1"]), Network::default());
         client.advance();

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_block_is_short_and_nonsense_is_refused() {
+    fn the_last_block_is_short_and_invalid_input_is_refused() {
         let message = mds::BackupParent {
             layer: 7,
             repository: "main".to_owned(),

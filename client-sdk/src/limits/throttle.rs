@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_passes_when_the_limit_is_lifted_or_the_throttle_closed() {
+    async fn waiting_io_passes_when_the_limit_is_lifted_or_the_throttle_closed() {
         let lifts: [fn(&Throttle); 2] = [|t| assert!(!t.set(VolumeLimits::NONE)), Throttle::close];
         for lift in lifts {
             let throttle = limited(LimitKind::Iops, 1);

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quiesced_admission_drains_acknowledges_and_lets_go_with_the_new_seq() {
+    fn a_quiesced_admission_drains_acknowledges_and_resumes_with_the_new_seq() {
         let admission = Admission::new(SEQ);
         let inflight = enter(&admission);
         admission.quiesce(7);
@@ -444,10 +444,7 @@ mod tests {
         assert!(drained.as_mut().now_or_never().is_none());
         drop(inflight);
         assert_eq!(drained.as_mut().now_or_never(), Some(DrainOutcome::Yes));
-        assert!(
-            admission.release_unacknowledged(7),
-            "an acknowledged quiesce is not let go by time"
-        );
+        assert!(admission.release_unacknowledged(7), "an acknowledged quiesce does not expire");
         assert!(waiting.as_mut().now_or_never().is_none());
         admission.release(VolumeSeq(4));
         let permit =
@@ -455,7 +452,7 @@ mod tests {
         assert_eq!(
             (admission.seq(), admission.floor()),
             (VolumeSeq(4), VolumeSeq(0)),
-            "nothing was under way"
+            "nothing was in flight"
         );
         drop(permit);
         admission.release(VolumeSeq(4));
@@ -469,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unacknowledged_quiesce_is_let_go_by_time() {
+    fn an_unacknowledged_quiesce_expires() {
         let admission = Admission::new(SEQ);
         let inflight = enter(&admission);
         admission.quiesce(7);

@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn another_cache_of_the_layer_tells_placements_and_nothing_else() {
+    fn another_cache_of_the_layer_shares_placements_and_nothing_else() {
         let placement: Placement = Arc::new([CopysetId(9); CHUNKS_PER_SEGMENT as usize]);
         let reader = LayoutCache::new(LayerId(7), Some(VolumeId(1)));
         reader.merge(0..64, vec![(3, placement)], LayoutQuery::FIRST);

@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_is_believed_only_by_its_own_word() {
+    fn a_suspect_must_confirm_its_leadership_itself() {
         let table = table();
         assert!(table.learn(C, ChunkserverId(1), Term(4), HintSource::Other));
         let target = table.target(C).expect("a leader is known");

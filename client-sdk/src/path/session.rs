@@ -284,7 +284,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test(start_paused = true)]
-    async fn a_chunkserver_that_hangs_costs_all_who_want_it_one_wait() {
+    async fn callers_share_one_timeout_on_a_hung_chunkserver() {
         // The connection opens, but nobody answers the hello.
         ogee_testkit::net::use_memory_network();
         let hung = ogee_proto::net::listen(ogee_testkit::net::new_address()).await.expect("a port");

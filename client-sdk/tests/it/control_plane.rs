@@ -45,7 +45,7 @@ async fn a_dead_node_is_skipped() {
     let dead = ogee_testkit::net::new_address();
     config.mds.insert(0, dead.to_string());
     let cluster = within(Cluster::connect(config)).await.expect("the other node answers");
-    // Whatever became of the first attempt, what never was is not called deleted.
+    // A failed first attempt must not turn `NotFound` into success.
     let delete = DeleteVolumeRequest { path: "nothing".into(), owner: String::new() };
     assert_eq!(
         within(cluster.mds().delete_volume(delete)).await.expect_err("never there").kind,

@@ -105,7 +105,7 @@ async fn space_is_what_is_written_and_comes_back_with_a_discard() {
     within(v.discard(2 * PAGE, PAGE)).await.expect("discarded");
     assert_eq!(space(&v).await, (2 * PAGE, 2 * PAGE));
     f.data.script(Opcode::PageMap, 2, Reaction::Reply(Status::NotLeader, Bytes::new()));
-    assert_eq!(space(&v).await, (2 * PAGE, 2 * PAGE), "who is no leader is not counted");
+    assert_eq!(space(&v).await, (2 * PAGE, 2 * PAGE), "a refusal is not counted");
     within(v.detach()).await.expect("detached");
     assert!(within(v.space(|_, _| ())).await.is_err());
 }
@@ -156,7 +156,7 @@ async fn changes_since_a_snapshot() {
     for foreign in [s2.positions()[0], SnapshotPosition { layer: LayerId(999), ..FIRST }] {
         assert!(map(&s1, Some(foreign)).await.iter().all(|(.., changed)| *changed), "{foreign:?}");
     }
-    assert!(f.data.arrived(Opcode::PageMap) > asked, "the allocation is told all the same");
+    assert!(f.data.arrived(Opcode::PageMap) > asked, "the allocation is still reported");
 }
 
 #[tokio::test(start_paused = true)]
@@ -235,7 +235,7 @@ async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn trouble_is_not_felt_and_what_makes_no_sense_is_an_error() {
+async fn temporary_errors_are_retried_and_a_malformed_reply_fails() {
     let f = Fixture::new().await;
     let v = f.open().await;
     write(&v, PAGE, pattern(1, 4096)).await;

@@ -1,5 +1,4 @@
-//! Volumes that are attached when their guest starts: who is taken from, who is refused, what waits
-//! and what ends.
+//! Volumes that attach when their guest starts, as at the destination of a live migration.
 
 use crate::mds::{FakeVolume, SIZE};
 use crate::{Fixture, pattern, read, within, write};
@@ -206,7 +205,7 @@ async fn io_waits_for_an_mds_and_an_attempt_ends_with_its_guest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_cannot_be_served_is_said_at_once_or_in_time() {
+async fn an_unusable_volume_fails_at_lookup_or_by_the_io_timeout() {
     let f = Fixture::with(|config| config.io_timeout = Some(Duration::from_millis(50))).await;
     let error =
         IncomingVolume::look_up(&f.cluster, &VolumePath::parse("nobody").expect("valid"), None)

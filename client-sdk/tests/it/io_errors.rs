@@ -62,8 +62,7 @@ async fn fenced_by_a_copyset_is_sticky_for_all_handles() {
     assert_eq!(f.mds.calls("detach_volume"), 0, "there is nothing to give back");
 }
 
-/// Nobody but the MDS can say so where no copyset is asked; what the client knows of the layout is
-/// older.
+/// Zeroing an unplaced segment reaches no copyset, so only the MDS can fence it.
 #[tokio::test(start_paused = true)]
 async fn a_client_that_was_taken_over_zeroes_nothing_where_nothing_is_placed() {
     let f = Fixture::new().await;
@@ -73,16 +72,15 @@ async fn a_client_that_was_taken_over_zeroes_nothing_where_nothing_is_placed() {
     let asked = f.mds.calls("get_layout");
     within(v.write_zeroes(512, SIZE - 512)).await.expect("still the writer");
     assert_eq!(f.mds.calls("get_layout"), asked + 1, "one question for all segments");
-    assert_eq!(f.mds.calls("allocate_segment"), 0, "zeros need no place");
+    assert_eq!(f.mds.calls("allocate_segment"), 0, "zeros need no segment");
     f.mds.inner().volumes.get_mut("vol").expect("a volume").volume.attach_epoch += 1;
     assert_eq!(kind(within(v.discard(0, SIZE)).await), IoErrorKind::Fenced);
     assert_eq!(kind(v.read(0, 512).await), IoErrorKind::Fenced, "it knows now");
 }
 
-/// Another writer had it placed meanwhile, and was given up again: what the MDS says counts, not
-/// what was known.
+/// Another writer placed the segment meanwhile, so the cached layout is stale.
 #[tokio::test(start_paused = true)]
-async fn zeroes_go_where_the_mds_says_that_something_is() {
+async fn zeroing_refreshes_the_cached_layout() {
     let f = Fixture::new().await;
     let v = f.open().await;
     assert_eq!(read(&v, 0, 4096).await, vec![0; 4096]);
@@ -173,7 +171,7 @@ async fn closed() {
 
 /// Of a snapshot that was deleted, and of a live volume that was deleted or rolled back.
 #[tokio::test(start_paused = true)]
-async fn a_reader_is_told_that_what_it_reads_is_gone() {
+async fn reads_of_a_deleted_layer_fail_with_gone() {
     let f = Fixture::new().await;
     write(&f.open().await, 0, pattern(1, 4096)).await;
     for name in ["vol@s1", "vol"] {
@@ -210,5 +208,5 @@ async fn after_a_rollback_a_live_reader_takes_nothing_for_unplaced_and_new_clien
     assert_eq!(read(&renewed, 0, 4096).await, vec![0; 4096]);
     assert!(snapshot.renewed().await.is_none(), "a snapshot is what it was");
     f.mds.go_away();
-    assert!(renewed.renewed().await.is_none(), "nobody knows better");
+    assert!(renewed.renewed().await.is_none(), "without an MDS the device stays");
 }

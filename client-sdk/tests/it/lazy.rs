@@ -27,20 +27,20 @@ const BLOCK: u64 = 256 << 10;
 /// Bytes of the backup: no multiple of a block, and less than the volume.
 const HELD: u64 = 2 * BLOCK + 5 * PAGE;
 
-/// What is noted as fetched for the digest of a block, which stands in a leaf.
+/// Fetches of a block's digest are counted under this offset plus the block's number.
 const LEAF: u64 = 1000;
 
 /// A backup in memory: block 0 and 2 hold data, block 1 is zeros.
 #[derive(Debug, Default)]
 struct Store {
     fetched: BTreeMap<u64, usize>,
-    /// Blocks whose digests were told.
+    /// Blocks whose digests were fetched.
     reported: BTreeSet<u64>,
     profile: Vec<u64>,
     /// The next so many attempts of anything find no repository.
     away: usize,
     damaged: bool,
-    /// Nobody is answered.
+    /// All requests hang.
     hangs: bool,
 }
 
@@ -249,7 +249,7 @@ async fn a_profile_is_fetched_and_copied_up_before_the_guest_asks() {
     is_read(&v, 0, u32::try_from(HELD - PAGE).expect("small")).await;
     let fetched = [(0, 1), (2, 1), (LEAF, 1), (LEAF + 1, 1), (LEAF + 2, 1)];
     assert_eq!(repo.store().fetched, fetched.into(), "each once, and nothing behind the end");
-    // Who only reads a volume through has no use for the order of a boot.
+    // A read-only client does not prefetch the boot profile.
     let (f, _) = lazy(|config| config.backups = Some(Arc::new(repo.clone()))).await;
     let name = VolumeRef::parse("vol").expect("a valid name");
     let reader = Volume::open(&f.cluster, &name, OpenMode::ReadOnly).await.expect("opens");
@@ -318,7 +318,7 @@ async fn io_waits_for_a_repository_that_does_not_answer() {
     repo.store().away = 3;
     is_read(&v, 0, 4096).await;
     assert_eq!(repo.store().fetched.get(&0), Some(&4));
-    // Whoever fetches gives up; the next who waits goes on.
+    // The read that fetches is cancelled, and the next waiter takes over.
     repo.store().hangs = true;
     let first = tokio::time::timeout(Duration::from_millis(50), v.read(2 * BLOCK, 4096));
     let second = is_read(&v, 2 * BLOCK, 4096);
@@ -348,7 +348,7 @@ async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_who_reads_backups_opens_the_volume() {
+async fn opening_needs_access_to_the_repository() {
     let (f, _repo) = lazy(|config| config.backups = None).await;
     let name = VolumeRef::parse("vol").expect("a valid name");
     let mode = OpenMode::ReadWrite { steal: false };
@@ -378,7 +378,7 @@ async fn only_who_reads_backups_opens_the_volume() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_is_not_taken_from_by_who_cannot_read_the_backup() {
+async fn a_client_without_the_repository_cannot_steal_the_volume() {
     let (f, _repo) = lazy(|_| ()).await;
     let writer = f.open().await;
     write(&writer, 0, pattern(1, 4096)).await;
@@ -433,8 +433,8 @@ async fn chunkservers_that_cannot_tell_missing_pages_are_waited_for() {
     assert_eq!(f.data.arrived(Opcode::Read), 0);
 }
 
-/// What a hydrator does: all blocks with data are copied up, and the MDS drops the row. Nobody is
-/// told.
+/// What a hydrator does: all blocks with data are copied up, and the MDS drops the row. Clients are
+/// not notified.
 async fn fill(f: &Fixture) {
     let layer =
         BackupLayer::new(&f.cluster, CLUSTER, BackupParent::of(&parent()).expect("a good parent"));
@@ -471,7 +471,7 @@ async fn a_client_from_before_the_layer_was_complete_needs_no_backup() {
         [|s| s.damaged = true, |s| s.away = usize::MAX, |s| s.hangs = true];
     for how in ways {
         let (f, repo) = lazy(|_| ()).await;
-        // Its first state is of before, so it hears nothing of the end.
+        // The client gets its state before the layer is complete, and no update afterwards.
         let v = f.open_watched().await;
         fill(&f).await;
         how(&mut repo.store());
@@ -543,7 +543,7 @@ async fn the_state_of_the_attach_tells_that_the_layer_is_complete() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open_watched().await;
     fill(&f).await;
-    // The size, so that it is seen when the state was heard.
+    // The new size shows when the client has received the state.
     f.mds.inner().volumes.get_mut("vol").expect("the volume").volume.size_bytes += PAGE;
     f.mds.send_state();
     until_async("the state", || v.info().size_bytes == SIZE + PAGE).await;

@@ -208,7 +208,7 @@ fn reply<T>(
     }
 }
 
-/// What the client calls its request.
+/// The id that the client gave its request.
 fn number<T>(request: &Request<T>) -> String {
     request
         .metadata()

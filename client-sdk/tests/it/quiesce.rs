@@ -97,8 +97,8 @@ async fn a_quiesce_waits_for_the_write_in_flight_and_reads_go_on() {
     write(&v, 0, pattern(2, 4096)).await;
 }
 
-/// The MDS bypassed a client that did not drain; it lets go by itself and learns the new seq from
-/// the copysets.
+/// The MDS bypassed a client that did not drain; the client resumes by itself and learns the new
+/// seq from the copysets.
 #[tokio::test(start_paused = true)]
 async fn an_unacknowledged_quiesce_ends_by_itself_and_the_stale_seq_is_refreshed() {
     let f = Fixture::new().await;
@@ -137,9 +137,9 @@ async fn an_unacknowledged_quiesce_ends_by_itself_and_the_stale_seq_is_refreshed
     assert_eq!(f.mds.inner().subscriptions, 1, "the seq came with the refusal");
 }
 
-/// The MDS went round this client while a write was on its way to a copyset that is not sealed yet.
-/// What the client sees of that copyset after a write with the new seq elsewhere is the last word
-/// on what belongs to the snapshot (torture, seed 5006).
+/// The MDS bypassed this client while a write was in flight to an unsealed copyset. Once the client
+/// has read that copyset with the new seq, the write must not enter the snapshot (torture, seed
+/// 5006).
 #[tokio::test(start_paused = true)]
 async fn an_old_write_does_not_land_in_the_snapshot_after_it_was_seen_to_be_missing() {
     let f = Fixture::new().await;
@@ -173,7 +173,7 @@ async fn an_old_write_does_not_land_in_the_snapshot_after_it_was_seen_to_be_miss
     assert_eq!(read(&v, there, 4096).await, pattern(1, 4096));
 }
 
-/// Once acknowledged, a quiesce is not let go by time: the snapshot may be committed at any moment.
+/// Once acknowledged, a quiesce does not expire: the snapshot may be committed at any moment.
 #[tokio::test(start_paused = true)]
 async fn an_acknowledged_quiesce_waits_for_the_mds() {
     let f = Fixture::new().await;
@@ -213,7 +213,7 @@ async fn an_acknowledged_quiesce_asks_for_the_state() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_refused_acknowledgement_lets_go() {
+async fn a_refused_acknowledgement_ends_the_quiesce() {
     let f = Fixture::new().await;
     let v = f.open_watched().await;
     f.mds.inner().fail.insert("ack_quiesce", MdsErrorKind::InvalidArgument);

@@ -38,7 +38,7 @@ async fn a_leader_unknown_to_the_redirect_is_found_by_asking() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn broken_connections_and_lost_answers_are_not_felt() {
+async fn broken_connections_and_lost_replies_are_retried() {
     let f = Fixture::new().await;
     let v = f.open().await;
     for (i, reaction) in

@@ -1,4 +1,4 @@
-//! A volume that is made ready beside the process that writes it, and attached when that one has
+//! A standby volume is prepared while another process writes, and attaches after that process has
 //! left.
 
 use crate::{Fixture, pattern, within, write};
@@ -69,7 +69,7 @@ async fn it_takes_nothing_until_it_is_attached_and_then_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_refused_what_somebody_else_has_and_waits_for_an_mds() {
+async fn a_standby_waits_for_the_mds_and_never_steals() {
     let f = Fixture::new().await;
     let old_process = process(&f).await;
     let new_process = process(&f).await;

@@ -1,7 +1,7 @@
 //! Golden bytes of every frame, round trips, and hostile bytes.
 //!
-//! A golden file is the whole frame as it goes over the wire, in hex. `OGEE_BLESS=1` writes them
-//! anew: a change of one is a change of the protocol and needs a new version.
+//! A golden file is the whole frame as it goes over the wire, in hex. `OGEE_BLESS=1` regenerates
+//! them. A changed file is a change of the protocol and needs a new version.
 
 use bytes::Bytes;
 use ogee_common::checksum::fragment_crcs;
@@ -337,7 +337,7 @@ fn commands_round_trip() {
 }
 
 #[test]
-fn page_maps_round_trip_and_nonsense_is_refused() {
+fn page_maps_round_trip_and_invalid_input_is_refused() {
     let since = Some(Ancestor { layer: LayerId(3), seq: VolumeSeq(0) });
     for header in [page_map(None), page_map(since)] {
         assert_eq!(PageMapHeader::decode(&header.encode()), Ok(header));
@@ -360,7 +360,7 @@ fn page_maps_round_trip_and_nonsense_is_refused() {
 }
 
 #[test]
-fn copy_ups_round_trip_and_nonsense_is_refused() {
+fn copy_ups_round_trip_and_invalid_input_is_refused() {
     let (data, pages) = copy_up();
     assert!(pages.matches(&data) && !pages.matches(&data[..4095]) && !pages.is_empty());
     assert_eq!((pages.data[0], pages.zero[0], pages.crcs.len()), (1 << 3, 1 << 4, 1));
@@ -392,7 +392,7 @@ fn copy_ups_round_trip_and_nonsense_is_refused() {
 }
 
 #[test]
-fn thin_replies_round_trip_and_nonsense_is_refused() {
+fn thin_replies_round_trip_and_invalid_input_is_refused() {
     for missing in [vec![], vec![true; 8], (0..257).map(|page| page % 3 == 0).collect()] {
         let reply = ThinReply { read: ReadReply { crcs: vec![9; missing.len()] }, missing };
         assert_eq!(ThinReply::decode(&reply.encode()), Ok(reply));
@@ -469,7 +469,7 @@ async fn frames_are_the_same_however_their_bytes_arrive() {
         let bytes = stream.clone();
         let sender = tokio::spawn(async move { near.write_all(&bytes).await });
         let mut reader = FrameReader::new(far);
-        // Kept to the end: memory that is used again must not be that of a frame that somebody has.
+        // Keep all frames, to detect reuse of a buffer that a frame still refers to.
         let mut got = vec![];
         while let Some(frame) = reader.next().await.expect("good frames") {
             got.push(frame);

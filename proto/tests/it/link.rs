@@ -124,7 +124,7 @@ async fn a_dropped_connection_ends_its_calls() {
 }
 
 #[tokio::test]
-async fn refusals_and_foreign_versions_are_told() {
+async fn refusals_and_unsupported_versions_are_reported() {
     crate::freeze_clock();
     let (addr, _, _t) = start(Some(Status::WrongTarget)).await;
     let refused =

@@ -128,7 +128,7 @@ async fn many_and_large_frames_pass_both_ways() {
 }
 
 #[tokio::test]
-async fn who_has_no_certificate_of_the_authority_is_refused() {
+async fn a_peer_without_a_certificate_of_the_authority_is_refused() {
     crate::freeze_clock();
     let authority = Authority::new();
     let other = Authority::new();
@@ -159,7 +159,7 @@ async fn a_server_without_certificates_from_the_client_learns_of_it() {
     crate::freeze_clock();
     let authority = Authority::new();
     let other = Authority::new();
-    // The client believes the server, the server does not believe the client.
+    // The client trusts the server, but the server does not trust the client.
     let dir = tempfile::tempdir().expect("a folder");
     other.write(dir.path(), &[], &CLIENT);
     std::fs::write(dir.path().join(CA_FILE), &authority.pem).expect("written");
@@ -186,7 +186,7 @@ async fn a_clients_certificate_is_not_good_for_a_daemon() {
 }
 
 #[tokio::test]
-async fn the_plane_and_the_peer_are_known_before_a_byte_is_said() {
+async fn the_plane_and_the_peer_are_known_before_a_byte_is_sent() {
     crate::freeze_clock();
     let authority = Authority::new();
     let listener = net::listen(([127, 0, 0, 1], 0).into()).await.expect("listen");
@@ -274,7 +274,7 @@ async fn changed_certificates_are_used_and_bad_ones_are_not() {
 }
 
 #[tokio::test]
-async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while() {
+async fn an_authority_is_replaced_without_a_pause_by_trusting_both_for_a_while() {
     crate::freeze_clock();
     // Both have the same name, as those that `ogee tls` makes.
     let old = Authority::new();
@@ -296,7 +296,7 @@ async fn an_authority_is_replaced_without_a_pause_by_believing_both_for_a_while(
 }
 
 #[tokio::test]
-async fn a_certificate_that_says_nothing_of_its_use_is_a_daemons() {
+async fn a_certificate_without_key_usage_is_a_daemons() {
     crate::freeze_clock();
     let authority = Authority::new();
     let addr = start(authority.network(&["127.0.0.1"], &[])).await;
@@ -304,13 +304,13 @@ async fn a_certificate_that_says_nothing_of_its_use_is_a_daemons() {
     Link::connect(&silent, addr, &hello(Role::Chunkserver)).await.expect("a daemon");
 }
 
-/// Lets the time pass after which files are looked at again.
+/// Advances the clock past the interval at which certificates are reloaded.
 async fn later() {
     tokio::time::advance(Duration::from_secs(11)).await;
 }
 
 #[test]
-fn files_of_no_use_are_named() {
+fn errors_name_the_invalid_file() {
     let authority = Authority::new();
     let dir = tempfile::tempdir().expect("a folder");
     let why = || {

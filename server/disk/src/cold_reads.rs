@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_read_is_told_with_its_reason() {
+    async fn a_failed_part_is_reported_with_its_error() {
         let temp = tempfile::tempdir().expect("temp dir");
         let dir = DataDir::open(temp.path()).expect("open");
         let file = cold(&dir, "a", 4);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn long_reads_and_reads_nobody_waits_for_are_safe() {
+    async fn long_reads_and_cancelled_reads_are_safe() {
         let temp = tempfile::tempdir().expect("temp dir");
         let dir = DataDir::open(temp.path()).expect("open");
         let file = cold(&dir, "a", 256);

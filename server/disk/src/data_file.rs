@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn faults_strike_by_operation() {
+    fn faults_fire_by_operation() {
         let plan = FaultPlan::new();
         let (_temp, f) = file(Some(plan.clone()));
         let rule =

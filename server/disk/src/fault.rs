@@ -126,7 +126,7 @@ impl FaultPlan {
                 rule.times -= 1;
                 self.fired.fetch_add(1, Ordering::Relaxed);
                 if !matches!(rule.fault, Fault::Delay(_)) {
-                    tracing::warn!(target: "controlpath", ?op, %path, fault = ?rule.fault, "planted disk fault");
+                    tracing::warn!(target: "controlpath", ?op, %path, fault = ?rule.fault, "injected disk fault");
                 }
                 return Some(rule.fault);
             }

@@ -33,7 +33,7 @@ pub(crate) fn of_process() -> Option<Arc<FaultPlan>> {
 
 /// Returns a plan that tracks the file for the life of the process.
 fn follow(path: PathBuf) -> Arc<FaultPlan> {
-    tracing::warn!(target: "controlpath", path = %path.display(), "disk faults are planted from a file ({FAULTS_VARIABLE}): this process is being tested");
+    tracing::warn!(target: "controlpath", path = %path.display(), "disk faults are injected from a file ({FAULTS_VARIABLE}): this process is being tested");
     let plan = FaultPlan::new();
     let mut known = String::new();
     reload(&path, &mut known, &plan);

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn every_scrape_reads_the_figures_anew() {
+    fn every_scrape_reads_current_values() {
         let server = server();
         for count in 1..=2 {
             let url = format!("http://{}/metrics", server.addr());

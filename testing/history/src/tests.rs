@@ -1,4 +1,4 @@
-//! Tests of the checker: valid random histories pass, planted violations are found, and on small
+//! Tests of the checker: valid random histories pass, injected violations are found, and on small
 //! histories it agrees with an oracle that tries every order.
 
 use super::simulate::{Size, any_order_explains, history};
@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 
 const BIG: Size =
     Size { sectors: 12, ops: 300, snapshots: 3, forks: 2, span: 20_000, longest: 400 };
-/// Much at once.
+/// Many concurrent requests.
 const DENSE: Size = Size { sectors: 4, ops: 60, snapshots: 2, forks: 1, span: 1_000, longest: 150 };
 const SMALL: Size = Size { sectors: 2, ops: 7, snapshots: 1, forks: 0, span: 60, longest: 40 };
 
@@ -67,7 +67,7 @@ fn it_agrees_with_an_oracle_that_tries_every_order() {
         }
         let possible = any_order_explains(&history, 2);
         let verdict = check(&history);
-        // What is fenced across layers has tests of its own; within one layer both say the same.
+        // Fencing across layers has its own tests. Within one layer, checker and oracle must agree.
         assert_eq!(verdict.is_ok(), possible, "seed {seed}: {verdict:?}\n{history:#?}");
         if possible { good += 1 } else { bad += 1 }
     }
@@ -141,37 +141,37 @@ impl Script {
 
     /// The kind that is found; the text must name the operation.
     fn found(&self, op: u64) -> ViolationKind {
-        let bad = check(&self.history).expect_err("a violation was planted");
+        let bad = check(&self.history).expect_err("a violation was injected");
         assert_eq!(bad.len(), 1, "{bad:?}");
         assert!(bad[0].text.contains(&format!("#{op}")), "{}", bad[0]);
         bad[0].kind
     }
 }
 
-/// Plants one violation after each of many random histories; the script says which operation must
+/// Injects one violation after each of many random histories; the script says which operation must
 /// be named.
-fn planted(kind: ViolationKind, plant: impl Fn(&mut Script) -> u64) {
+fn injected(kind: ViolationKind, inject: impl Fn(&mut Script) -> u64) {
     for seed in 0..25 {
         let mut script = Script::after(seed);
-        let op = plant(&mut script);
+        let op = inject(&mut script);
         assert_eq!(script.found(op), kind, "seed {seed}");
     }
 }
 
 #[test]
 fn stale_lost_and_resurrected_writes_are_found() {
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         let old = s.write(3);
         let new = s.write(3);
         s.finds(3, old);
         new
     });
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         let lost = s.write(3);
         s.find(Target::Layer(1), 9, 3, Value::Zero);
         lost
     });
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         let old = s.write(3);
         let new = s.write(3);
         s.finds(3, new);
@@ -179,7 +179,7 @@ fn stale_lost_and_resurrected_writes_are_found() {
         old
     });
     // An unknown write that was seen may not go away.
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         let old = s.write(3);
         let unknown = s.lost(3, 9);
         s.finds(3, unknown);
@@ -187,7 +187,7 @@ fn stale_lost_and_resurrected_writes_are_found() {
         unknown
     });
     // One discard, seen twice with a write between.
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         s.write(3);
         s.op(Action::Zero, Target::Layer(1), 9, (3, 1), None);
         s.find(Target::Layer(1), 9, 3, Value::Zero);
@@ -199,7 +199,7 @@ fn stale_lost_and_resurrected_writes_are_found() {
 
 #[test]
 fn an_unknown_write_may_land_until_it_is_fenced() {
-    let plant = |s: &mut Script, epoch: u64| {
+    let inject = |s: &mut Script, epoch: u64| {
         let old = s.write(3);
         let unknown = s.lost(3, 9);
         s.find(Target::Layer(1), epoch, 3, Value::Write { layer: 1, op: old });
@@ -207,9 +207,9 @@ fn an_unknown_write_may_land_until_it_is_fenced() {
         unknown
     };
     let mut script = Script::after(1);
-    plant(&mut script, 9);
+    inject(&mut script, 9);
     assert_eq!(kinds(&script.history), []);
-    planted(ViolationKind::NotLinearizable, |s| plant(s, 10));
+    injected(ViolationKind::NotLinearizable, |s| inject(s, 10));
     // The same with a discard.
     for (epoch, count) in [(9, 0), (10, 1)] {
         let mut s = Script::after(1);
@@ -242,12 +242,12 @@ fn concurrent_writes_land_in_either_order_but_in_one() {
 
 #[test]
 fn foreign_misplaced_and_torn_sectors_are_found() {
-    planted(ViolationKind::Foreign, |s| {
+    injected(ViolationKind::Foreign, |s| {
         let other = s.op(Action::Write, Target::Layer(2), 9, (3, 1), Some(s.time + 5));
         s.find(Target::Layer(1), 9, 3, Value::Write { layer: 2, op: other });
         other
     });
-    planted(ViolationKind::NeverWritten, |s| {
+    injected(ViolationKind::NeverWritten, |s| {
         let other = s.write(4);
         s.find(Target::Layer(1), 9, 3, Value::Write { layer: 1, op: other });
         other
@@ -285,14 +285,14 @@ fn foreign_misplaced_and_torn_sectors_are_found() {
 
 #[test]
 fn a_snapshot_with_a_later_write_or_without_an_earlier_one_is_found() {
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         s.write(3);
         let snapshot = s.snapshot(50);
         let later = s.write(3);
         s.shows(snapshot, 3, later);
         later
     });
-    planted(ViolationKind::NotLinearizable, |s| {
+    injected(ViolationKind::NotLinearizable, |s| {
         let old = s.write(3);
         let new = s.write(3);
         let snapshot = s.snapshot(50);

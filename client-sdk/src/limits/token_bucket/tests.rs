@@ -1,5 +1,4 @@
-//! Tests of the buckets and lines, by example and against what the module promises, with time that
-//! is made up.
+//! Tests of the buckets and queues: examples and properties, with injected time.
 
 use super::*;
 use proptest::prelude::*;
@@ -16,14 +15,14 @@ fn limited(kind: LimitKind, limit: RateLimit) -> ThrottleQueues<u32> {
     lines
 }
 
-/// An IO that asks now; whether it passes at once.
+/// Submits an IO and returns whether it passes at once.
 fn ask(lines: &mut ThrottleQueues<u32>, now: Duration, lane: Lane, bytes: u64) -> bool {
     let number = lines.join(lane, bytes);
     lines.advance(now, |_| ());
     lines.waker(lane, number).is_none()
 }
 
-/// Puts an IO in line that says `tag` when it passes.
+/// Queues an IO that reports `tag` when it passes.
 fn tagged(lines: &mut ThrottleQueues<u32>, lane: Lane, bytes: u64, tag: u32) -> u64 {
     let number = lines.join(lane, bytes);
     *lines.waker(lane, number).expect("it waits") = tag;
@@ -68,7 +67,7 @@ fn a_rested_volume_bursts_for_as_long_as_it_may() {
         let mut count = 0;
         for ms in 0..1000 {
             let now = SECOND * second + Duration::from_millis(ms);
-            // Always more in line than may pass.
+            // The queue always holds more IOs than the limit admits.
             while lines.lines[0].queue.len() < 100 {
                 lines.join(Lane::Read, 512);
             }
@@ -170,7 +169,7 @@ fn other_limits_do_not_reset_what_was_saved_up() {
 }
 
 #[test]
-fn who_leaves_takes_nothing_and_holds_up_nobody() {
+fn a_cancelled_io_takes_no_tokens_and_delays_no_other() {
     let mut lines = limited(LimitKind::Bytes, at_rate(1 << 20));
     assert!(ask(&mut lines, Duration::ZERO, Lane::Write, 1 << 20));
     let first = tagged(&mut lines, Lane::Write, 64 << 20, 1);
@@ -272,8 +271,8 @@ fn concerns(kind: LimitKind, lane: Lane) -> bool {
 }
 
 proptest! {
-    /// In any window no more passes than the rate and what was saved up give; one large IO may
-    /// exceed it, by debt.
+    /// No interval admits more than the rate plus the saved tokens. One large IO may exceed that by
+    /// going into debt.
     #[test]
     fn no_window_has_more_than_it_may(limits in limits(), ios in prop::collection::vec(io(), 1..120)) {
         let times = drive(limits, &ios);
@@ -297,7 +296,7 @@ proptest! {
         }
     }
 
-    /// Each line is first come, first served, and nobody passes before it came.
+    /// Each queue is FIFO, and no IO passes before it arrives.
     #[test]
     fn lines_keep_their_order(limits in limits(), ios in prop::collection::vec(io(), 1..200)) {
         let times = drive(limits, &ios);
@@ -310,8 +309,8 @@ proptest! {
         }
     }
 
-    /// One limit is used up while anybody waits: the last of IOs that come together passes when the
-    /// rate gives it.
+    /// No tokens are wasted while IOs wait: the last IO of a batch passes as soon as the rate
+    /// allows.
     #[test]
     fn nothing_is_held_back(rate in 1..10_000_u64, kind in 0..6_usize, sizes in prop::collection::vec(1..300_u64, 1..100)) {
         let kind = LimitKind::ALL[kind];

@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_address_book_keeps_what_the_mds_told() {
+    fn the_address_book_keeps_valid_addresses_from_the_mds() {
         let addresses = PeerAddresses::default();
         let good = mds::Peer { chunkserver: 2, addr: "127.0.0.1:7".to_owned() };
         let bad = mds::Peer { chunkserver: 3, addr: "nonsense".to_owned() };

@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_the_mds_told_survives_a_restart() {
+    async fn learned_addresses_survive_a_restart() {
         let folder = tempfile::tempdir().expect("a folder");
         let dir = DataDir::open(folder.path()).expect("open");
         let addr = |port| SocketAddr::from(([127, 0, 0, 1], port));

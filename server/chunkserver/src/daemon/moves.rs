@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn each_step_follows_from_what_is() {
+    fn each_step_follows_from_the_membership() {
         let step = |group, cancel| next(&group, ReplicaId(9), ReplicaId(2), cancel);
         let vote = MoveStep::Vote(set(&[1, 3, 9]));
         assert_eq!(step(group(&[1, 2, 3], &[], true, None), false), MoveStep::Add);

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn what_holds_a_long_log_is_checkpointed() {
+    fn a_copyset_that_pins_a_long_log_is_checkpointed() {
         let mut schedule = Schedule::default();
         let now = clock::now();
         let holding = CheckpointCandidate { holds: true, ..copyset(1, 5) };

@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_used_stays() {
+    fn used_entries_are_not_evicted() {
         let mut cache = ClockCache::new(3);
         for k in 0..3 {
             cache.insert(k, k);

@@ -793,7 +793,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reference_is_read_back_and_never_believed_when_cut_or_of_another_shape() {
+    fn a_reference_round_trips_and_a_malformed_one_is_refused() {
         let whole = shadow(250, 20);
         let bytes = whole.encode();
         assert_eq!(ShadowWrite::decode(&bytes).expect("decode"), whole);

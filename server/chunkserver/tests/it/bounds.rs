@@ -144,7 +144,7 @@ fn a_checkpoint_waits_for_space() {
 }
 
 #[test]
-fn what_a_full_disk_still_takes() {
+fn a_full_disk_takes_only_overwrites() {
     run(async {
         let tuning = StoreTuning { space_reserve_bytes: u64::MAX, ..tiny() };
         let mut replica = Replica::new(tuning).await;

@@ -1,6 +1,5 @@
-//! Replicas compare their records of pages: rows of the same entries are equal, rows of different
-//! entries are not judged, a planted difference is found, and whoever two others contradict is
-//! outvoted.
+//! Replicas compare their page records. Rows at the same log index are equal, and other rows are
+//! skipped. An injected difference is found, and two replicas outvote the third.
 
 use crate::support;
 use bytes::Bytes;
@@ -51,8 +50,8 @@ async fn compare(replicas: &[Replica], own: usize) -> Comparison {
     replicas[own].store().compare(None, None, &others).await.expect("compare")
 }
 
-/// Gives page 1 of the first version another checksum in the metadata store of a replica, with a
-/// right one around the record.
+/// Changes the stored checksum of page 1 of the first version. The record's own checksum stays
+/// valid.
 async fn falsify(replica: &mut Replica) {
     replica.checkpoint().await;
     let key = VersionKey::new(LAYER, ChunkIndex(0), VolumeSeq(1)).row(0).encode(COPYSET);

@@ -135,7 +135,7 @@ fn snapshots_and_children_see_it_as_if_it_had_always_been_there() {
             len: 4096,
         };
         assert_eq!(replica.read(&range).await.expect("read"), [2; 4096]);
-        // The snapshot goes: what it alone saw is not passed on.
+        // Delete the snapshot. Pages that only it could see must not reappear.
         let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
         replica
             .apply(&Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }))
@@ -168,7 +168,7 @@ fn sealed_fenced_and_unopened_layers_take_copy_ups_and_deleted_ones_do_not() {
 fn a_zero_that_masks_hides_what_is_copied_up_later() {
     run(async {
         let mut replica = opened().await;
-        // Nothing lies below, here: without the flag nothing is recorded.
+        // No version holds this page, so without the flag nothing is recorded.
         replica.apply(&Command::Zero(ZeroHeader { at: at(1, 0, 8192), masks: false })).await;
         assert_eq!(thin(&replica, 1, 0..2).await, [None, None]);
         replica.apply(&zero_masked(1, 0, 8192)).await;

@@ -1,5 +1,5 @@
-//! Rot and failing disks: a page that is not what was written is never read as data and never gets
-//! a good checksum again; a disk that failed ends the replica.
+//! Bit rot and failing disks. A corrupt page is never returned and never gets a valid checksum. A
+//! failed disk stops the replica.
 
 use crate::support;
 use ogee_chunkserver::store::key::{
@@ -129,9 +129,8 @@ fn only_a_replay_leaves_pages_unverified() {
     });
 }
 
-/// A page that the disk does not give while entries are replayed is damaged: what is in memory
-/// instead must get no good checksum. Found by the torture: the replica differed from the others,
-/// with a checksum for it.
+/// A page that cannot be read during replay is damaged. The buffer's content must not get a valid
+/// checksum. The torture test found this bug.
 #[test]
 fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
     for lost in [false, true] {
@@ -171,8 +170,8 @@ fn replay_does_not_take_a_page_that_cannot_be_read_for_a_newer_one() {
     }
 }
 
-/// However far the process went beyond its checkpoint, and however the replay is cut up by further
-/// crashes, what it wrote is below the horizon that is found afterwards.
+/// The stored horizon covers every applied entry, even far beyond the checkpoint and after crashes
+/// during replay.
 #[test]
 fn the_horizon_covers_whatever_was_applied() {
     run(async {
@@ -289,8 +288,8 @@ fn a_failed_disk_ends_the_replica() {
     }
 }
 
-/// The kernel tells of a failed flush once. Where a checkpoint beside the entries hears it, no
-/// later one may succeed.
+/// The kernel reports a failed flush only once. If a background checkpoint gets that error, no
+/// later checkpoint may succeed.
 #[test]
 fn a_checkpoint_that_fails_or_is_given_up_is_the_last() {
     for gives_up in [false, true] {

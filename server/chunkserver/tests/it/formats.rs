@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 const COPYSET: CopysetId = CopysetId(9);
 const VERSION: VersionKey = VersionKey::new(LayerId(0x1122), ChunkIndex(0x33), VolumeSeq(0x44));
 
-/// Compares with golden hex (spaces and line ends are for the eye). The last four bytes are the
+/// Compares with golden hex (whitespace is ignored). The last four bytes are the
 /// CRC32C of key and body.
 fn golden(key: &[u8], found: &[u8], hex: &str) {
     let hex: String = hex.split_whitespace().collect();
@@ -32,7 +32,7 @@ fn golden(key: &[u8], found: &[u8], hex: &str) {
     assert_eq!(u32::from_le_bytes(*crc), crc32c(&[key, body].concat()));
 }
 
-/// Every flipped bit, every cut and another key are found.
+/// Checks that decoding detects every flipped bit, every truncation and a wrong key.
 fn is_guarded<T>(
     key: &[u8],
     record: &[u8],

@@ -50,8 +50,8 @@ fn the_newest_source_wins() {
 fn the_oldest_target_gets_the_pages() {
     run(async {
         let mut replica = four_versions().await;
-        // Seqs 1 to 3 are not needed below 4, but the target of 1 is 2: 2 then gives on what it
-        // has.
+        // Seqs 1 to 3 are not needed below 4, but 1 is merged into 2 first, and 2 then passes those
+        // pages on.
         replica.apply(&order(0, 1, 4)).await;
         assert_eq!(seqs(&replica), [2, 3, 4]);
         for (p, byte) in [(0, 1), (1, 2), (2, 1), (3, 1)] {
@@ -89,8 +89,8 @@ fn a_senseless_order_is_refused() {
     });
 }
 
-/// A zero mark of the parent is copied as well: reading on with the ancestry from before the
-/// flatten, when a merge has laid bare what the mark had covered in the parent, still gives zeros.
+/// A flatten also copies the parent's zero pages. A later merge may uncover older data in the
+/// parent. A reader with the old ancestry must still get zeros.
 #[test]
 fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
     run(async {
@@ -132,10 +132,10 @@ fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
     });
 }
 
-/// What a leader makes of an order copies each row once, is seen by nobody on its way, and leaves
-/// the same as the order in one entry.
+/// A merge in steps copies each row once, changes no read, and has the same result as a merge in
+/// one entry.
 #[test]
-fn an_order_in_steps_is_seen_by_nobody() {
+fn a_merge_in_steps_changes_no_read() {
     run(async {
         let mut replica = four_versions().await;
         let mut whole = four_versions().await;

@@ -70,7 +70,7 @@ async fn history(seed: u64, events: u32, mut world: World) {
     replica.check(&world).await;
 }
 
-/// What the replica knows that nobody can read.
+/// The entries that would reclaim the replica's unreachable pages.
 async fn hidden(replica: &Replica) -> Vec<Command> {
     let store = replica.store();
     let mut found = vec![];
@@ -97,8 +97,8 @@ proptest! {
         run(history(seed, events, World::default()));
     }
 
-    /// Clients that fill missing pages from a backup, and copy up what they write in part: whatever
-    /// was copied up when, what they read is the same.
+    /// Clients that fill missing pages from a backup, and copy up what they write in part: the
+    /// timing of copy-ups changes no read.
     #[test]
     fn layers_on_a_backup_agree_with_the_oracle(seed in any::<u64>(), events in 1u32..80) {
         run(history(seed, events, World::lazy()));

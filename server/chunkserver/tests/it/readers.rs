@@ -1,5 +1,5 @@
-//! Read-only clients of what is no more: a refusal, never zeros. The random histories of `model.rs`
-//! and `install.rs` ask for every seq of every layer as well.
+//! A read-only client of a deleted snapshot or layer gets a refusal, never zeros. The random
+//! histories of `model.rs` and `install.rs` ask for every seq of every layer as well.
 
 use crate::support;
 use futures_util::FutureExt;
@@ -66,8 +66,7 @@ fn a_deleted_snapshot_is_refused_also_after_a_restart() {
                 matches!(map, Err(ReadError::Refused(refusal)) if refusal == gone),
                 "{what}: {map:?}"
             );
-            // Who fills a layer from its backup asks what is there for everybody, whatever was
-            // deleted.
+            // The hydrator reads the base version, which outlives every snapshot.
             let base = LayerHeader { len: CHUNK_BYTES, ..reader(layer, 0) };
             let base = PageMapHeader { at: base, since: None, chain: vec![] };
             assert_eq!(PageMapHeader::decode(&base.encode()).as_ref(), Ok(&base));

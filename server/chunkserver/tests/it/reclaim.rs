@@ -1,5 +1,5 @@
-//! Space of what nobody can read any more, on a real file system; the random histories of
-//! `model.rs` check that nothing else goes.
+//! Reclaiming unreachable pages, on a real file system. The random histories of `model.rs` check
+//! that no other page is lost.
 
 use crate::support;
 use ogee_chunkserver::store::{BASE_SEQ, ChunkView, VersionKey};
@@ -27,7 +27,7 @@ async fn delete(replica: &mut Replica, (after, seq, next): (u64, u64, u64)) {
         .await;
 }
 
-/// What the leader does every now and then.
+/// The leader's periodic sweep.
 async fn sweep(replica: &mut Replica) {
     let store = replica.store();
     for at in store.take_unswept() {
@@ -124,7 +124,7 @@ fn a_replay_reads_what_was_not_hidden_yet() {
     });
 }
 
-/// Whoever fills a layer from its backup looks at the base version alone.
+/// The hydrator reads only the base version.
 #[test]
 fn a_page_that_was_copied_up_stays_present() {
     run(async {

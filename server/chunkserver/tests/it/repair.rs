@@ -107,7 +107,7 @@ fn what_entries_found_unreadable_is_repaired_in_the_background() {
     });
 }
 
-/// The other replica's row is not the effect of the same entries: its page may be older or newer
+/// The other replica's row is at another log index: its page may be older or newer
 /// than ours.
 #[test]
 fn a_replica_that_lags_or_is_ahead_proves_nothing() {
@@ -397,7 +397,7 @@ fn repairs_race_with_entries_and_checkpoints() {
         );
         own.parts().machine.checkpoint().await.expect("checkpoint");
         own.kill().await;
-        // What was repaired while a checkpoint was under way may be found damaged once more
+        // What was repaired while a checkpoint was running may be found damaged once more
         // (`store/checkpoint.rs`), never wrong.
         match own.read_at(1, 0, 4 * 4096).await {
             Ok(read) => assert!(read == expected),

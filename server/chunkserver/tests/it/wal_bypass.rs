@@ -1,5 +1,4 @@
-//! Large writes that are written once: what they leave on the disk, and what the log still knows of
-//! them.
+//! The WAL bypass: disk usage, crashes, and reading commands back through the log's references.
 
 use crate::support;
 use bytes::{Bytes, BytesMut};
@@ -129,7 +128,7 @@ fn the_count_of_space_follows_changes_that_leave_the_files_as_large_as_they_were
 }
 
 #[test]
-fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
+fn overwritten_data_takes_its_space_once_after_a_checkpoint() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
@@ -139,7 +138,7 @@ fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
                 "round {round}"
             );
             assert_eq!(replica.read_at(1, MIB, MIB).await.expect("read"), content(round));
-            // The one before is needed until the row says durably that it is not.
+            // The old slot is needed until a checkpoint covers the flip.
             replica.store().free_spare_slots(usize::MAX).await.expect("free");
             assert_eq!(
                 replica.allocated(),
@@ -161,8 +160,8 @@ fn what_is_written_over_takes_its_space_once_after_a_checkpoint() {
                 "round {round}"
             );
         }
-        // Also when what did not count was forgotten by a restart, and when it is the zeroed one
-        // that counted.
+        // A restart forgets the spare slots, and a zero frees only the active ones. A scrub frees
+        // the rest.
         replica.append_and_apply(&write(1, MIB, content(9))).await.expect("bypasses the log");
         replica.checkpoint().await;
         replica.kill().await;
@@ -213,8 +212,8 @@ fn pages_that_were_flipped_or_reserved_go_by_the_log_until_the_next_checkpoint()
     });
 }
 
-/// A paused client's write arrives when the version that it means was merged away, but no
-/// checkpoint says so: a replay reads that version once more.
+/// A late write targets a version that was merged away. No checkpoint covers the merge yet, so a
+/// replay still reads that version.
 #[test]
 fn a_late_write_touches_no_version_that_a_replay_still_needs() {
     run(async {
@@ -254,8 +253,8 @@ fn a_late_write_touches_no_version_that_a_replay_still_needs() {
     });
 }
 
-/// A full disk sends the data through the log; after a failed flush nothing of the copyset may be
-/// called durable, because the kernel tells of it once.
+/// On a full disk the data goes through the log. A failed flush stops the replica, because the
+/// kernel reports the error only once.
 #[test]
 fn a_full_disk_is_no_failure_and_a_failed_flush_ends_the_replica() {
     run(async {
@@ -318,8 +317,8 @@ fn a_large_write_frees_the_cached_pages_that_it_replaces() {
     });
 }
 
-/// Between a kill and the next checkpoint only its slot has the data of a large write. What rotted
-/// there is not patched and called whole.
+/// The data file holds the only local copy of a shadow write. If it rots, a partial write must not
+/// give it a valid checksum.
 #[test]
 fn shadow_data_that_rotted_before_a_checkpoint_are_found_damaged() {
     run(async {
@@ -354,8 +353,8 @@ fn shadow_data_that_rotted_before_a_checkpoint_are_found_damaged() {
     });
 }
 
-/// Tasks are given up at a shutdown while groups still take entries. What was begun on the disk
-/// meanwhile keeps others out until it is done.
+/// Shutdown cancels tasks while entries still arrive. A cancelled hole punch must keep the write
+/// lock until it has finished.
 #[test]
 fn a_slot_that_is_being_freed_takes_no_new_data_with_it() {
     run(async {
@@ -391,8 +390,7 @@ fn a_slot_that_is_being_freed_takes_no_new_data_with_it() {
     });
 }
 
-/// A process does not know what those before it have overwritten with shadow writes, until the
-/// space is needed.
+/// After a restart, the store scans for spare slots only when the disk is full.
 #[test]
 fn a_full_disk_gets_the_spare_slots_of_earlier_processes_back() {
     run(async {
@@ -405,7 +403,7 @@ fn a_full_disk_gets_the_spare_slots_of_earlier_processes_back() {
         }
         replica.kill().await;
         replica.store().free_spare_slots(usize::MAX).await.expect("free");
-        assert_eq!(replica.allocated(), 2 * u64::from(MIB), "there is room, nobody looks");
+        assert_eq!(replica.allocated(), 2 * u64::from(MIB), "no scan while there is space");
         assert_eq!(replica.parts().process.refresh_space().expect("usage"), SpaceState::Full);
         replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.allocated(), u64::from(MIB));
@@ -413,7 +411,7 @@ fn a_full_disk_gets_the_spare_slots_of_earlier_processes_back() {
     });
 }
 
-/// Of data files and their directories.
+/// A fault for flushes of data files and their directories.
 fn flushes(times: u64, fault: Fault) -> FaultRule {
     FaultRule { op: DiskOp::Sync, path_contains: "chunks/".to_owned(), skip: 0, times, fault }
 }
@@ -441,10 +439,10 @@ fn a_small_write_waits_for_a_direct_write_to_its_file() {
     });
 }
 
-/// The version came to be without its file, and what was left behind was looked at before the file
-/// was written.
+/// A zero creates the version without touching its orphan file. The orphan scan runs before the
+/// first write to that file.
 #[test]
-fn the_name_of_a_left_file_is_flushed_although_it_is_looked_at_before_it_is_written() {
+fn the_name_of_an_orphan_file_is_flushed_when_a_version_adopts_it() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
@@ -464,10 +462,10 @@ fn the_name_of_a_left_file_is_flushed_although_it_is_looked_at_before_it_is_writ
     });
 }
 
-/// Another shadow write goes to a file that was left behind, and the log goes on without them: the
-/// file is remembered until it can go.
+/// A second shadow write reuses an orphan file, and its entry is never committed. The file is
+/// removed when the reservation ends.
 #[test]
-fn a_left_file_goes_when_nobody_reserves_it() {
+fn an_orphan_file_is_removed_when_its_reservation_ends() {
     run(async {
         let mut replica = Replica::new(tiny()).await;
         replica.apply(&open()).await;
@@ -476,7 +474,7 @@ fn a_left_file_goes_when_nobody_reserves_it() {
         replica.kill().await;
         replica.shadow_write_without_entry(1).await.expect("bypasses the log");
         replica.store().free_spare_slots(usize::MAX).await.expect("free");
-        assert_eq!(replica.data_files(), 1, "the log may be given it");
+        assert_eq!(replica.data_files(), 1, "the log may still refer to it");
         replica.apply(&open()).await;
         replica.store().free_spare_slots(usize::MAX).await.expect("free");
         assert_eq!(replica.data_files(), 0);

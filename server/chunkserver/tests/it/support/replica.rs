@@ -46,9 +46,9 @@ pub struct Replica {
 struct Log {
     /// Entries that were appended.
     len: usize,
-    /// What it holds of entries that bypassed the log.
+    /// The references of entries that bypassed the log.
     references: BTreeMap<usize, Bytes>,
-    /// Of these, those that an earlier process appended: their data are in no memory.
+    /// Of these, those that an earlier process appended: their data is only on the disk.
     recovered: BTreeSet<usize>,
     /// Files that were flushed since the last checkpoint began, because a shadow write went to
     /// them.
@@ -143,8 +143,8 @@ impl Replica {
         applied.pos.map_or(0, |p| usize::try_from(p.index).expect("small") + 1)
     }
 
-    /// Appends an entry to the replica's log, which its data may bypass. Now and then another
-    /// leader's entry was there before and had to go.
+    /// Appends an entry to the replica's log, which its data may bypass. Sometimes it replaces an
+    /// uncommitted entry of another leader.
     async fn append(&mut self, index: usize, entry: &ApplyEntry) {
         let EntryKind::Command(command) = &entry.kind else { return };
         let Ok(Command::Write(header, data)) = Command::decode(command) else { return };
@@ -190,7 +190,7 @@ impl Replica {
         self.log.references.len()
     }
 
-    /// What the log gives whoever applies an entry.
+    /// The entry as the log passes it to the state machine.
     fn logged(&self, index: usize, entry: &ApplyEntry) -> ApplyEntry {
         let reference =
             self.log.references.get(&index).filter(|_| self.log.recovered.contains(&index));
@@ -340,7 +340,7 @@ impl Replica {
         }
     }
 
-    /// Whoever may still read is let in; whoever names a deleted snapshot or layer is not.
+    /// Checks that reads are refused exactly for deleted snapshots and layers.
     fn check_refusals(&self, world: &World) {
         let store = self.store();
         for (id, layer) in &world.layers {
@@ -357,7 +357,7 @@ impl Replica {
         }
     }
 
-    /// All data that a version has are what somebody reads: the newest up to a seq that is needed.
+    /// Checks that a snapshot or the live volume can read every stored data page.
     pub async fn check_space(&self, world: &World) {
         let mut held = HeldPages::new();
         for version in self.store().versions() {
@@ -405,7 +405,7 @@ impl Replica {
         cached
     }
 
-    /// Every block of the files is counted, and what only older seqs read as such.
+    /// Checks that every block is counted, and that data only snapshots read counts as older.
     async fn check_counted(&self, held: &HeldPages) {
         let store = self.store();
         for path in self.files() {

@@ -390,12 +390,12 @@ impl World {
             seq: VolumeSeq(seq),
             next: VolumeSeq(next),
         };
-        // The MDS orders it only after the seq was sealed, so that no write below it is under way.
+        // The MDS orders it only after the seq was sealed, so that no write below it is in flight.
         self.seal(id);
         self.merge(header, rng);
     }
 
-    /// The leader frees what it found that nobody can read.
+    /// The leader reclaims unreachable pages.
     pub fn reclaim(&mut self, entry: &Command) {
         let is_refused =
             matches!(entry, Command::Reclaim(header) if self.layers[&header.layer.0].gone);
