@@ -1,14 +1,15 @@
-//! A real Ogee cluster for one test, driven only through the `ogee` command. `ogee dev up` starts
-//! detached daemons in a scratch folder; other commands get the addresses through `OGEE_MDS`.
+//! A real Ogee cluster for one test, driven through the `ogee` command (see [`binary()`]).
+//! `ogee dev up` starts detached daemons in a scratch folder, where all other commands run too.
 //!
-//! The binary is `OGEE_BIN`, or else `ogee` in the test's build folder. If it is missing, tests
-//! fail instead of being skipped. Lifecycle: `start` -> commands, `kill`, `pause`, `resume`,
-//! `revive` -> `shut_down`. However the test ends, the [`Reaper`] kills the daemons and removes the
-//! folder. The daemons' logs are copied to the log folder first.
+//! Lifecycle: `start` -> commands, `kill`, `pause`, `resume`, `revive` -> `shut_down`, which checks
+//! the logs of every process that was started through the cluster. However the test ends, the logs
+//! are saved, and the [`Reaper`] kills the daemons and removes the folder.
 
+pub use crate::binary::{binary, require_test_hooks};
 use crate::logs::LogCheck;
 use crate::paths;
-use crate::process::{is_alive, send, tied};
+use crate::ports::Port;
+use crate::process::{Process, is_alive, send, tied, wait_gone};
 use crate::reaper::Reaper;
 use crate::vhost::{Readiness, VhostBackend};
 use crate::wait;
@@ -19,6 +20,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The result of an `ogee` command.
 #[derive(Debug, Clone)]
@@ -38,6 +40,8 @@ pub struct Daemon {
     pub name: String,
     /// Its process id.
     pub pid: u32,
+    /// The address it listens on.
+    pub addr: String,
     /// Its log file.
     pub log: PathBuf,
 }
@@ -48,31 +52,15 @@ pub struct Cluster {
     name: String,
     binary: PathBuf,
     folder: PathBuf,
-    size: [String; 2],
+    size: [u32; 2],
     mds: String,
     daemons: Vec<Daemon>,
     logs: LogCheck,
     sockets: u32,
-    over: bool,
+    processes: AtomicU32,
+    ports: Vec<Port>,
+    is_down: bool,
     reaper: Option<Reaper>,
-}
-
-/// The `ogee` binary under test. It must be built before the tests run.
-pub fn binary() -> Result<PathBuf> {
-    let path = match std::env::var_os("OGEE_BIN") {
-        Some(path) => PathBuf::from(path),
-        None => {
-            // Programs are in the build folder itself, tests in its folder `deps`.
-            let mut folder = std::env::current_exe().context("find the running program")?;
-            folder.pop();
-            if folder.ends_with("deps") {
-                folder.pop();
-            }
-            folder.join("ogee")
-        }
-    };
-    std::fs::canonicalize(&path)
-        .with_context(|| format!("no ogee binary at {}: build it first (cargo build --release -p ogee-cli) or set OGEE_BIN", path.display()))
 }
 
 /// Replaces a binary by rename, so that running processes keep the old file.
@@ -98,7 +86,8 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with extra arguments for the first `ogee dev up`.
     pub fn start_with(name: &str, chunkservers: u32, mds: u32, options: &[&str]) -> Result<Self> {
-        Self::start_in(paths::scratch_folder()?, binary()?, name, [chunkservers, mds], options)
+        let binary = binary()?;
+        Self::start_in(paths::scratch_folder()?, binary, name, [chunkservers, mds], options)
     }
 
     /// Starts a cluster from a private copy of `program`, which [`Cluster::install`] can replace.
@@ -122,6 +111,57 @@ impl Cluster {
         &self.binary
     }
 
+    /// A folder without daemons, for a test that runs the first `ogee dev up` itself. After that,
+    /// [`Cluster::revive`] finds the daemons.
+    pub fn unstarted(name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
+        let binary = binary()?;
+        Self::new(paths::scratch_folder()?, binary, name, [chunkservers, mds])
+    }
+
+    fn new(folder: PathBuf, binary: PathBuf, name: &str, size: [u32; 2]) -> Result<Self> {
+        let reaper = Some(Reaper::of_daemons(&folder, &binary)?);
+        Ok(Self {
+            name: name.to_owned(),
+            binary,
+            folder,
+            size,
+            mds: String::new(),
+            daemons: Vec::new(),
+            logs: LogCheck::default(),
+            sockets: 0,
+            processes: AtomicU32::new(0),
+            ports: Vec::new(),
+            is_down: false,
+            reaper,
+        })
+    }
+
+    /// Writes the addresses of the daemons. Left to itself, `ogee dev up` might choose the port of
+    /// a daemon that another test has just killed.
+    fn reserve_ports(&mut self, tls: bool) -> Result<()> {
+        let [chunkservers, mds] = self.size;
+        let mut record = format!("tls = {tls}\n");
+        for (key, count) in [
+            ("mds", mds),
+            ("mds_metrics", mds),
+            ("chunkservers", chunkservers),
+            ("chunkserver_metrics", chunkservers),
+        ] {
+            let addrs: Result<Vec<_>> = (0..count).map(|_| self.reserve_addr()).collect();
+            record += &format!("{key} = {:?}\n", addrs?);
+        }
+        std::fs::create_dir(self.data())?;
+        Ok(std::fs::write(self.path("cluster/dev.toml"), record)?)
+    }
+
+    /// A free address that stays reserved for this cluster.
+    pub fn reserve_addr(&mut self) -> Result<String> {
+        let port = Port::reserve()?;
+        let addr = port.addr.to_string();
+        self.ports.push(port);
+        Ok(addr)
+    }
+
     fn start_in(
         folder: PathBuf,
         binary: PathBuf,
@@ -129,19 +169,8 @@ impl Cluster {
         [chunkservers, mds]: [u32; 2],
         options: &[&str],
     ) -> Result<Self> {
-        let reaper = Some(Reaper::of_daemons(&folder, &binary)?);
-        let mut cluster = Self {
-            name: name.to_owned(),
-            binary,
-            folder,
-            size: [chunkservers.to_string(), mds.to_string()],
-            mds: String::new(),
-            daemons: Vec::new(),
-            logs: LogCheck::default(),
-            sockets: 0,
-            over: false,
-            reaper,
-        };
+        let mut cluster = Self::new(folder, binary, name, [chunkservers, mds])?;
+        cluster.reserve_ports(options.contains(&"--tls"))?;
         cluster.up(options, &[])?;
         let expected = usize::try_from(chunkservers + mds).context("size of the cluster")?;
         ensure!(
@@ -175,12 +204,14 @@ impl Cluster {
 
     fn up(&mut self, options: &[&str], environment: &[(&str, &str)]) -> Result<()> {
         let data = self.data();
-        let [chunkservers, mds] = self.size.clone();
+        let [chunkservers, mds] = self.size.map(|count| count.to_string());
         let arguments =
             ["dev", "up", "--dir", &data, "--chunkservers", &chunkservers, "--mds", &mds, "--json"];
-        let output = self
-            .command()
-            .args(arguments)
+        let mut command = self.command(&arguments);
+        if !options.contains(&"--timeout") {
+            command.arg(format!("--timeout={}", wait::WATCHDOG.as_secs()));
+        }
+        let output = command
             .args(options)
             .envs(environment.iter().copied())
             .output()
@@ -194,7 +225,7 @@ impl Cluster {
                 String::from_utf8_lossy(&output.stderr)
             ))
         };
-        // The reaper must also learn of daemons that started before a failure.
+        // Some daemons may have started before a failure.
         let state = match &up {
             Ok(state) => Ok(state.clone()),
             Err(_) => self.json(&["dev", "status", "--dir", &data, "--json"]),
@@ -205,20 +236,14 @@ impl Cluster {
             let addresses =
                 state["mds"].as_array().context("no \"mds\" in the answer of dev up")?;
             self.mds = addresses.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",");
-            if let Some(reaper) = &self.reaper {
-                reaper.register(self.daemons.iter().map(|daemon| daemon.pid))?;
-            }
         }
         up.map(drop)
     }
 
     /// Runs `ogee`. A non-zero exit code is not an error here; see [`Cluster::ok`].
     pub fn ogee(&self, arguments: &[&str]) -> Result<OgeeOutput> {
-        let output = self
-            .command()
-            .args(arguments)
-            .output()
-            .with_context(|| format!("run ogee {arguments:?}"))?;
+        let output =
+            self.command(arguments).output().with_context(|| format!("run ogee {arguments:?}"))?;
         Ok(OgeeOutput {
             code: output.status.code().unwrap_or(-1),
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
@@ -240,9 +265,10 @@ impl Cluster {
         Ok(done.stdout)
     }
 
-    /// Runs `ogee` and parses its output. The arguments must include `--json`.
+    /// Runs `ogee` with `--json`, requires success, and parses its output.
     pub fn json(&self, arguments: &[&str]) -> Result<Value> {
-        let answer = self.ok(arguments)?;
+        let flag: &[&str] = if arguments.contains(&"--json") { &[] } else { &["--json"] };
+        let answer = self.ok(&[arguments, flag].concat())?;
         serde_json::from_str(&answer)
             .with_context(|| format!("ogee {} answered {answer:?}", arguments.join(" ")))
     }
@@ -288,14 +314,55 @@ impl Cluster {
     ) -> Result<VhostBackend> {
         self.sockets += 1;
         let log = format!("{}-vhost-{}", self.name, self.sockets);
-        self.logs.watch(paths::logs()?.join(format!("{log}.log")));
-        VhostBackend::start(&log, &self.binary, socket, Readiness::ReadyLine, |command| {
-            command
-                .env("OGEE_MDS", &self.mds)
-                .args(["vhost-blk", volume, "--socket"])
-                .arg(socket)
-                .args(options);
+        let socket_text = socket.to_string_lossy();
+        let arguments = [&["vhost-blk", volume, "--socket", &socket_text], options].concat();
+        self.start_server(&log, socket, &arguments)
+    }
+
+    /// Starts an `ogee` command that serves `socket`, and waits until it says that it is ready.
+    /// `name` must be unique among the tests: it names the log.
+    pub fn start_server(
+        &self,
+        name: &str,
+        socket: &Path,
+        arguments: &[&str],
+    ) -> Result<VhostBackend> {
+        self.logs.watch(paths::logs()?.join(format!("{name}.log")));
+        VhostBackend::start(name, &self.binary, socket, Readiness::ReadyLine, |command| {
+            command.env("OGEE_MDS", &self.mds).args(arguments);
         })
+    }
+
+    /// Starts `ogee` in the background.
+    pub fn spawn(&self, arguments: &[&str]) -> Result<Process> {
+        self.spawn_with(arguments, &[])
+    }
+
+    /// Like [`Cluster::spawn`], with extra environment variables.
+    pub fn spawn_with(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Result<Process> {
+        let number = self.processes.fetch_add(1, Ordering::Relaxed);
+        let kind = arguments.first().context("no command")?;
+        let log = self.log_folder()?.join(format!("spawned-{number}-{kind}.log"));
+        self.logs.watch(&log);
+        Process::spawn(self.command(arguments).envs(environment.iter().copied()), &log)
+    }
+
+    /// Waits until an MDS node leads, and returns the name of its daemon.
+    pub fn mds_leader(&self) -> Result<String> {
+        wait::for_value("a leader of the MDS", || {
+            // The command fails while there is no leader.
+            let status = self.json(&["status"]).unwrap_or_default();
+            let mut nodes = status["mds"].as_array().into_iter().flatten();
+            Ok(nodes.find(|node| node["leader"] == true).map(|node| format!("mds-{}", node["id"])))
+        })
+    }
+
+    /// The page of metrics of a daemon.
+    pub fn metrics(&self, daemon: &str) -> Result<String> {
+        let file = if daemon.starts_with("mds") { "mds.toml" } else { "chunkserver.toml" };
+        let config = std::fs::read_to_string(self.daemon(daemon)?.log.with_file_name(file))?;
+        let config: toml::Table = config.parse()?;
+        crate::metrics::scrape(config["metrics"].as_str().context("the address of the metrics")?)
     }
 
     /// Kills a daemon with SIGKILL and waits until it is gone.
@@ -303,7 +370,7 @@ impl Cluster {
         self.logs.begin_faults()?;
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::KILL)?;
-        wait::for_value(&format!("death of {daemon}"), || Ok((!is_alive(pid)).then_some(())))
+        wait_gone(pid, daemon)
     }
 
     /// Sends SIGTERM to a daemon, as a service manager does, and waits for it to exit.
@@ -311,7 +378,7 @@ impl Cluster {
         self.logs.begin_faults()?;
         let pid = self.daemon(daemon)?.pid;
         send(pid, Signal::TERM)?;
-        wait::for_value(&format!("end of {daemon}"), || Ok((!is_alive(pid)).then_some(())))
+        wait_gone(pid, daemon)
     }
 
     /// Kills every daemon with SIGKILL, all before waiting for any.
@@ -321,9 +388,7 @@ impl Cluster {
             send(daemon.pid, Signal::KILL).with_context(|| format!("kill {}", daemon.name))?;
         }
         for daemon in &self.daemons {
-            wait::for_value(&format!("death of {}", daemon.name), || {
-                Ok((!is_alive(daemon.pid)).then_some(()))
-            })?;
+            wait_gone(daemon.pid, &daemon.name)?;
         }
         Ok(())
     }
@@ -345,14 +410,19 @@ impl Cluster {
         &self.logs
     }
 
-    /// Attaches a volume for writing through a new client, and takes it from any other.
-    pub async fn attach(&self, volume: &str) -> Result<Volume> {
+    /// Connects a new client of the SDK.
+    pub async fn connect(&self) -> Result<ogee_client::Cluster> {
         let config = ClusterConfig {
             mds: self.mds(),
             description: self.name.clone(),
             ..ClusterConfig::default()
         };
-        let client = ogee_client::Cluster::connect(config).await?;
+        Ok(ogee_client::Cluster::connect(config).await?)
+    }
+
+    /// Attaches a volume for writing through a new client, and takes it from any other.
+    pub async fn attach(&self, volume: &str) -> Result<Volume> {
+        let client = self.connect().await?;
         Ok(Volume::open(&client, &VolumeRef::parse(volume)?, OpenMode::ReadWrite { steal: true })
             .await?)
     }
@@ -377,21 +447,38 @@ impl Cluster {
         &self.folder
     }
 
+    /// A path in [`Cluster::folder`].
+    #[must_use]
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.join(name)
+    }
+
     /// Checks the logs, ends the cluster with `ogee dev down` and checks that no daemon survives.
     pub fn shut_down(mut self) -> Result<()> {
+        self.down().map(drop)
+    }
+
+    /// Like [`Cluster::shut_down`], but keeps the folder. Returns the answer of `ogee dev down`.
+    pub fn down(&mut self) -> Result<Value> {
         self.logs.check()?;
-        self.ok(&["dev", "down", "--dir", &self.data()])?;
+        let answer = self.json(&["dev", "down"])?;
         if let Some(left) = self.daemons.iter().find(|daemon| is_alive(daemon.pid)) {
             bail!("{} (process {}) is alive after dev down", left.name, left.pid);
         }
-        self.over = true;
-        Ok(())
+        self.save_logs()?;
+        self.is_down = true;
+        Ok(answer)
     }
 
-    /// `ogee` with the cluster's addresses; it dies with the test.
-    fn command(&self) -> Command {
+    /// An `ogee` command for this cluster. It runs in the cluster's folder and dies with the test.
+    #[must_use]
+    pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = tied(&self.binary);
-        command.stdin(Stdio::null()).env("OGEE_MDS", &self.mds);
+        command.args(arguments).stdin(Stdio::null()).current_dir(&self.folder);
+        command.env("OGEE_DIR", self.data());
+        for variable in ["OGEE_MDS", "OGEE_REPO", "OGEE_REPO_CONFIG"] {
+            command.env_remove(variable);
+        }
         command
     }
 
@@ -399,10 +486,15 @@ impl Cluster {
         self.folder.join("cluster").to_string_lossy().into_owned()
     }
 
-    /// Copies the daemons' logs to the log folder; the scratch folder is about to be removed.
-    fn save_logs(&self) -> Result<PathBuf> {
+    fn log_folder(&self) -> Result<PathBuf> {
         let logs = paths::logs()?.join(&self.name);
         std::fs::create_dir_all(&logs)?;
+        Ok(logs)
+    }
+
+    /// Copies the daemons' logs to the log folder; the scratch folder is about to be removed.
+    fn save_logs(&self) -> Result<PathBuf> {
+        let logs = self.log_folder()?;
         for daemon in &self.daemons {
             std::fs::copy(&daemon.log, logs.join(format!("{}.log", daemon.name)))
                 .with_context(|| format!("copy {}", daemon.log.display()))?;
@@ -413,14 +505,16 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        match self.save_logs() {
-            Ok(logs) if !self.over => eprintln!(
-                "---- cluster {} was not shut down; its logs: {}",
-                self.name,
-                logs.display()
-            ),
-            Ok(_) => {}
-            Err(error) => eprintln!("---- logs of cluster {} are lost: {error:#}", self.name),
+        if !self.is_down {
+            eprint!("{}", self.logs.tails());
+            match self.save_logs() {
+                Ok(logs) => eprintln!(
+                    "---- cluster {} was not shut down; its logs: {}",
+                    self.name,
+                    logs.display()
+                ),
+                Err(error) => eprintln!("---- logs of cluster {} are lost: {error:#}", self.name),
+            }
         }
         drop(self.reaper.take());
     }
@@ -437,7 +531,12 @@ fn parse_daemons(state: &Value) -> Result<Vec<Daemon>> {
                 .as_u64()
                 .and_then(|pid| u32::try_from(pid).ok())
                 .with_context(|| format!("no \"pid\" in {entry}"))?;
-            Ok(Daemon { name: text("name")?.to_owned(), pid, log: text("log")?.into() })
+            Ok(Daemon {
+                name: text("name")?.to_owned(),
+                pid,
+                addr: text("addr")?.to_owned(),
+                log: text("log")?.into(),
+            })
         })
         .collect()
 }
@@ -449,10 +548,12 @@ mod tests {
 
     #[test]
     fn the_answer_of_dev_up_is_read_and_a_wrong_one_is_named() {
-        let state =
-            json!({"mds": ["127.0.0.1:1"], "daemons": [{"name": "cs-1", "pid": 7, "log": "/l"}]});
+        let state = json!({"daemons": [{"name": "cs-1", "pid": 7, "addr": "a:1", "log": "/l"}]});
         let daemons = parse_daemons(&state).unwrap();
-        assert_eq!(daemons, [Daemon { name: "cs-1".into(), pid: 7, log: "/l".into() }]);
+        assert_eq!(
+            daemons,
+            [Daemon { name: "cs-1".into(), pid: 7, addr: "a:1".into(), log: "/l".into() }]
+        );
         assert!(
             parse_daemons(&json!({"daemons": [{"name": "cs-1", "log": "/l"}]}))
                 .unwrap_err()

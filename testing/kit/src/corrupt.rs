@@ -5,7 +5,6 @@
 use crate::cluster::Cluster;
 use crate::wait;
 use anyhow::{Context, Result, ensure};
-use serde_json::Value;
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -16,11 +15,17 @@ pub fn data(cluster: &Cluster, number: u64) -> PathBuf {
     cluster.folder().join(format!("cluster/cs-{number}/data"))
 }
 
-/// Collects all files under a folder, sorted.
+/// Collects all files under a folder, sorted. A daemon may delete subfolders meanwhile.
 pub fn files(folder: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     for entry in std::fs::read_dir(folder).with_context(|| format!("list {}", folder.display()))? {
         let path = entry?.path();
-        if path.is_dir() { files(&path, found)? } else { found.push(path) }
+        if path.is_file() {
+            found.push(path);
+        } else if let Err(error) = files(&path, found)
+            && path.is_dir()
+        {
+            return Err(error);
+        }
     }
     found.sort();
     Ok(())
@@ -35,20 +40,20 @@ pub fn flip(path: &Path, at: u64, bit: u8) -> Result<()> {
     Ok(())
 }
 
-/// The current id of a chunkserver, by its number in `ogee dev up`. It must be up, which
-/// distinguishes it from predecessors at the same address.
+/// The current id of a chunkserver, by its number in `ogee dev up`. Its predecessors at the same
+/// address have lower ids.
 pub fn id_of(cluster: &Cluster, number: u64) -> Result<u64> {
-    let dir = cluster.folder().join("cluster").display().to_string();
-    let state = cluster.json(&["dev", "status", "--dir", &dir, "--json"])?;
-    let daemons = state["daemons"].as_array().context("daemons")?;
-    let addr =
-        daemons.iter().find(|d| d["name"] == format!("cs-{number}")).context("known")?["addr"]
-            .clone();
-    let list = cluster.json(&["cluster", "chunkservers", "--json"])?;
-    let up = |c: &&Value| c["addr"] == addr && c["state"] == "up";
-    list.as_array().context("a list")?.iter().find(up).context("up")?["id"]
-        .as_u64()
-        .context("an id")
+    let addr = &cluster.daemon(&format!("cs-{number}"))?.addr;
+    let list = cluster.json(&["cluster", "chunkservers"])?;
+    let at_addr = list.as_array().context("a list")?.iter().filter(|c| c["addr"] == *addr);
+    at_addr.filter_map(|c| c["id"].as_u64()).max().with_context(|| format!("no {addr} in {list}"))
+}
+
+/// The data files of a chunkserver, sorted.
+pub fn data_files(cluster: &Cluster, number: u64) -> Result<Vec<PathBuf>> {
+    let mut found = vec![];
+    files(&data(cluster, number).join("chunks"), &mut found)?;
+    Ok(found)
 }
 
 /// Scrubs one chunkserver and returns the numbers of read, bad and repaired pages.
@@ -70,10 +75,11 @@ pub fn log_of(cluster: &Cluster, number: u64) -> Result<String> {
 
 /// Waits until every copyset has all its replicas.
 pub fn wait_rebuilt(cluster: &Cluster) -> Result<()> {
-    wait::for_value("the rebuild", || {
+    wait::with_progress("the rebuild", || {
         let status = cluster.json(&["status", "--json"])?;
         let left = status["moves"].as_u64().context("moves")?
             + status["moves_waiting"].as_u64().context("waiting")?;
-        Ok((left == 0 && status["copysets_degraded"] == 0).then_some(()))
+        let is_done = left == 0 && status["copysets_degraded"] == 0;
+        Ok((is_done.then_some(()), u64::MAX - left))
     })
 }

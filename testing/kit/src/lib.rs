@@ -4,6 +4,11 @@
 //! | --- | --- |
 //! | [`cluster`] | a running Ogee cluster from the real binary: commands, kill, stop, restart |
 //! | [`corrupt`] | corrupts single bytes on a chunkserver's disk |
+//! | [`driver`] | a virtio-blk driver and vhost-user front end, without a guest |
+//! | [`http`] | an HTTP client |
+//! | [`net`] | an in-memory network for tests on virtual time |
+//! | [`ports`] | TCP ports that no other test takes |
+//! | [`process`] | child processes that cannot outlive the test |
 //! | [`proxy`] | a pausable proxy in front of one server |
 //! | [`load`] | verified load through the SDK |
 //! | [`logs`] | finds warnings and errors that a test did not expect |
@@ -19,10 +24,12 @@
 //! - Every wait runs under the watchdog of [`wait`]. Its error says what it waited for.
 //! - Runs share no fixed port or path, except the image cache, which has a lock.
 
+mod binary;
 pub mod cluster;
 pub mod console;
 pub mod corrupt;
 pub mod driver;
+pub mod http;
 pub mod load;
 pub mod logs;
 pub mod metrics;
@@ -30,9 +37,16 @@ pub mod nbd;
 pub mod nbd_device;
 pub mod net;
 pub mod paths;
+pub mod ports;
 pub mod process;
 pub mod proxy;
 pub mod reaper;
 pub mod stall;
 pub mod vhost;
 pub mod wait;
+
+/// The number in the environment variable `name`, or `default` if it is not set.
+pub fn number_from_env(name: &str, default: u64) -> anyhow::Result<u64> {
+    let Ok(text) = std::env::var(name) else { return Ok(default) };
+    text.parse().map_err(|_| anyhow::anyhow!("invalid number {text:?} in {name}"))
+}

@@ -6,7 +6,7 @@
 //! content once it is acknowledged. So a write interrupted by a crash may be missing, but an
 //! acknowledged one must not.
 
-use crate::wait::Watchdog;
+use crate::wait::{Watchdog, watched};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use ogee_client::BlockDevice;
@@ -162,7 +162,8 @@ impl Load {
             for from in (0..count).step_by(STEP) {
                 let take = STEP.min(count - from);
                 let offset = ((region.first + from) * SECTOR) as u64;
-                let data = device.read(offset, u32::try_from(take * SECTOR)?).await?.to_vec();
+                let read = device.read(offset, u32::try_from(take * SECTOR)?);
+                let data = watched("a read of the verification", read).await?.to_vec();
                 let mut sectors = region.lock();
                 for (i, bytes) in data.chunks_exact(SECTOR).enumerate() {
                     let state = &mut sectors[from + i];
@@ -180,7 +181,8 @@ impl Running {
     pub async fn finish(self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {
-            worker.await.context("a worker of the load panicked")??;
+            let ended = watched("the last operation of the load", worker).await;
+            ended.context("a worker of the load panicked")??;
         }
         Ok(())
     }
@@ -340,7 +342,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cut_off_write_may_be_there_or_not_but_nothing_else() -> Result<()> {
+    async fn an_interrupted_write_may_be_missing_but_unknown_data_is_an_error() -> Result<()> {
         let device = MemoryDevice::new(1 << 20);
         let load = Load::new(1 << 20, 1, 1);
         load.regions[0].lock()[3].possible.push(77);

@@ -25,6 +25,8 @@ const ABOUT_THE_MACHINE: [&str; 9] = [
 /// as after a move. If the replica had failed, there would be other errors too.
 const ABOUT_CLOSED_REPLICAS: [&str; 2] = ["error: raft stopped", "from RaftCore: None"];
 
+const TAIL_LINES: usize = 8;
+
 /// Checks the logs of one cluster.
 #[derive(Debug, Default)]
 pub struct LogCheck(Mutex<LogCheckState>);
@@ -49,20 +51,15 @@ impl LogCheck {
         }
     }
 
-    /// For the `Drop` of a test's cluster. Checks the logs of the dev cluster in `folder/cluster`
-    /// and `folder/snapclone.log`, calls `destroy`, and then panics if the check has failed.
-    pub fn check_and_destroy(&self, folder: &Path, destroy: impl FnOnce()) {
-        let daemons = std::fs::read_dir(folder.join("cluster")).into_iter().flatten().flatten();
-        let files =
-            daemons.map(|daemon| daemon.path().join("log")).chain([folder.join("snapclone.log")]);
-        files.filter(|file| file.exists()).for_each(|file| self.watch(file));
-        let checked = self.check();
-        destroy();
-        if let Err(error) = checked
-            && !std::thread::panicking()
-        {
-            panic!("{error:#}");
-        }
+    /// The last lines of each log, for the output of a failed test.
+    pub(crate) fn tails(&self) -> String {
+        let tail = |file: &PathBuf| {
+            let text = std::fs::read_to_string(file).unwrap_or_default();
+            let lines: Vec<&str> = text.lines().collect();
+            let tail = lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n");
+            format!("---- end of {}\n{tail}\n", file.display())
+        };
+        self.state().files.iter().map(tail).collect()
     }
 
     /// Allows complaints that contain `text`.

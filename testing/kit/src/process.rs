@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 
 /// A command for `program` whose process dies with the calling thread, in a process group of its
@@ -62,7 +63,7 @@ pub fn send(pid: u32, signal: Signal) -> Result<()> {
     let raw = i32::try_from(pid)
         .ok()
         .and_then(Pid::from_raw)
-        .with_context(|| format!("{pid} is no process id"))?;
+        .with_context(|| format!("invalid process id {pid}"))?;
     kill_process(raw, signal).with_context(|| format!("send {signal:?} to process {pid}"))
 }
 
@@ -70,12 +71,70 @@ pub fn send(pid: u32, signal: Signal) -> Result<()> {
 /// process may be a zombie while another one finishes its IO, and keeps all ports and locks.
 #[must_use]
 pub fn is_alive(pid: u32) -> bool {
-    let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return false };
-    // "pid (name) state ..." (proc(5)). The name may contain anything, so split at the last ")".
-    threads
-        .flatten()
-        .filter_map(|t| std::fs::read_to_string(t.path().join("stat")).ok())
-        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X'])))
+    let threads = procfs::process::Process::new(pid.cast_signed()).and_then(|p| p.tasks());
+    let mut threads = threads.into_iter().flatten().flatten();
+    threads.any(|thread| thread.stat().is_ok_and(|stat| !matches!(stat.state, 'Z' | 'X')))
+}
+
+/// Waits until process `pid`, which need not be our child, has ended.
+pub fn wait_gone(pid: u32, what: &str) -> Result<()> {
+    wait::for_value(&format!("end of {what}"), || Ok((!is_alive(pid)).then_some(())))
+}
+
+/// A background process that writes its output to a log file. Dropping it kills it.
+#[derive(Debug)]
+pub struct Process {
+    child: Child,
+    log: PathBuf,
+}
+
+impl Process {
+    /// Starts `command` (see [`tied`]) with both output streams in a new file `log`.
+    pub fn spawn(command: &mut Command, log: &Path) -> Result<Self> {
+        let file =
+            std::fs::File::create(log).with_context(|| format!("create {}", log.display()))?;
+        command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        let child = command.spawn().with_context(|| format!("start {command:?}"))?;
+        Ok(Self { child, log: log.to_owned() })
+    }
+
+    /// Its output so far.
+    pub fn output(&self) -> Result<String> {
+        Ok(String::from_utf8_lossy(&std::fs::read(&self.log)?).into_owned())
+    }
+
+    /// Sends it a signal.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        send(self.child.id(), signal)
+    }
+
+    /// Waits until `holds` is true. Fails with the process's output if it ends before that.
+    pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
+        wait::for_value(what, || {
+            let was_alive = is_alive(self.child.id());
+            let is_done = holds();
+            ensure!(is_done || was_alive, "the process ended before {what}: {}", self.output()?);
+            Ok(is_done.then_some(()))
+        })
+    }
+
+    /// Waits until its output contains `text`.
+    pub fn wait_output(&self, text: &str) -> Result<()> {
+        let what = format!("{text:?} in {}", self.log.display());
+        self.wait_until(&what, || self.output().is_ok_and(|output| output.contains(text)))
+    }
+
+    /// Waits for it to exit. Returns its status and output.
+    pub fn wait_exit(mut self) -> Result<(ExitStatus, String)> {
+        let status = wait_exit(&mut self.child, &format!("the process of {}", self.log.display()))?;
+        Ok((status, self.output()?))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        kill_now(&mut self.child);
+    }
 }
 
 #[cfg(test)]
@@ -83,6 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs python3"]
     fn a_process_lives_as_long_as_its_last_thread() {
         let program = "import ctypes, threading, time
 threading.Thread(target=time.sleep, args=(600,)).start()
@@ -90,8 +150,8 @@ ctypes.CDLL(None).pthread_exit(None)";
         let mut child = tied("python3").args(["-c", program]).spawn().unwrap();
         let pid = child.id();
         wait::for_value("the main thread's end", || {
-            let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-            Ok(stat.contains(") Z").then_some(()))
+            let stat = procfs::process::Process::new(pid.cast_signed())?.stat()?;
+            Ok((stat.state == 'Z').then_some(()))
         })
         .unwrap();
         assert!(is_alive(pid));

@@ -1,9 +1,9 @@
 //! Cleans up scratch folders, and the detached daemons that `ogee dev up` leaves running.
 //!
 //! The reaper is a small shell process that waits for EOF on a pipe from the test process. So it
-//! acts when the test drops it, fails, is interrupted or gets SIGKILL. It kills the registered
-//! processes that still run the registered program (a process id may have been reused), and removes
-//! the folder.
+//! acts when the test drops it, fails, is interrupted or gets SIGKILL. It kills the
+//! processes in the folder's pid files that still run the given program (a process id may have been
+//! reused), and removes the folder.
 
 use crate::process::wait_exit;
 use anyhow::{Context, Result};
@@ -11,15 +11,12 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// File in the folder that lists the registered process ids, one per line.
-const PIDS: &str = ".reaper-pids";
-
-/// `$1` is the folder, `$2` the program or empty. Processes in any `*.pid` file in the folder also
-/// count as registered. libvirt writes such files, without a newline.
+/// `$1` is the folder, `$2` the program or empty. `ogee dev up` writes files named `pid`, and
+/// libvirt writes `*.pid` without a newline.
 const SCRIPT: &str = r#"
 trap '' HUP INT TERM
 while read -r line; do :; done
-[ -z "$2" ] || for pid in $(cat "$1/.reaper-pids" 2>/dev/null; find "$1" -name '*.pid' -exec cat {} \; -exec echo \; 2>/dev/null); do
+[ -z "$2" ] || for pid in $(find "$1" \( -name pid -o -name '*.pid' \) -exec cat {} \; -exec echo \; 2>/dev/null); do
     case $(readlink "/proc/$pid/exe" 2>/dev/null) in
         "$2" | "$2 (deleted)") kill -KILL "$pid" 2>/dev/null ;;
     esac
@@ -41,8 +38,7 @@ impl Reaper {
         Self::start(folder, Path::new(""))
     }
 
-    /// Takes over `folder` and the processes of `program` (an absolute path) that will be
-    /// registered.
+    /// Takes over `folder` and the processes of `program` (an absolute path) in its pid files.
     pub fn of_daemons(folder: &Path, program: &Path) -> Result<Self> {
         Self::start(folder, program)
     }
@@ -66,21 +62,6 @@ impl Reaper {
             .context("start the reaper")?;
         Ok(Self { folder: folder.to_owned(), shell })
     }
-
-    /// Registers processes to kill.
-    pub fn register(&self, pids: impl IntoIterator<Item = u32>) -> Result<()> {
-        use std::io::Write;
-        let path = self.folder.join(PIDS);
-        let mut file = std::fs::File::options()
-            .append(true)
-            .create(true)
-            .open(&path)
-            .context("register processes")?;
-        for pid in pids {
-            writeln!(file, "{pid}").context("register processes")?;
-        }
-        Ok(())
-    }
 }
 
 impl Drop for Reaper {
@@ -98,7 +79,7 @@ mod tests {
     use crate::process::{is_alive, kill_now};
 
     #[test]
-    fn registered_processes_of_the_program_die_with_it_and_others_stay() {
+    fn only_processes_that_run_the_program_are_killed() {
         let folder = tempfile::tempdir().unwrap().keep();
         let sleep = std::fs::canonicalize("/bin/sleep").unwrap();
         let mut ours = Command::new(&sleep).arg("600").spawn().unwrap();
@@ -107,7 +88,8 @@ mod tests {
         let mut noted = Command::new(&sleep).arg("600").spawn().unwrap();
         std::fs::write(folder.join("noted.pid"), noted.id().to_string()).unwrap();
         std::fs::write(folder.join("old.pid"), "1").unwrap();
-        reaper.register([ours.id(), foreign.id()]).unwrap();
+        std::fs::write(folder.join("pid"), format!("{}\n", ours.id())).unwrap();
+        std::fs::write(folder.join("foreign.pid"), foreign.id().to_string()).unwrap();
         drop(reaper);
         wait_exit(&mut ours, "the registered process").unwrap();
         wait_exit(&mut noted, "the process of the file").unwrap();

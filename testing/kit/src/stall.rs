@@ -1,6 +1,6 @@
 //! Measures how long IO stalls when a chunkserver dies or hangs under a verified load.
 //!
-//! Used by the stall test and the benchmark. Invariant: after each fault, the chunkserver serves
+//! Used by the benchmark. Invariant: after each fault, the chunkserver serves
 //! again and the load makes progress.
 
 use crate::cluster::Cluster;
