@@ -1,85 +1,76 @@
 //! Backups and exports that meet a fault must not report success.
 
-use crate::cluster::{Cluster, LIMIT, Snapclone, noise};
-use ogee_common::clock::now;
+use crate::support::{self, Cli, noise};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::process::Process;
 use serde_json::Value;
 use std::process::{Command, Output};
-use std::time::Duration;
 
 /// A cluster with the volume `vm`.
-fn cluster_with(data_bytes: usize) -> Cluster {
-    let cluster = Cluster::up(&[]);
-    cluster.logs.expect("the task is tried again");
+fn cluster_with(name: &str, data_bytes: usize) -> Cluster {
+    let cluster = support::start(name, 1);
+    cluster.logs().expect("the task is tried again");
     std::fs::write(cluster.path("vm.raw"), noise(data_bytes, 1)).expect("written");
-    cluster.json(&["image", "import", "vm.raw", "vm", "--format", "raw"]);
+    cluster.answer(&["image", "import", "vm.raw", "vm", "--format", "raw"]);
     cluster
 }
 
 fn in_repo(cluster: &Cluster, args: &[&str]) -> Value {
-    cluster.json(&[args, &["--repo", &cluster.url()]].concat())
+    cluster.answer(&[args, &["--repo", &cluster.repo_url()]].concat())
 }
 
 /// Starts a snapclone and runs `fault` while its first task waits at `step`.
-fn with_fault_at(cluster: &Cluster, step: &str, fault: impl FnOnce()) -> Snapclone {
-    let hold = cluster.path(step);
-    let snapclone = cluster.snapclone_with("snapclone.toml", ("OGEE_SNAPCLONE_HOLD_AT", &hold));
-    let deadline = now() + LIMIT;
-    while !hold.exists() {
-        assert!(now() < deadline, "no task came to {step}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+fn with_fault_at(cluster: &Cluster, step: &str, fault: impl FnOnce()) -> Process {
+    let paused = cluster.path(step);
+    let snapclone = cluster.snapclone_pausing_at("snapclone.toml", step, &paused);
+    snapclone.wait_until(step, || paused.exists()).expect("a task reaches the failpoint");
     fault();
-    std::fs::remove_file(hold).expect("released");
+    std::fs::remove_file(paused).expect("released");
     snapclone
 }
 
-fn ended(cluster: &Cluster, task: &str) -> Value {
-    cluster.until("its end", task, |t| t["ended_unix_ms"] != 0)
-}
-
 #[test]
+#[ignore = "system test"]
 fn a_task_whose_retention_fails_is_not_done() {
-    let cluster = cluster_with(1 << 20);
+    let cluster = cluster_with("retention", 1 << 20);
     in_repo(&cluster, &["backup", "init"]);
     let how = ["--repo", "main", "--every", "10s", "--keep-last", "1"];
-    cluster.json(&[&["backup", "schedule", "set", "vm"][..], &how].concat());
+    cluster.answer(&[&["backup", "schedule", "set", "vm"][..], &how].concat());
     let _snapclone = with_fault_at(&cluster, "backup-published", || {
         std::fs::write(cluster.path("repo/removed"), "not a folder").expect("written");
     });
-    let task = ended(&cluster, "1");
+    let task = cluster.ended("1");
     assert!(task["state"] == "failed" && task["result"].to_string().contains("removed/"), "{task}");
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_group_that_lost_one_of_its_backups_is_not_done() {
-    let cluster = cluster_with(1 << 20);
+    let cluster = cluster_with("group-loss", 1 << 20);
     in_repo(&cluster, &["backup", "init"]);
-    cluster.json(&["volume", "create", "log", "--size", "1M"]);
-    let task = cluster.leave(&["backup", "create", "vm", "log"]);
+    cluster.answer(&["volume", "create", "log", "--size", "1M"]);
+    let task = cluster.queue(&["backup", "create", "vm", "log"]);
     let _snapclone = with_fault_at(&cluster, "group-noted", || {
         in_repo(&cluster, &["backup", "rm", "vm"]);
     });
-    let task = ended(&cluster, &task);
+    let task = cluster.ended(&task);
     assert!(task["state"] == "failed" && task["result"].to_string().contains("removed"), "{task}");
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 /// A thinly provisioned block device, linked as `device`. Only its first 8 MiB are allocated.
 struct ThinDisk<'a>(&'a Cluster);
 
 impl<'a> ThinDisk<'a> {
-    /// `None` if we are not root.
-    fn new(cluster: &'a Cluster) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            eprintln!("skipped: only root can test block devices");
-            return None;
-        }
+    fn new(cluster: &'a Cluster) -> Self {
         let disk = Self(cluster);
         disk.must("mkdir pool repo; mount -t tmpfs -o size=128M pool pool");
         disk.must(
             "truncate -s 96M pool/disk; mkfs.ext4 -q -b 4096 -N 256 -O ^has_journal pool/disk",
         );
         disk.must("fallocate -l 8M pool/disk; ln -s $(losetup --find --show pool/disk) device");
-        Some(disk)
+        disk
     }
 
     fn shell(&self, line: &str) -> Output {
@@ -108,33 +99,37 @@ impl Drop for ThinDisk<'_> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_backup_has_blocks_that_the_disk_failed_to_write() {
-    let cluster = cluster_with(16 << 20);
-    let Some(disk) = ThinDisk::new(&cluster) else { return };
+    let cluster = cluster_with("thin-backup", 16 << 20);
+    let disk = ThinDisk::new(&cluster);
     disk.must("mount device repo");
     in_repo(&cluster, &["backup", "init"]);
-    let task = cluster.leave(&["backup", "create", "vm"]);
+    let task = cluster.queue(&["backup", "create", "vm"]);
     let snapclone = with_fault_at(&cluster, "backup-stored", || {
         disk.exhaust_pool();
         // Another process is the first to hear of the error.
         disk.must("sync -f repo || true; rm pool/filler");
     });
     // It fails, unless the kernel wrote the blocks early. The next one finds them in the cache.
-    ended(&cluster, &task);
+    cluster.ended(&task);
     drop(snapclone);
     in_repo(&cluster, &["backup", "create", "vm"]);
     disk.must("for block in repo/blocks/*/*; do dd if=$block iflag=nocache count=0; done");
     for backup in cluster.backups() {
         in_repo(&cluster, &["backup", "verify", backup["backup"].as_str().expect("an id")]);
     }
+    drop(disk);
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn an_export_fails_if_the_disk_behind_standard_output_does() {
-    let cluster = cluster_with(16 << 20);
-    let Some(disk) = ThinDisk::new(&cluster) else { return };
+    let cluster = cluster_with("thin-export", 16 << 20);
+    let disk = ThinDisk::new(&cluster);
     disk.exhaust_pool();
-    cluster.json(&["snapshot", "create", "vm@s"]);
+    cluster.answer(&["snapshot", "create", "vm@s"]);
     for format in ["raw", "rbd-diff"] {
         let device = std::fs::File::create(cluster.path("device")).expect("opened");
         let mut export = cluster.command(&["export", "vm@s", "-", "--format", format]);
@@ -142,36 +137,42 @@ fn an_export_fails_if_the_disk_behind_standard_output_does() {
         let said = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && said.contains("write to standard output"), "{said}");
     }
+    drop(disk);
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_backup_stays_while_a_volume_of_another_cluster_needs_it() {
-    let cluster = cluster_with(1 << 20);
+    let cluster = cluster_with("shared-repository", 1 << 20);
     in_repo(&cluster, &["backup", "init"]);
     in_repo(&cluster, &["backup", "create", "vm"]);
     let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
     let volumes = ["one", "two"];
     for volume in volumes {
-        cluster.json(&[&["restore", "vm", volume][..], &lazily].concat());
+        cluster.answer(&[&["restore", "vm", volume][..], &lazily].concat());
     }
-    let other = Cluster::up(&[]);
+    let other = support::start("backup_faults-other", 1);
     std::os::unix::fs::symlink(cluster.path("repo"), other.path("repo")).expect("shared");
-    let _snapclones = [cluster.snapclone(""), other.snapclone("")];
-    other.json(&["task", "watch", &other.leave(&["backup", "gc"])]);
+    let _snapclones = [cluster.snapclone(), other.snapclone()];
+    other.answer(&["task", "watch", &other.queue(&["backup", "gc"])]);
     for volume in volumes {
-        let said = other.refused(&["backup", "rm", "vm", "--repo", &other.url()], 4);
+        let said = other.fails(&["backup", "rm", "vm", "--repo", &other.repo_url()], 4);
         assert!(said.contains("may still need it"), "{said}");
-        assert_eq!(ended(&other, &other.leave(&["backup", "rm", "vm"]))["state"], "failed");
-        let task = cluster.json(&["volume", "hydrate", volume])["task"].to_string();
-        cluster.json(&["task", "watch", &task]);
+        assert_eq!(other.ended(&other.queue(&["backup", "rm", "vm"]))["state"], "failed");
+        let task = cluster.answer(&["volume", "hydrate", volume])["task"].to_string();
+        cluster.answer(&["task", "watch", &task]);
     }
     in_repo(&other, &["backup", "rm", "vm"]);
+    other.shut_down().expect("a clean shutdown");
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_lazy_restore_from_a_read_only_repository_works_and_warns() {
-    let cluster = cluster_with(1 << 20);
-    let Some(disk) = ThinDisk::new(&cluster) else { return };
+    let cluster = cluster_with("read-only-repository", 1 << 20);
+    let disk = ThinDisk::new(&cluster);
     disk.must("mount device repo");
     in_repo(&cluster, &["backup", "init"]);
     in_repo(&cluster, &["backup", "create", "vm"]);
@@ -180,4 +181,6 @@ fn a_lazy_restore_from_a_read_only_repository_works_and_warns() {
     let done = cluster.run(&[&["restore", "vm", "back"][..], &lazily].concat());
     let said = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success() && said.contains("other clusters can remove"), "{said}");
+    drop(disk);
+    cluster.shut_down().expect("a clean shutdown");
 }

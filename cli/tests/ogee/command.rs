@@ -1,6 +1,7 @@
-//! The built `ogee` binary: what it says, where, and with which exit code. No cluster is needed: an
-//! MDS that answers as told stands in where one must.
+//! What the `ogee` binary prints, on which stream, and its exit codes. No cluster is needed.
 
+use crate::support::one_line;
+use ogee_testkit::ports::Port;
 use serde_json::Value;
 use std::net::TcpListener;
 use std::path::Path;
@@ -25,20 +26,6 @@ fn run(args: &[&str]) -> Output {
 /// Runs a command that must fail with `code`, and gives its one line.
 fn refused(args: &[&str], code: i32) -> String {
     one_line(&run(args), args, code)
-}
-
-fn one_line(done: &Output, args: &[&str], code: i32) -> String {
-    let stderr = String::from_utf8(done.stderr.clone()).expect("UTF-8");
-    assert_eq!(done.status.code(), Some(code), "ogee {args:?}: {stderr}");
-    assert!(done.stdout.is_empty(), "ogee {args:?} prints nothing when it fails");
-    assert_eq!(stderr.lines().count(), 1, "ogee {args:?}: {stderr:?}");
-    stderr.trim_end().to_owned()
-}
-
-/// An address on which nobody listens.
-fn dead_address() -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
-    listener.local_addr().expect("an address").to_string()
 }
 
 #[test]
@@ -82,7 +69,7 @@ fn help_and_version_are_on_standard_output() {
 }
 
 #[test]
-fn a_reader_that_goes_away_is_no_error() {
+fn a_closed_output_pipe_is_not_an_error() {
     let dir = tempfile::tempdir().expect("a folder");
     let mut child = ogee(dir.path(), &["--help"])
         .stdout(Stdio::piped())
@@ -95,9 +82,10 @@ fn a_reader_that_goes_away_is_no_error() {
 }
 
 #[test]
-fn a_missing_image_and_a_bad_one_are_told_before_a_cluster_is_asked() {
+fn a_missing_or_invalid_image_is_refused_without_a_cluster() {
     let dir = tempfile::tempdir().expect("a folder");
-    let dead = dead_address();
+    let port = Port::reserve().expect("a port");
+    let dead = port.addr.to_string();
     let import = |file: &str, extra: &[&str], code| {
         let mut args = vec!["image", "import", file, "golden", "--mds", &dead];
         args.extend(extra);
@@ -124,7 +112,7 @@ fn a_missing_image_and_a_bad_one_are_told_before_a_cluster_is_asked() {
 
 #[test]
 fn a_dead_cluster_is_code_5_and_says_what_to_do() {
-    let line = refused(&["volume", "info", "golden", "--mds", &dead_address()], 5);
+    let line = refused(&["volume", "info", "golden", "--mds", "127.0.0.1:1"], 5);
     assert!(line.contains("volume golden") && line.contains("ogee dev status"), "{line}");
 }
 
@@ -143,7 +131,8 @@ fn dev_up_tells_whose_port_is_taken_and_leaves_nothing_running() {
     let dir = tempfile::tempdir().expect("a folder");
     let foreign = TcpListener::bind("127.0.0.1:0").expect("bound");
     let taken = foreign.local_addr().expect("an address");
-    let other = dead_address();
+    let port = Port::reserve().expect("a port");
+    let other = port.addr.to_string();
     let record = format!("mds = [\"{taken}\"]\nchunkservers = [\"{other}\"]\n");
     std::fs::write(dir.path().join("dev.toml"), record).expect("written");
     let args = ["dev", "up", "--dir", "."];

@@ -4,13 +4,14 @@
 //! One test, because a cluster takes seconds to start; its steps are functions. The requests are
 //! those of Curve's interface; no client of Curve takes part.
 
-use crate::served;
-use ogee_common::clock::now;
+use crate::support::{self, Cli, http};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::ports::Port;
+use ogee_testkit::process::{run, tied};
+use ogee_testkit::wait;
 use serde_json::Value;
-use served::{LIMIT, Served, exchange, free_addr, http};
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
-use std::time::Duration;
 
 #[derive(Clone, Copy)]
 struct Curve(SocketAddr);
@@ -56,54 +57,51 @@ impl Curve {
 
     /// Asks for a task until it has this status.
     fn until(self, user: &str, uuid: &str, status: u64) -> Value {
-        let deadline = now() + LIMIT;
-        loop {
+        wait::for_value(&format!("status {status} of task {uuid}"), || {
             let list = self.done("GetCloneTasks", &format!("User={user}&UUID={uuid}"));
             assert_eq!(list["TotalCount"], 1, "{list}");
             let task = list["TaskInfos"][0].clone();
-            if task["TaskStatus"] == status {
-                return task;
-            }
-            assert!(now() < deadline, "waited too long: {task}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+            Ok((task["TaskStatus"] == status).then_some(task))
+        })
+        .expect("the task makes progress")
     }
 }
 
 #[test]
-fn curves_clients_find_what_they_know() {
-    let served = Served::up();
-    std::fs::write(served.path("disk.raw"), vec![7u8; 4 << 20]).expect("written");
-    served.json(&["image", "import", "disk.raw", "base", "--format", "raw"]);
+#[ignore = "system test"]
+fn the_curve_api_answers_as_its_clients_expect() {
+    let cluster = support::start("curve_api", 1);
+    cluster.answer(&["backup", "init", "--repo", &cluster.repo_url()]);
+    std::fs::write(cluster.path("disk.raw"), vec![7u8; 4 << 20]).expect("written");
+    cluster.answer(&["image", "import", "disk.raw", "base", "--format", "raw"]);
     for volume in ["cinder/vm", "cinder/other"] {
-        served.json(&["clone", "base", volume, "--owner", "alice"]);
-        served.json(&["volume", "flatten", volume, "--wait"]);
+        cluster.answer(&["clone", "base", volume, "--owner", "alice"]);
+        cluster.answer(&["volume", "flatten", volume, "--wait"]);
     }
-    served.json(&["volume", "create", "bobs", "--size", "4MiB", "--owner", "bob"]);
-    let addr = free_addr();
-    let socket = served.path("curve.sock");
-    served.configure("tcp.toml", &format!("[curve]\nlisten = \"{addr}\"\n"));
-    served.configure(
+    cluster.answer(&["volume", "create", "bobs", "--size", "4MiB", "--owner", "bob"]);
+    let ports = [(); 2].map(|()| Port::reserve().expect("a port"));
+    let [addr, api] = ports.each_ref().map(|port| port.addr);
+    let socket = cluster.path("curve.sock");
+    cluster.configure("tcp.toml", "main", &format!("[curve]\nlisten = \"{addr}\"\n"));
+    cluster.configure(
         "socket.toml",
-        &format!(
-            "[curve]\nlisten = \"unix:{}\"\n[api]\nlisten = \"{}\"\n",
-            socket.display(),
-            free_addr()
-        ),
+        "main",
+        &format!("[curve]\nlisten = \"unix:{}\"\n[api]\nlisten = \"{}\"\n", socket.display(), api),
     );
-    let _snapclone = served.snapclone("tcp.toml", addr);
+    let _snapclone = cluster.snapclone_on("tcp.toml", addr);
     let curve = Curve(addr);
-    as_cinder_does(&served, curve);
+    as_cinder_does(&cluster, curve);
     malformed(curve);
     snapshots_refused(curve);
     clones_refused(curve);
-    not_lazy(&served, curve);
-    recovered(&served, curve);
-    over_a_socket(&served, &socket);
+    not_lazy(&cluster, curve);
+    recovered(&cluster, curve);
+    over_a_socket(&cluster, &socket, api);
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 /// Create a snapshot, wait for it, clone it lazily, wait, flatten, wait, clean, delete.
-fn as_cinder_does(served: &Served, curve: Curve) {
+fn as_cinder_does(cluster: &Cluster, curve: Curve) {
     let snapshot = curve.uuid("CreateSnapshot", "User=alice&File=/cinder/vm&Name=snapshot-1");
     let list =
         curve.done("GetFileSnapshotList", &format!("User=alice&File=/cinder/vm&UUID={snapshot}"));
@@ -138,8 +136,8 @@ fn as_cinder_does(served: &Served, curve: Curve) {
         (&true.into(), &task.clone().into(), &"alice".into())
     );
     assert_eq!(
-        served.json(&["checksum", "cinder/new"])["sha256"],
-        served.json(&["checksum", "cinder/vm"])["sha256"],
+        cluster.answer(&["checksum", "cinder/new"])["sha256"],
+        cluster.answer(&["checksum", "cinder/vm"])["sha256"],
         "it may be used"
     );
     let refs = curve.done("GetCloneRefStatus", &format!("User=alice&Source={snapshot}"));
@@ -164,7 +162,7 @@ fn as_cinder_does(served: &Served, curve: Curve) {
     curve.refused("GetFileSnapshotInfo", &format!("User=alice&UUID={snapshot}"), "-8");
     assert_eq!(curve.done("GetFileSnapshotList", "User=alice&File=/cinder/vm")["TotalCount"], 0);
     // The clone is deleted: its task is no more.
-    served.json(&["volume", "rm", "cinder/new", "--owner", "alice"]);
+    cluster.answer(&["volume", "rm", "cinder/new", "--owner", "alice"]);
     curve.refused("GetCloneTasks", &format!("User=alice&UUID={task}"), "-8");
     curve.done("CleanCloneTask", &format!("User=alice&UUID={task}"));
 }
@@ -305,7 +303,7 @@ fn clones_refused(curve: Curve) {
 }
 
 /// Without laziness the data is copied, and the client sees it end.
-fn not_lazy(served: &Served, curve: Curve) {
+fn not_lazy(cluster: &Cluster, curve: Curve) {
     let task =
         curve.uuid("Clone", "User=bob&Source=/cinder/vm&Destination=/cinder/whole&Lazy=false");
     let shown = curve.until("bob", &task, 0);
@@ -314,14 +312,14 @@ fn not_lazy(served: &Served, curve: Curve) {
         (&"/cinder/whole".into(), &"".into(), &100.into()),
         "{shown}"
     );
-    assert_eq!(served.json(&["volume", "info", "cinder/whole"])["depth"], 0);
+    assert_eq!(cluster.answer(&["volume", "info", "cinder/whole"])["depth"], 0);
     curve.refused("GetCloneTasks", "User=bob&File=/cinder/whole", "-8");
 }
 
-fn recovered(served: &Served, curve: Curve) {
+fn recovered(cluster: &Cluster, curve: Curve) {
     let list = curve.done("GetFileSnapshotList", "File=/cinder/vm");
     let snapshot = list["Snapshots"][0]["UUID"].as_str().expect("a UUID").to_owned();
-    let before = served.json(&["checksum", "cinder/vm"])["sha256"].clone();
+    let before = cluster.answer(&["checksum", "cinder/vm"])["sha256"].clone();
     let task = curve.uuid(
         "Recover",
         &format!("User=alice&Source={snapshot}&Destination=/cinder/vm&Lazy=false"),
@@ -332,7 +330,7 @@ fn recovered(served: &Served, curve: Curve) {
         (&1.into(), &snapshot.clone().into(), &"/cinder/vm".into()),
         "{shown}"
     );
-    assert_eq!(served.json(&["checksum", "cinder/vm"])["sha256"], before);
+    assert_eq!(cluster.answer(&["checksum", "cinder/vm"])["sha256"], before);
     curve.done("CleanCloneTask", &format!("User=alice&UUID={task}"));
     let task = curve
         .uuid("Recover", &format!("User=alice&Source={snapshot}&Destination=/cinder/vm&Lazy=true"));
@@ -342,24 +340,16 @@ fn recovered(served: &Served, curve: Curve) {
 }
 
 /// The same over a UNIX socket, by another instance, with the same UUIDs.
-fn over_a_socket(served: &Served, socket: &std::path::Path) {
-    let config = std::fs::read_to_string(served.path("socket.toml")).expect("read");
-    let api = config
-        .lines()
-        .filter_map(|l| l.strip_prefix("listen = \"127"))
-        .next_back()
-        .expect("an address");
-    let api: SocketAddr = format!("127{}", api.trim_end_matches('"')).parse().expect("an address");
-    let _snapclone = served.snapclone("socket.toml", api);
-    let stream = UnixStream::connect(socket).expect("connected");
-    let answer = exchange(
-        stream,
-        "GET",
-        "/SnapshotCloneService?Action=GetFileSnapshotList&Version=0.0.6&File=/cinder/vm",
-        &[],
-        b"",
-    );
-    assert_eq!((answer.status, answer.json()["TotalCount"].as_u64()), (200, Some(1)), "{answer:?}");
+fn over_a_socket(cluster: &Cluster, socket: &std::path::Path, api: SocketAddr) {
+    let _snapclone = cluster.snapclone_on("socket.toml", api);
+    wait::until("the socket", || UnixStream::connect(socket).is_ok());
+    let query = "Action=GetFileSnapshotList&Version=0.0.6&File=/cinder/vm";
+    let mut curl = tied("curl");
+    curl.args(["--silent", "--fail", "--noproxy", "*", "--unix-socket"]).arg(socket);
+    curl.arg(format!("http://ogee/SnapshotCloneService?{query}"));
+    let answer: Value =
+        serde_json::from_str(&run(curl, "curl").expect("a response")).expect("JSON");
+    assert_eq!(answer["TotalCount"], 1, "{answer}");
     assert_eq!(
         http(api, "GET", "/v1/repositories", &[], b"").json()["items"][0],
         "main",

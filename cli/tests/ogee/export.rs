@@ -1,7 +1,8 @@
 //! `ogee export` and `ogee import-diff` on a real cluster: pipes, block devices, foreign formats,
 //! differences between snapshots, and disks that are nearly empty.
 
-use crate::cluster::Cluster;
+use crate::support::{self, Cli, qemu_img, sha256};
+use ogee_testkit::cluster::Cluster;
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -41,47 +42,46 @@ fn ceph_diff(
     out
 }
 
-fn sha256(bytes: &[u8]) -> String {
-    let mut child = Command::new("sha256sum")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("sha256sum runs");
-    child.stdin.take().expect("a pipe").write_all(bytes).expect("written");
-    let out = child.wait_with_output().expect("ended").stdout;
-    String::from_utf8_lossy(&out).split_whitespace().next().expect("a sum").to_owned()
-}
-
 fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
-fn qemu_img(args: &[&str]) {
-    let done = Command::new("qemu-img").args(args).output().expect("qemu-img runs");
-    assert!(done.status.success(), "qemu-img {args:?}: {}", String::from_utf8_lossy(&done.stderr));
-}
-
-#[test]
-fn a_disk_goes_wherever_it_is_sent() {
-    let cluster = Cluster::up(&[]);
+/// A cluster with the snapshot `vm@s1` of the image `a.raw`, and the content of both.
+fn cluster_with_image(name: &str) -> (Cluster, Vec<u8>) {
+    let cluster = support::start(name, 1);
     let file = File::create(cluster.path("a.raw")).expect("created");
     file.set_len(SIZE).expect("grown");
     file.write_all_at(&vec![7; 300 << 10], 17 << 20).expect("written");
     file.write_all_at(&vec![8; 4096], SIZE - 4096).expect("written");
-    cluster.json(&["image", "import", "a.raw", "vm", "--format", "raw"]);
-    cluster.json(&["snapshot", "create", "vm@s1"]);
+    cluster.answer(&["image", "import", "a.raw", "vm", "--format", "raw"]);
+    cluster.answer(&["snapshot", "create", "vm@s1"]);
     let raw = std::fs::read(cluster.path("a.raw")).expect("read");
-    pipes_get_the_disk_and_nothing_else(&cluster, &raw);
-    a_reader_that_leaves_is_told_in_one_line(&cluster);
+    (cluster, raw)
+}
+
+#[test]
+#[ignore = "needs root"]
+fn block_devices_are_exported_to_and_imported_safely() {
+    let (cluster, raw) = cluster_with_image("block-devices");
     block_devices_are_overwritten_only_when_forced(&cluster, &raw);
     a_disk_and_its_partitions_are_in_use_together(&cluster);
     a_block_device_is_imported(&cluster, &raw);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn volumes_are_exported_to_files_pipes_and_differences() {
+    let (cluster, raw) = cluster_with_image("export");
+    pipes_get_the_disk_and_nothing_else(&cluster, &raw);
+    a_closed_pipe_is_reported_in_one_line(&cluster);
     let image = cluster.path("a.raw");
     what_a_vm_uses_is_not_overwritten(&cluster, text(&image), text(&image));
     pipes_are_imported_under_any_name(&cluster, &raw);
     other_formats_hold_the_same_disk(&cluster);
     a_copy_follows_by_differences(&cluster, raw);
     empty_tebibytes_cost_nothing(&cluster);
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
@@ -105,11 +105,11 @@ fn pipes_get_the_disk_and_nothing_else(cluster: &Cluster, raw: &[u8]) {
     assert!(done.stdout == raw && said["size_bytes"] == SIZE && said["file"] == "-", "{said}");
     assert!(!cluster.path("-").exists());
     assert!(Path::new("/dev/stdout").is_symlink(), "it is what it was");
-    assert!(cluster.refused(&["export", "vm@s1", "-", "--format", "qcow2"], 2).contains("pipe"));
-    assert!(cluster.refused(&["export", "vm@s1", "."], 2).contains("folder"));
+    assert!(cluster.fails(&["export", "vm@s1", "-", "--format", "qcow2"], 2).contains("pipe"));
+    assert!(cluster.fails(&["export", "vm@s1", "."], 2).contains("folder"));
 }
 
-fn a_reader_that_leaves_is_told_in_one_line(cluster: &Cluster) {
+fn a_closed_pipe_is_reported_in_one_line(cluster: &Cluster) {
     let mut command = cluster.command(&["export", "vm@s1", "-"]);
     let mut export =
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("ogee runs");
@@ -121,23 +121,16 @@ fn a_reader_that_leaves_is_told_in_one_line(cluster: &Cluster) {
     assert!(said.contains("reader") && !said.contains("panic"), "{said}");
 }
 
-/// A loop device; `None` if we are not root.
+/// A loop device.
 struct Loop(String);
 
 impl Loop {
-    fn over(file: &Path) -> Option<Self> {
+    fn over(file: &Path) -> Self {
         let done =
             Command::new("losetup").args(["--find", "--show", "--partscan"]).arg(file).output();
-        match done {
-            Ok(done) if done.status.success() => {
-                Some(Self(String::from_utf8_lossy(&done.stdout).trim().to_owned()))
-            }
-            other => {
-                assert!(!rustix::process::geteuid().is_root(), "losetup failed: {other:?}");
-                eprintln!("skipped: only root can test block devices");
-                None
-            }
-        }
+        let done = done.expect("losetup runs");
+        assert!(done.status.success(), "losetup needs root: {done:?}");
+        Self(String::from_utf8_lossy(&done.stdout).trim().to_owned())
     }
 }
 
@@ -154,16 +147,15 @@ fn block_devices_are_overwritten_only_when_forced(cluster: &Cluster, raw: &[u8])
     let noise = vec![9; raw.len() + 8192];
     std::fs::write(&old, &noise).expect("written");
     std::fs::write(&small, [9; 1 << 20]).expect("written");
-    let (Some(device), Some(small_device)) = (Loop::over(&old), Loop::over(&small)) else { return };
-    assert!(cluster.refused(&["export", "vm@s1", &device.0], 4).contains("--force"));
-    assert!(
-        cluster.refused(&["export", "vm@s1", &small_device.0, "--force"], 6).contains("larger")
-    );
+    let device = Loop::over(&old);
+    let small_device = Loop::over(&small);
+    assert!(cluster.fails(&["export", "vm@s1", &device.0], 4).contains("--force"));
+    assert!(cluster.fails(&["export", "vm@s1", &small_device.0, "--force"], 6).contains("larger"));
     assert!(
         std::fs::read(&old).expect("read") == noise
             && std::fs::read(&small).expect("read") == [9; 1 << 20]
     );
-    cluster.json(&["export", "vm@s1", &device.0, "--force"]);
+    cluster.answer(&["export", "vm@s1", &device.0, "--force"]);
     let now = std::fs::read(&old).expect("read");
     assert!(now[..raw.len()] == *raw && now[raw.len()..] == [9; 8192]);
     what_a_vm_uses_is_not_overwritten(cluster, &device.0, &device.0);
@@ -181,7 +173,7 @@ fn a_disk_and_its_partitions_are_in_use_together(cluster: &Cluster) {
     let file = cluster.path("partitioned");
     File::create(&file).and_then(|file| file.set_len(2 * SIZE)).expect("made");
     for is_disk_used in [true, false] {
-        let Some(disk) = Loop::over(&file) else { return };
+        let disk = Loop::over(&file);
         // The lock keeps udev from dropping a partition that is in no table.
         let lock = File::open(&disk.0).expect("opened");
         lock.lock().expect("locked");
@@ -189,9 +181,7 @@ fn a_disk_and_its_partitions_are_in_use_together(cluster: &Cluster) {
         let added = Command::new("addpart").args([&disk.0, "1", "2048", &sectors]).status();
         assert!(added.expect("addpart runs").success());
         let partition = format!("{}p1", disk.0);
-        if !Path::new(&partition).exists() {
-            return eprintln!("skipped: this /dev gets no nodes for new partitions");
-        }
+        assert!(Path::new(&partition).exists(), "{partition} is missing: /dev must be a devtmpfs");
         match is_disk_used {
             true => what_a_vm_uses_is_not_overwritten(cluster, &disk.0, &partition),
             false => what_a_vm_uses_is_not_overwritten(cluster, &partition, &disk.0),
@@ -207,12 +197,12 @@ fn what_a_vm_uses_is_not_overwritten(cluster: &Cluster, used: &str, target: &str
         let mut vm = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("runs");
         // The prompt comes when the disk is open.
         vm.stdout.as_mut().expect("a pipe").read_exact(&mut [0]).expect("a prompt");
-        let said = cluster.refused(&["export", "vm@s1", target, "--force"], 4);
+        let said = cluster.fails(&["export", "vm@s1", target, "--force"], 4);
         assert!(said.contains("a running VM"), "{said}");
         drop(vm.stdin.take());
         assert!(vm.wait().expect("ended").success());
     }
-    cluster.json(&["export", "vm@s1", target, "--force"]);
+    cluster.answer(&["export", "vm@s1", target, "--force"]);
 }
 
 fn a_mounted_device_is_refused(cluster: &Cluster, device: &str) {
@@ -256,15 +246,15 @@ fn pipes_are_imported_under_any_name(cluster: &Cluster, raw: &[u8]) {
         let said = String::from_utf8_lossy(&done.stderr);
         assert!(sent.is_ok() && done.status.success(), "{source}: {said}");
         assert!(said.contains("zeros were added"), "{source}: {said}");
-        assert_eq!(cluster.checksum(&volume), sha256(&expected), "{source}");
+        assert_eq!(cluster.sha256(&volume), sha256(&expected), "{source}");
     }
 }
 
 fn a_block_device_is_imported(cluster: &Cluster, raw: &[u8]) {
-    let Some(device) = Loop::over(&cluster.path("a.raw")) else { return };
+    let device = Loop::over(&cluster.path("a.raw"));
     let checksum = format!("--checksum={}", sha256(raw));
-    cluster.json(&["image", "import", &device.0, "from-device", "--format", "raw", &checksum]);
-    assert_eq!(cluster.checksum("from-device"), sha256(raw));
+    cluster.answer(&["image", "import", &device.0, "from-device", "--format", "raw", &checksum]);
+    assert_eq!(cluster.sha256("from-device"), sha256(raw));
 }
 
 fn other_formats_hold_the_same_disk(cluster: &Cluster) {
@@ -272,7 +262,7 @@ fn other_formats_hold_the_same_disk(cluster: &Cluster) {
         let name = format!("vm-{compress}.{format}");
         let args = ["export", "vm@s1", &name, "--format", format];
         let said =
-            cluster.json(&[&args[..], if compress { &["--compress"] } else { &[] }].concat());
+            cluster.answer(&[&args[..], if compress { &["--compress"] } else { &[] }].concat());
         assert_eq!(said["size_bytes"], SIZE, "{said}");
         qemu_img(&[
             "compare",
@@ -292,76 +282,68 @@ fn other_formats_hold_the_same_disk(cluster: &Cluster) {
         .expect("list")
         .map(|entry| entry.expect("an entry").file_name());
     assert_eq!(list.filter(|name| name.to_string_lossy().contains(".partial")).count(), 0);
-    assert!(cluster.refused(&["export", "vm@s1", "x", "--compress"], 2).contains("zstd"));
+    assert!(cluster.fails(&["export", "vm@s1", "x", "--compress"], 2).contains("zstd"));
 }
 
 fn a_copy_follows_by_differences(cluster: &Cluster, mut raw: Vec<u8>) {
     // The copy begins with everything up to s1, as a difference from an empty disk.
-    cluster.json(&["export", "vm@s1", "s1.diff", "--format", "rbd-diff"]);
-    cluster.json(&["volume", "create", "copy", "--size", "1M"]);
-    assert_eq!(cluster.json(&["import-diff", "copy", "s1.diff"])["to"], "s1");
-    assert_eq!(
-        (cluster.checksum("copy"), cluster.checksum("copy@s1")),
-        (sha256(&raw), sha256(&raw))
-    );
+    cluster.answer(&["export", "vm@s1", "s1.diff", "--format", "rbd-diff"]);
+    cluster.answer(&["volume", "create", "copy", "--size", "1M"]);
+    assert_eq!(cluster.answer(&["import-diff", "copy", "s1.diff"])["to"], "s1");
+    assert_eq!((cluster.sha256("copy"), cluster.sha256("copy@s1")), (sha256(&raw), sha256(&raw)));
     // The original changes by what Ceph might have written, and grows.
     let grown = SIZE + (8 << 20);
     let changes = [(0, 4096, 1), (17 << 20, 8192, 0), (grown - 4096, 4096, 3)];
     std::fs::write(cluster.path("ceph.diff"), ceph_diff(Some("s1"), Some("s2"), grown, &changes))
         .expect("written");
-    cluster.json(&["import-diff", "vm", "ceph.diff"]);
+    cluster.answer(&["import-diff", "vm", "ceph.diff"]);
     raw.resize(usize::try_from(grown).expect("fits"), 0);
     for (offset, len, byte) in changes {
         let at = usize::try_from(offset).expect("fits");
         raw[at..at + usize::try_from(len).expect("fits")].fill(byte);
     }
-    assert_eq!(cluster.checksum("vm@s2"), sha256(&raw));
-    assert!(
-        cluster.refused(&["export", "vm", "x", "--since", "s1"], 2).contains("snapshot create")
-    );
-    cluster.refused(&["export", "vm@s2", "x", "--since", "none"], 3);
-    cluster.json(&["export", "vm@s2", "s2.diff", "--since", "s1"]);
+    assert_eq!(cluster.sha256("vm@s2"), sha256(&raw));
+    assert!(cluster.fails(&["export", "vm", "x", "--since", "s1"], 2).contains("snapshot create"));
+    cluster.fails(&["export", "vm@s2", "x", "--since", "none"], 3);
+    cluster.answer(&["export", "vm@s2", "s2.diff", "--since", "s1"]);
     let diff = std::fs::read(cluster.path("s2.diff")).expect("read");
     assert!(diff.len() < 64 << 10, "{} bytes for 8 KiB of changes", diff.len());
     what_does_not_fit_changes_nothing(cluster, &diff);
-    assert_eq!(cluster.json(&["import-diff", "copy", "s2.diff"])["data_bytes"], 8192);
-    assert_eq!(
-        (cluster.checksum("copy@s2"), cluster.checksum("copy")),
-        (sha256(&raw), sha256(&raw))
-    );
-    assert!(cluster.refused(&["import-diff", "copy", "s2.diff"], 4).contains("copy@s2 exists"));
+    assert_eq!(cluster.answer(&["import-diff", "copy", "s2.diff"])["data_bytes"], 8192);
+    assert_eq!((cluster.sha256("copy@s2"), cluster.sha256("copy")), (sha256(&raw), sha256(&raw)));
+    assert!(cluster.fails(&["import-diff", "copy", "s2.diff"], 4).contains("copy@s2 exists"));
 }
 
 fn what_does_not_fit_changes_nothing(cluster: &Cluster, diff: &[u8]) {
-    let sum = cluster.checksum("copy");
+    let sum = cluster.sha256("copy");
     std::fs::write(cluster.path("short.diff"), &diff[..diff.len() - 1]).expect("written");
-    let said = cluster.refused(&["import-diff", "copy", "short.diff"], 1);
+    let said = cluster.fails(&["import-diff", "copy", "short.diff"], 1);
     assert!(said.contains("cut short") && said.contains("as it was before"), "{said}");
-    assert_eq!(cluster.checksum("copy"), sum, "what was written is taken back");
-    cluster.refused(&["import-diff", "copy", "a.raw"], 1);
+    assert_eq!(cluster.sha256("copy"), sum, "what was written is taken back");
+    cluster.fails(&["import-diff", "copy", "a.raw"], 1);
     // As if the command had died half way: changes that nobody knows of.
     std::fs::write(
         cluster.path("half.diff"),
         ceph_diff(Some("s1"), None, SIZE, &[(4096, 4096, 5)]),
     )
     .expect("written");
-    cluster.json(&["import-diff", "copy", "half.diff"]);
-    assert!(cluster.refused(&["import-diff", "copy", "s2.diff"], 4).contains("--rollback"));
+    cluster.answer(&["import-diff", "copy", "half.diff"]);
+    assert!(cluster.fails(&["import-diff", "copy", "s2.diff"], 4).contains("--rollback"));
     assert_ne!(
-        cluster.checksum("copy"),
+        cluster.sha256("copy"),
         sum,
         "nothing is taken back that was not written by the command"
     );
-    cluster.json(&["import-diff", "copy", "s2.diff", "--rollback"]);
-    cluster.json(&["rollback", "copy@s1"]);
-    cluster.json(&["snapshot", "rm", "copy@s2", "--now"]);
+    cluster.answer(&["import-diff", "copy", "s2.diff", "--rollback"]);
+    cluster.answer(&["rollback", "copy@s1"]);
+    cluster.answer(&["snapshot", "rm", "copy@s2", "--now"]);
 }
 
-/// Each of these took a step for every MiB, or a question for every 16 MiB: minutes in this build.
+/// Commands skip the holes of a huge volume.
 fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
-    cluster.json(&["volume", "create", "big", "--size", "16T"]);
-    cluster.json(&["snapshot", "create", "big@empty"]);
-    let sum = |volume| cluster.json(&["checksum", volume, "--tree"])["sha256_tree"].clone();
+    cluster.answer(&["volume", "create", "big", "--size", "16T"]);
+    cluster.answer(&["snapshot", "create", "big@empty"]);
+    let sum = |volume| cluster.answer(&["checksum", volume, "--tree"])["sha256_tree"].clone();
     // The tree hash of 2^24 parts of zeros, by the definition.
     assert_eq!(
         sum("big@empty"),
@@ -372,31 +354,34 @@ fn empty_tebibytes_cost_nothing(cluster: &Cluster) {
     let len = 128u64 << 10;
     let diff = ceph_diff(Some("empty"), Some("s"), size, &[(at, len, 7)]);
     std::fs::write(cluster.path("big.diff"), diff).expect("written");
-    cluster.json(&["import-diff", "big", "big.diff"]);
+    cluster.answer(&["import-diff", "big", "big.diff"]);
     let is_little = |said: &Value, field: &str| {
         let bytes = said[field].as_u64().expect("a number");
         assert!((1..=1 << 20).contains(&bytes), "{field}: {said}");
     };
-    is_little(&cluster.json(&["export", "big@s", "big.qcow2", "--format", "qcow2"]), "data_bytes");
+    is_little(
+        &cluster.answer(&["export", "big@s", "big.qcow2", "--format", "qcow2"]),
+        "data_bytes",
+    );
     // The largest file of ext4 is 4 KiB short of 16 TiB.
     let source = if File::create(cluster.path("probe")).and_then(|f| f.set_len(size)).is_ok() {
         "big@s"
     } else {
         let diff = ceph_diff(None, None, 15 << 40, &[(at, len, 7)]);
         std::fs::write(cluster.path("less.diff"), diff).expect("written");
-        cluster.json(&["volume", "create", "less", "--size", "15T"]);
-        cluster.json(&["import-diff", "less", "less.diff"]);
+        cluster.answer(&["volume", "create", "less", "--size", "15T"]);
+        cluster.answer(&["import-diff", "less", "less.diff"]);
         "less"
     };
-    assert_eq!(cluster.json(&["export", source, "big.raw"])["data_bytes"], len);
+    assert_eq!(cluster.answer(&["export", source, "big.raw"])["data_bytes"], len);
     let file = File::open(cluster.path("big.raw")).expect("opened");
     let mut read = vec![0; 128 << 10];
     file.read_exact_at(&mut read, at).expect("read");
     assert!(read.iter().all(|b| *b == 7) && file.metadata().expect("stat").blocks() < 2048);
-    let url = cluster.url();
-    cluster.json(&["backup", "init", "--repo", &url]);
-    is_little(&cluster.json(&["backup", "create", "big@s", "--repo", &url]), "read_bytes");
-    let restored = cluster.json(&["restore", "big@s", "big2", "--repo", &url]);
+    let url = cluster.repo_url();
+    cluster.answer(&["backup", "init", "--repo", &url]);
+    is_little(&cluster.answer(&["backup", "create", "big@s", "--repo", &url]), "read_bytes");
+    let restored = cluster.answer(&["restore", "big@s", "big2", "--repo", &url]);
     is_little(&restored, "read_bytes");
     assert!(restored["size_bytes"] == size && sum("big2") == sum("big@s"), "{restored}");
 }

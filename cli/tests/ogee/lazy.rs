@@ -1,292 +1,137 @@
 //! Lazy restore with real processes: an image is backed up, its cluster destroyed, and a volume of
 //! a new cluster depends on the backup at once.
 //!
-//! One life for a folder and one for an S3 server (moto's), because a cluster takes seconds to
+//! One test for a folder and one for an S3 server (moto's), because a cluster takes seconds to
 //! start; their steps are functions. The volume is read and written by the SDK in this process, as
 //! a guest's daemon would, and compared with a model.
 
+use crate::support::{self, Cli, http, noise, sha256};
 use ogee_client::{BlockDevice, Cluster as Client, ClusterConfig, ExtentKind, OpenMode, Volume};
-use ogee_common::clock::now;
 use ogee_common::limits::BACKUP_BLOCK_BYTES_MIN;
 use ogee_common::name::VolumeRef;
 use ogee_snapclone::Repositories;
 use ogee_snapclone::service::SnapcloneConfig;
-use ogee_testkit::logs::LogCheck;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::paths;
+use ogee_testkit::ports::Port;
+use ogee_testkit::process::Process;
+use ogee_testkit::process::tied;
+use ogee_testkit::reaper::Reaper;
+use ogee_testkit::wait;
+use rustix::process::Signal;
 use serde_json::Value;
-use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// For anything that should take a moment.
-const LIMIT: Duration = Duration::from_secs(180);
-/// How long the repository is away.
+/// How long the repository is away: long enough for a request to S3 to time out.
 const OUTAGE: Duration = Duration::from_secs(30);
 /// Bytes of the image: more than one chunk, and no multiple of one.
 const IMAGE: usize = (40 << 20) + 8192;
 
-/// Where the backup lies.
-enum Place {
-    Folder,
-    S3(Moto),
+/// A backup repository that outlives clusters: a folder, or a bucket of moto's S3 server.
+struct Repository {
+    /// The S3 server and its port.
+    s3: Option<(Process, Port)>,
+    scratch: Reaper,
 }
 
-/// moto's server, with a bucket named `bucket`.
-struct Moto {
-    child: Child,
-    addr: String,
-}
+impl Repository {
+    fn in_folder() -> Self {
+        Self { s3: None, scratch: paths::scratch().expect("a folder") }
+    }
 
-impl Moto {
-    fn start() -> Self {
+    fn in_bucket() -> Self {
         let cache =
             std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
         let venv = std::env::var_os("OGEE_MOTO").map(PathBuf::from).or(cache).expect("a home");
         let program = venv.join("bin/moto_server");
         assert!(program.exists(), "{} is missing: make moto", program.display());
-        let mut command = Command::new(program);
-        command.args(["-H", "127.0.0.1", "-p", "0"]).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("moto starts");
-        let mut lines = BufReader::new(child.stderr.take().expect("a pipe"));
-        let addr = loop {
-            let mut line = String::new();
-            assert_ne!(lines.read_line(&mut line).expect("text"), 0, "moto ended");
-            if let Some((_, addr)) = line.split_once("Running on http://") {
-                break addr.trim().to_owned();
-            }
-        };
-        // It goes on logging; nobody may leave it with a full pipe.
-        std::thread::spawn(move || std::io::copy(&mut lines, &mut std::io::sink()));
-        let moto = Self { child, addr };
-        let request = format!(
-            "PUT /bucket HTTP/1.1\r\nHost: {}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
-            moto.addr
-        );
-        let mut stream = std::net::TcpStream::connect(&moto.addr).expect("connected");
-        std::io::Write::write_all(&mut stream, request.as_bytes()).expect("sent");
-        let mut answer = String::new();
-        std::io::Read::read_to_string(&mut stream, &mut answer).expect("answered");
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        moto
-    }
-}
-
-impl Drop for Moto {
-    fn drop(&mut self) {
-        signal("-CONT", &[self.child.id()]);
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn signal(signal: &str, pids: &[u32]) {
-    let pids = pids.iter().map(ToString::to_string);
-    let done = Command::new("kill").arg(signal).args(pids).stderr(Stdio::null()).status();
-    assert!(done.expect("kill runs").success() || std::thread::panicking());
-}
-
-/// A cluster in a folder of its own, the repository beside it.
-struct Cluster {
-    folder: tempfile::TempDir,
-    logs: LogCheck,
-    place: Place,
-}
-
-impl Cluster {
-    /// On a real disk: chunkservers use direct IO.
-    fn up(place: Place) -> Self {
-        let folder =
-            tempfile::Builder::new().prefix("ogee-lazy-").tempdir_in("/var/tmp").expect("a folder");
-        let cluster = Self { folder, logs: LogCheck::default(), place };
-        cluster.begin();
-        cluster
-    }
-
-    /// Starts a new cluster and writes the configuration of its daemons.
-    fn begin(&self) {
-        let up = self.json(&["dev", "up"]);
-        let mds = up["mds"][0].as_str().expect("an address");
-        let (url, more) = match &self.place {
-            Place::Folder => (format!("file://{}", self.path("repo").display()), String::new()),
-            Place::S3(moto) => {
-                let file = self.path("credentials");
-                std::fs::write(
-                    &file,
-                    "[default]\naws_access_key_id = key\naws_secret_access_key = secret\n",
-                )
-                .expect("written");
-                let more = format!(
-                    "endpoint = \"http://{}\"\ncredentials = \"{}\"\n",
-                    moto.addr,
-                    file.display()
-                );
-                ("s3://bucket/lazy".to_owned(), more)
-            }
-        };
-        let config = format!(
-            "mds = [\"{mds}\"]\ntasks = 4\n[[repository]]\nname = \"main\"\nurl = \"{url}\"\n{more}"
-        );
-        std::fs::write(self.path("snapclone.toml"), config).expect("written");
+        let scratch = paths::scratch().expect("a folder");
+        let port = Port::reserve().expect("a port");
+        let mut command = tied(program);
+        command.args(["-H", "127.0.0.1", "-p", &port.addr.port().to_string()]);
+        let moto = Process::spawn(&mut command, &scratch.path().join("log")).expect("moto starts");
+        moto.wait_output("Running on").expect("moto listens");
+        assert_eq!(http(port.addr, "PUT", "/bucket", &[], b"").status, 200);
+        let keys = "[default]\naws_access_key_id = key\naws_secret_access_key = secret\n";
+        std::fs::write(scratch.path().join("credentials"), keys).expect("written");
+        Self { s3: Some((moto, port)), scratch }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.scratch.path().join(name)
     }
 
-    fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ogee"));
-        command.args(args).current_dir(self.folder.path()).env("OGEE_DIR", self.path("cluster"));
-        command.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
-        for name in ["OGEE_MDS", "OGEE_LOG", "OGEE_REPO", "OGEE_REPO_CONFIG"] {
-            command.env_remove(name);
-        }
-        command.stdin(Stdio::null());
-        command
-    }
-
-    fn run(&self, args: &[&str]) -> Output {
-        self.command(args).output().expect("ogee runs")
-    }
-
-    fn json(&self, args: &[&str]) -> Value {
-        let done = self.run(&[args, &["--json"]].concat());
-        let stderr = String::from_utf8_lossy(&done.stderr);
-        assert!(done.status.success(), "ogee {args:?}: {stderr}");
-        serde_json::from_slice(&done.stdout).expect("one JSON document")
-    }
-
-    fn refused(&self, args: &[&str]) -> String {
-        let done = self.run(args);
-        let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
-        assert!(!done.status.success(), "ogee {args:?} succeeded");
-        assert!(done.stdout.is_empty() && stderr.lines().count() == 1, "ogee {args:?}: {stderr}");
-        stderr
-    }
-
-    /// Options of a command by hand, which takes no names.
-    fn repo(&self) -> Vec<String> {
-        match &self.place {
-            Place::Folder => {
-                vec!["--repo".into(), format!("file://{}", self.path("repo").display())]
-            }
-            Place::S3(moto) => {
-                ["--repo", "s3://bucket/lazy", "--endpoint", &format!("http://{}", moto.addr)]
-                    .map(str::to_owned)
-                    .to_vec()
-            }
+    fn url(&self) -> String {
+        match self.s3 {
+            Some(_) => "s3://bucket/lazy".to_owned(),
+            None => format!("file://{}", self.path("repo").display()),
         }
     }
 
-    fn lazily(&self, volume: &str, more: &[&str]) -> Value {
-        let args = [
-            "restore",
-            "golden",
-            volume,
-            "--lazy",
-            "--repo",
-            "main",
-            "--repo-config",
-            "snapclone.toml",
-        ];
-        self.json(&[&args, more].concat())
-    }
-
-    /// Leaves a hydrate task; its number.
-    fn hydrate(&self, volume: &str, more: &[&str]) -> String {
-        let task = self.json(&[&["volume", "hydrate", volume], more].concat());
-        task["task"].to_string()
-    }
-
-    fn snapclone(&self, die_at: &str) -> Process {
-        let log = std::fs::OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(self.path("snapclone.log"))
-            .expect("a log");
-        let mut command = self.command(&["snapclone", "--config", "snapclone.toml"]);
-        command.env("OGEE_SNAPCLONE_DIE_AT", die_at).stdout(Stdio::null()).stderr(log);
-        Process(command.spawn().expect("ogee runs"))
-    }
-
-    fn log(&self) -> String {
-        std::fs::read_to_string(self.path("snapclone.log")).unwrap_or_default()
-    }
-
-    fn until(&self, what: &str, mut is_so: impl FnMut() -> bool) {
-        let deadline = now() + LIMIT;
-        while !is_so() {
-            assert!(now() < deadline, "waited too long for {what}\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(50));
+    /// Starts a cluster whose `snapclone.toml` calls this repository `main`.
+    fn start_cluster(&self, name: &str) -> Cluster {
+        let cluster = support::start(name, 1);
+        let mut config = format!("mds = {:?}\ntasks = 4\n", cluster.mds());
+        config += &format!("[[repository]]\nname = 'main'\nurl = {:?}\n", self.url());
+        if let Some((_, port)) = &self.s3 {
+            config += &format!("endpoint = 'http://{}'\n", port.addr);
+            config += &format!("credentials = {:?}\n", self.path("credentials"));
         }
+        std::fs::write(cluster.path("snapclone.toml"), config).expect("written");
+        cluster
     }
 
-    /// The repository goes away, or comes back.
-    fn repository_is(&self, there: bool) {
-        match &self.place {
-            Place::Folder => {
-                let names = if there { ("repo.away", "repo") } else { ("repo", "repo.away") };
-                std::fs::rename(self.path(names.0), self.path(names.1)).expect("renamed");
-            }
-            Place::S3(moto) => signal(if there { "-CONT" } else { "-STOP" }, &[moto.child.id()]),
+    /// Runs a command that accesses the repository directly, by its URL.
+    fn run(&self, cluster: &Cluster, args: &[&str]) -> Output {
+        let mut command = cluster.command(args);
+        command.args(["--repo", &self.url()]);
+        if let Some((_, port)) = &self.s3 {
+            command.arg(format!("--endpoint=http://{}", port.addr));
+            command.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
         }
+        command.output().expect("ogee runs")
     }
 
-    /// A client with access to the repository, as a guest's daemon has.
-    fn client(&self) -> Client {
-        let places = SnapcloneConfig::load_repositories(&self.path("snapclone.toml"))
-            .expect("a configuration");
-        let status = self.json(&["dev", "status"]);
-        let mds = status["mds"]
-            .as_array()
-            .expect("addresses")
-            .iter()
-            .map(|a| a.as_str().expect("text").to_owned())
-            .collect();
-        let all = Repositories::new(places.into_iter().map(|r| (r.name, r.location)));
-        Client::connect_lazy(ClusterConfig {
-            mds,
-            backups: Some(Arc::new(all)),
-            ..ClusterConfig::default()
-        })
-        .expect("a client")
+    fn set_reachable(&self, is_reachable: bool) {
+        if let Some((moto, _)) = &self.s3 {
+            moto.signal(if is_reachable { Signal::CONT } else { Signal::STOP }).expect("sent");
+        } else {
+            let [from, to] = if is_reachable { ["away", "repo"] } else { ["repo", "away"] };
+            std::fs::rename(self.path(from), self.path(to)).expect("renamed");
+        }
     }
 }
 
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("---- snapclones:\n{}", self.log());
-        }
-        self.logs.check_and_destroy(self.folder.path(), || {
-            let done = self.run(&["dev", "destroy", "--yes"]);
-            if !done.status.success() {
-                eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
-            }
-        });
-    }
+fn restore_lazily(cluster: &Cluster, volume: &str) -> Value {
+    let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
+    cluster.answer(&[&["restore", "golden", volume][..], &lazily].concat())
 }
 
-/// A process that ends with its owner.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Queues a hydrate task and returns its id.
+fn hydrate(cluster: &Cluster, volume: &str, options: &[&str]) -> String {
+    cluster.answer(&[&["volume", "hydrate", volume], options].concat())["task"].to_string()
 }
 
-/// Bytes that zstd cannot shorten, with a hole of zeros in the middle and single pages of zeros.
+/// A client with access to the repository, as a guest's daemon has.
+fn connect(cluster: &Cluster) -> Client {
+    let configs = SnapcloneConfig::load_repositories(&cluster.path("snapclone.toml"))
+        .expect("a configuration");
+    let mds = cluster.mds();
+    let all = Repositories::new(configs.into_iter().map(|r| (r.name, r.location)));
+    Client::connect_lazy(ClusterConfig {
+        mds,
+        backups: Some(Arc::new(all)),
+        ..ClusterConfig::default()
+    })
+    .expect("a client")
+}
+
+/// Random bytes, with a hole in the middle and a single page of zeros.
 fn image() -> Vec<u8> {
-    let mut state = 7u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    };
-    let mut all: Vec<u8> = std::iter::repeat_with(&mut next).take(IMAGE / 8).flatten().collect();
+    let mut all = noise(IMAGE, 7);
     all[9 << 20..21 << 20].fill(0);
     all[3 * 4096..4 * 4096].fill(0);
     all
@@ -302,7 +147,8 @@ async fn whole(volume: &Volume) -> Vec<u8> {
     let mut all = Vec::with_capacity(size);
     while all.len() < size {
         let len = u32::try_from((size - all.len()).min(1 << 20)).expect("small");
-        all.extend(volume.read(all.len() as u64, len).await.expect("read").to_vec());
+        let read = wait::watched("a read", volume.read(all.len() as u64, len)).await;
+        all.extend(read.expect("read").to_vec());
     }
     all
 }
@@ -329,35 +175,36 @@ impl Written {
     }
 }
 
-fn life(place: Place) {
-    let cluster = Cluster::up(place);
+fn restore_from(repository: &Repository, name: &str) {
+    let cluster = repository.start_cluster(&format!("{name}-source"));
     std::fs::write(cluster.path("disk.raw"), image()).expect("written");
-    cluster.json(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
-    let repo = cluster.repo();
-    let repo: Vec<&str> = repo.iter().map(String::as_str).collect();
-    cluster.json(&[&["backup", "init"], &repo[..]].concat());
-    cluster.json(&[&["backup", "create", "golden"], &repo[..]].concat());
-    cluster.json(&["dev", "destroy", "--yes"]);
-    cluster.begin();
+    cluster.answer(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
+    for args in [&["backup", "init"][..], &["backup", "create", "golden"]] {
+        let done = repository.run(&cluster, args);
+        assert!(done.status.success(), "{done:?}");
+    }
+    cluster.shut_down().expect("a clean shutdown");
+    let mut cluster = repository.start_cluster(name);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build()
         .expect("a runtime");
-    runtime.block_on(Box::pin(lived(&cluster)));
+    runtime.block_on(Box::pin(use_and_hydrate(&mut cluster, repository)));
+    cluster.shut_down().expect("a clean shutdown");
 }
 
-async fn lived(cluster: &Cluster) {
-    let made = cluster.lazily("vm/a", &["--no-hydrate"]);
+async fn use_and_hydrate(cluster: &mut Cluster, repository: &Repository) {
+    let made = restore_lazily(cluster, "vm/a");
     assert_eq!((made["task"].as_u64(), made["size_bytes"].as_u64()), (Some(0), Some(IMAGE as u64)));
-    let info = cluster.json(&["volume", "info", "vm/a"]);
+    let info = cluster.answer(&["volume", "info", "vm/a"]);
     assert_eq!(
         (&info["backup"], &info["backup_repository"]),
         (&made["backup"], &Value::from("main"))
     );
     without_access(cluster);
-    not_removed(cluster, made["backup"].as_str().expect("an identity"));
-    let client = cluster.client();
+    not_removed(cluster, repository, made["backup"].as_str().expect("an identity"));
+    let client = connect(cluster);
     let mut a = Written {
         volume: open(&client, "vm/a", OpenMode::ReadWrite { steal: false }).await,
         model: image(),
@@ -366,92 +213,93 @@ async fn lived(cluster: &Cluster) {
     writes_to_missing_pages(&mut a).await;
     let (snapshot, mut c) = copies(cluster, &client, &mut a).await;
     let reader = open(&client, "vm/a@s", OpenMode::ReadOnly).await;
-    outage(cluster, &mut a).await;
+    outage(cluster, repository, &mut a).await;
     hydrated(cluster, &mut a, &mut c).await;
     a.is_right("hydrated").await;
     c.is_right("hydrated").await;
-    complete(cluster, (a, c), (&reader, &snapshot)).await;
+    complete(cluster, repository, (a, c), (&reader, &snapshot)).await;
 }
 
-/// Who has no access is told so in one line, and the volume is left as it was.
+/// A client without access to the repository gets one line, and the volume is left as it was.
 fn without_access(cluster: &Cluster) {
-    let error = cluster.refused(&["checksum", "vm/a"]);
+    let error = cluster.refused(&["checksum", "vm/a"]).expect("refused");
     assert!(error.contains("--repo-config") && error.contains("\"main\""), "{error}");
     std::fs::write(
         cluster.path("other.toml"),
         "[[repository]]\nname = \"other\"\nurl = \"file:///nowhere\"\n",
     )
     .expect("written");
-    let error = cluster.refused(&["checksum", "vm/a", "--repo-config", "other.toml"]);
+    let error =
+        cluster.refused(&["checksum", "vm/a", "--repo-config", "other.toml"]).expect("refused");
     assert!(error.contains("\"main\""), "{error}");
-    cluster.refused(&[
-        "restore",
-        "golden",
-        "vm/b",
-        "--lazy",
-        "--repo",
-        "main",
-        "--repo-config",
-        "other.toml",
-    ]);
-    cluster.refused(&[
-        "restore",
-        "golden",
-        "vm/a",
-        "--lazy",
-        "--repo",
-        "main",
-        "--repo-config",
-        "snapclone.toml",
-    ]);
+    cluster
+        .refused(&[
+            "restore",
+            "golden",
+            "vm/b",
+            "--lazy",
+            "--repo",
+            "main",
+            "--repo-config",
+            "other.toml",
+        ])
+        .expect("refused");
+    cluster
+        .refused(&[
+            "restore",
+            "golden",
+            "vm/a",
+            "--lazy",
+            "--repo",
+            "main",
+            "--repo-config",
+            "snapclone.toml",
+        ])
+        .expect("refused");
 }
 
 /// The backup is not removed under the volume, by hand either; and none is made on a backup that is
 /// being removed.
-fn not_removed(cluster: &Cluster, backup: &str) {
-    let repo = cluster.repo();
-    let rm: Vec<&str> =
-        ["backup", "rm", backup].into_iter().chain(repo.iter().map(String::as_str)).collect();
-    let error = cluster.refused(&rm);
+fn not_removed(cluster: &Cluster, repository: &Repository, backup: &str) {
+    let rm = ["backup", "rm", backup];
+    let error = support::one_line(&repository.run(cluster, &rm), &rm, 4);
     assert!(error.contains("vm/a") && error.contains("hydrate"), "{error}");
     // What a remover leaves that was killed before it asked.
-    let record = cluster.path("repo/removals").join(backup).join("0000000000000001");
-    if !matches!(cluster.place, Place::Folder) {
+    let record = repository.path("repo/removals").join(backup).join("0000000000000001");
+    if repository.s3.is_some() {
         return;
     }
     std::fs::create_dir_all(record.parent().expect("a folder")).expect("made");
     std::fs::write(&record, b"{\"began_unix_ms\":1}").expect("written");
-    let error = cluster.refused(&[
-        "restore",
-        "golden",
-        "vm/z",
-        "--lazy",
-        "--repo",
-        "main",
-        "--repo-config",
-        "snapclone.toml",
-    ]);
+    let error = cluster
+        .refused(&[
+            "restore",
+            "golden",
+            "vm/z",
+            "--lazy",
+            "--repo",
+            "main",
+            "--repo-config",
+            "snapclone.toml",
+        ])
+        .expect("refused");
     assert!(error.contains("is being removed"), "{error}");
-    let volumes = cluster.json(&["volume", "ls", "-r"]).to_string();
+    let volumes = cluster.answer(&["volume", "ls", "-r"]).to_string();
     assert!(!volumes.contains("vm/z"), "{volumes}");
-    let gc: Vec<&str> =
-        ["backup", "gc"].into_iter().chain(repo.iter().map(String::as_str)).collect();
-    assert_eq!(cluster.json(&gc)["removals_given_up"], 1);
-    cluster.lazily("vm/z", &["--no-hydrate"]);
-    cluster.json(&["volume", "rm", "vm/z", "--now"]);
+    let gc = ["backup", "gc", "--repo", &repository.url()];
+    assert_eq!(cluster.answer(&gc)["removals_given_up"], 1);
+    restore_lazily(cluster, "vm/z");
+    cluster.answer(&["volume", "rm", "vm/z", "--now"]);
 }
 
-/// Of a block that was read in part all is filled, and the next one too, although nobody asked for
-/// that.
+/// A read of part of a block fills the whole block, and the next one too.
 async fn neighbours_are_filled(volume: &Volume) {
     volume.read(28 << 20, 4096).await.expect("read");
-    let deadline = now() + LIMIT;
-    while volume.space(|_, _| ()).await.expect("counted").data_bytes
-        < 2 * u64::from(BACKUP_BLOCK_BYTES_MIN)
-    {
-        assert!(now() < deadline, "the neighbour is not filled");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait::for_value_async("the next block to be filled", async || {
+        let bytes = volume.space(|_, _| ()).await.expect("counted").data_bytes;
+        (bytes >= 2 * u64::from(BACKUP_BLOCK_BYTES_MIN)).then_some(())
+    })
+    .await;
 }
 
 /// Parts of pages, whole pages, zeroings; of data, of zeros, and over the end of both.
@@ -491,10 +339,10 @@ async fn writes_to_missing_pages(a: &mut Written) {
 
 /// A snapshot, and a clone that is written.
 async fn copies(cluster: &Cluster, client: &Client, a: &mut Written) -> (Vec<u8>, Written) {
-    cluster.json(&["snapshot", "create", "vm/a@s"]);
+    cluster.answer(&["snapshot", "create", "vm/a@s"]);
     let taken = a.model.clone();
-    cluster.json(&["clone", "vm/a@s", "vm/c"]);
-    let error = cluster.refused(&["volume", "flatten", "vm/c"]);
+    cluster.answer(&["clone", "vm/a@s", "vm/c"]);
+    let error = cluster.refused(&["volume", "flatten", "vm/c"]).expect("refused");
     assert!(error.contains("hydrate"), "{error}");
     // After the snapshot: it sees what the backup has there, and so does the clone.
     a.write((6 << 20) + 512, 7, 512).await;
@@ -511,10 +359,9 @@ async fn copies(cluster: &Cluster, client: &Client, a: &mut Written) -> (Vec<u8>
 
 /// The repository goes away: IO that needs it waits, other IO does not, and everything goes on when
 /// it is back.
-async fn outage(cluster: &Cluster, a: &mut Written) {
-    cluster.logs.begin_faults().expect("no complaint so far");
-    cluster.repository_is(false);
-    let start = now();
+async fn outage(cluster: &Cluster, repository: &Repository, a: &mut Written) {
+    cluster.logs().begin_faults().expect("no complaint so far");
+    repository.set_reachable(false);
     let volume = a.volume.clone();
     let model = a.model.clone();
     let waiting = tokio::spawn(async move {
@@ -524,82 +371,64 @@ async fn outage(cluster: &Cluster, a: &mut Written) {
     });
     a.write(35 << 20, 11, 4096).await;
     tokio::time::sleep(OUTAGE).await;
-    assert!(!waiting.is_finished(), "nobody can know what is there");
-    cluster.repository_is(true);
-    tokio::time::timeout(LIMIT, waiting).await.expect("in time").expect("read");
-    println!("an outage of {OUTAGE:?} was over for the guest after {:?}", now() - start);
+    assert!(!waiting.is_finished(), "a read ended without its data");
+    repository.set_reachable(true);
+    wait::watched("the read after the outage", waiting).await.expect("read");
 }
 
 /// Hydrators die at each step, a chunkserver is killed, and somebody writes all the time.
-async fn hydrated(cluster: &Cluster, a: &mut Written, c: &mut Written) {
-    let task = cluster.hydrate("vm/a", &["--throttle", "8MiB"]);
-    let second = cluster.hydrate("vm/a", &[]);
+async fn hydrated(cluster: &mut Cluster, a: &mut Written, c: &mut Written) {
+    let task = hydrate(cluster, "vm/a", &["--throttle", "8MiB"]);
+    let second = hydrate(cluster, "vm/a", &[]);
     for step in ["hydrate-proved", "hydrate-pass", "hydrate-completed"] {
-        let mut dies = cluster.snapclone(step);
+        cluster.crash_snapclone_at(step);
         let offset = 26 << 20;
-        cluster.until(step, || dies.0.try_wait().expect("asked").is_some());
         a.write(offset + 512, 12, 1024).await;
         c.write(offset, 13, 4096).await;
         if step == "hydrate-proved" {
-            let status = cluster.json(&["dev", "status"]);
-            let daemons = status["daemons"].as_array().expect("a list");
-            let pid = daemons
-                .iter()
-                .find(|d| d["name"] == "cs-1")
-                .and_then(|d| d["pid"].as_u64())
-                .expect("a chunkserver");
-            signal("-KILL", &[u32::try_from(pid).expect("a pid")]);
+            cluster.kill("cs-1").expect("killed");
             a.write(offset + (1 << 20) + 512, 14, 512).await;
-            cluster.json(&["dev", "up"]);
+            cluster.revive().expect("restarted");
         }
     }
-    let _last = cluster.snapclone("");
+    let _last = cluster.snapclone();
     for task in [task, second] {
-        cluster.until("the hydrate task", || {
-            cluster.json(&["task", "show", &task])["ended_unix_ms"] != 0
-        });
-        let done = cluster.json(&["task", "show", &task]);
+        let done = cluster.ended(&task);
         assert_eq!(done["state"], "done", "{done}");
     }
 }
 
-/// The backup is needed no more: the repository may go, and whoever knows of none opens the
-/// volumes.
+/// After hydration, no client needs the repository.
 async fn complete(
     cluster: &Cluster,
+    repository: &Repository,
     (a, c): (Written, Written),
     (reader, snapshot): (&Volume, &[u8]),
 ) {
-    assert_eq!(cluster.json(&["volume", "info", "vm/a"])["backup"], "");
-    cluster.repository_is(false);
-    // Whoever opened it before needs it no more either, also for what was never written.
-    tokio::time::timeout(LIMIT, async {
-        a.is_right("without the repository").await;
-        c.is_right("without the repository").await;
-        assert!(whole(reader).await == snapshot, "the snapshot without the repository");
-    })
-    .await
-    .expect("nobody waits for a backup that is needed no more");
+    assert_eq!(cluster.answer(&["volume", "info", "vm/a"])["backup"], "");
+    repository.set_reachable(false);
+    // That includes clients that opened the volume earlier, and ranges that were never written.
+    a.is_right("without the repository").await;
+    c.is_right("without the repository").await;
+    assert!(whole(reader).await == snapshot, "the snapshot without the repository");
     for written in [&a, &c] {
         written.volume.detach().await.expect("detached");
     }
-    let sum = |bytes: &[u8]| {
-        use sha2::{Digest, Sha256};
-        Sha256::digest(bytes).iter().map(|b| format!("{b:02x}")).collect::<String>()
-    };
     for (name, content) in [("vm/a", &a.model[..]), ("vm/c", &c.model), ("vm/a@s", snapshot)] {
-        assert_eq!(cluster.json(&["checksum", name])["sha256"], sum(content), "{name}");
+        assert_eq!(cluster.answer(&["checksum", name])["sha256"], sha256(content), "{name}");
     }
-    cluster.json(&["volume", "flatten", "vm/c", "--wait"]);
-    assert_eq!(cluster.json(&["checksum", "vm/c"])["sha256"], sum(&c.model), "flattened");
+    cluster.answer(&["volume", "flatten", "vm/c", "--wait"]);
+    assert_eq!(cluster.answer(&["checksum", "vm/c"])["sha256"], sha256(&c.model), "flattened");
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_volume_is_backed_by_a_backup_in_a_folder() {
-    life(Place::Folder);
+    restore_from(&Repository::in_folder(), "lazy-folder");
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_volume_is_backed_by_a_backup_in_a_bucket() {
-    life(Place::S3(Moto::start()));
+    restore_from(&Repository::in_bucket(), "lazy-bucket");
 }

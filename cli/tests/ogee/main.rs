@@ -2,7 +2,6 @@
 
 mod backup;
 mod backup_faults;
-mod cluster;
 mod command;
 mod curve_api;
 mod dev_cluster;
@@ -12,7 +11,7 @@ mod lazy;
 mod mds_nodes;
 mod packaging;
 mod rest;
-mod served;
+mod support;
 mod tasks;
 mod tls;
 mod vhost_socket;

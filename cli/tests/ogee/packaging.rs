@@ -40,18 +40,9 @@ fn read(path: impl AsRef<Path>) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// Whether a tool of systemd is there; said, if not.
-fn has(tool: &str) -> bool {
-    let there =
-        Command::new(tool).arg("--version").output().is_ok_and(|done| done.status.success());
-    if !there {
-        eprintln!("SKIPPED: {tool} is not installed");
-    }
-    there
-}
-
 #[test]
-fn the_command_in_each_unit_is_one_that_ogee_takes() {
+#[ignore = "needs make"]
+fn ogee_accepts_the_command_line_of_each_unit() {
     let root = tempfile::tempdir().expect("a folder");
     installed(root.path(), "debian");
     for (unit, path) in UNITS.into_iter().zip(["/run/ogee/vm1.sock", "/run/ogee/vhost-blk.control"])
@@ -97,6 +88,7 @@ fn ogee_takes(root: &Path, unit: &str, path: &str) {
 }
 
 #[test]
+#[ignore = "needs make"]
 fn a_daemon_without_its_configuration_says_which_one() {
     let root = tempfile::tempdir().expect("a folder");
     installed(root.path(), "debian");
@@ -121,6 +113,7 @@ fn a_daemon_without_its_configuration_says_which_one() {
 }
 
 #[test]
+#[ignore = "needs make"]
 fn libvirt_finds_a_hook_that_it_can_run() {
     let root = tempfile::tempdir().expect("a folder");
     installed(root.path(), "debian");
@@ -142,10 +135,8 @@ fn libvirt_finds_a_hook_that_it_can_run() {
 }
 
 #[test]
-fn systemd_takes_the_units() {
-    if !has("systemd-analyze") {
-        return;
-    }
+#[ignore = "needs systemd"]
+fn systemd_accepts_the_units() {
     let daemons = DAEMONS.map(|(unit, _)| ("debian", unit));
     let served =
         [("debian", UNITS[0]), ("debian", UNITS[1]), ("fedora", UNITS[0]), ("fedora", UNITS[1])];
@@ -190,16 +181,11 @@ fn systemd_takes_the_units() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_user_owns_the_folder_of_sockets() {
-    if !has("systemd-sysusers") || !has("systemd-tmpfiles") {
-        return;
-    }
     for (distro, group) in [("debian", "libvirt-qemu"), ("fedora", "qemu")] {
         let root = tempfile::tempdir().expect("a folder");
-        if fs::metadata(root.path()).expect("metadata").uid() != 0 {
-            eprintln!("SKIPPED: only root may give a folder to a user");
-            return;
-        }
+        assert!(rustix::process::geteuid().is_root(), "only root may give a folder to a user");
         installed(root.path(), distro);
         let etc = root.path().join("etc");
         fs::create_dir_all(&etc).expect("made");
@@ -246,7 +232,7 @@ fn setup(root: &Path, args: &[&str]) -> Output {
 }
 
 #[test]
-fn a_host_is_set_up_once_whatever_is_repeated() {
+fn setup_can_be_repeated() {
     let root = system_with_user();
     let args = ["10.0.0.1", "--one-host"];
     let first = setup(root.path(), &args);

@@ -3,15 +3,17 @@
 //!
 //! One test, because a cluster takes seconds to start; its steps are functions.
 
-use crate::served;
-use ogee_common::clock::now;
+use crate::support::{self, Cli, http, noise};
 use ogee_common::limits::API_BODY_BYTES_MAX;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::http::Response;
+use ogee_testkit::ports::Port;
+use ogee_testkit::wait;
+use rustix::process::Signal;
 use serde_json::{Value, json};
-use served::{Answer, LIMIT, Served, free_addr, http};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
 
 const WRITER: &str = "writer-0123456789abcdef0123456789";
 const OPERATOR: &str = "operator-0123456789abcdef0123456789";
@@ -25,7 +27,7 @@ struct Api {
 }
 
 impl Api {
-    fn send(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Answer {
+    fn send(&self, method: &str, target: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
         let bearer = format!("Bearer {}", self.token);
         http(
             self.addr,
@@ -58,7 +60,7 @@ impl Api {
     }
 
     /// A task that is made with a key.
-    fn keyed(&self, target: &str, key: &str, body: &Value) -> Answer {
+    fn keyed(&self, target: &str, key: &str, body: &Value) -> Response {
         self.send(
             "POST",
             target,
@@ -68,16 +70,11 @@ impl Api {
     }
 
     fn ended(&self, task: &Value, state: &str) -> Value {
-        let deadline = now() + LIMIT;
-        loop {
-            let now_is = self.get(&format!("/v1/tasks/{}", task["task"]));
-            if now_is["ended_unix_ms"] != 0 {
-                assert_eq!(now_is["state"], state, "{now_is}");
-                return now_is;
-            }
-            assert!(now() < deadline, "waited too long: {now_is}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let target = format!("/v1/tasks/{}", task["task"]);
+        wait::until("the task to end", || self.get(&target)["ended_unix_ms"] != 0);
+        let task = self.get(&target);
+        assert_eq!(task["state"], state, "{task}");
+        task
     }
 
     /// All pages of a list.
@@ -98,12 +95,9 @@ impl Api {
     }
 }
 
-fn is_problem(answer: &Answer, status: u16, word: &str) {
+fn is_problem(answer: &Response, status: u16, word: &str) {
     assert_eq!(answer.status, status, "{answer:?}");
-    assert!(
-        answer.head.to_ascii_lowercase().contains("content-type: application/problem+json"),
-        "{answer:?}"
-    );
+    assert!(answer.headers["content-type"] == "application/problem+json", "{answer:?}");
     let problem = answer.json();
     assert_eq!(problem["type"], format!("urn:ogee:problem:{word}"), "{problem}");
     assert_eq!(
@@ -112,20 +106,8 @@ fn is_problem(answer: &Answer, status: u16, word: &str) {
     );
 }
 
-/// Bytes that no block repeats and zstd cannot shorten.
-fn noise(len: usize) -> Vec<u8> {
-    let mut state = 0x9e37_79b9_7f4a_7c15u64;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state.to_le_bytes()
-    };
-    std::iter::repeat_with(&mut next).take(len / 8).flatten().collect()
-}
-
-fn tokens_file(served: &Served, name: &str, mode: u32) -> String {
-    let path = served.path(name);
+fn tokens_file(cluster: &Cluster, name: &str, mode: u32) -> String {
+    let path = cluster.path(name);
     std::fs::write(
         &path,
         format!("ops read-write {WRITER}\nmonitor read-only {READER}\nday operator {OPERATOR}\n"),
@@ -136,59 +118,63 @@ fn tokens_file(served: &Served, name: &str, mode: u32) -> String {
 }
 
 #[test]
+#[ignore = "system test"]
 fn the_rest_api_does_what_its_document_says() {
-    let served = Served::up();
-    std::fs::write(served.path("disk.raw"), noise(8 << 20)).expect("written");
-    served.json(&["image", "import", "disk.raw", "team/golden", "--format", "raw"]);
-    will_not_start(&served);
-    let tokens = tokens_file(&served, "tokens", 0o640);
-    let addrs = [free_addr(), free_addr()];
-    let metrics = free_addr();
+    let cluster = support::start("rest", 1);
+    cluster.answer(&["backup", "init", "--repo", &cluster.repo_url()]);
+    std::fs::write(cluster.path("disk.raw"), noise(8 << 20, 1)).expect("written");
+    cluster.answer(&["image", "import", "disk.raw", "team/golden", "--format", "raw"]);
+    will_not_start(&cluster);
+    let tokens = tokens_file(&cluster, "tokens", 0o640);
+    let ports = [(); 3].map(|()| Port::reserve().expect("a port"));
+    let [metrics, addrs @ ..] = ports.each_ref().map(|port| port.addr);
     for (i, addr) in addrs.iter().enumerate() {
         let metrics = if i == 0 { format!("metrics = \"{metrics}\"\n") } else { String::new() };
-        served.configure(
+        cluster.configure(
             &format!("{i}.toml"),
+            "main",
             &format!("{metrics}[api]\nlisten = \"{addr}\"\ntokens = \"{tokens}\"\n"),
         );
     }
-    let mut first = served.snapclone("0.toml", addrs[0]);
-    let _second = served.snapclone("1.toml", addrs[1]);
+    let first = cluster.snapclone_on("0.toml", addrs[0]);
+    let _second = cluster.snapclone_on("1.toml", addrs[1]);
     let [api, other] = addrs.map(|addr| Api { addr, token: WRITER });
-    let_in(api);
+    authorization(api);
     malformed(api);
     every_documented_route(api);
-    snapshots_and_clones(&served, api);
+    snapshots_and_clones(&cluster, api);
     let backup = backups(api, other);
-    restores(&served, api, &backup);
+    restores(&cluster, api, &backup);
     tasks(api, other);
     schedules(api);
-    figures(metrics);
-    let process = rustix::process::Pid::from_child(&first.0);
-    rustix::process::kill_process(process, rustix::process::Signal::TERM).expect("sent");
-    let ended = first.0.wait().expect("ended");
-    assert!(ended.success(), "{ended}\n{}", served.log());
+    metrics_count_requests(metrics);
+    first.signal(Signal::TERM).expect("sent");
+    let (status, output) = first.wait_exit().expect("ended");
+    assert!(status.success(), "{status}: {output}");
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 /// An instance that would let everybody in, or whose tokens are of no use, ends with one line.
-fn will_not_start(served: &Served) {
-    served.configure("open.toml", "[api]\nlisten = \"0.0.0.0:0\"\n");
-    let done = served.run(&["snapclone", "--config", "open.toml"]);
+fn will_not_start(cluster: &Cluster) {
+    cluster.configure("open.toml", "main", "[api]\nlisten = \"0.0.0.0:0\"\n");
+    let done = cluster.run(&["snapclone", "--config", "open.toml"]);
     let stderr = String::from_utf8_lossy(&done.stderr);
     assert_eq!((done.status.code(), stderr.lines().count()), (Some(2), 1), "{stderr}");
     assert!(stderr.contains("api.tokens"), "{stderr}");
-    let readable = tokens_file(served, "readable", 0o644);
+    let readable = tokens_file(cluster, "readable", 0o644);
     for path in ["/nowhere/tokens", &readable] {
-        served.configure(
+        cluster.configure(
             "tokens.toml",
+            "main",
             &format!("[api]\nlisten = \"127.0.0.1:0\"\ntokens = \"{path}\"\n"),
         );
-        let done = served.run(&["snapclone", "--config", "tokens.toml"]);
+        let done = cluster.run(&["snapclone", "--config", "tokens.toml"]);
         let stderr = String::from_utf8_lossy(&done.stderr);
         assert!(!done.status.success() && stderr.contains("tokens file"), "{stderr}");
     }
 }
 
-fn let_in(api: Api) {
+fn authorization(api: Api) {
     assert_eq!(http(api.addr, "GET", "/healthz", &[], b"").json()["status"], "ok");
     for bad in [
         &[][..],
@@ -198,10 +184,7 @@ fn let_in(api: Api) {
     ] {
         let answer = http(api.addr, "GET", "/v1/tasks", bad, b"");
         is_problem(&answer, 401, "unauthorized");
-        assert!(
-            answer.head.to_ascii_lowercase().contains("www-authenticate: bearer"),
-            "{answer:?}"
-        );
+        assert!(answer.headers["www-authenticate"].as_bytes().starts_with(b"Bearer"), "{answer:?}");
     }
     is_problem(&http(api.addr, "GET", "/v1/nothing", &[], b""), 401, "unauthorized");
     let reader = Api { token: READER, ..api };
@@ -308,7 +291,7 @@ fn every_documented_route(api: Api) {
     }
 }
 
-fn snapshots_and_clones(served: &Served, api: Api) {
+fn snapshots_and_clones(cluster: &Cluster, api: Api) {
     let snapshots = "/v1/volumes/team%2Fgolden/snapshots";
     for name in ["a", "b", "c"] {
         let made = api.post(snapshots, 201, &json!({"name": name}));
@@ -349,11 +332,7 @@ fn snapshots_and_clones(served: &Served, api: Api) {
     api.post("/v1/clones", 201, &json!({"volume": "team/golden", "clone": "team/vm2"}));
     is_problem(&api.send("DELETE", &format!("{snapshots}/a"), &[], b""), 409, "in-use");
     api.post("/v1/volumes/team%2Fvm1/flatten", 202, &json!({}));
-    let deadline = now() + LIMIT;
-    while api.get("/v1/volumes/team%2Fvm1")["depth"] != 0 {
-        assert!(now() < deadline, "it is not flattened: {}", api.get("/v1/volumes/team%2Fvm1"));
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    wait::until("the flatten", || api.get("/v1/volumes/team%2Fvm1")["depth"] == 0);
     api.put("DELETE", "/v1/volumes/team%2Fvm1/flatten", 202, &json!({}));
     api.put("DELETE", &format!("{snapshots}/a"), 204, &json!({}));
     is_problem(&api.send("DELETE", &format!("{snapshots}/a"), &[], b""), 404, "not-found");
@@ -368,7 +347,7 @@ fn snapshots_and_clones(served: &Served, api: Api) {
         404,
         "not-found",
     );
-    let sum = |volume: &str| served.json(&["checksum", volume])["sha256"].clone();
+    let sum = |volume: &str| cluster.answer(&["checksum", volume])["sha256"].clone();
     assert_eq!(sum("team/vm1"), sum("team/golden"));
 }
 
@@ -423,7 +402,7 @@ fn backups(api: Api, other: Api) -> String {
     id(&done)
 }
 
-fn restores(served: &Served, api: Api, backup: &str) {
+fn restores(cluster: &Cluster, api: Api, backup: &str) {
     let target = "/v1/repositories/main/restores";
     let lazy = json!({"backup": backup, "volume": "back", "lazy": true});
     is_problem(&api.keyed(target, "lazy", &lazy), 501, "lazy-restore-not-supported");
@@ -435,8 +414,8 @@ fn restores(served: &Served, api: Api, backup: &str) {
     let task = api.post(target, 202, &json!({"backup": backup, "volume": "back"}));
     api.ended(&task, "done");
     assert_eq!(
-        served.json(&["checksum", "back"])["sha256"],
-        served.json(&["checksum", "team/golden@b"])["sha256"]
+        cluster.answer(&["checksum", "back"])["sha256"],
+        cluster.answer(&["checksum", "team/golden@b"])["sha256"]
     );
     // The name is taken now.
     let task = api.post(target, 202, &json!({"backup": backup, "volume": "back"}));
@@ -539,7 +518,7 @@ fn schedules(api: Api) {
     is_problem(&api.send("DELETE", "/v1/schedules/team%2Fgolden", &[], b""), 404, "not-found");
 }
 
-fn figures(addr: SocketAddr) {
+fn metrics_count_requests(addr: SocketAddr) {
     let page = http(addr, "GET", "/metrics", &[], b"").body;
     assert!(
         page.contains(

@@ -1,14 +1,14 @@
-//! Tasks that survive: real `ogee snapclone` processes of a real cluster are killed at every step
-//! of their work, and others come to the same end.
+//! Real `ogee snapclone` processes are killed at every step of a task, and others finish it.
 //!
-//! One test, because a cluster takes seconds to start; its steps are functions. A snapclone dies by
-//! itself at a step that the environment names (`OGEE_SNAPCLONE_DIE_AT`), as `kill -9` would end
-//! it, or is killed from here in the middle of a copy. The death of others is in `kills`.
+//! One test, because a cluster takes seconds to start; its steps are functions. A snapclone dies at
+//! a failpoint, or is killed in the middle of a copy. `kills.rs` kills the other daemons.
 
-use crate::cluster::{Cluster, LIMIT, Snapclone, count_files, noise};
-use ogee_common::clock::now;
+use crate::support::{self, Cli, count_files, noise};
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::process::Process;
+use ogee_testkit::wait;
+use rustix::process::Signal;
 use serde_json::Value;
-use std::time::Duration;
 
 /// Bytes of the volume that is backed up.
 const VOLUME: usize = 24 << 20;
@@ -16,12 +16,13 @@ const VOLUME: usize = 24 << 20;
 const BLOCKS: usize = VOLUME / (256 << 10) + 1;
 
 #[test]
-fn tasks_come_to_the_same_end_whoever_dies() {
-    let cluster = Cluster::up(&[]);
-    cluster.logs.begin_faults().expect("a quiet start");
+#[ignore = "system test"]
+fn tasks_survive_the_death_of_their_snapclone() {
+    let cluster = support::start("tasks", 1);
+    cluster.logs().begin_faults().expect("a quiet start");
     std::fs::write(cluster.path("disk.raw"), noise(VOLUME, 1)).expect("written");
-    cluster.json(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
-    wrong_wishes(&cluster);
+    cluster.answer(&["image", "import", "disk.raw", "golden", "--format", "raw"]);
+    invalid_requests_are_refused(&cluster);
     repository_is_made(&cluster);
     killed_in_the_middle(&cluster);
     killed_at_every_step(&cluster);
@@ -29,13 +30,14 @@ fn tasks_come_to_the_same_end_whoever_dies() {
     scheduled(&cluster);
     a_group_takes_no_second_snapshot(&cluster);
     every_restore_keeps_the_sector_size(&cluster);
+    cluster.shut_down().expect("a clean shutdown");
 }
 
 fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
-    let url = cluster.url();
-    let in_repo = |args: &[&str]| cluster.json(&[args, &["--repo", &url]].concat());
-    let sector = |volume| cluster.json(&["volume", "info", volume])["sector_bytes"].clone();
-    cluster.json(&["volume", "create", "wide", "--size", "1M", "--sector-size", "4096"]);
+    let url = cluster.repo_url();
+    let in_repo = |args: &[&str]| cluster.answer(&[args, &["--repo", &url]].concat());
+    let sector = |volume| cluster.answer(&["volume", "info", volume])["sector_bytes"].clone();
+    cluster.answer(&["volume", "create", "wide", "--size", "1M", "--sector-size", "4096"]);
     in_repo(&["backup", "create", "wide"]);
     assert_eq!(in_repo(&["backup", "drill", "wide"])["sector_bytes"], 4096);
     in_repo(&["restore", "wide", "plain"]);
@@ -43,9 +45,9 @@ fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
     assert_eq!(sector("narrow"), 512);
     in_repo(&["restore", "wide", "narrow", "--replace"]);
     let lazily = ["--lazy", "--no-hydrate", "--repo", "main", "--repo-config", "snapclone.toml"];
-    cluster.json(&[&["restore", "wide", "lazy"][..], &lazily].concat());
-    let _snapclone = cluster.snapclone("");
-    cluster.json(&["task", "watch", &cluster.leave(&["restore", "wide", "by-task"])]);
+    cluster.answer(&[&["restore", "wide", "lazy"][..], &lazily].concat());
+    let _snapclone = cluster.snapclone();
+    cluster.answer(&["task", "watch", &cluster.queue(&["restore", "wide", "by-task"])]);
     for volume in ["plain", "narrow", "lazy", "by-task"] {
         assert_eq!(sector(volume), 4096, "{volume}");
     }
@@ -53,88 +55,72 @@ fn every_restore_keeps_the_sector_size(cluster: &Cluster) {
 
 /// As if an owner had failed, deleted its snapshots, and died before it ended the task.
 fn a_group_takes_no_second_snapshot(cluster: &Cluster) {
-    let mut first = cluster.snapclone("group-noted");
-    let task = cluster.leave(&["backup", "create", "golden", "other"]);
-    first.died("group-noted", cluster);
+    let task = cluster.queue(&["backup", "create", "golden", "other"]);
+    cluster.crash_snapclone_at("group-noted");
     for volume in ["golden", "other"] {
-        cluster.json(&["snapshot", "rm", &format!("{volume}@backup-task-{task}"), "--now"]);
+        cluster.answer(&["snapshot", "rm", &format!("{volume}@backup-task-{task}"), "--now"]);
     }
-    let _second = cluster.snapclone("");
-    let ended = cluster.until("the group to end", &task, |t| t["ended_unix_ms"] != 0);
+    let _second = cluster.snapclone();
+    let ended = cluster.ended(&task);
     assert_eq!(ended["state"], "failed", "{ended}");
 }
 
-fn wrong_wishes(cluster: &Cluster) {
-    cluster.refused(&["backup", "create", "golden", "--repo", &cluster.url(), "--detach"], 2);
-    cluster.refused(
-        &["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--detach"],
-        2,
-    );
-    cluster.refused(&["backup", "create", "nobody", "--repo", "main", "--detach"], 3);
-    cluster.refused(&["backup", "create", "golden@nobody", "--repo", "main", "--detach"], 3);
-    cluster.refused(&["restore", "x", "golden", "--repo", "main", "--detach"], 4);
-    cluster.refused(&["task", "show", "77"], 3);
+fn invalid_requests_are_refused(cluster: &Cluster) {
+    cluster.fails(&["backup", "create", "golden", "--repo", &cluster.repo_url(), "--detach"], 2);
+    cluster
+        .fails(&["backup", "create", "golden", "--repo", "main", "--key-file", "k", "--detach"], 2);
+    cluster.fails(&["backup", "create", "nobody", "--repo", "main", "--detach"], 3);
+    cluster.fails(&["backup", "create", "golden@nobody", "--repo", "main", "--detach"], 3);
+    cluster.fails(&["restore", "x", "golden", "--repo", "main", "--detach"], 4);
+    cluster.fails(&["task", "show", "77"], 3);
     std::fs::write(cluster.path("bad.toml"), "mds = []\ntasks = 0\n").expect("written");
-    let error = cluster.refused(&["snapclone", "--config", "bad.toml"], 2);
+    let error = cluster.fails(&["snapclone", "--config", "bad.toml"], 2);
     assert!(
         error.contains("mds") && error.contains("tasks") && error.contains("repository"),
         "{error}"
     );
-    cluster.refused(&["snapclone", "--config", "missing.toml"], 2);
+    cluster.fails(&["snapclone", "--config", "missing.toml"], 2);
 }
 
-/// By one kind of task only, and once, whoever dies.
+/// Only an `init` task creates the repository, and only once, even if its snapclone dies.
 fn repository_is_made(cluster: &Cluster) {
-    let mut first = cluster.snapclone("init-made");
-    let backup = cluster.leave(&["backup", "create", "golden"]);
-    let failed =
-        cluster.until("a backup without a repository", &backup, |t| t["ended_unix_ms"] != 0);
+    let first = cluster.snapclone();
+    let backup = cluster.queue(&["backup", "create", "golden"]);
+    let failed = cluster.ended(&backup);
     let why = failed["result"].as_str().unwrap_or_default();
     assert!(
         failed["state"] == "failed" && why.contains("ogee backup init --repo main --detach"),
         "{failed}"
     );
     assert!(!cluster.path("repo").exists(), "nothing was made");
-    let init = cluster.leave(&["backup", "init", "--block-size=256K"]);
-    first.died("init-made", cluster);
-    let second = cluster.snapclone("");
-    assert_eq!(cluster.json(&["task", "watch", &init])["state"], "done");
-    let again = cluster.leave(&["backup", "init"]);
-    assert_eq!(
-        cluster.until("its end", &again, |t| t["ended_unix_ms"] != 0)["state"],
-        "failed",
-        "there is one"
-    );
+    drop(first);
+    let init = cluster.queue(&["backup", "init", "--block-size=256K"]);
+    cluster.crash_snapclone_at("init-made");
+    let second = cluster.snapclone();
+    assert_eq!(cluster.answer(&["task", "watch", &init])["state"], "done");
+    let again = cluster.queue(&["backup", "init"]);
+    assert_eq!(cluster.ended(&again)["state"], "failed", "there is one");
     drop(second);
     assert_eq!(cluster.backups(), Vec::<Value>::new());
 }
 
-/// A backup whose snapclone is killed while it copies is gone on with by another one.
+/// A backup whose snapclone is killed while it copies is resumed by another one.
 fn killed_in_the_middle(cluster: &Cluster) {
     let blocks = cluster.path("repo/blocks");
-    let task = cluster.leave(&["backup", "create", "golden", "--throttle", "1MiB"]);
-    let mut first = cluster.snapclone("");
-    let deadline = now() + LIMIT;
-    while count_files(&blocks) < 20 {
-        assert!(
-            now() < deadline,
-            "the backup stores nothing: {}\n{}",
-            cluster.task(&task),
-            cluster.log()
-        );
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let task = cluster.queue(&["backup", "create", "golden", "--throttle", "1MiB"]);
+    let first = cluster.snapclone();
+    first.wait_until("20 blocks", || count_files(&blocks) >= 20).expect("stored");
+    // It must not finish before it is killed.
+    first.signal(Signal::STOP).expect("sent");
     let before = cluster.task(&task);
     assert_eq!(before["state"], "running", "{before}");
-    let _second = cluster.snapclone("");
-    first.kill();
+    let _second = cluster.snapclone();
+    drop(first);
     let stored = count_files(&blocks);
-    let killed = now();
-    cluster.until("another to take the task over", &task, |t| {
+    cluster.wait_task("another to take the task over", &task, |t| {
         t["takes"].as_u64() > before["takes"].as_u64()
     });
-    println!("taken over after {:?}", now() - killed);
-    let done = cluster.json(&["task", "watch", &task]);
+    let done = cluster.answer(&["task", "watch", &task]);
     assert_eq!(done["state"], "done");
     let backups = cluster.backups();
     assert_eq!(backups.len(), 1, "one backup of one task: {backups:?}");
@@ -146,12 +132,12 @@ fn killed_in_the_middle(cluster: &Cluster) {
         "{stored} blocks were there: {backups:?}"
     );
     assert_eq!(
-        cluster.json(&["snapshot", "ls", "golden"]),
+        cluster.answer(&["snapshot", "ls", "golden"]),
         Value::Array(vec![]),
         "the one that was taken is gone"
     );
     assert_eq!(count_files(&cluster.path("repo/runs")), 0, "no run is open");
-    cluster.json(&["backup", "gc", "--repo", &cluster.url(), "--abandon-after", "0"]);
+    cluster.answer(&["backup", "gc", "--repo", &cluster.repo_url(), "--abandon-after", "0"]);
     assert_eq!(count_files(&blocks), BLOCKS);
 }
 
@@ -161,11 +147,11 @@ fn killed_at_every_step(cluster: &Cluster) {
         ["snapshot", "run", "noted", "stored", "buried", "published", "forgotten", "tidied"];
     let restore = ["resolved", "created", "noted", "filled", "renamed"];
     let old = cluster.backups()[0]["backup"].as_str().expect("an identity").to_owned();
-    let sum = cluster.checksum("golden");
+    let sum = cluster.sha256("golden");
     let mut tasks = vec![];
     let orphan = |args: &[&str], step: &str| {
-        let task = cluster.leave(args);
-        cluster.snapclone(step).died(step, cluster);
+        let task = cluster.queue(args);
+        cluster.crash_snapclone_at(step);
         task
     };
     for step in backup {
@@ -174,19 +160,19 @@ fn killed_at_every_step(cluster: &Cluster) {
     for step in restore {
         tasks.push(orphan(&["restore", &old, &format!("back/{step}")], &format!("restore-{step}")));
     }
-    let last = cluster.snapclone("");
+    let last = cluster.snapclone();
     for task in &tasks {
-        let done = cluster.until("the task to end", task, |t| t["ended_unix_ms"] != 0);
+        let done = cluster.ended(task);
         assert_eq!(done["state"], "done", "{done}");
     }
     let mut made = cluster.backups();
     made.retain(|b| b["backup"] != *old);
     assert_eq!(made.len(), backup.len(), "one backup for each task: {made:?}");
     assert!(made.iter().all(|b| b["root"] == made[0]["root"]), "{made:?}");
-    assert_eq!(cluster.json(&["snapshot", "ls", "golden"]), Value::Array(vec![]));
+    assert_eq!(cluster.answer(&["snapshot", "ls", "golden"]), Value::Array(vec![]));
     let restored: Vec<String> = restore.iter().map(|step| format!("back/{step}")).collect();
     for volume in &restored {
-        assert_eq!(cluster.checksum(volume), sum, "{volume}");
+        assert_eq!(cluster.sha256(volume), sum, "{volume}");
     }
     let volumes = cluster.volumes();
     assert!(volumes.iter().all(|v| !v.contains(".restoring")), "{volumes:?}");
@@ -195,23 +181,23 @@ fn killed_at_every_step(cluster: &Cluster) {
 
 /// Backups are removed, and garbage collected, by snapclones that die; then nothing is left of
 /// them.
-fn removed_at_every_step(cluster: &Cluster, mut last: Snapclone, made: &[Value]) {
-    last.kill();
+fn removed_at_every_step(cluster: &Cluster, last: Process, made: &[Value]) {
+    drop(last);
     let id = |i: usize| made[i]["backup"].as_str().expect("an identity").to_owned();
     let mut tasks = vec![];
     for (i, step) in ["remove-noted", "remove-begun", "remove-removed"].into_iter().enumerate() {
-        tasks.push(cluster.leave(&["backup", "rm", &id(i)]));
-        cluster.snapclone(step).died(step, cluster);
+        tasks.push(cluster.queue(&["backup", "rm", &id(i)]));
+        cluster.crash_snapclone_at(step);
     }
-    let _last = cluster.snapclone("");
-    tasks.extend((3..made.len()).map(|i| cluster.leave(&["backup", "rm", &id(i)])));
+    let _last = cluster.snapclone();
+    tasks.extend((3..made.len()).map(|i| cluster.queue(&["backup", "rm", &id(i)])));
     for task in &tasks {
-        let done = cluster.until("the removal", task, |t| t["ended_unix_ms"] != 0);
+        let done = cluster.ended(task);
         assert_eq!(done["state"], "done", "{done}");
     }
     assert_eq!(cluster.backups().len(), 1);
-    let gc = cluster.leave(&["backup", "gc", "--abandon-after", "0"]);
-    assert_eq!(cluster.json(&["task", "watch", &gc])["state"], "done");
+    let gc = cluster.queue(&["backup", "gc", "--abandon-after", "0"]);
+    assert_eq!(cluster.answer(&["task", "watch", &gc])["state"], "done");
     assert_eq!(
         count_files(&cluster.path("repo/blocks")),
         BLOCKS,
@@ -219,44 +205,45 @@ fn removed_at_every_step(cluster: &Cluster, mut last: Snapclone, made: &[Value])
     );
     assert_eq!(count_files(&cluster.path("repo/runs")), 0);
     assert_eq!(count_files(&cluster.path("repo/removals")), 0);
-    let check = cluster.leave(&["backup", "verify", "golden"]);
-    assert_eq!(cluster.json(&["task", "watch", &check])["result"]["damaged"], 0);
+    let check = cluster.queue(&["backup", "verify", "golden"]);
+    assert_eq!(cluster.answer(&["task", "watch", &check])["result"]["damaged"], 0);
     // What cannot be done fails with a reason.
-    let gone = cluster.leave(&["backup", "rm", &id(0)]);
-    assert!(cluster.refused(&["task", "watch", &gone], 1).contains("no such backup"));
+    let gone = cluster.queue(&["backup", "rm", &id(0)]);
+    assert!(cluster.fails(&["task", "watch", &gone], 1).contains("no such backup"));
 }
 
 /// What a cancelled task began is undone: the snapshot, the blocks, the volume.
 fn cancelled(cluster: &Cluster) {
-    let mut snapclone = cluster.snapclone("");
+    let snapclone = cluster.snapclone();
     std::fs::write(cluster.path("other.raw"), noise(VOLUME, 2)).expect("written");
-    cluster.json(&["image", "import", "other.raw", "other", "--format", "raw"]);
+    cluster.answer(&["image", "import", "other.raw", "other", "--format", "raw"]);
     let slow: [&[&str]; 2] = [
         &["backup", "create", "other", "--throttle", "512KiB"],
         &["restore", "golden", "slow", "--throttle", "512KiB"],
     ];
     for words in slow {
-        let task = &cluster.leave(words);
-        cluster
-            .until("it to be under way", task, |t| t["done_bytes"].as_u64().is_some_and(|n| n > 0));
-        cluster.json(&["task", "cancel", task]);
-        cluster.until("it to be undone", task, |t| t["state"] == "cancelled");
-        assert!(cluster.refused(&["task", "watch", task], 4).contains("cancelled"));
+        let task = &cluster.queue(words);
+        cluster.wait_task("the first bytes", task, |t| {
+            t["done_bytes"].as_u64().is_some_and(|n| n > 0)
+        });
+        cluster.answer(&["task", "cancel", task]);
+        cluster.wait_task("it to be undone", task, |t| t["state"] == "cancelled");
+        assert!(cluster.fails(&["task", "watch", task], 4).contains("cancelled"));
     }
-    assert_eq!(cluster.json(&["snapshot", "ls", "other"]), Value::Array(vec![]));
-    cluster.refused(&["volume", "info", "slow"], 3);
+    assert_eq!(cluster.answer(&["snapshot", "ls", "other"]), Value::Array(vec![]));
+    cluster.fails(&["volume", "info", "slow"], 3);
     assert!(cluster.volumes().iter().all(|v| !v.contains(".restoring")));
-    cluster.json(&["backup", "gc", "--repo", &cluster.url()]);
+    cluster.answer(&["backup", "gc", "--repo", &cluster.repo_url()]);
     assert_eq!(
         count_files(&cluster.path("repo/blocks")),
         BLOCKS,
         "a cancelled run needs no time to count as dead"
     );
-    snapclone.kill();
+    drop(snapclone);
     // Nobody is there: what was never taken is cancelled at once.
-    let queued = cluster.leave(&["backup", "create", "other"]);
-    assert_eq!(cluster.json(&["task", "cancel", &queued])["state"], "cancelled");
-    assert_eq!(cluster.json(&["task", "ls", "--open"]), Value::Array(vec![]));
+    let queued = cluster.queue(&["backup", "create", "other"]);
+    assert_eq!(cluster.answer(&["task", "cancel", &queued])["state"], "cancelled");
+    assert_eq!(cluster.answer(&["task", "ls", "--open"]), Value::Array(vec![]));
 }
 
 /// Of the schedules' backups one of the volume and one of the group are left, and everything that
@@ -287,10 +274,10 @@ fn only_the_last_are_kept(cluster: &Cluster, before: &[Value]) {
 fn scheduled(cluster: &Cluster) {
     let set = ["backup", "schedule", "set", "golden", "--repo", "main"];
     let often = ["--every", "10s", "--keep-last", "1"];
-    cluster.refused(&[&set[..], &["--every", "1h"]].concat(), 2);
-    cluster.refused(&[&set[..], &["--every", "1s", "--keep-last", "1"]].concat(), 2);
-    cluster.refused(&[&set[..], &["--every", "soon", "--keep-last", "1"]].concat(), 2);
-    cluster.refused(
+    cluster.fails(&[&set[..], &["--every", "1h"]].concat(), 2);
+    cluster.fails(&[&set[..], &["--every", "1s", "--keep-last", "1"]].concat(), 2);
+    cluster.fails(&[&set[..], &["--every", "soon", "--keep-last", "1"]].concat(), 2);
+    cluster.fails(
         &[
             "backup",
             "schedule",
@@ -305,62 +292,61 @@ fn scheduled(cluster: &Cluster) {
         ],
         3,
     );
-    cluster.refused(&["backup", "schedule", "rm", "golden"], 3);
-    assert!(cluster.refused(&[&set[..], &["other"], &often].concat(), 2).contains("--group"));
+    cluster.fails(&["backup", "schedule", "rm", "golden"], 3);
+    assert!(cluster.fails(&[&set[..], &["other"], &often].concat(), 2).contains("--group"));
     let before = cluster.backups();
-    let made = cluster.json(&[&set[..], &often].concat());
+    let made = cluster.answer(&[&set[..], &often].concat());
     assert_eq!(
         (made["every_seconds"].as_u64(), made["keep_last"].as_u64(), made["last_task"].as_u64()),
         (Some(10), Some(1), Some(0))
     );
     assert!(
         cluster
-            .refused(&[&set[..], &["--group", "golden"], &often].concat(), 2)
+            .fails(&[&set[..], &["--group", "golden"], &often].concat(), 2)
             .contains("another kind")
     );
-    let made = cluster.json(&[&set[..], &["other", "--group", "pair"], &often].concat());
+    let made = cluster.answer(&[&set[..], &["other", "--group", "pair"], &often].concat());
     assert_eq!(
         (&made["volume"], &made["volumes"]),
         (&"pair".into(), &serde_json::json!(["golden", "other"]))
     );
-    let _both = [cluster.snapclone(""), cluster.snapclone("")];
+    let _both = [cluster.snapclone(), cluster.snapclone()];
     let of_schedule = |kind: &str| {
-        let tasks = cluster.json(&["task", "ls"]);
+        let tasks = cluster.answer(&["task", "ls"]);
         let mut tasks = tasks.as_array().expect("a list").clone();
         tasks.retain(|t| t["arguments"]["keep"].is_object() && t["kind"] == kind);
         tasks
     };
     let kinds = ["backup", "group"];
-    let wait = |what: &str, is_so: &dyn Fn(&[Value]) -> bool| {
-        let deadline = now() + LIMIT;
-        while !kinds.iter().all(|kind| is_so(&of_schedule(kind))) {
-            assert!(now() < deadline, "{what}: {:?}\n{}", kinds.map(of_schedule), cluster.log());
-            std::thread::sleep(Duration::from_millis(200));
-        }
+    let wait = |what: &str, holds: &dyn Fn(&[Value]) -> bool| {
+        wait::until(what, || kinds.iter().all(|kind| holds(&of_schedule(kind))));
     };
-    wait("nothing is made", &|tasks| tasks.iter().filter(|t| t["state"] == "done").count() >= 2);
-    let schedules = cluster.json(&["backup", "schedule", "ls"]);
+    wait("two backups", &|tasks| tasks.iter().filter(|t| t["state"] == "done").count() >= 2);
+    let schedules = cluster.answer(&["backup", "schedule", "ls"]);
     assert_eq!(schedules.as_array().map(Vec::len), Some(2));
-    cluster.json(&["volume", "rename", "golden", "aside"]);
+    cluster.answer(&["volume", "rename", "golden", "aside"]);
     assert!(
         cluster
-            .json(&["backup", "schedule", "ls"])
+            .answer(&["backup", "schedule", "ls"])
             .to_string()
             .contains(r#""volume":"aside","volumes":["aside"]"#)
     );
-    cluster.json(&["volume", "rename", "aside", "golden"]);
-    assert_eq!(cluster.json(&["backup", "schedule", "ls"])[0]["volumes"], schedules[0]["volumes"]);
+    cluster.answer(&["volume", "rename", "aside", "golden"]);
+    assert_eq!(
+        cluster.answer(&["backup", "schedule", "ls"])[0]["volumes"],
+        schedules[0]["volumes"]
+    );
     for name in ["golden", "pair"] {
-        cluster.json(&["backup", "schedule", "rm", name]);
+        cluster.answer(&["backup", "schedule", "rm", name]);
     }
-    assert_eq!(cluster.json(&["backup", "schedule", "ls"]), Value::Array(vec![]));
-    wait("a task does not end", &|tasks| tasks.iter().all(|t| t["ended_unix_ms"] != 0));
+    assert_eq!(cluster.answer(&["backup", "schedule", "ls"]), Value::Array(vec![]));
+    wait("all tasks to end", &|tasks| tasks.iter().all(|t| t["ended_unix_ms"] != 0));
     for tasks in kinds.map(of_schedule) {
         let slots: std::collections::BTreeSet<u64> =
             tasks.iter().map(|t| t["created_unix_ms"].as_u64().expect("a time") / 10_000).collect();
         assert_eq!(slots.len(), tasks.len(), "one task for each due time: {tasks:?}");
     }
-    let mut collections = cluster.json(&["task", "ls"]).as_array().expect("a list").clone();
+    let mut collections = cluster.answer(&["task", "ls"]).as_array().expect("a list").clone();
     collections.retain(|t| t["kind"] == "gc" && t["arguments"]["abandon_after_seconds"] == 3600);
     assert!(
         matches!(collections.len(), 1 | 2),
@@ -368,6 +354,6 @@ fn scheduled(cluster: &Cluster) {
     );
     only_the_last_are_kept(cluster, &before);
     for volume in ["golden", "other"] {
-        assert_eq!(cluster.json(&["snapshot", "ls", volume]), Value::Array(vec![]));
+        assert_eq!(cluster.answer(&["snapshot", "ls", volume]), Value::Array(vec![]));
     }
 }

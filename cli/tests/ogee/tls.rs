@@ -1,63 +1,33 @@
 //! A dev cluster made with `--tls`: the built binary, three MDS nodes and three chunkservers, every
 //! connection encrypted.
 
+use crate::support::Cli;
+use ogee_testkit::cluster::Cluster;
+use ogee_testkit::wait;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
-use std::process::{Command, Output, Stdio};
-use std::time::Duration;
+use std::process::Output;
 
-struct Cluster {
-    folder: tempfile::TempDir,
-}
-
-impl Cluster {
-    fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+/// Runs `ogee` without the cluster's folder, so that it has only the certificates in `env`.
+fn run_with(cluster: &Cluster, args: &[&str], env: &[(&str, &str)]) -> Output {
+    let mut command = cluster.command(args);
+    for variable in ["OGEE_DIR", "OGEE_TLS_DIR", "OGEE_TLS_LOOPBACK"] {
+        command.env_remove(variable);
     }
-
-    fn run_with(&self, args: &[&str], env: &[(&str, &str)]) -> Output {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ogee"));
-        command.args(args).current_dir(self.folder.path()).stdin(Stdio::null());
-        for variable in ["OGEE_MDS", "OGEE_DIR", "OGEE_LOG", "OGEE_TLS_DIR", "OGEE_TLS_LOOPBACK"] {
-            command.env_remove(variable);
-        }
-        command.envs(env.iter().copied()).output().expect("ogee runs")
-    }
-
-    fn json(&self, args: &[&str]) -> serde_json::Value {
-        let dir = self.path("cluster");
-        let done = self
-            .run_with(&[args, &["--json"]].concat(), &[("OGEE_DIR", dir.to_str().expect("text"))]);
-        assert!(done.status.success(), "ogee {args:?}: {}", String::from_utf8_lossy(&done.stderr));
-        serde_json::from_slice(&done.stdout).unwrap_or_default()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        let dir = self.path("cluster");
-        let done = self
-            .run_with(&["dev", "destroy", "--yes"], &[("OGEE_DIR", dir.to_str().expect("text"))]);
-        if !done.status.success() && dir.exists() {
-            eprintln!("---- {}", String::from_utf8_lossy(&done.stderr));
-        }
-    }
+    command.envs(env.iter().copied()).output().expect("ogee runs")
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
-    let folder =
-        tempfile::Builder::new().prefix("ogee-tls-").tempdir_in("/var/tmp").expect("a folder");
-    let cluster = Cluster { folder };
-    let up = cluster.json(&["dev", "up", "--tls", "--mds", "3"]);
-    let mds: Vec<&str> =
-        up["mds"].as_array().expect("addresses").iter().filter_map(|a| a.as_str()).collect();
-    let mds = mds.join(",");
-    cluster.json(&["volume", "create", "b", "--size", "256M"]);
+    let mut cluster = Cluster::unstarted("cli-tls", 3, 3).expect("a folder");
+    let up = cluster.answer(&["dev", "up", "--tls", "--mds", "3"]);
+    cluster.revive().expect("it runs");
+    let mds = cluster.mds().join(",");
+    cluster.answer(&["volume", "create", "b", "--size", "32M"]);
     // Raft among the MDS and among the chunkservers, gRPC and data all had to work for this; and
     // the data is verified.
-    let row = cluster.json(&[
+    let row = cluster.answer(&[
         "bench",
         "b",
         "--rw",
@@ -66,20 +36,21 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
         "8",
         "--runtime",
         "2",
+        "--prefill",
         "--verify",
     ]);
-    let row = row.as_array().and_then(|rows| rows.first().cloned()).unwrap_or(row);
-    assert!(row["iops"].as_f64().expect("a rate") > 1.0, "{row}");
-    cluster.json(&["dev", "up"]);
+    assert!(row["errors"] == 0 && row["verified_blocks"].as_u64() >= Some(8192), "{row}");
+    cluster.logs().check().expect("no complaint so far");
+    cluster.logs().expect("a connection is refused");
 
     let tls = |who: &str| cluster.path("cluster/tls").join(who).to_str().expect("text").to_owned();
     let list = ["volume", "ls", "--mds", &mds];
     let named = [("OGEE_TLS_DIR", &*tls("client")), ("OGEE_TLS_LOOPBACK", "1")];
-    let done = cluster.run_with(&list, &named);
+    let done = run_with(&cluster, &list, &named);
     assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     // Without certificates, and with those of another authority: no answer, one line, and no hang.
     let refused = |env: &[(&str, &str)]| {
-        let done = cluster.run_with(&list, env);
+        let done = run_with(&cluster, &list, env);
         let stderr = String::from_utf8_lossy(&done.stderr).into_owned();
         assert!(done.status.code() == Some(5) && stderr.lines().count() == 1, "{stderr}");
         stderr
@@ -88,7 +59,7 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
         ("authority", vec!["other-ca"]),
         ("client", vec!["me", "--authority", "other-ca", "--out", "other"]),
     ] {
-        let done = cluster.run_with(&[&["tls", command], &args[..]].concat(), &[]);
+        let done = run_with(&cluster, &[&["tls", command], &args[..]].concat(), &[]);
         assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
     }
     let other = cluster.path("other");
@@ -101,7 +72,8 @@ fn a_cluster_with_certificates_serves_its_clients_and_nobody_else() {
     });
     assert!(why.contains("is not signed by an authority"), "it does not say why: {why}");
     speak_plainly(up["daemons"].as_array().expect("daemons"));
-    cluster.json(&["dev", "destroy", "--yes"]);
+    cluster.down().expect("a clean shutdown");
+    cluster.answer(&["dev", "destroy", "--yes"]);
     assert!(!cluster.path("cluster").exists(), "the keys go with the cluster");
 }
 
@@ -110,7 +82,7 @@ fn speak_plainly(daemons: &[serde_json::Value]) {
     for daemon in daemons {
         let mut stream =
             TcpStream::connect(daemon["addr"].as_str().expect("an address")).expect("connect");
-        stream.set_read_timeout(Some(Duration::from_secs(20))).expect("set");
+        stream.set_read_timeout(Some(wait::WATCHDOG)).expect("set");
         stream.write_all(&[b'O'; 64]).expect("sent");
         let mut answer = vec![];
         // A reset is an end as well.

@@ -48,7 +48,7 @@ const DISK: &str = "\
 ";
 
 #[test]
-fn libvirt_is_told_without_a_cluster() {
+fn libvirt_xml_is_printed_without_a_cluster() {
     let both = printed(&["vm1"]);
     assert!(both.contains(MEMORY) && both.ends_with(DISK) && both.lines().count() == 13, "{both}");
     assert_eq!(printed(&["vm1", "--device"]), DISK);
