@@ -14,6 +14,7 @@ use ogee_common::clock;
 use ogee_common::name::VolumeRef;
 use ogee_history::{Action, Layer, Outcome, Recorded, Recorder, Target};
 use ogee_proto::mds as m;
+use ogee_testkit::wait::WATCHDOG;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::fmt::Display;
@@ -35,10 +36,6 @@ const CLONES_MAX: usize = 3;
 const STEP: u32 = 1024;
 /// A snapshot that is not ready within this time is not used.
 const READY_LIMIT: Duration = Duration::from_secs(40);
-/// Timeout of the final scrub.
-const SCRUB_LIMIT: Duration = Duration::from_secs(120);
-/// Timeout for a cluster without faults to become healthy.
-const HEALTHY_LIMIT: Duration = Duration::from_secs(120);
 
 /// The administrator's arguments.
 #[derive(Debug, Clone)]
@@ -127,7 +124,7 @@ pub async fn run(args: AdminArgs, stop: Arc<AtomicBool>) -> Result<()> {
     let recorder = Recorder::to_file(args.number, Path::new(&args.file))?;
     let rollbacks =
         std::fs::File::create(format!("{}.rollbacks", args.file)).context("note rollbacks")?;
-    let cluster = connect_for_sure(&args.mds).await?;
+    let cluster = connect_with_retries(&args.mds).await?;
     let rng = StdRng::seed_from_u64(args.seed);
     let mut admin = Admin { cluster, recorder, rng, volumes: vec![], names: 0, rollbacks, stop };
     admin.set_up(&args).await?;
@@ -154,13 +151,13 @@ pub async fn run(args: AdminArgs, stop: Arc<AtomicBool>) -> Result<()> {
     Ok(())
 }
 
-async fn connect_for_sure(mds: &[String]) -> Result<Cluster> {
-    let patience = clock::now() + Duration::from_secs(60);
+async fn connect_with_retries(mds: &[String]) -> Result<Cluster> {
+    let deadline = clock::now() + WATCHDOG;
     loop {
         if let Some(cluster) = connect(mds, Some(Duration::from_secs(20))).await {
             return Ok(cluster);
         }
-        ensure!(clock::now() < patience, "no MDS leader after a minute");
+        ensure!(clock::now() < deadline, "no MDS leader after {WATCHDOG:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -168,15 +165,15 @@ async fn connect_for_sure(mds: &[String]) -> Result<Cluster> {
 impl Admin {
     async fn set_up(&mut self, args: &AdminArgs) -> Result<()> {
         let chunkservers = args.chunkservers;
-        let patience = clock::now() + Duration::from_secs(60);
+        let deadline = clock::now() + WATCHDOG;
         loop {
             let up = self.cluster.mds().cluster_status().await.map_or(0, |s| s.chunkservers_up);
             if up == chunkservers {
                 break;
             }
             ensure!(
-                clock::now() < patience,
-                "{up} of {chunkservers} chunkservers are up after a minute"
+                clock::now() < deadline,
+                "{up} of {chunkservers} chunkservers are up after {WATCHDOG:?}"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -208,8 +205,8 @@ impl Admin {
                 return Ok(began.elapsed());
             }
             ensure!(
-                began.elapsed() < HEALTHY_LIMIT,
-                "the cluster is not healthy after {HEALTHY_LIMIT:?}: {status:?}"
+                began.elapsed() < WATCHDOG,
+                "the cluster is not healthy after {WATCHDOG:?}: {status:?}"
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -266,9 +263,9 @@ impl Admin {
             "{path}@{name} is a snapshot of layer {}, the head is {head}",
             taken.layer
         );
-        let patience = clock::now() + READY_LIMIT;
+        let deadline = clock::now() + READY_LIMIT;
         let mut ready = taken.ready;
-        while !ready && clock::now() < patience && !self.stop.load(Ordering::Relaxed) {
+        while !ready && clock::now() < deadline && !self.stop.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let list = self
                 .cluster
@@ -341,8 +338,8 @@ impl Admin {
         let v = clones[self.rng.random_range(0..clones.len())];
         let Some(disk) = self.attach(v).await? else { return Ok(()) };
         let mut rng = StdRng::seed_from_u64(self.rng.random());
-        let stint = Duration::from_millis(self.rng.random_range(300..2_000));
-        work(&disk, &mut rng, (stint, WORKERS), &self.stop).await?;
+        let duration = Duration::from_millis(self.rng.random_range(300..2_000));
+        work(&disk, &mut rng, (duration, WORKERS), &self.stop).await?;
         drop(tokio::time::timeout(Duration::from_secs(8), disk.device.detach()).await);
         Ok(())
     }
@@ -373,7 +370,7 @@ impl Admin {
         let snap = self.volumes[v].snaps[s].clone();
         let id = self.volumes[v].id;
         let old = self.volumes[v].head;
-        let patience = clock::now() + Duration::from_secs(300);
+        let deadline = clock::now() + Duration::from_secs(300);
         loop {
             let request = m::RollbackVolumeRequest {
                 path: path.clone(),
@@ -388,7 +385,7 @@ impl Admin {
                     self.volumes[v].snaps[s].clones += 1;
                     return self.note(&volume, Some(snap.snapshot_op), self.volumes[v].clone);
                 }
-                Err(error) if clock::now() > patience => {
+                Err(error) if clock::now() > deadline => {
                     bail!("{path} cannot be rolled back to {}: {error}", snap.name)
                 }
                 Err(_) => tokio::time::sleep(Duration::from_millis(200)).await,
@@ -452,7 +449,7 @@ impl Admin {
 
     /// Scrubs all replicas and checks that every bad page, caused by a read fault, was repaired.
     async fn scrub(&self) -> Result<String> {
-        let patience = clock::now() + SCRUB_LIMIT;
+        let deadline = clock::now() + WATCHDOG;
         let mds = self.cluster.mds();
         let order = mds.order_scrub(m::OrderScrubRequest::default()).await?.order;
         loop {
@@ -473,7 +470,7 @@ impl Admin {
                 ensure!(sum(|r| r.different + r.uncompared) == 0, "not all equal: {reports:?}");
                 return Ok(format!("scrubbed {pages} pages, {bad} bad"));
             }
-            ensure!(clock::now() < patience, "the scrub has no end: {reports:?}");
+            ensure!(clock::now() < deadline, "the scrub has no end: {reports:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }

@@ -113,8 +113,8 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
                 target,
                 epoch: info.epoch.0,
             };
-            let stint = Duration::from_millis(rng.random_range(1_500..14_000));
-            work(&disk, &mut rng, (stint, args.workers), &stop).await?;
+            let duration = Duration::from_millis(rng.random_range(1_500..14_000));
+            work(&disk, &mut rng, (duration, args.workers), &stop).await?;
             if rng.random_bool(0.6) {
                 // A failed detach is equivalent to skipping it.
                 drop(tokio::time::timeout(Duration::from_secs(8), volume.detach()).await);
@@ -125,18 +125,18 @@ pub async fn run(args: ClientArgs, stop: Arc<AtomicBool>) -> Result<()> {
     Ok(())
 }
 
-/// Reads and writes at random until `stint` is over, the volume is lost, or `stop` is set. Drops
+/// Reads and writes at random until `duration` is over, the volume is lost, or `stop` is set. Drops
 /// requests that still hang afterwards. Fails only on unexpected errors.
 pub(super) async fn work(
     disk: &Recorded<Volume>,
     rng: &mut StdRng,
-    (stint, workers): (Duration, usize),
+    (duration, workers): (Duration, usize),
     stop: &Arc<AtomicBool>,
 ) -> Result<()> {
     let over = Arc::new(AtomicBool::new(false));
     let sectors = u32::try_from(ogee_client::BlockDevice::info(&disk.device).size_bytes / 512)
         .context("a small volume")?;
-    let deadline = clock::now() + stint;
+    let deadline = clock::now() + duration;
     let start = |_| {
         let worker = TortureWorker {
             disk: disk.for_thread(),
@@ -148,9 +148,9 @@ pub(super) async fn work(
         tokio::spawn(worker.run(deadline))
     };
     let workers: Vec<_> = (0..workers).map(start).collect();
-    let patience = deadline + Duration::from_secs(4);
+    let abort_at = deadline + Duration::from_secs(4);
     for mut worker in workers {
-        match tokio::time::timeout_at(patience, &mut worker).await {
+        match tokio::time::timeout_at(abort_at, &mut worker).await {
             Ok(ended) => ended.context("a worker panicked")??,
             Err(_) => worker.abort(),
         }
@@ -173,12 +173,12 @@ impl TortureWorker {
             && !self.stop.load(Ordering::Relaxed)
         {
             // Sometimes abandon a request, which makes its outcome unknown.
-            let patience = if self.rng.random_range(0..40) == 0 {
+            let timeout_ms = if self.rng.random_range(0..40) == 0 {
                 self.rng.random_range(0..30)
             } else {
                 3_600_000
             };
-            let (first, count) = self.place();
+            let (first, count) = self.random_range();
             let disk = &self.disk;
             let kind = self.rng.random_range(0..20);
             let io = async {
@@ -189,7 +189,7 @@ impl TortureWorker {
                     _ => disk.read(first, count).await,
                 }
             };
-            if let Ok(done) = tokio::time::timeout(Duration::from_millis(patience), io).await
+            if let Ok(done) = tokio::time::timeout(Duration::from_millis(timeout_ms), io).await
                 && let Err(error) = done?
             {
                 self.failed(&error)?;
@@ -200,7 +200,7 @@ impl TortureWorker {
         Ok(())
     }
 
-    fn place(&mut self) -> (u32, u32) {
+    fn random_range(&mut self) -> (u32, u32) {
         // The simulation lowers the limit for large writes instead.
         let is_large = !ogee_common::sim::running() && self.rng.random_ratio(1, LARGE_ONE_IN);
         let count = match self.rng.random_range(0..4) {

@@ -29,7 +29,7 @@ enum Undo {
     Open(Vec<(String, String)>),
     Empty(PathBuf),
     Thaw(Child),
-    MendDisk(String),
+    RepairDisk(String),
     SetClock(String),
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Faults {
     began: Instant,
     active: Vec<(Instant, HashSet<String>, Undo)>,
     /// Daemons that had a disk fault, and until when they may exit because of it.
-    shaken: HashMap<String, Instant>,
+    may_exit: HashMap<String, Instant>,
     /// Number of injected faults by kind.
     pub counts: BTreeMap<&'static str, u32>,
     /// One line per injected fault.
@@ -77,7 +77,7 @@ impl Faults {
             seed,
             began: clock::now(),
             active: vec![],
-            shaken: HashMap::new(),
+            may_exit: HashMap::new(),
             counts: BTreeMap::new(),
             log: vec![],
         }
@@ -103,7 +103,7 @@ impl Faults {
     /// Undoes expired faults and injects at most one new one.
     pub(super) fn step(&mut self, fleet: &mut Fleet) -> Result<()> {
         self.undo(fleet, clock::now())?;
-        self.raise_shaken(fleet)?;
+        self.restart_after_disk_faults(fleet)?;
         if self.active.len() >= ACTIVE_MAX {
             return Ok(());
         }
@@ -111,7 +111,7 @@ impl Faults {
             .processes
             .iter()
             .map(|p| p.name.clone())
-            .filter(|n| n != "admin" && !self.suffers(n))
+            .filter(|n| n != "admin" && !self.has_fault(n))
             .collect();
         let of = |prefix: &str| {
             free.iter().filter(|n| n.starts_with(prefix)).cloned().collect::<Vec<_>>()
@@ -136,8 +136,8 @@ impl Faults {
             0..=4 => self.kill(fleet, victim),
             5 => self.kill_client(fleet, victim),
             6..=8 => self.stop(fleet, victim),
-            9..=10 => self.part(fleet, &victim, &free),
-            11..=12 => self.cut_off(fleet, victim),
+            9..=10 => self.partition(fleet, &victim, &free),
+            11..=12 => self.isolate(fleet, victim),
             13 => self.fill(fleet, victim),
             14 => self.freeze(fleet, victim),
             15 | 26 => self.end(fleet, victim),
@@ -155,7 +155,7 @@ impl Faults {
         }
     }
 
-    fn suffers(&self, name: &str) -> bool {
+    fn has_fault(&self, name: &str) -> bool {
         self.active.iter().any(|(_, names, _)| names.contains(name))
     }
 
@@ -255,15 +255,15 @@ impl Faults {
     }
 
     /// Drops packets between two processes, in one direction or both.
-    fn part(&mut self, fleet: &mut Fleet, victim: &str, free: &[String]) -> Result<()> {
+    fn partition(&mut self, fleet: &mut Fleet, victim: &str, free: &[String]) -> Result<()> {
         let others: Vec<&String> = free.iter().filter(|n| *n != victim).collect();
         let Some(other) = others.choose(&mut self.rng).map(|n| (*n).clone()) else { return Ok(()) };
         let mut ways = vec![(victim.to_owned(), other.clone())];
         let kind = if self.rng.random_bool(0.3) {
             ways.push((other.clone(), victim.to_owned()));
-            "part a pair"
+            "partition a pair"
         } else {
-            "part a pair one way"
+            "partition a pair one way"
         };
         self.block(fleet, &ways)?;
         let length = self.millis(300, 20_000);
@@ -273,7 +273,7 @@ impl Faults {
     }
 
     /// Drops all outgoing packets of a process, all incoming ones, or both.
-    fn cut_off(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
+    fn isolate(&mut self, fleet: &mut Fleet, victim: String) -> Result<()> {
         let others: Vec<String> =
             fleet.network.names().filter(|n| *n != victim).map(str::to_owned).collect();
         let way = self.rng.random_range(0..4);
@@ -357,11 +357,11 @@ impl Faults {
         ];
         let rule =
             words.iter().fold(rule.to_owned(), |rule, (word, value)| rule.replace(word, value));
-        fleet.plant(&victim, &rule)?;
+        fleet.set_disk_fault(&victim, &rule)?;
         let length = self.millis(500, 15_000);
         self.note(kind, &format!("{victim} ({rule}) for {length:.1?}"));
-        self.shaken.insert(victim.clone(), clock::now() + length + GRACE);
-        self.add(length, [victim.clone()], Undo::MendDisk(victim));
+        self.may_exit.insert(victim.clone(), clock::now() + length + GRACE);
+        self.add(length, [victim.clone()], Undo::RepairDisk(victim));
         Ok(())
     }
 
@@ -377,18 +377,18 @@ impl Faults {
     }
 
     /// Restarts daemons that exited because of a disk fault.
-    fn raise_shaken(&mut self, fleet: &mut Fleet) -> Result<()> {
-        for name in self.shaken.keys().cloned().collect::<Vec<_>>() {
-            if self.suffers(&name) {
+    fn restart_after_disk_faults(&mut self, fleet: &mut Fleet) -> Result<()> {
+        for name in self.may_exit.keys().cloned().collect::<Vec<_>>() {
+            if self.has_fault(&name) {
                 continue;
             }
             if fleet.process(&name)?.has_ended()? {
                 self.note("ended by its disk", &name);
                 fleet.start_daemon(&name)?;
-            } else if self.shaken.get(&name).is_some_and(|until| *until > clock::now()) {
+            } else if self.may_exit.get(&name).is_some_and(|until| *until > clock::now()) {
                 continue;
             }
-            self.shaken.remove(&name);
+            self.may_exit.remove(&name);
         }
         Ok(())
     }
@@ -408,7 +408,7 @@ impl Faults {
                 }
                 Undo::Empty(path) => std::fs::remove_file(&path).context("empty the disk")?,
                 Undo::Thaw(mut child) => drop(child.wait().context("thaw a disk")?),
-                Undo::MendDisk(name) => fleet.plant(&name, "")?,
+                Undo::RepairDisk(name) => fleet.set_disk_fault(&name, "")?,
                 Undo::SetClock(name) => fleet.set_clock(&name, "+0")?,
             }
         }
@@ -418,8 +418,8 @@ impl Faults {
     /// Undoes everything.
     pub(super) fn heal(&mut self, fleet: &mut Fleet) -> Result<()> {
         self.undo(fleet, clock::now() + Duration::from_secs(86_400))?;
-        while !self.shaken.is_empty() {
-            self.raise_shaken(fleet)?;
+        while !self.may_exit.is_empty() {
+            self.restart_after_disk_faults(fleet)?;
             fleet.check_alive(|name| self.is_dead(name))?;
             std::thread::sleep(Duration::from_millis(100));
         }
@@ -431,7 +431,7 @@ impl Faults {
     pub(super) fn is_dead(&self, name: &str) -> bool {
         let dead =
             |undo: &Undo| matches!(undo, Undo::Start(n) | Undo::StartClient(n, _) if n == name);
-        self.shaken.contains_key(name) || self.active.iter().any(|(_, _, undo)| dead(undo))
+        self.may_exit.contains_key(name) || self.active.iter().any(|(_, _, undo)| dead(undo))
     }
 }
 

@@ -4,10 +4,10 @@
 //! started it. A killed daemon restarts with the same data and address. A killed client restarts
 //! with a new number and history.
 
-use super::network::{Network, wait_gone};
+use super::network::Network;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_disk::fault_file::FAULTS_VARIABLE;
-use ogee_testkit::process::{send, tied};
+use ogee_testkit::process::{send, tied, wait_exit};
 use rustix::process::Signal;
 use std::fs::File;
 use std::net::SocketAddr;
@@ -67,6 +67,7 @@ impl Fleet {
     /// Creates the network and folders, and starts the daemons. Needs root and the `ogee` binary.
     pub(super) fn start(folder: &Path, chunkservers: u32, mds: u32, clients: u32) -> Result<Self> {
         let binary = ogee_testkit::cluster::binary()?;
+        ogee_testkit::cluster::require_test_hooks(&binary)?;
         let mut network = Network::new()?;
         let mut mds_addrs = vec![];
         for n in 1..=mds {
@@ -178,7 +179,7 @@ impl Fleet {
     }
 
     /// Sets a daemon's disk fault rule (`server/disk/src/fault_file.rs`). An empty rule clears it.
-    pub(super) fn plant(&self, name: &str, rule: &str) -> Result<()> {
+    pub(super) fn set_disk_fault(&self, name: &str, rule: &str) -> Result<()> {
         replace(&self.faults_of(name), rule)
     }
 
@@ -304,10 +305,9 @@ impl Process {
         drop(self.child.stdin.take());
     }
 
-    /// Waits up to 30 s for it to exit.
+    /// Waits for it to exit.
     pub(super) fn wait(&mut self) -> Result<std::process::ExitStatus> {
-        wait_gone(self.child.id()).with_context(|| format!("wait for {}", self.name))?;
-        self.child.wait().with_context(|| format!("wait for {}", self.name))
+        wait_exit(&mut self.child, &self.name)
     }
 
     /// Pauses (SIGSTOP) or resumes (SIGCONT) it.

@@ -12,9 +12,9 @@
 //! | `replicas.rs` | checks that all replicas are identical |
 //!
 //! [`run`] is the director and needs root. It re-executes this program as client and administrator,
-//! so its caller must call [`play`] first in `main`. Invariants:
+//! so its caller must call [`run_role`] first in `main`. Invariants:
 //! - The seed determines all random choices but not the timing, so a rerun is not an exact replay.
-//! - After all faults are healed, IO resumes and the cluster becomes healthy in bounded time.
+//! - After all faults are healed, IO resumes and the cluster becomes healthy again.
 //! - The folder of a failed run is kept.
 //!
 //! Replica moves are tested in `testing/process/tests/process/lost_disk.rs` instead.
@@ -34,20 +34,19 @@ use ogee_common::clock;
 use ogee_history::{Checked, History, Layer, Target, check, parse};
 use ogee_testkit::paths;
 use ogee_testkit::reaper::Reaper;
+use ogee_testkit::wait::{self, Watchdog};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::time::Duration;
 
-/// Timeout for setting up the cluster.
-const READY_LIMIT: Duration = Duration::from_secs(120);
-/// After all faults are healed, the clients must resume IO within this time.
-const RESUME_LIMIT: Duration = Duration::from_secs(60);
-/// For reading everything and comparing the replicas.
-const END_LIMIT: Duration = Duration::from_secs(300);
+/// A run goes on until it has injected this many faults, however slow the machine is.
+const FAULTS_MIN: u32 = 6;
+/// The same for the operations of clients.
+const OPERATIONS_MIN: usize = 500;
 /// Capacity of the queue of output lines from the administrator.
 const LINES_MAX: usize = 64;
 
@@ -56,7 +55,7 @@ const LINES_MAX: usize = 64;
 pub struct Options {
     /// Seeds the faults, clients and operations.
     pub seed: u64,
-    /// How long faults are injected.
+    /// Faults are injected for at least this long.
     pub length: Duration,
 }
 
@@ -68,11 +67,11 @@ pub struct TortureReport {
     /// Faults by kind.
     pub faults: BTreeMap<&'static str, u32>,
     /// The administrator's final output.
-    pub said: Vec<String>,
+    pub summary: Vec<String>,
 }
 
 /// If this process was started as a client or administrator, runs that role and returns true.
-pub fn play() -> Result<bool> {
+pub fn run_role() -> Result<bool> {
     let mut words = std::env::args().skip(1);
     let role = words.next().unwrap_or_default();
     if role != "client" && role != "admin" {
@@ -110,8 +109,8 @@ pub fn run(options: Options) -> Result<TortureReport> {
     std::fs::write(folder.join("faults.log"), faults.log.join("\n") + "\n")
         .context("write the log of faults")?;
     match result {
-        Ok((checked, said)) => {
-            Ok(TortureReport { checked, faults: std::mem::take(&mut faults.counts), said })
+        Ok((checked, summary)) => {
+            Ok(TortureReport { checked, faults: std::mem::take(&mut faults.counts), summary })
         }
         Err(error) => {
             // The histories may reveal more than the error that ended the run.
@@ -152,16 +151,22 @@ fn direct(options: Options, folder: &Path, faults: &mut Faults) -> Result<(Check
     let mut rng = StdRng::seed_from_u64(!options.seed);
     let chunkservers = rng.random_range(3..=5);
     let mut fleet = Fleet::start(folder, chunkservers, 3, 3)?;
-    let says = listen(fleet.start_admin(rng.random(), chunkservers)?);
-    let ready = hear(&says, READY_LIMIT, &mut fleet).context("make the cluster")?;
-    ensure!(ready == "ready", "the administrator said {ready:?}");
+    let lines = listen(fleet.start_admin(rng.random(), chunkservers)?);
+    let ready = next_line(&lines, &mut fleet).context("make the cluster")?;
+    ensure!(ready == "ready", "the administrator printed {ready:?}");
     fleet.settle()?;
     for n in 1..=3 {
         let name = format!("client-{n}");
         fleet.start_client(&name, volume_of(&name), options.seed)?;
     }
     let deadline = clock::now() + options.length;
-    while clock::now() < deadline {
+    let mut overtime = None;
+    while clock::now() < deadline || !has_tested_enough(&fleet, faults)? {
+        if clock::now() >= deadline {
+            overtime
+                .get_or_insert_with(|| Watchdog::new("IO and a snapshot under faults"))
+                .check()?;
+        }
         faults.step(&mut fleet)?;
         fleet.check_alive(|name| faults.is_dead(name))?;
         std::thread::sleep(faults.pause());
@@ -174,23 +179,36 @@ fn direct(options: Options, folder: &Path, faults: &mut Faults) -> Result<(Check
         ensure!(status.success(), "{name} ended with {status}; see its log");
     }
     fleet.process("admin")?.finish();
-    let mut said = vec![];
+    let mut summary = vec![];
     loop {
-        said.push(
-            hear(&says, END_LIMIT, &mut fleet)
-                .with_context(|| format!("the end; so far: {said:?}"))?,
+        summary.push(
+            next_line(&lines, &mut fleet)
+                .with_context(|| format!("the end; so far: {summary:?}"))?,
         );
-        if said.last().is_some_and(|line| line.starts_with("compared")) {
+        if summary.last().is_some_and(|line| line.starts_with("compared")) {
             break;
         }
     }
     let is_clean =
-        said.iter().any(|line| line.starts_with("scrubbed") && line.ends_with(", 0 bad"));
+        summary.iter().any(|line| line.starts_with("scrubbed") && line.ends_with(", 0 bad"));
     let is_excused = faults.counts.keys().any(|kind| kind.starts_with("disk: reads"));
-    ensure!(is_clean || is_excused, "pages are bad although no disk refused to be read: {said:?}");
+    ensure!(
+        is_clean || is_excused,
+        "pages are bad although no disk refused to be read: {summary:?}"
+    );
     let histories = std::mem::take(&mut fleet.histories);
     drop(fleet);
-    Ok((check_files(&histories)?, said))
+    let checked = check_files(&histories)?;
+    ensure!(checked.snapshots > 0, "no snapshot was checked");
+    Ok((checked, summary))
+}
+
+/// Whether the run had enough faults and operations, and has read a snapshot.
+fn has_tested_enough(fleet: &Fleet, faults: &Faults) -> Result<bool> {
+    let operations = read_history(&fleet.histories)?.ops;
+    Ok(faults.counts.values().sum::<u32>() >= FAULTS_MIN
+        && operations.len() >= OPERATIONS_MIN
+        && operations.iter().any(|op| matches!(op.target, Target::Snapshot(_))))
 }
 
 /// Forwards the output lines of a process to a channel.
@@ -206,45 +224,32 @@ fn listen(output: std::process::ChildStdout) -> Receiver<String> {
     receive
 }
 
-fn hear(says: &Receiver<String>, limit: Duration, fleet: &mut Fleet) -> Result<String> {
-    match says.recv_timeout(limit) {
-        Ok(line) => Ok(line),
-        Err(RecvTimeoutError::Timeout) => bail!("the administrator said nothing for {limit:?}"),
-        Err(RecvTimeoutError::Disconnected) => {
+/// The size of each history file in bytes.
+fn history_sizes(fleet: &Fleet) -> Vec<u64> {
+    fleet.histories.iter().map(|path| path.metadata().map_or(0, |file| file.len())).collect()
+}
+
+/// Waits for the administrator's next line. Its reads count as progress.
+fn next_line(lines: &Receiver<String>, fleet: &mut Fleet) -> Result<String> {
+    wait::with_progress("a line from the administrator", || match lines.try_recv() {
+        Err(TryRecvError::Disconnected) => {
             fleet.process("admin")?.wait()?;
             fleet.check_alive(|name| name != "admin")?;
             bail!("the administrator ended")
         }
-    }
+        line => Ok((line.ok(), history_sizes(fleet).iter().sum())),
+    })
 }
 
 /// Waits until three histories have grown, as a sign that the clients make progress.
 fn resume(fleet: &mut Fleet) -> Result<()> {
-    let newest = |fleet: &Fleet| -> Result<BTreeMap<PathBuf, u64>> {
-        fleet
-            .histories
-            .iter()
-            .map(|path| Ok((path.clone(), std::fs::metadata(path).map_or(0, |m| m.len()))))
-            .collect()
-    };
-    let before = newest(fleet)?;
-    let began = clock::now();
+    let before = history_sizes(fleet);
     // Only the histories of running processes grow: three clients and the administrator.
-    loop {
+    wait::for_count("IO to resume after the last fault", 3, || {
         fleet.check_alive(|_| false)?;
-        let going = newest(fleet)?
-            .iter()
-            .filter(|(path, len)| before.get(*path).is_none_or(|b| **len > *b + 2_000))
-            .count();
-        if going >= 3 {
-            return Ok(());
-        }
-        ensure!(
-            began.elapsed() < RESUME_LIMIT,
-            "only {going} histories grow {RESUME_LIMIT:?} after the last fault was healed"
-        );
-        std::thread::sleep(Duration::from_millis(100));
-    }
+        let sizes = history_sizes(fleet).into_iter().zip(&before);
+        Ok(sizes.filter(|(now, before)| *now > *before + 2_000).count() as u64)
+    })
 }
 
 /// Checks the histories of a folder that was kept.
@@ -260,16 +265,20 @@ pub fn check_folder(folder: &Path) -> Result<Checked> {
     check_files(&histories)
 }
 
-/// Merges the history files and checks the result.
-pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
+fn read_history(histories: &[PathBuf]) -> Result<History> {
     let mut events = vec![];
     for path in histories {
         // A client may have been killed before it created its file.
         let text = if path.exists() { std::fs::read_to_string(path)? } else { String::new() };
         events.extend(parse(&text).with_context(|| format!("read {}", path.display()))?);
     }
-    let mut history = History::new(events)?;
-    name_strangers(&mut history, histories)?;
+    History::new(events)
+}
+
+/// Merges the history files and checks the result.
+pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
+    let mut history = read_history(histories)?;
+    add_unrecorded_layers(&mut history, histories)?;
     check(&history).map_err(|violations| {
         let text: Vec<String> = violations.iter().map(ToString::to_string).collect();
         anyhow::anyhow!("{} violations:\n{}", violations.len(), text.join("\n"))
@@ -278,7 +287,7 @@ pub fn check_files(histories: &[PathBuf]) -> Result<Checked> {
 
 /// Adds layers that only a client saw. A retried rollback can create one, forked from the same
 /// snapshot.
-fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
+fn add_unrecorded_layers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
     let numbers = |path: PathBuf| -> Result<Vec<Vec<u64>>> {
         let text = std::fs::read_to_string(path).unwrap_or_default();
         text.lines()
@@ -304,9 +313,9 @@ fn name_strangers(history: &mut History, histories: &[PathBuf]) -> Result<()> {
         let sectors = history.layers.values().find(|l| l.volume == volume).map_or(0, |l| l.sectors);
         history.layers.insert(layer, Layer { volume, sectors, parent: Some(rollback[1]) });
     }
-    let stranger = history.ops.iter().find_map(|op| match op.target {
+    let unknown = history.ops.iter().find_map(|op| match op.target {
         Target::Layer(layer) if !history.layers.contains_key(&layer) => Some(layer),
         _ => None,
     });
-    stranger.map_or(Ok(()), |layer| bail!("nobody knows layer {layer}"))
+    unknown.map_or(Ok(()), |layer| bail!("nobody knows layer {layer}"))
 }

@@ -7,7 +7,6 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::process::{kill_now, tied};
-use ogee_testkit::wait;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -176,11 +175,4 @@ impl Drop for Network {
             kill_now(&mut member.holder);
         }
     }
-}
-
-/// Waits up to 30 s for a process to exit.
-pub(super) fn wait_gone(pid: u32) -> Result<()> {
-    wait::for_value(&format!("the end of process {pid}"), || {
-        Ok((!ogee_testkit::process::is_alive(pid)).then_some(()))
-    })
 }

@@ -13,6 +13,7 @@ use ogee_proto::data::{HelloHeader, Opcode, RaftHeader, Role, Status, VERSION};
 use ogee_proto::link::Link;
 use ogee_proto::mds::{Copyset, Replica};
 use ogee_proto::net::Network;
+use ogee_testkit::wait::WATCHDOG;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -127,25 +128,25 @@ impl Peer {
 /// Compares all replicas.
 ///
 /// # Errors
-/// Replicas differ, do not respond, or do not reach the same applied index within a minute.
+/// Replicas differ, do not respond, or never reach the same applied index.
 pub async fn compare(cluster: &Cluster) -> Result<Compared> {
     let status = cluster.mds().cluster_status().await?;
     let identity: [u8; 16] =
         status.cluster.as_ref().try_into().context("the cluster's identity")?;
     let mut compared = Compared::default();
     for mut copyset in cluster.mds().list_copysets().await?.copysets {
-        let patience = clock::now() + Duration::from_secs(60);
+        let deadline = clock::now() + WATCHDOG;
         let contents = loop {
             match gather(identity, &copyset).await {
                 Ok(Some(contents)) => break contents,
-                Ok(None) if clock::now() < patience => {}
+                Ok(None) if clock::now() < deadline => {}
                 Ok(None) => {
                     bail!(
                         "the replicas of copyset {} do not come to the same entry, or keep unverified pages",
                         copyset.id
                     )
                 }
-                Err(_) if clock::now() < patience => {}
+                Err(_) if clock::now() < deadline => {}
                 Err(error) => return Err(error.context(format!("copyset {}", copyset.id))),
             }
             tokio::time::sleep(Duration::from_millis(200)).await;

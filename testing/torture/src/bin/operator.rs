@@ -8,10 +8,10 @@ use ogee_torture::operator::{Plan, run};
 async fn main() -> Result<()> {
     let mut numbers = std::env::args()
         .skip(1)
-        .map(|word| word.parse::<u32>().with_context(|| format!("{word:?} is no number")));
+        .map(|word| word.parse::<u32>().with_context(|| format!("invalid number {word:?}")));
     let seed = numbers.next().transpose()?.unwrap_or(1);
     let steps = numbers.next().transpose()?.unwrap_or(1000);
-    let report = run(Plan { seed: seed.into(), steps, plant: None }).await?;
+    let report = run(Plan { seed: seed.into(), steps, bug: None }).await?;
     println!(
         "seed {seed}: {steps} steps, {} pages compared, {} daemons killed, no difference",
         report.pages, report.kills

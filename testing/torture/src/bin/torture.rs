@@ -1,10 +1,9 @@
-//! Torture of real processes: `cargo run --release --example torture -- --minutes 20 --seed
-//! 1`. What happens is in `testing/torture/src`. Needs root, and the `ogee` binary in the same build folder (`OGEE_BIN`
-//! names another).
+//! The program behind `make torture`; see [`ogee_torture`]. It needs root, and an `ogee` with the
+//! feature `test-hooks` in the same folder or in `OGEE_BIN`.
 
 use anyhow::Result;
 use clap::Parser;
-use ogee_torture::{Options, check_folder, play, run};
+use ogee_torture::{Options, check_folder, run, run_role};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -30,7 +29,7 @@ struct Args {
 }
 
 fn main() -> Result<()> {
-    if play()? {
+    if run_role()? {
         return Ok(());
     }
     let args = Args::parse();
@@ -51,7 +50,7 @@ fn main() -> Result<()> {
                     "seed {seed}: {:?}\n  faults {:?}\n  {}",
                     outcome.checked,
                     outcome.faults,
-                    outcome.said.join("; ")
+                    outcome.summary.join("; ")
                 );
                 operations += outcome.checked.operations;
                 outcome

@@ -6,13 +6,12 @@ use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
 use ogee_common::clock;
 use ogee_common::name::VolumeRef;
+use ogee_testkit::wait::WATCHDOG;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Longer than it takes to detect any dead daemon.
-const PATIENCE: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(5);
 
 pub(super) struct Client {
@@ -61,7 +60,7 @@ impl Client {
                 "a guest lost its disk, or a write of it failed: {:?}",
                 self.volume.attach_info()
             );
-            ensure!(began.elapsed() < PATIENCE, "a guest's write waits for more than {PATIENCE:?}");
+            ensure!(began.elapsed() < WATCHDOG, "a guest's write waits for more than {WATCHDOG:?}");
             tokio::time::sleep(PAUSE).await;
         }
         Ok(())
@@ -72,7 +71,7 @@ impl Client {
         let began = clock::now();
         while self.volume.info().size_bytes != size_bytes {
             ensure!(
-                began.elapsed() < PATIENCE,
+                began.elapsed() < WATCHDOG,
                 "a guest does not see that its disk grew to {size_bytes} bytes"
             );
             tokio::time::sleep(PAUSE).await;
@@ -82,7 +81,7 @@ impl Client {
 
     /// Waits until the client's writes fail, after its volume was deliberately taken away.
     pub(super) async fn lost(self) -> Result<()> {
-        let ended = tokio::time::timeout(PATIENCE, self.task).await;
+        let ended = tokio::time::timeout(WATCHDOG, self.task).await;
         let ended = ended.context("a client does not notice that its volume was taken")??;
         ensure!(ended.is_err(), "the client of a volume that was taken ended by itself");
         Ok(())

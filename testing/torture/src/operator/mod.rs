@@ -9,7 +9,7 @@
 //!
 //! Invariants: the seed determines all random choices. A refused command changes nothing and
 //! disturbs no client. A command whose reply is lost takes full effect or none. Writes in flight
-//! during a snapshot are tested by [`crate::torture`]; here they go to a page that is not compared.
+//! during a snapshot are tested by [`crate::run`]; here they go to a page that is not compared.
 
 mod client;
 mod model;
@@ -21,23 +21,21 @@ use anyhow::{Context, Result, bail, ensure};
 use ogee_client::{Cluster as Sdk, ClusterConfig};
 use ogee_common::clock;
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::wait::WATCHDOG;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 /// Chunkservers and MDS nodes: one of each may be dead.
 const CHUNKSERVERS: u32 = 4;
 const MDS: u32 = 3;
 /// Number of recent steps that an error includes.
-const TOLD: usize = 25;
-/// An IO that takes longer counts as lost.
-const IO_TIMEOUT: Duration = Duration::from_secs(60);
+const STEPS_IN_ERROR: usize = 25;
 
-/// A bug that is planted to check that the test detects it.
+/// A bug that is injected to check that the test detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Plant {
+pub enum InjectedBug {
     /// A client writes a sector that the model does not know about.
     WrongSector,
     /// A command takes the volume from its client even if it is then refused.
@@ -51,8 +49,8 @@ pub struct Plan {
     pub seed: u64,
     /// Number of commands to run.
     pub steps: u32,
-    /// The bug to plant, if any.
-    pub plant: Option<Plant>,
+    /// The bug to inject, if any.
+    pub bug: Option<InjectedBug>,
 }
 
 /// The statistics of a run.
@@ -75,14 +73,14 @@ struct Operator {
     /// Keyed by the model's volume id.
     clients: BTreeMap<u64, Client>,
     dead: Option<String>,
-    said: Vec<String>,
+    history: Vec<String>,
     report: Report,
 }
 
 fn connect(cluster: &Cluster, description: &str) -> ClusterConfig {
     let mds = cluster.mds();
     let description = description.to_owned();
-    ClusterConfig { mds, description, io_timeout: Some(IO_TIMEOUT), ..ClusterConfig::default() }
+    ClusterConfig { mds, description, io_timeout: Some(WATCHDOG), ..ClusterConfig::default() }
 }
 
 /// Runs a plan against a new cluster. An error includes the last steps.
@@ -97,16 +95,16 @@ pub async fn run(plan: Plan) -> Result<Report> {
         model: Model::default(),
         clients: BTreeMap::new(),
         dead: None,
-        said: vec![],
+        history: vec![],
         report: Report::default(),
     };
     let outcome = operator.work().await;
     // Save the history on success too, for comparison with failed runs.
     let history = ogee_testkit::paths::logs()?.join(format!("operator-{}.history", plan.seed));
-    std::fs::write(&history, operator.said.join("\n"))?;
-    let told = operator.said.len().saturating_sub(TOLD);
+    std::fs::write(&history, operator.history.join("\n"))?;
+    let first = operator.history.len().saturating_sub(STEPS_IN_ERROR);
     outcome.with_context(|| {
-        format!("seed {}, after:\n  {}", plan.seed, operator.said[told..].join("\n  "))
+        format!("seed {}, after:\n  {}", plan.seed, operator.history[first..].join("\n  "))
     })?;
     for client in std::mem::take(&mut operator.clients).into_values() {
         client.detach().await?;
@@ -122,10 +120,10 @@ impl Operator {
         let began = clock::now();
         self.cluster.ok(&["backup", "init", "--repo", &self.repository()])?;
         for step in 1..=self.plan.steps {
-            self.fate()?;
+            self.kill_or_restart()?;
             self.step().await?;
-            if self.plan.plant == Some(Plant::WrongSector) && step > self.plan.steps / 4 {
-                self.plant_sector().await?;
+            if self.plan.bug == Some(InjectedBug::WrongSector) && step > self.plan.steps / 4 {
+                self.inject_wrong_sector().await?;
             }
             self.compare().await?;
             if step.is_multiple_of(100) {
@@ -141,18 +139,18 @@ impl Operator {
     }
 
     /// Occasionally kills a daemon, and restarts it a few steps later.
-    fn fate(&mut self) -> Result<()> {
+    fn kill_or_restart(&mut self) -> Result<()> {
         if self.dead.is_some() {
             if self.rng.random_range(0..4) == 0 {
                 self.cluster.revive()?;
-                self.said.push(format!("{} is back", self.dead.take().unwrap_or_default()));
+                self.history.push(format!("{} is back", self.dead.take().unwrap_or_default()));
             }
         } else if self.rng.random_range(0..12) == 0 {
             let names: Vec<String> =
                 self.cluster.daemons().iter().map(|d| d.name.clone()).collect();
             let name = names[self.rng.random_range(0..names.len())].clone();
             self.cluster.kill(&name)?;
-            self.said.push(format!("kill -9 {name}"));
+            self.history.push(format!("kill -9 {name}"));
             self.report.kills += 1;
             self.dead = Some(name);
         }
@@ -164,7 +162,7 @@ impl Operator {
         let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let done = self.cluster.ogee(&words)?;
         let line = done.stderr.lines().last().unwrap_or_default();
-        self.said.push(format!("ogee {}: {} {line}", arguments.join(" "), done.code));
+        self.history.push(format!("ogee {}: {} {line}", arguments.join(" "), done.code));
         let done = match done.code {
             0 => (Some(true), serde_json::from_str(&done.stdout).context("an answer")?),
             // Usage, not found, conflict: refused.
@@ -176,10 +174,10 @@ impl Operator {
         Ok(done)
     }
 
-    async fn plant_sector(&mut self) -> Result<()> {
+    async fn inject_wrong_sector(&mut self) -> Result<()> {
         // If no volume is attached, try again after a later step.
         let Some((number, client)) = self.clients.iter().next() else { return Ok(()) };
-        self.plan.plant = None;
+        self.plan.bug = None;
         ensure!(self.model.volumes.contains_key(number), "a client of no volume");
         client.wrong_sector().await
     }

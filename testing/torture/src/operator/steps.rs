@@ -5,7 +5,7 @@
 
 use super::client::Client;
 use super::model::{Content, Model, NOISE, PAGE, page_bytes};
-use super::{Operator, Plant, connect};
+use super::{InjectedBug, Operator, connect};
 use anyhow::{Context, Result, ensure};
 use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
@@ -204,7 +204,7 @@ impl Operator {
             let disk = self.model.volumes.get_mut(&number).context("a volume")?;
             disk.now.pages.extend((from..from + count).map(|page| (page, value)));
         }
-        self.said.push(format!("a guest writes to {path}"));
+        self.history.push(format!("a guest writes to {path}"));
         match temporary {
             Some(client) => client.detach().await,
             None => Ok(()),
@@ -319,9 +319,9 @@ impl Operator {
         }
     }
 
-    /// The planted bug: takes the volume before the command is known to succeed.
+    /// The injected bug: takes the volume before the command is known to succeed.
     async fn take_first(&self, path: &str) -> Result<()> {
-        if self.plan.plant == Some(Plant::TakeFirst)
+        if self.plan.bug == Some(InjectedBug::TakeFirst)
             && let Ok(volume) = Volume::open(
                 &self.sdk,
                 &VolumeRef::parse(path)?,
@@ -397,7 +397,7 @@ impl Operator {
         let Some(number) = self.model.named(&path) else { return Ok(()) };
         let is_attached = self.clients.contains_key(&number);
         let attached = Client::attach(connect(&self.cluster, "a guest"), &path, steal).await;
-        self.said.push(format!("attach {path}, steal {steal}: {:?}", attached.as_ref().err()));
+        self.history.push(format!("attach {path}, steal {steal}: {:?}", attached.as_ref().err()));
         if is_attached && !steal {
             ensure!(attached.is_err(), "{path} has two clients");
             return Ok(());
@@ -416,7 +416,7 @@ impl Operator {
         else {
             return Ok(());
         };
-        self.said.push("a guest ends".to_owned());
+        self.history.push("a guest ends".to_owned());
         client.detach().await
     }
 

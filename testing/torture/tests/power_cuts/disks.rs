@@ -216,7 +216,7 @@ impl VolatileDisks {
     pub(crate) fn start(folder: PathBuf, seed: u64) -> Result<Self> {
         std::fs::create_dir(&folder)?;
         let mut command = tied(std::env::current_exe()?);
-        command.args(["--seed", &seed.to_string(), "--serve-disks"]).arg(&folder);
+        command.args(["--serve-disks", &seed.to_string()]).arg(&folder);
         let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut disks = Self { process, folder };
         disks.power_on()?;

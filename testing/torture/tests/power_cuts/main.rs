@@ -4,17 +4,21 @@
 //! disks lose power at one instant, while a client writes, volumes are created and a deleted
 //! snapshot is merged. Then every daemon must start by itself, and all that was acknowledged must
 //! be there. A control with disks that ignore flushes must lose data.
+//!
+//! `OGEE_POWER_CUTS` sets the cuts on each file system (default 3). `OGEE_SEED` chooses the load
+//! and what the disks lose, but not the timing.
 
 mod disks;
 
 use anyhow::{Context, Result, ensure};
-use clap::{Parser, ValueEnum};
 use disks::VolatileDisks;
+use libtest_mimic::{Arguments, Trial};
 use ogee_client::{ClusterConfig, Volume};
 use ogee_proto::mds::CreateVolumeRequest;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::files;
 use ogee_testkit::load::Load;
+use ogee_testkit::number_from_env;
 use ogee_testkit::process::{self, is_alive, send, tied};
 use ogee_testkit::wait;
 use parking_lot::Mutex;
@@ -25,7 +29,6 @@ use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,31 +36,12 @@ use std::time::Duration;
 
 /// Three chunks.
 const VOLUME_BYTES: u64 = 48 << 20;
-/// A step that takes this long hangs.
-const WATCHDOG: Duration = Duration::from_secs(180);
 
-#[derive(Debug, Parser)]
-struct Args {
-    /// Cuts on each file system
-    #[arg(long, default_value_t = 3)]
-    cuts: u64,
-    /// The file systems
-    #[arg(long, value_delimiter = ',', default_value = "ext4,xfs")]
-    on: Vec<FileSystem>,
-    /// Chooses the load and what the disks lose, but not the timing
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    #[arg(long, hide = true)]
-    serve_disks: Option<PathBuf>,
-    #[arg(long, hide = true)]
-    in_namespace: bool,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum FileSystem {
-    Ext4,
-    Xfs,
-}
+/// Each file system with the command that makes it.
+const FILE_SYSTEMS: [(&str, &str); 2] = [
+    ("ext4", "mkfs.ext4 -qF -b 4096 -N 4096 -E nodiscard,lazy_itable_init=0"),
+    ("xfs", "mkfs.xfs -qfK"),
+];
 
 /// Runs a command with these paths as its last arguments.
 fn run(words: &str, paths: &[&Path]) -> Result<()> {
@@ -81,8 +65,8 @@ struct Site {
 }
 
 impl Site {
-    fn start(file_system: FileSystem, seed: u64) -> Result<Self> {
-        let name = format!("power-cuts-{file_system:?}");
+    fn start(file_system: &str, mkfs: &str, seed: u64) -> Result<Self> {
+        let name = format!("power-cuts-{file_system}");
         let cluster = Cluster::start_with(&name, 3, 3, &["--copysets", "3"])?;
         cluster.ok(&["volume", "create", "disk", "--size", &VOLUME_BYTES.to_string()])?;
         cluster.kill_all()?;
@@ -94,10 +78,6 @@ impl Site {
             load: Load::new(VOLUME_BYTES, 8, seed).with_large_writes(),
             volumes: Arc::default(),
             snapshot: None,
-        };
-        let mkfs = match file_system {
-            FileSystem::Ext4 => "mkfs.ext4 -qF -b 4096 -N 4096 -E nodiscard,lazy_itable_init=0",
-            FileSystem::Xfs => "mkfs.xfs -qfK",
         };
         for (number, mount) in site.mounts.iter().enumerate() {
             let first = mount.with_extension("first");
@@ -165,7 +145,7 @@ impl Site {
     /// Checks every sector, the snapshot and the list of volumes.
     async fn check(&self) -> Result<Volume> {
         let volume = self.cluster.attach("disk").await?;
-        tokio::time::timeout(WATCHDOG, self.load.verify(&volume)).await.context("reads hang")??;
+        self.load.verify(&volume).await?;
         if let Some((name, checksum)) = &self.snapshot {
             ensure!(self.cluster.checksum(name)? == *checksum, "{name} has changed");
         }
@@ -232,53 +212,63 @@ fn begin_write_back(mount: &Path) -> Result<()> {
     Ok(neighbour.sync_all()?)
 }
 
-async fn test(file_system: FileSystem, args: &Args) -> Result<()> {
-    let mut site = Site::start(file_system, args.seed)?;
+async fn test(file_system: &str, mkfs: &str) -> Result<()> {
+    let cuts = number_from_env("OGEE_POWER_CUTS", 3)?;
+    let mut site = Site::start(file_system, mkfs, number_from_env("OGEE_SEED", 1)?)?;
     let mut volume = site.check().await?;
-    for round in 1..=args.cuts {
+    for round in 1..=cuts {
         let step = async {
             if round % 3 != 1 {
                 site.rotate_snapshot(round)?;
             }
             let lost_kib = site.cut(volume, round).await? >> 10;
             let volume = site.check().await?;
-            if round % 10 == 0 || round == args.cuts {
+            if round % 10 == 0 || round == cuts {
                 site.check_replicas()?;
             }
             let operations = site.load.operations.load(Ordering::Relaxed);
             let volumes = site.volumes.lock().len();
             println!(
-                "{file_system:?}, cut {round} of {}: disks dropped {lost_kib} KiB; \
-                 {operations} operations and {volumes} volumes are intact",
-                args.cuts
+                "{file_system}, cut {round} of {cuts}: disks dropped {lost_kib} KiB; \
+                 {operations} operations and {volumes} volumes are intact"
             );
             anyhow::Ok(volume)
         };
-        volume = Box::pin(step).await.with_context(|| format!("{file_system:?}, cut {round}"))?;
+        volume = Box::pin(step).await.with_context(|| format!("{file_system}, cut {round}"))?;
     }
 
     site.disks.ignore_flushes()?;
     site.cut(volume, 0).await.context("the control")?;
     let loss = site.check().await.err().context("the control lost nothing: this test is blind")?;
     ensure!(loss.to_string().contains("acknowledged is"), "the control failed otherwise: {loss:#}");
-    println!("{file_system:?}, control with ignored flushes: data is lost, as it must be: {loss}");
-    Ok(())
+    println!("{file_system}, control with ignored flushes: data is lost, as it must be: {loss}");
+    site.cluster.down().map(drop)
+}
+
+/// A test that runs this program again in a mount namespace, so that no mount outlives it.
+fn trial(file_system: &'static str, mkfs: &'static str) -> Trial {
+    let run = move || {
+        let mut command = tied("unshare");
+        command.arg("--mount").arg(std::env::current_exe()?);
+        let status = command.args(["--in-namespace", file_system, mkfs]).status()?;
+        if status.success() { Ok(()) } else { Err(status.into()) }
+    };
+    // Ignored because it needs root.
+    Trial::test(format!("power_cuts_lose_nothing_on_{file_system}"), run).with_ignored_flag(true)
 }
 
 fn main() -> Result<()> {
-    if std::env::args().any(|word| word == "--list") {
-        println!("power_cuts: test");
-        return Ok(());
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    match &words[..] {
+        [role, seed, folder] if role == "--serve-disks" => {
+            disks::serve(Path::new(folder), seed.parse()?)
+        }
+        [role, file_system, mkfs] if role == "--in-namespace" => {
+            tokio::runtime::Runtime::new()?.block_on(test(file_system, mkfs))
+        }
+        _ => {
+            let trials = FILE_SYSTEMS.map(|(name, mkfs)| trial(name, mkfs));
+            libtest_mimic::run(&Arguments::from_args(), trials.into()).exit()
+        }
     }
-    let args = Args::parse();
-    if let Some(folder) = &args.serve_disks {
-        return disks::serve(folder, args.seed);
-    }
-    if !args.in_namespace {
-        let mut again = std::process::Command::new("unshare");
-        again.arg("--mount").arg(std::env::current_exe()?).arg("--in-namespace");
-        return Err(again.args(std::env::args().skip(1)).exec()).context("run unshare");
-    }
-    let runtime = tokio::runtime::Runtime::new()?;
-    args.on.iter().try_for_each(|file_system| runtime.block_on(test(*file_system, &args)))
 }
