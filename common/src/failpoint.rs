@@ -29,6 +29,15 @@ pub fn hit_with(name: &str, operation: &dyn Debug) {
     actions::run(name, operation);
 }
 
+/// A failpoint that pauses only the calling task. Its one action is `pause:FILE`. Once the test has
+/// deleted the file's folder, it pauses no more.
+#[inline]
+#[cfg_attr(not(feature = "test-hooks"), expect(unused_variables))]
+pub async fn hit_async(name: &str) {
+    #[cfg(feature = "test-hooks")]
+    actions::pause_task(name).await;
+}
+
 #[cfg(feature = "test-hooks")]
 mod actions {
     use rustix::process::{Signal, getpid, kill_process};
@@ -39,11 +48,25 @@ mod actions {
 
     const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-    pub(super) fn run(name: &str, operation: &dyn Debug) {
+    fn action_at(name: &str) -> Option<String> {
         static SETUP: Once = Once::new();
         // Dropping the scenario would switch all failpoints off.
         SETUP.call_once(|| std::mem::forget(fail::FailScenario::setup()));
-        let Some(action) = fail::eval(name, Option::unwrap_or_default) else { return };
+        fail::eval(name, Option::unwrap_or_default)
+    }
+
+    pub(super) async fn pause_task(name: &str) {
+        let Some(action) = action_at(name) else { return };
+        let file = action.strip_prefix("pause:").expect("this failpoint can only pause");
+        if std::fs::write(file, "").is_ok() {
+            while Path::new(file).exists() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    pub(super) fn run(name: &str, operation: &dyn Debug) {
+        let Some(action) = action_at(name) else { return };
         match action.split_once(':').unwrap_or((&action, "")) {
             ("kill", folder) => {
                 if folder.is_empty() || take_file(Path::new(folder), &format!("{operation:?}")) {

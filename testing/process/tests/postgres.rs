@@ -2,8 +2,7 @@
 //! some of the volume's copysets) and of the NBD server: no transaction fails, the books balance,
 //! amcheck, page checksums and e2fsck find nothing.
 //!
-//! It needs root (loop device, mounts) and PostgreSQL's packages, so it is not part of the gate:
-//! `make test-postgres`.
+//! It needs root (loop device, mounts) and PostgreSQL's packages.
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::Cluster;
@@ -16,7 +15,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 
-/// Transactions that must be committed after each fault: more than were under way.
+/// Transactions that must be committed after each fault: more than were in flight.
 const MORE: u64 = 40;
 const CLIENTS: &str = "4";
 
@@ -156,11 +155,9 @@ impl Drop for Bench {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn postgresql_goes_on_through_killed_chunkservers_and_a_killed_nbd_server() -> Result<()> {
-    ensure!(
-        rustix::process::getuid().is_root(),
-        "loop devices and mounts need root: make test-postgres"
-    );
+    ensure!(rustix::process::getuid().is_root(), "loop devices and mounts need root");
     programs()?;
     let mut cluster = Cluster::start("postgres", 3, 1)?;
     cluster.ok(&["volume", "create", "db", "--size", "2G"])?;

@@ -145,6 +145,7 @@ impl Copying {
             }
             drop(batch);
             self.throttle.pass(pages.len() * PAGE_BYTES as usize).await;
+            ogee_common::failpoint::hit_async("pages-copied").await;
         }
         tracing::info!(copyset = %hosted.copyset, layer = order.layer.0, "layer flattened");
         CopyOutcome::Done
@@ -194,6 +195,7 @@ impl Copying {
             }
             drop(batch);
             self.throttle.pass(pages * PAGE_BYTES as usize).await;
+            ogee_common::failpoint::hit_async("pages-copied").await;
             if header.row.is_none() && hosted.store.space_state() == SpaceState::Full {
                 // Removed versions free their space only at the next checkpoint. Until then, each
                 // merged chunk uses up more of the reserve.

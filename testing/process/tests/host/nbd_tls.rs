@@ -23,12 +23,12 @@ struct Certificates {
     server: PathBuf,
     /// Of a client of the same authority.
     client: PathBuf,
-    /// Believes the server's authority, and has a certificate of another one.
+    /// Trusts the server's authority, and has a certificate of another one.
     stranger: PathBuf,
-    /// Believes the server's authority, and has no certificate.
+    /// Trusts the server's authority, and has no certificate.
     anonymous: PathBuf,
-    /// Has a certificate of the server's authority, and believes another one.
-    unbelieving: PathBuf,
+    /// Has a certificate of the server's authority, and trusts another one.
+    distrusting: PathBuf,
 }
 
 impl Certificates {
@@ -70,7 +70,7 @@ impl Certificates {
         Ok(Self {
             stranger: mix("stranger", &ca, Some(&foreign))?,
             anonymous: mix("anonymous", &ca, None)?,
-            unbelieving: mix("unbelieving", &other, Some(&good))?,
+            distrusting: mix("distrusting", &other, Some(&good))?,
             server,
             client: good,
         })
@@ -83,10 +83,9 @@ impl Certificates {
     }
 }
 
-/// A figure of `/metrics`.
-fn figure(page: &str, name: &str) -> Result<u64> {
-    let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.and_then(|value| value.parse().ok()).with_context(|| format!("no {name} in {page}"))
+/// The value of a metric that must exist.
+fn metric(page: &str, name: &str) -> Result<u64> {
+    ogee_testkit::metrics::value(page, name).with_context(|| format!("no {name} in {page}"))
 }
 
 fn port(uri: &str) -> Result<&str> {
@@ -96,6 +95,7 @@ fn port(uri: &str) -> Result<&str> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn libnbd_and_its_tools_under_tls() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-libnbd", 3, 1)?;
     cluster.logs().expect("NBD connection closed");
@@ -135,31 +135,34 @@ fn libnbd_and_its_tools_under_tls() -> Result<()> {
     let page = server.metrics()?;
     for command in ["read", "write", "flush", "trim", "write_zeroes", "cache", "block_status"] {
         for name in ["requests", "request_bytes", "request_microseconds"] {
-            let count = figure(&page, &format!("ogee_nbd_{name}_total{{command=\"{command}\"}}"))?;
+            let count = metric(&page, &format!("ogee_nbd_{name}_total{{command=\"{command}\"}}"))?;
             ensure!(
                 count > 0 || (command, name) == ("flush", "request_bytes"),
                 "{name} of {command}: {page}"
             );
         }
         let errors =
-            figure(&page, &format!("ogee_nbd_request_errors_total{{command=\"{command}\"}}"))?;
+            metric(&page, &format!("ogee_nbd_request_errors_total{{command=\"{command}\"}}"))?;
         ensure!(errors > 0 || ["flush", "cache"].contains(&command), "errors of {command}: {page}");
     }
-    let connections = figure(&page, "ogee_nbd_connections_total")?;
+    let connections = metric(&page, "ogee_nbd_connections_total")?;
     ensure!(
-        connections > 6 && figure(&page, "ogee_nbd_tls_connections_total")? == connections,
+        connections > 6 && metric(&page, "ogee_nbd_tls_connections_total")? == connections,
         "{page}"
     );
-    ensure!(figure(&page, "ogee_nbd_connections_refused_total")? == 0, "{page}");
-    ensure!(figure(&page, "ogee_nbd_requests_in_flight")? == 0, "{page}");
-    figure(&page, "ogee_nbd_connections_open")?;
-    ensure!(figure(&page, "ogee_volume_ios_total{kind=\"write\"}")? > 0, "{page}");
+    ensure!(metric(&page, "ogee_nbd_connections_refused_total")? == 0, "{page}");
+    wait::for_value("no request in flight", || {
+        Ok((metric(&server.metrics()?, "ogee_nbd_requests_in_flight")? == 0).then_some(()))
+    })?;
+    metric(&page, "ogee_nbd_connections_open")?;
+    ensure!(metric(&page, "ogee_volume_ios_total{kind=\"write\"}")? > 0, "{page}");
     ensure!(!server.output().text().contains("WARN"), "{}", server.output().text());
     server.stop()?;
     cluster.shut_down()
 }
 
 #[test]
+#[ignore = "system test"]
 fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-strangers", 3, 1)?;
     cluster.logs().expect("NBD connection closed");
@@ -169,7 +172,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     let server = NbdServer::start(&cluster, "nbd-tls-strangers", &tls)?;
     let file = script("nbd-tls.py");
     let uri = server.tcp("disk")?;
-    let Certificates { client: good, stranger, anonymous, unbelieving, .. } = &certificates;
+    let Certificates { client: good, stranger, anonymous, distrusting, .. } = &certificates;
     let arguments = [
         text(&file),
         "127.0.0.1",
@@ -178,7 +181,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
         text(good),
         text(stranger),
         text(anonymous),
-        text(unbelieving),
+        text(distrusting),
     ];
     let said = client("/usr/bin/python3", &arguments)?;
     eprintln!("{said}");
@@ -186,7 +189,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     for reason in [
         "the peer's certificate is not signed by an authority in ca.pem",
         "the peer presented no certificate",
-        // GnuTLS ends a handshake with a server that it does not believe without an alert, and
+        // GnuTLS ends a handshake with a server that it does not trust without an alert, and
         // libnbd the connection.
         "TLS handshake: ",
         "the client began no TLS, which is demanded here",
@@ -200,7 +203,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
     wait::for_value("failures by stage", || {
         let page = server.metrics()?;
         let failed = |stage: &str| {
-            figure(&page, &format!("ogee_nbd_connections_failed_total{{stage=\"{stage}\"}}"))
+            metric(&page, &format!("ogee_nbd_connections_failed_total{{stage=\"{stage}\"}}"))
         };
         let all = (failed("tls")?, failed("handshake")?, failed("transmission")?);
         Ok(matches!(all, (3, 2, 0) | (4, 1, 0)).then_some(()))
@@ -222,6 +225,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn qemu_tools_under_tls() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-qemu", 3, 1)?;
     cluster.logs().expect("NBD connection closed");
@@ -258,7 +262,7 @@ fn qemu_tools_under_tls() -> Result<()> {
     let said = client("qemu-io", &io)?;
     ensure!(!said.contains("fail"), "{said}");
     for (who, folder) in
-        [("stranger", &certificates.stranger), ("unbelieving", &certificates.unbelieving)]
+        [("stranger", &certificates.stranger), ("distrusting", &certificates.distrusting)]
     {
         let refused =
             client("qemu-img", &["info", "--object", &object(folder), "--image-opts", &image]);
@@ -275,6 +279,7 @@ fn qemu_tools_under_tls() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn modes_and_bad_certificates() -> Result<()> {
     let cluster = Cluster::start("nbd-tls-modes", 3, 1)?;
     cluster.logs().expect("NBD connection closed");

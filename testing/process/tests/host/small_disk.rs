@@ -1,13 +1,10 @@
-//! One disk is much smaller than the others and really fills up: new data is refused with a clear
-//! word although the leaders have room, what is there can be read and overwritten for as long as
-//! one likes, and when a snapshot or a volume goes everything goes on by itself. Needs root.
+//! One disk is much smaller than the others and fills up. New data is refused although the leaders
+//! have room. Old data can still be read and overwritten. Deleting a snapshot or a volume is enough
+//! to accept new data again.
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use ogee_client::{
-    BlockDevice as _, Cluster as Sdk, ClusterConfig, IoError, IoErrorKind, OpenMode, Volume,
-};
-use ogee_common::clock;
+use ogee_client::{BlockDevice as _, Cluster as Sdk, IoError, IoErrorKind, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::client;
@@ -28,7 +25,6 @@ const PART: usize = 64 << 10;
 const WORKERS: usize = 8;
 /// Together more than what the small disk's log has left.
 const ROUNDS: u8 = 16;
-const LIMIT: Duration = Duration::from_secs(120);
 
 /// A file system of its own under the data of a chunkserver.
 struct SmallDisk(PathBuf);
@@ -75,13 +71,11 @@ async fn fill(volume: &Volume, mut offset: u64, piece: &Bytes) -> Result<u64> {
 
 /// Writes new data soon after there is space again: each leader hears of it with its next
 /// heartbeat.
-async fn patiently(volume: &Volume, offset: u64, piece: &Bytes) -> Result<()> {
-    let patience = clock::now() + LIMIT;
+async fn write_when_accepted(volume: &Volume, offset: u64, piece: &Bytes) -> Result<()> {
+    let watchdog = wait::Watchdog::new("new data to be accepted");
     while let Err(error) = volume.write(offset, piece.clone()).await {
-        ensure!(
-            error.kind == IoErrorKind::NoSpace && clock::now() < patience,
-            "new data is refused although there is space: {error}"
-        );
+        ensure!(error.kind == IoErrorKind::NoSpace, "{error}");
+        watchdog.check()?;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
@@ -117,12 +111,9 @@ async fn overwrite(volume: &Volume, round: u8) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root"]
 async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Result<()> {
-    if !Path::new("/dev/loop-control").exists() {
-        eprintln!("SKIPPED: this host has no loop devices, so no disk was filled");
-        return Ok(());
-    }
-    ensure!(rustix::process::geteuid().is_root(), "mounting needs root: make test-process");
+    ensure!(rustix::process::geteuid().is_root(), "mounting needs root");
     let mut cluster = Cluster::start("small-disk", 3, 1)?;
     cluster.logs().begin_faults()?;
     cluster.ok(&["volume", "create", "kept", "--size", "32M"])?;
@@ -130,12 +121,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     cluster.kill("cs-2")?;
     let _disk = SmallDisk::under(&cluster.folder().join("cluster/cs-2/data"))?;
     cluster.revive()?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "small disk test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
+    let sdk = cluster.connect().await?;
     let kept = open(&sdk, "kept").await?;
     let large = open(&sdk, "large").await?;
     overwrite(&kept, 1).await?;
@@ -151,7 +137,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
         large.write(at * PIECE as u64, piece.clone()).await?;
     }
     let written = fill(&large, SNAPPED * PIECE as u64, &piece).await?;
-    wait::for_value("the word of the full disk", || Ok((full(&cluster)? == 1).then_some(())))?;
+    wait::for_value("the MDS to see the full disk", || Ok((full(&cluster)? == 1).then_some(())))?;
     for round in 2..=ROUNDS {
         overwrite(&kept, round).await?;
     }
@@ -162,7 +148,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
 
     cluster.ok(&["snapshot", "rm", "large@s", "--now"])?;
     wait::for_value("space from a deleted snapshot", || Ok((full(&cluster)? == 0).then_some(())))?;
-    patiently(&large, written, &piece).await?;
+    write_when_accepted(&large, written, &piece).await?;
     let written = fill(&large, written + PIECE as u64, &piece).await?;
     for at in (0..written).step_by(PIECE) {
         ensure!(
@@ -177,7 +163,7 @@ async fn a_disk_that_is_full_before_the_others_holds_up_new_data_only() -> Resul
     cluster.ok(&["volume", "create", "next", "--size", "64M"])?;
     let next = open(&sdk, "next").await?;
     for at in 0..64 {
-        patiently(&next, at * PIECE as u64, &piece).await?;
+        write_when_accepted(&next, at * PIECE as u64, &piece).await?;
     }
     next.detach().await?;
     let data = kept.read(0, u32::try_from(KEPT)?).await?.to_vec();

@@ -4,31 +4,28 @@
 //! again.
 
 use anyhow::{Context, Result, bail, ensure};
-use ogee_client::{BlockDevice as _, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice as _, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, files, flip, id_of, log_of, scrub, wait_rebuilt};
 use ogee_testkit::load::Load;
-use ogee_testkit::process::{is_alive, send};
 use ogee_testkit::wait;
 use ogee_torture::replicas;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
-use rustix::process::Signal;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const SIZE: u64 = 64 << 20;
 const PAGE: usize = 4096;
 const CHUNK: u64 = 16 << 20;
 const SEED: u64 = 4;
-/// In data files, each of the two times.
+/// Pages that each round corrupts.
 const PAGES_FLIPPED: usize = 110;
 
-/// Flips one byte in each of so many pages that hold something, anywhere in the data files.
+/// Flips one byte in each of some pages that hold data, anywhere in the data files.
 fn flip_pages(cluster: &Cluster, number: u64, rng: &mut StdRng) -> Result<usize> {
     let mut paths = vec![];
     files(&data(cluster, number).join("chunks"), &mut paths)?;
@@ -74,8 +71,7 @@ fn verify_volume(cluster: &Cluster, volume: &str) -> Result<[u64; 3]> {
     Ok([sum("pages")?, sum("bad_pages")?, sum("repaired_pages")?])
 }
 
-/// The flip must keep the chunkserver from starting, with this in its last words; then it is
-/// flipped back.
+/// The flip must keep the chunkserver from starting, with `says` in its log. Undoes the flip.
 fn refused_while_flipped(
     cluster: &mut Cluster,
     number: u64,
@@ -122,6 +118,24 @@ fn last_batch(segments: &[PathBuf]) -> Result<(&Path, u64)> {
     Ok((path, page * PAGE as u64))
 }
 
+/// Kills a chunkserver whose log has marked its end, and returns the log's segments.
+fn kill_when_idle(cluster: &mut Cluster, number: u64) -> Result<Vec<PathBuf>> {
+    let wal = data(cluster, number).join("wal");
+    let marked = || {
+        let mut segments = vec![];
+        files(&wal, &mut segments)?;
+        segments.retain(|path| path.to_string_lossy().contains("segment-"));
+        Ok(last_batch(&segments).is_ok().then_some(segments))
+    };
+    // An election may append to the log just before the kill.
+    wait::for_value("a kill while the log is idle", || {
+        cluster.revive()?;
+        wait::for_value("the log to mark its end", marked)?;
+        cluster.kill(&format!("cs-{number}"))?;
+        marked()
+    })
+}
+
 /// Flips under a running chunkserver, found by verifying the volume they belong to; another volume
 /// on the same disks has nothing to do with it.
 async fn found_by_verifying(cluster: &Cluster, sdk: &Sdk, rng: &mut StdRng) -> Result<()> {
@@ -162,6 +176,7 @@ async fn found_by_verifying(cluster: &Cluster, sdk: &Sdk, rng: &mut StdRng) -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut cluster = Cluster::start("flips", 4, 1)?;
@@ -169,15 +184,8 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     cluster.logs().expect("pages repaired");
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
     cluster.ok(&["volume", "create", "other", "--size", "64M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "flip test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("disk").await?;
     let load = Load::new(SIZE, 4, 29);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 3000).await?;
@@ -208,9 +216,7 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
     // Data files of one that was stopped, and so has checkpointed: no replay writes over the flips.
     // Then the load goes on.
     let second = id_of(&cluster, 2)?;
-    let pid = cluster.daemon("cs-2")?.pid;
-    send(pid, Signal::TERM)?;
-    wait::for_value("the end of cs-2", || Ok((!is_alive(pid)).then_some(())))?;
+    cluster.stop("cs-2")?;
     let flipped = flip_pages(&cluster, 2, &mut rng)?;
     cluster.revive()?;
     let running = load.start(&volume, 1);
@@ -226,9 +232,7 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
 
     // What the whole disk depends on: it does not start, and says why.
     let third = id_of(&cluster, 3)?;
-    // Long enough for the log to mark its end.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    cluster.kill("cs-3")?;
+    let segments = kill_when_idle(&mut cluster, 3)?;
     let root = data(&cluster, 3);
     refused_while_flipped(
         &mut cluster,
@@ -242,16 +246,11 @@ async fn flipped_bytes_are_never_read_are_reported_and_repaired() -> Result<()> 
         (&root.join("wal/identity"), rng.random_range(0..24)),
         "log",
     )?;
-    let mut segments = vec![];
-    files(&root.join("wal"), &mut segments)?;
-    segments.retain(|p| p.display().to_string().contains("segment-"));
     let segment = segments.first().context("a segment")?;
     refused_while_flipped(&mut cluster, 3, (segment, 8 + rng.random_range(0..16)), "Corrupt")?;
     // The last thing it had acknowledged: without the mark behind it this would be the torn tail of
     // a crash.
-    let named: Vec<PathBuf> =
-        segments.iter().filter(|p| p.display().to_string().contains("segment-")).cloned().collect();
-    let (path, at) = last_batch(&named)?;
+    let (path, at) = last_batch(&segments)?;
     for within in [0, 30, 40, 50, 60] {
         refused_while_flipped(&mut cluster, 3, (path, at + within), "Corrupt")?;
     }

@@ -9,6 +9,7 @@ use tokio::runtime::Builder;
 const LEN: u32 = 4 << 20;
 
 #[test]
+#[ignore = "system test"]
 fn a_cancelled_write_does_not_undo_a_later_one_of_another_thread() -> Result<()> {
     let cluster = Cluster::start("cancelled", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;

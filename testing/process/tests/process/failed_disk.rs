@@ -1,10 +1,8 @@
-//! One operation of one disk fails, under verified load: a flush or write of the log, a write of a
-//! data file. It takes out that disk only: its process ends and says why, the others lead at once
-//! and no IO fails, the MDS sees it. A supervisor starts it again and it holds what it should.
+//! One disk operation fails under a verified load: a flush or write of the log, or a write of a
+//! data file. Only that chunkserver exits, and it logs why. No IO fails, and the MDS notices. After
+//! a restart, the chunkserver has the same data as the others.
 
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::name::VolumeRef;
 use ogee_disk::fault_file::FAULTS_VARIABLE;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{id_of, log_of};
@@ -33,23 +31,18 @@ fn state_of(cluster: &Cluster, id: u64) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_failed_operation_takes_out_its_disk_only() -> Result<()> {
     let mut cluster = Cluster::start("failed-disk", 4, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "failed disk test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("disk").await?;
     let load = Load::new(SIZE, 4, 37);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
     let name = format!("cs-{VICTIM}");
     let id = id_of(&cluster, VICTIM)?;
+    ogee_testkit::cluster::require_test_hooks(cluster.program())?;
     let plan = cluster.folder().join("faults");
     for (fault, says) in FAULTS {
         // It is started again as one whose disk can be made to fail; until the file is there, it
@@ -77,7 +70,6 @@ async fn a_failed_operation_takes_out_its_disk_only() -> Result<()> {
         wait::for_value("the MDS to see it fail", || {
             Ok((state_of(&cluster, id)? != "up").then_some(()))
         })?;
-        eprintln!("{fault}: longest operation {:?}", running.take_longest());
         cluster.revive()?;
         wait::for_value("the MDS to see it up", || {
             Ok((state_of(&cluster, id)? == "up").then_some(()))

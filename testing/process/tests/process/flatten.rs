@@ -1,30 +1,51 @@
-//! A clone under verified load is flattened while chunkservers are killed: nobody notices but the
-//! parent, which can be deleted then. What the clone and its own snapshots hold stays the same all
-//! the time, also after the parent is gone and its chunks with it.
+//! A clone is flattened under a verified load while chunkservers are killed. The clone and its
+//! snapshots keep their content, also after the parent and its chunks are deleted.
 
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
 use ogee_testkit::wait;
 use ogee_torture::replicas;
 use serde_json::Value;
+use std::path::PathBuf;
 
 const SIZE: u64 = 64 << 20;
-/// Slow enough to be struck in the middle.
-const PACE: &str = "flatten_mib_per_second = 1";
 
-/// Has the chunkservers flatten and merge slowly.
-pub(super) fn slow_down(cluster: &mut Cluster) -> Result<()> {
-    for number in 1..=3 {
-        let file = cluster.folder().join(format!("cluster/cs-{number}/chunkserver.toml"));
-        let text = std::fs::read_to_string(&file)?;
-        ensure!(text.contains("flatten_mib_per_second = 32"), "no pace in {}", file.display());
-        std::fs::write(&file, text.replace("flatten_mib_per_second = 32", PACE))?;
-        cluster.kill(&format!("cs-{number}"))?;
+/// Pauses flattens and merges after each row, so that a fault always meets them half way.
+pub(super) struct SingleStep {
+    /// Exists while a chunkserver pauses.
+    file: PathBuf,
+}
+
+impl SingleStep {
+    /// Restarts the daemons with the failpoint.
+    pub(super) fn enable(cluster: &mut Cluster) -> Result<Self> {
+        ogee_testkit::cluster::require_test_hooks(cluster.program())?;
+        std::fs::create_dir(cluster.path("steps"))?;
+        let steps = Self { file: cluster.path("steps/paused") };
+        cluster.kill_all()?;
+        steps.revive(cluster)?;
+        Ok(steps)
     }
-    cluster.revive()
+
+    pub(super) fn revive(&self, cluster: &mut Cluster) -> Result<()> {
+        let failpoint = format!("pages-copied=return(pause:{})", self.file.display());
+        cluster.revive_with(&[("FAILPOINTS", &failpoint)])
+    }
+
+    /// Lets each chunkserver copy a row, and waits until one has done so.
+    pub(super) fn step(&self) -> Result<()> {
+        if self.file.exists() {
+            std::fs::remove_file(&self.file)?;
+        }
+        wait::for_value("a row to be copied", || Ok(self.file.exists().then_some(())))
+    }
+
+    pub(super) fn disable(self, cluster: &Cluster) -> Result<()> {
+        Ok(std::fs::rename(cluster.path("steps"), cluster.path("steps.off"))?)
+    }
 }
 
 pub(super) async fn open(sdk: &Sdk, name: &str) -> Result<Volume> {
@@ -45,18 +66,18 @@ pub(super) fn no_tasks(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     let mut cluster = Cluster::start("flatten", 3, 1)?;
-    slow_down(&mut cluster)?;
-    cluster.ok(&["volume", "create", "golden", "--size", "64M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "flatten test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
+    let steps = SingleStep::enable(&mut cluster)?;
+    cluster.ok(&["volume", "create", "golden", "--size", "128M"])?;
+    let sdk = cluster.connect().await?;
     let golden = open(&sdk, "golden").await?;
     let load = Load::new(SIZE, 4, 31);
+    // The load never overwrites these rows, so there is something to copy however long it runs.
+    for row in 0..64 {
+        golden.write(SIZE + (row << 20), vec![1; 4096].into()).await?;
+    }
     let running = load.start(&golden, 0);
     load.goes_on(&running, 3000).await?;
     running.finish().await?;
@@ -79,6 +100,7 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
         "it did not start: {started}"
     );
     load.goes_on(&running, 50).await?;
+    steps.step()?;
     cluster.ok(&["volume", "flatten", "clone", "--cancel"])?;
     ensure!(progress(&cluster)? == (0, 0), "it is cancelled");
     let refused = cluster.refused(&["snapshot", "rm", "golden@s"])?;
@@ -88,15 +110,17 @@ async fn a_flattened_clone_outlives_its_parent() -> Result<()> {
     );
     cluster.ok(&["volume", "flatten", "clone"])?;
     for victim in ["cs-2", "cs-1"] {
+        steps.step()?;
         let (done, total) = progress(&cluster)?;
-        ensure!(done < total, "it was over before {victim} died: {done} of {total}; slow it down");
+        ensure!(done < total, "it was over before {victim} died: {done} of {total}");
         cluster.kill(victim)?;
         load.goes_on(&running, 50).await?;
-        cluster.revive()?;
+        steps.revive(&mut cluster)?;
         load.goes_on(&running, 50).await?;
     }
     cluster.ok(&["snapshot", "create", "clone@middle"])?;
     let middle = cluster.checksum("clone@middle")?;
+    steps.disable(&cluster)?;
     let flat = cluster.json(&["volume", "flatten", "clone", "--wait", "--json"])?;
     ensure!(
         flat["depth"] == 0 && flat["parent"] == "" && flat["flatten_total"] == 0,

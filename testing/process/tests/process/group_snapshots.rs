@@ -7,14 +7,13 @@
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::clock;
 use ogee_common::limits::CHUNK_BYTES;
 use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::proxy::Proxy;
+use ogee_testkit::wait;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
 /// Consecutive numbers of a writer go to different chunks, and so to different copysets.
 const CHUNKS: u64 = 8;
@@ -23,8 +22,6 @@ const WRITERS: u64 = 2;
 const SLOT_BYTES: u64 = 4096;
 const QUIESCED_ROUNDS: u32 = 25;
 const BYPASSED_ROUNDS: u32 = 3;
-/// Without an answer from a client the MDS waits 2 s, then for the seals.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn connect(addr: String) -> Result<Sdk> {
     let config = ClusterConfig {
@@ -40,7 +37,7 @@ async fn open(sdk: &Sdk, name: &str, mode: OpenMode) -> Result<Volume> {
     Volume::open(sdk, &VolumeRef::parse(name)?, mode).await.with_context(|| format!("open {name}"))
 }
 
-fn place(writer: u64, number: u64) -> u64 {
+fn offset(writer: u64, number: u64) -> u64 {
     number % CHUNKS * u64::from(CHUNK_BYTES) + writer * SLOT_BYTES
 }
 
@@ -57,19 +54,9 @@ async fn count(
         for volume in &volumes {
             let mut data = vec![0; 512];
             data[..8].copy_from_slice(&number.to_le_bytes());
-            volume.write(place(writer, number), Bytes::from(data)).await?;
+            volume.write(offset(writer, number), Bytes::from(data)).await?;
         }
         counted.fetch_add(1, Ordering::Relaxed);
-    }
-    Ok(())
-}
-
-async fn more(counted: &AtomicU64, numbers: u64) -> Result<()> {
-    let target = counted.load(Ordering::Relaxed) + numbers;
-    let until = clock::now() + PATIENCE;
-    while counted.load(Ordering::Relaxed) < target {
-        ensure!(clock::now() < until, "the writers stand still");
-        tokio::time::sleep(Duration::from_millis(2)).await;
     }
     Ok(())
 }
@@ -78,7 +65,7 @@ async fn more(counted: &AtomicU64, numbers: u64) -> Result<()> {
 async fn last(volume: &Volume, writer: u64) -> Result<u64> {
     let mut numbers = vec![];
     for slot in 0..CHUNKS {
-        let data = volume.read(place(writer, slot), 512).await?.to_vec();
+        let data = volume.read(offset(writer, slot), 512).await?.to_vec();
         numbers.push(u64::from_le_bytes(data[..8].try_into()?));
     }
     let last = numbers.iter().copied().max().unwrap_or(0);
@@ -118,20 +105,35 @@ fn consistencies(answer: &serde_json::Value) -> Vec<&str> {
     list.iter().filter_map(|s| s["consistency"].as_str()).collect()
 }
 
-async fn take(cluster: &Arc<Cluster>, name: &str) -> Result<serde_json::Value> {
-    let cluster = cluster.clone();
-    let members = [format!("db/data@{name}"), format!("db/log@{name}")];
-    tokio::task::spawn_blocking(move || {
-        cluster.json(&["snapshot", "create", &members[0], &members[1], "--json"])
+fn more(counted: &AtomicU64, numbers: u64) -> Result<()> {
+    let target = counted.load(Ordering::Relaxed) + numbers;
+    wait::for_count("the writers to make progress", target, || Ok(counted.load(Ordering::Relaxed)))
+}
+
+/// Takes group snapshots until one is of the `wanted` kind. The MDS treats a slow client like an
+/// unreachable one, so other kinds may come first. All go to `names`, and all must be consistent.
+fn take(cluster: &Cluster, wanted: [&str; 2], names: &mut Vec<String>) -> Result<()> {
+    wait::for_value(&format!("a group snapshot that is {wanted:?}"), || {
+        let name = format!("s{}", names.len());
+        let [data, log] = ["data", "log"].map(|volume| format!("db/{volume}@{name}"));
+        let done = cluster.ogee(&["snapshot", "create", &data, &log, "--json"])?;
+        if done.code != 0 {
+            let is_slow = ["do not answer", "try again"].iter().any(|s| done.stderr.contains(s));
+            ensure!(is_slow, "{done:?}");
+            return Ok(None);
+        }
+        names.push(name);
+        let answer: serde_json::Value = serde_json::from_str(&done.stdout)?;
+        ensure!(answer["group"].as_u64() > Some(0), "{answer}");
+        Ok((consistencies(&answer) == wanted).then_some(()))
     })
-    .await?
 }
 
 fn refusals(cluster: &Cluster) -> Result<()> {
     let cases = [
         (["db/data@x", "db/data@y"], "\"db/data\" is named twice"),
         (["db/data@x", "db/nothing@x"], "there is no volume \"db/nothing\""),
-        (["db/data@x", "db/log@quiesced-0"], "\"db/log\" has a snapshot \"quiesced-0\" already"),
+        (["db/data@x", "db/log@s0"], "\"db/log\" has a snapshot \"s0\" already"),
     ];
     for (members, text) in cases {
         let said = cluster.refused(&["snapshot", "create", members[0], members[1]])?;
@@ -143,8 +145,9 @@ fn refusals(cluster: &Cluster) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_group_snapshot_has_one_consistency_point_under_load() -> Result<()> {
-    let cluster = Arc::new(Cluster::start("group-snapshots", 3, 1)?);
+    let cluster = Cluster::start("group-snapshots", 3, 1)?;
     let mds = cluster.mds().first().context("an address of the MDS")?.clone();
     for name in ["db/data", "db/log"] {
         cluster.ok(&["volume", "create", name, "--size", &SIZE.to_string()])?;
@@ -161,42 +164,27 @@ async fn a_group_snapshot_has_one_consistency_point_under_load() -> Result<()> {
         .zip(orders)
         .map(|(n, v)| tokio::spawn(count(n, v, counted.clone(), stop.clone())))
         .collect();
-    more(&counted, 4 * CHUNKS).await?;
+    more(&counted, 4 * CHUNKS)?;
     let mut names = vec![];
-    for round in 0..QUIESCED_ROUNDS {
-        let name = format!("quiesced-{round}");
-        let answer = take(&cluster, &name).await?;
-        ensure!(consistencies(&answer) == ["quiesced", "quiesced"], "{answer}");
-        ensure!(answer["group"].as_u64() > Some(0), "{answer}");
-        more(&counted, 20).await?;
-        names.push(name);
+    for _ in 0..QUIESCED_ROUNDS {
+        take(&cluster, ["quiesced"; 2], &mut names)?;
+        more(&counted, 20)?;
     }
     refusals(&cluster)?;
     for round in 0..BYPASSED_ROUNDS {
-        let name = format!("bypassed-{round}");
         let at = (round % 2) as usize;
+        let mut wanted = ["quiesced"; 2];
+        wanted[at] = "bypassed";
         proxies[at].set_paused(true);
-        let answer = take(&cluster, &name).await?;
-        ensure!(
-            consistencies(&answer)[at] == "bypassed"
-                && consistencies(&answer)[1 - at] == "quiesced",
-            "{answer}"
-        );
-        more(&counted, 20).await?;
+        take(&cluster, wanted, &mut names)?;
+        more(&counted, 20)?;
         proxies[at].set_paused(false);
-        names.push(name);
     }
     proxies.iter().for_each(|proxy| proxy.set_paused(true));
-    let said = {
-        let cluster = cluster.clone();
-        tokio::task::spawn_blocking(move || {
-            cluster.refused(&["snapshot", "create", "db/data@two", "db/log@two"])
-        })
-        .await??
-    };
+    let said = cluster.refused(&["snapshot", "create", "db/data@two", "db/log@two"])?;
     ensure!(said.contains("the clients of \"db/data\", \"db/log\" do not answer"), "{said}");
     proxies.iter().for_each(|proxy| proxy.set_paused(false));
-    more(&counted, 20).await?;
+    more(&counted, 20)?;
     stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await??;
@@ -215,5 +203,5 @@ async fn a_group_snapshot_has_one_consistency_point_under_load() -> Result<()> {
     );
     data.detach().await?;
     log.detach().await?;
-    Arc::into_inner(cluster).context("the cluster is still in use")?.shut_down()
+    cluster.shut_down()
 }

@@ -3,64 +3,43 @@
 //! changes.
 
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::name::VolumeRef;
-use ogee_testkit::cluster::{Cluster, binary};
+use ogee_client::{BlockDevice, Cluster as Sdk};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, wait_rebuilt};
 use ogee_testkit::load::Load;
-use ogee_testkit::process::{kill_now, tied, wait_exit};
+use ogee_testkit::process::{Process, tied};
 use ogee_testkit::wait;
 use ogee_torture::replicas;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 
 const SIZE: u64 = 64 << 20;
 
-/// A chunkserver that the test starts by hand, as an operator would.
-struct ByHand {
-    child: Child,
-    log: PathBuf,
+/// Starts a chunkserver by hand, as an operator would.
+fn start(cluster: &Cluster, config: &Path, options: &[&str]) -> Result<Process> {
+    cluster.spawn(&[&["chunkserver", "--config", &config.to_string_lossy()], options].concat())
 }
 
-impl ByHand {
-    fn start(config: &Path, words: &[&str]) -> Result<Self> {
-        let log = config.with_extension("by-hand");
-        let mut command = tied(binary()?);
-        command.arg("chunkserver").arg("--config").arg(config).args(words);
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(File::create(&log)?)
-            .spawn()?;
-        Ok(Self { child, log })
-    }
-
-    fn said(&self) -> Result<String> {
-        Ok(std::fs::read_to_string(&self.log)?)
-    }
-
-    /// Waits until it says `text`.
-    fn says(&self, text: &str) -> Result<()> {
-        wait::for_value(&format!("a chunkserver to say {text:?}"), || {
-            Ok(self.said()?.contains(text).then_some(()))
-        })
-    }
-
-    /// Its last line, after it has ended by itself with an error.
-    fn refusal(&mut self) -> Result<String> {
-        let status = wait_exit(&mut self.child, "the refused chunkserver")
-            .with_context(|| self.said().unwrap_or_default())?;
-        ensure!(!status.success(), "it ended as if all were well: {}", self.said()?);
-        Ok(self.said()?.lines().last().context("not a word")?.to_owned())
-    }
+/// Waits for a chunkserver to exit with an error, and returns its last line.
+fn refusal(chunkserver: Process) -> Result<String> {
+    let (status, output) = chunkserver.wait_exit()?;
+    ensure!(!status.success(), "it exited without an error: {output}");
+    Ok(output.lines().last().context("it printed nothing")?.to_owned())
 }
 
-impl Drop for ByHand {
-    fn drop(&mut self) {
-        kill_now(&mut self.child);
+/// Writes `byte` to 64 ranges of `len` bytes of the volume `disk`.
+async fn write(cluster: &Cluster, byte: u8, len: usize) -> Result<()> {
+    let volume = cluster.attach("disk").await?;
+    for range in 0..64 {
+        volume.write(range << 18, vec![byte; len].into()).await?;
     }
+    Ok(volume.detach().await?)
+}
+
+/// Kills the three chunkservers, once the MDS knows their newest state.
+fn kill_chunkservers(cluster: &Cluster) -> Result<()> {
+    (1..=3).try_for_each(|id| wait_heartbeat(cluster, id))?;
+    (1..=3).try_for_each(|number| cluster.kill(&format!("cs-{number}")))
 }
 
 fn config_of(cluster: &Cluster, number: u64) -> PathBuf {
@@ -78,7 +57,7 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// A host that was cloned from that of `cs-1`: the same disk and configuration, but for the
 /// address.
-fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
+fn cloned_host(cluster: &mut Cluster) -> Result<PathBuf> {
     let folder = cluster.folder().join("clone");
     std::fs::create_dir_all(&folder)?;
     // A real clone is of one instant. Ours takes time, and its logs must reach their watermarks.
@@ -89,8 +68,7 @@ fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
         std::fs::write(folder.join("data").join(name), watermark?)?;
     }
     let mut config: toml::Table = toml::from_str(&std::fs::read_to_string(config_of(cluster, 1))?)?;
-    let free = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-    config.insert("listen".to_owned(), free.to_string().into());
+    config.insert("listen".to_owned(), cluster.reserve_addr()?.into());
     config.insert("data_dir".to_owned(), folder.join("data").display().to_string().into());
     config.remove("metrics");
     let path = folder.join("chunkserver.toml");
@@ -100,7 +78,7 @@ fn cloned_host(cluster: &Cluster) -> Result<PathBuf> {
 
 /// Waits for a heartbeat sent from now on: from it the metadata service knows what this disk has
 /// promised.
-fn wait_heard(cluster: &Cluster, id: u32) -> Result<()> {
+fn wait_heartbeat(cluster: &Cluster, id: u32) -> Result<()> {
     let since = ogee_common::clock::now();
     wait::for_value("a heartbeat", || {
         let asked = since.elapsed().as_millis();
@@ -112,15 +90,6 @@ fn wait_heard(cluster: &Cluster, id: u32) -> Result<()> {
     })
 }
 
-async fn connect(cluster: &Cluster) -> Result<Sdk> {
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "identity test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    Ok(Sdk::connect(config).await?)
-}
-
 async fn replicas_on(sdk: &Sdk, chunkserver: u32) -> Result<BTreeSet<u64>> {
     let copysets = sdk.mds().list_copysets().await?.copysets;
     let all = copysets.into_iter().flat_map(|c| c.replicas);
@@ -128,21 +97,20 @@ async fn replicas_on(sdk: &Sdk, chunkserver: u32) -> Result<BTreeSet<u64>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     let mut cluster = Cluster::start("clones", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let sdk = connect(&cluster).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("disk").await?;
     let load = Load::new(SIZE, 4, 41);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
 
     cluster.kill("cs-1")?;
-    let clone = cloned_host(&cluster)?;
+    let clone = cloned_host(&mut cluster)?;
     cluster.revive()?;
-    let line = ByHand::start(&clone, &[])?.refusal()?;
+    let line = refusal(start(&cluster, &clone, &[])?)?;
     ensure!(
         line.contains("runs already at") && line.contains("set data_dir to an empty folder"),
         "{line}"
@@ -152,12 +120,12 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     // The same while nobody can say who lives: it must not take part, and ends when the MDS is
     // back.
     cluster.kill("mds-1")?;
-    let mut early = ByHand::start(&clone, &[])?;
-    early.says("waiting for the MDS")?;
+    let early = start(&cluster, &clone, &[])?;
+    early.wait_output("waiting for the MDS")?;
     load.goes_on(&running, 200).await?;
-    ensure!(!early.said()?.contains("chunkserver serves"), "{}", early.said()?);
+    ensure!(!early.output()?.contains("chunkserver serves"), "{}", early.output()?);
     cluster.revive()?;
-    let line = early.refusal()?;
+    let line = refusal(early)?;
     ensure!(line.contains("runs already at"), "{line}");
 
     // A disk that is not mounted.
@@ -166,7 +134,7 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
     let away = data(&cluster, 3).with_extension("away");
     std::fs::rename(&mounted, &away)?;
     std::fs::create_dir(&mounted)?;
-    let line = ByHand::start(&config_of(&cluster, 3), &[])?.refusal()?;
+    let line = refusal(start(&cluster, &config_of(&cluster, 3), &[])?)?;
     let advice =
         format!("ogee chunkserver --config {} --new-disk", config_of(&cluster, 3).display());
     ensure!(line.contains("Is its disk mounted?") && line.contains(&advice), "{line}");
@@ -190,13 +158,12 @@ async fn a_cloned_host_and_an_unmounted_disk_are_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     let mut cluster = Cluster::start("old-copy", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let sdk = connect(&cluster).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("disk").await?;
     let load = Load::new(SIZE, 4, 42);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 300).await?;
@@ -209,7 +176,7 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     let id = u32::try_from(ogee_testkit::corrupt::id_of(&cluster, 2)?)?;
     let before = replicas_on(&sdk, id).await?;
 
-    wait_heard(&cluster, id)?;
+    wait_heartbeat(&cluster, id)?;
     cluster.kill("cs-2")?;
     copy(&old, &disk)?;
     cluster.revive()?;
@@ -228,36 +195,35 @@ async fn a_disk_restored_from_an_older_copy_is_rebuilt() -> Result<()> {
     cluster.shut_down()
 }
 
-#[test]
-fn when_all_disks_are_older_copies_one_word_brings_them_back() -> Result<()> {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn if_all_disks_are_older_copies_the_operator_can_accept_them() -> Result<()> {
     let mut cluster = Cluster::start("all-old", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
-    let write =
-        ["bench", "disk", "--rw", "randwrite", "--bs", "64k", "--iodepth", "4", "--runtime", "1"];
-    cluster.ok(&write)?;
+    write(&cluster, 1, 64 << 10).await?;
     let old = cluster.checksum("disk")?;
-    let kill = |cluster: &Cluster| (1..=3).try_for_each(|n| cluster.kill(&format!("cs-{n}")));
     let copy_of = |cluster: &Cluster, n: u64| cluster.folder().join(format!("old-{n}"));
-    kill(&cluster)?;
+    kill_chunkservers(&cluster)?;
     (1..=3).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
     cluster.revive()?;
-    cluster.ok(&write)?;
+    write(&cluster, 2, 64 << 10).await?;
     ensure!(cluster.checksum("disk")? != old, "nothing was written");
-    kill(&cluster)?;
+    kill_chunkservers(&cluster)?;
     (1..=3).try_for_each(|n| copy(&copy_of(&cluster, n), &data(&cluster, n)))?;
 
     // Nobody can tell what was lost, so they do nothing and say what an operator may do.
-    let plain =
-        (1..=3).map(|n| ByHand::start(&config_of(&cluster, n), &[])).collect::<Result<Vec<_>>>()?;
+    let plain = (1..=3)
+        .map(|n| start(&cluster, &config_of(&cluster, n), &[]))
+        .collect::<Result<Vec<_>>>()?;
     for server in &plain {
-        server.says("--accept-older-copy")?;
-        server.says("chunkserver serves")?;
+        server.wait_output("--accept-older-copy")?;
+        server.wait_output("chunkserver serves")?;
     }
     drop(plain);
     let mut accepted = vec![];
     for n in 1..=3 {
-        let server = ByHand::start(&config_of(&cluster, n), &["--accept-older-copy"])?;
-        server.says("chunkserver serves")?;
+        let server = start(&cluster, &config_of(&cluster, n), &["--accept-older-copy"])?;
+        server.wait_output("chunkserver serves")?;
         accepted.push(server);
     }
     wait_rebuilt(&cluster)?;
@@ -269,32 +235,30 @@ fn when_all_disks_are_older_copies_one_word_brings_them_back() -> Result<()> {
 }
 
 /// Two of three hosts were restored, and the third comes back with what they have lost.
-#[test]
-fn a_disk_that_knows_more_than_the_accepted_copies_takes_over_their_content() -> Result<()> {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
+async fn a_disk_that_is_newer_than_the_accepted_copies_is_rebuilt_from_them() -> Result<()> {
     let mut cluster = Cluster::start("newer-third", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
-    let write =
-        ["bench", "disk", "--rw", "randwrite", "--bs", "2k", "--iodepth", "4", "--runtime", "1"];
-    cluster.ok(&write)?;
+    write(&cluster, 1, 2048).await?;
     let copy_of = |cluster: &Cluster, n: u64| cluster.folder().join(format!("old-{n}"));
-    let kill = |cluster: &Cluster| (1..=3).try_for_each(|n| cluster.kill(&format!("cs-{n}")));
-    kill(&cluster)?;
+    kill_chunkservers(&cluster)?;
     (1..=2).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
     cluster.revive()?;
-    cluster.ok(&write)?;
-    kill(&cluster)?;
+    write(&cluster, 2, 2048).await?;
+    kill_chunkservers(&cluster)?;
     (1..=2).try_for_each(|n| copy(&copy_of(&cluster, n), &data(&cluster, n)))?;
     let mut accepted = vec![];
     for n in 1..=2 {
-        let server = ByHand::start(&config_of(&cluster, n), &["--accept-older-copy"])?;
-        server.says("chunkserver serves")?;
+        let server = start(&cluster, &config_of(&cluster, n), &["--accept-older-copy"])?;
+        server.wait_output("chunkserver serves")?;
         accepted.push(server);
     }
-    cluster.ok(&write)?;
+    write(&cluster, 3, 2048).await?;
     let now = cluster.checksum("disk")?;
 
-    let third = ByHand::start(&config_of(&cluster, 3), &[])?;
-    third.says("chunkserver serves")?;
+    let third = start(&cluster, &config_of(&cluster, 3), &[])?;
+    third.wait_output("chunkserver serves")?;
     wait_rebuilt(&cluster)?;
     drop((accepted, third));
     cluster.revive()?;

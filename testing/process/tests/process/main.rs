@@ -1,5 +1,6 @@
-//! Real processes killed with kill -9 and stopped, without guests. One at a time: they share two
-//! cores with what they test.
+//! System tests without guests: real daemons are killed, paused and given damaged disks.
+//!
+//! They assert outcomes only. Benchmarks measure how long anything takes.
 
 mod byte_flips;
 mod cancelled;

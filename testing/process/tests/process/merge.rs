@@ -2,9 +2,8 @@
 //! steps while chunkservers are killed: the guest goes on, the snapshots around it keep their
 //! content, and all replicas are equal in the end.
 
-use crate::flatten::{no_tasks, open, slow_down};
+use crate::flatten::{SingleStep, no_tasks, open};
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Sdk, ClusterConfig};
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::Load;
 use ogee_torture::replicas;
@@ -12,34 +11,35 @@ use ogee_torture::replicas;
 const SIZE: u64 = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_merge_goes_on_with_whoever_leads_next() -> Result<()> {
+#[ignore = "system test"]
+async fn the_next_leader_continues_a_merge() -> Result<()> {
     let mut cluster = Cluster::start("merge", 3, 1)?;
-    slow_down(&mut cluster)?;
+    let steps = SingleStep::enable(&mut cluster)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "merge test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
+    let sdk = cluster.connect().await?;
     let disk = open(&sdk, "disk").await?;
     let load = Load::new(SIZE, 4, 43);
-    let running = load.start(&disk, 0);
+    // The load rests between the snapshots, so its speed does not decide what there is to merge.
     for (snapshot, operations) in [("disk@before", 500), ("disk@gone", 3000), ("disk@after", 50)] {
+        let running = load.start(&disk, operations);
         load.goes_on(&running, operations).await?;
+        running.finish().await?;
         cluster.ok(&["snapshot", "create", snapshot])?;
     }
+    let running = load.start(&disk, 0);
     let kept = ["disk@before", "disk@after"];
     let sums = [cluster.checksum(kept[0])?, cluster.checksum(kept[1])?];
     cluster.ok(&["snapshot", "rm", "disk@gone", "--now"])?;
     for victim in ["cs-3", "cs-1"] {
         load.goes_on(&running, 50).await?;
+        steps.step()?;
         let tasks = cluster.json(&["status", "--json"])?["tasks"].as_u64().context("tasks")?;
-        ensure!(tasks > 0, "it was over before {victim} died; slow it down");
+        ensure!(tasks > 0, "it was over before {victim} died");
         cluster.kill(victim)?;
         load.goes_on(&running, 50).await?;
-        cluster.revive()?;
+        steps.revive(&mut cluster)?;
     }
+    steps.disable(&cluster)?;
     no_tasks(&cluster)?;
     load.goes_on(&running, 100).await?;
     running.finish().await?;

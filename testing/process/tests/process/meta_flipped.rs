@@ -5,8 +5,6 @@
 //! has many more flips, without a cluster.
 
 use anyhow::{Context, Result, ensure};
-use ogee_client::{Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, files, flip, id_of, log_of, scrub, wait_rebuilt};
 use ogee_testkit::load::Load;
@@ -20,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 const SIZE: u64 = 64 << 20;
 const SEED: u64 = 9;
-/// At least so many, and until one was noticed.
+/// The test makes at least this many flips, and goes on until one is detected.
 const FLIPS: usize = 6;
 /// The chunkserver whose store is flipped.
 const VICTIM: u64 = 2;
@@ -44,14 +42,14 @@ fn store_files(meta: &Path) -> Result<Vec<PathBuf>> {
 
 /// What became of one flip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum FlipOutcome {
     Refused,
-    MetLater,
-    MeantNothing,
+    DetectedLater,
+    Harmless,
 }
 
 /// Starts the victim with a flipped byte.
-fn start_flipped(cluster: &mut Cluster) -> Result<End> {
+fn start_flipped(cluster: &mut Cluster) -> Result<FlipOutcome> {
     let name = format!("cs-{VICTIM}");
     let before = log_of(cluster, VICTIM)?.len();
     let says = |cluster: &Cluster| -> Result<()> {
@@ -65,7 +63,7 @@ fn start_flipped(cluster: &mut Cluster) -> Result<End> {
     };
     if cluster.revive().is_err() {
         says(cluster)?;
-        return Ok(End::Refused);
+        return Ok(FlipOutcome::Refused);
     }
     // It reads everything; what it cannot trust ends it.
     let pid = cluster.daemon(&name)?.pid;
@@ -75,11 +73,11 @@ fn start_flipped(cluster: &mut Cluster) -> Result<End> {
         && let Ok(scrubbed) = scrubbed
     {
         ensure!(scrubbed[1] == 0, "pages are bad though only metadata was flipped: {scrubbed:?}");
-        return Ok(End::MeantNothing);
+        return Ok(FlipOutcome::Harmless);
     }
     wait::for_value("the end of the damaged chunkserver", || Ok((!is_alive(pid)).then_some(())))?;
     says(cluster)?;
-    Ok(End::MetLater)
+    Ok(FlipOutcome::DetectedLater)
 }
 
 /// The disk comes back empty, as a new one, and the others rebuild what it had.
@@ -92,23 +90,17 @@ fn rebuild(cluster: &mut Cluster, id: u64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read() -> Result<()> {
     let mut rng = StdRng::seed_from_u64(SEED);
     let mut cluster = Cluster::start("meta-flips", 4, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "flip test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("disk")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("disk").await?;
     let load = Load::new(SIZE, 4, 31);
     let meta = data(&cluster, VICTIM).join("meta");
     let mut ends = vec![];
-    while ends.len() < FLIPS || ends.iter().all(|end| *end == End::MeantNothing) {
+    while ends.len() < FLIPS || ends.iter().all(|end| *end == FlipOutcome::Harmless) {
         ensure!(ends.len() < 4 * FLIPS, "no flip of {} was noticed", ends.len());
         let running = load.start(&volume, ends.len() as u64);
         load.goes_on(&running, 500).await?;
@@ -139,7 +131,7 @@ async fn flipped_metadata_is_refused_and_rebuilt_and_never_changes_what_is_read(
         eprintln!("byte {at} of {}: {end:?}", path.display());
         load.verify(&volume).await?;
         ends.push(end);
-        if end != End::MeantNothing {
+        if end != FlipOutcome::Harmless {
             rebuild(&mut cluster, id)?;
             load.verify(&volume).await?;
         }

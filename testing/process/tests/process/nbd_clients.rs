@@ -5,8 +5,9 @@
 
 use anyhow::{Context, Result, ensure};
 use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::metrics;
 use ogee_testkit::nbd::{NbdServer, client, script};
-use ogee_testkit::process::{is_alive, kill_now, send, tied, wait_exit};
+use ogee_testkit::process::{Process, kill_now, tied, wait_exit};
 use ogee_testkit::vhost::{Readiness, VhostBackend};
 use ogee_testkit::wait;
 use rand::rngs::StdRng;
@@ -36,6 +37,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
+#[ignore = "system test"]
 fn libnbd_tools_list_map_and_copy_both_ways() -> Result<()> {
     let cluster = Cluster::start("nbd-libnbd", 3, 1)?;
     cluster.ok(&["volume", "create", "team/a", "--size", "64M"])?;
@@ -83,6 +85,7 @@ fn libnbd_tools_list_map_and_copy_both_ways() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn nbdsh_every_command_and_flag() -> Result<()> {
     let cluster = Cluster::start("nbd-commands", 3, 1)?;
     cluster.ok(&["volume", "create", "rw", "--size", "3G"])?;
@@ -101,6 +104,7 @@ fn nbdsh_every_command_and_flag() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn qemu_tools_convert_compare_and_io() -> Result<()> {
     let cluster = Cluster::start("nbd-qemu", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
@@ -145,11 +149,11 @@ fn qemu_tools_convert_compare_and_io() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
     let mut cluster = Cluster::start("nbd-killed", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "256M"])?;
-    let server = NbdServer::start(&cluster, "nbd-killed", &["disk"])?;
-    let out = tempfile::NamedTempFile::new()?;
+    let server = NbdServer::start(&cluster, "nbd-killed", &["disk", "--metrics=127.0.0.1:0"])?;
     let mut fio = tied("fio");
     let uri = format!("--uri={}", server.unix("disk")?);
     fio.args([
@@ -165,29 +169,30 @@ fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
         "--verify=crc32c",
         "--verify_state_save=0",
         "--time_based",
-        "--runtime=25",
+        "--runtime=1d",
+        "--verify_backlog=128",
+        "--thread",
         "--output-format=json",
     ]);
-    let mut fio = fio
-        .stdin(Stdio::null())
-        .stdout(out.reopen()?)
-        .stderr(Stdio::inherit())
-        .spawn()
-        .context("start fio")?;
-    let written = || -> Result<u64> {
-        let info = cluster.json(&["volume", "info", "disk", "--json"])?;
-        info["allocated_segments"].as_u64().context("allocated_segments")
+    let fio = Process::spawn(&mut fio, &cluster.path("fio.log"))?;
+    let writes = || {
+        let page = server.metrics().expect("the server's metrics");
+        metrics::value(&page, "ogee_nbd_requests_total{command=\"write\"}").expect("a counter")
     };
-    wait::for_value("the first write of fio", || Ok((written()? > 0).then_some(())))?;
+    let goes_on = || {
+        let target = writes() + 300;
+        fio.wait_until("more writes of fio", || writes() >= target)
+    };
+    goes_on()?;
     for victim in ["cs-1", "cs-2", "cs-3"] {
         cluster.kill(victim)?;
-        ensure!(fio.try_wait()?.is_none(), "fio ended when {victim} was killed");
+        goes_on()?;
         cluster.revive()?;
+        goes_on()?;
     }
-    let status = wait_exit(&mut fio, "fio");
-    kill_now(&mut fio);
-    let report = std::fs::read_to_string(out.path())?;
-    ensure!(status?.success(), "fio failed: {report}");
+    // After a signal, only fio's report tells whether it met an error.
+    fio.signal(Signal::INT)?;
+    let (_, report) = fio.wait_exit()?;
     let report: serde_json::Value =
         serde_json::from_str(&report[report.find('{').context("a report")?..])?;
     let job = &report["jobs"][0];
@@ -195,13 +200,14 @@ fn fio_verifies_while_chunkservers_are_killed() -> Result<()> {
         "fio under kills: {} reads, {} writes",
         job["read"]["total_ios"], job["write"]["total_ios"]
     );
-    ensure!(job["error"] == 0 && job["write"]["total_ios"].as_u64() > Some(100), "{job}");
+    ensure!(job["error"] == 0 && job["read"]["total_ios"].as_u64() > Some(0), "{job}");
     ensure!(!server.output().text().contains("WARN"), "{}", server.output().text());
     server.stop()?;
     cluster.shut_down()
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
     let cluster = Cluster::start("nbd-stop", 3, 1)?;
     cluster.logs().expect("NBD connection closed");
@@ -232,6 +238,7 @@ fn a_stop_under_load_loses_no_acknowledged_write() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
     let cluster = Cluster::start("nbd-activation", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
@@ -249,6 +256,7 @@ fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
             command.arg(binary().expect("the cluster runs it")).args(["nbd", "serve", "disk"]);
         },
     )?;
+    cluster.logs().watch(ogee_testkit::paths::logs()?.join("nbd-activation.log"));
     let uri = format!("nbd+unix:///disk?socket={}", text(&socket));
     ensure!(client("nbdinfo", &["--size", &uri])? == "67108864\n", "size");
     process.stop()?;
@@ -257,6 +265,7 @@ fn sockets_of_systemd_are_served_and_stay() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn refusals_are_one_line_that_says_what_to_do() -> Result<()> {
     let cluster = Cluster::start("nbd-refusals", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
@@ -277,10 +286,7 @@ fn refusals_are_one_line_that_says_what_to_do() -> Result<()> {
     let line = cluster.refused(&["nbd", "serve", "disk", "--socket", socket])?;
     ensure!(line.contains("--steal"), "{line}");
     // Killed, it leaves its volume attached; the next one takes it after a moment.
-    let pid = server.pid();
-    send(pid, Signal::KILL)?;
-    wait::for_value("death of the server", || Ok((!is_alive(pid)).then_some(())))?;
-    drop(server);
+    server.kill();
     NbdServer::start(&cluster, "nbd-refusals-2", &["disk", "--steal"])?.stop()?;
     cluster.shut_down()
 }

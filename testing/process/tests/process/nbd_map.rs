@@ -1,4 +1,4 @@
-//! What real NBD clients are told of a volume's pages: which hold anything, and which changed since
+//! What real NBD clients learn about a volume's pages: which hold anything, and which changed since
 //! a snapshot. nbdinfo, libnbd and qemu-img against `ogee nbd serve` over a real cluster.
 
 use anyhow::{Context, Result, ensure};
@@ -62,7 +62,8 @@ fn qemu_dirty(server: &NbdServer, export: &str, context: &str) -> Result<Vec<(u6
 }
 
 #[test]
-fn allocation_and_changes_are_told_by_page() -> Result<()> {
+#[ignore = "system test"]
+fn allocation_and_changes_are_reported_by_page() -> Result<()> {
     let cluster = Cluster::start("nbd-map", 3, 1)?;
     cluster.ok(&["volume", "create", "a", "--size", "64M"])?;
     let server = NbdServer::start(&cluster, "nbd-map-1", &["a"])?;
@@ -95,23 +96,27 @@ fn allocation_and_changes_are_told_by_page() -> Result<()> {
         map.extend([(at - 40 * MIB - page, flags.0), (page, flags.1), (SIZE - at - page, flags.0)]);
         map
     };
-    let told = |export: &str, context: &str| nbdinfo(&server.unix(export)?, context);
-    let is = |what: &str, told: Map, expected: &Map| {
-        ensure!(told == *expected, "{what}: {told:?}, not {expected:?}");
+    let reported = |export: &str, context: &str| nbdinfo(&server.unix(export)?, context);
+    let is = |what: &str, reported: Map, expected: &Map| {
+        ensure!(reported == *expected, "{what}: {reported:?}, not {expected:?}");
         Ok(())
     };
-    is("the snapshot", told("a@s2", "base:allocation")?, &allocated)?;
-    is("the volume", told("a", "base:allocation")?, &later(allocated.clone(), 50 * MIB, (3, 0)))?;
+    is("the snapshot", reported("a@s2", "base:allocation")?, &allocated)?;
+    is(
+        "the volume",
+        reported("a", "base:allocation")?,
+        &later(allocated.clone(), 50 * MIB, (3, 0)),
+    )?;
     is(
         "the clone, through its parent",
-        told("c", "base:allocation")?,
+        reported("c", "base:allocation")?,
         &later(allocated, 60 * MIB, (3, 0)),
     )?;
-    is("between snapshots", told("a@s2", "ogee:changed:s1")?, &changed)?;
-    is("since a snapshot", told("a", "ogee:changed:s1")?, &later(changed, 50 * MIB, (0, 1)))?;
+    is("between snapshots", reported("a@s2", "ogee:changed:s1")?, &changed)?;
+    is("since a snapshot", reported("a", "ogee:changed:s1")?, &later(changed, 50 * MIB, (0, 1)))?;
     is(
         "since the last",
-        told("a", "ogee:changed:s2")?,
+        reported("a", "ogee:changed:s2")?,
         &vec![(50 * MIB, 0), (page, 1), (SIZE - 50 * MIB - page, 0)],
     )?;
 

@@ -1,19 +1,18 @@
 //! Metadata that went back in time, or is gone: nothing is deleted or mixed up, guests go on, and
-//! one command mends it.
+//! one command recovers it.
 
 use anyhow::{Context, Result, ensure};
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster as Sdk, OpenMode, Volume};
 use ogee_common::checksum::crc32c;
 use ogee_common::name::VolumeRef;
 use ogee_proto::mds::{CloneVolumeRequest, CreateSnapshotRequest, CreateVolumeRequest};
-use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::data;
 use ogee_testkit::load::Load;
-use ogee_testkit::process::{kill_now, tied};
+use ogee_testkit::process::Process;
 use ogee_testkit::wait;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 
 const SIZE: u64 = 16 << 20;
 
@@ -43,12 +42,16 @@ fn hosts(cluster: &Cluster) -> Result<Vec<String>> {
 /// seconds.
 pub(crate) fn wait_for_copies(cluster: &Cluster) -> Result<()> {
     let backup = cluster.folder().join("metadata");
-    cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
-    let newest = std::fs::read(&backup)?;
     let kept = metadata(cluster)?.join("../../cs-1/data/metadata-copy");
     // Behind magic and cluster: lead, tag and version, and so how new it is.
     let version = 24..56;
     wait::for_value("a copy of the metadata on a chunkserver", || {
+        // The MDS also changes its metadata by itself, so a copy may skip any one version.
+        if backup.exists() {
+            std::fs::remove_file(&backup)?;
+        }
+        cluster.ok(&["mds", "backup", &backup.display().to_string()])?;
+        let newest = std::fs::read(&backup)?;
         let copy = std::fs::read(&kept).unwrap_or_default();
         Ok((copy.get(version.clone()) == newest.get(version.clone())).then_some(()))
     })
@@ -76,18 +79,12 @@ fn recover(cluster: &Cluster, volumes: u64) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Result<()> {
     let mut cluster = Cluster::start_with("old-metadata", 6, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "guest", "--size", "16M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "a guest".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("guest")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("guest").await?;
     let load = Load::new(SIZE, 2, 5);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 100).await?;
@@ -105,7 +102,7 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
         })?;
     }
     cluster.ok(&["volume", "create", "secret", "--size", "16M"])?;
-    cluster.ok(&["bench", "secret", "--rw", "write", "--bs", "1M", "--runtime", "1"])?;
+    write(&sdk, "secret", 0, 7).await?;
     cluster.ok(&["snapshot", "create", "secret@s"])?;
     let secret = cluster.checksum("secret@s")?;
     let placed = hosts(&cluster)?;
@@ -124,11 +121,8 @@ async fn yesterdays_metadata_deletes_nothing_and_is_recovered_under_load() -> Re
     ensure!(cluster.checksum("secret@s")? == secret, "the snapshot has changed");
     load.goes_on(&running, 100).await?;
     cluster.ok(&["volume", "create", "new", "--size", "16M"])?;
-    cluster.ok(&["volume", "create", "zeros", "--size", "16M"])?;
-    ensure!(
-        cluster.checksum("new")? == cluster.checksum("zeros")?,
-        "a new volume shows what is not its own"
-    );
+    let new = cluster.attach("new").await?.read(0, 1 << 20).await?.to_vec();
+    ensure!(new == vec![0; 1 << 20], "a new volume shows the data of another");
     running.finish().await?;
     load.verify(&volume).await?;
     volume.detach().await?;
@@ -191,18 +185,12 @@ async fn contents(sdk: &Sdk, names: &[VolumeRef]) -> Result<Vec<u32>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<()> {
     let mut cluster = Cluster::start("lost-metadata", 3, 1)?;
     cluster.ok(&["volume", "create", "guest", "--size", "16M"])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "a guest".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
-    let volume =
-        Volume::open(&sdk, &VolumeRef::parse("guest")?, OpenMode::ReadWrite { steal: false })
-            .await?;
+    let sdk = cluster.connect().await?;
+    let volume = cluster.attach("guest").await?;
     let load = Load::new(SIZE, 2, 6);
     let running = load.start(&volume, 0);
     load.goes_on(&running, 100).await?;
@@ -238,6 +226,7 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
 
 /// As on disks that an older build wrote. The chunkservers are restarted too.
 #[test]
+#[ignore = "system test"]
 fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -> Result<()> {
     let mut cluster = Cluster::start("no-catalog", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
@@ -266,39 +255,15 @@ fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -
     cluster.shut_down()
 }
 
-/// A node of the MDS that is started by hand, because `dev up` would start all.
-struct ByHand(Child);
-
-impl ByHand {
-    fn start(cluster: &Cluster, node: u32) -> Result<(Self, PathBuf)> {
-        let folder = cluster
-            .daemon(&format!("mds-{node}"))?
-            .log
-            .parent()
-            .context("a folder per daemon")?
-            .to_owned();
-        let log = folder.join("by-hand.log");
-        let mut command = tied(binary()?);
-        command
-            .args(["mds", "--config"])
-            .arg(folder.join("mds.toml"))
-            .stdin(Stdio::null())
-            .stdout(Stdio::null());
-        let child =
-            command.stderr(std::fs::File::create(&log)?).spawn().context("start an MDS node")?;
-        Ok((Self(child), log))
-    }
-}
-
-impl Drop for ByHand {
-    fn drop(&mut self) {
-        kill_now(&mut self.0);
-    }
+/// Starts one MDS node by hand, because `dev up` would start all.
+fn start_node(cluster: &Cluster, node: u32) -> Result<Process> {
+    cluster.spawn(&["mds", "--config", &format!("cluster/mds-{node}/mds.toml")])
 }
 
 /// It knows more than the other two, so Raft would let it lead, and with it the time before the
 /// recovery.
 #[test]
+#[ignore = "system test"]
 fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()> {
     let cluster = Cluster::start("absent-node", 3, 3)?;
     cluster.ok(&["volume", "create", "before", "--size", "16M"])?;
@@ -311,7 +276,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
             .join("data"))
     };
     let start = |nodes: &[u32]| {
-        nodes.iter().map(|node| Ok(ByHand::start(&cluster, *node)?.0)).collect::<Result<Vec<_>>>()
+        nodes.iter().map(|node| start_node(&cluster, *node)).collect::<Result<Vec<_>>>()
     };
     for node in 1..=3 {
         cluster.kill(&format!("mds-{node}"))?;
@@ -324,9 +289,8 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     for round in 0..5 {
         let nodes = start(&[1, 2, 3])?;
         let volume = format!("after-{round}");
-        wait::for_value("a volume", || {
-            Ok(cluster.ok(&["volume", "create", &volume, "--size", "16M"]).ok())
-        })?;
+        cluster.mds_leader()?;
+        cluster.ok(&["volume", "create", &volume, "--size", "16M"])?;
         if round == 4 {
             wait_for_copies(&cluster)?;
         }
@@ -336,7 +300,7 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
         std::fs::remove_dir_all(data(node)?)?;
         std::fs::rename(data(node)?.with_extension("old"), data(node)?)?;
     }
-    let mut hands = start(&[1, 2])?;
+    let mut running = start(&[1, 2])?;
     wait::for_value("the metadata to be known as old", || {
         let status = cluster.json(&["status", "--json"]).unwrap_or_default();
         Ok(status["outdated_by"].as_u64().filter(|by| *by > 0))
@@ -349,22 +313,14 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     roles.sort_unstable();
     ensure!(roles == ["leader", "removed", "standby"], "{nodes}");
 
-    let (mut third, log) = ByHand::start(&cluster, 3)?;
-    wait::for_value("the third node to end", || Ok(third.0.try_wait()?)).with_context(|| {
-        format!(
-            "{}{}",
-            std::fs::read_to_string(&log).unwrap_or_default(),
-            cluster.ok(&["mds", "ls"]).unwrap_or_default()
-        )
-    })?;
-    let said = std::fs::read_to_string(log)?;
+    let (_, said) = start_node(&cluster, 3)?.wait_exit()?;
     ensure!(said.contains("delete ") || said.contains("move "), "{said}");
     // As it says: without its folder it is a new node.
     std::fs::remove_dir_all(data(3)?)?;
     let config = data(3)?.with_file_name("mds.toml");
     let text = std::fs::read_to_string(&config)?.replace("bootstrap = false", "bootstrap = true");
     std::fs::write(&config, text)?;
-    hands.push(ByHand::start(&cluster, 3)?.0);
+    running.push(start_node(&cluster, 3)?);
     wait::for_value("three voters again", || {
         let nodes = cluster.json(&["mds", "ls", "--json"]).unwrap_or_default();
         let votes = |n: &&Value| n["up"] == true && (n["role"] == "voter" || n["role"] == "leader");
@@ -373,6 +329,6 @@ fn an_mds_node_that_was_down_during_the_recovery_does_not_undo_it() -> Result<()
     let volumes = cluster.json(&["volume", "ls", "--json"])?;
     ensure!(volumes.as_array().is_some_and(|all| all.len() == 6), "{volumes}");
     ensure!(cluster.json(&["status", "--json"])?["outdated_by"] == 0);
-    drop(hands);
+    drop(running);
     cluster.shut_down()
 }

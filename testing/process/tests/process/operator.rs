@@ -1,12 +1,13 @@
-//! A random operator at work for a while, and two faults that he must find. `make operator` runs
-//! him for longer.
+//! A short run of the random operator, and two injected bugs that it must find. `make operator`
+//! runs it for longer.
 
 use anyhow::{Result, ensure};
-use ogee_torture::operator::{Plan, Plant, run};
+use ogee_torture::operator::{InjectedBug, Plan, run};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_is_typed_every_page_is_what_it_should_be() -> Result<()> {
-    let report = run(Plan { seed: 1, steps: 200, plant: None }).await?;
+#[ignore = "system test"]
+async fn every_page_matches_the_model_after_random_commands() -> Result<()> {
+    let report = run(Plan { seed: 1, steps: 200, bug: None }).await?;
     eprintln!("{report:?}");
     let (done, refused) =
         report.commands.values().fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
@@ -15,14 +16,14 @@ async fn whatever_is_typed_every_page_is_what_it_should_be() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn planted_faults_are_found() -> Result<()> {
-    for (plant, why) in [(Plant::WrongSector, "page 3"), (Plant::TakeFirst, "lost its disk")] {
-        let found = run(Plan { seed: 2, steps: 200, plant: Some(plant) }).await;
-        let Err(error) = found else { anyhow::bail!("{plant:?} was not found") };
-        ensure!(
-            format!("{error:#}").contains(why),
-            "{plant:?}: something else was found: {error:#}"
-        );
+#[ignore = "system test"]
+async fn injected_bugs_are_found() -> Result<()> {
+    for (bug, why) in
+        [(InjectedBug::WrongSector, "page 3"), (InjectedBug::TakeFirst, "lost its disk")]
+    {
+        let found = run(Plan { seed: 2, steps: 200, bug: Some(bug) }).await;
+        let Err(error) = found else { anyhow::bail!("{bug:?} was not found") };
+        ensure!(format!("{error:#}").contains(why), "{bug:?}: something else was found: {error:#}");
     }
     Ok(())
 }

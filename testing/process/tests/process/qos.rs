@@ -1,30 +1,23 @@
-//! Limits, sector sizes and serials of volumes in a real cluster: set by the command line, told to
-//! clients that are attached, obeyed by them at once. Rates are asserted from above only, over
-//! seconds, so that a slow machine passes.
+//! Rate limits, sector sizes and serials reach the attached clients of a real cluster. The rates
+//! themselves are tested on virtual time, in `client-sdk/src/limits`.
 
-#![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
-
+use crate::vhost_many::HostDaemon;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
-use ogee_common::clock;
+use ogee_client::{BlockDevice, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
 use ogee_common::qos::{LimitKind, RateLimit, VolumeLimits};
-use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client};
-use ogee_testkit::vhost::{Readiness, VhostBackend};
+use ogee_testkit::vhost::VhostBackend;
+use ogee_testkit::wait;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
-use driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
-#[allow(dead_code, reason = "a part of it is used here")]
-use ogee_testkit::driver;
+use ogee_testkit::driver::{Guest, Ring, VERSION_1, WRITE, config, connect};
 
-/// For anything that must happen.
-const PATIENCE: Duration = Duration::from_secs(120);
 const IN: u32 = 0;
 const OUT: u32 = 1;
 const GET_ID: u32 = 8;
@@ -38,24 +31,10 @@ fn iops(rate: u64) -> VolumeLimits {
 }
 
 async fn open(cluster: &Cluster, volume: &str, mode: OpenMode) -> Result<Volume> {
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "qos".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await.context("connect")?;
+    let sdk = cluster.connect().await?;
     Volume::open(&sdk, &VolumeRef::parse(volume)?, mode)
         .await
         .with_context(|| format!("open {volume}"))
-}
-
-async fn until(what: &str, mut holds: impl FnMut() -> bool) -> Result<()> {
-    let deadline = clock::now() + PATIENCE;
-    while !holds() {
-        ensure!(clock::now() < deadline, "waited in vain for {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    Ok(())
 }
 
 /// One lane of a writer: writes 1, 2, 3, ... to its page.
@@ -111,33 +90,22 @@ impl Writers {
         self.volume.stats().write.ops
     }
 
-    async fn more(&self, writes: u64) -> Result<()> {
+    fn more(&self, writes: u64) -> Result<()> {
         let target = self.writes() + writes;
-        until("more writes", || self.writes() >= target).await
+        wait::for_count("more writes", target, || Ok(self.writes()))
     }
 
-    /// Waits until the client obeys these limits, then for a while: no more than `rate` writes a
-    /// second pass.
-    async fn stay_below(&self, limits: VolumeLimits, rate: u64, window: Duration) -> Result<()> {
-        until("the new limits", || self.volume.limits() == limits).await?;
-        let began = clock::now();
-        let before = self.writes();
-        tokio::time::sleep(window).await;
-        let done = self.writes() - before;
-        let elapsed_ms = u64::try_from(began.elapsed().as_millis())? + 1;
-        // What 100 ms give may have been saved up, and what was let in before may have ended now.
-        let allowed = rate * elapsed_ms / 1000 + rate / 10 + 1 + WRITERS * DEPTH;
-        ensure!(
-            done <= allowed,
-            "{done} writes in {elapsed_ms} ms at {rate} a second, {allowed} allowed"
-        );
-        Ok(())
+    /// Waits until the client has these limits, and they have delayed a write.
+    fn wait_throttled(&self, limits: VolumeLimits) {
+        wait::until("the new limits", || self.volume.limits() == limits);
+        let before = self.volume.stats().throttled;
+        wait::until("a delayed write", || self.volume.stats().throttled > before);
     }
 
     async fn end(self) -> Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
-            tokio::time::timeout(PATIENCE, task).await.context("a writer hangs")???;
+            wait::watched("a writer to stop", task).await??;
         }
         Ok(())
     }
@@ -167,44 +135,45 @@ async fn snapshot_of(cluster: &Cluster, writers: &Writers, name: &str) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
+#[ignore = "system test"]
+async fn an_attached_client_follows_changes_of_its_limits() -> Result<()> {
     let cluster = Cluster::start("qos-live", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "1G"])?;
     let volume = open(&cluster, "disk", OpenMode::ReadWrite { steal: false }).await?;
     let writers = Writers::start(&volume);
-    writers.more(100).await?;
+    writers.more(100)?;
     ensure!(volume.stats().throttled == 0, "nothing is limited yet");
     let set = |limits: &[&str]| {
         cluster.json(&[&["volume", "set", "disk", "--json"][..], limits].concat())
     };
-    let shown = set(&["--write-iops", "40"])?;
-    ensure!(shown["limits"] == json!({"write_iops": {"rate": 40}}), "{shown}");
-    writers.stay_below(iops(40), 40, Duration::from_secs(4)).await?;
-    ensure!(volume.stats().throttled > 0, "writes waited for the limit");
-    let mut consistency = String::new();
-    for attempt in 1..=10 {
-        consistency = snapshot_of(&cluster, &writers, &format!("disk@s{attempt}")).await?;
-        if consistency == "quiesced" {
-            break;
-        }
+    let shown = set(&["--write-iops", "10"])?;
+    ensure!(shown["limits"] == json!({"write_iops": {"rate": 10}}), "{shown}");
+    writers.wait_throttled(iops(10));
+    // The MDS bypasses a client that is slow for any reason. Those snapshots are checked too.
+    let watchdog = wait::Watchdog::new("a throttled client to quiesce");
+    let mut number = 0;
+    while snapshot_of(&cluster, &writers, &format!("disk@s{number}")).await? != "quiesced" {
+        watchdog.check()?;
+        number += 1;
     }
-    ensure!(consistency == "quiesced", "ten snapshots, and the client never quiesced in time");
     set(&["--write-iops", "10000", "--write-mib", "1:2:1"])?;
     let bytes = RateLimit { rate: 1 << 20, burst: 2 << 20, burst_seconds: 1 };
-    writers
-        .stay_below(
-            iops(10_000).with(LimitKind::WriteBytes, bytes),
-            (2 << 20) / PAGE,
-            Duration::from_secs(3),
-        )
-        .await?;
+    let both = iops(10_000).with(LimitKind::WriteBytes, bytes);
+    wait::until("both limits", || volume.limits() == both);
     set(&["--write-iops", "1", "--write-mib", "none"])?;
-    writers.stay_below(iops(1), 1, Duration::from_secs(2)).await?;
+    writers.wait_throttled(iops(1));
     let info = cluster.json(&["volume", "info", "disk", "--json"])?;
     ensure!(info["limits"] == json!({"write_iops": {"rate": 1}}), "{info}");
-    // At one a second these would take ten minutes.
     set(&["--write-iops", "none"])?;
-    writers.more(600).await?;
+    wait::until("no limits", || volume.limits() == VolumeLimits::NONE);
+    // Each lane first finishes the write that it began under the limit.
+    let lanes = writers.acknowledged();
+    wait::until("every lane to go on", || {
+        writers.acknowledged().iter().zip(&lanes).all(|(now, before)| now > before)
+    });
+    let throttled = volume.stats().throttled;
+    writers.more(100)?;
+    ensure!(volume.stats().throttled == throttled, "a write was delayed without a limit");
     writers.end().await?;
     volume.detach().await?;
     ensure!(
@@ -225,57 +194,39 @@ async fn limits_set_live_hold_and_are_lifted() -> Result<()> {
 
 fn serve(cluster: &Cluster, volume: &str, socket: &Path, more: &[&str]) -> Result<VhostBackend> {
     let name = socket.file_stem().and_then(|name| name.to_str()).context("a name")?;
-    VhostBackend::start(
-        &format!("qos-{name}"),
-        &binary()?,
-        socket,
-        Readiness::ReadyLine,
-        |command| {
-            command
-                .env("OGEE_MDS", cluster.mds().join(","))
-                .args(["vhost-blk", volume, "--socket"])
-                .arg(socket)
-                .args(more);
-        },
-    )
-}
-
-/// IOs that ended, and in how many seconds.
-fn load(cluster: &Cluster, socket: &Path, seconds: &str) -> Result<(f64, f64)> {
-    let socket = socket.to_str().context("UTF-8")?;
-    let arguments = [
-        "bench",
-        "--vhost-socket",
-        socket,
-        "--rw",
-        "randwrite",
-        "--iodepth",
-        "16",
-        "--size",
-        "16M",
-    ];
-    let report: Value = cluster
-        .json(&[&arguments[..], &["--ramp", "0", "--runtime", seconds, "--json"]].concat())?;
-    ensure!(report["errors"] == 0, "{report}");
-    Ok((report["ios"].as_f64().context("ios")?, report["seconds"].as_f64().context("seconds")?))
+    let arguments = ["vhost-blk", volume, "--socket", socket.to_str().context("UTF-8")?];
+    cluster.start_server(&format!("qos-{name}"), socket, &[&arguments, more].concat())
 }
 
 /// The daemon that serves a guest obeys limits from its start on, and lets go of them without a
 /// restart.
 #[test]
+#[ignore = "system test"]
 fn a_served_volume_is_limited() -> Result<()> {
     let cluster = Cluster::start("qos-served", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M", "--iops", "4"])?;
-    let socket = cluster.folder().join("limited.sock");
-    let backend = serve(&cluster, "disk", &socket, &[])?;
-    let (ios, seconds) = load(&cluster, &socket, "4")?;
-    ensure!(ios <= 4.0 * (seconds + 1.0) + 1.0, "{ios} IOs in {seconds} s at 4 a second");
+    let mut host = HostDaemon::new(&cluster, "qos-served-daemon");
+    let backend = host.start()?;
+    host.json(&["attach", "disk", "--queues", "1"])?;
+    let guest = Guest::new();
+    let mut front = connect(&host.socket("disk"), &guest, VERSION_1);
+    let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
+    let throttled = || host.json(&["stats"])?[0]["throttled"].as_u64().context("throttled");
+    let mut is_batch_delayed = || -> Result<bool> {
+        let before = throttled()?;
+        let write = |page: u64| ring.submit(OUT, page * 16, &[(ring.data(), 4096, 0)], false).0;
+        let statuses: Vec<u64> = (0..DEPTH).map(write).collect();
+        ring.kick();
+        for _ in &statuses {
+            ring.wait_used();
+        }
+        ensure!(statuses.iter().all(|status| guest.get::<u8>(*status) == 0), "a write failed");
+        Ok(throttled()? > before)
+    };
+    ensure!(is_batch_delayed()?, "the limit is ignored");
     cluster.ok(&["volume", "set", "disk", "--iops", "none"])?;
-    let (ios, seconds) = load(&cluster, &socket, "10")?;
-    ensure!(
-        ios > 4.0 * (seconds + 1.0) + 16.0,
-        "{ios} IOs in {seconds} s: the limit is still there"
-    );
+    wait::for_value("the limit to be lifted", || Ok((!is_batch_delayed()?).then_some(())))?;
+    drop(front);
     backend.stop()?;
     cluster.shut_down()
 }
@@ -288,6 +239,7 @@ fn read(ring: &mut Ring<'_>, guest: &Guest, sector: u64) -> (u8, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "system test"]
 fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
     let cluster = Cluster::start("qos-sectors", 3, 1)?;
     let made = cluster.json(&[
@@ -349,12 +301,12 @@ fn sectors_serials_and_shared_read_only_disks() -> Result<()> {
     for backend in readers.into_iter().chain([Ok(writer)]) {
         backend?.stop()?;
     }
-    nbd_says_them(&cluster)?;
+    nbd_reports_the_sector_size(&cluster)?;
     cluster.shut_down()
 }
 
 /// A clone has the sectors of its source, and NBD clients are told.
-fn nbd_says_them(cluster: &Cluster) -> Result<()> {
+fn nbd_reports_the_sector_size(cluster: &Cluster) -> Result<()> {
     let clone = cluster.json(&["clone", "disk@s", "clone", "--json"])?;
     ensure!(clone["sector_bytes"] == 4096, "{clone}");
     cluster.ok(&["volume", "create", "small", "--size", "64M"])?;

@@ -1,38 +1,28 @@
-//! What is read is deleted, or left behind by a rollback: whoever reads it gets an error or the
-//! right bytes, never zeros.
+//! A reader whose data is deleted or rolled back gets an error or the right bytes, never zeros.
 
 use crate::flatten::{no_tasks, open};
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, IoErrorKind, OpenMode, Volume};
+use ogee_client::{BlockDevice, Cluster as Sdk, IoErrorKind, OpenMode, Volume};
 use ogee_common::name::VolumeRef;
-use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::nbd::{NbdServer, client};
-use ogee_testkit::process::{tied, wait_exit};
 use ogee_testkit::wait;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
-use std::io::Read as _;
+use rustix::process::Signal;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 48 * MIB;
 /// What a reader reads again and again.
 const PIECE: u32 = 64 << 10;
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// A cluster with a volume `disk`, and a client that may write it.
 async fn start(name: &str) -> Result<(Cluster, Sdk, Volume)> {
     let cluster = Cluster::start(name, 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", &SIZE.to_string()])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "readers test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
+    let sdk = cluster.connect().await?;
     let disk = open(&sdk, "disk").await?;
     Ok((cluster, sdk, disk))
 }
@@ -41,7 +31,7 @@ async fn read_only(sdk: &Sdk, name: &str) -> Result<Volume> {
     Ok(Volume::open(sdk, &VolumeRef::parse(name)?, OpenMode::ReadOnly).await?)
 }
 
-/// Writes everything, each time something else that no pass can make smaller.
+/// Fills the volume with random data.
 async fn fill(disk: &Volume, seed: u64) -> Result<()> {
     let mut rng = StdRng::seed_from_u64(seed);
     for at in 0..SIZE / MIB {
@@ -74,10 +64,11 @@ async fn ends_as_gone(reader: &Volume, before: &[u8]) -> Result<()> {
             }
         }
     };
-    tokio::time::timeout(LIMIT, read).await.context("the reader hears of nothing")?
+    wait::watched("the reader to get an error", read).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup() -> Result<()> {
     let (cluster, sdk, disk) = start("readers-snapshot").await?;
     fill(&disk, 1).await?;
@@ -94,15 +85,11 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
     let folder = cluster.folder().join("repo");
     let repo = &format!("file://{}", folder.display());
     cluster.ok(&["backup", "init", "--repo", repo])?;
-    let mut backup = tied(binary()?);
-    backup.env("OGEE_MDS", cluster.mds().join(",")).stdout(Stdio::null()).stderr(Stdio::piped());
-    let mut backup = backup
-        .args(["backup", "create", "disk@s", "--repo", repo, "--throttle", "4MiB"])
-        .spawn()?;
-    wait::for_value("the first blocks of the backup", || {
-        ensure!(backup.try_wait()?.is_none(), "the backup has ended");
-        Ok((stored(&folder) > MIB).then_some(()))
-    })?;
+    let backup =
+        cluster.spawn(&["backup", "create", "disk@s", "--repo", repo, "--throttle", "1MiB"])?;
+    backup.wait_until("the first blocks of the backup", || stored(&folder) > MIB)?;
+    // It must not finish while the snapshot is being deleted.
+    backup.signal(Signal::STOP)?;
 
     cluster.ok(&["snapshot", "rm", "disk@s", "--now"])?;
     no_tasks(&cluster)?;
@@ -111,9 +98,8 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
         client("qemu-io", &["-r", "-f", "raw", "-c", "read 0 1M", &uri]).is_err(),
         "an NBD client got something"
     );
-    let status = wait_exit(&mut backup, "the backup")?;
-    let mut said = String::new();
-    backup.stderr.take().context("stderr")?.read_to_string(&mut said)?;
+    backup.signal(Signal::CONT)?;
+    let (status, said) = backup.wait_exit()?;
     ensure!(
         status.code() == Some(3) && said.contains("deleted") && said.lines().count() == 1,
         "{status}: {said}"
@@ -127,6 +113,7 @@ async fn a_snapshot_that_is_deleted_while_it_is_read_gives_errors_and_no_backup(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn after_a_rollback_readers_of_the_live_volume_see_what_it_brought_back_or_an_error()
 -> Result<()> {
     let (cluster, sdk, disk) = start("readers-rollback").await?;

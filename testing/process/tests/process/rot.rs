@@ -8,7 +8,6 @@ use ogee_testkit::cluster::Cluster;
 use ogee_testkit::corrupt::{data, files, flip};
 use ogee_testkit::load::Load;
 use ogee_testkit::metrics;
-use ogee_testkit::process::{kill_now, tied};
 use ogee_testkit::wait;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -46,14 +45,11 @@ fn rot(cluster: &Cluster, number: u64) -> Result<usize> {
     Ok(count)
 }
 
-/// A metric of each chunkserver; 0 if it has none of that name.
-fn figures(cluster: &Cluster, name: &str) -> Result<Vec<u64>> {
+/// A metric of each chunkserver.
+fn metric(cluster: &Cluster, name: &str) -> Result<Vec<u64>> {
     let of = |number| {
-        let file = data(cluster, number).with_file_name("chunkserver.toml");
-        let config: toml::Table = std::fs::read_to_string(file)?.parse()?;
-        let page =
-            metrics::scrape(config["metrics"].as_str().context("the address of the metrics")?)?;
-        Ok(metrics::value(&page, name).unwrap_or(0))
+        let page = cluster.metrics(&format!("cs-{number}"))?;
+        metrics::value(&page, name).with_context(|| format!("cs-{number} has no metric {name}"))
     };
     (1..=3).map(of).collect()
 }
@@ -61,9 +57,9 @@ fn figures(cluster: &Cluster, name: &str) -> Result<Vec<u64>> {
 /// Waits until all replicas have applied the same entries and repaired what they know to be bad.
 fn wait_settled(cluster: &Cluster) -> Result<()> {
     wait::for_value("all replicas catch up and repair", || {
-        let applied = figures(cluster, "ogee_raft_applied_entries_total")?;
-        let replaying = figures(cluster, "ogee_raft_groups_replaying")?;
-        let queued = figures(cluster, "ogee_store_rows_awaiting_repair")?;
+        let applied = metric(cluster, "ogee_raft_applied_entries_total")?;
+        let replaying = metric(cluster, "ogee_raft_groups_replaying")?;
+        let queued = metric(cluster, "ogee_store_rows_awaiting_repair")?;
         Ok((applied == [applied[0]; 3] && replaying == [0; 3] && queued == [0; 3]).then_some(()))
     })
 }
@@ -73,6 +69,7 @@ async fn verify_all(load: &Load, volume: &Volume, what: &str) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<()> {
     let mut cluster = Cluster::start("rot", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;
@@ -89,7 +86,6 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
     }
     running.finish().await?;
     verify_all(&load, &volume, "after all three rotted").await?;
-    let before = volume.stats();
     verify_all(&load, &volume, "once more").await?;
     // Those that led have repaired what was read of them; whoever takes over has only one other to
     // ask.
@@ -106,11 +102,10 @@ async fn rot_is_never_read_and_is_repaired_from_the_other_replicas() -> Result<(
     }
     verify_all(&load, &volume, "at the end").await?;
     cluster.ok(&["verify", "volume", "disk"])?;
-    eprintln!(
-        "checksum mismatches that the client saw: {} before, {} in all",
-        before.checksum_mismatches,
-        volume.stats().checksum_mismatches
-    );
+    // That has repaired what no read had met. No rot may be left on any replica.
+    let views = cluster.json(&["verify", "volume", "disk"])?;
+    ensure!((0..3).all(|n| views[n]["bad_pages"] == 0), "{views}");
+    ogee_torture::replicas::compare(&cluster.connect().await?).await?;
     volume.flush().await?;
     volume.detach().await?;
     cluster.shut_down()
@@ -147,6 +142,7 @@ async fn check_page(volume: &Volume, page: u64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
     let (mut cluster, volume) = with_four_pages("rot-restart").await?;
     // Page 0: the write is replayed. Page 1: it is made while the replica is down.
@@ -164,19 +160,16 @@ async fn partial_writes_around_a_restart_do_not_hide_rot() -> Result<()> {
     cluster.kill("cs-2")?;
     write_sector(&volume, 3).await?;
     cluster.kill("cs-3")?;
-    let mut second = tied(cluster.program())
-        .args(["chunkserver", "--config"])
-        .arg(data(&cluster, 2).with_file_name("chunkserver.toml"))
-        .stderr(std::process::Stdio::null())
-        .spawn()?;
+    let second = cluster.spawn(&["chunkserver", "--config", "cluster/cs-2/chunkserver.toml"])?;
     for page in 0..4 {
         check_page(&volume, page).await?;
     }
-    kill_now(&mut second);
+    drop(second);
     cluster.shut_down()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn after_a_crash_of_all_replicas_rot_is_outvoted_while_its_page_is_written() -> Result<()> {
     let (mut cluster, volume) = with_four_pages("rot-all-crash").await?;
     for page in 1..=3 {

@@ -25,6 +25,7 @@ fn start_refused(cluster: &mut Cluster, name: &str) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_truncated_newest_log_segment_is_refused() -> Result<()> {
     let mut cluster = Cluster::start_with("short-log", 3, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;
@@ -46,6 +47,7 @@ async fn a_truncated_newest_log_segment_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_log_that_is_gone_altogether_is_not_made_anew() -> Result<()> {
     let mut cluster = Cluster::start_with("no-log", 3, 1, &["--copysets", "1"])?;
     cluster.ok(&["volume", "create", "disk", "--size", "16M"])?;

@@ -1,14 +1,18 @@
-//! What no volume and no snapshot can reach leaves the disks, whichever way it got out of reach.
+//! Data that no volume or snapshot can reach is freed, and the reported space is exact.
 
 use crate::flatten::{no_tasks, open};
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, Volume};
-use ogee_common::clock;
+use ogee_client::{BlockDevice, Volume};
 use ogee_testkit::cluster::Cluster;
+use ogee_testkit::corrupt::{data, data_files};
 use ogee_testkit::wait;
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
+use std::collections::BTreeMap;
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 const MIB: u64 = 1 << 20;
 const SIZE: u64 = 48 * MIB;
@@ -21,86 +25,108 @@ async fn fill(disk: &Volume, byte: u8) -> Result<()> {
     Ok(())
 }
 
-/// Whether `bytes` are those of files with `data` bytes. A file in more than four pieces also takes
-/// a block for ext4's extent tree.
-fn is_about(bytes: u64, data: u64) -> bool {
-    (data..=data + data / 100).contains(&bytes)
+/// The bytes of a file outside its holes. Unlike its allocated blocks, this leaves out the file
+/// system's extent tree, whose size depends on fragmentation.
+fn data_bytes(file: &File) -> Result<u64> {
+    let mut bytes = 0;
+    let mut end = 0;
+    loop {
+        let start = match seek(file, SeekFrom::Data(end)) {
+            Err(Errno::NXIO) => return Ok(bytes),
+            start => start?,
+        };
+        end = seek(file, SeekFrom::Hole(start))?;
+        bytes += end - start;
+    }
 }
 
-/// Bytes that the data files of all chunkservers take.
-fn stored(folder: &Path, in_chunks: bool) -> u64 {
-    let Ok(entries) = std::fs::read_dir(folder) else { return 0 };
-    let size = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(meta) if meta.is_dir() => {
-            stored(&entry.path(), in_chunks || entry.file_name() == "chunks")
+/// The bytes of data in each data file of three chunkservers.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct DataFiles(BTreeMap<PathBuf, u64>);
+
+impl DataFiles {
+    pub(super) fn of(cluster: &Cluster) -> Result<Self> {
+        let mut files = BTreeMap::new();
+        for number in 1..=REPLICAS {
+            for path in data_files(cluster, number)? {
+                // The chunkserver may have deleted it meanwhile.
+                if let Ok(file) = File::open(&path) {
+                    files.insert(path, data_bytes(&file)?);
+                }
+            }
         }
-        Ok(meta) if in_chunks => meta.blocks() * 512,
-        _ => 0,
-    };
-    entries.flatten().map(size).sum()
+        Ok(Self(files))
+    }
+
+    /// Waits until all chunkservers have the same files, and each stores exactly `bytes`.
+    pub(super) fn wait_for(cluster: &Cluster, bytes: u64) -> Result<Self> {
+        let mut files = Self::default();
+        wait::for_value(&format!("{bytes} bytes of data on each chunkserver"), || {
+            files = Self::of(cluster)?;
+            let [first, second, third] =
+                [1, 2, 3].map(|number| files.below(&data(cluster, number)));
+            Ok((first == second && first == third && first.values().sum::<u64>() == bytes)
+                .then_some(()))
+        })
+        .with_context(|| format!("{files:#?}"))?;
+        Ok(files)
+    }
+
+    fn below(&self, root: &Path) -> BTreeMap<&Path, u64> {
+        self.0
+            .iter()
+            .filter_map(|(path, bytes)| Some((path.strip_prefix(root).ok()?, *bytes)))
+            .collect()
+    }
+
+    fn without(mut self, others: &Self) -> Self {
+        self.0.retain(|path, _| !others.0.contains_key(path));
+        self
+    }
+
+    /// What the file system has allocated to these files now.
+    fn allocated_bytes(&self) -> u64 {
+        self.0.keys().filter_map(|path| path.metadata().ok()).map(|file| file.blocks() * 512).sum()
+    }
 }
 
-fn shrinks_to(cluster: &Cluster, copies: u64, what: &str) -> Result<()> {
-    no_tasks(cluster)?;
-    let wanted = (copies * SIZE + SIZE / 4) * REPLICAS;
-    let began = clock::now();
-    let before = stored(cluster.folder(), false) / MIB;
-    wait::for_value(what, || Ok((stored(cluster.folder(), false) <= wanted).then_some(())))?;
-    eprintln!(
-        "{what}: {before} MiB became {} in {:?}",
-        stored(cluster.folder(), false) / MIB,
-        began.elapsed()
-    );
-    Ok(())
-}
-
-/// Waits until `ogee status` and `ogee volume info` account for every byte of the data files,
-/// `trash` bytes of them in the trash.
-fn accounted(cluster: &Cluster, trash: u64, what: &str) -> Result<()> {
+/// Waits until the commands report exactly the space of these files, and nothing else.
+fn wait_reported(cluster: &Cluster, volume: &DataFiles, trash: &DataFiles) -> Result<()> {
     let parts = ["volume_bytes", "snapshot_bytes", "trash_bytes", "to_be_freed_bytes"];
-    let told = |command: &[&str]| -> Result<[u64; 4]> {
-        let view: serde_json::Value = serde_json::from_str(&cluster.ok(command)?)?;
-        Ok(parts.map(|part| view["space"][part].as_u64().unwrap_or(0)))
-    };
-    let mut seen = None;
-    let looked = wait::for_value(what, || {
-        let all = told(&["status", "--json"])?;
-        let same = told(&["volume", "info", "disk", "--json"])? == all;
-        let right = is_about(all[0], SIZE * REPLICAS)
-            && is_about(all[2], trash)
-            && all.iter().sum::<u64>() == stored(cluster.folder(), false);
-        seen = Some((all, same));
-        Ok((same && right).then_some(()))
-    });
-    looked.with_context(|| {
-        format!("{parts:?} are {seen:?}, on the disks are {}", stored(cluster.folder(), false))
+    let space = |view: serde_json::Value| parts.map(|part| view["space"][part].as_u64());
+    let mut last = String::new();
+    wait::for_value("an exact report of the space", || {
+        let in_trash = trash.allocated_bytes();
+        let expected = [volume.allocated_bytes(), 0, in_trash, 0].map(Some);
+        let status = space(cluster.json(&["status"])?);
+        let info = space(cluster.json(&["volume", "info", "disk"])?);
+        let listed = cluster.json(&["trash", "ls"])?[0]["held_bytes"].as_u64().unwrap_or(0);
+        last = format!("expected {expected:?}; status {status:?}, info {info:?}, trash {listed}");
+        Ok((status == expected && info == expected && listed == in_trash).then_some(()))
     })
+    .context(last)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
     let cluster = Cluster::start("space", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", &SIZE.to_string()])?;
-    let config = ClusterConfig {
-        mds: cluster.mds(),
-        description: "space test".to_owned(),
-        ..ClusterConfig::default()
-    };
-    let sdk = Sdk::connect(config).await?;
+    let sdk = cluster.connect().await?;
     let disk = open(&sdk, "disk").await?;
     fill(&disk, 1).await?;
     // A backup each night: its snapshot is gone before the guest writes again.
-    let mut most = 0;
     for night in 2..=5 {
         cluster.ok(&["snapshot", "create", "disk@backup"])?;
         cluster.ok(&["snapshot", "rm", "disk@backup", "--now"])?;
         no_tasks(&cluster)?;
+        let before = DataFiles::of(&cluster)?;
         fill(&disk, night).await?;
-        most = most.max(stored(cluster.folder(), false));
+        let new = DataFiles::of(&cluster)?.without(&before);
+        ensure!(!new.0.is_empty(), "night {night} wrote no version of its own");
     }
-    ensure!(most > SIZE * REPLICAS * 3 / 2, "a night writes a version of its own");
-    shrinks_to(&cluster, 1, "nights of backups")?;
-    accounted(&cluster, 0, "the count of a volume without snapshots")?;
+    let volume = DataFiles::wait_for(&cluster, SIZE)?;
+    wait_reported(&cluster, &volume, &DataFiles::default())?;
 
     // A rollback leaves behind what was written since the snapshot; it can be taken back until the
     // trash is emptied.
@@ -112,12 +138,11 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
         cluster.ok(&["trash", "ls"])?.contains("before rollback to good"),
         "a rollback cannot be taken back"
     );
-    accounted(&cluster, SIZE * REPLICAS, "the count of what can be taken back")?;
-    let listed = cluster.json(&["trash", "ls", "--json"])?;
-    let held = listed[0]["held_bytes"].as_u64();
-    ensure!(held.is_some_and(|held| is_about(held, SIZE * REPLICAS)), "{listed}");
+    let trash = DataFiles::wait_for(&cluster, 2 * SIZE)?.without(&volume);
+    wait_reported(&cluster, &volume, &trash)?;
     cluster.ok(&["trash", "empty"])?;
-    shrinks_to(&cluster, 1, "a rollback")?;
+    DataFiles::wait_for(&cluster, SIZE)?;
+    wait_reported(&cluster, &volume, &DataFiles::default())?;
 
     let disk = open(&sdk, "disk").await?;
     let data = disk.read(SIZE - MIB, 1 << 20).await?;
@@ -127,6 +152,7 @@ async fn what_nobody_can_reach_leaves_the_disks() -> Result<()> {
 }
 
 #[test]
+#[ignore = "system test"]
 fn a_volume_may_have_its_own_trash_time() -> Result<()> {
     let cluster = Cluster::start("trash-time", 3, 1)?;
     let cases: [(&str, &[u64]); 3] =

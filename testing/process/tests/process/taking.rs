@@ -6,7 +6,7 @@
 //! the end. `the_commands_that_take_volumes_are_known` in `cli/src/args/tests.rs` says which
 //! commands there are.
 
-use crate::vhost_many::Many;
+use crate::vhost_many::HostDaemon;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use ogee_client::{BlockDevice, Cluster as Sdk, ClusterConfig, OpenMode, Volume};
@@ -61,7 +61,7 @@ impl Writer {
         Ok(Self { volume, written, stop, task })
     }
 
-    /// It writes on.
+    /// Waits for more writes.
     fn goes_on(&self) -> Result<()> {
         let before = self.written.load(Ordering::SeqCst);
         wait::for_value("the client to write on", || {
@@ -128,6 +128,7 @@ impl Taken {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     let cluster = Cluster::start("taking", 3, 1)?;
     cluster.ok(&["volume", "create", "guest", "--size", "64M", "--owner", "ann"])?;
@@ -209,7 +210,7 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     let other = cluster.json(&["volume", "info", "other", "--json"])?;
     ensure!(other["attached"] == false, "what was attached on the way was given back: {other}");
 
-    // That this test would see it: nothing is in the way any more.
+    // The control: a command that succeeds does take the volume, and the writer notices.
     cluster.ok(&["snapshot", "rm", "guest@s"])?;
     writer.goes_on()?;
     cluster.ok(&["volume", "rm", "guest", "--force", "--owner", "ann"])?;
@@ -233,14 +234,14 @@ async fn steal_two(cluster: &Cluster, writer: &Writer, socket: &str) -> Result<(
 
 /// The same by `ogee vhost-blk attach`, which asks a daemon with many volumes.
 fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Result<()> {
-    let mut many = Many::new(cluster, "taking-daemon");
-    let daemon = many.start()?;
-    many.json(&["attach", "other", "--queues", "1"])?;
-    let others = many.socket("other");
+    let mut host = HostDaemon::new(cluster, "taking-daemon");
+    let daemon = host.start()?;
+    host.json(&["attach", "other", "--queues", "1"])?;
+    let others = host.socket("other");
     let others = others.to_str().context("a plain path")?;
     let attach = |options: &[&str], why: &str| -> Result<()> {
         let words = [&["attach", "guest", "--steal"], options].concat();
-        check(cluster, writer, &[(&many.arguments(&words), why)])
+        check(cluster, writer, &[(&host.arguments(&words), why)])
     };
     attach(&["--socket", &taken.socket], "another process serves")?;
     attach(&["--socket", &taken.file], "not a socket")?;
@@ -248,29 +249,30 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     attach(&["--socket", others], "attached already")?;
     attach(&["--queues", "65"], "65 queues")?;
     attach(&["--serial", "a serial that is much too long"], "serial")?;
-    // The daemon's disk is full, as it were.
-    let blocked = many.state.with_file_name("many.state.new");
+    // The daemon cannot write its state file.
+    let blocked = host.state.with_file_name("many.state.new");
     std::fs::create_dir(&blocked)?;
     attach(&[], "many.state.new")?;
     check(
         cluster,
         writer,
-        &[(&many.arguments(&["detach", "other", "--force"]), "many.state.new")],
+        &[(&host.arguments(&["detach", "other", "--force"]), "many.state.new")],
     )?;
-    ensure!(many.json(&["ls"])?[0]["state"] == "serving", "a refused detach changes nothing");
+    ensure!(host.json(&["ls"])?[0]["state"] == "serving", "a refused detach changes nothing");
     std::fs::remove_dir(&blocked)?;
-    check(cluster, writer, &[(&many.arguments(&["attach", "guest"]), "attached by")])?;
+    check(cluster, writer, &[(&host.arguments(&["attach", "guest"]), "attached by")])?;
     check(
         cluster,
         writer,
-        &[(&many.arguments(&["detach", "guest", "--force"]), "not attached here")],
+        &[(&host.arguments(&["detach", "guest", "--force"]), "not attached here")],
     )?;
-    many.json(&["detach", "other"])?;
+    host.json(&["detach", "other"])?;
     daemon.stop()
 }
 
 /// What a daemon asks for after it has looked at the volume of a waiting guest.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_conditional_attach_can_be_repeated_but_never_follows_another_writer() -> Result<()> {
     let cluster = Cluster::start("taking-conditional", 3, 1)?;
     cluster.ok(&["volume", "create", "disk", "--size", "64M"])?;

@@ -20,6 +20,7 @@ async fn with_one_row(name: &str) -> Result<Cluster> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_volume_under_constant_writes_is_compared_on_all_replicas() -> Result<()> {
     let cluster = with_one_row("verify-busy").await?;
     let volume = cluster.attach("disk").await?;
@@ -34,6 +35,7 @@ async fn a_volume_under_constant_writes_is_compared_on_all_replicas() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
     let mut cluster = with_one_row("verify-differs").await?;
     cluster.logs().begin_faults()?;
@@ -55,6 +57,7 @@ async fn a_difference_in_the_first_row_of_a_volume_is_found() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_scrub_that_cannot_reach_a_replica_says_what_it_did_not_compare() -> Result<()> {
     let cluster = with_one_row("verify-absent").await?;
     cluster.ok(&["scrub", "start", "--watch"])?;

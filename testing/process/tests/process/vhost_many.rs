@@ -1,14 +1,12 @@
-//! `ogee vhost-blk serve`: one daemon with many volumes, asked by its control socket. Front ends
-//! without guests, which verify every byte, work on all volumes while volumes come and go, the
-//! daemon is killed, and others send it what they should not.
+//! `ogee vhost-blk serve`: one daemon with many volumes and a control socket. Front ends verify
+//! every byte while volumes come and go, the daemon is killed, and others send it invalid input.
 
 #![allow(clippy::unwrap_used, missing_docs, unreachable_pub, reason = "test code")]
 
 use anyhow::{Context, Result, ensure};
-use ogee_common::clock;
-use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::metrics;
-use ogee_testkit::vhost::{Readiness, VhostBackend};
+use ogee_testkit::vhost::VhostBackend;
 use ogee_testkit::wait;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -25,12 +23,10 @@ use vhost::vhost_user::message::VhostUserProtocolFeatures;
 use virtio_queue::desc::RawDescriptor;
 use virtio_queue::desc::split::Descriptor;
 
-use driver::{EVENT_IDX, Guest, Inflight, NEXT, Ring, VERSION_1, WRITE, config};
-#[allow(dead_code, reason = "a part of it is used here")]
-use ogee_testkit::driver;
+use ogee_testkit::driver::{
+    self, EVENT_IDX, Guest, Inflight, NEXT, Ring, VERSION_1, WRITE, config,
+};
 
-/// For anything that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
 const FEATURES: u64 = VERSION_1 | EVENT_IDX;
 const IN: u32 = 0;
 const OUT: u32 = 1;
@@ -45,7 +41,7 @@ const SIZE_SECTORS: u64 = (64 << 20) / 512;
 const GOES_ON: u64 = 40;
 
 /// A daemon with a state file.
-pub(crate) struct Many<'a> {
+pub(crate) struct HostDaemon<'a> {
     cluster: &'a Cluster,
     name: &'static str,
     control: PathBuf,
@@ -53,7 +49,7 @@ pub(crate) struct Many<'a> {
     starts: u32,
 }
 
-impl<'a> Many<'a> {
+impl<'a> HostDaemon<'a> {
     pub(crate) fn new(cluster: &'a Cluster, name: &'static str) -> Self {
         let control = cluster.folder().join("many.control");
         let state = cluster.folder().join("many.state");
@@ -63,19 +59,9 @@ impl<'a> Many<'a> {
     pub(crate) fn start(&mut self) -> Result<VhostBackend> {
         self.starts += 1;
         let name = format!("{}-{}", self.name, self.starts);
-        VhostBackend::start(&name, &binary()?, &self.control, Readiness::ReadyLine, |command| {
-            command.env("OGEE_MDS", self.cluster.mds().join(",")).args([
-                "vhost-blk",
-                "serve",
-                "--metrics",
-                "127.0.0.1:0",
-            ]);
-            command
-                .args(["--socket-mode", "600", "--control"])
-                .arg(&self.control)
-                .arg("--state")
-                .arg(&self.state);
-        })
+        let state = self.state.to_str().context("UTF-8")?;
+        let serve = ["serve", "--metrics", "127.0.0.1:0", "--socket-mode", "600", "--state", state];
+        self.cluster.start_server(&name, &self.control, &self.arguments(&serve))
     }
 
     pub(crate) fn socket(&self, volume: &str) -> PathBuf {
@@ -116,7 +102,7 @@ impl<'a> Many<'a> {
     /// One line on the control socket, as somebody without our command would send it.
     fn say(&self, line: &[u8]) -> Result<Value> {
         let mut stream = UnixStream::connect(&self.control)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(wait::WATCHDOG))?;
         // Of a line that is too long the rest may be refused.
         let _ = stream.write_all(line);
         let mut answer = String::new();
@@ -132,7 +118,7 @@ const FINISH: u8 = 2;
 
 /// Between main and a front end's thread.
 #[derive(Default)]
-struct Post {
+struct Mailbox {
     order: AtomicU8,
     answered: AtomicU64,
 }
@@ -168,7 +154,7 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// A page of another volume, another place or another time is none of these.
+    /// Data that identifies the volume, the page and the write.
     fn contents(&self, slot: usize, version: u64) -> Vec<u8> {
         let stamp = [version, slot as u64, self.number, !version].map(u64::to_le_bytes).concat();
         if version == 0 { vec![0; PAGE_LEN] } else { stamp.repeat(PAGE_LEN / 32) }
@@ -251,18 +237,18 @@ fn connect(socket: &Path, guest: &Guest) -> Frontend {
 }
 
 /// A front end that works on a volume until it is told to finish.
-fn work(number: usize, socket: &Path, post: &Post) -> Result<()> {
+fn work(number: usize, socket: &Path, mailbox: &Mailbox) -> Result<()> {
     let guest = Guest::new();
     let mut front = connect(socket, &guest);
     let inflight = Inflight::get(&mut front, 1);
     let ring = Ring::start(&mut front, &guest, 0, FEATURES);
     let mut disk = Disk::new(&guest, ring, number as u64);
     loop {
-        match post.order.load(Ordering::SeqCst) {
+        match mailbox.order.load(Ordering::SeqCst) {
             GO => {
                 disk.fill();
                 let answered = disk.reap()?;
-                post.answered.fetch_add(answered, Ordering::SeqCst);
+                mailbox.answered.fetch_add(answered, Ordering::SeqCst);
                 if answered == 0 {
                     std::thread::sleep(Duration::from_millis(1));
                 }
@@ -277,8 +263,12 @@ fn work(number: usize, socket: &Path, post: &Post) -> Result<()> {
                 // Whatever was in flight is answered now, without anything new.
                 disk.drain()?;
                 // Unless it was told to finish meanwhile.
-                let _ =
-                    post.order.compare_exchange(RECONNECT, GO, Ordering::SeqCst, Ordering::SeqCst);
+                let _ = mailbox.order.compare_exchange(
+                    RECONNECT,
+                    GO,
+                    Ordering::SeqCst,
+                    Ordering::SeqCst,
+                );
             }
             _ => break,
         }
@@ -286,19 +276,24 @@ fn work(number: usize, socket: &Path, post: &Post) -> Result<()> {
     disk.finish()
 }
 
-/// Every one of them has more answers than now before long.
-fn all_go_on(posts: &[Post]) -> Result<()> {
-    let before: Vec<u64> = posts.iter().map(|post| post.answered.load(Ordering::SeqCst)).collect();
-    for (number, (post, before)) in posts.iter().zip(before).enumerate() {
+/// Waits until every front end has made progress.
+fn all_go_on(mailboxes: &[Mailbox]) -> Result<()> {
+    let before: Vec<u64> =
+        mailboxes.iter().map(|mailbox| mailbox.answered.load(Ordering::SeqCst)).collect();
+    for (number, (mailbox, before)) in mailboxes.iter().zip(before).enumerate() {
         let goes_on =
-            || Ok((post.answered.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()));
+            || Ok((mailbox.answered.load(Ordering::SeqCst) >= before + GOES_ON).then_some(()));
         wait::for_value(&format!("volume {number} to go on"), goes_on)?;
     }
     Ok(())
 }
 
-fn finish(post: &Post, thread: ScopedJoinHandle<'_, Result<()>>, number: usize) -> Result<()> {
-    post.order.store(FINISH, Ordering::SeqCst);
+fn finish(
+    mailbox: &Mailbox,
+    thread: ScopedJoinHandle<'_, Result<()>>,
+    number: usize,
+) -> Result<()> {
+    mailbox.order.store(FINISH, Ordering::SeqCst);
     thread
         .join()
         .map_err(|_| anyhow::anyhow!("front end {number} panicked"))?
@@ -306,13 +301,12 @@ fn finish(post: &Post, thread: ScopedJoinHandle<'_, Result<()>>, number: usize) 
 }
 
 fn metrics(daemon: &VhostBackend) -> Result<String> {
-    let said = daemon.output().text();
-    let addr = said
-        .split("metrics: http://")
-        .nth(1)
-        .and_then(|rest| rest.split('/').next())
-        .context("the address of the metrics")?;
-    metrics::scrape(addr)
+    let addr = wait::for_value("the address of the metrics", || {
+        let output = daemon.output().text();
+        let rest = output.split_once("metrics: http://").map_or("", |(_, rest)| rest);
+        Ok(rest.split_once('/').map(|(addr, _)| addr.to_owned()))
+    })?;
+    metrics::scrape(&addr)
 }
 
 /// A front end whose ring makes no sense.
@@ -335,8 +329,8 @@ fn break_ring(socket: &Path) -> Result<()> {
     Ok(())
 }
 
-/// What nobody should send is answered by an error, and what comes after it as ever.
-fn hostile_lines(many: &Many<'_>) -> Result<()> {
+/// Invalid requests get an error, and later requests still work.
+fn hostile_lines(host: &HostDaemon<'_>) -> Result<()> {
     let relative = r#"{"version":1,"request":{"attach":{"spec":{"volume":"v0","socket":"s"}}}}"#;
     let lines: [Vec<u8>; 9] = [
         b"\n".to_vec(),
@@ -351,12 +345,12 @@ fn hostile_lines(many: &Many<'_>) -> Result<()> {
     ];
     for line in lines {
         let shown = String::from_utf8_lossy(&line[..line.len().min(60)]).into_owned();
-        let answer = many.say(&line).with_context(|| shown.clone())?;
+        let answer = host.say(&line).with_context(|| shown.clone())?;
         ensure!(answer["reply"]["error"]["kind"] == "usage", "{shown}: {answer}");
     }
     // A mistake does not end the connection.
-    let mut stream = UnixStream::connect(&many.control)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = UnixStream::connect(&host.control)?;
+    stream.set_read_timeout(Some(wait::WATCHDOG))?;
     stream.write_all(b"nonsense\n{\"version\":1,\"request\":\"list\"}\n{\"half")?;
     let mut answers = BufReader::new(stream.try_clone()?).lines();
     ensure!(answers.next().context("an error")??.contains("\"error\""), "the first line");
@@ -368,35 +362,36 @@ fn hostile_lines(many: &Many<'_>) -> Result<()> {
     let mut open = vec![];
     let refused = wait::for_value("no room for a connection", || {
         for _ in 0..40 {
-            open.push(UnixStream::connect(&many.control)?);
+            open.push(UnixStream::connect(&host.control)?);
         }
-        let done = many.cluster.ogee(&many.arguments(&["ls"]))?;
+        let done = host.cluster.ogee(&host.arguments(&["ls"]))?;
         Ok((done.code != 0).then_some(done))
     })?;
     ensure!(refused.code == 5 && refused.stderr.contains("limit"), "{refused:?}");
     drop(open);
     wait::for_value("room for a connection", || {
-        Ok((many.cluster.ogee(&many.arguments(&["ls"]))?.code == 0).then_some(()))
+        Ok((host.cluster.ogee(&host.arguments(&["ls"]))?.code == 0).then_some(()))
     })
 }
 
 #[test]
+#[ignore = "system test"]
 fn many_volumes_in_one_daemon() -> Result<()> {
     let cluster = Cluster::start("vhost-many", 3, 1)?;
     let names: Vec<String> = (0..VOLUMES).map(|number| format!("v{number}")).collect();
-    let mut many = Many::new(&cluster, "vhost-many-daemon");
-    ensure!(many.refused(&["ls"])?.0 == 3, "nobody is there");
-    let daemon = many.start()?;
+    let mut host = HostDaemon::new(&cluster, "vhost-many-daemon");
+    ensure!(host.refused(&["ls"])?.0 == 3, "nobody is there");
+    let daemon = host.start()?;
     ensure!(
-        std::fs::metadata(&many.control)?.permissions().mode() & 0o777 == 0o600,
+        std::fs::metadata(&host.control)?.permissions().mode() & 0o777 == 0o600,
         "the control socket is its owner's"
     );
     for name in &names {
         cluster.ok(&["volume", "create", name, "--size", "64M"])?;
-        let attached = many.json(&["attach", name, "--queues", "1"])?;
-        ensure!(attached["socket"] == json!(many.socket(name)), "{attached}");
+        let attached = host.json(&["attach", name, "--queues", "1"])?;
+        ensure!(attached["socket"] == json!(host.socket(name)), "{attached}");
         ensure!(
-            std::fs::metadata(many.socket(name))?.permissions().mode() & 0o777 == 0o600,
+            std::fs::metadata(host.socket(name))?.permissions().mode() & 0o777 == 0o600,
             "the daemon's default"
         );
     }
@@ -405,10 +400,10 @@ fn many_volumes_in_one_daemon() -> Result<()> {
         (&["attach", "v0", "--socket", "/tmp/other"], 4),
         (&["detach", "nobody"], 3),
     ] {
-        let (found, said) = many.refused(arguments)?;
+        let (found, said) = host.refused(arguments)?;
         ensure!(found == code, "{arguments:?}: {found}: {said}");
     }
-    let list = many.json(&["ls"])?;
+    let list = host.json(&["ls"])?;
     ensure!(list.as_array().is_some_and(|list| list.len() == VOLUMES), "{list}");
     ensure!(
         list.as_array().is_some_and(|list| list
@@ -416,16 +411,16 @@ fn many_volumes_in_one_daemon() -> Result<()> {
             .all(|it| it["state"] == "serving" && it["connected"] == false)),
         "{list}"
     );
-    let posts: Vec<Post> = names.iter().map(|_| Post::default()).collect();
+    let mailboxes: Vec<Mailbox> = names.iter().map(|_| Mailbox::default()).collect();
     let daemon = std::thread::scope(|scope| -> Result<VhostBackend> {
         let mut threads = vec![];
-        for (number, (name, post)) in names.iter().zip(&posts).enumerate() {
-            let socket = many.socket(name);
-            threads.push(scope.spawn(move || work(number, &socket, post)));
+        for (number, (name, mailbox)) in names.iter().zip(&mailboxes).enumerate() {
+            let socket = host.socket(name);
+            threads.push(scope.spawn(move || work(number, &socket, mailbox)));
         }
-        let under_load = daemon_under_load(&mut many, daemon, &posts, &mut threads);
-        // Whatever happened, nobody is waited for who was not told.
-        posts.iter().for_each(|post| post.order.store(FINISH, Ordering::SeqCst));
+        let under_load = daemon_under_load(&mut host, daemon, &mailboxes, &mut threads);
+        // Stop all front ends before joining them, also after a failure.
+        mailboxes.iter().for_each(|mailbox| mailbox.order.store(FINISH, Ordering::SeqCst));
         for (number, thread) in threads.into_iter().enumerate() {
             let ended = thread.join().map_err(|_| anyhow::anyhow!("front end {number} panicked"));
             if under_load.is_ok() {
@@ -436,7 +431,7 @@ fn many_volumes_in_one_daemon() -> Result<()> {
     })?;
     daemon.stop()?;
     ensure!(
-        names.iter().all(|name| !many.socket(name).exists()) && !many.control.exists(),
+        names.iter().all(|name| !host.socket(name).exists()) && !host.control.exists(),
         "no socket is left"
     );
     for name in &names {
@@ -446,28 +441,26 @@ fn many_volumes_in_one_daemon() -> Result<()> {
         );
     }
     // The state file outlives the end too; a damaged one is not started on.
-    let daemon = many.start()?;
-    ensure!(
-        many.listed("v0")?["state"] == "serving" && many.listed("v7")? == Value::Null,
-        "all but the one that was detached"
-    );
+    let daemon = host.start()?;
+    host.wait_listed("v0", "state", &json!("serving"))?;
+    ensure!(host.listed("v7")? == Value::Null, "all but the one that was detached");
     daemon.stop()?;
-    let state = std::fs::read(&many.state)?;
-    std::fs::write(&many.state, &state[..state.len() / 2])?;
-    let state_path = many.state.to_str().context("a plain path")?.to_owned();
-    let (code, said) = many.refused(&["serve", "--state", &state_path])?;
+    let state = std::fs::read(&host.state)?;
+    std::fs::write(&host.state, &state[..state.len() / 2])?;
+    let state_path = host.state.to_str().context("a plain path")?.to_owned();
+    let (code, said) = host.refused(&["serve", "--state", &state_path])?;
     ensure!(code == 1 && said.contains(&state_path), "{code}: {said}");
     cluster.shut_down()
 }
 
 /// Everything that happens while front ends work.
 fn daemon_under_load(
-    many: &mut Many<'_>,
+    host: &mut HostDaemon<'_>,
     daemon: VhostBackend,
-    posts: &[Post],
+    mailboxes: &[Mailbox],
     threads: &mut Vec<ScopedJoinHandle<'_, Result<()>>>,
 ) -> Result<VhostBackend> {
-    all_go_on(posts)?;
+    all_go_on(mailboxes)?;
     let page = metrics(&daemon)?;
     for number in 0..VOLUMES {
         let writes = metrics::value(
@@ -475,7 +468,7 @@ fn daemon_under_load(
             &format!("ogee_volume_ios_total{{volume=\"v{number}\",kind=\"write\"}}"),
         );
         ensure!(writes.is_some_and(|writes| writes > 0), "v{number}: {page}");
-        many.wait_listed(&format!("v{number}"), "connected", &json!(true))?;
+        host.wait_listed(&format!("v{number}"), "connected", &json!(true))?;
     }
     ensure!(
         metrics::value(&page, "ogee_vhost_volumes{state=\"serving\"}") == Some(VOLUMES as u64),
@@ -486,7 +479,7 @@ fn daemon_under_load(
         "{page}"
     );
     ensure!(metrics::value(&page, "ogee_vhost_front_ends{volume=\"v0\"}") == Some(1), "{page}");
-    let stats = many.json(&["stats"])?;
+    let stats = host.json(&["stats"])?;
     let writes = &stats[0]["kinds"][1];
     let timed: u64 = writes["latency_us_log2"]
         .as_array()
@@ -496,51 +489,58 @@ fn daemon_under_load(
         .sum();
     ensure!(writes["kind"] == "write" && timed > 0 && writes["errors"] == 0, "{stats}");
 
-    // One goes, under the eyes of the others.
-    let (code, said) = many.refused(&["detach", "v7"])?;
+    // One volume is detached while the others are busy.
+    let (code, said) = host.refused(&["detach", "v7"])?;
     ensure!(code == 4 && said.contains("--force"), "{code}: {said}");
-    let others = &posts[..VOLUMES - 1];
-    finish(&posts[7], threads.pop().context("thread 7")?, 7)?;
-    many.wait_listed("v7", "connected", &json!(false))?;
-    many.json(&["detach", "v7"])?;
-    ensure!(!many.socket("v7").exists() && many.listed("v7")? == Value::Null, "it is gone");
+    let others = &mailboxes[..VOLUMES - 1];
+    finish(&mailboxes[7], threads.pop().context("thread 7")?, 7)?;
+    host.wait_listed("v7", "connected", &json!(false))?;
+    host.json(&["detach", "v7"])?;
+    ensure!(!host.socket("v7").exists() && host.listed("v7")? == Value::Null, "it is gone");
     ensure!(
-        many.cluster.json(&["volume", "info", "v7", "--json"])?["attached"] == false,
+        host.cluster.json(&["volume", "info", "v7", "--json"])?["attached"] == false,
         "and given back"
     );
     all_go_on(others)?;
 
     // One has a guest that breaks its ring; and the control socket is abused.
-    let others = &posts[..VOLUMES - 2];
-    finish(&posts[6], threads.pop().context("thread 6")?, 6)?;
-    break_ring(&many.socket("v6"))?;
-    hostile_lines(many)?;
+    let others = &mailboxes[..VOLUMES - 2];
+    finish(&mailboxes[6], threads.pop().context("thread 6")?, 6)?;
+    host.cluster.logs().expect("broken virtqueue");
+    break_ring(&host.socket("v6"))?;
+    hostile_lines(host)?;
     all_go_on(others)?;
     let guest = Guest::new();
-    let mut front = driver::connect(&many.socket("v6"), &guest, VERSION_1);
+    let mut front = driver::connect(&host.socket("v6"), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
     let data = ring.data();
     ensure!(
         ring.call(IN, 0, &[(data, 4096, WRITE)], false).0 == 0,
         "the next front end of that volume is served"
     );
-    many.wait_listed("v6", "connected", &json!(true))?;
-    many.json(&["detach", "v6", "--force"])?;
+    host.wait_listed("v6", "connected", &json!(true))?;
+    host.json(&["detach", "v6", "--force"])?;
     drop(front);
-    many.json(&["attach", "v6", "--queues", "1"])?;
+    host.json(&["attach", "v6", "--queues", "1"])?;
     all_go_on(others)?;
 
     // The daemon dies with requests in flight, and the next one finds everything.
+    let chunkservers = ["cs-1", "cs-2", "cs-3"];
+    chunkservers.iter().try_for_each(|name| host.cluster.pause(name))?;
+    wait::for_value("a full queue", || {
+        let stats = host.json(&["stats"])?;
+        let mut volumes = stats.as_array().context("stats")?.iter();
+        Ok(volumes.any(|volume| volume["in_flight"] == DEPTH).then_some(()))
+    })?;
     daemon.kill();
-    let daemon = many.start()?;
-    let died = clock::now();
+    chunkservers.iter().try_for_each(|name| host.cluster.resume(name))?;
+    let daemon = host.start()?;
     for number in 0..VOLUMES - 1 {
-        many.wait_listed(&format!("v{number}"), "state", &json!("serving"))?;
+        host.wait_listed(&format!("v{number}"), "state", &json!("serving"))?;
     }
-    eprintln!("all volumes are served {:?} after the next daemon was ready", died.elapsed());
-    others.iter().for_each(|post| post.order.store(RECONNECT, Ordering::SeqCst));
+    others.iter().for_each(|mailbox| mailbox.order.store(RECONNECT, Ordering::SeqCst));
     all_go_on(others)?;
-    let stats = many.json(&["stats"])?;
+    let stats = host.json(&["stats"])?;
     let again: u64 =
         stats.as_array().context("stats")?.iter().filter_map(|it| it["resubmitted"].as_u64()).sum();
     ensure!(again > 0, "nothing was in flight at the kill: nothing was tested");
@@ -568,66 +568,66 @@ fn read_status(socket: &Path) -> u8 {
 /// A daemon with one volume, which it takes from whoever has it.
 fn thief(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
     let socket = cluster.folder().join("thief.sock");
-    VhostBackend::start(name, &binary()?, &socket, Readiness::ReadyLine, |command| {
-        command
-            .env("OGEE_MDS", cluster.mds().join(","))
-            .args(["vhost-blk", volume, "--steal", "--socket"])
-            .arg(&socket);
-    })
+    cluster.start_server(
+        name,
+        &socket,
+        &["vhost-blk", volume, "--steal", "--socket", &socket.to_string_lossy()],
+    )
 }
 
 /// A volume that another client takes, and a socket that somebody removes: the others do not
 /// notice, and what can come back does.
 #[test]
-fn what_goes_wrong_with_one_volume_stays_there() -> Result<()> {
+#[ignore = "system test"]
+fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     let cluster = Cluster::start("vhost-many-apart", 3, 1)?;
-    let mut many = Many::new(&cluster, "vhost-many-apart-daemon");
+    let mut host = HostDaemon::new(&cluster, "vhost-many-apart-daemon");
     for name in ["stolen", "unlinked", "well"] {
         cluster.ok(&["volume", "create", name, "--size", "64M"])?;
     }
-    let daemon = many.start()?;
+    let daemon = host.start()?;
     for name in ["stolen", "unlinked", "well"] {
-        many.json(&["attach", name, "--queues", "1"])?;
+        host.json(&["attach", name, "--queues", "1"])?;
     }
-    let reads = |many: &Many<'_>, name: &str| read_status(&many.socket(name));
-    ensure!(reads(&many, "stolen") == 0 && reads(&many, "well") == 0, "all is well");
+    let reads = |host: &HostDaemon<'_>, name: &str| read_status(&host.socket(name));
+    ensure!(reads(&host, "stolen") == 0 && reads(&host, "well") == 0, "all is well");
     let first = thief(&cluster, "vhost-many-thief", "stolen")?;
-    many.wait_listed("stolen", "state", &json!("fenced"))?;
+    host.wait_listed("stolen", "state", &json!("fenced"))?;
     ensure!(
-        reads(&many, "stolen") == 1 && reads(&many, "well") == 0,
+        reads(&host, "stolen") == 1 && reads(&host, "well") == 0,
         "only the one that was taken fails"
     );
-    std::fs::remove_file(many.socket("unlinked"))?;
-    ensure!(reads(&many, "well") == 0, "a removed socket is that volume's affair");
-    many.json(&["detach", "unlinked"])?;
-    many.json(&["attach", "unlinked", "--queues", "1"])?;
-    ensure!(reads(&many, "unlinked") == 0, "attached again it has a socket");
+    std::fs::remove_file(host.socket("unlinked"))?;
+    ensure!(reads(&host, "well") == 0, "a removed socket is that volume's affair");
+    host.json(&["detach", "unlinked"])?;
+    host.json(&["attach", "unlinked", "--queues", "1"])?;
+    ensure!(reads(&host, "unlinked") == 0, "attached again it has a socket");
 
     daemon.kill();
-    let daemon = many.start()?;
-    many.wait_listed("well", "state", &json!("serving"))?;
-    waits_because(&many, "stolen", "another client")?;
-    ensure!(reads(&many, "well") == 0, "the others are served meanwhile");
+    let daemon = host.start()?;
+    host.wait_listed("well", "state", &json!("serving"))?;
+    waits_because(&host, "stolen", "another client")?;
+    ensure!(reads(&host, "well") == 0, "the others are served meanwhile");
 
     // Nobody has it any more; but its guest here must not go on with what another one wrote.
     first.stop()?;
     daemon.kill();
-    let daemon = many.start()?;
-    waits_because(&many, "stolen", "another client")?;
+    let daemon = host.start()?;
+    waits_because(&host, "stolen", "another client")?;
     ensure!(
         cluster.json(&["volume", "info", "stolen", "--json"])?["attached"] == false,
         "it was not touched"
     );
-    many.json(&["detach", "stolen"])?;
-    many.json(&["attach", "stolen", "--queues", "1"])?;
-    ensure!(reads(&many, "stolen") == 0, "it was asked for");
+    host.json(&["detach", "stolen"])?;
+    host.json(&["attach", "stolen", "--queues", "1"])?;
+    ensure!(reads(&host, "stolen") == 0, "it was asked for");
 
     // Nobody loses a volume to a socket that cannot be made.
     let second = thief(&cluster, "vhost-many-thief-2", "stolen")?;
-    many.wait_listed("stolen", "connected", &json!(false))?;
-    many.json(&["detach", "stolen"])?;
+    host.wait_listed("stolen", "connected", &json!(false))?;
+    host.json(&["detach", "stolen"])?;
     let nowhere = cluster.folder().join("nowhere/s");
-    let (code, said) = many.refused(&[
+    let (code, said) = host.refused(&[
         "attach",
         "stolen",
         "--steal",
@@ -641,29 +641,33 @@ fn what_goes_wrong_with_one_volume_stays_there() -> Result<()> {
     cluster.shut_down()
 }
 
-fn waits_because(many: &Many<'_>, volume: &str, why: &str) -> Result<()> {
-    let waiting = many.listed(volume)?;
-    let says_why = waiting["reason"].as_str().is_some_and(|reason| reason.contains(why));
-    ensure!(waiting["state"] == "waiting" && says_why, "{why}: {waiting}");
-    Ok(())
+fn waits_because(host: &HostDaemon<'_>, volume: &str, why: &str) -> Result<()> {
+    let mut entry = Value::Null;
+    wait::for_value(&format!("{volume} to wait because of {why:?}"), || {
+        entry = host.listed(volume)?;
+        let says_why = entry["reason"].as_str().is_some_and(|reason| reason.contains(why));
+        Ok((entry["state"] == "waiting" && says_why).then_some(()))
+    })
+    .context(entry)
 }
 
 /// A volume is renamed under its guest, and another one gets its name: the guest keeps its disk
 /// whatever happens to the daemon, and whatever is typed then.
 #[test]
-fn a_volume_is_known_by_more_than_its_name() -> Result<()> {
+#[ignore = "system test"]
+fn a_guest_keeps_its_volume_when_another_gets_its_name() -> Result<()> {
     let cluster = Cluster::start("vhost-many-names", 3, 1)?;
-    let mut many = Many::new(&cluster, "vhost-many-names-daemon");
+    let mut host = HostDaemon::new(&cluster, "vhost-many-names-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
-    let daemon = many.start()?;
-    many.json(&["attach", "vm1", "--queues", "1"])?;
-    let socket = many.socket("vm1");
-    let post = Post::default();
-    let posts = std::slice::from_ref(&post);
+    let daemon = host.start()?;
+    host.json(&["attach", "vm1", "--queues", "1"])?;
+    let socket = host.socket("vm1");
+    let mailbox = Mailbox::default();
+    let mailboxes = std::slice::from_ref(&mailbox);
     let daemon = std::thread::scope(|scope| {
-        let guest = scope.spawn(|| work(0, &socket, &post));
-        let under_guest = under_a_renamed_guest(&mut many, daemon, posts);
-        post.order.store(FINISH, Ordering::SeqCst);
+        let guest = scope.spawn(|| work(0, &socket, &mailbox));
+        let under_guest = under_a_renamed_guest(&mut host, daemon, mailboxes);
+        mailbox.order.store(FINISH, Ordering::SeqCst);
         let finished = guest.join().map_err(|_| anyhow::anyhow!("the guest panicked"))?;
         let daemon = under_guest?;
         finished.context("the guest, whose every page is its own")?;
@@ -672,54 +676,52 @@ fn a_volume_is_known_by_more_than_its_name() -> Result<()> {
 
     // The volume is deleted while the daemon is dead. A guest may wait for the socket, so the
     // advice begins with its end.
-    many.wait_listed("old", "connected", &json!(false))?;
+    host.wait_listed("old", "connected", &json!(false))?;
     daemon.kill();
     cluster.ok(&["volume", "rm", "old", "--force"])?;
-    let daemon = many.start()?;
+    let daemon = host.start()?;
     waits_because(
-        &many,
+        &host,
         "old",
         "was deleted; end the virtual machine that has this socket, then: ogee vhost-blk detach --socket",
     )?;
-    let reason = many.listed("old")?["reason"].as_str().context("a reason")?.to_owned();
+    let reason = host.listed("old")?["reason"].as_str().context("a reason")?.to_owned();
     let command = reason.split("then: ogee ").nth(1).context("a command")?;
     cluster.ok(&command.split(' ').collect::<Vec<_>>())?;
-    ensure!(
-        many.listed("old")? == Value::Null && many.listed("vm1")?["state"] == "serving",
-        "the right one is gone"
-    );
+    host.wait_listed("vm1", "state", &json!("serving"))?;
+    ensure!(host.listed("old")? == Value::Null, "the right one is gone");
     daemon.stop()?;
     cluster.shut_down()
 }
 
 /// A guest works on what was `vm1` when it started.
 fn under_a_renamed_guest(
-    many: &mut Many<'_>,
+    host: &mut HostDaemon<'_>,
     daemon: VhostBackend,
-    posts: &[Post],
+    mailboxes: &[Mailbox],
 ) -> Result<VhostBackend> {
-    all_go_on(posts)?;
-    many.cluster.ok(&["volume", "rename", "vm1", "old"])?;
-    let (code, said) = many.refused(&["attach", "old"])?;
+    all_go_on(mailboxes)?;
+    host.cluster.ok(&["volume", "rename", "vm1", "old"])?;
+    let (code, said) = host.refused(&["attach", "old"])?;
     ensure!(code == 4 && said.contains("vm1.sock"), "{code}: {said}");
-    many.cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
-    all_go_on(posts)?;
+    host.cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
+    all_go_on(mailboxes)?;
 
     daemon.kill();
-    let daemon = many.start()?;
-    many.wait_listed("old", "state", &json!("serving"))?;
-    posts[0].order.store(RECONNECT, Ordering::SeqCst);
-    all_go_on(posts).context("after a kill")?;
-    let number = many.cluster.json(&["volume", "info", "vm1", "--json"])?["attach_epoch"].clone();
+    let daemon = host.start()?;
+    host.wait_listed("old", "state", &json!("serving"))?;
+    mailboxes[0].order.store(RECONNECT, Ordering::SeqCst);
+    all_go_on(mailboxes).context("after a kill")?;
+    let number = host.cluster.json(&["volume", "info", "vm1", "--json"])?["attach_epoch"].clone();
     ensure!(number == json!(0), "nobody touched the new vm1: {number}");
 
     // Whoever types the old name means the new volume, and does nothing to the guest.
-    let (code, said) = many.refused(&["detach", "vm1", "--force"])?;
+    let (code, said) = host.refused(&["detach", "vm1", "--force"])?;
     ensure!(code == 3 && said.contains("not attached here"), "{code}: {said}");
-    let (code, said) = many.refused(&["attach", "vm1"])?;
+    let (code, said) = host.refused(&["attach", "vm1"])?;
     ensure!(code == 4 && said.contains("old on"), "the socket has that name still: {code}: {said}");
-    let other = many.control.with_file_name("vm1-new.sock");
-    many.json(&[
+    let other = host.control.with_file_name("vm1-new.sock");
+    host.json(&[
         "attach",
         "vm1",
         "--queues",
@@ -728,12 +730,13 @@ fn under_a_renamed_guest(
         other.to_str().context("a plain path")?,
     ])?;
     ensure!(read_status(&other) == 0, "the new one is served beside it");
-    all_go_on(posts).context("beside the new volume")?;
+    all_go_on(mailboxes).context("beside the new volume")?;
     Ok(daemon)
 }
 
 /// The volume is renamed, another one gets its name, and the daemon starts again with the old name.
 #[test]
+#[ignore = "system test"]
 fn a_daemon_with_one_volume_follows_it_as_long_as_its_guest_runs() -> Result<()> {
     let mut cluster = Cluster::start("vhost-one-names", 3, 1)?;
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
@@ -794,36 +797,37 @@ fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
 
 /// The operator attaches a volume again while its guest still waits for the socket.
 #[test]
+#[ignore = "system test"]
 fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     let cluster = Cluster::start("vhost-many-waits", 3, 1)?;
-    let mut many = Many::new(&cluster, "vhost-many-waits-daemon");
+    let mut host = HostDaemon::new(&cluster, "vhost-many-waits-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
-    let daemon = many.start()?;
-    many.json(&["attach", "vm1"])?;
-    let socket = many.socket("vm1");
+    let daemon = host.start()?;
+    host.json(&["attach", "vm1"])?;
+    let socket = host.socket("vm1");
     let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
-    many.json(&["detach", "vm1", "--force"])?;
-    many.json(&["attach", "vm1"])?;
+    host.json(&["detach", "vm1", "--force"])?;
+    host.json(&["attach", "vm1"])?;
     ensure!(goes_on(&socket, &guest, &inflight), "nobody else had it");
 
-    many.json(&["detach", "vm1", "--force"])?;
+    host.json(&["detach", "vm1", "--force"])?;
     thief(&cluster, "vhost-many-waits-other", "vm1")?.stop()?;
-    many.json(&["attach", "vm1"])?;
+    host.json(&["attach", "vm1"])?;
     ensure!(!goes_on(&socket, &guest, &inflight), "it would write over the other client's data");
     daemon.kill();
-    let daemon = many.start()?;
+    let daemon = host.start()?;
     ensure!(!goes_on(&socket, &guest, &inflight), "the next daemon has forgotten the other client");
     let after_reset = Inflight::get(&mut connect(&socket, &guest), 1);
     ensure!(goes_on(&socket, &guest, &after_reset), "a guest that was reset remembers nothing");
 
     // The same for a guest that came to a destination of migrations.
-    many.json(&["detach", "vm1", "--force"])?;
-    many.json(&["attach", "vm1", "--incoming"])?;
+    host.json(&["detach", "vm1", "--force"])?;
+    host.json(&["attach", "vm1", "--incoming"])?;
     let migrated = Inflight::get(&mut connect(&socket, &guest), 1);
-    many.json(&["detach", "vm1", "--force"])?;
+    host.json(&["detach", "vm1", "--force"])?;
     thief(&cluster, "vhost-many-waits-third", "vm1")?.stop()?;
-    many.json(&["attach", "vm1"])?;
+    host.json(&["attach", "vm1"])?;
     ensure!(!goes_on(&socket, &guest, &migrated), "a migrated guest is not checked");
     daemon.stop()?;
     cluster.shut_down()
@@ -831,13 +835,14 @@ fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
 
 /// A recovery raises every attach epoch. The daemon must not take that for another writer.
 #[test]
+#[ignore = "system test"]
 fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata() -> Result<()> {
     let mut cluster = Cluster::start("vhost-recovered", 3, 1)?;
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
-    let mut many = Many::new(&cluster, "vhost-recovered-before");
-    let daemon = many.start()?;
-    many.json(&["attach", "vm1"])?;
-    let socket = many.socket("vm1");
+    let mut host = HostDaemon::new(&cluster, "vhost-recovered-before");
+    let daemon = host.start()?;
+    host.json(&["attach", "vm1"])?;
+    let socket = host.socket("vm1");
     let guest = Guest::new();
     let inflight = Inflight::get(&mut connect(&socket, &guest), 1);
     crate::old_metadata::wait_for_copies(&cluster)?;
@@ -845,10 +850,10 @@ fn guests_go_on_when_their_daemon_is_restarted_after_a_recovery_of_the_metadata(
     cluster.ok(&["mds", "recover"])?;
     cluster.revive()?;
     daemon.stop()?;
-    let mut many = Many::new(&cluster, "vhost-recovered-after");
-    let daemon = many.start()?;
-    let listed = many.listed("vm1")?;
-    ensure!(listed["state"] == "serving" && goes_on(&socket, &guest, &inflight), "{listed}");
+    let mut host = HostDaemon::new(&cluster, "vhost-recovered-after");
+    let daemon = host.start()?;
+    host.wait_listed("vm1", "state", &json!("serving"))?;
+    ensure!(goes_on(&socket, &guest, &inflight), "the guest lost its volume");
     daemon.stop()?;
     cluster.shut_down()
 }
