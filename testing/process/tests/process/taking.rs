@@ -131,6 +131,7 @@ impl Taken {
 #[ignore = "system test"]
 async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
     let cluster = Cluster::start("taking", 3, 1)?;
+    cluster.logs().expect("volume is not served");
     cluster.ok(&["volume", "create", "guest", "--size", "64M", "--owner", "ann"])?;
     cluster.ok(&["volume", "create", "other", "--size", "64M"])?;
     cluster.ok(&["snapshot", "create", "guest@s"])?;

@@ -378,6 +378,7 @@ fn hostile_lines(host: &HostDaemon<'_>) -> Result<()> {
 #[ignore = "system test"]
 fn many_volumes_in_one_daemon() -> Result<()> {
     let cluster = Cluster::start("vhost-many", 3, 1)?;
+    cluster.logs().expect("volume is not served volume=nobody");
     let names: Vec<String> = (0..VOLUMES).map(|number| format!("v{number}")).collect();
     let mut host = HostDaemon::new(&cluster, "vhost-many-daemon");
     ensure!(host.refused(&["ls"])?.0 == 3, "nobody is there");
@@ -581,6 +582,8 @@ fn thief(cluster: &Cluster, name: &str, volume: &str) -> Result<VhostBackend> {
 #[ignore = "system test"]
 fn a_fault_of_one_volume_does_not_affect_the_others() -> Result<()> {
     let cluster = Cluster::start("vhost-many-apart", 3, 1)?;
+    cluster.logs().expect("volume is not served");
+    cluster.logs().expect("taken by another attach");
     let mut host = HostDaemon::new(&cluster, "vhost-many-apart-daemon");
     for name in ["stolen", "unlinked", "well"] {
         cluster.ok(&["volume", "create", name, "--size", "64M"])?;
@@ -657,6 +660,7 @@ fn waits_because(host: &HostDaemon<'_>, volume: &str, why: &str) -> Result<()> {
 #[ignore = "system test"]
 fn a_guest_keeps_its_volume_when_another_gets_its_name() -> Result<()> {
     let cluster = Cluster::start("vhost-many-names", 3, 1)?;
+    cluster.logs().expect("volume is not served");
     let mut host = HostDaemon::new(&cluster, "vhost-many-names-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = host.start()?;
@@ -800,6 +804,7 @@ fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
 #[ignore = "system test"]
 fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     let cluster = Cluster::start("vhost-many-waits", 3, 1)?;
+    cluster.logs().expect("boot it again");
     let mut host = HostDaemon::new(&cluster, "vhost-many-waits-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = host.start()?;
