@@ -147,7 +147,6 @@ impl<D: BlockDevice> QueueLoop<'_, D> {
                 match parse(chain) {
                     Parsed::Request(request) => {
                         payload_bytes += request.operation.payload_bytes();
-                        // For a write, this calls `write` in `client-sdk/src/volume.rs`.
                         in_flight.push(execute(self.device, self.stats, head, request, memory));
                     }
                     Parsed::Refused { reply, refusal } => {
@@ -373,7 +372,7 @@ async fn execute<D: BlockDevice>(
     FinishedRequest { head, payload_bytes, reply: request.reply, status, data, memory }
 }
 
-/// Calls the device, normally a `Volume` (`client-sdk/src/volume.rs`).
+/// Runs a request on the device.
 /// Returns the number of bytes covered and the reply data.
 async fn call<D: BlockDevice>(
     device: &D,

@@ -98,7 +98,6 @@ impl<'a> DataPath<'a> {
             // `account` notes that this write may land, which a snapshot must know.
             let before = account.as_mut().map(|a| a.sending(seq));
             let sent_at = clock::now();
-            // One frame over TCP, which `write` in the chunkserver's `data_server.rs` receives.
             let answer = self.send(request, &target, seq, &connection).await;
             let sent = SentAttempt { target, seq, round, answer };
             // 4. Return if the status is `Ok`. Otherwise fail for good, or try again.

@@ -39,7 +39,6 @@ pub(crate) async fn write(
 ) -> Result<()> {
     let part = |span: ChunkSpan, data: Bytes| async move {
         let copyset = device.plain().copyset_to_change(span.chunk).await?;
-        // Adds checksums, and calls `run` in `attempt.rs`.
         device.write_span(permit, copyset, span, data).await
     };
     let mut spans = chunk_spans(offset, data.len() as u64, REQUEST_BYTES_MAX);

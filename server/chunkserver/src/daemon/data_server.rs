@@ -92,7 +92,7 @@ impl Connection {
         Self::propose(&hosted, frame.body.clone(), Some(header.at.term), responder);
     }
 
-    /// Queues the proposal now (`server/raft/src/proposals.rs`) and answers when it is applied.
+    /// Queues the proposal now and answers when it is applied.
     fn propose(hosted: &HostedReplica, command: Bytes, term: Option<Term>, responder: Responder) {
         let proposal = hosted.group.propose(command, term);
         let group = hosted.group.clone();
