@@ -384,12 +384,15 @@ fn reads_race_with_writes() {
                 len: 4 * 4096,
             };
             while !stopped.load(Ordering::Relaxed) {
-                match store.read_range(&range).await.expect("never corrupt") {
+                let outcome = match store.read_range(&range).await {
+                    // The read raced with a write and timed out waiting for it. A client retries.
+                    Err(ogee_chunkserver::store::ReadError::NotReady) => continue,
+                    other => other.expect("never corrupt"),
+                };
+                match outcome {
                     ogee_chunkserver::store::ReadOutcome::AllZero => {}
                     ogee_chunkserver::store::ReadOutcome::Data { bytes, .. } => {
-                        bytes
-                            .chunks_exact(4096)
-                            .for_each(|page| assert!(page.iter().all(|b| *b == page[0])));
+                        bytes.chunks_exact(4096).for_each(|page| assert!(page == [page[0]; 4096]));
                     }
                 }
                 reads += 1;

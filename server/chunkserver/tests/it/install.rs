@@ -183,7 +183,7 @@ async fn history_of_a_restart(seed: u64, events: u32, mut world: World) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(support::histories(64))]
     #[test]
     fn replicas_converge_from_a_sender_that_cannot_replay(seed in any::<u64>(), events in 1u32..100) {
         run(history_of_a_restart(seed, events, World::default()));
@@ -198,7 +198,9 @@ proptest! {
     fn replicas_of_layers_on_a_backup_converge(seed in any::<u64>(), events in 1u32..100) {
         run(history(seed, events, World::lazy()));
     }
+}
 
+proptest! {
     /// Whatever arrives from another replica, decoding ends in an answer or an error.
     #[test]
     fn decoders_are_total(mut bytes in prop::collection::vec(any::<u8>(), 0..200), sealed in any::<bool>()) {

@@ -91,7 +91,7 @@ async fn crash(replica: &mut Replica, rng: &mut Rng) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(support::histories(96))]
     #[test]
     fn agrees_with_the_oracle(seed in any::<u64>(), events in 1u32..80) {
         run(history(seed, events, World::default()));

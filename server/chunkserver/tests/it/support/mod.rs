@@ -36,6 +36,13 @@ impl Rng {
     }
 }
 
+/// Settings for `cases` random histories. An unoptimised build needs about half a second of CPU for
+/// each, so it runs an eighth of them. `PROPTEST_CASES` overrides the number.
+pub fn histories(cases: u32) -> proptest::test_runner::Config {
+    let cases = if cfg!(debug_assertions) { cases / 8 } else { cases };
+    proptest::test_runner::Config { cases, failure_persistence: None, ..Default::default() }
+}
+
 /// Runs a test on one current-thread runtime, as the chunkserver does. The clock is paused: it
 /// stands still during disk IO, so a slow disk causes no timeout.
 pub fn run<T>(test: impl Future<Output = T>) -> T {
