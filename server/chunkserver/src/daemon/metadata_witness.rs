@@ -218,7 +218,7 @@ mod tests {
             "07070707070707070707070707070707",
             "0201000000000000"
         );
-        let hex = hex::encode(bytes);
+        let hex = hex::encode(&bytes);
         assert_eq!(hex[..golden.len()], *golden);
         assert_eq!(decode_version(&bytes), Some(version(0x0102)));
         for at in 0..bytes.len() {
