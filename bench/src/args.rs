@@ -4,6 +4,7 @@ use super::phase::Timing;
 use super::plan::{IoKind, Mix, Order};
 use super::procs::Process;
 use clap::{Args, ValueEnum};
+use ogee_cli_support::duration;
 use ogee_cli_support::error::{CliError, ErrorKind};
 use ogee_common::limits::{IO_BYTES_MAX, SECTOR_BYTES};
 use ogee_common::name::VolumeRef;
@@ -105,14 +106,16 @@ pub struct BenchArgs {
     /// Threads that the jobs are spread over
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) threads: u16,
-    /// Seconds to measure
-    #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    /// How long to measure
+    #[arg(long, value_name = "DURATION", default_value_t = 10)]
+    #[arg(value_parser = duration::SECONDS.parser::<u32>(1..=1_000_000))]
     runtime: u32,
     /// End each job after this many IOs, including flushes and the warm-up
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) number_ios: Option<u64>,
-    /// Seconds of warm-up before the measurement
-    #[arg(long, value_name = "SECONDS", default_value_t = 1, value_parser = clap::value_parser!(u32).range(0..=1_000_000))]
+    /// Warm-up before the measurement
+    #[arg(long, value_name = "DURATION", default_value_t = 1)]
+    #[arg(value_parser = duration::SECONDS.parser::<u32>(0..=1_000_000))]
     ramp: u32,
     /// Bytes to use of each volume; defaults to everything from --offset on
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
@@ -132,8 +135,9 @@ pub struct BenchArgs {
     /// Write the whole working set once before the run
     #[arg(long)]
     pub(crate) prefill: bool,
-    /// Fail an IO after this many seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..))]
+    /// Fail an IO after this long (30s, 5m)
+    #[arg(long, value_name = "DURATION", default_value_t = 60)]
+    #[arg(value_parser = duration::SECONDS.parser::<u32>(1..=u32::MAX))]
     io_timeout: u32,
     /// Processes whose CPU, memory and written bytes are reported, with the address of their
     /// metrics; chunkservers are those whose names begin with cs

@@ -14,6 +14,7 @@ use std::ffi::OsString;
 
 const AFTER_HELP: &str = "\
 Names: a volume is name or folder/name; a snapshot is volume@snapshot. Sizes: 4096, 512MiB, 64G (powers of two).
+Durations: 90s, 1h30m, 1w; a timeout without a unit is in seconds.
 
 Exit codes:
   0  done

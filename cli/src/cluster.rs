@@ -15,7 +15,6 @@ use crate::space::SpaceView;
 use crate::{Context, Result, names};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::ErrorContext;
-use ogee_cli_support::text::hex;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
 use ogee_common::limits::{HEARTBEAT_DOWN_AFTER, REPLICAS_DEFAULT};
@@ -240,7 +239,14 @@ impl StatusView {
         let space = SpaceView::ask(mds, "").await;
         let (health, reasons) = health::judge(&status);
         let mds = status.mds.iter().cloned().map(MdsNodeView::from).collect();
-        Ok(Self { cluster: hex(&status.cluster), mds, counts: status, health, reasons, space })
+        Ok(Self {
+            cluster: hex::encode(&status.cluster),
+            mds,
+            counts: status,
+            health,
+            reasons,
+            space,
+        })
     }
 
     fn up(&self) -> String {

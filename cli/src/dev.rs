@@ -4,6 +4,7 @@ use crate::cluster::StatusView;
 use crate::output::{counted, elapsed_ms, joined, or_dash, table};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{ErrorContext, OrError};
 use ogee_common::clock;
 use ogee_dev::{DaemonSpec, DevCluster, Member, StopOutcome, StoppedDaemon, UpRequest};
@@ -68,8 +69,9 @@ pub(crate) struct UpArgs {
     /// Start a new chunkserver in place of one whose data folder is now empty
     #[arg(long)]
     new_disks: bool,
-    /// Wait this long for the cluster to serve, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 60)]
+    /// Wait this long for the cluster to serve
+    #[arg(long, value_name = "DURATION", default_value_t = 60)]
+    #[arg(value_parser = duration::timeout_seconds)]
     timeout: u64,
 }
 

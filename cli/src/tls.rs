@@ -2,6 +2,7 @@
 
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_cli_support::duration;
 use ogee_proto::net::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use ogee_setup::tls::{CA_KEY_FILE, Holder, authority, issue};
 use std::path::PathBuf;
@@ -56,8 +57,9 @@ pub(crate) struct IssueArgs {
     /// The folder to create, with ca.pem, cert.pem and key.pem
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Days until the certificate expires
-    #[arg(long, value_name = "N", default_value_t = DAYS, value_parser = clap::value_parser!(u32).range(1..=36500))]
+    /// Days until the certificate expires, or a duration such as 52w
+    #[arg(long, value_name = "N", default_value_t = DAYS)]
+    #[arg(value_parser = duration::DAYS.parser::<u32>(1..=36500))]
     days: u32,
 }
 

@@ -4,6 +4,7 @@ use crate::output::{counted, date, or_dash, table};
 use crate::sdk_error::call_failed;
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::name::{VolumePath, VolumeRef};
@@ -56,8 +57,9 @@ pub(crate) enum TrashCommand {
         /// The volume
         #[arg(value_parser = VolumePath::parse)]
         volume: VolumePath,
-        /// Retention time in hours, at least 1
+        /// Retention time in hours, or a duration such as 1w
         #[arg(long, required_unless_present = "default")]
+        #[arg(value_parser = duration::HOURS.parser::<u32>(1..=u32::MAX))]
         hours: Option<u32>,
         /// Use the cluster's retention time
         #[arg(long, conflicts_with = "hours")]

@@ -12,6 +12,7 @@ use crate::space::SpaceView;
 use crate::trash::describe_time;
 use crate::volume::{VolumeDetails, describe};
 use clap::Args;
+use ogee_cli_support::duration;
 use ogee_cli_support::lookup::{stat, whole};
 use ogee_client::{BlockDevice, MdsClient, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
@@ -26,8 +27,9 @@ pub(crate) struct InfoArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// Time limit for counting used space, in seconds; 0 skips the count
-    #[arg(long, value_name = "SECONDS", default_value_t = 20)]
+    /// Time limit for counting used space; 0 skips the count
+    #[arg(long, value_name = "DURATION", default_value_t = 20)]
+    #[arg(value_parser = duration::SECONDS.parser::<u32>(0..=u32::MAX))]
     space_timeout: u32,
 }
 

@@ -3,6 +3,7 @@
 use crate::output::{counted, table};
 use crate::{Context, Result, qos};
 use clap::Args;
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::ErrorContext;
 use ogee_cli_support::latency_breakdown::{DelayCause, latency_breakdown};
 use ogee_common::clock::Micros;
@@ -24,7 +25,7 @@ pub(crate) struct WhyArgs {
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
     /// How long to watch
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=5))]
+    #[arg(long, default_value_t = 3, value_parser = duration::SECONDS.parser::<u32>(1..=5))]
     seconds: u32,
 }
 

@@ -95,7 +95,7 @@ impl DaemonSpec {
             Role::Chunkserver => config::chunkserver_config(&daemon),
         };
         let text = text.or_failure(format!("write {}", config.display()))?;
-        replace_file(&config, &text)
+        replace_file(&config, &text, None)
     }
 
     /// Called once the cluster has served. From then on, an MDS node that lost its data must not
@@ -106,7 +106,8 @@ impl DaemonSpec {
         }
         let config = self.config();
         let text = std::fs::read_to_string(&config).on_file("read", &config)?;
-        config::settled_config(&text).map_or(Ok(()), |settled| replace_file(&config, &settled))
+        config::settled_config(&text)
+            .map_or(Ok(()), |settled| replace_file(&config, &settled, None))
     }
 }
 

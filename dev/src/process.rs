@@ -54,7 +54,7 @@ pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
         .stderr(err)
         .spawn();
     let child = spawned.or_failure(format!("start {}", daemon.name))?;
-    replace_file(&daemon.pid_file(), &format!("{}\n", child.id()))?;
+    replace_file(&daemon.pid_file(), &format!("{}\n", child.id()), None)?;
     Ok(child)
 }
 

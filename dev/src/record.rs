@@ -57,7 +57,7 @@ impl DevClusterRecord {
     pub(crate) fn save(&self, dir: &Path) -> Result<()> {
         let path = dir.join(FILE);
         let body = toml::to_string(self).or_failure(format!("write {}", path.display()))?;
-        replace_file(&path, &format!("{HEADER}{body}"))
+        replace_file(&path, &format!("{HEADER}{body}"), None)
     }
 }
 

@@ -7,6 +7,7 @@
 use crate::Result;
 use crate::private_nbd::{ScratchFolder, bind, serve_during};
 use clap::Args;
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, OnFile, OrError};
 use ogee_client::{BlockDevice, Volume};
 use ogee_common::clock;
@@ -35,8 +36,9 @@ pub struct BootArgs {
     /// The text to wait for
     #[arg(long, value_name = "TEXT", default_value = "login:", requires = "boot", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub expect: String,
-    /// How long to wait for the text, in seconds
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, requires = "boot")]
+    /// How long to wait for the text
+    #[arg(long, value_name = "DURATION", default_value_t = 300, requires = "boot")]
+    #[arg(value_parser = duration::timeout_seconds)]
     boot_timeout: u64,
     /// Guest memory in MiB
     #[arg(long, value_name = "MIB", default_value_t = 1024, requires = "boot")]

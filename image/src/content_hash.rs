@@ -7,7 +7,6 @@ use crate::copy_out::{Sink, copy_out};
 use crate::sparse::zero_pieces;
 use crate::tree_hash::TreeHash;
 use ogee_cli_support::progress::Progress;
-use ogee_cli_support::text::hex;
 use ogee_client::{BlockDevice, ReadData, ReadPiece};
 use sha2::{Digest, Sha256};
 
@@ -34,10 +33,12 @@ impl Sink for HashSink {
 /// The SHA-256 of the device's bytes, or their tree hash, in hexadecimal digits.
 pub async fn sha256(device: &impl BlockDevice, tree: bool, progress: &Progress) -> Result<String> {
     match tree {
-        false => {
-            copy_out(device, HashSink::default(), progress).await.map(|sum| hex(&sum.0.finalize()))
+        false => copy_out(device, HashSink::default(), progress)
+            .await
+            .map(|sum| hex::encode(sum.0.finalize())),
+        true => {
+            copy_out(device, TreeHash::default(), progress).await.map(|t| hex::encode(t.root()))
         }
-        true => copy_out(device, TreeHash::default(), progress).await.map(|t| hex(&t.root())),
     }
 }
 
@@ -53,10 +54,7 @@ mod tests {
         sparse.put(0, &ReadData { pieces: pieces.into_iter().collect() }).expect("put");
         let mut plain = b"abc".to_vec();
         plain.resize(100_003, 0);
-        assert_eq!(
-            hex(&sparse.0.finalize()),
-            Sha256::digest(&plain).iter().map(|b| format!("{b:02x}")).collect::<String>()
-        );
+        assert_eq!(hex::encode(sparse.0.finalize()), hex::encode(Sha256::digest(&plain)));
         // FIPS 180-2, appendix B.1.
         let mut abc = HashSink::default();
         abc.put(
@@ -67,7 +65,7 @@ mod tests {
         )
         .expect("put");
         assert_eq!(
-            hex(&abc.0.finalize()),
+            hex::encode(abc.0.finalize()),
             "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad"
         );
     }

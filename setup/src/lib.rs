@@ -15,9 +15,9 @@ use ogee_cli_support::error;
 use ogee_cli_support::fail::{self, ErrorContext, OnFile, OrError};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use serde::Serialize;
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, TcpListener};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -178,15 +178,7 @@ fn replace(path: &Path, text: &str) -> Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).on_file("create", dir)?;
     }
-    let temporary = path.with_extension("new");
-    let mut options = std::fs::OpenOptions::new();
-    let opened = options.write(true).create(true).truncate(true).mode(0o644).open(&temporary);
-    let written = opened.and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
-        file.sync_all()
-    });
-    written.and_then(|()| std::fs::rename(&temporary, path)).on_file("write", path)
+    ogee_cli_support::replace_file(path, text, Some(0o644))
 }
 
 /// Enables and starts a systemd unit. Returns once the daemon is ready.

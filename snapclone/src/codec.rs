@@ -17,7 +17,7 @@
 
 use crate::compress::compress;
 use crate::error::{RepoError, RepoErrorKind, Result};
-use crate::layout::{Address, hex, unhex};
+use crate::layout::{Address, unhex};
 use ogee_common::rng;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use ring::digest::{Context, SHA256};
@@ -191,7 +191,7 @@ impl KeyFile {
 
     /// The check value that the repository stores to tell a wrong key from corruption.
     pub(crate) fn check(&self) -> String {
-        hex(&self.check)
+        hex::encode(self.check)
     }
 }
 

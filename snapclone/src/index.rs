@@ -6,7 +6,7 @@
 
 use crate::codec::ObjectCodec;
 use crate::error::{RepoError, Result};
-use crate::layout::{Address, BlockRef, INDEXES, REMOVED, hex, parse_run, unhex};
+use crate::layout::{Address, BlockRef, INDEXES, REMOVED, parse_run, unhex};
 use ogee_client::SnapshotPosition;
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::limits::{
@@ -168,7 +168,7 @@ pub(crate) fn ref_text(block_ref: BlockRef) -> String {
     if block_ref.is_zeros() {
         String::new()
     } else {
-        format!("{:016x}/{}", block_ref.run, hex(&block_ref.address))
+        format!("{:016x}/{}", block_ref.run, hex::encode(block_ref.address))
     }
 }
 
@@ -276,7 +276,7 @@ impl Merkle {
 
     /// Returns the root in hexadecimal.
     pub(crate) fn root(&self, size_bytes: u64) -> String {
-        hex(&self.codec.address(&[b"root", &size_bytes.to_le_bytes(), &self.leaves]))
+        hex::encode(self.codec.address(&[b"root", &size_bytes.to_le_bytes(), &self.leaves]))
     }
 }
 

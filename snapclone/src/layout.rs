@@ -48,7 +48,7 @@ impl BlockRef {
     }
 
     pub(crate) fn key(&self) -> String {
-        format!("{}{}", run_blocks(self.run), hex(&self.address))
+        format!("{}{}", run_blocks(self.run), hex::encode(self.address))
     }
 
     pub(crate) fn parse(key: &str) -> Option<Self> {
@@ -129,27 +129,12 @@ pub(crate) fn parse_run(text: &str) -> Option<u64> {
     unhex(text).map(u64::from_be_bytes).filter(|run| *run != 0)
 }
 
-/// Lower-case hexadecimal digits.
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
-
 /// Parses exactly `2 * N` lower-case hexadecimal digits.
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
-    let digit = |b: u8| match b {
-        b'0'..=b'9' => Some(b - b'0'),
-        b'a'..=b'f' => Some(b - b'a' + 10),
-        _ => None,
-    };
-    let text = text.as_bytes();
-    if text.len() != N * 2 {
-        return None;
-    }
     let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(text.chunks(2)) {
-        *byte = digit(pair[0])? << 4 | digit(pair[1])?;
-    }
-    Some(out)
+    hex::decode_to_slice(text, &mut out).ok()?;
+    // An object has exactly one name.
+    (!text.contains(char::is_uppercase)).then_some(out)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use crate::error::Result;
 use crate::index::BackupId;
-use crate::layout::{PINS, hex, parse_run};
+use crate::layout::{PINS, parse_run};
 use crate::repository::Repository;
 use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::rng;
@@ -52,7 +52,7 @@ impl BackupDependents {
             }
             match list.parents.last() {
                 Some(last) if list.more => after = last.layer,
-                _ => return Ok(Self { cluster: hex(&list.cluster), first }),
+                _ => return Ok(Self { cluster: hex::encode(&list.cluster), first }),
             }
         }
     }
@@ -67,7 +67,7 @@ impl Repository {
     /// Keeps other clusters from removing a backup. Call this after creating a volume on it, and
     /// before [`Repository::refuse_removed`]. Fails if the repository cannot be written.
     pub async fn pin(&self, backup: BackupId, cluster: &[u8]) -> Result<()> {
-        let key = format!("{PINS}{backup}-{}-{:016x}", hex(cluster), rng::nonzero_u64());
+        let key = format!("{PINS}{backup}-{}-{:016x}", hex::encode(cluster), rng::nonzero_u64());
         self.backend.create(&key, b"pinned".to_vec()).await?;
         self.backend.settle().await
     }

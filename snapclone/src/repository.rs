@@ -8,7 +8,7 @@ use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{
     BackupId, FORMAT, Index, IndexKey, REF_BYTES, decode_index, is_block_size, parse_leaf,
 };
-use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY, hex};
+use crate::layout::{BlockRef, INDEXES, REMOVED, REPOSITORY};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::limits::{
     BACKUP_BLOCKS_PARALLEL, BACKUP_INDEX_BYTES_MAX, BACKUP_OBJECT_OVERHEAD, BACKUP_RECORD_BYTES_MAX,
@@ -342,7 +342,8 @@ fn describe(new: &NewRepository) -> Result<Vec<u8>> {
         let why = "the block size must be 256 KiB, 512 KiB or 1 MiB";
         return Err(RepoError::new(RepoErrorKind::Unusable, "create", REPOSITORY, why));
     }
-    let id = hex(&[rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat());
+    let id =
+        hex::encode([rng::nonzero_u64().to_be_bytes(), rng::nonzero_u64().to_be_bytes()].concat());
     let encryption =
         |key: &KeyFile| Encryption { cipher: "aes-256-gcm".to_owned(), key_check: key.check() };
     let encryption = new.key.as_ref().map(encryption);

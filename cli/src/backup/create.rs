@@ -14,7 +14,6 @@ use crate::{Result, task};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::lookup::find_snapshot;
-use ogee_cli_support::text::hex;
 use ogee_client::{BlockDevice, Cluster, OpenMode};
 use ogee_common::name::VolumeRef;
 use ogee_common::size::{ByteLen, parse_bytes};
@@ -192,7 +191,7 @@ async fn copy(
     let found = find_snapshot(cluster, &name.path, &snapshot).await?;
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;
     let source = Source {
-        cluster: hex(&status.cluster),
+        cluster: hex::encode(&status.cluster),
         volume_id: volume.attach_info().volume.0,
         volume: name.path.to_string(),
         snapshot,

@@ -131,7 +131,7 @@ async fn drill_and_report(context: &Context, args: &DrillArgs) -> Result<()> {
     }
     if let Some(file) = &args.report {
         let json = serde_json::to_string_pretty(&report).or_failure("write the report as JSON")?;
-        let written = ogee_cli_support::replace_file(file, &format!("{json}\n"));
+        let written = ogee_cli_support::replace_file(file, &format!("{json}\n"), None);
         // The drill's own error takes precedence.
         if done.is_ok() {
             written?;

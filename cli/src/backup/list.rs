@@ -4,6 +4,7 @@ use super::repo_args::{RepoArgs, repo_failed};
 use crate::output::{Progress, counted, date, elapsed_seconds, table};
 use crate::{Context, Result, task};
 use clap::Args;
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
 use ogee_common::clock;
@@ -53,7 +54,8 @@ pub(crate) struct VerifyArgs {
 pub(crate) struct GcArgs {
     /// Abandon unfinished backups without a heartbeat for this long; one that is still running then
     /// fails safely
-    #[arg(long, default_value_t = ABANDON_AFTER_SECONDS, value_name = "SECONDS")]
+    #[arg(long, default_value_t = ABANDON_AFTER_SECONDS, value_name = "DURATION")]
+    #[arg(value_parser = duration::SECONDS.parser::<u64>(0..=u32::MAX))]
     abandon_after: u64,
     /// Run in the background as a snapclone task; --repo names a repository in its configuration
     #[arg(long)]

@@ -79,7 +79,7 @@ impl RepoArgs {
         ];
         let given = options
             .into_iter()
-            .filter_map(|(name, value)| Some(format!(" --{name} {}", quoted(value?))));
+            .filter_map(|(name, value)| Some(format!(" --{name} {}", shell_words(&[value?]))));
         let hosts = if self.virtual_hosts { " --virtual-hosts" } else { "" };
         format!("{}{hosts}", given.collect::<String>())
     }
@@ -122,11 +122,6 @@ pub(crate) async fn open_configured(
     let unknown = || fail::usage(format!("{unknown} in the configuration, which has: {names}"));
     let repo = all.location(name).ok_or_else(unknown)?.open().await.map_err(repo_failed);
     Ok((all, repo.context(format!("open repository {name}"))?))
-}
-
-/// Quotes a word for the shell if needed.
-fn quoted(word: String) -> String {
-    if word.is_empty() { "''".to_owned() } else { shell_words(&[word]) }
 }
 
 pub(crate) fn repo_failed(error: RepoError) -> CliError {

@@ -4,12 +4,12 @@ use crate::connect::{Context, Mds};
 use crate::output::{counted, date, table};
 use crate::{Result, names};
 use clap::{ArgGroup, Args, Subcommand};
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::name::VolumePath;
 use ogee_common::size::parse_bytes;
 use ogee_proto::mds as m;
 use ogee_snapclone::service::{BackupTask, GroupTask, Keep, ScheduleView, Work};
-use std::time::Duration;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum ScheduleCommand {
@@ -44,9 +44,9 @@ pub(crate) struct SetArgs {
     /// The group's name, which identifies its schedule and backups
     #[arg(long, value_name = "NAME", value_parser = group_name)]
     group: Option<String>,
-    /// Time between two backups: 30m, 6h, 1d
-    #[arg(long, value_parser = parse_interval, value_name = "TIME")]
-    every: Duration,
+    /// Time between two backups: 30m, 1h30m, 1d, 1w
+    #[arg(long, value_parser = duration::interval_seconds, value_name = "DURATION")]
+    every: u64,
     /// Keep the N newest backups
     #[arg(long, default_value_t = 0, value_name = "N", hide_default_value = true)]
     keep_last: u32,
@@ -88,22 +88,7 @@ fn group_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// `90s`, `30m`, `6h`, `1d`.
-fn parse_interval(text: &str) -> Result<Duration, String> {
-    let wanted = || format!("{text:?} is no time; write 90s, 30m, 6h or 1d");
-    let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(wanted)?;
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86_400,
-        _ => return Err(wanted()),
-    };
-    let number: u64 = number.parse().map_err(|_| wanted())?;
-    number.checked_mul(seconds).map(Duration::from_secs).ok_or_else(wanted)
-}
-
-/// The inverse of [`parse_interval`].
+/// Uses the largest unit that fits exactly. humantime would split `90d` into months and seconds.
 fn interval(seconds: u64) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let fits = units.into_iter().find(|(unit, _)| seconds > 0 && seconds.is_multiple_of(*unit));
@@ -165,7 +150,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
         kind: work.kind().to_owned(),
         repository: args.repo,
         arguments: work.arguments(),
-        every_ms: u64::try_from(args.every.as_millis()).unwrap_or(u64::MAX),
+        every_ms: args.every * 1000,
     };
     let view = ScheduleView::from(mds.set_schedule(request).await.context(&action)?);
     context.out.result(&view, |v| {
@@ -211,12 +196,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn intervals_come_back_and_nonsense_does_not() {
+    fn intervals_are_shown_as_they_were_typed() {
         for text in ["10s", "90s", "30m", "6h", "1d", "36h"] {
-            assert_eq!(interval(parse_interval(text).expect(text).as_secs()), text);
-        }
-        for bad in ["", "6", "h", "-1h", "1w", "6 h", "99999999999999999999d", "é"] {
-            assert!(parse_interval(bad).is_err(), "{bad}");
+            assert_eq!(interval(duration::interval_seconds(text).expect(text)), text);
         }
     }
 }

@@ -118,14 +118,9 @@ impl MdsNodeView {
     }
 }
 
-/// `45 s`, `7 min`, `3 h`, `2 days`.
+/// `45s`, `2h 7m 5s`.
 fn span(ms: u64) -> String {
-    match ms / 1000 {
-        s if s < 120 => format!("{s} s"),
-        s if s < 2 * 3600 => format!("{} min", s / 60),
-        s if s < 48 * 3600 => format!("{} h", s / 3600),
-        s => format!("{} days", s / 86_400),
-    }
+    humantime::format_duration(std::time::Duration::from_secs(ms / 1000)).to_string()
 }
 
 pub(crate) fn margin(may_fail: u32) -> String {
@@ -186,11 +181,7 @@ mod tests {
         assert_eq!(brief(peer("leader", true, 0)), "a:1 (leader)");
         assert_eq!(brief(peer("voter", true, 10)), "a:1");
         assert_eq!(brief(peer("standby", true, 10)), "a:1 (standby)");
-        assert_eq!(brief(peer("voter", false, 7000)), "a:1 (DOWN for 7 s)");
+        assert_eq!(brief(peer("voter", false, 7000)), "a:1 (DOWN for 7s)");
         assert_eq!(brief(peer("", false, 0)), "a:1", "an older MDS");
-        assert_eq!(
-            ["119 s", "2 min", "2 h", "2 days"],
-            [119_000, 120_000, 7_200_000, 172_800_000].map(span)
-        );
     }
 }

@@ -8,6 +8,7 @@ mod options;
 use crate::socket_access::socket_mode;
 use crate::{Context, Result};
 use clap::{Args, Subcommand, ValueEnum};
+use ogee_cli_support::duration;
 use ogee_client::Cluster;
 use ogee_common::limits::NBD_CONNECTIONS_DEFAULT;
 use ogee_common::name::VolumeRef;
@@ -79,8 +80,9 @@ pub(crate) struct ServeArgs {
     /// Take the volumes from the clients that have them attached
     #[arg(long, conflicts_with = "read_only")]
     steal: bool,
-    /// Fail an IO after this many seconds; by default the client waits forever
-    #[arg(long, value_name = "SECONDS")]
+    /// Fail an IO after this long (30s, 5m); by default the client waits forever
+    #[arg(long, value_name = "DURATION")]
+    #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
     /// Threads, each with its own connections to the cluster; by default as many as CPUs, at most 4
     #[arg(long, value_name = "N")]

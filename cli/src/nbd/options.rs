@@ -1,6 +1,7 @@
 //! How a volume is mapped: options of `ogee nbd map`, on the command line and in the table.
 
 use clap::Parser;
+use ogee_cli_support::duration;
 use ogee_host::nbd::map::MappingOptions;
 
 /// Options of one mapping.
@@ -25,10 +26,12 @@ pub(crate) struct MapOptions {
     /// when the server dies
     // Keep this far above the latency of a slow cluster. Needless resends slow it further, up to a
     // standstill.
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, value_name = "DURATION", default_value_t = 60)]
+    #[arg(value_parser = duration::SECONDS.parser::<u64>(1..=86_400))]
     pub timeout: u64,
     /// Fail IO after this long without a server; by default IO waits forever
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=31_536_000))]
+    #[arg(long, value_name = "DURATION")]
+    #[arg(value_parser = duration::SECONDS.parser::<u64>(1..=31_536_000))]
     pub dead_timeout: Option<u64>,
 }
 

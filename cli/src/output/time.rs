@@ -1,37 +1,17 @@
 //! Human-readable timestamps, such as `2026-03-01 12:00:05Z`. JSON uses Unix milliseconds.
 
 use ogee_common::clock::{Instant, now};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 /// A Unix time in milliseconds as a date in UTC; `-` for 0.
 pub(crate) fn date(unix_ms: u64) -> String {
     if unix_ms == 0 {
         return "-".to_owned();
     }
-    let seconds = unix_ms / 1000;
-    let days = seconds / 86_400;
-    let rest = seconds % 86_400;
-    let (year, month, day) = civil(days);
-    let hour = rest / 3600;
-    let minute = rest / 60 % 60;
-    let second = rest % 60;
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}Z")
-}
-
-/// Year, month and day of a day since 1970-01-01 (Howard Hinnant, "chrono-Compatible Low-Level Date
-/// Algorithms", `civil_from_days`, for days at or after the epoch).
-const fn civil(days: u64) -> (u64, u64, u64) {
-    let shifted = days + 719_468;
-    let era = shifted / 146_097;
-    let day_of_era = shifted % 146_097;
-    let year_of_era =
-        (day_of_era - day_of_era / 1460 + day_of_era / 36_524 - day_of_era / 146_096) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let shifted_month = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * shifted_month + 2) / 5 + 1;
-    let month = if shifted_month < 10 { shifted_month + 3 } else { shifted_month - 9 };
-    let january = if month <= 2 { 1 } else { 0 };
-    (year_of_era + era * 400 + january, month, day)
+    // RFC 3339 has no later date, and formatting one would panic.
+    const END_OF_9999: u64 = 253_402_300_799;
+    let time = UNIX_EPOCH + Duration::from_secs((unix_ms / 1000).min(END_OF_9999));
+    humantime::format_rfc3339_seconds(time).to_string().replace('T', " ")
 }
 
 /// Milliseconds since `start`, with microsecond resolution.
@@ -65,7 +45,7 @@ mod tests {
         assert_eq!(date(951_782_400_000), "2000-02-29 00:00:00Z");
         assert_eq!(date(1_709_251_199_000), "2024-02-29 23:59:59Z");
         assert_eq!(date(1_767_225_599_999), "2025-12-31 23:59:59Z");
-        assert_eq!(date(4_107_542_400_000), "2100-03-01 00:00:00Z");
+        assert_eq!(date(u64::MAX), "9999-12-31 23:59:59Z");
     }
 
     #[test]

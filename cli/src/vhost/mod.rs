@@ -15,6 +15,7 @@ mod single;
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
 use clap::{Args, Subcommand};
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_common::name::VolumeRef;
 use ogee_host::vhost::spec::serial;
@@ -144,8 +145,9 @@ struct ServeArgs {
     /// Default group of volume sockets; use the one that QEMU runs in
     #[arg(long, value_name = "GROUP", value_parser = socket_group)]
     socket_group: Option<u32>,
-    /// Fail an IO after this many seconds; by default guests wait forever
-    #[arg(long, value_name = "SECONDS")]
+    /// Fail an IO after this long (30s, 5m); by default guests wait forever
+    #[arg(long, value_name = "DURATION")]
+    #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
     /// Serve per-volume Prometheus metrics (GET /metrics) on this address; off by default
     #[arg(long, value_name = "ADDR")]

@@ -3,6 +3,7 @@
 use crate::socket_access::{socket_group, socket_mode};
 use crate::{Context, Result};
 use clap::Args;
+use ogee_cli_support::duration;
 use ogee_cli_support::fail::{ErrorContext, OnFile};
 use ogee_cli_support::shell_words;
 use ogee_client::Cluster;
@@ -64,8 +65,9 @@ pub(crate) struct VhostBlkArgs {
     /// start normally
     #[arg(long)]
     upgrade: bool,
-    /// Fail an IO after this many seconds; by default the guest waits forever
-    #[arg(long, value_name = "SECONDS")]
+    /// Fail an IO after this long (30s, 5m); by default the guest waits forever
+    #[arg(long, value_name = "DURATION")]
+    #[arg(value_parser = duration::timeout_seconds)]
     io_timeout: Option<u64>,
     /// On exit, write the order of first page reads to this file, for ogee backup profile record
     #[arg(long, value_name = "FILE", conflicts_with_all = ["null", "incoming", "upgrade"])]

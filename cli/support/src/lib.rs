@@ -1,6 +1,7 @@
 //! What the commands and the daemons of `ogee` share: errors for users, progress bars, signals,
 //! processes and files.
 
+pub mod duration;
 pub mod error;
 pub mod fail;
 pub mod latency_breakdown;
@@ -18,19 +19,29 @@ pub mod work;
 use error::CliError;
 use fail::OnFile;
 use ogee_common::file_lock;
-use std::fs::{File, TryLockError};
+use std::fs::{File, Permissions, TryLockError};
 use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-/// Replaces a file atomically.
-pub fn replace_file(path: &Path, text: &str) -> Result<(), CliError> {
-    let temporary = path.with_extension("new");
-    let written = File::create(&temporary).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.sync_all()
-    });
-    written.on_file("write", &temporary)?;
-    std::fs::rename(&temporary, path).on_file("write", path)
+/// Replaces a file atomically and durably. After an error or a crash, it has either the old or the
+/// new contents. It belongs to the caller and gets exactly `mode`; with `None`, the umask applies.
+pub fn replace_file(path: &Path, text: &str, mode: Option<u32>) -> Result<(), CliError> {
+    let replace = || -> std::io::Result<()> {
+        let permissions = Permissions::from_mode(mode.unwrap_or(0o666));
+        let mut file = tempfile::Builder::new()
+            .permissions(permissions.clone())
+            .tempfile_in(folder_of(path))?;
+        if mode.is_some() {
+            file.as_file().set_permissions(permissions)?;
+        }
+        file.as_file_mut().write_all(text.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        Ok(())
+    };
+    replace().on_file("write", path)?;
+    sync_folder_of(path)
 }
 
 /// Opens a file for appending, and creates it if it is missing.
@@ -66,16 +77,28 @@ pub fn sync_folder_of(path: &Path) -> Result<(), CliError> {
 
 /// Joins `words` into a shell command line, with quotes where needed.
 pub fn shell_words(words: &[String]) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_=,./:@+%".contains(c);
-    let quoted = |w: &String| {
-        if w.chars().all(plain) { w.clone() } else { format!("'{}'", w.replace('\'', r"'\''")) }
-    };
-    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    let quoter = shlex::Quoter::new().allow_nul(true);
+    quoter.join(words.iter().map(String::as_str)).expect("only a NUL can be refused")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replaced_file_has_its_mode_and_a_failure_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("file");
+        for (text, mode) in [("the first", 0o666), ("second", 0o600)] {
+            replace_file(&path, text, Some(mode)).expect("replaced");
+            assert_eq!(std::fs::read_to_string(&path).expect("read"), text);
+            assert_eq!(path.metadata().expect("stat").permissions().mode() & 0o777, mode);
+        }
+        let folder = dir.path().join("folder");
+        std::fs::create_dir(&folder).expect("created");
+        replace_file(&folder, "text", None).expect_err("a folder is in the way");
+        assert_eq!(dir.path().read_dir().expect("listed").count(), 2);
+    }
 
     #[test]
     fn words_survive_a_shell() {

@@ -27,15 +27,16 @@ impl ProcessHandle {
         let raw = i32::try_from(pid).ok().and_then(Pid::from_raw)?;
         // Open the pidfd first, so that it refers to the checked process or to a dead one.
         let fd = pidfd_open(raw, PidfdFlags::empty()).ok()?;
+        // procfs would refuse arguments that are not UTF-8.
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let arguments: Vec<&[u8]> = line.strip_suffix(b"\0")?.split(|b| *b == 0).skip(1).collect();
-        (is_wanted(&arguments) && is_alive(pid)).then_some(Self { pid, fd })
+        (is_wanted(&arguments) && live_stat(pid).is_some()).then_some(Self { pid, fd })
     }
 
     /// Scans `/proc` for a process that `is_wanted` accepts.
     pub fn search(is_wanted: impl Fn(&[&[u8]]) -> bool) -> Option<Self> {
-        let entries = std::fs::read_dir("/proc").ok()?;
-        let pids = entries.filter_map(|e| e.ok()?.file_name().to_str()?.parse::<u32>().ok());
+        let processes = procfs::process::all_processes().ok()?;
+        let pids = processes.filter_map(|process| u32::try_from(process.ok()?.pid).ok());
         pids.filter_map(|pid| Self::open(pid, &is_wanted)).next()
     }
 
@@ -96,11 +97,10 @@ pub fn is_readable(fd: impl AsFd, limit: Duration) -> rustix::io::Result<bool> {
     Ok(poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&limit))? > 0)
 }
 
-/// Whether the process exists and is not a zombie.
-fn is_alive(pid: u32) -> bool {
-    let Ok(stat) = std::fs::read_to_string(format!("/proc/{pid}/stat")) else { return false };
-    // "pid (name) state ..." (proc(5)). The name may contain anything, so split at the last ")".
-    stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with(['Z', 'X']))
+/// The status of a process that exists and is not a zombie.
+fn live_stat(pid: u32) -> Option<procfs::process::Stat> {
+    let stat = procfs::process::Process::new(pid.try_into().ok()?).ok()?.stat().ok()?;
+    (!matches!(stat.state, 'Z' | 'X')).then_some(stat)
 }
 
 /// A path to this executable that works even if its file was replaced or removed.
@@ -122,12 +122,7 @@ pub fn detach_if_asked() {
 /// Identifies a process by pid, start time and boot id, since pids are reused. Returns `None` if
 /// the process has exited or is not visible.
 pub fn mark(pid: u32) -> Option<String> {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // proc_pid_stat(5): the state is field 3, after the name; the start time is field 22.
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    let state = fields.next()?;
-    let started = fields.nth(18)?;
-    (state != "Z").then(|| format!("{pid} {started} {}", this_boot()))
+    Some(format!("{pid} {} {}", live_stat(pid)?.starttime, this_boot()))
 }
 
 /// Whether the process with this [`mark`] still runs.
@@ -138,7 +133,7 @@ pub fn runs(marked: &str) -> bool {
 
 /// Returns the kernel's random boot id, or an empty string if it is unreadable.
 pub fn this_boot() -> String {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    let id = procfs::sys::kernel::random::boot_id();
     id.map(|id| id.trim().to_owned()).unwrap_or_default()
 }
 
@@ -165,17 +160,14 @@ mod tests {
             pid: child.id(),
             fd: pidfd_open(raw, PidfdFlags::empty()).expect("a pidfd"),
         };
-        assert!(
-            !running.wait_end(Duration::from_millis(20)).await.expect("watched"),
-            "still alive"
-        );
+        assert!(!running.wait_end(Duration::ZERO).await.expect("watched"), "still alive");
         assert!(!running.has_ended());
         running.terminate().expect("signalled");
         assert!(
-            running.wait_end(Duration::from_secs(10)).await.expect("watched")
+            running.wait_end(ogee_testkit::wait::WATCHDOG).await.expect("watched")
                 && running.has_ended()
         );
-        assert!(!is_alive(child.id()), "a zombie is not alive");
+        assert!(live_stat(child.id()).is_none(), "a zombie is not alive");
         assert!(child.wait().is_ok());
         running.kill().expect("an ended process is no error");
     }

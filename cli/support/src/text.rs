@@ -1,13 +1,8 @@
-//! Text from bytes and from files.
+//! Text from files.
 
 use crate::error::CliError;
 use crate::fail::OnFile;
 use std::path::Path;
-
-/// The bytes in lower-case hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
 
 /// The text of a file, or `None` if there is no such file.
 pub fn read_if_exists(path: &Path) -> Result<Option<String>, CliError> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! STATE        {"format": "ogee-vhost-blk-state", "version": 1, "volumes": [ a spec each, and its "attach" ]}     mode 0600, by socket
-//! STATE.lock   locked by the daemon that uses it          STATE.new   the next one in the making; means nothing
+//! STATE.lock   locked by the daemon that uses it
 //! ```
 //!
 //! Invariants: updates are atomic and durable before they are acknowledged (write, sync, rename,
@@ -20,12 +20,12 @@ use super::spec::Spec;
 use super::table::AttachmentTable;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail::{self, OnFile, OrError};
-use ogee_cli_support::{beside, lock_file, sync_folder_of};
+use ogee_cli_support::{beside, lock_file, replace_file};
 use ogee_common::limits::{VHOST_STATE_BYTES_MAX, VHOST_VOLUMES_MAX};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{Read, Write};
+use std::io::Read;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -101,17 +101,7 @@ impl StateFile {
     /// Durably replaces the contents. Blocks. After an error, the file has either the old or the
     /// new contents.
     pub(crate) fn save(&self, volumes: Vec<SavedAttachment>) -> Result<()> {
-        let text = text_of(volumes)?;
-        let new = beside(&self.path, ".new");
-        let mut options = File::options();
-        let file = options.write(true).create(true).truncate(true).mode(0o600).open(&new);
-        let written = file.and_then(|mut file| {
-            file.write_all(text.as_bytes())?;
-            file.sync_all()
-        });
-        written.on_file("write", &new)?;
-        std::fs::rename(&new, &self.path).on_file("replace", &self.path)?;
-        sync_folder_of(&self.path)
+        replace_file(&self.path, &text_of(volumes)?, Some(0o600))
     }
 }
 
@@ -369,7 +359,6 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).expect("the file").permissions().mode() & 0o777, 0o600);
         assert_eq!(StateFile::open(&path).expect_err("it is in use").kind(), ErrorKind::Conflict);
         drop(state); // as a kill does
-        std::fs::write(beside(&path, ".new"), "half").expect("a crash in the middle");
         let (state, found) = StateFile::open(&path).expect("the next start");
         assert_eq!(found, both());
         state.save(vec![]).expect("saved");

@@ -5,7 +5,6 @@
 
 use crate::Result;
 use ogee_cli_support::fail;
-use ogee_cli_support::text::hex;
 use sha2::{Digest, Sha256, Sha512};
 use std::fmt;
 
@@ -157,8 +156,8 @@ impl Hasher {
     /// The checksum of all bytes so far.
     pub(super) fn checksum(&self) -> Checksum {
         let (algorithm, digits) = match self.clone() {
-            Self::Sha256(hasher) => (Algorithm::Sha256, hex(&hasher.finalize())),
-            Self::Sha512(hasher) => (Algorithm::Sha512, hex(&hasher.finalize())),
+            Self::Sha256(hasher) => (Algorithm::Sha256, hex::encode(hasher.finalize())),
+            Self::Sha512(hasher) => (Algorithm::Sha512, hex::encode(hasher.finalize())),
         };
         Checksum { algorithm, digits }
     }

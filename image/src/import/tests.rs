@@ -9,6 +9,8 @@ use super::web::tests::{Server, whole};
 use crate::error::{CliError, ErrorKind};
 use ogee_cli_support::progress::Progress;
 use ogee_client::{BlockDevice, MemoryDevice};
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -18,15 +20,8 @@ const DISK_BYTES: usize = 12 << 20;
 /// A disk with a partition table, data in its middle and in its last sector.
 fn disk() -> Vec<u8> {
     let mut bytes = vec![0; DISK_BYTES];
-    let mut state = 5u64;
-    let mut noise = |part: &mut [u8]| {
-        for byte in part {
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
-            *byte = state.to_be_bytes()[0];
-        }
-    };
+    let mut rng = StdRng::seed_from_u64(5);
+    let mut noise = |part: &mut [u8]| rng.fill_bytes(part);
     noise(&mut bytes[(5 << 20) - 300_000..(5 << 20) + 300_000]);
     noise(&mut bytes[DISK_BYTES - 512..]);
     bytes[510..512].copy_from_slice(&[0x55, 0xaa]);

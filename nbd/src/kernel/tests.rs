@@ -7,12 +7,8 @@ use proptest::prelude::*;
 use std::os::fd::AsFd;
 
 /// Bytes written as words for people: hexadecimal digits, spaces ignored.
-fn bytes(hex: &str) -> Vec<u8> {
-    let digits: Vec<char> = hex.chars().filter(|c| !c.is_whitespace()).collect();
-    let byte = |pair: &[char]| {
-        u8::from_str_radix(&pair.iter().collect::<String>(), 16).expect("hexadecimal")
-    };
-    digits.chunks(2).map(byte).collect()
+fn bytes(text: &str) -> Vec<u8> {
+    hex::decode(text.replace(char::is_whitespace, "")).expect("hexadecimal")
 }
 
 fn attach() -> Attach<'static> {

@@ -86,18 +86,7 @@ pub struct PeerConfig {
 }
 
 /// Why a configuration was rejected.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot be read: {0}")]
-    Read(std::io::ErrorKind),
-    /// Not TOML, a missing or unknown key, or a value of the wrong kind.
-    #[error("{}", .0.to_string().trim().replace('\n', " "))]
-    Syntax(Box<toml::de::Error>),
-    /// Some keys have invalid values.
-    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Invalid(Vec<ConfigProblem>),
-}
+pub type ConfigError = ogee_config::ConfigError<ConfigProblem>;
 
 /// One wrong value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -147,10 +136,7 @@ pub(crate) fn is_reachable(addr: SocketAddr) -> bool {
 impl MdsConfig {
     /// Reads and validates a file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
-        let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
-        config.validate()?;
-        Ok(config)
+        ogee_config::load(path, Self::validate)
     }
 
     /// Validates the configuration. Returns all problems in one [`ConfigError::Invalid`].

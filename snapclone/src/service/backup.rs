@@ -19,7 +19,6 @@ use super::task::BackupTask;
 use crate::error::TransferError;
 use crate::export::{Source, export_guarded};
 use crate::index::Index;
-use crate::layout::hex;
 use crate::repository::Repository;
 use crate::succession::{RunGuard, RunName, bury, forget, published};
 use crate::throttle::Throttle;
@@ -126,7 +125,7 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
 /// The cluster id in hexadecimal, as indexes store it.
 pub(super) async fn identity(job: &Job<'_>) -> Result<String> {
     let status = job.cluster.mds().cluster_status().await;
-    Ok(hex(&status.map_err(|e| TaskFailure::call("ask for the cluster", &e))?.cluster))
+    Ok(hex::encode(status.map_err(|e| TaskFailure::call("ask for the cluster", &e))?.cluster))
 }
 
 pub(super) fn volume_path(text: &str) -> Result<VolumePath> {

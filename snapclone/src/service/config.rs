@@ -88,18 +88,7 @@ impl TryFrom<toml::Table> for RepositoryConfig {
 }
 
 /// The configuration cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot be read: {0}")]
-    Read(std::io::ErrorKind),
-    /// Not TOML, a missing or unknown key, or a value of the wrong kind.
-    #[error("{}", .0.to_string().trim().replace('\n', " "))]
-    Syntax(Box<toml::de::Error>),
-    /// Some values are invalid.
-    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Invalid(Vec<ConfigProblem>),
-}
+pub type ConfigError = ogee_config::ConfigError<ConfigProblem>;
 
 /// One wrong value.
 #[derive(Debug, thiserror::Error)]
@@ -144,23 +133,18 @@ pub enum ConfigProblem {
 }
 
 impl SnapcloneConfig {
-    fn read(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
-        toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))
-    }
-
     /// Reads and validates a configuration file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let config = Self::read(path)?;
-        config.validate()?;
-        Ok(config)
+        ogee_config::load(path, Self::validate)
     }
 
     /// Reads and validates only the repositories of a file. Other keys may be missing.
     pub fn load_repositories(path: &Path) -> Result<Vec<RepositoryConfig>, ConfigError> {
-        let config = Self::read(path)?;
-        let problems = config.repository_problems();
-        problems.is_empty().then_some(config.repositories).ok_or(ConfigError::Invalid(problems))
+        let validate = |config: &Self| {
+            let problems = config.repository_problems();
+            if problems.is_empty() { Ok(()) } else { Err(ConfigError::Invalid(problems)) }
+        };
+        Ok(ogee_config::load(path, validate)?.repositories)
     }
 
     /// Validates the configuration and reports all problems in one [`ConfigError::Invalid`].

@@ -19,7 +19,6 @@ use super::supervisor::backend;
 use ogee_cli_support::error::{CliError, Result};
 use ogee_cli_support::fail::{OnFile, OrError};
 use ogee_cli_support::lock_file;
-use ogee_cli_support::text::hex;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::fs::{DirBuilder, File};
@@ -76,7 +75,7 @@ impl MappingFiles {
     /// The files of a volume's mapping.
     #[must_use]
     pub fn of(dir: &Path, volume: &str) -> Self {
-        let hex = hex(&Sha256::digest(volume.as_bytes())[..8]);
+        let hex = hex::encode(&Sha256::digest(volume.as_bytes())[..8]);
         let readable: String = volume.replace('/', "-").chars().take(READABLE_BYTES_MAX).collect();
         // Use an absolute path, which does not depend on the caller's working directory.
         let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned());
@@ -131,7 +130,7 @@ impl MappingFiles {
     /// Writes the record atomically.
     pub(crate) fn save(&self, record: &MappingRecord) -> Result<()> {
         let text = serde_json::to_string(record).or_failure("write the record of a mapping")?;
-        ogee_cli_support::replace_file(&self.file("json"), &text)
+        ogee_cli_support::replace_file(&self.file("json"), &text, None)
     }
 
     /// Removes the record: nothing is mapped any more.

@@ -90,18 +90,7 @@ const fn number<const N: u32>() -> u32 {
 pub const LARGE_WRITE_KIB: u32 = 256;
 
 /// Why a configuration was rejected.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
-    /// The file cannot be read.
-    #[error("cannot be read: {0}")]
-    Read(std::io::ErrorKind),
-    /// Not TOML, or unknown or missing keys; the text names line and key.
-    #[error("{}", .0.to_string().trim().replace('\n', " "))]
-    Syntax(Box<toml::de::Error>),
-    /// Some keys have invalid values.
-    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Invalid(Vec<ConfigProblem>),
-}
+type ConfigError = ogee_config::ConfigError<ConfigProblem>;
 
 /// One wrong value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -136,10 +125,7 @@ pub enum ConfigProblem {
 impl ChunkserverConfig {
     /// Reads and validates a file.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path).map_err(|e| ConfigError::Read(e.kind()))?;
-        let config: Self = toml::from_str(&text).map_err(|e| ConfigError::Syntax(Box::new(e)))?;
-        config.validate()?;
-        Ok(config)
+        ogee_config::load(path, Self::validate)
     }
 
     /// Checks every value and reports all problems at once.

@@ -118,7 +118,7 @@ pub(super) fn page_limit(limit: Option<u32>) -> Result<usize, Problem> {
 
 /// Encodes an opaque cursor from the list's name and the last entry of the current page.
 pub(super) fn cursor(list: &str, last: &str) -> String {
-    crate::layout::hex(format!("{list}\n{last}").as_bytes())
+    hex::encode(format!("{list}\n{last}").as_bytes())
 }
 
 fn wrong_cursor() -> Problem {
@@ -133,11 +133,7 @@ pub(super) fn after_id(list: &str, cursor: Option<&str>) -> Result<u64, Problem>
 /// Decodes a cursor of `list` into the last entry of the previous page.
 pub(super) fn after(list: &str, cursor: Option<&str>) -> Result<Option<String>, Problem> {
     let Some(text) = cursor else { return Ok(None) };
-    if !text.len().is_multiple_of(2) || !text.is_ascii() {
-        return Err(wrong_cursor());
-    }
-    let byte = |i: usize| u8::from_str_radix(&text[i..i + 2], 16).ok();
-    let bytes: Option<Vec<u8>> = (0..text.len()).step_by(2).map(byte).collect();
+    let bytes = hex::decode(text).ok();
     let whole = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).ok_or_else(wrong_cursor)?;
     let (of, last) = whole.split_once('\n').ok_or_else(wrong_cursor)?;
     if of == list { Ok(Some(last.to_owned())) } else { Err(wrong_cursor()) }

@@ -31,12 +31,7 @@ pub(super) enum CurveId {
 impl CurveId {
     /// Parses a UUID; `None` if it is not one of ours.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let has_dashes = text.len() == 36
-            && text.bytes().enumerate().all(|(i, b)| (b == b'-') == matches!(i, 8 | 13 | 18 | 23));
-        if !has_dashes || !text.bytes().all(|b| b == b'-' || b.is_ascii_hexdigit()) {
-            return None;
-        }
-        let bits = u128::from_str_radix(&text.replace('-', ""), 16).ok()?;
+        let bits = text.parse::<uuid::fmt::Hyphenated>().ok()?.as_uuid().as_u128();
         let volume = u64::try_from(bits >> 80).ok()?;
         let number = u64::try_from(bits & ((1 << NUMBER_BITS) - 1)).ok()?;
         let what = u16::try_from((bits >> 64) & 0xfff).ok()?;
@@ -70,8 +65,7 @@ impl fmt::Display for CurveId {
             | (u128::from(what) << 64)
             | (0b10 << NUMBER_BITS)
             | u128::from(number);
-        let hex = format!("{bits:032x}");
-        write!(f, "{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..])
+        write!(f, "{}", uuid::Uuid::from_u128(bits))
     }
 }
 

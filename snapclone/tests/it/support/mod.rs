@@ -10,6 +10,8 @@ use ogee_snapclone::{
     Backend, ExportReport, Index, KeyFile, NewRepository, RepoError, RepoErrorKind, Repository,
     Source, Throttle, TransferError, collect, export, restore, verify,
 };
+use rand::rngs::StdRng;
+use rand::{RngCore, SeedableRng};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -37,17 +39,8 @@ pub(crate) fn content(len: usize, byte: impl Fn(usize) -> u8) -> Vec<u8> {
 
 /// Bytes without a zero page that no block repeats.
 pub(crate) fn patterned(len: usize, seed: u64) -> Vec<u8> {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let mut next = || {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        state
-    };
-    let mut bytes = Vec::with_capacity(len);
-    while bytes.len() < len {
-        bytes.extend_from_slice(&next().to_le_bytes());
-    }
+    let mut bytes = vec![0; len];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
     bytes
 }
 
