@@ -68,6 +68,7 @@ fn first_outgoing() -> u16 {
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
+    use ogee_testkit::wait::WATCHDOG;
     use std::collections::BTreeSet;
 
     #[tokio::test]
@@ -75,7 +76,7 @@ mod tests {
         let addrs = choose(20).expect("free ports");
         assert_eq!(addrs.iter().collect::<BTreeSet<_>>().len(), 20);
         for addr in addrs {
-            wait_free("cs-1", addr, Duration::from_secs(30)).await.expect("free");
+            wait_free("cs-1", addr, WATCHDOG).await.expect("free");
             assert!(addr.port() >= LOWEST && addr.port() < first_outgoing().max(LOWEST + 1000));
         }
     }
@@ -84,15 +85,16 @@ mod tests {
     async fn a_taken_port_is_named_and_one_that_becomes_free_is_waited_for() {
         let foreign = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("bound");
         let addr = foreign.local_addr().expect("an address");
-        let error = wait_free("mds-1", addr, Duration::from_millis(50)).await.expect_err("taken");
+        let error = wait_free("mds-1", addr, Duration::ZERO).await.expect_err("taken");
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(
             error.chain().contains("mds-1") && error.chain().contains(&addr.to_string()),
             "{}",
             error.chain()
         );
-        let waiting =
-            tokio::spawn(async move { wait_free("mds-1", addr, Duration::from_secs(30)).await });
+        let waiting = tokio::spawn(async move { wait_free("mds-1", addr, WATCHDOG).await });
+        tokio::task::yield_now().await;
+        assert!(!waiting.is_finished());
         drop(foreign);
         waiting.await.expect("no panic").expect("free in the end");
     }

@@ -18,6 +18,7 @@
 //! used index. A request that completed before an older one may then run twice, and the older one
 //! may be skipped.
 
+use crate::HandOverTimeouts;
 use crate::config_space::ConfigSpace;
 use crate::identity::{Identity, admit};
 use crate::inflight::QueueRecord;
@@ -29,10 +30,7 @@ use crate::server::VhostBlkConfig;
 use crate::stats::VhostBlkStats;
 use ogee_client::{Arrival, BlockDevice};
 use ogee_common::clock;
-use ogee_common::limits::{
-    VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_DRAIN_UNRECORDED, VHOST_UPGRADE_STEP,
-    VHOST_UPGRADE_WARM_UP,
-};
+use ogee_common::limits::{VHOST_QUEUE_SIZE_MAX, VHOST_UPGRADE_DRAIN, VHOST_UPGRADE_WARM_UP};
 use parking_lot::Mutex;
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -91,14 +89,22 @@ impl Queue {
     }
 
     /// Keeps the loop from taking more chains, by `shut`, and completes the requests in flight.
-    fn drain(&self, index: usize, shut: impl FnOnce(&Vring)) -> Result<(), GaveUp> {
+    fn drain(
+        &self,
+        index: usize,
+        stats: &VhostBlkStats,
+        shut: impl FnOnce(&Vring),
+    ) -> Result<(), GaveUp> {
         // A dead back end's requests are in flight too, even before our thread has found them.
         if self.is_started() && self.vring.get_ref().is_enabled() {
             self.phase.wait_started();
         }
         shut(&self.vring);
         self.phase.drain();
-        if self.phase.wait_drained() { Ok(()) } else { Err(GaveUp { index }) }
+        stats.set_draining(true);
+        let drained = self.phase.wait_drained();
+        stats.set_draining(false);
+        if drained { Ok(()) } else { Err(GaveUp { index }) }
     }
 }
 
@@ -262,18 +268,18 @@ impl<D: BlockDevice> Backend<D> {
     /// Pauses all rings for a hand-over. On success, nothing writes guest memory until
     /// [`Backend::thaw`]. Unanswered requests stay in their ring's in-flight record and keep
     /// running on the device. The caller must thaw the rings after an error too.
-    pub(crate) fn freeze(&self) -> Result<(), FreezeError> {
+    pub(crate) fn freeze(&self, timeouts: HandOverTimeouts) -> Result<(), FreezeError> {
         self.queues.iter().for_each(|queue| queue.phase.pause());
         if self.wait_idle(VHOST_UPGRADE_DRAIN) {
             return Ok(());
         }
-        let deadline = clock::now() + VHOST_UPGRADE_DRAIN_UNRECORDED;
+        let deadline = clock::now() + timeouts.drain;
         for queue in self.queues.iter().filter(|queue| !queue.recorded.load(Ordering::Acquire)) {
             if !queue.phase.wait_idle(deadline.saturating_duration_since(clock::now())) {
                 return Err(FreezeError::InFlight);
             }
         }
-        let still = |queue: &Queue| queue.phase.hold(VHOST_UPGRADE_STEP);
+        let still = |queue: &Queue| queue.phase.hold(timeouts.step);
         if self.queues.iter().all(still) { Ok(()) } else { Err(FreezeError::Turning) }
     }
 
@@ -313,12 +319,12 @@ impl<D: BlockDevice> Backend<D> {
     /// Disables a ring and waits for its requests in flight to complete. Cloud Hypervisor sends
     /// nothing else before it saves or migrates a guest.
     pub(crate) fn disable_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
-        queue.drain(index, |vring| vring.set_enabled(false))
+        queue.drain(index, &self.stats, |vring| vring.set_enabled(false))
     }
 
     /// Stops a ring and waits for its requests in flight to complete.
     pub(crate) fn stop_ring(&self, index: usize, queue: &Queue) -> Result<(), GaveUp> {
-        queue.drain(index, |vring| vring.set_queue_ready(false))?;
+        queue.drain(index, &self.stats, |vring| vring.set_queue_ready(false))?;
         queue.reported.store(false, Ordering::Relaxed);
         Ok(())
     }

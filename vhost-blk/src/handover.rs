@@ -48,12 +48,37 @@ pub(crate) mod state;
 pub(crate) mod target;
 pub(crate) mod wire;
 
+use ogee_common::limits::{
+    VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_DRAIN_UNRECORDED, VHOST_UPGRADE_STEP,
+};
 use ogee_proto::unix_socket::SocketError;
 use rustix::process::geteuid;
 use std::fs::File;
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// When one of these expires, the running daemon cancels the hand-over and keeps serving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HandOverTimeouts {
+    /// For each of its own threads to pause.
+    pub step: Duration,
+    /// For requests in flight to complete, if the front end keeps no in-flight memory.
+    pub drain: Duration,
+    /// For each message of the new daemon.
+    pub message: Duration,
+}
+
+impl Default for HandOverTimeouts {
+    fn default() -> Self {
+        Self {
+            step: VHOST_UPGRADE_STEP,
+            drain: VHOST_UPGRADE_DRAIN_UNRECORDED,
+            message: VHOST_UPGRADE_ACCEPT,
+        }
+    }
+}
 
 /// What a daemon passes to its successor, besides sockets and rings.
 #[derive(Debug)]

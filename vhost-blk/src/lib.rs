@@ -60,7 +60,7 @@ pub use guest_buffer::{ReplyArea, Segment, Segments};
 pub use handover::state::StateError;
 pub use handover::target::{PreparedUpgrade, TakenOver, Upgrade};
 pub use handover::wire::WireError;
-pub use handover::{HandOverError, HandOverRefusal, HandOverTerms};
+pub use handover::{HandOverError, HandOverRefusal, HandOverTerms, HandOverTimeouts};
 pub use hypervisor::{QemuOptions, QemuReconnect, qemu_args};
 pub use identity::Identity;
 pub use libvirt::{LIBVIRT_MEMORY_BACKING, LibvirtDisk, LibvirtDomain, LibvirtError, VirtType};

@@ -126,9 +126,8 @@ impl Parking {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ogee_testkit::wait::WATCHDOG;
     use std::io::Write;
-
-    const LIMIT: Duration = Duration::from_secs(5);
 
     #[test]
     fn a_parked_thread_begins_no_message_until_it_is_released() {
@@ -138,7 +137,7 @@ mod tests {
         std::thread::scope(|scope| {
             let thread =
                 scope.spawn(|| (parking.next(&ours).unwrap(), parking.next(&ours).unwrap()));
-            assert!(parking.park(LIMIT));
+            assert!(parking.park(WATCHDOG));
             theirs.write_all(b"message").unwrap();
             assert!(!thread.is_finished());
             parking.release();
@@ -153,7 +152,7 @@ mod tests {
         let parking = Parking::new().unwrap();
         std::thread::scope(|scope| {
             let thread = scope.spawn(|| parking.next(&ours).unwrap());
-            assert!(parking.park(LIMIT));
+            assert!(parking.park(WATCHDOG));
             parking.leave();
             assert_eq!(thread.join().unwrap(), ProtocolStep::Leave);
         });

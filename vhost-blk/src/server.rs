@@ -8,6 +8,7 @@
 //! reconnects. After a hand-over (`handover.rs`) the server exits without closing the connection or
 //! removing sockets.
 
+use crate::HandOverTimeouts;
 use crate::backend::Backend;
 use crate::channel::ResizeWatch;
 use crate::connection::{Connection, ConnectionEnd, Requests};
@@ -59,6 +60,8 @@ pub struct VhostBlkConfig {
     pub socket_group: Option<u32>,
     /// How long a stop waits for requests in flight.
     pub drain_timeout: Duration,
+    /// How long a hand-over to another daemon may pause the guest.
+    pub hand_over_timeouts: HandOverTimeouts,
     /// Accept guest memory only if it is sealed against shrinking. Accessing truncated memory
     /// raises SIGBUS, so otherwise one front end could kill a process that serves other guests.
     pub sealed_memory: bool,
@@ -79,6 +82,7 @@ impl VhostBlkConfig {
             socket_mode: None,
             socket_group: None,
             drain_timeout: VHOST_STOP_DRAIN,
+            hand_over_timeouts: HandOverTimeouts::default(),
             sealed_memory: false,
             identity: Identity::default(),
             change_marker: None,
@@ -406,6 +410,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         let served = self.watch(connection, requests);
         if !matches!(served, Ok(ServeEnd::HandedOver)) {
             self.leave_front_end(backend);
+            self.stats.set_draining(false);
         }
         backend.end_threads();
         *self.current.lock() = None;
@@ -489,6 +494,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
     /// Waits for a disconnected front end's requests to finish. Times out only after a stop.
     fn leave_front_end(&self, backend: &Backend<D>) {
         backend.close(PhaseEvent::Discard);
+        self.stats.set_draining(true);
         if !self.stop.is_stopped() {
             self.device.guest_left();
         }

@@ -76,6 +76,7 @@ pub struct VhostBlkStats {
     kinds: [KindCounters; RequestKind::ALL.len()],
     connections: AtomicU64,
     connected: AtomicBool,
+    draining: AtomicBool,
     resubmitted: AtomicU64,
     pid: watch::Sender<Option<u32>>,
 }
@@ -109,6 +110,16 @@ impl VhostBlkStats {
     /// Whether a front end is connected, or has disconnected with requests still in flight.
     pub fn is_connected(&self) -> bool {
         self.connected.load(Ordering::Relaxed)
+    }
+
+    /// Whether the server waits for requests in flight because the front end stopped a ring or
+    /// disconnected.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_draining(&self, draining: bool) {
+        self.draining.store(draining, Ordering::Release);
     }
 
     /// The number of requests resubmitted after a crash or a hand-over.

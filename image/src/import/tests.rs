@@ -101,6 +101,7 @@ async fn refused(path: &Path) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn every_format_gives_the_disk_that_is_in_it() {
     let formats = [
         ("raw", ""),
@@ -128,6 +129,7 @@ async fn every_format_gives_the_disk_that_is_in_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn what_is_packed_is_unpacked() {
     let ways = [
         ("gzip -c disk.raw > image", "disk.raw", "raw"),
@@ -166,6 +168,7 @@ async fn what_is_packed_is_unpacked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs sfdisk"]
 async fn what_is_no_disk_is_refused() {
     let cases = [
         (": > image", "is empty"),
@@ -214,6 +217,7 @@ async fn what_is_no_disk_is_refused() {
 
 /// Each of these would put the file `secret` of this host into the volume.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn an_image_gets_no_other_file_of_the_host() {
     let flat = "RW 20480 FLAT \\\"$PWD/secret\\\" 0";
     let description = format!(
@@ -240,6 +244,7 @@ async fn an_image_gets_no_other_file_of_the_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn images_of_several_files_are_read_when_the_user_allows_it() {
     let allowed = SafetyOverrides { references: true, force_share: false };
     for (way, format) in [
@@ -255,6 +260,7 @@ async fn images_of_several_files_are_read_when_the_user_allows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img and sfdisk"]
 async fn an_image_whose_file_is_cut_short_is_refused() {
     let convert = |options: &str| format!("qemu-img convert -f raw -O {options} disk.raw image");
     let backed =
@@ -296,6 +302,7 @@ async fn an_image_whose_file_is_cut_short_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs mkfs"]
 async fn a_file_system_without_partitions_is_refused_if_it_is_cut_short() {
     let iso = concat!(env!("CARGO_MANIFEST_DIR"), "/src/import/samples/genisoimage.iso.gz");
     let ways = [
@@ -315,6 +322,7 @@ async fn a_file_system_without_partitions_is_refused_if_it_is_cut_short() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn a_whole_image_may_end_in_the_middle_of_a_cluster() {
     for options in ["qcow2 -o extended_l2=on", "qcow2 -o compression_type=zstd", "vmdk", "vdi"] {
         let folder = folder();
@@ -330,6 +338,7 @@ async fn a_whole_image_may_end_in_the_middle_of_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn a_fifo_is_streamed() {
     // With references, qemu-img must still read the spooled image and not the path.
     let allowed = SafetyOverrides { references: true, force_share: false };
@@ -345,6 +354,7 @@ async fn a_fifo_is_streamed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn an_iso_is_a_raw_disk() {
     let folder = folder();
     let sample = concat!(env!("CARGO_MANIFEST_DIR"), "/src/import/samples/genisoimage.iso.gz");
@@ -370,6 +380,7 @@ fn writer(folder: &Path, format: &str) -> Child {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn an_image_that_a_vm_writes_to_is_refused() {
     for format in ["raw", "qcow2", "vmdk"] {
         let folder = folder();
@@ -415,6 +426,7 @@ fn sha256(folder: &Path, file: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn an_image_from_the_web_has_the_checksum_of_its_publisher() {
     let folder = folder();
     let make = "gzip -1c disk.raw > disk.raw.gz; qemu-img convert -O qcow2 disk.raw disk.qcow2";
@@ -478,6 +490,7 @@ fn sample_disk() -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn images_of_other_tools_than_qemu_are_read() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/import/samples");
     let mut count = 0;
@@ -530,6 +543,7 @@ async fn a_compressed_tar_with_a_wrong_crc_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
 async fn internal_snapshots_get_a_warning() {
     // We read the first kind ourselves, and qemu-img the second.
     for options in ["", "-o compression_type=zstd"] {

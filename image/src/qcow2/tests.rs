@@ -70,6 +70,7 @@ fn open(path: &Path) -> Result<Reader, Qcow2Error> {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn images_of_qemu_img_read_as_the_disk_they_were_made_from() {
     let variants: &[&[&str]] = &[
         &[],
@@ -97,6 +98,7 @@ fn images_of_qemu_img_read_as_the_disk_they_were_made_from() {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn unallocated_clusters_are_not_offered() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let reader = open(&convert(dir.path(), &disk(64 << 20), &[])).expect("a good image");
@@ -115,6 +117,7 @@ fn unallocated_clusters_are_not_offered() {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn zero_clusters_mask_what_was_written_before() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let mut expected = disk(8 << 20);
@@ -127,6 +130,7 @@ fn zero_clusters_mask_what_was_written_before() {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn what_is_not_supported_is_refused_by_name() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let base = convert(dir.path(), &disk(4 << 20), &[]);
@@ -163,6 +167,7 @@ fn what_is_not_supported_is_refused_by_name() {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn internal_snapshots_are_named() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let image = convert(dir.path(), &disk(4 << 20), &[]);
@@ -178,6 +183,7 @@ fn internal_snapshots_are_named() {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn a_cut_off_image_is_an_error_and_not_zeros() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     for options in [&[][..], &["-c"]] {
@@ -196,6 +202,7 @@ fn a_cut_off_image_is_an_error_and_not_zeros() {
 
 /// The header that the writer makes for an empty 1 GiB disk, byte by byte; and the reader reads it.
 #[test]
+#[ignore = "needs qemu-img"]
 fn golden_header() {
     let mut file = tempfile::NamedTempFile::new_in("/var/tmp").expect("a file");
     Writer::new(file.as_file().try_clone().expect("a handle"), 1 << 30).finish().expect("written");
@@ -230,6 +237,7 @@ fn golden_header() {
 }
 
 #[test]
+#[ignore = "needs qemu-img"]
 fn written_images_pass_check_and_compare() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     // Data on both sides of the bound between two L2 tables (512 MiB), a gap of a whole table, and

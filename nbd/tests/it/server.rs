@@ -14,9 +14,10 @@ use ogee_nbd::{
     NbdTls, ServeError, Stage, TlsMode,
 };
 use ogee_proto::net::ClientProof;
+use ogee_testkit::wait;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -32,21 +33,42 @@ struct Gated {
     inner: MemoryDevice,
     gate: Arc<Semaphore>,
     waiting: Arc<AtomicUsize>,
+    /// The runtime of the server's thread that got the first client.
+    runtime: Arc<OnceLock<tokio::runtime::Handle>>,
 }
 
 impl Gated {
     fn new(inner: MemoryDevice) -> Self {
-        Self { inner, gate: Arc::new(Semaphore::new(0)), waiting: Arc::default() }
+        Self {
+            inner,
+            gate: Arc::new(Semaphore::new(0)),
+            waiting: Arc::default(),
+            runtime: Arc::default(),
+        }
     }
 
     async fn until_waiting(&self, count: usize) {
-        while self.waiting.load(Ordering::SeqCst) < count {
-            tokio::task::yield_now().await;
-        }
+        let arrived = || self.waiting.load(Ordering::SeqCst) >= count;
+        wait::until_async("writes at the device", arrived).await;
+    }
+
+    /// Moves the clock of a server with one thread forward.
+    async fn advance_server_clock(&self, time: Duration) {
+        let advance = async move {
+            tokio::time::pause();
+            tokio::time::advance(time).await;
+            tokio::time::resume();
+        };
+        self.runtime.get().expect("a client has connected").spawn(advance).await.unwrap();
     }
 }
 
 impl BlockDevice for Gated {
+    async fn renewed(&self) -> Option<Self> {
+        self.runtime.get_or_init(tokio::runtime::Handle::current);
+        None
+    }
+
     fn info(&self) -> DeviceInfo {
         self.inner.info()
     }
@@ -97,6 +119,8 @@ fn start<D: BlockDevice>(devices: Vec<(&str, D)>, change: impl FnOnce(&mut NbdCo
     let mut config =
         NbdConfig::new(vec![ListenOn::Unix { path: socket.clone(), mode: Some(0o600) }]);
     config.threads = 2;
+    config.handshake_timeout = wait::WATCHDOG;
+    config.drain_timeout = wait::WATCHDOG;
     change(&mut config);
     let server = NbdServer::bind(devices.into_iter().map(export).collect(), config).unwrap();
     let stats = server.stats();
@@ -448,7 +472,7 @@ async fn the_kernels_connections_are_negotiated() {
     let socket = running.socket.clone();
     let talk = tokio::task::spawn_blocking(move || {
         use std::io::{Read, Write};
-        let limit = Duration::from_secs(60);
+        let limit = wait::WATCHDOG;
         let refused = ogee_nbd::client::connect(&socket, "other", limit).unwrap_err();
         assert!(matches!(refused, ClientError::Refused { reply: 0x8000_0006, .. }), "{refused:?}");
         let (mut stream, negotiated) = ogee_nbd::client::connect(&socket, "disk", limit).unwrap();
@@ -531,15 +555,8 @@ async fn a_stop_has_an_end() {
 
 #[tokio::test]
 async fn broken_clients_end_alone() {
-    let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| {
-        c.handshake_timeout = Duration::from_millis(200)
-    });
+    let running = start(vec![("disk", MemoryDevice::new(SIZE))], |_| ());
     let mut good = Client::connect(&running, "disk", Form::Structured).await;
-    // Silent: ended by the handshake's limit.
-    let silent = UnixStream::connect(&running.socket).await.unwrap();
-    let mut greeted = Client { stream: Box::new(silent), form: Form::Simple };
-    greeted.stream.read_exact(&mut [0; 18]).await.unwrap();
-    assert!(greeted.closes().await);
     // Wrong magic, a payload that is too long, half a message.
     let mut wrong = Client::connect(&running, "disk", Form::Simple).await;
     wrong.stream.write_all(&[0xee; 64]).await.unwrap();
@@ -667,13 +684,13 @@ async fn tcp_clients_are_served_with_keepalive() {
     // The kernel shows the timer of the server's side: 02 is keepalive (proc_net_tcp).
     let ports =
         format!(":{:04X} 0100007F:{:04X} 01 ", addr.port(), client.local_addr().unwrap().port());
-    let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
-    let line = table.lines().find(|line| line.contains(&ports)).unwrap();
-    assert_eq!(
-        line.split_whitespace().nth(5).and_then(|timer| timer.split(':').next()),
-        Some("02"),
-        "{line}"
-    );
+    // Until the greeting is acknowledged, it shows the retransmission timer instead.
+    wait::until_async("the keepalive timer", || {
+        let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+        let line = table.lines().find(|line| line.contains(&ports));
+        line.and_then(|line| line.split_whitespace().nth(5)).is_some_and(|t| t.starts_with("02:"))
+    })
+    .await;
     stop.send(()).unwrap();
     server.await.unwrap().unwrap();
 }
@@ -820,24 +837,29 @@ async fn tls_is_demanded_where_the_mode_says_so() {
 }
 
 #[tokio::test]
-async fn the_limit_of_a_handshake_holds_for_tls_and_under_it() {
+async fn the_handshake_timeout_closes_silent_clients_at_every_stage_and_no_others() {
+    const TIMEOUT: Duration = Duration::from_secs(3600);
     let authority = Authority::new();
     let tls = authority.client();
     let certificates = Arc::new(authority.server(ClientProof::Certificate));
-    let running = start(vec![("disk", MemoryDevice::new(SIZE))], |c| {
+    let device = Gated::new(MemoryDevice::new(SIZE));
+    let running = start(vec![("disk", device.clone())], |c| {
         c.tls = Some(NbdTls { certificates, mode: TlsMode::Required });
-        c.handshake_timeout = Duration::from_secs(5);
+        c.threads = 1;
+        c.handshake_timeout = TIMEOUT;
     });
-    let before_tls = async {
-        let mut silent = Client::greeted(&running, Form::Simple).await;
-        silent.option(5, &[]).await;
-        silent.closes().await
-    };
-    let under_tls = async {
-        let silent = Client::greeted(&running, Form::Simple).await.start_tls(&tls).await;
-        silent.unwrap().closes().await
-    };
-    assert_eq!(tokio::join!(before_tls, under_tls), (true, true));
+    let greeted = || Client::greeted(&running, Form::Simple);
+    let in_the_clear = greeted().await;
+    let mut before_tls = greeted().await;
+    before_tls.option(5, &[]).await;
+    let under_tls = greeted().await.start_tls(&tls).await.unwrap();
+    let mut good = greeted().await.start_tls(&tls).await.unwrap().go("disk").await;
+    device.advance_server_clock(TIMEOUT).await;
+    for mut silent in [in_the_clear, before_tls, under_tls] {
+        assert!(wait::watched("the end of a silent client", silent.closes()).await);
+    }
+    assert_eq!(good.ask(READ, 0, 0, 512, &[]).await, (0, vec![0; 512]));
+    drop(good);
     running.end().await;
 }
 
@@ -924,9 +946,7 @@ async fn what_is_done_is_counted() {
     let tls =
         Client::greeted(&running, Form::Simple).await.start_tls(&authority.client()).await.unwrap();
     drop(tls.go("disk").await);
-    while stats.now().connections_open > 1 {
-        tokio::task::yield_now().await;
-    }
+    wait::until_async("the other connections end", || stats.now().connections_open == 1).await;
     let now = stats.now();
     assert_eq!(
         (now.connections, now.connections_open, now.connections_refused, now.tls_connections),

@@ -87,42 +87,43 @@ async fn a_removal_that_slept_removes_nothing() {
     leaves_nothing(&repo, folder.path()).await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_removal_may_die_anywhere() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let repo = repository(folder.path()).await;
-    let mut kept = 0;
-    let mut gone = 0;
-    for polls in 0.. {
-        let id = backup(&repo, &format!("s{polls}")).await;
-        let over = {
-            let mut remove = pin!(repo.remove(id));
-            for_polls(polls, remove.as_mut()).await.is_some()
-        };
-        // What a thread was about to do is done, as by a remover that had sent it.
-        for _ in 0..4 {
-            tokio::task::spawn_blocking(|| ()).await.expect("ran");
-        }
-        let stands = repo.refuse_removed(id).await.is_ok();
-        collect(&repo, Duration::ZERO).await.expect("collected");
-        match repo.refuse_removed(id).await {
-            Ok(()) => kept += 1,
-            Err(e) => {
-                assert_eq!(e.kind, RepoErrorKind::NotFound, "a collection decides");
-                assert!(!stands, "{polls}: a volume was kept on a backup that goes");
-                gone += 1;
+#[test]
+fn a_removal_may_die_anywhere() {
+    support::with_ordered_io(async {
+        tokio::time::pause();
+        let folder = tempfile::tempdir().expect("a folder");
+        let repo = repository(folder.path()).await;
+        let mut kept = 0;
+        let mut gone = 0;
+        for polls in 0.. {
+            let id = backup(&repo, &format!("s{polls}")).await;
+            let over = {
+                let mut remove = pin!(repo.remove(id));
+                for_polls(polls, remove.as_mut()).await.is_some()
+            };
+            // What a thread was about to do is done, as by a remover that had sent it.
+            support::finish_io().await;
+            let stands = repo.refuse_removed(id).await.is_ok();
+            collect(&repo, Duration::ZERO).await.expect("collected");
+            match repo.refuse_removed(id).await {
+                Ok(()) => kept += 1,
+                Err(e) => {
+                    assert_eq!(e.kind, RepoErrorKind::NotFound, "a collection decides");
+                    assert!(!stands, "{polls}: a volume was kept on a backup that goes");
+                    gone += 1;
+                }
+            }
+            if over {
+                assert!(!shows(&repo, id).await);
+                break;
+            }
+            if shows(&repo, id).await {
+                repo.remove(id).await.expect("removed");
             }
         }
-        if over {
-            assert!(!shows(&repo, id).await);
-            break;
-        }
-        if shows(&repo, id).await {
-            repo.remove(id).await.expect("removed");
-        }
-    }
-    assert!(kept > 0 && gone > 0, "{kept} kept, {gone} gone");
-    leaves_nothing(&repo, folder.path()).await;
+        assert!(kept > 0 && gone > 0, "{kept} kept, {gone} gone");
+        leaves_nothing(&repo, folder.path()).await;
+    });
 }
 
 /// A cluster of one bit: whether a volume depends on the backup.

@@ -260,164 +260,157 @@ async fn a_repository_that_went_away_is_not_an_empty_one() {
 
 /// An export is dropped after any number of steps: the next backup goes on from there, and nothing
 /// is left over.
-#[tokio::test]
-async fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
-    let folder = folder();
-    let bytes = patterned(40 * BLOCK, 5);
-    let mut polls = 1;
-    let mut interrupted = 0;
-    loop {
-        let root = folder.path().join(polls.to_string());
-        let repo = repository(&root, None).await;
-        let source_ = source(1, "s");
-        let device_ = device(&bytes);
-        let throttle = Throttle::default();
-        let done =
-            for_polls(polls, Box::pin(export(&repo, &device_, source_, &throttle, |_| ()))).await;
-        if done.is_some() {
-            break;
-        }
-        interrupted += 1;
-        let stored = files(&root.join("blocks")).len() as u64;
-        // Half of the time nobody goes on with it.
-        let index = if polls % 2 == 0 {
-            let report = back_up(&repo, &device_, 1, "s").await;
-            // A thread that was packing when the run died may have stored a few more, or fewer than
-            // were counted.
-            assert!(
-                report.new_blocks <= 41 - stored.min(41) + 16,
-                "{stored} were there, {} stored",
-                report.new_blocks
+#[test]
+fn an_interrupted_backup_is_gone_on_with_and_leaks_nothing() {
+    support::with_ordered_io(async {
+        let folder = folder();
+        let bytes = patterned(40 * BLOCK, 5);
+        let mut polls = 1;
+        let mut interrupted = 0;
+        loop {
+            let root = folder.path().join(polls.to_string());
+            let repo = repository(&root, None).await;
+            let source_ = source(1, "s");
+            let device_ = device(&bytes);
+            let throttle = Throttle::default();
+            let done =
+                for_polls(polls, Box::pin(export(&repo, &device_, source_, &throttle, |_| ())))
+                    .await;
+            if done.is_some() {
+                break;
+            }
+            interrupted += 1;
+            support::finish_io().await;
+            let stored = files(&root.join("blocks")).len() as u64;
+            // Half of the time nobody goes on with it.
+            let index = if polls % 2 == 0 {
+                let report = back_up(&repo, &device_, 1, "s").await;
+                assert_eq!(report.new_blocks, 41 - stored, "after {polls} polls");
+                Some(report.index)
+            } else {
+                None
+            };
+            collect(&repo, Duration::ZERO).await.expect("collected");
+            match &index {
+                Some(index) => {
+                    assert!(restored(&repo, index).await.expect("restored") == bytes);
+                    assert_eq!(files(&root.join("blocks")).len(), 41);
+                }
+                None => {
+                    // A thread that had the index already when the run was dropped has published it:
+                    // then it is a whole backup.
+                    let published = repo.backups().await.expect("listed").len();
+                    assert!(published <= 1);
+                    assert_eq!(
+                        files(&root.join("blocks")).len(),
+                        41 * published,
+                        "{published} published after {polls} polls"
+                    );
+                }
+            }
+            assert_eq!(
+                (files(&root.join("runs")).len(), files(&root.join("tmp")).len()),
+                (0, 0),
+                "after {polls} polls"
             );
-            Some(report.index)
-        } else {
-            None
-        };
-        wait_until_quiet(&root).await;
-        collect(&repo, Duration::ZERO).await.expect("collected");
-        match &index {
-            Some(index) => {
-                assert!(restored(&repo, index).await.expect("restored") == bytes);
-                assert_eq!(files(&root.join("blocks")).len(), 41);
-            }
-            None => {
-                // A thread that had the index already when the run was dropped has published it:
-                // then it is a whole backup.
-                let published = repo.backups().await.expect("listed").len();
-                assert!(published <= 1);
-                assert_eq!(
-                    files(&root.join("blocks")).len(),
-                    41 * published,
-                    "{published} published after {polls} polls"
-                );
-            }
+            polls += 1 + polls / 6;
         }
-        assert_eq!(
-            (files(&root.join("runs")).len(), files(&root.join("tmp")).len()),
-            (0, 0),
-            "after {polls} polls"
-        );
-        polls += 1 + polls / 6;
-    }
-    assert!(interrupted > 5, "only {interrupted} interruptions");
-}
-
-/// Threads of a dropped export may still be writing.
-async fn wait_until_quiet(root: &Path) {
-    let names = || files(root).into_iter().map(|(p, _)| p).collect::<Vec<PathBuf>>();
-    let mut before = names();
-    loop {
-        // All blocking work that was queued is done before this is.
-        for _ in 0..4 {
-            tokio::task::spawn_blocking(|| ()).await.expect("ran");
-        }
-        let after = names();
-        if before == after && files(&root.join("tmp")).is_empty() {
-            return;
-        }
-        before = after;
-    }
+        assert!(interrupted > 5, "only {interrupted} interruptions");
+    });
 }
 
 /// Collection is dropped after any number of steps, beside a backup under way; at the end all that
 /// shows is whole.
-#[tokio::test]
-async fn collection_may_die_anywhere_and_run_beside_backups() {
-    let folder = folder();
-    let repo = repository(folder.path(), None).await;
-    let mut bytes = patterned(20 * BLOCK, 9);
-    let mut kept = vec![(back_up(&repo, &device(&bytes), 1, "s0").await.index, bytes.clone())];
-    for round in 1..24u8 {
-        random_page_changes(&mut bytes, 5, u64::from(round));
-        let device_ = device(&bytes);
-        // A run that has begun, and takes its time: it may refer to a backup that is removed
-        // meanwhile.
-        let throttle = Throttle::default();
-        let name = format!("s{round}");
-        let slow = export(&repo, &device_, source(1, &name), &throttle, |_| ());
-        let mut slow = pin!(slow);
-        let started = for_polls(usize::from(round) * 3, slow.as_mut()).await;
-        let (old, _) = kept.remove(0);
-        repo.remove(old.backup_id()).await.expect("removed");
-        assert!(
-            for_polls(usize::from(round) * 2, Box::pin(collect(&repo, Duration::from_secs(3600))))
+#[test]
+fn collection_may_die_anywhere_and_run_beside_backups() {
+    support::with_ordered_io(async {
+        let folder = folder();
+        let repo = repository(folder.path(), None).await;
+        let mut bytes = patterned(20 * BLOCK, 9);
+        let mut kept = vec![(back_up(&repo, &device(&bytes), 1, "s0").await.index, bytes.clone())];
+        for round in 1..24u8 {
+            random_page_changes(&mut bytes, 5, u64::from(round));
+            let device_ = device(&bytes);
+            // A run that has begun, and takes its time: it may refer to a backup that is removed
+            // meanwhile.
+            let throttle = Throttle::default();
+            let name = format!("s{round}");
+            let slow = export(&repo, &device_, source(1, &name), &throttle, |_| ());
+            let mut slow = pin!(slow);
+            let started = for_polls(usize::from(round) * 3, slow.as_mut()).await;
+            let (old, _) = kept.remove(0);
+            repo.remove(old.backup_id()).await.expect("removed");
+            assert!(
+                for_polls(
+                    usize::from(round) * 2,
+                    Box::pin(collect(&repo, Duration::from_secs(3600)))
+                )
                 .await
                 .is_none_or(|c| c.is_ok())
-        );
-        collect(&repo, Duration::from_secs(3600)).await.expect("collected");
-        let report = match started {
-            Some(done) => done,
-            None => slow.await,
-        };
-        kept.push((report.expect("backed up").index, bytes.clone()));
-        if round % 3 == 0 {
-            let extra = back_up(&repo, &device_, 2, "other").await;
-            kept.push((extra.index, bytes.clone()));
+            );
+            collect(&repo, Duration::from_secs(3600)).await.expect("collected");
+            let report = match started {
+                Some(done) => done,
+                None => slow.await,
+            };
+            kept.push((report.expect("backed up").index, bytes.clone()));
+            if round % 3 == 0 {
+                let extra = back_up(&repo, &device_, 2, "other").await;
+                kept.push((extra.index, bytes.clone()));
+            }
+            for (index, content) in &kept {
+                assert!(
+                    restored(&repo, index).await.expect("restored") == *content,
+                    "round {round}"
+                );
+            }
         }
-        for (index, content) in &kept {
-            assert!(restored(&repo, index).await.expect("restored") == *content, "round {round}");
+        for (index, _) in &kept {
+            repo.remove(index.backup_id()).await.expect("removed");
         }
-    }
-    for (index, _) in &kept {
-        repo.remove(index.backup_id()).await.expect("removed");
-    }
-    wait_until_quiet(folder.path()).await;
-    collect(&repo, Duration::ZERO).await.expect("collected");
-    let left: Vec<_> = files(folder.path()).into_iter().map(|(p, _)| p).collect();
-    assert_eq!(left, [folder.path().join("repository.json")]);
+        support::finish_io().await;
+        collect(&repo, Duration::ZERO).await.expect("collected");
+        let left: Vec<_> = files(folder.path()).into_iter().map(|(p, _)| p).collect();
+        assert_eq!(left, [folder.path().join("repository.json")]);
+    });
 }
 
 /// A backup that slept while collection gave it up cannot publish.
-#[tokio::test]
-async fn a_run_that_was_given_up_never_shows() {
-    let folder = folder();
-    let repo = repository(folder.path(), None).await;
-    let bytes = patterned(8 * BLOCK, 2);
-    let device_ = device(&bytes);
-    let throttle = Throttle::default();
-    let sleeper = export(&repo, &device_, source(1, "s"), &throttle, |_| ());
-    let mut sleeper = pin!(sleeper);
-    let mut polls = 0;
-    while files(&folder.path().join("blocks")).is_empty() {
-        assert!(for_polls(1, sleeper.as_mut()).await.is_none(), "it was over at once");
-        tokio::task::spawn_blocking(|| ()).await.expect("ran");
-        polls += 1;
-        assert!(polls < 10_000);
-    }
-    let report = collect(&repo, Duration::ZERO).await.expect("collected");
-    assert_eq!(report.runs_given_up, 1);
-    match sleeper.await {
-        Err(ogee_snapclone::TransferError::Repo(e)) => {
-            // Its temporary files may have been swept under it, too.
-            assert!(matches!(e.kind, RepoErrorKind::Abandoned | RepoErrorKind::NotFound), "{e:?}");
+#[test]
+fn a_run_that_was_given_up_never_shows() {
+    support::with_ordered_io(async {
+        let folder = folder();
+        let repo = repository(folder.path(), None).await;
+        let bytes = patterned(8 * BLOCK, 2);
+        let device_ = device(&bytes);
+        let throttle = Throttle::default();
+        let sleeper = export(&repo, &device_, source(1, "s"), &throttle, |_| ());
+        let mut sleeper = pin!(sleeper);
+        let mut polls = 0;
+        while files(&folder.path().join("blocks")).is_empty() {
+            assert!(for_polls(1, sleeper.as_mut()).await.is_none(), "it was over at once");
+            support::finish_io().await;
+            polls += 1;
+            assert!(polls < 10_000);
         }
-        other => panic!("{other:?}"),
-    }
-    assert!(repo.backups().await.expect("listed").is_empty());
-    collect(&repo, Duration::ZERO).await.expect("collected");
-    assert!(files(&folder.path().join("blocks")).is_empty());
-    let index = back_up(&repo, &device_, 1, "s").await.index;
-    assert!(restored(&repo, &index).await.expect("restored") == bytes);
+        let report = collect(&repo, Duration::ZERO).await.expect("collected");
+        assert_eq!(report.runs_given_up, 1);
+        match sleeper.await {
+            Err(ogee_snapclone::TransferError::Repo(e)) => {
+                // Its temporary files may have been swept under it, too.
+                assert!(
+                    matches!(e.kind, RepoErrorKind::Abandoned | RepoErrorKind::NotFound),
+                    "{e:?}"
+                );
+            }
+            other => panic!("{other:?}"),
+        }
+        assert!(repo.backups().await.expect("listed").is_empty());
+        collect(&repo, Duration::ZERO).await.expect("collected");
+        assert!(files(&folder.path().join("blocks")).is_empty());
+        let index = back_up(&repo, &device_, 1, "s").await.index;
+        assert!(restored(&repo, &index).await.expect("restored") == bytes);
+    });
 }
 
 /// Two backups of one volume at once are both whole, and neither is the other.

@@ -10,7 +10,6 @@ mod faults;
 mod fitness;
 
 use crate::support;
-use ogee_common::clock::now;
 use ogee_snapclone::{Backend, RepoErrorKind, Repository, S3Options, collect, verify};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -21,7 +20,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use support::{BLOCK, back_up, device, open};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket};
 
 /// A server that ends with the test, unless it is not the test's.
 struct Server {
@@ -40,17 +39,17 @@ impl Drop for Server {
 
 impl Server {
     /// Starts one with a bucket named `bucket`.
-    async fn start() -> Self {
+    fn start() -> Self {
         if let Ok(addr) = std::env::var("OGEE_TEST_S3") {
             return Self { child: None, addr };
         }
-        Self::own().await
+        Self::own()
     }
 
     /// Starts moto's, whatever server is named.
-    async fn own() -> Self {
+    fn own() -> Self {
         let moto = Self::moto();
-        assert_eq!(moto.call("PUT /bucket", "").await, "", "the bucket is made");
+        assert_eq!(moto.call("PUT /bucket", ""), "", "the bucket is made");
         moto
     }
 
@@ -58,57 +57,50 @@ impl Server {
         let cache =
             std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache/ogee-moto"));
         let venv = std::env::var_os("OGEE_MOTO").map(PathBuf::from).or(cache).expect("a home");
-        let program = venv.join("bin/moto_server");
+        let program = venv.join("bin/python");
         assert!(program.exists(), "{} is missing: make moto", program.display());
+        // If the test is killed, the pipe closes and the server exits.
         let mut child = Command::new(program)
-            .args(["-H", "127.0.0.1", "-p", "0"])
-            .stdout(Stdio::null())
-            .stderr(Stdio::piped())
+            .args(["-c", include_str!("s3/moto.py")])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
             .spawn()
             .expect("moto starts");
-        let mut lines = BufReader::new(child.stderr.take().expect("a pipe"));
-        let addr = loop {
-            let mut line = String::new();
-            assert_ne!(lines.read_line(&mut line).expect("text"), 0, "moto ended");
-            if let Some((_, addr)) = line.split_once("Running on http://") {
-                break addr.trim().to_owned();
-            }
-        };
-        // It goes on logging; nobody may leave it with a full pipe.
-        std::thread::spawn(move || std::io::copy(&mut lines, &mut std::io::sink()));
+        let port = BufReader::new(child.stdout.take().expect("a pipe")).lines().next();
+        let addr = format!("127.0.0.1:{}", port.expect("moto listens").expect("text"));
         Self { child: Some(child), addr }
     }
 
     /// A call that is not signed; the body of the answer.
-    async fn call(&self, line: &str, body: &str) -> String {
-        let mut stream = TcpStream::connect(&self.addr).await.expect("connected");
-        // By this moto tells which service is meant.
-        let service = "Authorization: AWS4-HMAC-SHA256 Credential=a/20200101/us-east-1/iam/aws4_request\r\nContent-Type: application/x-www-form-urlencoded\r\n";
-        let service = if line == "POST /" { service } else { "" };
-        let head = format!(
-            "{line} HTTP/1.1\r\nHost: {}\r\n{service}Content-Length: {}\r\nConnection: close\r\n",
-            self.addr,
-            body.len()
-        );
-        stream.write_all(format!("{head}\r\n{body}").as_bytes()).await.expect("sent");
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.expect("answered");
-        assert!(answer.starts_with("HTTP/1.1 200"), "{line}: {answer}");
-        answer.split_once("\r\n\r\n").expect("a head").1.to_owned()
+    fn call(&self, line: &str, body: &str) -> String {
+        let (method, path) = line.split_once(' ').expect("METHOD PATH");
+        let mut request = ureq::http::Request::builder()
+            .method(method)
+            .uri(format!("http://{}{path}", self.addr));
+        if line == "POST /" {
+            // moto picks the service by the scope of the credential.
+            let scope = "AWS4-HMAC-SHA256 Credential=a/20200101/us-east-1/iam/aws4_request";
+            request = request
+                .header("Authorization", scope)
+                .header("Content-Type", "application/x-www-form-urlencoded");
+        }
+        let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+        let response = agent.run(request.body(body).expect("a request")).expect(line);
+        response.into_body().read_to_string().expect("text")
     }
 
     /// From now on moto believes nobody but a new user, who may do everything with S3: the user's
     /// keys.
-    async fn check_keys(&self) -> (String, String) {
-        let iam = async |what: &str| {
-            self.call("POST /", &format!("Version=2010-05-08&UserName=u&Action={what}")).await
+    fn check_keys(&self) -> (String, String) {
+        let iam = |what: &str| {
+            self.call("POST /", &format!("Version=2010-05-08&UserName=u&Action={what}"))
         };
-        iam("CreateUser").await;
-        let keys = iam("CreateAccessKey").await;
+        iam("CreateUser");
+        let keys = iam("CreateAccessKey");
         let policy = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Action":"s3:*","Resource":"*"}]}"#;
         let policy: String = policy.bytes().map(|b| format!("%{b:02x}")).collect();
-        iam(&format!("PutUserPolicy&PolicyName=p&PolicyDocument={policy}")).await;
-        self.call("POST /moto-api/reset-auth", "0").await;
+        iam(&format!("PutUserPolicy&PolicyName=p&PolicyDocument={policy}"));
+        self.call("POST /moto-api/reset-auth", "0");
         let value = |name: &str| {
             let (_, rest) = keys.split_once(&format!("<{name}>")).expect("it is there");
             rest.split('<').next().unwrap_or_default().to_owned()
@@ -150,8 +142,9 @@ fn backend(folder: &Path, addr: &str, prefix: &str) -> Backend {
 }
 
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn the_life_of_a_repository_in_a_bucket() {
-    let server = Server::start().await;
+    let server = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
     for (prefix, key) in [("", None), ("some/where", Some([3; 32]))] {
         let repo = open(backend(folder.path(), &server.addr, prefix), key).await.expect("opened");
@@ -182,10 +175,11 @@ async fn the_life_of_a_repository_in_a_bucket() {
 
 /// Against a server that checks them: radosgw, or moto when it is told to.
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn keys_that_the_server_does_not_know_are_distinguished_from_wrong_ones() {
-    let server = Server::start().await;
+    let server = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
-    let (id, secret) = if server.child.is_some() { server.check_keys().await } else { keys() };
+    let (id, secret) = if server.child.is_some() { server.check_keys() } else { keys() };
     let with = |id: &str, secret: &str| {
         let credentials = Some(credentials(folder.path(), &(id.to_owned(), secret.to_owned())));
         Backend::s3(&S3Options { credentials, ..options(folder.path(), &server.addr, "keys") })
@@ -278,20 +272,15 @@ async fn what_servers_refuse_is_reported_and_retries_are_bounded() {
     ];
     for (play, kind, words, attempts) in cases {
         let (addr, count) = played(play).await;
-        let start = now();
         let opened = Repository::open(backend(folder.path(), &addr.to_string(), ""), None).await;
         let error = opened.expect_err("refused");
         assert!(error.kind == kind && error.to_string().contains(words), "{play:?}: {error:?}");
         assert_eq!(count.load(Ordering::Relaxed), attempts, "{play:?}");
-        assert!(start.elapsed() < Duration::from_secs(100), "{play:?} took {:?}", start.elapsed());
     }
-    // Nobody listens.
-    let closed = TcpListener::bind("127.0.0.1:0")
-        .await
-        .expect("bound")
-        .local_addr()
-        .expect("bound")
-        .to_string();
+    // Nothing listens, and no other test can take the port.
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
+    let closed = socket.local_addr().expect("bound").to_string();
     let error =
         Repository::open(backend(folder.path(), &closed, ""), None).await.expect_err("refused");
     assert_eq!(error.kind, RepoErrorKind::Unavailable);

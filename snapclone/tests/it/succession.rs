@@ -103,52 +103,55 @@ async fn for_polls<T>(polls: u64, work: &mut Pin<Box<impl Future<Output = T>>>) 
     .await
 }
 
-#[tokio::test]
-async fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
-    let content = patterned(5 * BLOCK, 3);
-    let device = device(&content);
-    let mut woke_late = 0;
-    for seed in 1..=40u64 {
-        let folder = tempfile::tempdir().expect("a folder");
-        let repo = open(Backend::directory(folder.path()), None).await.expect("opened");
-        let journal = Journal::default();
-        let dice = patterned(64, seed);
-        let mut asleep = vec![];
-        let mut results = vec![];
-        for throw in dice.chunks(3).take(4) {
-            let mut owner = Box::pin(own(&repo, &device, &journal, throw[0] % 2 == 0));
-            match for_polls(u64::from(throw[1] % 48), &mut owner).await {
-                Some(result) => results.push(result),
-                // It dies, or it sleeps and knows nothing of those after it.
-                None if throw[2] % 3 == 0 => drop(owner),
-                None => asleep.push(owner),
+#[test]
+fn one_backup_comes_of_a_task_whoever_sleeps_or_dies() {
+    support::with_ordered_io(async {
+        let content = patterned(5 * BLOCK, 3);
+        let device = device(&content);
+        let mut woke_late = 0;
+        for seed in 1..=40u64 {
+            let folder = tempfile::tempdir().expect("a folder");
+            let repo = open(Backend::directory(folder.path()), None).await.expect("opened");
+            let journal = Journal::default();
+            let dice = patterned(64, seed);
+            let mut asleep = vec![];
+            let mut results = vec![];
+            for throw in dice.chunks(3).take(4) {
+                let mut owner = Box::pin(own(&repo, &device, &journal, throw[0] % 2 == 0));
+                match for_polls(u64::from(throw[1] % 48), &mut owner).await {
+                    Some(result) => results.push(result),
+                    // It dies, or it sleeps and knows nothing of those after it.
+                    None if throw[2] % 3 == 0 => drop(owner),
+                    None => asleep.push(owner),
+                }
             }
+            woke_late += asleep.len();
+            let last = Box::pin(own(&repo, &device, &journal, true));
+            let (slept, last) = tokio::join!(join_all(asleep), last);
+            results.extend(slept);
+            support::finish_io().await;
+            let last = last
+                .expect("the last owner's repository works")
+                .expect("it is the owner until the end");
+            let shown = repo.backups().await.expect("listed");
+            assert_eq!(shown.len(), 1, "seed {seed}: one backup");
+            assert_eq!(shown[0].as_ref().expect("whole").id, last.id, "seed {seed}");
+            for index in results.into_iter().filter_map(|r| r.expect("no repository failed")) {
+                assert_eq!(index.id, last.id, "seed {seed}: all who made a backup made the same");
+            }
+            let runs = journal.runs();
+            assert_eq!(
+                bury(&repo, &runs).await.expect("buried").map(|i| i.id),
+                Some(last.id.clone()),
+                "seed {seed}"
+            );
+            forget(&repo, &runs).await.expect("forgotten");
+            // Owners that died before they could note their run leave its record, as whoever dies does.
+            let report = collect(&repo, Duration::ZERO).await.expect("collected");
+            assert_eq!(report.kept_blocks, 5 + 1, "seed {seed}: the blocks and a leaf");
+            assert!(restored(&repo, &last).await.expect("restored") == content, "seed {seed}");
+            assert!(files(&folder.path().join("runs")).is_empty(), "seed {seed}");
         }
-        woke_late += asleep.len();
-        let last = Box::pin(own(&repo, &device, &journal, true));
-        let (slept, last) = tokio::join!(join_all(asleep), last);
-        results.extend(slept);
-        let last = last
-            .expect("the last owner's repository works")
-            .expect("it is the owner until the end");
-        let shown = repo.backups().await.expect("listed");
-        assert_eq!(shown.len(), 1, "seed {seed}: one backup");
-        assert_eq!(shown[0].as_ref().expect("whole").id, last.id, "seed {seed}");
-        for index in results.into_iter().filter_map(|r| r.expect("no repository failed")) {
-            assert_eq!(index.id, last.id, "seed {seed}: all who made a backup made the same");
-        }
-        let runs = journal.runs();
-        assert_eq!(
-            bury(&repo, &runs).await.expect("buried").map(|i| i.id),
-            Some(last.id.clone()),
-            "seed {seed}"
-        );
-        forget(&repo, &runs).await.expect("forgotten");
-        // Owners that died before they could note their run leave its record, as whoever dies does.
-        let report = collect(&repo, Duration::ZERO).await.expect("collected");
-        assert_eq!(report.kept_blocks, 5 + 1, "seed {seed}: the blocks and a leaf");
-        assert!(restored(&repo, &last).await.expect("restored") == content, "seed {seed}");
-        assert!(files(&folder.path().join("runs")).is_empty(), "seed {seed}");
-    }
-    assert!(woke_late > 10, "owners slept: {woke_late}");
+        assert!(woke_late > 10, "owners slept: {woke_late}");
+    });
 }

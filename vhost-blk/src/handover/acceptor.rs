@@ -12,15 +12,16 @@
 //! ```
 //!
 //! Invariants: this thread never touches the front end or a ring; users other than ours and root
-//! get no reply; a silent peer blocks the thread for at most [`VHOST_UPGRADE_ACCEPT`]; a successor
+//! get no reply; a silent peer blocks the thread for at most [`HandOverTimeouts::message`]; a successor
 //! that never gets ready blocks others for at most [`VHOST_UPGRADE_PREPARE`].
 
+use crate::HandOverTimeouts;
 use crate::handover::wire::{Frame, FrameKind, VERSION, receive, send};
 use crate::handover::{HandOverRefusal, HandOverTerms, socket_beside, stranger};
 use crate::server::{ServeError, VhostBlkConfig};
 use crate::stop::{EventPair, new_event, wait_for_one};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_PREPARE};
+use ogee_common::limits::VHOST_UPGRADE_PREPARE;
 use ogee_proto::unix_socket::BoundSocket;
 use parking_lot::Mutex;
 use std::io;
@@ -39,6 +40,7 @@ enum SuccessorSlot {
 pub(crate) struct Acceptor {
     pub(crate) listener: UnixListener,
     pub(crate) terms: HandOverTerms,
+    pub(crate) timeouts: HandOverTimeouts,
     /// Number of queues, and entries per ring.
     shape: (u16, u16),
     slot: Mutex<SuccessorSlot>,
@@ -96,7 +98,16 @@ impl Acceptor {
         (ready, end): (EventPair, EventPair),
     ) -> Self {
         let shape = (config.num_queues, config.queue_size);
-        Self { listener, terms, shape, slot: Mutex::new(SuccessorSlot::Free), ready, end, socket }
+        Self {
+            listener,
+            terms,
+            timeouts: config.hand_over_timeouts,
+            shape,
+            slot: Mutex::new(SuccessorSlot::Free),
+            ready,
+            end,
+            socket,
+        }
     }
 
     /// Becomes readable when a successor is ready.
@@ -187,7 +198,7 @@ impl Acceptor {
 
     /// Handles a peer's `Hello`. Returns the stream if the peer may prepare.
     fn greet(&self, stream: UnixStream, queues_in_use: usize) -> Option<UnixStream> {
-        let hello = match receive(&stream, VHOST_UPGRADE_ACCEPT) {
+        let hello = match receive(&stream, self.timeouts.message) {
             Ok(hello) => hello,
             Err(error) => {
                 tracing::debug!(target: "controlpath", %error, "peer said nothing");
@@ -240,7 +251,7 @@ impl Acceptor {
     /// Handles a message or a disconnect from the preparing successor.
     fn hear(&self, preparing: Option<(UnixStream, Instant)>) {
         let Some((stream, _)) = preparing else { return };
-        let heard = receive(&stream, VHOST_UPGRADE_ACCEPT);
+        let heard = receive(&stream, self.timeouts.message);
         if matches!(&heard, Ok(frame) if frame.kind == Some(FrameKind::Ready)) {
             *self.slot.lock() = SuccessorSlot::Ready(stream);
             if let Err(error) = self.ready.1.notify() {

@@ -5,6 +5,7 @@
 //! are in `limits.rs`. Invariant: after a failure the daemon serves as before; after a success it
 //! never touches guest memory or the device again.
 
+use crate::HandOverTimeouts;
 use crate::backend::{Backend, FreezeError};
 use crate::connection::Connection;
 use crate::handover::HandOverRefusal;
@@ -14,7 +15,7 @@ use crate::handover::wire::{FrameKind, WireError, receive, send};
 use crate::queue_phase::PhaseEvent;
 use ogee_client::BlockDevice;
 use ogee_common::clock;
-use ogee_common::limits::{VHOST_UPGRADE_ACCEPT, VHOST_UPGRADE_STEP};
+use ogee_common::limits::VHOST_UPGRADE_STEP;
 use std::io;
 use std::os::unix::net::UnixListener;
 use std::sync::PoisonError;
@@ -61,8 +62,9 @@ pub(crate) fn hand_over<D: BlockDevice>(
     connection: Option<&Connection<D>>,
 ) -> bool {
     let began = clock::now();
-    let still = connection.map_or(Ok(()), |connection| stand_still(connection, device));
-    let given = still.and_then(|()| offer(acceptor, successor, listener, connection));
+    let paused =
+        connection.map_or(Ok(()), |connection| pause(connection, device, acceptor.timeouts));
+    let given = paused.and_then(|()| offer(acceptor, successor, listener, connection));
     if let Err(error) = given {
         tracing::warn!(target: "controlpath", %error, source = ?std::error::Error::source(&error), stood = ?began.elapsed(),
             "no hand-over: this daemon goes on");
@@ -89,11 +91,15 @@ pub(crate) fn hand_over<D: BlockDevice>(
     true
 }
 
-fn stand_still<D: BlockDevice>(connection: &Connection<D>, device: &D) -> Result<(), SourceError> {
-    if !connection.parking.park(VHOST_UPGRADE_STEP) {
+fn pause<D: BlockDevice>(
+    connection: &Connection<D>,
+    device: &D,
+    timeouts: HandOverTimeouts,
+) -> Result<(), SourceError> {
+    if !connection.parking.park(timeouts.step) {
         return Err(SourceError::NotParked);
     }
-    connection.backend.freeze().map_err(SourceError::NotStill)?;
+    connection.backend.freeze(timeouts).map_err(SourceError::NotStill)?;
     // No ring can start now, so no new attach can begin.
     if device.may_leave() { Ok(()) } else { Err(SourceError::Attaching) }
 }
@@ -121,13 +127,13 @@ fn offer<D: BlockDevice>(
             .terms
             .socket_lock
             .as_ref()
-            .map(|socket_lock| socket_lock.try_clone())
+            .map(std::fs::File::try_clone)
             .transpose()?,
         front_end,
     };
     let encoded = state.encode();
     send(&successor.stream, FrameKind::State, &encoded.bytes, &encoded.files)?;
-    let answer = receive(&successor.stream, VHOST_UPGRADE_ACCEPT)?;
+    let answer = receive(&successor.stream, acceptor.timeouts.message)?;
     if answer.kind == Some(FrameKind::Accepted) {
         Ok(())
     } else {

@@ -216,11 +216,10 @@ fn failed(verb: &'static str, limit: Duration, source: io::Error) -> WireError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ogee_testkit::wait::WATCHDOG;
     use std::fs::File;
     use std::os::fd::AsFd;
     use std::os::unix::fs::FileExt;
-
-    const LIMIT: Duration = Duration::from_secs(5);
 
     #[test]
     fn the_header_is_as_documented() {
@@ -241,7 +240,7 @@ mod tests {
         let borrowed: Vec<_> = files.iter().map(AsFd::as_fd).collect();
         send(&ours, FrameKind::State, b"body", &borrowed).unwrap();
         send(&ours, FrameKind::Go, &[], &[]).unwrap();
-        let frame = receive(&theirs, LIMIT).unwrap();
+        let frame = receive(&theirs, WATCHDOG).unwrap();
         assert_eq!(
             (frame.version, frame.kind, &frame.body[..]),
             (VERSION, Some(FrameKind::State), &b"body"[..])
@@ -255,9 +254,9 @@ mod tests {
             frame.files.into_iter().map(number).collect::<Vec<_>>(),
             (0..BATCH + 3).collect::<Vec<_>>()
         );
-        assert_eq!(receive(&theirs, LIMIT).unwrap().kind, Some(FrameKind::Go));
+        assert_eq!(receive(&theirs, WATCHDOG).unwrap().kind, Some(FrameKind::Go));
         drop(ours);
-        assert!(matches!(receive(&theirs, LIMIT), Err(WireError::Ended)));
+        assert!(matches!(receive(&theirs, WATCHDOG), Err(WireError::Ended)));
     }
 
     #[test]
@@ -267,22 +266,22 @@ mod tests {
             ours.write_all(bytes).unwrap();
             receive(&theirs, limit).map(|frame| (frame.version, frame.kind))
         };
-        assert!(matches!(said(b"GET / HTTP/1.1\r\n", LIMIT), Err(WireError::Foreign)));
+        assert!(matches!(said(b"GET / HTTP/1.1\r\n", WATCHDOG), Err(WireError::Foreign)));
         let header = |len: u32, files: u32| {
             [&b"OGUP\x02\x00\x63\x00"[..], &len.to_le_bytes(), &files.to_le_bytes()].concat()
         };
         assert_eq!(
-            said(&header(0, 0), LIMIT).unwrap(),
+            said(&header(0, 0), WATCHDOG).unwrap(),
             (2, None),
             "another version, told to the caller"
         );
-        assert!(matches!(said(&header(1 << 20, 0), LIMIT), Err(WireError::TooLarge { .. })));
-        assert!(matches!(said(&header(0, 721), LIMIT), Err(WireError::TooLarge { .. })));
+        assert!(matches!(said(&header(1 << 20, 0), WATCHDOG), Err(WireError::TooLarge { .. })));
+        assert!(matches!(said(&header(0, 721), WATCHDOG), Err(WireError::TooLarge { .. })));
         assert!(matches!(
             said(&header(4, 0)[..10], Duration::from_millis(20)),
             Err(WireError::TimedOut { .. })
         ));
         let without = [header(0, 1), vec![0]].concat();
-        assert!(matches!(said(&without, LIMIT), Err(WireError::FilesLost)));
+        assert!(matches!(said(&without, WATCHDOG), Err(WireError::FilesLost)));
     }
 }

@@ -7,13 +7,14 @@ use ogee_client::{IoErrorKind, MemoryDevice};
 use ogee_testkit::driver::{
     AVAIL, EVENT_IDX, Guest, MEMORY_BYTES, Ring, UNANSWERED, USED, VERSION_1, WRITE, connect_with,
 };
+use ogee_testkit::wait;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
+use support::TestServer;
 use support::fault::FaultDevice;
-use support::{TestServer, wait_until};
 use vhost::vhost_user::Frontend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
 use vhost::{VhostBackend, VhostUserDirtyLogRegion};
@@ -224,7 +225,7 @@ fn a_log_that_comes_while_rings_run_misses_nothing_from_then_on() {
             ring.kick();
         }
         if held {
-            wait_until("requests at the device", || device.started() == started + 2 * DEPTH);
+            wait::until("requests at the device", || device.started() == started + 2 * DEPTH);
         }
         let first = Log::new();
         let log = Log::new();

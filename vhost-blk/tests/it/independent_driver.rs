@@ -3,9 +3,10 @@
 
 use crate::support;
 use ogee_client::MemoryDevice;
+use ogee_testkit::wait;
 use std::fs::File;
 use std::os::fd::AsRawFd;
-use support::{PATIENCE, TestServer};
+use support::TestServer;
 use virtio_driver::{VhostUser, VirtioBlkQueue, VirtioBlkTransport, VirtioFeatureFlags};
 use vm_memory::{Bytes, FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
 use vmm_sys_util::poll::PollContext;
@@ -83,13 +84,13 @@ fn run(
     }
     let mut results = vec![i32::MIN; batch.len()];
     let mut left = batch.len();
-    let deadline = ogee_common::clock::now() + PATIENCE;
+    let deadline = ogee_common::clock::now() + wait::WATCHDOG;
     let poll = PollContext::<u32>::new().unwrap();
     poll.add(transport.get_completion_fd(index).as_ref(), 0).unwrap();
     while left > 0 {
-        let patience = deadline.saturating_duration_since(ogee_common::clock::now());
+        let left = deadline.saturating_duration_since(ogee_common::clock::now());
         assert!(
-            poll.wait_timeout(patience).unwrap().iter().next().is_some(),
+            poll.wait_timeout(left).unwrap().iter().next().is_some(),
             "{left} requests not answered in time"
         );
         transport.get_completion_fd(index).read().unwrap();

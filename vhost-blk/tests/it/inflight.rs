@@ -8,13 +8,14 @@ use ogee_testkit::driver::{
     EVENT_IDX, Guest, INDIRECT, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, USED, VERSION_1, WRITE,
     config, connect, connect_with, negotiate, region,
 };
+use ogee_testkit::wait;
 use ogee_vhost_blk::RequestKind;
 use std::io::Read;
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
+use support::TestServer;
 use support::fault::FaultDevice;
-use support::{TestServer, wait_until};
 use vhost::vhost_user::message::{
     VhostUserHeaderFlag, VhostUserInflight, VhostUserProtocolFeatures,
 };
@@ -45,7 +46,7 @@ fn tracked(server: &TestServer, guest: &Guest) -> Frontend {
 
 /// Ends a server with requests at a device that holds them; what it started there never ends.
 fn die(server: TestServer, device: &FaultDevice, at_device: u64) -> FaultDevice {
-    wait_until("requests at the device", || device.started() >= at_device);
+    wait::until("requests at the device", || device.started() >= at_device);
     server.end();
     FaultDevice::new(device.memory.clone())
 }
@@ -125,7 +126,7 @@ fn overlapping_requests_keep_their_order_and_others_do_not_wait() {
     inflight.set(&mut front).unwrap();
     let base = ring.used_idx();
     ring.restart(&mut front, base);
-    wait_until("the first write", || live.started() == 1);
+    wait::until("the first write", || live.started() == 1);
     // A new request waits until the old ones are begun, so that it cannot overtake them.
     ring.submit(IN, 100, &[(data, 512, WRITE)], false);
     ring.kick();
@@ -156,7 +157,7 @@ fn a_ring_stops_before_a_chain_whose_status_byte_cannot_be_reached() {
         ring.push_chain(&[(header, 16, 0), last], false);
         ring.submit(OUT, 3, &data, false);
         ring.kick();
-        wait_until("the refusal", || server.stats.get(RequestKind::Malformed).errors > 0);
+        wait::until("the refusal", || server.stats.get(RequestKind::Malformed).errors > 0);
         let base = front.get_vring_base(0).unwrap();
         assert_eq!(ring.used_idx(), 1, "{last:?}");
         assert_eq!(base, 1);
@@ -203,8 +204,7 @@ fn disabling_a_ring_is_answered_after_the_requests_in_flight() {
     assert_eq!(ring.call(GET_ID, 0, &[(data, 20, WRITE)], false).0, OK, "overtakes the write");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            // Gives a premature reply time to arrive.
-            std::thread::sleep(Duration::from_millis(100));
+            wait::until("the drain", || server.stats.is_draining());
             device.hold(false);
         });
         front.set_vring_enable(0, false).unwrap();
@@ -387,7 +387,7 @@ fn a_guest_that_boots_is_distinguished_from_one_that_was_migrated() {
         // The threads of the connection before have ended.
         let before = device.arrivals().len();
         ring.restart(&mut front, requests);
-        wait_until("the ring has started", || device.arrivals().len() > before);
+        wait::until("the ring has started", || device.arrivals().len() > before);
         assert_eq!(device.arrivals()[before], arrival, "{requests} {has_wrapped} {is_new}");
     }
 }
@@ -411,13 +411,13 @@ fn reading_the_size_does_not_turn_a_guest_that_comes_back_into_a_migrated_one() 
     ring.restart_disabled(&mut front, 1);
     config(&mut front, 0, 60).unwrap();
     front.set_vring_enable(0, true).unwrap();
-    wait_until("the ring has started", || device.arrivals().len() > before);
+    wait::until("the ring has started", || device.arrivals().len() > before);
     assert_eq!(device.arrivals()[before], Arrival::Back);
 }
 
 fn channel(front: &mut Frontend) -> UnixStream {
     let (ours, theirs) = UnixStream::pair().unwrap();
-    ours.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    ours.set_read_timeout(Some(wait::WATCHDOG)).unwrap();
     front.set_backend_request_fd(&theirs).unwrap();
     ours
 }

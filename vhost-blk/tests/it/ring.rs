@@ -6,10 +6,11 @@ use ogee_client::{IoErrorKind, MemoryDevice};
 use ogee_testkit::driver::{
     EVENT_IDX, Guest, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
 };
+use ogee_testkit::wait;
 use ogee_vhost_blk::{RequestKind, StopHandle, VhostBlkConfig, VhostBlkServer, serve};
 use std::time::Duration;
+use support::TestServer;
 use support::fault::FaultDevice;
-use support::{TestServer, wait_until};
 use vhost::VhostBackend;
 use vhost::vhost_user::message::VhostUserConfigFlags;
 use vhost::vhost_user::{Frontend, VhostUserFrontend};
@@ -103,7 +104,7 @@ fn every_request_type_works_in_every_ring_mode() {
         assert_eq!(server.stats.connections(), 1);
         assert!(server.stats.is_connected());
         drop(front);
-        wait_until("the front end is gone", || !server.stats.is_connected());
+        wait::until("the front end is gone", || !server.stats.is_connected());
         server.end();
     }
 }
@@ -146,7 +147,7 @@ fn a_request_that_comes_while_others_wait_is_taken_at_once() {
     for i in 1..=10 {
         ring.submit(IN, i, &[(data, 512, WRITE)], false);
         ring.kick();
-        wait_until("request at the device", || device.started() == i);
+        wait::until("request at the device", || device.started() == i);
     }
     // The serial needs no device call, so it overtakes.
     let (status, head) = ring.submit(GET_ID, 0, &[(data, 20, WRITE)], false);
@@ -177,7 +178,7 @@ fn queues_work_in_parallel_and_wait_only_for_their_own_requests() {
         ring.submit(OUT, i as u64 * 8, &[(data, 4096, 0)], false);
         ring.kick();
     }
-    wait_until("all four queues at the device", || device.started() == 4);
+    wait::until("all four queues at the device", || device.started() == 4);
     device.hold(false);
     std::thread::scope(|scope| {
         for ring in &mut rings {
@@ -301,21 +302,21 @@ fn a_ring_stops_and_starts_again_on_one_connection() {
 
 #[test]
 fn a_disabled_ring_takes_nothing_until_it_is_enabled() {
-    let server = TestServer::start(MemoryDevice::new(MIB), 1);
+    let server = TestServer::start(MemoryDevice::new(MIB), 2);
     let guest = Guest::new();
     let mut front = connect(server.path(), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 0, VERSION_1);
+    let mut other = Ring::start(&mut front, &guest, 1, VERSION_1);
     let data = ring.data();
-    assert_eq!(ring.call(IN, 0, &[(data, 512, WRITE)], false).0, OK);
-    for _ in 0..3 {
-        let before = ring.used_idx();
+    for round in 0..50 {
         front.set_vring_enable(0, false).unwrap();
         ring.submit(IN, 0, &[(data, 512, WRITE)], false);
         ring.kick();
-        // Two round trips on the connection give the queue's thread time to do what it must not.
-        config(&mut front, 0, 60).unwrap();
-        std::thread::sleep(Duration::from_millis(20));
-        assert_eq!(ring.used_idx(), before);
+        // A later request overtakes it in every round, however fast the machine is.
+        assert_eq!(other.call(IN, 0, &[(data, 512, WRITE)], false).0, OK);
+        // This reply comes after the answers to all that the ring has taken.
+        front.set_vring_enable(0, false).unwrap();
+        assert_eq!(ring.used_idx(), round);
         front.set_vring_enable(0, true).unwrap();
         ring.wait_used();
     }
@@ -334,17 +335,18 @@ fn get_vring_base_is_answered_after_the_requests_in_flight() {
         ring.submit(OUT, i, &[(data, 512, 0)], false);
     }
     ring.kick();
-    wait_until("five writes at the device", || device.started() == 5);
+    wait::until("five writes at the device", || device.started() == 5);
     std::thread::scope(|scope| {
         let base = scope.spawn(|| front.get_vring_base(0).unwrap());
+        wait::until("the drain", || server.stats.is_draining());
         // A request after the stop is not taken.
         ring.submit(OUT, 9, &[(data, 512, 0)], false);
-        std::thread::sleep(Duration::from_millis(100));
+        ring.kick();
         assert!(!base.is_finished(), "answered with requests in flight");
         assert_eq!(ring.used_idx(), 0);
         device.hold(false);
         let base = base.join().unwrap();
-        assert!((5..=6).contains(&base), "{base}");
+        assert_eq!(base, 5);
         assert_eq!(
             u32::from(ring.used_idx()),
             base,
@@ -376,12 +378,13 @@ fn a_front_end_that_leaves_gets_no_late_answers() {
     let started = device.started();
     let (status, _) = ring.submit(OUT, 4, &[(data, 512, 0)], false);
     ring.kick();
-    wait_until("write at the device", || device.started() == started + 1);
+    wait::until("write at the device", || device.started() == started + 1);
     drop(front);
     let path = server.path.clone();
     std::thread::scope(|scope| {
         let next = scope.spawn(|| connect(&path, &guest, VERSION_1));
-        std::thread::sleep(Duration::from_millis(100));
+        wait::until("the drain", || server.stats.is_draining());
+        assert_eq!(server.stats.connections(), 1);
         assert!(!next.is_finished(), "the next front end waits for the write of the previous one");
         device.hold(false);
         let mut front = next.join().unwrap();
@@ -426,7 +429,7 @@ fn front_ends_come_and_go_without_leaks() {
     }
     drop(std::os::unix::net::UnixStream::connect(server.path()).unwrap());
     drop(connect(server.path(), &guest, VERSION_1));
-    wait_until("files closed again", || open_files() <= before + 8);
+    wait::until("files closed again", || open_files() <= before + 8);
     assert!(server.stats.connections() >= 34);
     server.end();
 }
@@ -434,7 +437,10 @@ fn front_ends_come_and_go_without_leaks() {
 #[test]
 fn a_stop_while_connected_answers_what_is_in_flight_first() {
     let device = FaultDevice::new(MemoryDevice::new(MIB));
-    let server = TestServer::start(device.clone(), 2);
+    let server = TestServer::start_with(device.clone(), |config| {
+        config.num_queues = 2;
+        config.drain_timeout = wait::WATCHDOG;
+    });
     let guest = Guest::new();
     let mut front = connect(server.path(), &guest, VERSION_1);
     let mut ring = Ring::start(&mut front, &guest, 1, VERSION_1);
@@ -442,7 +448,7 @@ fn a_stop_while_connected_answers_what_is_in_flight_first() {
     device.hold(true);
     let (status, _) = ring.submit(OUT, 0, &[(data, 512, 0)], false);
     ring.kick();
-    wait_until("write at the device", || device.started() == 1);
+    wait::until("write at the device", || device.started() == 1);
     server.stop.stop();
     std::thread::scope(|scope| {
         let ended = scope.spawn(|| server.end());
@@ -468,11 +474,11 @@ fn a_stop_gives_up_on_a_device_that_hangs() {
     device.hold(true);
     let (status, _) = ring.submit(OUT, 0, &[(data, 512, 0)], false);
     ring.kick();
-    wait_until("write at the device", || device.started() == 1);
+    wait::until("write at the device", || device.started() == 1);
     // Also with the protocol thread inside of GET_VRING_BASE.
     std::thread::scope(|scope| {
         let base = scope.spawn(move || front.get_vring_base(0));
-        std::thread::sleep(Duration::from_millis(50));
+        wait::until("the drain", || server.stats.is_draining());
         server.end();
         base.join().unwrap().expect_err("no position is told for a ring with requests given up");
     });

@@ -7,9 +7,10 @@ use ogee_client::MemoryDevice;
 use ogee_testkit::driver::{
     EVENT_IDX, Guest, Inflight, QUEUE_SIZE, Ring, SLOTS, VERSION_1, WRITE, connect, connect_with,
 };
+use ogee_testkit::wait;
 use std::time::Duration;
+use support::TestServer;
 use support::fault::FaultDevice;
-use support::{TestServer, wait_until};
 use vhost::VhostBackend;
 use vhost::vhost_user::Frontend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
@@ -93,7 +94,7 @@ fn requests_of_rings_longer_than_in_flight_memory_outlive_deaths() {
             let statuses = submit_all(&guest, &mut ring, round);
             let room = u64::from(queue_size.min(SLOTS));
             let at_device = round % (room + 1);
-            wait_until("requests at the device", || device.started() >= before + at_device);
+            wait::until("requests at the device", || device.started() >= before + at_device);
             assert!(device.started() - before <= room, "no more than can be noted");
             server.end();
             device = FaultDevice::new(device.memory.clone());

@@ -8,9 +8,10 @@ use ogee_testkit::driver::{
     EVENT_IDX, Guest, Inflight, MEMORY_BYTES, QUEUE_SIZE, Ring, VERSION_1, WRITE, config, connect,
     connect_with, negotiate, region,
 };
+use ogee_testkit::wait;
 use ogee_vhost_blk::{
-    HandOverError, HandOverRefusal, HandOverTerms, ServeEnd, ServeError, StopHandle, TakenOver,
-    Upgrade, VhostBlkConfig, VhostBlkServer, VhostBlkStats, WireError,
+    HandOverError, HandOverRefusal, HandOverTerms, HandOverTimeouts, ServeEnd, ServeError,
+    StopHandle, TakenOver, Upgrade, VhostBlkConfig, VhostBlkServer, VhostBlkStats, WireError,
 };
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -20,7 +21,6 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use support::fault::FaultDevice;
-use support::wait_until;
 use tempfile::TempDir;
 use vhost::VhostBackend;
 use vhost::vhost_user::message::VhostUserProtocolFeatures;
@@ -46,10 +46,10 @@ impl Daemon {
         Self { stats, stop, thread: Some(std::thread::spawn(move || server.run())) }
     }
 
-    fn first(dir: &TempDir, device: &FaultDevice, socket_lock: bool) -> Self {
+    fn first(config: VhostBlkConfig, device: &FaultDevice) -> Self {
         let stop = StopHandle::new().unwrap();
-        let mut server = VhostBlkServer::bind(device.clone(), shape(dir), stop.clone()).unwrap();
-        let socket_lock = socket_lock.then(|| tempfile::tempfile().unwrap());
+        let mut server = VhostBlkServer::bind(device.clone(), config, stop.clone()).unwrap();
+        let socket_lock = Some(tempfile::tempfile().unwrap());
         server
             .allow_upgrade(HandOverTerms {
                 subject: SUBJECT.to_owned(),
@@ -64,17 +64,11 @@ impl Daemon {
     /// A second one takes over.
     fn take_over(dir: &TempDir, device: &FaultDevice) -> Result<Self, HandOverError> {
         // The one before may not be forgotten yet.
-        let deadline = ogee_common::clock::now() + support::PATIENCE;
-        let upgrade = loop {
-            match Upgrade::begin(&shape(dir), SUBJECT) {
-                Err(HandOverError::Refused(HandOverRefusal::Busy))
-                    if ogee_common::clock::now() < deadline =>
-                {
-                    std::thread::sleep(Duration::from_millis(1));
-                }
-                other => break other?.expect("a daemon runs"),
-            }
+        let begin = || match Upgrade::begin(&shape(dir), SUBJECT) {
+            Err(HandOverError::Refused(HandOverRefusal::Busy)) => Ok(None),
+            other => Ok(Some(other)),
         };
+        let upgrade = wait::for_value("a free acceptor", begin).unwrap()?.expect("a daemon runs");
         assert_eq!(upgrade.client(), 77);
         let stop = StopHandle::new().unwrap();
         let TakenOver { server, socket_lock } =
@@ -103,7 +97,10 @@ impl Drop for Daemon {
 }
 
 fn shape(dir: &TempDir) -> VhostBlkConfig {
-    VhostBlkConfig { num_queues: 2, ..VhostBlkConfig::new(socket(dir)) }
+    // The defaults protect a guest's latency, so they cancel a hand-over on a busy machine.
+    let hand_over_timeouts =
+        HandOverTimeouts { step: wait::WATCHDOG, drain: wait::WATCHDOG, message: wait::WATCHDOG };
+    VhostBlkConfig { num_queues: 2, hand_over_timeouts, ..VhostBlkConfig::new(socket(dir)) }
 }
 
 fn socket(dir: &TempDir) -> PathBuf {
@@ -147,7 +144,7 @@ fn a_front_end_does_not_notice_hand_overs() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let mut daemon = Daemon::first(&dir, &device, true);
+    let mut daemon = Daemon::first(shape(&dir), &device);
     assert_eq!(std::fs::metadata(upgrades(&dir)).unwrap().permissions().mode() & 0o777, 0o600);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
@@ -181,7 +178,7 @@ fn memory_plugged_in_at_falling_addresses_is_handed_over() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let mut old = Daemon::first(&dir, &device, true);
+    let mut old = Daemon::first(shape(&dir), &device);
     let mut front = negotiate(&socket(&dir), FEATURES, SHMFD);
     let quarter = MEMORY_BYTES / 4;
     front.set_mem_table(&[region(&guest, 0, quarter)]).unwrap();
@@ -203,7 +200,7 @@ fn a_daemon_without_a_front_end_hands_its_socket_over() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let mut old = Daemon::first(&dir, &device, true);
+    let mut old = Daemon::first(shape(&dir), &device);
     let new = Daemon::take_over(&dir, &device).unwrap();
     assert_eq!(old.end(), ServeEnd::HandedOver);
     let mut front = connect(&socket(&dir), &guest, FEATURES);
@@ -230,7 +227,7 @@ fn run_by_the_new_daemon(ring_size: u16) {
     let memory = MemoryDevice::new(MIB);
     let stuck = FaultDevice::new(memory.clone());
     let healthy = FaultDevice::new(memory);
-    let mut old = Daemon::first(&dir, &stuck, true);
+    let mut old = Daemon::first(shape(&dir), &stuck);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
     let mut ring = Ring::start_sized(&mut front, &guest, 0, FEATURES, ring_size);
@@ -243,7 +240,7 @@ fn run_by_the_new_daemon(ring_size: u16) {
         open.push(ring.submit(OUT, u64::from(slot) * 8, &[(at, 512, 0)], slot % 2 == 1));
     }
     ring.kick_if_wanted();
-    wait_until("all at the device", || stuck.started() == 4);
+    wait::until("all at the device", || stuck.started() == 4);
     let new = Daemon::take_over(&dir, &healthy).unwrap();
     assert_eq!(old.end(), ServeEnd::HandedOver);
     for _ in 0..4 {
@@ -264,7 +261,9 @@ fn without_in_flight_memory_requests_are_answered_first_or_the_old_daemon_goes_o
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let mut old = Daemon::first(&dir, &device, true);
+    let mut config = shape(&dir);
+    config.hand_over_timeouts.drain = Duration::ZERO;
+    let mut old = Daemon::first(config, &device);
     let mut front = connect(&socket(&dir), &guest, FEATURES);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
     device.hold(true);
@@ -272,14 +271,17 @@ fn without_in_flight_memory_requests_are_answered_first_or_the_old_daemon_goes_o
     guest.put_bytes(data, &[9; 512]);
     let (status, _) = ring.submit(OUT, 8, &[(data, 512, 0)], false);
     ring.kick_if_wanted();
-    wait_until("at the device", || device.started() == 1);
+    wait::until("at the device", || device.started() == 1);
     let refused = Daemon::take_over(&dir, &device).map(drop).unwrap_err();
     assert!(matches!(refused, HandOverError::Refused(HandOverRefusal::InFlight)), "{refused:?}");
     device.hold(false);
     ring.wait_used();
     assert_eq!(guest.get::<u8>(status), 0);
+    // This daemon waits for no ring, so the ring must be idle before the hand-over.
+    front.set_vring_enable(0, false).unwrap();
     let _new = Daemon::take_over(&dir, &device).unwrap();
     assert_eq!(old.end(), ServeEnd::HandedOver);
+    front.set_vring_enable(0, true).unwrap();
     assert_eq!(read(&guest, &mut ring, 8), 9);
 }
 
@@ -297,7 +299,7 @@ fn hello() -> Vec<u8> {
 
 /// Kind and body of the next frame; its descriptors are dropped.
 fn answer(stream: &mut UnixStream) -> (u16, Vec<u8>) {
-    stream.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(wait::WATCHDOG)).unwrap();
     let mut header = [0; 16];
     stream.read_exact(&mut header).unwrap();
     let mut body = vec![0; usize::from(header[8]) + 256 * usize::from(header[9])];
@@ -322,7 +324,7 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let old = Daemon::first(&dir, &device, true);
+    let old = Daemon::first(shape(&dir), &device);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let _inflight = Inflight::get(&mut front, 2);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
@@ -333,7 +335,7 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
         guest.put_bytes(data, &[step + 1; 512]);
         let (status, _) = ring.submit(OUT, 8, &[(data, 512, 0)], false);
         ring.kick_if_wanted();
-        wait_until("at the device", || device.started() == started + 1);
+        wait::until("at the device", || device.started() == started + 1);
         let mut dying = peer(&upgrades(&dir), &frame(1, 1, &hello()));
         if step > 0 {
             loop {
@@ -351,8 +353,9 @@ fn when_the_new_daemon_dies_before_it_has_accepted_the_old_one_goes_on() {
         if step > 2 {
             assert_eq!(answer(&mut dying).0, STATE);
             // What ends while the rings stand still is not answered until they go on.
+            let writes = || old.stats.get(ogee_vhost_blk::RequestKind::Write).requests;
             device.hold(false);
-            std::thread::sleep(Duration::from_millis(20));
+            wait::until("the end of the write", || writes() == 4);
             assert_eq!(guest.get::<u8>(status), ogee_testkit::driver::UNANSWERED);
         }
         drop(dying);
@@ -375,7 +378,7 @@ fn what_is_not_understood_or_not_the_same_is_refused_with_a_reason() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let _old = Daemon::first(&dir, &device, true);
+    let _old = Daemon::first(shape(&dir), &device);
     let mut front = connect(&socket(&dir), &guest, FEATURES);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
     let other = [&[3, 0, 128, 0][..], SUBJECT.as_bytes()].concat();
@@ -437,7 +440,7 @@ fn of_two_that_want_to_take_over_the_second_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
     let guest = Guest::new();
-    let mut old = Daemon::first(&dir, &device, true);
+    let mut old = Daemon::first(shape(&dir), &device);
     let mut front = connect_with(&socket(&dir), &guest, FEATURES, SHMFD);
     let mut ring = Ring::start(&mut front, &guest, 0, FEATURES);
     let first = Upgrade::begin(&shape(&dir), SUBJECT).unwrap().unwrap();
@@ -456,7 +459,7 @@ fn of_two_that_want_to_take_over_the_second_is_refused() {
 fn an_old_daemon_that_is_stopped_takes_nobody_along() {
     let dir = tempfile::tempdir().unwrap();
     let device = device();
-    let old = Daemon::first(&dir, &device, true);
+    let old = Daemon::first(shape(&dir), &device);
     let upgrade = Upgrade::begin(&shape(&dir), SUBJECT).unwrap().unwrap();
     let prepared =
         upgrade.prepare(device.clone(), shape(&dir), StopHandle::new().unwrap()).unwrap();
@@ -474,7 +477,7 @@ fn a_resize_between_the_two_is_reported_by_the_new_one() {
     let guest = Guest::new();
     let memory = MemoryDevice::new(MIB);
     let device = FaultDevice::new(memory.clone());
-    let _old = Daemon::first(&dir, &device, true);
+    let _old = Daemon::first(shape(&dir), &device);
     let mut front = connect_with(
         &socket(&dir),
         &guest,
@@ -492,7 +495,7 @@ fn a_resize_between_the_two_is_reported_by_the_new_one() {
     // Between the old one's last look and the new one's first.
     memory.resize(2 * MIB);
     let _new = Daemon::run(taken.server, stop);
-    ours.set_read_timeout(Some(support::PATIENCE)).unwrap();
+    ours.set_read_timeout(Some(wait::WATCHDOG)).unwrap();
     let mut message = [0; 12];
     ours.read_exact(&mut message).unwrap();
     assert_eq!(message[..4], 2_u32.to_ne_bytes(), "CONFIG_CHANGE_MSG");

@@ -36,6 +36,7 @@ fn qemu_img(args: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "needs qemu-img"]
 async fn both_formats_hold_the_device_and_are_sparse() {
     let dir = tempfile::tempdir_in("/var/tmp").expect("a folder");
     let expected = dir.path().join("expected");

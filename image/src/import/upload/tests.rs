@@ -93,6 +93,7 @@ proptest! {
 
     /// Random stretches of data in a file with holes arrive as they are, as raw and as qcow2.
     #[test]
+    #[ignore = "needs qemu-img"]
     fn random_images_arrive_unchanged(
         stretches in proptest::collection::vec((0u64..6_000_000, 1usize..300_000, any::<u8>()), 0..6),
         ragged in 1u64..4096,

@@ -6,7 +6,6 @@ use super::support::faulty::{Fault, Faulty, Request};
 use super::support::{BLOCK, back_up, device, open, patterned, restored, source};
 use super::{Server, backend};
 use futures_util::future::join_all;
-use ogee_common::clock::now;
 use ogee_snapclone::{
     Index, RepoError, RepoErrorKind, Repository, Throttle, TransferError, collect, export, verify,
 };
@@ -52,8 +51,9 @@ fn reads_object(request: &Request) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn what_passes_is_waited_out() {
-    let real = Server::start().await;
+    let real = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
     let real = &real;
     let folder = folder.path();
@@ -66,8 +66,9 @@ async fn what_passes_is_waited_out() {
 }
 
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn what_does_not_pass_is_reported_and_costs_nothing() {
-    let real = Server::start().await;
+    let real = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
     let real = &real;
     let folder = folder.path();
@@ -134,9 +135,12 @@ async fn lived(at: &Setting, name: &str) {
 async fn storms(real: &Server, folder: &Path) {
     let at = Setting::new(real, folder, "storm").await;
     let storm = || {
-        let until = now() + Duration::from_millis(600);
-        at.server.does(move |_| {
-            if now() < until { Fault::refusal("503 Slow Down", "SlowDown") } else { Fault::None }
+        at.server.does(|request| {
+            if request.before < 4 {
+                Fault::refusal("503 Slow Down", "SlowDown")
+            } else {
+                Fault::None
+            }
         });
     };
     storm();

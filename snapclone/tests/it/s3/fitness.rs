@@ -2,7 +2,7 @@
 //! server gets no repository and no backup, and nothing is deleted there; what it has can be
 //! restored.
 //!
-//! In the gate a proxy takes the header away from moto. With `OGEE_TEST_S3_UNFIT` the server that
+//! In CI a proxy takes the header away from moto. With `OGEE_TEST_S3_UNFIT` the server that
 //! `OGEE_TEST_S3` names is one (`make test-s3-servers`).
 
 use super::support::faulty::{Fault, Faulty};
@@ -16,13 +16,14 @@ use ogee_snapclone::{
 use std::time::Duration;
 
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn a_server_that_replaces_what_exists_gets_no_repository() {
     let folder = tempfile::tempdir().expect("a folder");
     let (moto, proxy);
     let addr = if std::env::var_os("OGEE_TEST_S3_UNFIT").is_some() {
-        Server::start().await.addr.clone()
+        Server::start().addr.clone()
     } else {
-        moto = Server::own().await;
+        moto = Server::own();
         proxy = Faulty::start(&moto.addr).await;
         proxy.does(|_| Fault::Unconditional);
         proxy.addr.clone()
@@ -40,8 +41,9 @@ async fn a_server_that_replaces_what_exists_gets_no_repository() {
 
 /// Its server was exchanged, or lost the header in an upgrade.
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
-    let moto = Server::own().await;
+    let moto = Server::own();
     let folder = tempfile::tempdir().expect("a folder");
     let content = patterned(3 * BLOCK, 1);
     let repo = open(backend(folder.path(), &moto.addr, ""), None).await.expect("made");
@@ -50,7 +52,7 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
     repo.remove(removed.backup_id()).await.expect("removed");
     let proxy = Faulty::start(&moto.addr).await;
     proxy.does(|_| Fault::Unconditional);
-    let objects = moto.call("GET /bucket?list-type=2", "").await.matches("<Key>").count();
+    let objects = moto.call("GET /bucket?list-type=2", "").matches("<Key>").count();
 
     let moved = || async {
         Repository::open(backend(folder.path(), &proxy.addr, ""), None).await.expect("opened")
@@ -71,13 +73,14 @@ async fn a_repository_that_came_to_such_a_server_is_read_and_not_changed() {
     is_refused(Some(error.kind), "a backup");
     is_refused(moved().await.remove(index.backup_id()).await.err().map(|e| e.kind), "a removal");
     is_refused(collect(&moved().await, Duration::ZERO).await.err().map(|e| e.kind), "a collection");
-    let left = moto.call("GET /bucket?list-type=2", "").await.matches("<Key>").count();
+    let left = moto.call("GET /bucket?list-type=2", "").matches("<Key>").count();
     assert_eq!(left, objects, "nothing came and nothing went, no probe either");
 }
 
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn a_server_that_refuses_the_header_is_distinguished_from_one_that_refuses_everything() {
-    let moto = Server::own().await;
+    let moto = Server::own();
     let folder = tempfile::tempdir().expect("a folder");
     for (status, code) in
         [("501 Not Implemented", "NotImplemented"), ("400 Bad Request", "InvalidArgument")]
@@ -109,17 +112,18 @@ async fn a_server_that_refuses_the_header_is_distinguished_from_one_that_refuses
 }
 
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn a_probe_whose_process_died_goes_with_a_later_collection() {
-    let moto = Server::own().await;
+    let moto = Server::own();
     let folder = tempfile::tempdir().expect("a folder");
     let repo = open(backend(folder.path(), &moto.addr, ""), None).await.expect("made");
     let young = clock::unix_ms();
     for time in [1, young] {
-        moto.call(&format!("PUT /bucket/probes/{time:016x}-0000000000000001"), "first").await;
+        moto.call(&format!("PUT /bucket/probes/{time:016x}-0000000000000001"), "first");
     }
     assert!(repo.backups().await.expect("listed").is_empty());
     assert_eq!(collect(&repo, Duration::ZERO).await.expect("collected").temporary, 1);
-    let left = moto.call("GET /bucket?list-type=2&prefix=probes", "").await;
+    let left = moto.call("GET /bucket?list-type=2&prefix=probes", "");
     assert!(
         left.matches("<Key>").count() == 1 && left.contains(&format!("{young:016x}")),
         "one that may be in use stays: {left}"
@@ -128,8 +132,9 @@ async fn a_probe_whose_process_died_goes_with_a_later_collection() {
 
 /// The probe asks one after the other; the server must keep its word to many at once.
 #[tokio::test]
+#[ignore = "needs moto"]
 async fn of_many_who_create_one_repository_at_once_one_wins() {
-    let server = Server::start().await;
+    let server = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
     let rounds = if server.child.is_some() { 2 } else { 30 };
     for round in 0..rounds {

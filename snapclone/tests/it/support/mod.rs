@@ -18,6 +18,17 @@ use std::time::Duration;
 /// Bytes of a block of the repositories here.
 pub(crate) const BLOCK: usize = 256 << 10;
 
+/// Runs a test whose file operations all go through one thread, so that [`finish_io`] works.
+pub(crate) fn with_ordered_io(test: impl Future<Output = ()>) {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    builder.enable_all().max_blocking_threads(1).build().expect("a runtime").block_on(test);
+}
+
+/// Waits for the file operations that a dropped future has left queued. Needs [`with_ordered_io`].
+pub(crate) async fn finish_io() {
+    tokio::task::spawn_blocking(|| ()).await.expect("ran");
+}
+
 /// Opens or makes.
 pub(crate) async fn open(backend: Backend, key: Option<[u8; 32]>) -> Result<Repository, RepoError> {
     let key = key.map(|k| KeyFile::new(&k));

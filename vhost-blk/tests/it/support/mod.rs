@@ -9,11 +9,7 @@ use ogee_vhost_blk::{
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::Duration;
 use tempfile::TempDir;
-
-/// A test waits at most this long for something that must happen.
-pub const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A server of its own in a thread.
 pub struct TestServer {
@@ -62,14 +58,5 @@ impl Drop for TestServer {
                 ended.unwrap().unwrap();
             }
         }
-    }
-}
-
-/// Polls a level until it holds or patience ends.
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = ogee_common::clock::now() + PATIENCE;
-    while !holds() {
-        assert!(ogee_common::clock::now() < deadline, "not in time: {what}");
-        std::thread::sleep(Duration::from_millis(1));
     }
 }
