@@ -24,9 +24,9 @@ Exit codes:
   4  conflict: it exists, is attached, is in use, or belongs to another owner
   5  unavailable: the cluster does not answer or has no leader
   6  no space, or a limit is reached
-  7  vhost-blk --upgrade was refused: the running daemon goes on
+  7  vhost-blk --upgrade was refused: the running daemon keeps serving
   8  status --exit-code: guests are served, but the next failure may stop some
-  9  status --exit-code: IO of some guests stands still
+  9  status --exit-code: IO of some guests is stalled
 
 Errors are one line on standard error: `ogee: what: why`; with --json one object
 {\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug shows what goes on.
@@ -174,7 +174,7 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) 
             Ok(Parsed::Show(error.render().to_string()))
         }
         ClapKind::DisplayHelpOnMissingArgumentOrSubcommand | ClapKind::MissingSubcommand => {
-            Err(fail::usage("a command is missing; see: ogee --help"))
+            Err(fail::usage("missing command; see: ogee --help"))
         }
         _ => Err(fail::usage(sentence(&error.render().to_string()))),
     }

@@ -44,7 +44,7 @@ pub(crate) enum ClusterCommand {
     /// Mark a chunkserver out: its replicas are rebuilt on others, and it gets no new ones
     #[command(
         after_help = "Examples:\n  ogee cluster out 4          # its disk is dead: rebuild now, do not wait\n  \
-        ogee cluster out 4          # it is well: drain it before it is taken away\n\n\
+        ogee cluster out 4          # it is healthy: drain it before it is removed\n\n\
         The replicas are copied from the others of their copysets. See: ogee cluster moves --watch"
     )]
     Out(ChunkserverArg),
@@ -178,7 +178,7 @@ pub(crate) struct StatusView {
     mds: Vec<MdsNodeView>,
     #[serde(flatten, with = "StatusCounts")]
     counts: m::ClusterStatusReply,
-    /// `served`, `at-risk` or `standing-still`.
+    /// `served`, `at-risk` or `stalled`.
     health: Health,
     /// Reasons for `health`, one sentence each.
     reasons: Vec<String>,
@@ -441,7 +441,7 @@ async fn wait_led(mds: &MdsClient, out: Output, pool: &m::Pool) {
         }
         if now() >= deadline {
             let text = format!("{led} of its {} copysets have a leader so far", pool.copysets);
-            return out.warn(&format!("{text}: ogee status says when guests are served"));
+            return out.warn(&format!("{text}: ogee status shows when guests are served"));
         }
         tokio::time::sleep(POOL_POLL).await;
     }
@@ -512,7 +512,7 @@ async fn remove(context: &Context, id: u32) -> Result<()> {
     let removed =
         context.mds()?.remove_chunkserver(m::RemoveChunkserverRequest { chunkserver: id }).await;
     removed.context(format!("remove chunkserver {id}"))?;
-    context.out.result(&json!({"removed": id}), |_| format!("chunkserver {id} is forgotten"))
+    context.out.result(&json!({"removed": id}), |_| format!("removed chunkserver {id}"))
 }
 
 async fn copysets(context: &Context) -> Result<()> {

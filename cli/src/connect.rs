@@ -196,7 +196,7 @@ impl Context {
                 conf.get("OGEE_TLS_DIR").map(|dir| TlsConfig { dir: dir.into(), loopback })
             }
         };
-        Network::new(config.as_ref()).or_usage("set TLS up")
+        Network::new(config.as_ref()).or_usage("set up TLS")
     }
 
     fn mds_addrs(&self) -> Result<Vec<String>> {
@@ -216,7 +216,7 @@ impl Context {
         if let Some(list) = self.host_conf()?.get("OGEE_MDS") {
             return checked(&split(list), host_conf::PATH);
         }
-        let text = "no cluster is named: give --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up";
+        let text = "no cluster specified: use --mds HOST:PORT or set OGEE_MDS; for a local one: ogee dev up";
         Err(fail::usage(text))
     }
 }
@@ -272,7 +272,7 @@ fn checked(list: &[String], origin: &str) -> Result<Vec<String>> {
     match list.iter().find(|a| !is_addr(a)) {
         None => Ok(list),
         Some(bad) => {
-            let text = format!("{origin}: {bad:?} is not an address; write host:port[,host:port]");
+            let text = format!("{origin}: invalid address {bad:?}; expected host:port[,host:port]");
             Err(fail::usage(text))
         }
     }

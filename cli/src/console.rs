@@ -43,7 +43,7 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
             Tokens::parse(&format!("local admin {token}"))
         }
         None => {
-            return Err(fail::usage(format!("other hosts can reach {listen}: give --tokens FILE")));
+            return Err(fail::usage(format!("other hosts can reach {listen}; add --tokens FILE")));
         }
     };
     let path = args.tokens.unwrap_or_default().display().to_string();
@@ -53,7 +53,7 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     let listener =
         HttpListener::open(&listen, args.https_dir.as_deref()).or_failure("serve the console")?;
     if args.https_dir.is_none() && !listen.is_local() {
-        context.out.warn("tokens travel in the clear: give --https-dir");
+        context.out.warn("tokens are sent unencrypted; add --https-dir");
     }
     context.out.result(&serde_json::json!({"url": url}), |_| format!("open {url}"))?;
     let (stop, stopped) = watch::channel(false);

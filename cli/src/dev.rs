@@ -76,9 +76,7 @@ pub(crate) struct UpArgs {
 }
 
 fn mds_count(text: &str) -> Result<String, &'static str> {
-    matches!(text, "1" | "3" | "5")
-        .then(|| text.to_owned())
-        .ok_or("an MDS group has 1, 3 or 5 nodes")
+    matches!(text, "1" | "3" | "5").then(|| text.to_owned()).ok_or("expected 1, 3 or 5 MDS nodes")
 }
 
 #[derive(Debug, Serialize)]
@@ -205,7 +203,8 @@ async fn status(context: &Context) -> Result<()> {
     let any_mds = daemons.iter().any(|d| !d.is_dead() && mds.contains(&d.addr));
     let cluster = if any_mds { ask(&dev).await } else { None };
     let dir = dev.root.display().to_string();
-    let silent = format!("the MDS does not answer; start what is dead: ogee dev up --dir {dir}");
+    let silent =
+        format!("the MDS does not answer; restart the stopped daemons: ogee dev up --dir {dir}");
     context.out.result(&DevStatusView { mds, daemons, dir, cluster }, |s| {
         let cluster = s.cluster.as_ref().map_or(silent, StatusView::text);
         format!("{}\n{cluster}", listing(&s.daemons))

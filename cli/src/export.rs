@@ -22,7 +22,7 @@ Examples:
   ogee export vm1@backup /dev/sdb --force
   ogee export vm1@tuesday - --since monday | ssh other ogee import-diff vm1 -
 
-With - the disk goes to standard output, and what there is to say to standard error. A shell learns
+With - the disk goes to standard output, and messages to standard error. A shell learns
 that an export in a pipe failed only with `set -o pipefail`. A block device must not be in use; what
 it holds is lost.";
 

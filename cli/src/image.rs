@@ -176,9 +176,9 @@ async fn open_image(context: &Context, args: &ImportArgs) -> Result<(Image, Prog
     // Check the name before unpacking gigabytes.
     refuse_taken(&context.copying_cluster()?, &args.volume).await?;
     if is_open {
-        context.out.warn(
-            "without a --checksum, anybody on the way can change an image that comes over http",
-        );
+        context
+            .out
+            .warn("without --checksum, an image that comes over http can be modified in transit");
     }
     let reading = match packed.input_bytes() {
         Some(bytes) => Progress::new("read", bytes, quiet),

@@ -19,8 +19,8 @@ Examples:
   ogee export vm1@monday - --format rbd-diff | ssh other ogee import-diff copy -
   ogee export vm1@tuesday - --since monday | ssh other ogee import-diff copy -
 
-The volume must be as it was at the snapshot that the difference starts from, and nobody may use it.
-Afterwards it has the snapshot that the difference ends at. If the command was killed half way,
+The volume must be as it was at the snapshot that the diff starts from, and nobody may use it.
+Afterwards it has the snapshot that the diff ends at. If the command was killed half way,
 repeat it with --rollback.";
 
 #[derive(Debug, Clone, Args)]

@@ -149,7 +149,7 @@ async fn act_as_client(context: Context, command: Command) -> Result<()> {
         Command::Why(args) => why::run(c, args).await,
         Command::Console(args) => console::run(c, args).await,
         Command::Mds(MdsArgs { command: Some(command), .. }) => mds::run(c, command).await,
-        _ => Err(fail::failure("this command talks to no cluster")),
+        _ => Err(fail::failure("this command does not use a cluster")),
     }
 }
 

@@ -81,7 +81,7 @@ enum Virt {
 fn memory(text: &str) -> Result<u64, String> {
     match parse_bytes(text) {
         Ok(bytes) if bytes >= MEMORY_MIN && bytes.is_multiple_of(1024) => Ok(bytes),
-        Ok(_) => Err("a guest has whole KiB of memory, and at least 32 MiB".to_owned()),
+        Ok(_) => Err("guest memory must be a multiple of 1 KiB and at least 32 MiB".to_owned()),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -104,7 +104,8 @@ pub(crate) fn run(context: &Context, args: &LibvirtXmlArgs) -> Result<()> {
     };
     let len = socket.as_os_str().len();
     if len > SOCKET_PATH_BYTES_MAX {
-        let text = format!("{len} bytes, a socket path has at most {SOCKET_PATH_BYTES_MAX}");
+        let text =
+            format!("socket path too long: {len} bytes, the maximum is {SOCKET_PATH_BYTES_MAX}");
         return Err(fail::usage(format!("{}: {text}", socket.display())));
     }
     let disk = disk(args, &socket).or_usage("libvirt XML")?;

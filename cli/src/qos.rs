@@ -72,7 +72,7 @@ pub(crate) async fn set(mds: &MdsClient, args: &SetArgs) -> Result<m::Volume> {
     let changes = args.limits.changes();
     if changes.is_empty() {
         return Err(fail::usage(format!(
-            "set volume {path}: name at least one limit, for example --iops 500 or --iops none"
+            "set volume {path}: specify at least one limit, for example --iops 500 or --iops none"
         )));
     }
     let request = m::SetVolumeLimitsRequest { path: path.clone(), limits: Some(changes.into()) };
@@ -83,7 +83,7 @@ fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
     if text == "none" {
         return Ok(RateLimit::NONE);
     }
-    let wanted = || "write RATE or RATE:BURST:SECONDS in whole numbers, or none".to_owned();
+    let wanted = || "expected RATE or RATE:BURST:SECONDS in whole numbers, or none".to_owned();
     let numbers: Option<Vec<u64>> = text.split(':').map(|part| part.parse().ok()).collect();
     let unit = if kind.counts_bytes() { MIB } else { 1 };
     // A saturated value fails the range check below.
@@ -97,7 +97,7 @@ fn parse(kind: LimitKind, text: &str) -> Result<RateLimit, String> {
         _ => return Err(wanted()),
     };
     if limit.is_none() {
-        return Err("a limit of 0 would stop the volume; to lift the limit write none".to_owned());
+        return Err("a limit of 0 would stop the volume; to lift the limit, use none".to_owned());
     }
     limit.check(kind).map_err(|problem| problem.wanted().to_owned())?;
     Ok(limit)

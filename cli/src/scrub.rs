@@ -144,7 +144,7 @@ pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<()> {
         (sum(|s| s.bad_pages.saturating_sub(s.repaired_pages)), "bad pages could not be repaired"),
         (sum(|s| s.different_records), "records differ from another replica's"),
         (sum(|s| s.uncompared_records), "records were not compared with all replicas"),
-        (sum(|s| s.skipped_copysets), "replicas were not in order"),
+        (sum(|s| s.skipped_copysets), "replicas had errors"),
     ];
     let problems = counts.iter().filter(|(count, _)| *count > 0);
     let problems = joined(problems.map(|(count, what)| format!("{count} {what}")), ", ");
@@ -208,7 +208,7 @@ struct OrderView {
 async fn order(mds: &Mds, which: WhichArgs, cancel: bool) -> Result<OrderView> {
     let WhichArgs { ids: chunkservers, pool } = which;
     let request = m::OrderScrubRequest { chunkservers, pool, cancel, ..Default::default() };
-    let reply = mds.order_scrub(request).await.context("order a scrub")?;
+    let reply = mds.order_scrub(request).await.context("request a scrub")?;
     Ok(OrderView { order: reply.order, chunkservers: reply.chunkservers })
 }
 

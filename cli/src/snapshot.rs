@@ -100,7 +100,7 @@ impl SnapshotView {
         match &self.consistency[..] {
             "quiesced" => "its client paused writes",
             "detached" => "not attached",
-            "bypassed" => "its client did not answer; as after a power cut",
+            "bypassed" => "its client did not answer; crash-consistent",
             other => other,
         }
     }
@@ -252,7 +252,7 @@ pub(crate) async fn rollback(context: &Context, args: RollbackArgs) -> Result<()
         let done = format!("rolled {volume} back to {name} in {:.1} ms", t.elapsed_ms);
         let Some(before) = resized.map(ByteLen) else { return done };
         let now = ByteLen(t.result.result.view.size_bytes);
-        format!("{done}\nits size is that of the snapshot, too: {now}, was {before}")
+        format!("{done}\nits size was rolled back too: {now}, was {before}")
     })
 }
 

@@ -12,7 +12,7 @@ const GROUP_FILES: [&str; 2] = ["/etc/group", "/usr/lib/group"];
 pub(crate) fn socket_mode(text: &str) -> Result<u32, String> {
     match u32::from_str_radix(text, 8) {
         Ok(mode) if mode <= 0o777 => Ok(mode),
-        _ => Err("write permissions in octal, for example 660".to_owned()),
+        _ => Err("expected permissions in octal, for example 660".to_owned()),
     }
 }
 
@@ -21,7 +21,7 @@ pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
     if text.bytes().all(|b| b.is_ascii_digit()) {
         // To chown(2), `u32::MAX` means "leave unchanged".
         let id = text.parse().ok().filter(|id| *id != u32::MAX);
-        return id.ok_or_else(|| format!("{text} is no group id"));
+        return id.ok_or_else(|| format!("invalid group id {text}"));
     }
     for file in GROUP_FILES {
         let groups = match std::fs::read(file) {
@@ -32,7 +32,7 @@ pub(crate) fn socket_group(text: &str) -> Result<u32, String> {
             return Ok(id);
         }
     }
-    Err(format!("there is no group {text:?} in {}", GROUP_FILES[0]))
+    Err(format!("group {text:?} not found in {}", GROUP_FILES[0]))
 }
 
 /// Searches group(5) lines: name, password, id, members.

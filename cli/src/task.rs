@@ -138,7 +138,7 @@ async fn make(mds: &MdsClient, work: &Work, repository: String) -> Result<TaskVi
         key: key.into(),
     };
     let made = mds.create_service_task(request).await;
-    made.map(TaskView::from).context(format!("make a task of kind {}", work.kind()))
+    made.map(TaskView::from).context(format!("create a task of kind {}", work.kind()))
 }
 
 async fn stat(mds: &Mds, id: u64) -> Result<TaskView> {

@@ -14,7 +14,7 @@ const DAYS: u32 = 730;
 pub(crate) enum TlsCommand {
     /// Create a certificate authority: its certificate and key, in a new folder
     #[command(
-        after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: who has ca-key.pem can make certificates."
+        after_help = "Example:\n  ogee tls authority /root/ogee-ca\n\nKeep the folder off the hosts of the cluster: anyone with ca-key.pem can issue certificates."
     )]
     Authority {
         /// The folder to create

@@ -18,7 +18,7 @@ Examples:
   ogee trash restore vm1                   # the volume that was deleted last under this name
   ogee trash restore vm1 --as vm1-old      # vm1 exists again
   ogee trash restore vm1@monday
-  ogee trash rm vm1                        # for good, to have its space now
+  ogee trash rm vm1                        # permanently, to free its space now
   ogee trash empty
   ogee trash keep vm1 --hours 168          # a week, for this volume
 
@@ -171,9 +171,9 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
             let item = find(&mds, &which).await?;
             let (volume, snapshot) = item.numbers();
             let done = mds.purge_trash(m::PurgeTrashRequest { volume, snapshot }).await;
-            done.context(format!("delete {} for good", item.name()))?;
+            done.context(format!("permanently delete {}", item.name()))?;
             out.result(&serde_json::json!({"deleted": item.name()}), |_| {
-                format!("{} is deleted for good", item.name())
+                format!("permanently deleted {}", item.name())
             })
         }
         TrashCommand::Keep { volume, hours, .. } => {
@@ -185,8 +185,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
             let done = mds.purge_trash(m::PurgeTrashRequest::default()).await;
             let m::PurgeTrashReply { purged, kept } = done.context("empty the trash")?;
             out.result(&serde_json::json!({"deleted": purged, "kept": kept}), |_| match kept {
-                0 => format!("the trash is empty; {purged} deleted for good"),
-                _ => format!("{purged} deleted for good; {kept} stay, because clones depend on them (ogee trash ls)"),
+                0 => format!("the trash is empty; {purged} permanently deleted"),
+                _ => format!("{purged} permanently deleted; {kept} stay, because clones depend on them (ogee trash ls)"),
             })
         }
     }
@@ -199,7 +199,7 @@ pub(crate) async fn keep(mds: &MdsClient, volume: &VolumePath, hours: Option<u32
 }
 
 pub(crate) fn describe_time(hours: Option<u32>) -> String {
-    hours.map_or_else(|| "that of the cluster".to_owned(), |hours| counted(hours, "hour"))
+    hours.map_or_else(|| "cluster default".to_owned(), |hours| counted(hours, "hour"))
 }
 
 /// The message after a deletion, with the restore command if the item is in the trash.
@@ -207,7 +207,7 @@ pub(crate) fn how_to_restore(what: &str, until_unix_ms: u64) -> String {
     match until_unix_ms {
         0 => format!("deleted {what}"),
         until => format!(
-            "deleted {what}; until {} this brings it back: ogee trash restore {what}",
+            "deleted {what}; to undo this before {}: ogee trash restore {what}",
             date(until)
         ),
     }

@@ -25,7 +25,7 @@ pub(crate) enum VerifyCommand {
         after_help = "Examples:\n  ogee verify volume vm1\n  ogee verify volume vm1@before-upgrade --json\n  \
         ogee verify volume vm1 --cancel\n\n\
         It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers go on\n\
-        when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later order takes the place of an earlier one.\n\
+        when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later request replaces an earlier one.\n\
         Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared."
     )]
     Volume {
@@ -66,7 +66,7 @@ async fn order(mds: &Mds, of: &VolumeRef, cancel: bool) -> Result<m::OrderScrubR
     let volume = of.path.to_string();
     let snapshot = of.snapshot.clone().unwrap_or_default();
     let request = m::OrderScrubRequest { volume, snapshot, cancel, ..Default::default() };
-    mds.order_scrub(request).await.context("order a verification")
+    mds.order_scrub(request).await.context("request a verification")
 }
 
 /// Shows progress until no chunkserver is verifying.
@@ -85,7 +85,7 @@ async fn watch(
         let obeyed = |s: &m::Scrub| s.verify.map_or(0, |r| r.order);
         if let Some(other) = own.iter().find(|s| obeyed(s) > ordered.order) {
             return Err(fail::conflict(format!(
-                "verify: chunkserver {} was ordered to verify another volume, or to stop; try again later",
+                "verify: chunkserver {} was asked to verify another volume, or to stop; try again later",
                 other.chunkserver
             )));
         }

@@ -81,8 +81,8 @@ pub(crate) enum VolumeCommand {
     /// Make a clone independent by copying its parents' data into it, in the background
     #[command(
         after_help = "Examples:\n  ogee volume flatten tenant-a/web/disk0 --wait\n  ogee volume flatten tenant-a/web/disk0 --cancel\n\n\
-        Guests go on meanwhile. When it is done the parent's snapshot can be deleted.\n\
-        Pace: flatten_mib_per_second of the chunkservers."
+        Guests keep running meanwhile. When it is done the parent's snapshot can be deleted.\n\
+        Rate: flatten_mib_per_second of the chunkservers."
     )]
     Flatten(FlattenArgs),
     /// Have snapclone fill a lazily restored volume, so that it no longer needs its backup
@@ -160,14 +160,14 @@ pub(crate) fn volume_size(text: &str) -> Result<u64, Box<dyn std::error::Error +
     }
     let min = ByteLen(VOLUME_BYTES_MIN);
     let max = ByteLen(VOLUME_BYTES_MAX);
-    Err(format!("a volume has {min} to {max}").into())
+    Err(format!("volume size must be between {min} and {max}").into())
 }
 
 /// Parses a logical sector size: 512 or 4,096 bytes.
 pub(crate) fn sector_size(text: &str) -> Result<u32, String> {
     match parse_bytes(text).ok().and_then(|bytes| u32::try_from(bytes).ok()) {
         Some(bytes @ (SECTOR_BYTES | PAGE_BYTES)) => Ok(bytes),
-        _ => Err("a logical sector has 512 or 4096 bytes".to_owned()),
+        _ => Err("sector size must be 512 or 4096".to_owned()),
     }
 }
 
@@ -334,7 +334,7 @@ async fn flatten(mds: &MdsClient, out: Output, args: &FlattenArgs) -> Result<()>
         (1.., _, _) => format!("{path} is being flattened; see: ogee volume info {path}"),
         (0, true, _) => format!("{path} is not being flattened"),
         (0, false, 0) => format!("{path} has no parent"),
-        (0, false, _) => format!("{path} is not being flattened any more"),
+        (0, false, _) => format!("{path} is no longer being flattened"),
     };
     out.result(&VolumeDetails::from(volume), |_| text)
 }
@@ -368,7 +368,7 @@ pub(crate) fn describe(v: &VolumeDetails) -> String {
     let attached = if v.view.attached { format!("yes, by {by}") } else { "no".to_owned() };
     let flatten = match v.view.flatten_total {
         0 => "-".to_owned(),
-        total => format!("under way, {} of {total} copysets done", v.view.flatten_done),
+        total => format!("in progress, {} of {total} copysets done", v.view.flatten_done),
     };
     let backup = match v.backup.as_str() {
         "" => "-".to_owned(),

@@ -57,12 +57,10 @@ struct InfoView {
 pub(crate) async fn info(context: &Context, mds: &MdsClient, args: &InfoArgs) -> Result<()> {
     let found = stat(mds, &args.volume).await?;
     let space = match args.space_timeout {
-        0 => Err("not asked for".to_owned()),
+        0 => Err("not requested".to_owned()),
         seconds => match timeout(Duration::from_secs(seconds.into()), count(context, args)).await {
             Ok(counted) => counted.map_err(|error| error.chain()),
-            Err(_) => {
-                Err(format!("not done within {seconds} s; --space-timeout has it wait longer"))
-            }
+            Err(_) => Err(format!("timed out after {seconds} s; raise --space-timeout")),
         },
     };
     let view = InfoView {
@@ -96,7 +94,7 @@ async fn count(context: &Context, args: &InfoArgs) -> Result<VolumeSpace> {
 fn data_text(view: &InfoView) -> String {
     match (view.data_bytes, view.own_bytes) {
         (Some(data), Some(own)) if view.volume.view.depth > 0 => {
-            format!("{} in one replica, {} of it its own", ByteLen(data), ByteLen(own))
+            format!("{} in one replica, {} of it exclusive", ByteLen(data), ByteLen(own))
         }
         (Some(data), _) => format!("{} in one replica", ByteLen(data)),
         _ => format!("not counted: {}", view.space_error.as_deref().unwrap_or("-")),

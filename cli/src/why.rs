@@ -97,7 +97,7 @@ fn advice(cause: DelayCause, sample: &m::IoSample, volume: &m::Volume) -> String
         DelayCause::Network(_) | DelayCause::Replication(_) => {
             "Check that host's link for loss and saturation.".to_owned()
         }
-        DelayCause::Host(_) => "Its host is busy or swapping: look at top there.".to_owned(),
+        DelayCause::Host(_) => "Its host is busy or swapping: run top there.".to_owned(),
         DelayCause::Disk(id) => format!("Check the disk; to drain it: ogee cluster out {id}"),
     }
 }
@@ -163,7 +163,7 @@ impl WhyView {
             ),
             Some(c) if c.ios + c.in_flight == 0 => "The guest sent no IO.".to_owned(),
             Some(c) if c.ios == 0 => {
-                format!("IO stands still: {} in flight, none ended.", c.in_flight)
+                format!("IO is stalled: {} in flight, none completed.", c.in_flight)
             }
             Some(_) => view.conclude(sample, &volume),
         };

@@ -9,7 +9,7 @@ const { useEffect, useState } = preactHooks;
 const HEADLINES = {
   served: ["good", "OK: all guests are served"],
   "at-risk": ["warn", "At risk: guests are served"],
-  "standing-still": ["bad", "Standing still: some guests wait"],
+  "stalled": ["bad", "Stalled: some guests wait"],
 };
 const AFFECTED_MAX = 20;
 /** The charts' longest span, and the time without a sample that breaks a line, in ms. */

@@ -95,6 +95,6 @@ async fn stop_one(name: &str, running: &ProcessHandle, deadline: Instant) -> Res
     if running.wait_end(KILL_LIMIT).await? {
         return Ok(StopOutcome::Killed);
     }
-    let text = format!("{name} (process {}) does not end, not even by SIGKILL", running.pid);
+    let text = format!("{name} (process {}) did not exit after SIGKILL", running.pid);
     Err(fail::failure(text))
 }

@@ -135,7 +135,7 @@ pub(crate) fn lock(root: &Path) -> Result<File> {
     match file_lock::take(&file, file_lock::BRIEF) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => {
-            let text = format!("another ogee dev command works on {}; wait for it", root.display());
+            let text = format!("another ogee dev command is using {}; wait for it", root.display());
             Err(fail::conflict(text))
         }
         Err(TryLockError::Error(e)) => Err(CliError::file("lock", &path, e)),

@@ -72,7 +72,7 @@ impl DevCluster {
     pub fn connect(&self, description: &str) -> Result<Cluster> {
         let mds = self.mds_addrs();
         let description = description.to_owned();
-        let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set TLS up")?;
+        let network = Network::new(client_tls(&self.root)?.as_ref()).or_failure("set up TLS")?;
         let config = ClusterConfig { mds, network, description, ..ClusterConfig::default() };
         Cluster::connect_lazy(config).context("connect")
     }

@@ -83,7 +83,7 @@ pub(crate) async fn wait(
     let copysets = request.copysets.unwrap_or(0);
     let limit = request.timeout;
     let deadline = now() + limit;
-    let mut missing = "an answer of the MDS".to_owned();
+    let mut missing = "an answer from the MDS".to_owned();
     loop {
         let look = look_while_alive(mds, members, warn, copysets);
         let Ok(found) = tokio::time::timeout_at(deadline, look).await else { break };
@@ -93,7 +93,7 @@ pub(crate) async fn wait(
     }
     let root = members.first().and_then(|m| m.spec.dir.parent());
     let logs = root.map(|root| root.display().to_string()).unwrap_or_default();
-    let late = format!("the cluster does not serve after {} s", limit.as_secs());
+    let late = format!("the cluster is not ready after {} s", limit.as_secs());
     let text = format!("{late}: still waiting for {missing}; see the logs {logs}/*/log");
     Err(fail::unavailable(text))
 }
@@ -142,7 +142,7 @@ async fn revive(members: &mut [Member]) -> Result<Option<String>> {
                     let line = last_log_line(&member.spec);
                     let log = member.spec.log();
                     let text =
-                        format!("{name} ended with {status}: {line} (see {})", log.display());
+                        format!("{name} exited with {status}: {line} (see {})", log.display());
                     return Err(fail::failure(text));
                 }
             }
@@ -186,14 +186,14 @@ async fn look(
     copysets: u32,
 ) -> Result<Option<String>> {
     if mds.cluster_status().await.is_ok_and(|status| status.outdated_by != 0) {
-        let text = "the metadata is older than the cluster; guests that run go on, and everything else waits for: ogee mds recover";
+        let text = "the metadata is older than the cluster; running guests continue, and everything else waits for: ogee mds recover";
         return Err(fail::unavailable(text));
     }
     let Some(known) = answer(mds.list_chunkservers().await, "list chunkservers")? else {
         return Ok(Some(LEADER.to_owned()));
     };
     if let Some(silent) = chunkservers.iter().find(|c| !c.is_up(&known.chunkservers)) {
-        return Ok(Some(format!("a report of {}", silent.name)));
+        return Ok(Some(format!("a report from {}", silent.name)));
     }
     if let Some(missing) = ensure_pool(mds, chunkservers.len(), warn, copysets).await? {
         return Ok(Some(missing));
@@ -218,7 +218,7 @@ async fn ensure_pool(
     if let Some(pool) = list.pools.iter().find(|p| p.name == POOL && p.copysets > 0) {
         if copysets != 0 && copysets != pool.copysets {
             return Err(fail::conflict(format!(
-                "it has {} copysets, which cannot be changed; leave --copysets out",
+                "it has {} copysets, which cannot be changed; omit --copysets",
                 pool.copysets
             )));
         }

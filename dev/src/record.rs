@@ -48,7 +48,7 @@ impl DevClusterRecord {
         let Some(text) = read_if_exists(&path)? else { return Ok(None) };
         let record: Self = toml::from_str(&text).or_failure(format!("read {}", path.display()))?;
         if record.mds.is_empty() {
-            return Err(fail::failure(format!("{} names no mds", path.display())));
+            return Err(fail::failure(format!("{} lists no MDS", path.display())));
         }
         Ok(Some(record))
     }
@@ -74,7 +74,7 @@ pub fn mds_addrs(dir: &Path) -> Result<Vec<String>> {
 
 /// Reads the record in `dir`. Fails with `ErrorKind::NotFound` if there is none.
 pub(crate) fn load_existing(dir: &Path) -> Result<DevClusterRecord> {
-    let text = format!("{} holds no dev cluster; make one: ogee dev up --dir {0}", dir.display());
+    let text = format!("{} holds no dev cluster; create one: ogee dev up --dir {0}", dir.display());
     DevClusterRecord::load(dir)?.ok_or_else(|| fail::not_found(text))
 }
 

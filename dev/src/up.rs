@@ -74,17 +74,17 @@ fn record_for(root: &Path, args: &UpRequest) -> Result<DevClusterRecord> {
     };
     let nodes = record.mds.len();
     if mds_wanted.is_some_and(|wanted| wanted != nodes) {
-        let text = format!("it has {nodes} MDS nodes, which cannot be changed; leave --mds out");
+        let text = format!("it has {nodes} MDS nodes, which cannot be changed; omit --mds");
         return Err(fail::conflict(text));
     }
     if args.tls && !record.tls {
-        let text = "it was made without TLS, which cannot be changed here; leave --tls out";
+        let text = "it was created without TLS, which cannot be changed here; omit --tls";
         return Err(fail::conflict(text));
     }
     let have = record.chunkservers.len();
     match wanted {
         Some(wanted) if wanted < have => Err(fail::conflict(format!(
-            "it has {have} chunkservers, and none can be taken away; leave --chunkservers out"
+            "it has {have} chunkservers, and none can be removed; omit --chunkservers"
         ))),
         Some(wanted) if wanted > have => {
             let mut addrs = ports::choose(2 * (wanted - have))?;

@@ -129,7 +129,7 @@ impl SocketLock {
                 let was = before.0;
                 let path = self.path.display();
                 return Err(fail::conflict(format!(
-                    "{volume} is another volume now ({now}, was {was}), and a client of the one that was served may wait here: end it, then remove {path}"
+                    "{volume} is now a different volume ({now}, was {was}), and a client of the old one may be waiting here; stop it, then remove {path}"
                 )));
             }
         };
@@ -253,7 +253,7 @@ impl SocketLock {
     fn lock(path: &Path, socket: &Path) -> Result<File> {
         let in_use = format!("{}: another process serves this socket", socket.display());
         if !folder_of(path).is_dir() {
-            let text = format!("listen on {}: there is no such directory", socket.display());
+            let text = format!("listen on {}: no such directory", socket.display());
             return Err(fail::not_found(text));
         }
         let flags = i32::try_from(OFlags::NOFOLLOW.bits()).unwrap_or_default();
@@ -284,7 +284,8 @@ impl SocketLock {
         let mut lines = text.lines();
         if lines.next() != Some(MAGIC) {
             let path = path.display();
-            let text = format!("{path}: not a file of ogee; remove it, or use another socket path");
+            let text =
+                format!("{path}: not an ogee lock file; remove it, or use another socket path");
             return Err(fail::conflict(text));
         }
         let hex = |text| u64::from_str_radix(text, 16).ok();
@@ -491,6 +492,6 @@ mod tests {
         fs::write(&path, "ogee-client 1\nvm1\n12").expect("a file");
         assert_eq!(SocketLock::take(&socket, "vm1").expect("ours").client(), 0x12);
         fs::write(&path, "ogee-client 1\nvm").expect("a file");
-        assert_ne!(SocketLock::take(&socket, "vm1").expect("cut short").client(), 0);
+        assert_ne!(SocketLock::take(&socket, "vm1").expect("truncated").client(), 0);
     }
 }

@@ -20,9 +20,7 @@ pub async fn ask(control: &Path, request: Request) -> Result<Reply, CliError> {
             IoKind::NotFound => {
                 (ErrorKind::NotFound, " (is it running? see: ogee vhost-blk serve --help)")
             }
-            IoKind::ConnectionRefused => {
-                (ErrorKind::Unavailable, " (nobody listens there any more)")
-            }
+            IoKind::ConnectionRefused => (ErrorKind::Unavailable, " (nothing is listening)"),
             _ => (ErrorKind::Failure, ""),
         };
         CliError::caused(kind, format!("ask the daemon at {}{hint}", control.display()), e)
@@ -46,7 +44,7 @@ pub async fn ask(control: &Path, request: Request) -> Result<Reply, CliError> {
         Err(_) => {
             let limit = VHOST_CONTROL_REPLY_LIMIT.as_secs();
             let text = format!(
-                "the daemon at {} has not answered within {limit} s; it goes on with it",
+                "the daemon at {} did not answer within {limit} s; the request is still in progress",
                 control.display()
             );
             Err(fail::unavailable(text))

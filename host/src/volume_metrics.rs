@@ -36,16 +36,18 @@ type Counter<T> = (&'static str, &'static str, fn(&T) -> u64);
 
 /// Counters of each kind of IO.
 const OF_KIND: [Counter<OpStats>; 3] = [
-    ("volume_ios", "IOs that ended, well or not", |o| o.ops),
+    ("volume_ios", "Completed IOs, including failed ones", |o| o.ops),
     ("volume_io_errors", "IOs that failed", |o| o.errors),
-    ("volume_io_bytes", "Bytes of IOs that ended well", |o| o.bytes),
+    ("volume_io_bytes", "Bytes of successful IOs", |o| o.bytes),
 ];
 
 /// Counters of a volume as a whole.
 const OF_VOLUME: [Counter<VolumeStats>; 6] = [
-    ("volume_retries", "Attempts that did not end in success, redirects included", |s| s.retries),
-    ("volume_redirects", "Attempts answered by a chunkserver that does not lead", |s| s.redirects),
-    ("volume_unknown_outcomes", "Attempts without an answer in time", |s| s.unknown_outcomes),
+    ("volume_retries", "Unsuccessful attempts, including redirects", |s| s.retries),
+    ("volume_redirects", "Attempts answered by a chunkserver that is not the leader", |s| {
+        s.redirects
+    }),
+    ("volume_unknown_outcomes", "Attempts that timed out", |s| s.unknown_outcomes),
     ("volume_checksum_mismatches", "Replies and writes whose checksums did not match", |s| {
         s.checksum_mismatches
     }),
@@ -56,7 +58,7 @@ const OF_VOLUME: [Counter<VolumeStats>; 6] = [
 ];
 
 /// The gauge's name and help text.
-const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs that have not ended");
+const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs in flight");
 
 /// Writes counters summed over all volumes, and latencies by volume.
 pub fn fill(volumes: &[Volume], page: &mut Page<'_>) -> std::fmt::Result {

@@ -30,7 +30,7 @@ use std::io::{BufReader, Read};
 use std::path::{Path, PathBuf};
 use tokio::sync::mpsc;
 
-const READING: &str = "read the difference";
+const READING: &str = "read the diff";
 const WRITES_IN_FLIGHT: usize = 16;
 
 #[derive(Debug)]
@@ -126,21 +126,21 @@ async fn check(
     let known = known.map_err(|e| match (e.kind(), &header.from) {
         (ErrorKind::NotFound, None) => {
             let size = header.size_bytes;
-            e.followed_by(&format!("make it: ogee volume create {volume} --size {size}"))
+            e.followed_by(&format!("create it: ogee volume create {volume} --size {size}"))
         }
         _ => e,
     });
     if let (Some(_), Some(to)) = (known?, &header.to) {
         return Err(fail::conflict(format!(
             "{volume}@{to} exists. If `ogee checksum {volume}@{to}` prints what it prints for this \
-            snapshot at the source, the difference was applied before and all is done. Otherwise: \
+            snapshot at the source, the diff was applied before and all is done. Otherwise: \
             ogee snapshot rm {volume}@{to}, and repeat this with --rollback"
         )));
     }
     let Some(from) = &header.from else { return Ok(None) };
     let snapshot = find_snapshot(cluster, volume, from).await?.ok_or_else(|| {
         fail::not_found(format!(
-            "the difference starts from the snapshot {from}, which {volume} does not have; \
+            "the diff starts from the snapshot {from}, which {volume} does not have; \
             first apply the one that ends there"
         ))
     })?;
@@ -149,7 +149,7 @@ async fn check(
 
 async fn roll_back(cluster: &Cluster, volume: &VolumePath, header: &DiffHeader) -> Result<()> {
     let Some(snapshot) = header.from.clone() else {
-        let text = "the difference starts from an empty disk, so there is nothing to roll back to; \
+        let text = "the diff starts from an empty disk, so there is nothing to roll back to; \
             apply it to a new volume";
         return Err(fail::usage(text));
     };
@@ -175,12 +175,12 @@ async fn check_content(
         match &header.from {
             Some(from) if extent.changed => {
                 return conflict(format!(
-                    "{volume} was written to since {from}; to lose what was written, add --rollback"
+                    "{volume} was written to since {from}; to discard those writes, add --rollback"
                 ));
             }
             None if extent.kind != ExtentKind::Hole => {
                 return conflict(format!(
-                    "the difference starts from an empty disk, and {volume} is not empty; \
+                    "the diff starts from an empty disk, and {volume} is not empty; \
                     apply it to a new volume"
                 ));
             }
@@ -190,7 +190,7 @@ async fn check_content(
     if size > header.size_bytes {
         let has = ByteLen(size);
         let needs = ByteLen(header.size_bytes);
-        return conflict(format!("{volume} has {has}, more than the {needs} of the difference"));
+        return conflict(format!("{volume} has {has}, more than the {needs} of the diff"));
     }
     if size < header.size_bytes {
         grow_volume(cluster, device, header.size_bytes).await?;
@@ -325,7 +325,7 @@ async fn undo(
 ) -> CliError {
     // Without a start snapshot, `roll_back` fails and does nothing.
     match roll_back(cluster, volume, header).await {
-        Ok(()) => why.followed_by(&format!("{volume} is as it was before")),
+        Ok(()) => why.followed_by(&format!("{volume} is unchanged")),
         Err(_) => left_there(volume, header, why),
     }
 }
@@ -333,10 +333,10 @@ async fn undo(
 /// Adds advice for a volume that was not rolled back.
 fn left_there(volume: &VolumePath, header: &DiffHeader, why: CliError) -> CliError {
     let advice = match header.from {
-        Some(_) => "what was written is still there; repeat this with --rollback".to_owned(),
+        Some(_) => "the diff is partly applied; repeat this with --rollback".to_owned(),
         None => format!(
-            "{volume} has a part of the disk now; delete it (ogee volume rm {volume}) \
-            and make a new one"
+            "{volume} is incomplete; delete it (ogee volume rm {volume}) \
+            and create a new one"
         ),
     };
     why.followed_by(&advice)

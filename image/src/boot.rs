@@ -61,10 +61,10 @@ impl BootArgs {
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
             Ok(output) if output.status.success() => Ok(()),
             Ok(output) => {
-                Err(fail::usage(format!("{name} --version ended with {}", output.status)))
+                Err(fail::usage(format!("{name} --version exited with {}", output.status)))
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(fail::not_found(format!(
-                "there is no {name}: install QEMU (Debian: apt-get install qemu-system-x86), or name it: --qemu PROGRAM"
+                "{name} not found; install QEMU (Debian: apt-get install qemu-system-x86), or use --qemu PROGRAM"
             ))),
             Err(e) => Err(e).or_failure(format!("run {name}")),
         }
@@ -105,19 +105,22 @@ impl BootArgs {
             Ok(Ok(true)) => return Ok(took),
             Ok(Ok(false)) => {
                 let complaint = std::fs::read_to_string(&said).unwrap_or_default();
-                format!("QEMU ended before the guest said {expected:?}: {}", last_line(&complaint))
+                format!(
+                    "QEMU exited before the guest printed {expected:?}: {}",
+                    last_line(&complaint)
+                )
             }
             Ok(Err(e)) => return Err(e).or_failure("read the guest's console"),
             Err(_) if self.accel.is_none() && heard.text().is_empty() => {
                 return Err(fail::failure(format!(
-                    "not even the guest's firmware spoke within {} s; if KVM does not work on \
+                    "no output from the guest's firmware within {} s; if KVM does not work on \
                      this machine, add --accel tcg",
                     limit.as_secs()
                 )));
             }
-            Err(_) => format!("the guest did not say {expected:?} within {} s", limit.as_secs()),
+            Err(_) => format!("the guest did not print {expected:?} within {} s", limit.as_secs()),
         };
-        Err(fail::failure(format!("{why}; its console ends: {}", last_line(&heard.text()))))
+        Err(fail::failure(format!("{why}; last console output: {}", last_line(&heard.text()))))
     }
 
     fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {

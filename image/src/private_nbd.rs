@@ -53,7 +53,7 @@ pub(crate) async fn serve_during<D: BlockDevice, T>(
         done = work => done,
         ended = &mut serving => {
             ended.or_failure(action)?;
-            return Err(fail::failure("the disk is not served any more"));
+            return Err(fail::failure("the disk is no longer served"));
         }
     };
     drop(stop);

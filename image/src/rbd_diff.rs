@@ -33,11 +33,11 @@ pub(crate) enum DiffRange {
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DiffError {
-    #[error("it is no difference in the format \"rbd diff v1\"")]
+    #[error("not a diff in the format \"rbd diff v1\"")]
     NotADiff,
-    #[error("it is cut short")]
+    #[error("it is truncated")]
     CutShort,
-    #[error("record {tag:?} is unknown, out of place or outside the disk")]
+    #[error("record {tag:?} is unknown, out of order or outside the disk")]
     BadRecord { tag: char },
     #[error("it cannot be read")]
     Io(#[source] io::Error),

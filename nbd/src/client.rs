@@ -49,7 +49,7 @@ pub enum ClientError {
         source: io::Error,
     },
     /// The peer violated the NBD protocol.
-    #[error("{path}: what listens there does not speak NBD: {what}")]
+    #[error("{path}: not an NBD server: {what}")]
     Protocol {
         /// The server's socket.
         path: PathBuf,
@@ -131,7 +131,7 @@ fn negotiate(
                 let complete = |(size_bytes, flags)| Negotiated { size_bytes, flags, block_bytes };
                 return negotiated
                     .map(complete)
-                    .ok_or(NegotiationError::Protocol("no size of the export"));
+                    .ok_or(NegotiationError::Protocol("missing export size"));
             }
             option_reply::INFO => {
                 negotiated = export_info(&data).or(negotiated);
@@ -141,13 +141,13 @@ fn negotiate(
             _ => {}
         }
     }
-    Err(NegotiationError::Protocol("replies without end"))
+    Err(NegotiationError::Protocol("too many replies"))
 }
 
 /// Encodes a GO option that requests the block sizes.
 fn go(export: &str) -> Result<Vec<u8>, NegotiationError> {
-    let name_len =
-        u32::try_from(export.len()).map_err(|_| NegotiationError::Protocol("a name of 4 GiB"))?;
+    let name_len = u32::try_from(export.len())
+        .map_err(|_| NegotiationError::Protocol("export name too long"))?;
     let parts: [&[u8]; 7] = [
         &OPTION_MAGIC.to_be_bytes(),
         &option::GO.to_be_bytes(),
@@ -277,6 +277,6 @@ mod tests {
         ] {
             assert!(matches!(talk(&[says]).0, Err(NegotiationError::Protocol(_))), "{says:?}");
         }
-        assert!(matches!(talk(&[GREETING]).0, Err(NegotiationError::Io(_))), "cut short");
+        assert!(matches!(talk(&[GREETING]).0, Err(NegotiationError::Io(_))), "truncated");
     }
 }

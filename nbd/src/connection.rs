@@ -31,20 +31,18 @@ pub(crate) enum ConnectionError {
     #[error("handshake")]
     Handshake(#[from] HandshakeError),
     /// The client left after learning that TLS is required.
-    #[error("the client began no TLS, which is demanded here")]
+    #[error("TLS is required, but the client did not start it")]
     NoTls,
     #[error("TLS handshake")]
     Tls(#[source] io::Error),
-    #[error("handshake not over within {} s", limit.as_secs())]
+    #[error("handshake timed out after {} s", limit.as_secs())]
     HandshakeTimeout { limit: Duration },
     #[error("transmission")]
     Request(#[from] RequestError),
     #[error("the client closed the connection in the middle of a message")]
     Truncated,
     /// The client hung up with requests pending, and may have retried them elsewhere.
-    #[error(
-        "the client cut the connection; {requests} requests that it left in the socket are not carried out"
-    )]
+    #[error("the client closed the connection; dropped {requests} unread requests")]
     Cut { requests: usize },
     #[error("{verb}")]
     Io { verb: &'static str, source: io::Error },
@@ -102,7 +100,7 @@ pub(crate) async fn serve<D: BlockDevice>(
     tracing::debug!(target: "controlpath", peer, "NBD client connected");
     thread.counters.connected();
     match run(&mut stream, thread, peer).await {
-        Ok(()) => tracing::debug!(target: "controlpath", peer, "NBD client left"),
+        Ok(()) => tracing::debug!(target: "controlpath", peer, "NBD client disconnected"),
         Err(error) => {
             let cause = std::error::Error::source(&error)
                 .map(|cause| format!(": {cause}"))

@@ -101,8 +101,8 @@ async fn call<D: BlockDevice>(
         Command::Read { offset, len, one_chunk } => {
             let data = odd_range::read(device, sector, offset, len).await?;
             if data.len() != len as usize {
-                tracing::error!(target: "datapath", offset, len, got = data.len(), "read of a wrong length");
-                return Ok(failed(Errno::Io, "the device answered wrongly"));
+                tracing::error!(target: "datapath", offset, len, got = data.len(), "read returned the wrong length");
+                return Ok(failed(Errno::Io, "invalid reply from the device"));
             }
             return Ok(RequestOutcome::Read { data, one_chunk });
         }
@@ -230,7 +230,7 @@ fn failed(errno: Errno, reason: &'static str) -> RequestOutcome {
 
 fn refusal(kind: IoErrorKind) -> RequestRefusal {
     let (errno, reason) = match kind {
-        IoErrorKind::InvalidInput => (Errno::Inval, "the request does not fit the volume"),
+        IoErrorKind::InvalidInput => (Errno::Inval, "invalid request for this volume"),
         IoErrorKind::ReadOnly => (Errno::Perm, "the volume is read-only"),
         IoErrorKind::Fenced => (Errno::Shutdown, "another client took the volume"),
         IoErrorKind::NoSpace => (Errno::NoSpc, "the cluster has no space for new data"),

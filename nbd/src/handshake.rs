@@ -103,7 +103,7 @@ pub enum HandshakeError {
         magic: u64,
     },
     /// Longer than `NBD_OPTION_BYTES_MAX`.
-    #[error("option {option} has {len} bytes of data, at most {NBD_OPTION_BYTES_MAX} are taken")]
+    #[error("option {option} has {len} bytes of data, at most {NBD_OPTION_BYTES_MAX} are allowed")]
     OptionTooLong {
         /// The option.
         option: u32,
@@ -123,11 +123,11 @@ pub enum HandshakeError {
     #[error("EXPORT_NAME after EXTENDED_HEADERS")]
     ExportNameAfterExtended,
     /// EXPORT_NAME arrived before the required TLS, and has no error reply.
-    #[error("EXPORT_NAME without TLS, which is demanded here")]
+    #[error("EXPORT_NAME without TLS, which is required")]
     ExportNameWithoutTls,
     /// Plaintext follows STARTTLS. A real client waits for the reply, so this is an attempt to
     /// inject data into the TLS session.
-    #[error("{bytes} bytes in the clear behind STARTTLS")]
+    #[error("{bytes} unencrypted bytes after STARTTLS")]
     ClearBehindStartTls {
         /// Number of plaintext bytes.
         bytes: usize,
@@ -141,8 +141,7 @@ const fn invalid(message: &'static str) -> OptionRefusal {
     OptionRefusal(option_reply::ERR_INVALID, message)
 }
 
-const UNKNOWN_EXPORT: OptionRefusal =
-    OptionRefusal(option_reply::ERR_UNKNOWN, "there is no export of this name");
+const UNKNOWN_EXPORT: OptionRefusal = OptionRefusal(option_reply::ERR_UNKNOWN, "no such export");
 
 /// The server's side of one handshake.
 #[derive(Debug, Clone)]
@@ -279,7 +278,7 @@ impl Handshake {
             ABORT, EXTENDED_HEADERS, GO, INFO, LIST, LIST_META_CONTEXT, SET_META_CONTEXT,
             STRUCTURED_REPLY,
         };
-        const EXTENDED_ALREADY: &str = "extended headers are agreed on already";
+        const EXTENDED_ALREADY: &str = "extended headers are already negotiated";
         let is_extended = self.framing == Framing::Extended;
         match reply.code {
             ABORT => return Ok(Progress::Aborted),
@@ -321,7 +320,7 @@ impl Handshake {
                 self.chosen = Some((export, contexts));
             }
             _ => {
-                let unknown = "this option is not known here";
+                let unknown = "unknown option";
                 return Err(OptionRefusal(option_reply::ERR_UNSUP, unknown));
             }
         }

@@ -49,12 +49,12 @@ impl Protection {
             (option::STARTTLS, _) if !data.is_empty() => {
                 Refuse(ERR_INVALID, "this option takes no data")
             }
-            (option::STARTTLS, Self::Clear(Absent)) => Refuse(ERR_UNSUP, "this server has no TLS"),
-            (option::STARTTLS, Self::Begun) => Refuse(ERR_INVALID, "TLS has begun already"),
+            (option::STARTTLS, Self::Clear(Absent)) => Refuse(ERR_UNSUP, "TLS is not supported"),
+            (option::STARTTLS, Self::Begun) => Refuse(ERR_INVALID, "TLS is already active"),
             (option::STARTTLS, Self::Clear(Optional | Demanded)) => StartTls,
             (option::ABORT, Self::Clear(Demanded)) => Answer,
             (option::EXPORT_NAME, Self::Clear(Demanded)) => Close,
-            (_, Self::Clear(Demanded)) => Refuse(ERR_TLS_REQD, "this server wants TLS"),
+            (_, Self::Clear(Demanded)) => Refuse(ERR_TLS_REQD, "TLS is required"),
             (_, Self::Clear(Absent | Optional) | Self::Begun) => Answer,
         }
     }

@@ -42,7 +42,7 @@ pub enum RequestError {
         expected: u32,
     },
     /// Longer than `NBD_PAYLOAD_BYTES_MAX`.
-    #[error("a request has {len} bytes of payload, at most {NBD_PAYLOAD_BYTES_MAX} are taken")]
+    #[error("a request has {len} bytes of payload, at most {NBD_PAYLOAD_BYTES_MAX} are allowed")]
     PayloadTooLong {
         /// The length received.
         len: u64,
@@ -167,7 +167,7 @@ pub fn check(header: &RequestHeader, agreed: &Agreement) -> Result<Command, Requ
     let has = |bit| header.flags & bit != 0;
     if header.kind == command::FLUSH {
         if (offset, len) != (0, 0) {
-            return refuse(Errno::Inval, "a flush has no range");
+            return refuse(Errno::Inval, "a flush must not have a range");
         }
         return Ok(Command::Flush);
     }
@@ -213,10 +213,10 @@ fn check_flags(header: &RequestHeader, agreed: &Agreement) -> Result<(), Request
         _ => return refuse(Errno::Inval, "unknown command"),
     };
     if header.flags & !(own | flag::FUA) != 0 {
-        return refuse(Errno::Inval, "a flag that this command does not have");
+        return refuse(Errno::Inval, "invalid flag for this command");
     }
     if header.kind == command::BLOCK_STATUS && agreed.contexts.is_empty() {
-        return refuse(Errno::Inval, "no metadata context was agreed on");
+        return refuse(Errno::Inval, "no metadata context was negotiated");
     }
     Ok(())
 }

@@ -108,13 +108,13 @@ impl NbdConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// There are no exports, or too many.
-    #[error("{count} exports: 1 to {NBD_EXPORTS_MAX} can be served")]
+    #[error("invalid number of exports {count}: expected 1 to {NBD_EXPORTS_MAX}")]
     ExportCount {
         /// The configured count.
         count: usize,
     },
     /// Two exports have the same name.
-    #[error("{name} is to be exported twice")]
+    #[error("{name} is exported twice")]
     ExportTwice {
         /// The name.
         name: String,
@@ -134,13 +134,13 @@ pub enum ServeError {
         export: String,
     },
     /// A number of threads outside 1 to 64.
-    #[error("{threads} threads: 1 to {NBD_THREADS_MAX} are possible")]
+    #[error("invalid number of threads {threads}: expected 1 to {NBD_THREADS_MAX}")]
     Threads {
         /// The configured count.
         threads: usize,
     },
     /// A number of connections outside 1 to 1,024.
-    #[error("{connections} connections: 1 to {NBD_CONNECTIONS_MAX} are possible")]
+    #[error("invalid number of connections {connections}: expected 1 to {NBD_CONNECTIONS_MAX}")]
     Connections {
         /// The configured count.
         connections: usize,

@@ -104,7 +104,9 @@ pub fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
 /// Checks that the address is local, so that the daemons can listen on it.
 fn check_address(address: IpAddr) -> Result<()> {
     if address.is_unspecified() || TcpListener::bind((address, 0)).is_err() {
-        return Err(fail::usage(format!("{address} is no address of this host; see: ip address")));
+        return Err(fail::usage(format!(
+            "{address} is not an address of this host; see: ip address"
+        )));
     }
     Ok(())
 }
@@ -113,15 +115,15 @@ fn check_address(address: IpAddr) -> Result<()> {
 fn disk(root: &Path, dir: &Path) -> Result<Disk> {
     let refused = |why: &str| fail::usage(format!("--disk {}: {why}", dir.display()));
     if !dir.is_absolute() {
-        return Err(refused("give an absolute path"));
+        return Err(refused("expected an absolute path"));
     }
     let mount_point = within(root, dir);
     match is_mount_point(&mount_point) {
         Ok(true) => Disk::mounted(dir).ok_or_else(|| {
-            refused("give a folder whose name has only letters, digits, '.', '_' and '-'")
+            refused("the folder's name may contain only letters, digits, '.', '_' and '-'")
         }),
         Ok(false) => {
-            Err(refused("no disk is mounted there; mount one first, and name it in /etc/fstab"))
+            Err(refused("no disk is mounted there; mount one first, and add it to /etc/fstab"))
         }
         Err(e) => Err(CliError::file("open", &mount_point, e)),
     }
@@ -142,7 +144,7 @@ fn owner(root: &Path) -> Result<(u32, u32)> {
     let path = root.join("etc/passwd");
     let users = std::fs::read_to_string(&path).on_file("read", &path)?;
     plan::ids_of(&users, USER).ok_or_else(|| {
-        fail::not_found(format!("there is no user {USER}: install Ogee's package, which makes it"))
+        fail::not_found(format!("user {USER} not found; install Ogee's package, which creates it"))
     })
 }
 
@@ -156,7 +158,7 @@ pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<()> {
     }
     let folder = data_dir.display();
     let text =
-        format!("{folder} belongs to {USER}, not to root; type: runuser -u {USER} -- {command}");
+        format!("{folder} belongs to {USER}, not to root; run: runuser -u {USER} -- {command}");
     Err(fail::usage(text))
 }
 
@@ -188,6 +190,6 @@ fn start(unit: &str) -> Result<()> {
     if done.status.success() {
         return Ok(());
     }
-    let text = format!("{unit} does not start; its last lines say why: journalctl -n 5 -u {unit}");
+    let text = format!("{unit} failed to start; see: journalctl -n 5 -u {unit}");
     Err(fail::failure(text))
 }

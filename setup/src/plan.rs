@@ -267,7 +267,7 @@ fn client_file(nodes: &[SocketAddr], present: Option<&str>) -> Result<Option<Str
     let Ok(named) = named.collect::<Result<Vec<SocketAddr>, _>>() else { return Ok(None) };
     if !named.iter().any(|addr| nodes.contains(addr)) {
         return Err(fail::conflict(format!(
-            "{CLIENT_FILE} names another cluster, {}: take the line {KEY}= out first",
+            "{CLIENT_FILE} names another cluster, {}: remove the line {KEY}= first",
             list(&named)
         )));
     }
@@ -355,7 +355,7 @@ fn zone(
         (None, _) => Ok(request.host.clone()),
         (Some(zone), 1) => Ok((*zone).clone()),
         _ => {
-            let text = "the disks of this host are in several zones: say --zone NAME, or \
+            let text = "the disks of this host are in several zones; use --zone NAME, or \
                         --one-host for a zone of its own";
             Err(fail::usage(text))
         }

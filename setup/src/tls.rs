@@ -40,7 +40,7 @@ pub enum Holder<'a> {
 
 /// Creates a CA in `dir`, which must not exist yet.
 pub fn authority(dir: &Path) -> Result<()> {
-    let action = "make an authority";
+    let action = "create a certificate authority";
     let key = KeyPair::generate().or_failure(action)?;
     let certificate = authority_params().self_signed(&key).or_failure(action)?;
     make_folder(dir)?;
@@ -74,7 +74,7 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
         let path = authority.join(file);
         std::fs::read_to_string(&path).map_err(|e| {
             CliError::file("read", &path, e)
-                .with_advice("make an authority first: ogee tls authority DIR")
+                .with_advice("create an authority first: ogee tls authority DIR")
         })
     };
     let ca = read(CA_FILE)?;
@@ -97,7 +97,7 @@ pub fn issue(authority: &Path, out: &Path, holder: Holder<'_>, days: u32) -> Res
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
     params.extended_key_usages = usages;
     params.use_authority_key_identifier_extension = true;
-    let action = "make a certificate";
+    let action = "create a certificate";
     let key = KeyPair::generate().or_failure(action)?;
     let certificate = params.signed_by(&key, &issuer).or_failure(action)?;
     make_folder(out)?;

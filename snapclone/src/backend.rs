@@ -52,10 +52,10 @@ impl Backend {
                 if let Err(error) = dir.check_mounted() {
                     return error;
                 }
-                "there is no repository; if it is on a disk of its own, that may not be mounted"
+                "repository not found; if it is on a separate disk, check that the disk is mounted"
             }
             BackendKind::S3(_) => {
-                "there is no repository; look at the server, the bucket and the prefix"
+                "repository not found; check the server, the bucket and the prefix"
             }
         };
         RepoError::new(RepoErrorKind::NoRepository, "open", self.url(), why)
@@ -201,7 +201,7 @@ impl RepoLocation {
             let path = absolute.then(|| Backend::directory(Path::new(path)));
             return path.ok_or_else(|| bad(&self.url, "the path must be absolute: file:///folder"));
         }
-        let wanted = "write file:///folder or s3://bucket/prefix";
+        let wanted = "expected file:///folder or s3://bucket/prefix";
         let rest = self.url.strip_prefix("s3://").ok_or_else(|| bad(&self.url, wanted))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
         if bucket.is_empty() {
@@ -209,7 +209,7 @@ impl RepoLocation {
         }
         let is_http = |e: &str| e.starts_with("http://") || e.starts_with("https://");
         if let Some(e) = self.endpoint.as_deref().filter(|e| !is_http(e)) {
-            return Err(bad(e, "write http://host:port or https://host:port"));
+            return Err(bad(e, "expected http://host:port or https://host:port"));
         }
         Backend::s3(&S3Options {
             bucket: bucket.to_owned(),

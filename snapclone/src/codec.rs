@@ -89,30 +89,31 @@ impl ObjectCodec {
     /// [`crate::RepoErrorKind::Corrupt`].
     pub(crate) fn decode(&self, name: &str, object: &[u8], content_max: usize) -> Result<Vec<u8>> {
         let bad = |why| RepoError::corrupt(name, why);
-        let (head, rest) = object.split_at_checked(HEAD).ok_or_else(|| bad("it is cut short"))?;
+        let (head, rest) = object.split_at_checked(HEAD).ok_or_else(|| bad("it is truncated"))?;
         if head[..4] != MAGIC {
-            return Err(bad("it is no object of a backup repository"));
+            return Err(bad("not a backup object"));
         }
         if head[4] != VERSION || head[5] & !(ZSTD | ENCRYPTED) != 0 || head[6..8] != [0, 0] {
             return Err(bad("its header is damaged or of a newer version"));
         }
         let content_len = usize_at(head, 8);
         if rest.len() < usize_at(head, 12) {
-            return Err(bad("it is cut short"));
+            return Err(bad("it is truncated"));
         }
         if rest.len() > usize_at(head, 12) || content_len > content_max {
-            return Err(bad("it is too long"));
+            return Err(bad("object too large"));
         }
         let decrypted;
         let body = match (&self.key, head[5] & ENCRYPTED != 0) {
             (None, false) => rest,
             (Some(key), true) => {
                 let (salt, buffer) =
-                    rest.split_at_checked(SALT).ok_or_else(|| bad("it is cut short"))?;
+                    rest.split_at_checked(SALT).ok_or_else(|| bad("it is truncated"))?;
                 let mut buffer = buffer.to_vec();
                 let opened =
                     cipher(key, salt, name).open_in_place(nonce(), Aad::from(head), &mut buffer);
-                let len = opened.map_err(|_| bad("it does not decrypt: it was changed"))?.len();
+                let len =
+                    opened.map_err(|_| bad("decryption failed: the object was modified"))?.len();
                 buffer.truncate(len);
                 decrypted = buffer;
                 &decrypted[..]
@@ -124,9 +125,9 @@ impl ObjectCodec {
             body.to_vec()
         } else {
             zstd::bulk::decompress(body, content_len)
-                .map_err(|e| bad("it does not decompress").because(e))?
+                .map_err(|e| bad("decompression failed").because(e))?
         };
-        if content.len() == content_len { Ok(content) } else { Err(bad("its length is wrong")) }
+        if content.len() == content_len { Ok(content) } else { Err(bad("length mismatch")) }
     }
 }
 
@@ -171,7 +172,7 @@ impl KeyFile {
         let name = path.display().to_string();
         let text = std::fs::read_to_string(path)
             .map_err(|e| RepoError::file("read key file", name.clone(), e))?;
-        let why = "it is not a key: write 64 hexadecimal digits, as from openssl rand -hex 32";
+        let why = "invalid key: expected 64 hexadecimal digits, as from openssl rand -hex 32";
         let bytes = unhex::<32>(&text.trim().to_ascii_lowercase());
         let bytes = bytes
             .ok_or_else(|| RepoError::new(RepoErrorKind::WrongKey, "read key file", name, why))?;

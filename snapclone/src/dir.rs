@@ -48,7 +48,7 @@ impl DirBackend {
     /// Fails if the directory's disk is not mounted.
     pub(crate) fn check_mounted(&self) -> Result<()> {
         let Some(point) = self.mounts.missing(&self.root) else { return Ok(()) };
-        let why = "by /etc/fstab a disk belongs there, and none is mounted; mount it first";
+        let why = "/etc/fstab lists a disk there, but it is not mounted; mount it first";
         Err(RepoError::new(RepoErrorKind::NoStorage, "use", point.display().to_string(), why))
     }
 
@@ -125,7 +125,7 @@ impl DirBackend {
                 Ok(object)
             })?;
             if object.len() > max {
-                return Err(RepoError::corrupt(&key, "it is too long"));
+                return Err(RepoError::corrupt(&key, "object too large"));
             }
             Ok(object)
         })
@@ -241,7 +241,7 @@ fn is_there(root: &Path, verb: &'static str, key: &str) -> Result<()> {
     if root.join(REPOSITORY).try_exists().map_err(|e| RepoError::file(verb, key, e))? {
         return Ok(());
     }
-    let why = "the repository is not there any more; is its folder mounted?";
+    let why = "the repository has disappeared; is its folder mounted?";
     Err(RepoError::new(RepoErrorKind::NoStorage, verb, key, why))
 }
 

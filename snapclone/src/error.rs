@@ -73,7 +73,7 @@ impl RepoError {
 
     /// A blocking thread panicked or was cancelled.
     pub(crate) fn thread(verb: &'static str, object: &str, source: JoinError) -> Self {
-        Self::new(RepoErrorKind::Failure, verb, object, "a thread ended").because(source)
+        Self::new(RepoErrorKind::Failure, verb, object, "a worker thread failed").because(source)
     }
 
     /// Attaches the underlying error.
@@ -88,7 +88,9 @@ impl RepoError {
         use io::ErrorKind as K;
         let (kind, why) = match source.kind() {
             K::NotFound => (NotFound, "it does not exist"),
-            K::PermissionDenied | K::ReadOnlyFilesystem => (Denied, "the file system refuses"),
+            K::PermissionDenied | K::ReadOnlyFilesystem => {
+                (Denied, "the file system denied access")
+            }
             K::StorageFull | K::QuotaExceeded => (NoSpace, "the file system is full"),
             _ => (Failure, "the file system failed"),
         };
@@ -114,6 +116,6 @@ pub enum TransferError {
     #[error(transparent)]
     Volume(#[from] ogee_client::IoError),
     /// The run's guard stopped the run before it published.
-    #[error("the backup was left to another run")]
+    #[error("another run took over the backup")]
     Withdrawn,
 }

@@ -139,6 +139,6 @@ async fn mark(repo: &Repository, key: &IndexKey, live: &mut HashSet<BlockRef>) -
 
 /// The error for a listed object that disappeared without an explanation.
 fn lost(object: String) -> RepoError {
-    let why = "it was there a moment ago; no block was deleted. If another collection ran, start again; else look after the storage: ogee backup verify";
+    let why = "it disappeared during the collection; no block was deleted. If another collection ran, try again; otherwise check the storage: ogee backup verify";
     RepoError::new(RepoErrorKind::Unavailable, "collect", object, why)
 }

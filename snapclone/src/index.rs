@@ -195,15 +195,15 @@ pub(crate) fn decode_index(
 ) -> Result<Option<Index>> {
     let content = codec.decode(key, object, max)?;
     let bad = |why| RepoError::corrupt(key, why);
-    let (address, json) = content.split_at_checked(32).ok_or_else(|| bad("it is cut short"))?;
+    let (address, json) = content.split_at_checked(32).ok_or_else(|| bad("it is truncated"))?;
     if codec.address(&[json])[..] != *address {
-        return Err(bad("its checksum is wrong"));
+        return Err(bad("checksum mismatch"));
     }
     let index: Option<Index> =
-        serde_json::from_slice(json).map_err(|e| bad("it is no index").because(e))?;
+        serde_json::from_slice(json).map_err(|e| bad("invalid index").because(e))?;
     let is_sound =
         index.as_ref().is_none_or(|i| i.is_sound() && key.ends_with(&format!("-{}", i.id)));
-    if is_sound { Ok(index) } else { Err(bad("it makes no sense, or is of a newer version")) }
+    if is_sound { Ok(index) } else { Err(bad("the index is inconsistent or from a newer version")) }
 }
 
 /// Encodes a leaf.
@@ -271,7 +271,7 @@ impl Merkle {
         if self.root(index.size_bytes) == index.root {
             return Ok(());
         }
-        Err(RepoError::corrupt(&index.id, "the Merkle root is not that of its blocks"))
+        Err(RepoError::corrupt(&index.id, "the Merkle root does not match its blocks"))
     }
 
     /// Returns the root in hexadecimal.

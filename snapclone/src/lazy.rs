@@ -88,7 +88,7 @@ fn pin(index: &Index) -> [u8; 32] {
 /// [`RepoErrorKind::Corrupt`] if the root is malformed, which a validated index rules out.
 pub fn parent_of(index: &Index, repository: &str) -> Result<mds::BackupParent> {
     let root: [u8; 32] =
-        unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "its root is no digest"))?;
+        unhex(&index.root).ok_or_else(|| RepoError::corrupt(&index.id, "invalid root digest"))?;
     Ok(mds::BackupParent {
         layer: 0,
         repository: repository.to_owned(),
@@ -144,7 +144,7 @@ impl RepositoryBackup {
             if is_of(&index, &self.parent) {
                 return Ok((repo, index));
             }
-            let why = "it is not the backup that the volume was made of";
+            let why = "it is not the backup that the volume was restored from";
             Err(damaged(RepoError::corrupt(&index.id, why)))
         });
         self.opened.get_or_try_init(|| open).await

@@ -36,7 +36,7 @@ impl BootProfile {
     /// Parses and validates the output of [`BootProfile::json`].
     pub fn parse(name: &str, json: &[u8]) -> Result<Self> {
         let profile: Self = serde_json::from_slice(json)
-            .map_err(|e| RepoError::corrupt(name, "it is no boot profile").because(e))?;
+            .map_err(|e| RepoError::corrupt(name, "invalid boot profile").because(e))?;
         let pages = VOLUME_BYTES_MAX / u64::from(PAGE_BYTES);
         let fits = |(first, count): &(u64, u32)| {
             *count > 0 && first.checked_add(u64::from(*count)).is_some_and(|end| end <= pages)
@@ -44,7 +44,7 @@ impl BootProfile {
         let is_short =
             json.len() <= BACKUP_PROFILE_BYTES_MAX && profile.bytes() <= BOOT_PROFILE_RECORD_BYTES;
         let is_sound = profile.format == FORMAT && is_short && profile.runs.iter().all(fits);
-        let why = "it makes no sense, or is of a newer version";
+        let why = "the index is inconsistent or from a newer version";
         if is_sound { Ok(profile) } else { Err(RepoError::corrupt(name, why)) }
     }
 

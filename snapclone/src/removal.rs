@@ -43,7 +43,7 @@ struct RemovalRecord {
 /// A removal in progress. Dropping it acts like a crash: lazy restores of the backup are refused
 /// until a collection abandons the removal.
 #[derive(Debug)]
-#[must_use = "carry it out or take it back"]
+#[must_use = "commit or cancel the removal"]
 pub struct Removal {
     repo: Repository,
     index: IndexKey,
@@ -66,7 +66,7 @@ impl Removal {
         {
             backend.delete(&self.key.record()).await?;
             let why =
-                "the removal took so long that a collection gave it up; remove the backup again";
+                "the removal took so long that a collection abandoned it; remove the backup again";
             let id = BackupId(self.index.run).to_string();
             return Err(RepoError::new(RepoErrorKind::Abandoned, "remove", id, why));
         }
@@ -97,7 +97,7 @@ impl Repository {
     /// [`RepoErrorKind::NotFound`], or the record cannot be written.
     pub async fn begin_removal(&self, id: BackupId) -> Result<Removal> {
         let keys = self.index_keys().await?;
-        let why = "there is no such backup";
+        let why = "no such backup";
         let missing = || RepoError::new(RepoErrorKind::NotFound, "remove", id.to_string(), why);
         let index = keys.into_iter().find(|key| key.run == id.0).ok_or_else(missing)?;
         // An abandoned run's tombstone stays forever, or the run could still publish.
@@ -145,7 +145,7 @@ impl Repository {
                 return Ok(());
             }
             if clock::now() >= until {
-                let why = "the backup is being removed; if whoever did that was interrupted, ogee backup gc gives it up after an hour (--abandon-after)";
+                let why = "the backup is being removed; if the removal was interrupted, ogee backup gc cancels it after an hour (--abandon-after)";
                 return Err(refused(RepoErrorKind::Abandoned, why));
             }
             tokio::time::sleep(REMOVAL_ASK_EVERY).await;
@@ -217,7 +217,7 @@ async fn began_before(repo: &Repository, key: &RemovalKey, limit: u64) -> Result
     let Some(json) = repo.backend.find(&name, BACKUP_RECORD_BYTES_MAX).await? else {
         return Ok(false);
     };
-    let why = "it is no record of a removal; if no backup is being removed, delete it";
+    let why = "invalid removal record; if no backup is being removed, delete it";
     let record: RemovalRecord =
         serde_json::from_slice(&json).map_err(|e| RepoError::corrupt(&name, why).because(e))?;
     Ok(record.began_unix_ms.saturating_add(limit) <= clock::unix_ms())

@@ -62,9 +62,9 @@ impl Repository {
     /// unsuitable.
     pub async fn create(backend: Backend, new: NewRepository) -> Result<Self> {
         let exists = || {
-            let why = "there is a repository already; nothing was changed";
+            let why = "a repository already exists; nothing was changed";
             let url = backend.url();
-            RepoError::new(RepoErrorKind::RepositoryExists, "make a repository at", url, why)
+            RepoError::new(RepoErrorKind::RepositoryExists, "create a repository at", url, why)
         };
         let description = describe(&new)?;
         if backend.find(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await?.is_some() {
@@ -89,21 +89,19 @@ impl Repository {
         let bad = |kind, why| RepoError::new(kind, "open", REPOSITORY, why);
         let RepoDescription { format, id, block_bytes, encryption } =
             serde_json::from_slice(&found).map_err(|e| {
-                bad(RepoErrorKind::Corrupt, "it is no description of a repository").because(e)
+                bad(RepoErrorKind::Corrupt, "invalid repository description").because(e)
             })?;
         if format != FORMAT {
-            let why = "the repository is of another format; use a newer ogee";
+            let why = "unsupported repository format; use a newer ogee";
             return Err(bad(RepoErrorKind::Unusable, why));
         }
         if !is_block_size(block_bytes) {
-            return Err(bad(RepoErrorKind::Corrupt, "its block size makes no sense"));
+            return Err(bad(RepoErrorKind::Corrupt, "invalid block size"));
         }
         let why = match (&encryption, &key) {
-            (None, Some(_)) => "the repository is not encrypted; leave the key file out",
-            (Some(_), None) => "the repository is encrypted; name its key file",
-            (Some(e), Some(key)) if e.key_check != key.check() => {
-                "this is not the repository's key"
-            }
+            (None, Some(_)) => "the repository is not encrypted; omit the key file",
+            (Some(_), None) => "the repository is encrypted; specify its key file",
+            (Some(e), Some(key)) if e.key_check != key.check() => "wrong key for this repository",
             (None, None) | (Some(_), Some(_)) => {
                 return Ok(Self { backend, codec: ObjectCodec { key }, block_bytes, id });
             }
@@ -149,7 +147,7 @@ impl Repository {
             && self.backups().await?.iter().flatten().any(|index| index.volume == name)
         {
             let why = "it is both a volume and the start of a backup's id; \
-                give the whole id or VOLUME@SNAPSHOT; see: ogee backup ls";
+                use the full id or VOLUME@SNAPSHOT; see: ogee backup ls";
             return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
         }
         if let [key] = by_id[..]
@@ -158,7 +156,7 @@ impl Repository {
             return Ok(index);
         }
         if by_id.len() > 1 {
-            let why = "several backups start so; give more digits";
+            let why = "ambiguous backup id; use more digits";
             return Err(RepoError::new(RepoErrorKind::Unusable, "find", name, why));
         }
         newest(self.read_indexes().await?, name)
@@ -228,7 +226,7 @@ impl Repository {
         let opened = tokio::task::spawn_blocking(move || {
             let content = codec.decode(&name, &object, len)?;
             if content.len() != len || codec.address(&[&content]) != block.address {
-                return Err(RepoError::corrupt(&name, "its content is not what was stored"));
+                return Err(RepoError::corrupt(&name, "its content does not match its hash"));
             }
             Ok(content)
         });
@@ -247,8 +245,7 @@ impl Repository {
             return Ok(vec![BlockRef::ZEROS; len]);
         }
         let content = self.block(leaf_ref, len * REF_BYTES).await?;
-        parse_leaf(&content, len)
-            .ok_or_else(|| RepoError::corrupt(&leaf_ref.key(), "it is no leaf"))
+        parse_leaf(&content, len).ok_or_else(|| RepoError::corrupt(&leaf_ref.key(), "invalid leaf"))
     }
 
     /// Streams all leaves of an index in order, with read-ahead.
@@ -258,7 +255,7 @@ impl Repository {
     ) -> impl futures_util::Stream<Item = Result<(usize, Vec<BlockRef>)>> + 'a {
         let read = move |(i, leaf_ref): (usize, Option<BlockRef>)| async move {
             let leaf_ref =
-                leaf_ref.ok_or_else(|| RepoError::corrupt(&index.id, "a leaf has no place"))?;
+                leaf_ref.ok_or_else(|| RepoError::corrupt(&index.id, "invalid leaf reference"))?;
             Ok((i, self.leaf(index, i, leaf_ref).await?))
         };
         stream::iter(index.leaf_refs().enumerate()).map(read).buffered(BACKUP_BLOCKS_PARALLEL)
@@ -327,10 +324,10 @@ fn newest(read: Vec<(IndexKey, Result<Index>)>, name: &str) -> Result<Index> {
         !is_other && !is_older
     };
     if let Some((_, error)) = damaged.into_iter().rfind(|(key, _)| may_be_newer(key)) {
-        let why = "a backup that may be the newest of it cannot be read; to take another, name it by its identity, as ogee backup ls tells it";
+        let why = "a backup that may be the newest cannot be read; to use another, specify its id from ogee backup ls";
         return Err(RepoError::new(error.kind, "find", name, why).because(error));
     }
-    let why = "there is no such backup; see: ogee backup ls";
+    let why = "no such backup; see: ogee backup ls";
     let missing = || RepoError::new(RepoErrorKind::NotFound, "find", name, why);
     found.map(|(_, index)| index.clone()).ok_or_else(missing)
 }

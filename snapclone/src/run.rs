@@ -47,7 +47,7 @@ pub(crate) async fn read_record(repo: &Repository, run: u64) -> Result<Option<Ru
     let read = || async {
         let found = repo.backend.find(&key, BACKUP_RECORD_BYTES_MAX).await?;
         let Some(json) = found else { return Ok(None) };
-        let why = "it is no record of a run; if no backup is running, delete it";
+        let why = "invalid run record; if no backup is running, delete it";
         let bad = || RepoError::corrupt(&key, why);
         let record: RunRecord = serde_json::from_slice(&json).map_err(|e| bad().because(e))?;
         if record.target.run == run { Ok(Some(record)) } else { Err(bad()) }
@@ -260,7 +260,7 @@ impl Run {
         if !backend.create(&target.key(), object).await?
             && self.repo.index(target).await?.as_ref() != Some(index)
         {
-            let why = "garbage collection gave this backup up, because it did not say that it lives; run it again";
+            let why = "garbage collection abandoned this backup because its heartbeat stopped; run it again";
             return Err(RepoError::new(RepoErrorKind::Abandoned, "publish", target.key(), why));
         }
         backend.settle().await?;

@@ -73,12 +73,11 @@ pub(crate) struct S3Backend {
     is_sound: Arc<OnceCell<()>>,
 }
 
-const IGNORES: &str = "the S3 server replaces objects although it is told not to \
-    (it ignores If-None-Match), so backups would get lost; nothing was changed. \
-    Use another server or a folder; what is there can be copied to it";
-const REFUSES: &str = "the S3 server does not know the header If-None-Match of a PUT, \
+const IGNORES: &str = "the S3 server ignores If-None-Match and overwrites objects, so backups would get lost; nothing was changed. \
+    Use another server or a folder; existing backups can be copied to it";
+const REFUSES: &str = "the S3 server does not support If-None-Match on PUT, \
     without which backups would get lost; nothing was changed. \
-    Use a newer server, another one or a folder; what is there can be copied to it";
+    Use a newer server, another one or a folder; existing backups can be copied to it";
 
 impl S3Backend {
     pub(crate) fn new(options: &S3Options) -> Result<Self> {
@@ -229,12 +228,12 @@ impl S3Backend {
         };
         let mut object = Vec::new();
         while let Some(part) = body.next().await {
-            let why = "the answer ended early";
+            let why = "the response ended early";
             let cut =
                 |e| RepoError::new(RepoErrorKind::Unavailable, "read all of", key, why).because(e);
             let part = part.map_err(cut)?;
             if object.len() + part.len() > max {
-                return Err(RepoError::corrupt(key, "it is too long"));
+                return Err(RepoError::corrupt(key, "object too large"));
             }
             object.extend_from_slice(&part);
         }
@@ -245,7 +244,7 @@ impl S3Backend {
     async fn not_found(&self, key: &str) -> RepoError {
         let (kind, why) = match self.exists(key).await {
             Ok(false) => (RepoErrorKind::NotFound, "it does not exist"),
-            Ok(true) => (RepoErrorKind::Unavailable, "the server lists it and does not find it"),
+            Ok(true) => (RepoErrorKind::Unavailable, "the server lists it but cannot find it"),
             Err(error) => return error,
         };
         RepoError::new(kind, "read", key, why)
@@ -274,7 +273,7 @@ impl S3Backend {
                 return Ok(found);
             }
             if next.is_none() || next == token {
-                let why = "the server answers the same page again";
+                let why = "the server returned the same page again";
                 return Err(RepoError::new(RepoErrorKind::Failure, "list", prefix, why));
             }
             token = next;
@@ -301,7 +300,7 @@ impl S3Backend {
         if page.is_truncated().is_some() && is_counted && are_whole {
             return Ok(page);
         }
-        let why = "the answer broke off, or does not count its keys";
+        let why = "the listing is truncated or has no key count";
         Err(RepoError::new(RepoErrorKind::Unavailable, "list", prefix, why))
     }
 
@@ -342,7 +341,7 @@ where
 {
     use RepoErrorKind as K;
     let (kind, why) = match (code(&error), status(&error)) {
-        (Some("NoSuchBucket"), _) => (K::NoStorage, "there is no such bucket; make it first"),
+        (Some("NoSuchBucket"), _) => (K::NoStorage, "no such bucket; create it first"),
         (Some("NoSuchKey"), _) => (K::NotFound, "it does not exist"),
         (Some("QuotaExceeded" | "XMinioStorageFull"), _) | (_, Some(507)) => {
             (K::NoSpace, "the bucket is full")
@@ -352,29 +351,25 @@ where
         (Some("RequestTimeTooSkewed"), _) => {
             (K::Denied, "the clock of this machine or of the server is wrong")
         }
-        (Some("RequestTimeout"), _) => {
-            (K::Unavailable, "the server got it too slowly, after all retries")
-        }
+        (Some("RequestTimeout"), _) => (K::Unavailable, "the upload timed out, after all retries"),
         (_, Some(401 | 403)) => {
-            (K::Denied, "the server refuses; look at the credentials and the bucket's rights")
+            (K::Denied, "access denied; check the credentials and the bucket's permissions")
         }
         (_, Some(404)) => (
             K::NoStorage,
-            "the server finds neither it nor the bucket; look at the bucket's name and --endpoint",
+            "the server finds neither it nor the bucket; check the bucket's name and --endpoint",
         ),
-        (_, Some(501)) => {
-            (K::Unusable, "the server cannot do what a repository needs (conditional writes)")
-        }
+        (_, Some(501)) => (K::Unusable, "the server does not support conditional writes"),
         // 409: another conditional write of the key is under way.
         (_, Some(409 | 429 | 500..=599)) => {
             (K::Unavailable, "the server is overloaded or broken, after all retries")
         }
-        (_, Some(200..=299)) => (K::Unavailable, "the answer makes no sense, after all retries"),
-        (_, Some(_)) => (K::Failure, "the server refuses"),
+        (_, Some(200..=299)) => (K::Unavailable, "invalid response, after all retries"),
+        (_, Some(_)) => (K::Failure, "the server refused the request"),
         (_, None) if matches!(error, SdkError::ConstructionFailure(_)) => {
-            (K::Failure, "it cannot be asked for")
+            (K::Failure, "invalid request")
         }
-        (_, None) => (K::Unavailable, "the server does not answer; look at --endpoint"),
+        (_, None) => (K::Unavailable, "the server does not answer; check --endpoint"),
     };
     RepoError::new(kind, verb, key, why).because(error)
 }
@@ -387,11 +382,11 @@ fn http_client(options: &S3Options) -> Result<aws_sdk_s3::config::SharedHttpClie
     let unusable = |why| RepoError::new(RepoErrorKind::Unusable, "read certificates", &name, why);
     let pem = std::fs::read(path).map_err(|e| RepoError::file("read certificates", &name, e))?;
     if !pem.windows(27).any(|w| w == b"-----BEGIN CERTIFICATE-----") {
-        return Err(unusable("there is no certificate in it (PEM is needed)"));
+        return Err(unusable("no PEM certificate found"));
     }
     let store = TrustStore::empty().with_pem_certificate(pem);
     let context = TlsContext::builder().with_trust_store(store).build();
-    let context = context.map_err(|e| unusable("they cannot be used").because(e))?;
+    let context = context.map_err(|e| unusable("invalid certificates").because(e))?;
     Ok(tls.tls_context(context).build_https())
 }
 
@@ -416,7 +411,7 @@ fn credentials(options: &S3Options) -> Result<Credentials> {
     let why = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or name a file";
     let text = std::fs::read_to_string(&file).map_err(|e| denied(why).because(e))?;
     let profile = options.profile.clone().or_else(|| variable("AWS_PROFILE"));
-    let why = "the profile is not in it, or lacks aws_access_key_id or aws_secret_access_key";
+    let why = "the profile is missing, or lacks aws_access_key_id or aws_secret_access_key";
     profile_keys(&text, profile.as_deref().unwrap_or("default")).ok_or_else(|| denied(why))
 }
 
@@ -471,7 +466,7 @@ impl RetryPolicy {
                     return done;
                 }
                 Err(_) => {
-                    let why = "the server takes too long, after all retries";
+                    let why = "the request timed out, after all retries";
                     let error = RepoError::new(RepoErrorKind::Unavailable, verb, key, why);
                     return Err(RepoError { source: before, ..error });
                 }
@@ -485,7 +480,7 @@ impl RetryPolicy {
             }
             if attempts == S3_FIRST_ATTEMPTS {
                 let why: &dyn std::error::Error = &error;
-                tracing::warn!(target: "controlpath", error = why, "the storage of backups does not answer as it should; it is asked again");
+                tracing::warn!(target: "controlpath", error = why, "a request to the backup storage failed; retrying");
             }
             before = Some(Box::new(error));
             tokio::time::sleep(pause).await;

@@ -22,7 +22,7 @@ pub struct RunName(pub(crate) IndexKey);
 
 /// The text is not a valid run name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it is no name of a run")]
+#[error("invalid run name")]
 pub struct NoRunName;
 
 impl TryFrom<String> for RunName {

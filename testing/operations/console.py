@@ -281,7 +281,7 @@ def trouble_never_looks_healthy(user, hosts, console):
     expect(user.page.locator(".stale")).to_have_count(0)
     for host in hosts[1:]:
         host.disk.stop(signal.SIGKILL)
-    expect(headline).to_contain_text("Standing still")
+    expect(headline).to_contain_text("Stalled")
     expect(user.page.get_by_role("row", name="web1")).to_contain_text("IO waits")
     user.check_layout("outage")
     console.kill()

@@ -74,7 +74,7 @@ def story():
     wait_for("the outage", lambda: ogee("status")["copysets_with_leader"] == 0)
     hit = [(v["volume"], v["state"], v["percent"]) for v in ogee("cluster outage")]
     assert hit == [("vm1", "stopped", 100)], hit
-    assert "IO stands still" in text("why vm1 --seconds 1")
+    assert "IO is stalled" in text("why vm1 --seconds 1")
     two.disk.start()
     guest.stop()
 

@@ -33,7 +33,7 @@ pub(crate) struct Channel(Mutex<Option<UnixStream>>);
 impl Channel {
     pub(crate) fn set(&self, stream: UnixStream) {
         if let Err(error) = stream.set_write_timeout(Some(SEND_LIMIT)) {
-            tracing::warn!(target: "controlpath", %error, "no limit for messages to the front end");
+            tracing::warn!(target: "controlpath", %error, "failed to set a timeout for messages to the front end");
         }
         *self.0.lock() = Some(stream);
     }
@@ -53,10 +53,10 @@ impl Channel {
         let Some(stream) = channel.as_mut() else { return };
         match stream.write_all(&message) {
             Ok(()) => {
-                tracing::info!(target: "controlpath", "front end told to look at the volume's size")
+                tracing::info!(target: "controlpath", "notified the front end of a size change")
             }
             Err(error) => {
-                tracing::warn!(target: "controlpath", %error, "front end not told to look at the volume's size");
+                tracing::warn!(target: "controlpath", %error, "failed to notify the front end of a size change");
                 // Part of the message may have been sent.
                 *channel = None;
             }

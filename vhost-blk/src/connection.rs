@@ -60,7 +60,7 @@ impl<D: BlockDevice> Connection<D> {
                 Ok(None) => {}
                 // `handle_request` will hit the same error and report it.
                 Err(error) => {
-                    tracing::debug!(target: "controlpath", %error, "message not peeked at")
+                    tracing::debug!(target: "controlpath", %error, "failed to peek at a message")
                 }
             }
             if let Err(error) = requests.handle_request() {

@@ -53,7 +53,7 @@ struct Mapping {
 /// ([`crate::VhostBlkConfig::sealed_memory`]).
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "guest memory is not sealed against shrinking, which would end this daemon under all its guests: give the guest QEMU's \
+    "guest memory is not sealed against shrinking, which would crash this daemon for all its guests: give the guest QEMU's \
      memory-backend-memfd (libvirt: <source type='memfd'/>) or a daemon of its own"
 )]
 struct NotSealed;

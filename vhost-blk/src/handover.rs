@@ -106,13 +106,13 @@ pub enum HandOverRefusal {
     #[error("it serves something else, or with other options")]
     OtherSubject,
     /// The number of queues or ring entries differs.
-    #[error("it has another number of queues")]
+    #[error("it has a different number of queues")]
     OtherShape,
     /// The running daemon did not finish handling a front-end message in time.
-    #[error("the hypervisor waits for an answer of it")]
+    #[error("the hypervisor is waiting for its reply")]
     FrontEndBusy,
     /// Requests did not complete in time, and the front end keeps no in-flight memory.
-    #[error("requests in flight do not end, and the hypervisor keeps no in-flight memory")]
+    #[error("requests in flight do not complete, and the hypervisor keeps no in-flight memory")]
     InFlight,
     /// The running daemon had an internal error; see its log.
     #[error("it failed; see its log")]
@@ -121,7 +121,7 @@ pub enum HandOverRefusal {
     #[error("it is attaching the volume for a guest that has just arrived")]
     Attaching,
     /// A reason that this build does not know.
-    #[error("it gives a reason that this version does not know")]
+    #[error("unknown reason")]
     Unknown(u16),
 }
 
@@ -159,7 +159,7 @@ impl HandOverRefusal {
 #[derive(Debug, thiserror::Error)]
 pub enum HandOverError {
     /// The running daemon refused.
-    #[error("the running daemon goes on: {0}")]
+    #[error("the running daemon keeps serving: {0}")]
     Refused(HandOverRefusal),
     /// The protocol versions differ.
     #[error(
@@ -171,7 +171,7 @@ pub enum HandOverError {
         theirs: u16,
     },
     /// The running daemon belongs to another user.
-    #[error("the daemon at {path} is that of another user ({uid})")]
+    #[error("the daemon at {path} belongs to another user ({uid})")]
     OtherUser {
         /// The socket.
         path: PathBuf,
@@ -185,23 +185,23 @@ pub enum HandOverError {
     #[error(transparent)]
     Serve(#[from] crate::server::ServeError),
     /// A message was not sent or received.
-    #[error("speak with the running daemon")]
+    #[error("talk to the running daemon")]
     Wire(#[from] wire::WireError),
     /// The caller stopped this daemon before it took anything over.
-    #[error("stopped; the running daemon goes on")]
+    #[error("stopped; the running daemon keeps serving")]
     Stopped,
     /// The running daemon sent an unexpected message.
-    #[error("the running daemon said something out of place")]
+    #[error("unexpected message from the running daemon")]
     UnexpectedMessage,
     /// The transferred state is malformed.
     #[error(transparent)]
     State(#[from] state::StateError),
     /// This daemon cannot adopt the state that the front end negotiated.
-    #[error("go on with the hypervisor's connection")]
+    #[error("resume the hypervisor's connection")]
     FrontEnd(#[source] vhost::vhost_user::Error),
     /// The running daemon paused its rings but did not confirm that it stopped its IO. It may have
     /// stopped, so the caller must not rely on it to resume.
-    #[error("the running daemon did not let go; whether it goes on is unknown")]
+    #[error("the running daemon did not confirm the hand-over; it may or may not still serve")]
     NoGo(#[source] wire::WireError),
     /// A system call failed.
     #[error("{verb}")]

@@ -18,7 +18,7 @@ const LAYER_BITS: u32 = 40;
 const ATTACHES: u64 = (1 << (u64::BITS - LAYER_BITS)) - 1;
 
 /// A reset is not enough: to us it looks the same as waking from suspend to RAM.
-const BOOT_AGAIN: &str = "end the virtual machine and boot it again";
+const BOOT_AGAIN: &str = "stop the virtual machine and boot it again";
 
 /// Identifies the data that a server offers to its guest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -36,14 +36,14 @@ pub struct Identity {
 pub(crate) enum IdentityMismatch {
     /// The guest was served a different layer.
     #[error(
-        "the guest that comes back was served another volume, or this one before a rollback: if \
+        "the reconnecting guest was served another volume, or this one before a rollback: if \
          this is not its volume, serve that one here; if it is, {BOOT_AGAIN}"
     )]
     Layer,
     /// Another client has written the layer since.
     #[error(
-        "another client has written the volume since the guest that comes back was served, and \
-         the guest would write what it remembers over the new content: {BOOT_AGAIN}"
+        "another client has written the volume since the reconnecting guest was served, and \
+         the guest would write its stale caches over the new content: {BOOT_AGAIN}"
     )]
     Written,
 }

@@ -21,19 +21,21 @@ const TARGET_LETTERS_MAX: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LibvirtError {
     /// The path is not UTF-8, or has a character that XML cannot represent.
-    #[error("socket path {path:?}: XML cannot hold it; choose another")]
+    #[error("socket path {path:?}: not representable in XML; choose another")]
     SocketPath {
         /// The path.
         path: PathBuf,
     },
     /// libvirt does not accept this target for a virtio disk.
-    #[error("{target:?}: a disk of a guest is vda, vdb and so on")]
+    #[error("invalid target {target:?}: expected vda, vdb and so on")]
     Target {
         /// The rejected target.
         target: String,
     },
     /// A name that libvirt refuses.
-    #[error("{name:?}: a domain's name is not empty and has no slash and no control characters")]
+    #[error(
+        "invalid domain name {name:?}: must not be empty or contain slashes or control characters"
+    )]
     DomainName {
         /// The rejected name.
         name: String,

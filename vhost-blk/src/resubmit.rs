@@ -38,7 +38,7 @@ pub(crate) enum ResubmitError {
     #[error("recover requests in flight: map private ring")]
     Map(#[source] MmapRegionError),
     /// The front end has put guest memory at the private ring's address.
-    #[error("recover requests in flight: place private ring")]
+    #[error("recover requests in flight: insert private ring")]
     Insert(#[source] Option<GuestRegionCollectionError>),
     #[error("recover requests in flight: write private ring")]
     Write(#[source] GuestMemoryError),

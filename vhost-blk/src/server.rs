@@ -105,7 +105,7 @@ impl VhostBlkConfig {
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// A number of queues outside 1 to 64.
-    #[error("{num_queues} queues: 1 to {VHOST_QUEUES_MAX} can be served")]
+    #[error("invalid number of queues {num_queues}: expected 1 to {VHOST_QUEUES_MAX}")]
     NumQueues {
         /// The configured value.
         num_queues: u16,
@@ -428,7 +428,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         let peer = getsockopt(&connection.stream, PeerCredentials);
         self.stats.note_front_end(peer.map_or(0, |peer| peer.pid().cast_unsigned()));
         tracing::info!(target: "controlpath", socket = %self.config.socket.display(), "front end connected");
-        let (gone, notifier) = new_event().map_err(io_error("make connection event"))?;
+        let (gone, notifier) = new_event().map_err(io_error("create connection event"))?;
         let resizes = ResizeWatch::new(&self.device).map_err(io_error("watch size"))?;
         let span = tracing::Span::current();
         let (ended, waited) = std::thread::scope(|scope| {
@@ -445,7 +445,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         });
         match ended {
             Ok(Ok(ConnectionEnd::Closed(reason))) => {
-                tracing::info!(target: "controlpath", %reason, "front end left")
+                tracing::info!(target: "controlpath", %reason, "front end disconnected")
             }
             // `hand_over` has already logged this.
             Ok(Ok(ConnectionEnd::Left)) => {}
@@ -475,7 +475,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
             }
             self.drain(&connection.backend);
             if let Err(error) = connection.stream.shutdown(Shutdown::Both) {
-                tracing::debug!(target: "controlpath", %error, "connection is closed already");
+                tracing::debug!(target: "controlpath", %error, "connection is already closed");
             }
             return woken.map(|_| ServeEnd::Stopped);
         }

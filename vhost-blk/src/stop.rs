@@ -35,7 +35,7 @@ struct Stop {
 impl StopHandle {
     /// Creates a handle for [`crate::VhostBlkServer::bind`] or [`crate::serve`].
     pub fn new() -> Result<Self, ServeError> {
-        let event = new_event().map_err(io_error("make stop event"))?;
+        let event = new_event().map_err(io_error("create stop event"))?;
         Ok(Self(Arc::new(Stop { requested: AtomicBool::new(false), event })))
     }
 

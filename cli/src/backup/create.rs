@@ -84,7 +84,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<()> {
     };
     let done = tokio::select! {
         done = copy_all => done,
-        () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume goes on from here")),
+        () = signals.wait() => Err(fail::failure("interrupted; the next backup of the volume resumes from here")),
     };
     for name in taken {
         let path = name.path.to_string();
@@ -120,10 +120,10 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
     for source in &args.sources {
         let volume = source.path.to_string();
         let request = m::ListSnapshotsRequest { path: volume.clone() };
-        let list = cluster.mds().list_snapshots(request).await.context("look for the volume")?;
+        let list = cluster.mds().list_snapshots(request).await.context("look up the volume")?;
         let is_missing = |name: &&String| list.snapshots.iter().all(|s| s.name != **name);
         if let Some(name) = source.snapshot.as_ref().filter(is_missing) {
-            let text = format!("there is no snapshot {name:?} of volume {volume:?}");
+            let text = format!("snapshot {name:?} of volume {volume:?} not found");
             return Err(fail::not_found(text));
         }
     }
@@ -138,7 +138,7 @@ async fn leave(context: &Context, cluster: &Cluster, args: CreateArgs) -> Result
             keep: None,
         }),
         several if several.iter().any(|source| source.snapshot.is_some()) => {
-            let text = "with --detach several volumes are backed up as they are at one moment: name no snapshots, or one of them in each command";
+            let text = "--detach backs up several volumes from one consistency point; omit the snapshot names, or run one command per snapshot";
             return Err(fail::usage(text));
         }
         several => {
@@ -186,7 +186,7 @@ async fn copy(
     (args, throttle): (&CreateArgs, &Throttle),
 ) -> Result<CreatedBackup> {
     let start = clock::now();
-    let status = cluster.mds().cluster_status().await.context("ask for the cluster")?;
+    let status = cluster.mds().cluster_status().await.context("get the cluster status")?;
     let snapshot = name.snapshot.clone().unwrap_or_default();
     let found = find_snapshot(cluster, &name.path, &snapshot).await?;
     let volume = open_volume(cluster, name, OpenMode::ReadOnly).await?;

@@ -106,7 +106,7 @@ impl DrillReport {
         format!(
             "drill of {began}: {result} in {seconds:.1} s\n\
              backup    {backup} of {volume}@{snapshot}, taken {taken}, in {repository}\n\
-             restored  {size} with {data} of data, of use after {restore_ms:.0} ms\n\
+             restored  {size} with {data} of data, usable after {restore_ms:.0} ms\n\
              checked   {checked} read through the cluster in {check_seconds:.1} s: as backed up\n{}",
             boot_seconds.map(booted).unwrap_or_default(),
         )
@@ -176,8 +176,9 @@ async fn repository(
         return Ok((UNNAMED.to_owned(), all, args.open().await?));
     }
     let name = args.name()?;
-    let no_config = format!("--repo {name} is no place, and no --repo-config says where it is");
-    let unknown = format!("there is no repository {name:?}");
+    let no_config =
+        format!("--repo {name} is not a URL; to use a repository by name, add --repo-config FILE");
+    let unknown = format!("unknown repository {name:?}");
     let (all, repo) = open_configured(context, &name, &no_config, &unknown).await?;
     Ok((name, all, repo))
 }
@@ -217,7 +218,7 @@ async fn try_out(
     report.check_seconds = elapsed_seconds(start);
     if let Some(at) = compared.differs_at {
         let detail = format!("it differs in the block at byte {at}");
-        return Err(fail::failure(format!("the volume is not what was backed up: {detail}")));
+        return Err(fail::failure(format!("the volume does not match the backup: {detail}")));
     }
     if args.boot.boot {
         report.boot_seconds = Some(milliseconds(args.boot.run(&volume).await?) / 1000.0);
@@ -231,7 +232,9 @@ async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<()> {
     match cluster.mds().take_and_delete_volume(request).await {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);
-            Err(error.with_advice(&format!("it is left; delete it: ogee volume rm {path} --force")))
+            Err(error.with_advice(&format!(
+                "the volume remains; delete it: ogee volume rm {path} --force"
+            )))
         }
         _ => Ok(()),
     }

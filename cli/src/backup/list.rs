@@ -149,7 +149,7 @@ pub(crate) async fn rm(context: &Context, args: &RmArgs) -> Result<()> {
     let removal = repo.begin_removal(id).await.map_err(repo_failed)?;
     if !*force && let Err(refused) = refuse_needed(&repo, cluster.as_deref(), id).await {
         if let Err(e) = removal.take_back().await {
-            let action = "take the removal back; ogee backup gc does it after an hour";
+            let action = "cancel the removal; ogee backup gc cancels it after an hour";
             context.out.warn(&repo_failed(e).within(action).chain());
         }
         return Err(refused);
@@ -170,7 +170,7 @@ async fn refuse_needed(repo: &Repository, mds: Option<&MdsClient>, id: BackupId)
         None => Ok(BackupDependents::default()),
     };
     let own = own.context("ask whether a volume depends on the backup");
-    let advice = "nothing was removed; without asking: ogee backup rm --force";
+    let advice = "nothing was removed; to skip the check: ogee backup rm --force";
     let own = own.map_err(|e| e.with_advice(advice))?;
     let why = repo.why_needed(id, &own).await.map_err(repo_failed)?;
     why.map_or(Ok(()), |why| Err(fail::conflict(why)))
@@ -191,6 +191,7 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
     let blocks = report.blocks;
     let kept = report.kept_blocks;
     let runs = report.runs_given_up;
-    let text = format!("{blocks} blocks deleted, {kept} kept; {runs} interrupted backups given up");
+    let text =
+        format!("{blocks} blocks deleted, {kept} kept; {runs} interrupted backups abandoned");
     context.out.result(&result, |_| text)
 }

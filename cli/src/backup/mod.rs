@@ -39,7 +39,7 @@ pub(crate) enum BackupCommand {
         ogee backup create db/data db/log --repo file:///srv/backup\n  \
         ogee backup create vm1 --repo s3://backup/cluster-a --endpoint http://10.0.0.9:9000 --key-file /etc/ogee/backup.key\n\n\
         A volume without a snapshot is backed up from a snapshot that is taken for it and deleted again. A backup that was\n\
-        interrupted is gone on with by the next one of the same volume."
+        interrupted is resumed by the next one of the same volume."
     )]
     Create(create::CreateArgs),
     /// List the backups

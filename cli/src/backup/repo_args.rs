@@ -51,7 +51,7 @@ impl RepoArgs {
             let is_missing = e.kind == RepoErrorKind::NoRepository;
             let error = repo_failed(e);
             if is_missing {
-                error.with_advice(&format!("to make a new one: ogee backup init{}", self.words()))
+                error.with_advice(&format!("to create a new one: ogee backup init{}", self.words()))
             } else {
                 error.within(format!("open repository {}", self.repo))
             }
@@ -102,7 +102,7 @@ impl RepoArgs {
     pub(crate) fn name(&self) -> Result<String> {
         let plain = RepoLocation { url: self.repo.clone(), ..RepoLocation::default() };
         if self.location() != plain || check_name(&self.repo).is_err() {
-            let text = "with --detach or --lazy --repo is the name of a repository in snapclone's configuration, and says how to reach it by itself";
+            let text = "with --detach or --lazy, --repo must name a repository in snapclone's configuration; omit the other repository options";
             return Err(fail::usage(text));
         }
         Ok(self.repo.clone())

@@ -223,8 +223,8 @@ struct LazyRestoreView {
 /// Creates a volume on top of the backup and submits a task to hydrate it.
 async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
     let name = args.repo.name()?;
-    let no_config = "with --lazy name the configuration of the repositories: --repo-config FILE";
-    let unknown = "with --lazy --repo is the name of a repository";
+    let no_config = "--lazy requires --repo-config FILE";
+    let unknown = "with --lazy, --repo must be the name of a repository";
     let (_, repo) = open_configured(context, &name, no_config, unknown).await?;
     let index = repo.find(&args.backup).await.map_err(repo_failed)?;
     let cluster = context.cluster()?;
@@ -242,7 +242,7 @@ async fn lazily(context: &Context, args: RestoreArgs) -> Result<()> {
         Some(parent) => task::leave_hydrate(cluster.mds(), &path, parent, throttle).await,
         None => Ok(0),
     };
-    let advice = format!("the volume is there; have it filled: ogee volume hydrate {path}");
+    let advice = format!("the volume was created; to fill it: ogee volume hydrate {path}");
     let task = task.map_err(|e| e.with_advice(&advice))?;
     let backup = index.id;
     let size_bytes = spec.size_bytes;
@@ -263,7 +263,7 @@ async fn keep_backup(
     id: BackupId,
 ) -> Result<()> {
     use RepoErrorKind::{Denied, NoCreateIfAbsent, NoSpace};
-    let status = cluster.mds().cluster_status().await.context("ask for the cluster")?;
+    let status = cluster.mds().cluster_status().await.context("get the cluster status")?;
     match repo.pin(id, &status.cluster).await {
         // After a disaster, a repository that can only be read must be enough.
         Err(e) if matches!(e.kind, Denied | NoCreateIfAbsent | NoSpace) => {

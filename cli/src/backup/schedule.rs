@@ -84,7 +84,7 @@ fn group_name(text: &str) -> Result<String, String> {
     if name.len() <= BYTES_MAX {
         Ok(name)
     } else {
-        Err(format!("it has {} bytes, at most {BYTES_MAX} are possible", name.len()))
+        Err(format!("name too long: {} bytes, the maximum is {BYTES_MAX}", name.len()))
     }
 }
 
@@ -103,9 +103,9 @@ pub(crate) async fn run(context: &Context, command: ScheduleCommand) -> Result<(
         ScheduleCommand::Rm { name } => {
             let gone =
                 mds.delete_schedule(m::DeleteScheduleRequest { name: name.to_string() }).await;
-            gone.context(format!("end the schedule of {name}"))?;
+            gone.context(format!("remove the schedule of {name}"))?;
             context.out.result(&serde_json::json!({"removed": name.to_string()}), |_| {
-                format!("{name} is not backed up by a schedule any more")
+                format!("removed the backup schedule of {name}")
             })
         }
     }
@@ -127,7 +127,9 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
         weekly: args.keep_weekly,
     };
     if !keep.keeps_any() {
-        return Err(fail::usage(format!("{action}: at least one backup must stay: --keep-last 1")));
+        return Err(fail::usage(format!(
+            "{action}: at least one backup must be kept: --keep-last 1"
+        )));
     }
     let throttle = args.throttle.unwrap_or(0);
     let full = false;
@@ -141,7 +143,7 @@ async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<()> {
             (one.clone(), Work::Backup(task))
         }
         (None, _) => {
-            let why = "several volumes are a group, which needs a name: --group NAME";
+            let why = "a schedule of several volumes requires --group NAME";
             return Err(fail::usage(format!("{action}: {why}")));
         }
     };

@@ -13,7 +13,7 @@ pub(crate) enum Health {
     /// All guests are served, but one more failure may stall some, or an operator must act.
     AtRisk,
     /// The IO of some guests is stalled.
-    StandingStill,
+    Stalled,
 }
 
 impl Health {
@@ -22,7 +22,7 @@ impl Health {
         match self {
             Self::Served => {}
             Self::AtRisk => std::process::exit(8),
-            Self::StandingStill => std::process::exit(9),
+            Self::Stalled => std::process::exit(9),
         }
     }
 }
@@ -32,7 +32,7 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     if s.outdated_by > 0 {
         // Outdated metadata also has stale copyset information, so report nothing else.
         let reason = format!(
-            "the metadata is older than the cluster (chunkserver {} has seen newer): nothing is made, attached or deleted until it is \
+            "the metadata is older than the cluster (chunkserver {} has seen newer): nothing can be created, attached or deleted until it is \
              recovered: ogee mds recover",
             s.outdated_by
         );
@@ -47,10 +47,10 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     let copysets = |n: u32| format!("{n} of {} copysets", s.copysets);
     let problem =
         "have no leader or no majority of replicas, and IO on them waits (ogee cluster outage)";
-    add(Health::StandingStill, s.copysets_stopped, copysets(s.copysets_stopped), problem);
+    add(Health::Stalled, s.copysets_stopped, copysets(s.copysets_stopped), problem);
     let problem = "FULL: no new data on their copysets (ogee cluster chunkservers)";
     let full = s.chunkservers_full;
-    add(Health::StandingStill, full, verb(full, "chunkserver"), problem);
+    add(Health::Stalled, full, verb(full, "chunkserver"), problem);
     let problem = "stop if they lose one more replica (ogee cluster moves)";
     add(Health::AtRisk, s.copysets_at_risk, copysets(s.copysets_at_risk), problem);
     let problem = "behind and not catching up";
@@ -58,7 +58,7 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     if s.mds_may_fail == 0 {
         let down = s.mds.iter().filter(|n| !n.up && !n.role.is_empty() && n.role != "removed");
         let down = u32::try_from(down.count()).unwrap_or(u32::MAX);
-        let problem = "down, and without one more nothing can be made or attached (ogee mds ls)";
+        let problem = "down; if one more fails, nothing can be created or attached (ogee mds ls)";
         add(Health::AtRisk, down, verb(down, "MDS node"), problem);
     }
     let problem = "no backups any more (ogee backup schedule ls)";
@@ -72,7 +72,8 @@ pub(super) fn judge(s: &m::ClusterStatusReply) -> (Health, Vec<String>) {
     }
     let versions = match s.daemons_older {
         0 => {
-            "all daemons are upgraded, which is not finalised yet (ogee cluster upgrade)".to_owned()
+            "all daemons are upgraded, but the upgrade is not finalised yet (ogee cluster upgrade)"
+                .to_owned()
         }
         n => format!("versions are mixed: {} older (ogee cluster upgrade)", verb(n, "daemon")),
     };
@@ -95,7 +96,7 @@ pub(super) fn headline(health: Health, reasons: &[String]) -> String {
     let word = match health {
         Health::Served => "OK: all guests are served",
         Health::AtRisk => "AT RISK: guests are served",
-        Health::StandingStill => "STANDING STILL: some guests wait",
+        Health::Stalled => "STALLED: some guests wait",
     };
     match reasons {
         [] => word.to_owned(),
@@ -155,10 +156,10 @@ mod tests {
         assert!(health == Health::AtRisk && text.ends_with("ogee mds recover"), "{text}");
         let dead = m::ClusterStatusReply { copysets_stopped: 8, orphans: 1, ..degraded };
         let (health, text) = line(&dead);
-        assert_eq!(health, Health::StandingStill);
+        assert_eq!(health, Health::Stalled);
         assert!(
             text.starts_with(
-                "STANDING STILL: some guests wait; 8 of 16 copysets have no leader or no majority"
+                "STALLED: some guests wait; 8 of 16 copysets have no leader or no majority"
             ),
             "{text}"
         );

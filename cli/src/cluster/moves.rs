@@ -92,7 +92,7 @@ pub(super) fn warn_of_stranded(context: &Context, replicas: u32) {
     if replicas > 0 {
         context.out.warn(&format!(
             "no disk can take {}: each needs room in a zone that its copyset does not use; add a \
-             disk, or take one back with ogee cluster in",
+             disk, or return one to service with ogee cluster in",
             counted(replicas, "replica")
         ));
     }

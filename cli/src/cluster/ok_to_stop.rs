@@ -39,7 +39,7 @@ impl OkToStopView {
         self.chunkservers.extend(disks.iter().filter(named).map(|c| c.id));
         self.mds.extend(nodes.map(|node| node.id));
         if !disks.iter().any(|c| named(&c)) {
-            let text = format!("no chunkserver is on {host}: ogee cluster chunkservers");
+            let text = format!("no chunkserver found on {host}; see: ogee cluster chunkservers");
             return Err(fail::not_found(text));
         }
         Ok(())
@@ -86,12 +86,11 @@ fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<S
     for id in ids {
         let node =
             status.mds.iter().find(|n| n.id == *id).ok_or_else(|| {
-                fail::not_found(format!("there is no MDS node {id}: ogee mds ls"))
+                fail::not_found(format!("MDS node {id} not found; see: ogee mds ls"))
             })?;
         voters += usize::from(votes(node));
     }
-    let left =
-        "the rest of the MDS would be no majority: nothing could be made, attached or changed";
+    let left = "the MDS would lose its majority: nothing could be created, attached or changed";
     Ok((voters > (status.mds_may_fail as usize).saturating_sub(doubtful)).then(|| left.to_owned()))
 }
 
@@ -121,12 +120,12 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<()> {
     let mut objections = vec![];
     if !view.chunkservers.is_empty() {
         let request = m::CheckStopRequest { chunkservers: view.chunkservers.clone() };
-        let reply = mds.check_stop(request).await.context("look at the copysets")?;
+        let reply = mds.check_stop(request).await.context("check the copysets")?;
         objections.extend(objection(&reply));
     }
     if !view.mds.is_empty() {
         tokio::time::sleep(std::time::Duration::from_millis(NODES_AWAITED_MS)).await;
-        let status = mds.cluster_status().await.context("look at the MDS")?;
+        let status = mds.cluster_status().await.context("check the MDS")?;
         objections.extend(mds_objection(&status, &view.mds)?);
     }
     if !objections.is_empty() {

@@ -16,7 +16,7 @@ struct OrphanView {
 /// Reads `CHUNKSERVER:REPLICA`.
 pub(super) fn parse(text: &str) -> Result<(u32, u64), String> {
     let parts = text.split_once(':').and_then(|(c, r)| Some((c.parse().ok()?, r.parse().ok()?)));
-    parts.ok_or_else(|| "name a chunkserver and a replica, as in 5:17".to_owned())
+    parts.ok_or_else(|| "expected CHUNKSERVER:REPLICA, for example 5:17".to_owned())
 }
 
 pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result<()> {
@@ -36,10 +36,10 @@ pub(super) async fn run(context: &Context, delete: Option<(u32, u64)>) -> Result
     };
     let action = format!("delete orphan {chunkserver}:{replica}");
     let orphan = list.into_iter().find(|o| (o.chunkserver, o.replica) == (chunkserver, replica));
-    let none = || fail::not_found(format!("{action}: there is none; see: ogee cluster orphans"));
+    let none = || fail::not_found(format!("{action}: not found; see: ogee cluster orphans"));
     let orphan = orphan.ok_or_else(none)?;
     mds.delete_orphan(orphan).await.context(&action)?;
     context.out.result(&view(orphan), |o| {
-        format!("replica {} is deleted from chunkserver {}", o.replica, o.chunkserver)
+        format!("deleted replica {} from chunkserver {}", o.replica, o.chunkserver)
     })
 }

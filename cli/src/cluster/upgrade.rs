@@ -90,7 +90,7 @@ impl UpgradeView {
             (false, 0, 0) => "every daemon runs the new version, and each can still go back; when you are sure that you want to \
                  keep it: ogee cluster upgrade --finalize"
                 .to_owned(),
-            (false, 0, n) => format!("{} silent: start what is missing with the new version", counted(n, "daemon")),
+            (false, 0, n) => format!("{} not responding: start the missing daemons with the new version", counted(n, "daemon")),
             (false, n, _) => format!("{} to upgrade: restart one after the other with the new version", counted(n, "daemon")),
         }
     }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Chunkservers poll twice per second, so a live one reports well within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
-const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be put back. Name a copy that \
+const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be recovered. Name a copy that \
     `ogee mds backup` wrote: ogee mds recover --from FILE";
 /// Poll interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -93,9 +93,10 @@ fn may_replace(file: &Path, copy: &MetadataCopy) -> Result<()> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
         Err(e) => return Err(CliError::file("read", file, e)),
     };
-    let refuse = |why| Err(fail::conflict(format!("{} {why}; give another name", file.display())));
+    let refuse =
+        |why| Err(fail::conflict(format!("{} {why}; choose another name", file.display())));
     match MetadataCopy::decode_header(&old) {
-        Err(_) => refuse("exists and is no copy of metadata"),
+        Err(_) => refuse("exists and is not a metadata copy"),
         Ok(old) if old.cluster != copy.cluster => refuse("is a copy of another cluster's metadata"),
         Ok(old)
             if (old.version.lead, old.version.revision)
@@ -135,7 +136,7 @@ impl RecoveryView {
             counted(self.chunkservers, "chunkserver"),
         );
         for (title, lines) in
-            [("changed since that copy:", &self.changes), ("not put back:", &self.unknown)]
+            [("changed since that copy:", &self.changes), ("not recovered:", &self.unknown)]
         {
             if !lines.is_empty() {
                 text.push_str(&format!("\n{title}\n  {}", lines.join("\n  ")));
@@ -152,7 +153,7 @@ pub(super) async fn recover(context: &Context, args: RecoverArgs) -> Result<()> 
     let state =
         mds.gather_recovery(m::GatherRecoveryRequest { recovery: 0 }).await.context(action)?;
     if !state.outdated {
-        let text = "the metadata is as new as the cluster: there is nothing to recover";
+        let text = "the metadata is up to date: there is nothing to recover";
         return context.out.result(&serde_json::json!({"outdated": false}), |_| text.to_owned());
     }
     if let Some(file) = &args.from {
@@ -245,7 +246,7 @@ fn no_report(
     let ids: Vec<u32> =
         state.members.iter().filter(|c| !c.reported).map(|c| c.chunkserver).collect();
     fail::unavailable(format!(
-        "nothing was changed: chunkservers {names} do not report; start them and type the same command again. If they are lost for good: {}",
+        "nothing was changed: chunkservers {names} do not report; start them and run the same command again. If they are permanently lost: {}",
         args.command_without(&ids)
     ))
 }

@@ -16,7 +16,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   ogee mds --config /etc/ogee/mds.toml     # runs a node; a new one joins the cluster that it names
   ogee mds ls
-  ogee mds rm 3                            # its machine is dead, or to be taken away
+  ogee mds rm 3                            # its machine is dead, or to be retired
   ogee mds backup /srv/backup/metadata
   ogee mds recover                         # when `ogee status` says so";
 
@@ -58,15 +58,15 @@ pub(crate) enum MdsCommand {
     },
     /// Rebuild the metadata from its newest copy and the chunkservers' state
     #[command(
-        after_help = "Examples:\n  ogee mds recover --dry-run    # what would be put back, and what not\n  ogee mds recover\n\n\
-        For metadata that is lost, or older than the cluster: `ogee status` says so. Guests go on meanwhile.\n\
+        after_help = "Examples:\n  ogee mds recover --dry-run    # what would be recovered, and what not\n  ogee mds recover\n\n\
+        For metadata that is lost, or older than the cluster: `ogee status` says so. Guests keep running meanwhile.\n\
         If all metadata servers are lost, start new ones first, with `bootstrap = true` and at the old addresses."
     )]
     Recover(RecoverArgs),
 }
 
 pub(crate) fn run_daemon(args: &MdsArgs) -> Result<()> {
-    let missing = "mds: give --config FILE to run a node, or a command; see: ogee mds --help";
+    let missing = "mds: use --config FILE to run a node, or a command; see: ogee mds --help";
     daemon::run_mds(args.daemon.as_ref().ok_or_else(|| fail::usage(missing))?)
 }
 
@@ -140,7 +140,7 @@ pub(crate) async fn run(context: &Context, command: MdsCommand) -> Result<()> {
                 context.mds()?.remove_mds_node(m::RemoveMdsNodeRequest { id: node }).await;
             removed.context(format!("remove MDS node {node}"))?;
             context.out.result(&serde_json::json!({"removed": node}), |_| {
-                format!("MDS node {node} is removed; its process ends by itself")
+                format!("removed MDS node {node}; its process exits by itself")
             })
         }
     }

@@ -87,7 +87,7 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
         return map_all(context, &args).await;
     }
     let Some(volume) = args.volume.clone() else {
-        return Err(fail::usage("name a volume, or give --all"));
+        return Err(fail::usage("specify a volume or --all"));
     };
     let within = format!("map {volume}");
     let plan = plan(context, &args.dir, NbdtabEntry { volume, options: args.options });
@@ -117,7 +117,7 @@ fn plan(context: &Context, dir: &DirArgs, entry: NbdtabEntry) -> MappingPlan {
 /// Maps the table's entries in order. Existing mappings stay as they are.
 async fn map_all(context: &Context, args: &MapArgs) -> Result<()> {
     if args.options != MapOptions::parse(std::iter::empty()).or_failure("options")? {
-        return Err(fail::usage("with --all the options are in the table"));
+        return Err(fail::usage("with --all, options must be set in the table"));
     }
     let mut mapped = vec![];
     let mut failed = None;
@@ -175,7 +175,7 @@ fn check_same(device: &Path, mapped: u64, named: u64) -> Result<()> {
         "it is volume {named} now; {device} is volume {mapped}, which had this name before"
     );
     let advice =
-        format!("when nobody uses that device any more: ogee nbd unmap {device}, then map again");
+        format!("when that device is no longer in use: ogee nbd unmap {device}, then map again");
     Err(fail::conflict(text).with_advice(&advice))
 }
 

@@ -46,10 +46,10 @@ fn parse(text: &str) -> Result<Vec<NbdtabEntry>, Vec<String>> {
         let is_taken = |device: u32| entries.iter().any(|e| e.options.device == Some(device));
         match entry(&words) {
             Ok(entry) if entries.iter().any(|other| other.volume == entry.volume) => {
-                mistakes.push(format!("line {number}: {} is there twice", entry.volume));
+                mistakes.push(format!("line {number}: duplicate entry {}", entry.volume));
             }
             Ok(entry) if entry.options.device.is_some_and(is_taken) => {
-                mistakes.push(format!("line {number}: {} is there twice", words[1]));
+                mistakes.push(format!("line {number}: duplicate entry {}", words[1]));
             }
             Ok(entry) => entries.push(entry),
             Err(mistake) => mistakes.push(format!("line {number}: {mistake}")),
@@ -65,7 +65,7 @@ fn entry(words: &[&str]) -> Result<NbdtabEntry, String> {
     let (volume, device, options) = match *words {
         [volume, device] => (volume, device, ""),
         [volume, device, options] => (volume, device, options),
-        _ => return Err("write VOLUME DEVICE [OPTIONS]".to_owned()),
+        _ => return Err("expected VOLUME DEVICE [OPTIONS]".to_owned()),
     };
     let volume = VolumeRef::parse(volume).map_err(|e| format!("{volume}: {e}"))?;
     let device = (device != "-").then(|| format!("--device={device}"));

@@ -56,7 +56,7 @@ pub(crate) fn device_index(text: &str) -> Result<u32, String> {
     let digits = number.filter(|n| n.bytes().all(|b| b.is_ascii_digit()));
     // The kernel has 2^20 minor numbers, and a device uses at least 16.
     let index = digits.and_then(|n| n.parse().ok()).filter(|index| *index < 1 << 16);
-    index.ok_or_else(|| "write an NBD device, for example /dev/nbd0".to_owned())
+    index.ok_or_else(|| "expected an NBD device, for example /dev/nbd0".to_owned())
 }
 
 fn block_size(text: &str) -> Result<u64, String> {

@@ -68,7 +68,7 @@ pub(super) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
     let (what, of) = match (&args.volume, &args.socket) {
         (Some(volume), _) => (volume.to_string(), Which::Volume(volume.to_string())),
         (None, Some(socket)) => (socket.display().to_string(), Which::Socket(absolute(socket)?)),
-        (None, None) => return Err(fail::usage("name a volume, or give --socket")),
+        (None, None) => return Err(fail::usage("specify a volume or --socket")),
     };
     let request = Request::Detach(Detach { of, force: args.force, guest: None });
     order(&args.control, request).await.context(format!("detach {what}"))?;
@@ -85,7 +85,7 @@ pub(super) async fn list(context: &Context, args: &ControlArgs) -> Result<()> {
 }
 
 pub(super) async fn stats(context: &Context, args: &ControlArgs) -> Result<()> {
-    match ask(&args.control, Request::Stats).await.context("ask for figures")? {
+    match ask(&args.control, Request::Stats).await.context("get statistics")? {
         Reply::Stats(volumes) => context.out.result(&volumes, |volumes| stats_table(volumes)),
         _ => Err(not_asked_for()),
     }
@@ -109,7 +109,7 @@ async fn order(daemon: &ControlArgs, request: Request) -> Result<()> {
 }
 
 fn not_asked_for() -> CliError {
-    fail::failure("the daemon answered something else than it was asked")
+    fail::failure("unexpected reply from the daemon")
 }
 
 fn list_table(volumes: &[Listed]) -> String {

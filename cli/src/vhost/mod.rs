@@ -40,9 +40,9 @@ Example:
   ogee vhost-blk serve --control /run/ogee/vhost-blk.control --state /var/lib/ogee/vhost-blk.state --socket-mode 660 \\
     --socket-group libvirt-qemu --metrics 127.0.0.1:9200
 
-Who may write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
+Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
 It prints `ready` when each volume of the state file was tried once; one that fails is tried again every second. SIGTERM and SIGINT
-end it: requests in flight are answered first, then all volumes are given back; the state file keeps them for the next start.";
+end it: requests in flight are answered first, then all volumes are detached; the state file keeps them for the next start.";
 
 const ATTACH_EXAMPLES: &str = "\
 Examples:
@@ -50,7 +50,7 @@ Examples:
   ogee vhost-blk attach team/db --socket /run/ogee/team-db.sock --queues 4
   ogee vhost-blk attach golden@v1 --read-only
 
-When it returns the socket can be connected to. `ogee libvirt-xml` prints what libvirt has to be told.";
+When it returns the socket can be connected to. `ogee libvirt-xml` prints the XML for libvirt.";
 
 const HOOK_HELP: &str = "\
 Set-up, once per host (`make install-units` does it): a file in /etc/libvirt/hooks/qemu.d with
@@ -64,7 +64,7 @@ Examples:
   ogee vhost-blk detach --socket /run/ogee/v1.sock
   ogee vhost-blk detach vm1 --force   # its virtual machine loses the disk
 
-When it returns requests in flight were answered, the socket is gone and the volume is given back.";
+When it returns requests in flight were answered, the socket is gone and the volume is detached.";
 
 /// Arguments of `ogee vhost-blk`: one volume, or a command for the multi-volume daemon.
 #[derive(Debug, Args)]
@@ -210,7 +210,7 @@ struct DetachArgs {
 pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<()> {
     match (args.many, args.one) {
         (Some(ManyCommand::Serve(args)), _) => {
-            let action = format!("serve volumes by {}", args.control.display());
+            let action = format!("serve volumes with control socket {}", args.control.display());
             serve::run(context, &args).await.context(action)
         }
         (Some(ManyCommand::Attach(args)), _) => client::attach(context, args).await,
@@ -221,6 +221,6 @@ pub(crate) async fn run(context: &Context, args: VhostArgs) -> Result<()> {
         (Some(ManyCommand::LibvirtHook(args)), _) => hook::run(&args).await,
         (None, Some(args)) => single::run(context, &args).await,
         // Not reached: without a subcommand, clap requires the single-volume arguments.
-        (None, None) => Err(fail::usage("name a volume and --socket; see --help")),
+        (None, None) => Err(fail::usage("specify a volume and --socket; see --help")),
     }
 }

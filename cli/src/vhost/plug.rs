@@ -56,7 +56,7 @@ async fn plug(context: &Context, args: &PlugArgs) -> Result<String> {
     let socket = default_socket(control, &args.volume)?;
     let machine = DomainInfo::read(&virsh(&["dumpxml", "--domain", &args.guest], "")?, &socket)?;
     let target = args.target.clone().or(machine.free_target);
-    let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; give --target"))?;
+    let target = target.ok_or_else(|| fail::usage("vda to vdz are taken; use --target"))?;
     let read_only = args.volume.snapshot.is_some();
     let spec = Spec { read_only, ..Spec::new(args.volume.to_string(), socket.clone()) };
     let disk = LibvirtDisk::new(&socket, spec.queues).and_then(|disk| disk.with_target(&target));
@@ -98,7 +98,7 @@ impl DomainInfo {
                 .any(|node| node.has_tag_name(tag) && node.attribute(attribute) == Some(value))
         };
         if has("source", "path", &socket.to_string_lossy()) {
-            return Err(fail::conflict("the machine has this disk already"));
+            return Err(fail::conflict("the machine already has this disk"));
         }
         let name =
             domain.children().find(|node| node.has_tag_name("name")).and_then(|node| node.text());

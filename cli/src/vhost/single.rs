@@ -81,7 +81,7 @@ pub(crate) struct VhostBlkArgs {
 fn null_size(text: &str) -> Result<u64, String> {
     match parse_bytes(text) {
         Ok(bytes) if bytes > 0 && bytes % u64::from(PAGE_BYTES) == 0 => Ok(bytes),
-        Ok(_) => Err(format!("a null device has a multiple of {PAGE_BYTES} bytes")),
+        Ok(_) => Err(format!("the size of a null device must be a multiple of {PAGE_BYTES} bytes")),
         Err(error) => Err(error.to_string()),
     }
 }
@@ -119,7 +119,7 @@ impl SingleReadyView<'_> {
         });
         format!(
             "ready: {volume} ({size}) on {socket}\n\nQEMU (memory size as with -m {EXAMPLE_MEMORY_MIB}; \
-             QEMU before 9.2: reconnect=1 in place of reconnect-ms=200):\n  {args}{xml}{metrics}"
+             QEMU before 9.2: reconnect=1 instead of reconnect-ms=200):\n  {args}{xml}{metrics}"
         )
     }
 }

@@ -115,7 +115,7 @@ pub async fn look_up_incoming(
 pub async fn release(volume: &Volume) {
     if let Err(error) = close_volume(volume).await {
         let name = &volume.attach_info().name;
-        tracing::warn!(target: "controlpath", volume = %name, error = error.chain(), "volume not given back");
+        tracing::warn!(target: "controlpath", volume = %name, error = error.chain(), "failed to detach the volume");
     }
 }
 
@@ -130,7 +130,7 @@ async fn detached<T>(
 ) -> Result<T> {
     let Ok(done) = tokio::time::timeout(DETACH_TIMEOUT, detach).await else {
         let seconds = DETACH_TIMEOUT.as_secs();
-        let text = format!("detach {name}: IO in flight has not ended within {seconds} s");
+        let text = format!("detach {name}: IO in flight did not complete within {seconds} s");
         return Err(fail::unavailable(text));
     };
     done.map_err(|e| call_failed(&format!("detach {name}"), &e.0))

@@ -10,7 +10,7 @@ use ogee_proto::MdsErrorKind;
 pub fn call_failed(action: &str, error: &MdsCallError) -> CliError {
     let (kind, hint) = advice(error.kind);
     let unknown = error.outcome_unknown && !only_asks(error.rpc);
-    let unknown = if unknown { "; it may have been carried out all the same" } else { "" };
+    let unknown = if unknown { "; the operation may still have succeeded" } else { "" };
     let text = format!("{action}: {}{unknown}{hint}", error.message);
     CliError::new(kind, text).with_reason(error.kind.as_str())
 }
@@ -55,9 +55,9 @@ pub fn io_failed(error: IoError) -> CliError {
         IoErrorKind::Closed => (ErrorKind::Failure, "the volume was detached meanwhile"),
         IoErrorKind::Gone => (
             ErrorKind::NotFound,
-            "what was read is no more: it was deleted, or the volume was rolled back, in the meantime",
+            "the volume or snapshot was deleted or rolled back during the read",
         ),
-        IoErrorKind::InvalidInput => (ErrorKind::Failure, "the request does not fit the volume"),
+        IoErrorKind::InvalidInput => (ErrorKind::Failure, "invalid request for this volume"),
     };
     CliError::caused(kind, hint, error)
 }
@@ -98,8 +98,11 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_reported_only_of_changes() {
-        let reported =
-            |rpc| refusal(MdsErrorKind::Unavailable, rpc, true).chain().contains("carried out");
+        let reported = |rpc| {
+            refusal(MdsErrorKind::Unavailable, rpc, true)
+                .chain()
+                .contains("may still have succeeded")
+        };
         assert!(reported("create_volume") && reported("rollback_volume"));
         assert!(!reported("stat_volume") && !reported("cluster_status"));
     }

@@ -43,12 +43,12 @@ pub async fn refuse_taken(cluster: &Cluster, path: &VolumePath) -> Result<(), Cl
     match cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await {
         Ok(_) => {
             let text = format!(
-                "{path} exists; choose another name or delete it first: ogee volume rm {path}"
+                "{path} already exists; choose another name or delete it first: ogee volume rm {path}"
             );
             Err(fail::conflict(text).with_reason(MdsErrorKind::AlreadyExists.as_str()))
         }
         Err(e) if e.kind == MdsErrorKind::NotFound => Ok(()),
-        Err(e) => Err(call_failed("look for the volume", &e)),
+        Err(e) => Err(call_failed("look up the volume", &e)),
     }
 }
 
@@ -76,7 +76,7 @@ fn not_created(path: &VolumePath, error: &MdsCallError) -> CliError {
     let failed = call_failed(&format!("create volume {path}"), error);
     if error.kind == MdsErrorKind::AlreadyExists {
         failed.with_advice(&format!(
-            "the same command runs already, or one was killed; then: ogee volume rm {path} --force"
+            "the same command is already running, or was killed; if it was killed: ogee volume rm {path} --force"
         ))
     } else {
         failed
@@ -125,7 +125,7 @@ impl fmt::Display for ReplacedVolume {
         let Self { replaced, serial, serial_before } = self;
         write!(
             f,
-            "\nwhat it was before is {replaced}\nguests see another serial number, {serial}; those that find the disk by the old one need --serial {serial_before}"
+            "\nthe previous volume is now {replaced}\nguests see another serial number, {serial}; those that find the disk by the old one need --serial {serial_before}"
         )
     }
 }
@@ -154,7 +154,7 @@ pub async fn replace_volume(
         Ok(()) => Ok(()),
         Err(e) => match rename(cluster, &old_name, to).await {
             Err(back) if back.kind() != ErrorKind::NotFound => {
-                Err(e.with_advice(&format!("what {to} was is called {old_name} now")))
+                Err(e.with_advice(&format!("the previous {to} is now named {old_name}")))
             }
             _ => Err(e),
         },

@@ -98,16 +98,16 @@ fn a_missing_or_invalid_image_is_refused_without_a_cluster() {
     std::fs::write(dir.path().join("raw"), vec![1; 2 << 20]).expect("written");
     assert!(import("raw", &["--format", "qcow2"], 2).contains("not a qcow2 image"));
     assert!(import("raw", &["--size", "1M", "--format", "raw"], 2).contains("too small"));
-    assert!(import("raw", &[], 2).contains("say so: --format raw"), "nobody knows what it is");
+    assert!(import("raw", &[], 2).contains("use --format raw"), "nobody knows what it is");
     std::fs::write(dir.path().join("page.qcow2"), "<html>404</html>").expect("written");
     assert!(import("page.qcow2", &[], 2).contains("web page"));
     let stranger = import("https://example.org/a.qcow2", &["--allow-references"], 2);
-    assert!(stranger.contains("no other files of this host"));
+    assert!(stranger.contains("must not refer to local files"));
     let mut gpt = vec![0; 2 << 20];
     gpt[512..520].copy_from_slice(b"EFI PART");
     std::fs::write(dir.path().join("gpt"), gpt).expect("written");
-    assert!(import("gpt", &["--sector-size", "4096"], 2).contains("leave out --sector-size"));
-    assert!(import(".", &[], 2).contains("neither a regular file nor a block device"));
+    assert!(import("gpt", &["--sector-size", "4096"], 2).contains("omit --sector-size"));
+    assert!(import(".", &[], 2).contains("not a regular file"));
 }
 
 #[test]

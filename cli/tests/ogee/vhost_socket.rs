@@ -112,7 +112,7 @@ fn hostile_names_are_escaped_or_refused_in_one_line() {
         assert!(line.contains(word), "{args:?}: {line}");
     }
     let long = format!("/{}", "x".repeat(107));
-    assert!(refused(&xml(&["a", "--socket", &long])).contains("at most 107"));
+    assert!(refused(&xml(&["a", "--socket", &long])).contains("the maximum is 107"));
     let bytes = ogee()
         .args(["libvirt-xml", "a", "--socket"])
         .arg(OsStr::from_bytes(b"/x/\xff"))

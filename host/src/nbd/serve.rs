@@ -370,7 +370,7 @@ async fn look<'a>(
     if let Some(wanted) = &name.snapshot
         && !snapshots.iter().any(|snapshot| snapshot.name == *wanted)
     {
-        return Err(fail::not_found(format!("open {name}: there is no such snapshot")));
+        return Err(fail::not_found(format!("open {name}: no such snapshot")));
     }
     let volume_id = VolumeId(found.id);
     let takes = found.attached && writes;
@@ -483,7 +483,7 @@ fn serve_failed(error: ServeError) -> CliError {
         | ServeError::Thread(_)
         | ServeError::NotDrained { .. } => ErrorKind::Failure,
     };
-    let advice = "give --socket PATH or --listen ADDR, or start from a systemd socket unit";
+    let advice = "use --socket PATH or --listen ADDR, or start from a systemd socket unit";
     let is_nowhere = matches!(error, ServeError::Listen(ListenError::NothingInherited));
     let error = CliError::caused(kind, "NBD server", error);
     if is_nowhere { error.followed_by(advice) } else { error }
@@ -510,28 +510,27 @@ impl ServedFigures {
 impl Figures for ServedFigures {
     fn fill(&self, page: &mut Page<'_>) -> std::fmt::Result {
         let now = self.stats.now();
-        page.counter("nbd_connections", "Connections that were taken", now.connections)?;
-        let open = "Connections that have not ended";
+        page.counter("nbd_connections", "Accepted connections", now.connections)?;
+        let open = "Open connections";
         page.gauge("nbd_connections_open", open, now.connections_open)?;
-        let refused = "Connections closed at once, because all were in use";
+        let refused = "Connections refused at the connection limit";
         page.counter("nbd_connections_refused", refused, now.connections_refused)?;
-        page.counter("nbd_tls_connections", "Connections on which TLS began", now.tls_connections)?;
+        page.counter("nbd_tls_connections", "Connections that started TLS", now.tls_connections)?;
         let failed = Stage::ALL.iter().map(|stage| (stage.name(), now.failed(*stage)));
         let ended = "Connections that ended in an error";
         page.counters("nbd_connections_failed", ended, "stage", failed)?;
         let of = |value: fn(&CommandFigures) -> u64| {
             CommandKind::ALL.iter().map(move |kind| (kind.name(), value(&now.of(*kind))))
         };
-        let requests = "Requests that ended, well or not";
+        let requests = "Completed requests, including failed ones";
         page.counters("nbd_requests", requests, "command", of(|c| c.requests))?;
         let errors = "Requests answered with an error";
         page.counters("nbd_request_errors", errors, "command", of(|c| c.errors))?;
-        let bytes = "Bytes of the ranges of requests that ended well";
+        let bytes = "Bytes covered by successful requests";
         page.counters("nbd_request_bytes", bytes, "command", of(|c| c.bytes))?;
-        let time =
-            "Time from when requests were taken to when their replies could be sent, added up";
+        let time = "Total time from accepting requests until their replies were ready";
         page.counters("nbd_request_microseconds", time, "command", of(|c| c.microseconds))?;
-        page.gauge("nbd_requests_in_flight", "Requests that have not ended", now.in_flight)?;
+        page.gauge("nbd_requests_in_flight", "Requests in flight", now.in_flight)?;
         volume_metrics::fill(self.volumes(), page)
     }
 }
@@ -564,9 +563,9 @@ impl TlsOptions {
     /// Loads and validates the certificates.
     fn load(&self) -> Result<NbdTls> {
         let proof = if self.anonymous { ClientProof::Nothing } else { ClientProof::Certificate };
-        let certificates = ServerTls::load(&self.dir, proof).or_usage("set TLS up");
+        let certificates = ServerTls::load(&self.dir, proof).or_usage("set up TLS");
         let certificates =
-            certificates.map_err(|e| e.with_advice("ogee tls daemon makes a certificate"))?;
+            certificates.map_err(|e| e.with_advice("to create a certificate: ogee tls daemon"))?;
         Ok(NbdTls { certificates: Arc::new(certificates), mode: self.mode })
     }
 }
@@ -583,13 +582,13 @@ fn schemes(tls: Option<&TlsOptions>) -> Schemes {
 /// Logs a warning for each address that gives other hosts unauthenticated access.
 fn warn_of_open_addresses(tls: Option<&TlsOptions>, listen: &[SocketAddr]) {
     let what = match tls {
-        None => "there is no TLS",
+        None => "TLS is off",
         Some(TlsOptions { mode: TlsMode::Allowed, .. }) => "TLS is not required",
-        Some(TlsOptions { anonymous: true, .. }) => "no certificate is asked for",
+        Some(TlsOptions { anonymous: true, .. }) => "no client certificate is required",
         Some(_) => return,
     };
     for addr in listen.iter().filter(|addr| !addr.ip().to_canonical().is_loopback()) {
-        tracing::warn!(target: "controlpath", %addr, "whoever reaches this address can read and write: {what}");
+        tracing::warn!(target: "controlpath", %addr, "anyone who reaches this address can read and write: {what}");
     }
 }
 

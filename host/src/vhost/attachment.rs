@@ -433,7 +433,7 @@ impl Attachment {
         if let Err(error) = self.remember(context, known).await {
             // Serve it anyway: the next daemon has the same client id and can resume the attach.
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
-                "the attach is not written down");
+                "failed to record the attach");
         }
         known
     }
@@ -462,13 +462,14 @@ impl Attachment {
     fn guest_ends_first(&self, context: &DaemonContext, error: CliError) -> CliError {
         let DaemonMode::Control { path, .. } = &context.mode else {
             return error
-                .with_advice("end the virtual machine that has this socket, then this daemon");
+                .with_advice("stop the virtual machine that has this socket, then this daemon");
         };
         let socket = self.spec.socket.to_string_lossy();
         let control = path.to_string_lossy();
         let words = ["ogee", "vhost-blk", "detach", "--socket", &socket, "--control", &control];
         let command = shell_words(&words.map(str::to_owned));
-        error.with_advice(&format!("end the virtual machine that has this socket, then: {command}"))
+        error
+            .with_advice(&format!("stop the virtual machine that has this socket, then: {command}"))
     }
 
     /// Serves until asked to stop. Returns an error if the server exits by itself.
@@ -501,13 +502,13 @@ impl Attachment {
         if !was_requested {
             if let Err(refusal) = closed {
                 tracing::warn!(target: "controlpath", volume = %self.name(), error = refusal.message,
-                    "volume not given back");
+                    "failed to detach the volume");
             }
             served?;
-            let why = "its server ended without being told to";
+            let why = "its server stopped unexpectedly";
             return Err(ControlRefusal::new(ErrorKind::Failure, why));
         }
-        tracing::info!(target: "controlpath", volume = %self.name(), "volume is not served any more");
+        tracing::info!(target: "controlpath", volume = %self.name(), "volume is no longer served");
         let was_ever_attached = self.known().is_some_and(|known| known.epoch.0 != 0);
         Ok(match served.and(closed) {
             Ok(IncomingEnd::GivenBack) => AttachmentEnd::Released,

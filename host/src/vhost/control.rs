@@ -93,7 +93,7 @@ fn turn_away(stream: UnixStream) {
     let line = reply_line(Reply::Error(ControlRefusal::new(ErrorKind::Unavailable, text)));
     let said = stream.into_std().and_then(|mut stream| stream.write_all(line.as_bytes()));
     if let Err(error) = said {
-        tracing::debug!(target: "controlpath", %error, "a control connection was turned away without a word");
+        tracing::debug!(target: "controlpath", %error, "failed to send a refusal on a control connection");
     }
 }
 
@@ -103,7 +103,7 @@ async fn converse(stream: UnixStream, daemon: Arc<Daemon>) {
     let mut read = BufReader::new(read);
     loop {
         let Ok(line) = timeout(VHOST_CONTROL_IDLE, next_line(&mut read)).await else {
-            return tracing::debug!(target: "controlpath", "silent control connection closed");
+            return tracing::debug!(target: "controlpath", "idle control connection closed");
         };
         let (reply, is_last) = match line {
             Err(error) => {

@@ -114,7 +114,7 @@ impl Daemon {
                 }
                 // Limits and conflicts were already checked when the file was read.
                 Err(refusal) => {
-                    tracing::error!(target: "controlpath", reason = refusal.message, "volume of the state file left out")
+                    tracing::error!(target: "controlpath", reason = refusal.message, "skipped a volume of the state file")
                 }
             }
         }
@@ -139,9 +139,9 @@ impl Daemon {
                 if !self.let_go(&attachment, is_gone) {
                     continue;
                 }
-                tracing::info!(target: "controlpath", volume = %attachment.name(), "its virtual machine is gone: volume is given back");
+                tracing::info!(target: "controlpath", volume = %attachment.name(), "its virtual machine is gone: detaching the volume");
                 if let Err(refusal) = self.end_one(&attachment).await {
-                    tracing::warn!(target: "controlpath", volume = %attachment.name(), error = refusal.message, "volume not given back");
+                    tracing::warn!(target: "controlpath", volume = %attachment.name(), error = refusal.message, "failed to detach the volume");
                 }
             }
         }
@@ -162,7 +162,7 @@ impl Daemon {
         let conflict = |text: String| ControlRefusal::new(ErrorKind::Conflict, text);
         if let Some(Guest { domain, .. }) = owner.as_ref().filter(|o| o.domain != guest.domain) {
             let text =
-                format!("{volume} is the disk of the virtual machine {domain}; end that first");
+                format!("{volume} is the disk of the virtual machine {domain}; stop that first");
             return Err(conflict(text));
         }
         let is_it = attachment.known().is_some_and(|known| known.volume_id == volume_id)
@@ -185,7 +185,7 @@ impl Daemon {
             return Ok(true);
         }
         if !self.let_go(attachment, |one| !one.is_connected()) {
-            return Err(conflict(format!("a virtual machine that runs uses {volume}")));
+            return Err(conflict(format!("a running virtual machine uses {volume}")));
         }
         self.end_one(attachment).await.map(|()| false)
     }
@@ -251,7 +251,7 @@ impl Daemon {
 
     /// Starts an added attachment and waits for its first attempt. Removes it on failure.
     async fn start(&self, attachment: &Arc<Attachment>, begin: StartReason) -> Result<()> {
-        let ending = |_| Err(fail::unavailable("the daemon is ending"));
+        let ending = |_| Err(fail::unavailable("the daemon is shutting down"));
         let started = self.begin(attachment, begin).await.unwrap_or_else(ending);
         if started.is_err() {
             // Let the task release whatever it opened first.
@@ -278,7 +278,7 @@ impl Daemon {
     async fn number(&self, which: &Which) -> Result<Option<VolumeId>, ControlRefusal> {
         let Which::Volume(text) = which else { return Ok(None) };
         let Ok(name) = VolumeRef::parse(text) else { return Ok(None) };
-        let advice = "which volume has this name now is not known; name the socket: --socket PATH";
+        let advice = "cannot resolve the volume's name; use --socket PATH";
         match look_up(&self.context.cluster, &name).await {
             Ok(found) => Ok(Some(VolumeId(found.id))),
             Err(e) if e.kind() == ErrorKind::Unavailable => Err(e.with_advice(advice).into()),
@@ -318,7 +318,7 @@ impl Daemon {
             let mut table = self.table();
             let attachment = table.find(&of, number)?;
             if attachment.is_connected() && !force {
-                let text = "a virtual machine is connected; stop it or unplug its disk first (with --force it loses the disk as it runs)";
+                let text = "a virtual machine is connected; stop it or unplug its disk first (with --force it loses the disk while running)";
                 return Err(ControlRefusal::new(ErrorKind::Conflict, text));
             }
             table.keep(&attachment, false);

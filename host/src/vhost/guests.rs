@@ -63,10 +63,10 @@ pub(super) async fn release(context: Arc<DaemonContext>, kept: SavedAttachment) 
         return context.store.forget(&kept).await;
     };
     while let Err(error) = released(&context, &name, known).await {
-        tracing::debug!(target: "controlpath", volume = %name, error, "volume is not given back yet");
+        tracing::debug!(target: "controlpath", volume = %name, error, "failed to detach the volume; retrying");
         tokio::time::sleep(PAUSE).await;
     }
-    tracing::info!(target: "controlpath", volume = %name, "nobody here has the volume any more: it is given back");
+    tracing::info!(target: "controlpath", volume = %name, "detached a volume that is no longer used here");
     context.store.forget(&kept).await;
 }
 

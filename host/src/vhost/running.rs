@@ -54,7 +54,7 @@ pub(super) async fn reserve(context: &DaemonContext, spec: &Spec) -> Result<Vhos
         }
         VhostBlkSocket::reserve(config)
     });
-    reserve.await.or_failure("make the socket")?.map_err(serve_failed)
+    reserve.await.or_failure("create the socket")?.map_err(serve_failed)
 }
 
 /// The device behind a socket.

@@ -78,7 +78,7 @@ impl SingleVolumeState {
         loop {
             let pid = *pids.borrow_and_update();
             if let Some(Err(error)) = pid.map(|pid| self.socket_lock.lock().serves(pid)) {
-                tracing::warn!(target: "controlpath", error = error.chain(), "the guest is not written down");
+                tracing::warn!(target: "controlpath", error = error.chain(), "failed to record the guest");
             }
             // The sender lives as long as `stats`.
             let _ = pids.changed().await;
@@ -189,8 +189,7 @@ async fn resolve_volume(
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(named),
         // Never take a volume from another client unless the user named that volume.
         Ok(found) if takes => Err(fail::conflict(format!(
-            "the guest of this socket still runs, and its volume is called {} now; to serve it \
-             on, leave out --steal and --incoming; for the new {name}, use another socket",
+            "the guest of this socket still runs, and its volume is called {} now; to keep serving it, omit --steal and --incoming; for the new {name}, use another socket",
             found.path
         ))),
         found => found.map(|_| before),

@@ -52,7 +52,7 @@ const fn queues_default() -> u16 {
 pub fn serial(text: &str) -> Result<String, String> {
     let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic());
-    let why = "a serial has 1 to 20 printable ASCII characters, no spaces";
+    let why = "a serial must have 1 to 20 printable ASCII characters, no spaces";
     if is_serial { Ok(text.to_owned()) } else { Err(why.to_owned()) }
 }
 
@@ -114,7 +114,7 @@ impl Spec {
             return Err(wrong(format!("{name} is a snapshot; attach it read-only or clone it")));
         }
         if self.incoming && self.read_only {
-            return Err(wrong(format!("{name}: only what is written comes by migration")));
+            return Err(wrong(format!("{name}: --incoming requires a writable volume")));
         }
         let path = self.socket.as_os_str();
         let is_path = self.socket.is_absolute()
@@ -126,11 +126,15 @@ impl Spec {
         if path.len() > SOCKET_PATH_BYTES_MAX {
             let len = path.len();
             let max = SOCKET_PATH_BYTES_MAX;
-            let text = format!("socket {path:?}: {len} bytes, a socket path has at most {max}");
+            let text =
+                format!("socket path {path:?} is too long: {len} bytes, the maximum is {max}");
             return Err(wrong(text));
         }
         if !(1..=VHOST_QUEUES_MAX).contains(&self.queues) {
-            let text = format!("{} queues: 1 to {VHOST_QUEUES_MAX} can be served", self.queues);
+            let text = format!(
+                "invalid number of queues {}: expected 1 to {VHOST_QUEUES_MAX}",
+                self.queues
+            );
             return Err(wrong(text));
         }
         if let Some(text) = &self.serial {
@@ -173,7 +177,7 @@ pub(super) mod tests {
             (spec("a", "s"), "absolute"),
             (spec("a", "/"), "absolute"),
             (spec("a", "/s\0"), "absolute"),
-            (spec("a", &long), "at most 107"),
+            (spec("a", &long), "the maximum is 107"),
             (Spec { queues: 0, ..spec("a", "/s") }, "queues"),
             (Spec { queues: 65, ..spec("a", "/s") }, "queues"),
             (Spec { serial: Some("a b".to_owned()), ..spec("a", "/s") }, "serial"),

@@ -115,8 +115,8 @@ fn read(file: File, path: &Path) -> Result<Vec<SavedAttachment>> {
     let limit = u64::try_from(VHOST_STATE_BYTES_MAX).unwrap_or(u64::MAX);
     file.take(limit + 1).read_to_end(&mut text).on_file("read", path)?;
     parse(&text).map_err(|why| {
-        let text = format!("{}: not a state that can be started with: {why}", path.display());
-        fail::failure(text + "; mend it, or move it away to start with nothing attached")
+        let text = format!("{}: invalid state file: {why}", path.display());
+        fail::failure(text + "; fix it, or move it away to start with nothing attached")
     })
 }
 
@@ -140,7 +140,7 @@ fn parse(text: &[u8]) -> Result<Vec<SavedAttachment>, String> {
             let at = |spec: &Spec| format!("{} on {}", spec.volume, spec.socket.display());
             let a = at(&other.spec);
             let b = at(&kept.spec);
-            return Err(format!("{a} and {b} cannot be attached both"));
+            return Err(format!("{a} and {b} cannot both be attached"));
         }
     }
     Ok(volumes)
@@ -206,7 +206,7 @@ impl PersistentTable {
     /// Saves the table. A failure is only logged.
     pub(super) async fn save_or_warn(&self) {
         if let Err(error) = self.save().await {
-            tracing::warn!(target: "controlpath", error = error.message, "state not written");
+            tracing::warn!(target: "controlpath", error = error.message, "failed to write the state file");
         }
     }
 
@@ -393,8 +393,8 @@ mod tests {
             (GOLDEN.replace("\"epoch\": 3", "\"epoch\": 3, \"taste\": 1"), "taste"),
             (GOLDEN.replace("\"volume_id\": 7,", ""), "volume_id"),
             (GOLDEN.replace("/run/ogee/a", "run/ogee/a"), "absolute"),
-            (twice, "cannot be attached both"),
-            (writers, "cannot be attached both"),
+            (twice, "cannot both be attached"),
+            (writers, "cannot both be attached"),
         ] {
             std::fs::write(&path, &damaged).expect("written");
             let refused = StateFile::open(&path).expect_err(word);

@@ -35,7 +35,7 @@ impl AttachmentTable {
     /// the table is full ([`ErrorKind::NoSpace`]).
     pub(super) fn add(&mut self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
         if self.is_closed {
-            return Err(ControlRefusal::new(ErrorKind::Unavailable, "the daemon is ending"));
+            return Err(ControlRefusal::new(ErrorKind::Unavailable, "the daemon is shutting down"));
         }
         if self.entries.len() >= VHOST_VOLUMES_MAX {
             let text = format!("{VHOST_VOLUMES_MAX} volumes are attached, which is the limit");
@@ -138,7 +138,7 @@ impl AttachmentTable {
             }
             (Some(_), Some(_)) => refused(
                 ErrorKind::Usage,
-                "is attached on several sockets; say which one with --socket",
+                "is attached on several sockets; choose one with --socket",
             ),
             (Some(entry), None) if entry.is_kept => Ok(Arc::clone(&entry.attachment)),
             (Some(_), None) => refused(ErrorKind::Conflict, "is being attached or detached"),

@@ -122,7 +122,7 @@ fn check_volume(name: &VolumeRef, found: VolumeId, upgrade: &Upgrade) -> Result<
         return Ok(());
     }
     let text = format!(
-        "{name} is volume {found} now, and the running daemon serves volume {}: it goes on",
+        "{name} is volume {found} now, and the running daemon serves volume {}: it keeps serving",
         upgrade.volume()
     );
     Err(CliError::new(ErrorKind::NotTakenOver, text))
@@ -155,7 +155,7 @@ async fn take<D: BlockDevice>(
         }
     };
     let TakenOver { server, socket_lock } = taken?;
-    let lost = || fail::failure("the running daemon handed no lock over");
+    let lost = || fail::failure("the running daemon did not hand over its socket lock");
     let socket_lock =
         SocketLock::handed_over(&spec.socket, &spec.volume, socket_lock.ok_or_else(lost)?, client)?;
     Ok(TakenServer { server, stop, socket_lock })

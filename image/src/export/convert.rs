@@ -21,7 +21,7 @@ pub(super) async fn check() -> Result<()> {
     match Command::new("qemu-img").arg("--version").stdin(Stdio::null()).output().await {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => {
-            Err(fail::failure(format!("qemu-img --version ended with {}", output.status)))
+            Err(fail::failure(format!("qemu-img --version exited with {}", output.status)))
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
             let text = "this format needs qemu-img; install it \
@@ -60,7 +60,7 @@ async fn run(socket: &Path, path: &Path, output: &[&str]) -> Result<()> {
     }
     let said = String::from_utf8_lossy(&done.stderr);
     let last = said.lines().rev().find(|line| !line.trim().is_empty());
-    let last = last.unwrap_or("qemu-img failed without a word");
+    let last = last.unwrap_or("qemu-img failed without a message");
     let kind = if said.contains("No space left") { ErrorKind::NoSpace } else { ErrorKind::Failure };
     Err(CliError::new(kind, last.trim().to_owned()))
 }

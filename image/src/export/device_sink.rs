@@ -34,7 +34,9 @@ pub(crate) fn open_device(path: &Path, size_bytes: u64) -> Result<File> {
         let has = ByteLen(has);
         let needs = ByteLen(size_bytes);
         let path = path.display();
-        let text = format!("{path} has {has}, and the volume {needs}; give a larger device");
+        let text = format!(
+            "{path} is too small: it has {has}, and the volume needs {needs}; use a larger device"
+        );
         return Err(CliError::new(ErrorKind::NoSpace, text));
     }
     Ok(file)

@@ -32,7 +32,7 @@ impl ImageSink {
         file.set_len(size_bytes).map_err(|e| {
             let failed = CliError::file("set the length of", path, e);
             failed.followed_by(
-                "if the file system has no files of that size, --format qcow2 needs none",
+                "if the file system does not support files of that size, use --format qcow2",
             )
         })?;
         Ok(Self { path: path.to_owned(), data_bytes: 0, layout: ImageWriter::Raw(file) })

@@ -104,7 +104,10 @@ impl PartialFile {
 }
 
 fn taken(target: &Path) -> CliError {
-    fail::conflict(format!("{} exists; give another name or --force", target.display()))
+    fail::conflict(format!(
+        "{} already exists; choose another name or use --force",
+        target.display()
+    ))
 }
 
 fn rename_if_free(from: &Path, to: &Path) -> io::Result<()> {

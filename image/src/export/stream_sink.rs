@@ -89,7 +89,7 @@ pub(super) fn failed(name: &str, error: io::Error) -> CliError {
     let action = format!("write to {name}");
     match error.kind() {
         io::ErrorKind::BrokenPipe => {
-            fail::failure(format!("{action}: its reader ended before the disk did"))
+            fail::failure(format!("{action}: the reader closed the pipe early"))
         }
         io::ErrorKind::StorageFull => CliError::caused(ErrorKind::NoSpace, action, error),
         _ => CliError::caused(ErrorKind::Failure, action, error),
@@ -163,6 +163,6 @@ mod tests {
         let sink = StreamSink::new(writer, "here".to_owned()).expect("started");
         let quiet = Progress::new("test", 0, true);
         let error = copy_out(&device().await.0, sink, &quiet).await.expect_err("nobody reads");
-        assert_eq!(error.chain(), "write to here: its reader ended before the disk did");
+        assert_eq!(error.chain(), "write to here: the reader closed the pipe early");
     }
 }

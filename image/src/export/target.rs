@@ -44,8 +44,7 @@ impl Target {
         }
         if kind.is_block_device() && replace == Replace::No {
             return Err(fail::conflict(format!(
-                "{shown} is a block device, and all it holds would be lost; \
-                if that is meant: --force"
+                "{shown} is a block device, and all its data would be lost; to overwrite it: --force"
             )));
         }
         if kind.is_block_device() {
@@ -108,7 +107,7 @@ fn open_file(path: &Path) -> Option<std::io::Result<File>> {
 /// Reopens a descriptor. Refuses regular files, because the new handle would lose the offset.
 fn reopened(path: &Path) -> std::io::Result<File> {
     if path.metadata()?.is_file() {
-        let text = "it is a regular file; give that file's own name, or - for standard output";
+        let text = "it is a regular file; use that file's own name, or - for standard output";
         return Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, text));
     }
     File::options().write(true).open(path)

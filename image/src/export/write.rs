@@ -76,10 +76,10 @@ impl ExportRequest {
             let text = "--compress is for --format qcow2 and vmdk; for others: ogee export VOLUME - | zstd";
             text.to_owned()
         } else if self.since.is_some() && !is_diff {
-            "--since writes a difference; leave --format out".to_owned()
+            "--since writes a diff; omit --format".to_owned()
         } else if is_diff && self.source.snapshot.is_none() {
             format!(
-                "a difference ends at a snapshot; make one: ogee snapshot create {path}@NAME, \
+                "a diff must end at a snapshot; create one: ogee snapshot create {path}@NAME, \
                 and export {path}@NAME"
             )
         } else if self.conversion().is_some() {
@@ -99,7 +99,7 @@ pub fn shown(target: &Path) -> String {
 
 const WRITING: &str = "write the image";
 /// Advice after a failed export to a block device.
-const IN_PART: &str = "the device was overwritten in part; repeat the export";
+const IN_PART: &str = "the device was partly overwritten; repeat the export";
 
 /// Advice for all other targets.
 const NOT_MADE: &str = "the export is not complete; repeat it";
@@ -186,7 +186,7 @@ async fn write_difference(
     let header = DiffHeader { from: args.since.clone(), to, size_bytes: volume.info().size_bytes };
     let mut since = None;
     if let Some(name) = &args.since {
-        let missing = || fail::not_found(format!("there is no {path}@{name}"));
+        let missing = || fail::not_found(format!("snapshot {path}@{name} not found"));
         since = Some(position_of(&find_snapshot(cluster, path, name).await?.ok_or_else(missing)?));
     }
     let sink = DiffSink::new(file, shown(&args.target), &header)?;

@@ -63,8 +63,7 @@ impl Checksum {
             return Ok(());
         }
         Err(fail::failure(format!(
-            "the checksum is wrong: the file has {found}, and {self} was expected; nothing was \
-             imported; get the image and its checksum again"
+            "checksum mismatch: expected {self}, found {found}; nothing was imported; download the image and its checksum again"
         )))
     }
 }
@@ -88,7 +87,7 @@ impl WantedChecksum {
             return Ok(Checksum::of_digits(text).map_or(Self::Listed(text.to_owned()), Self::Known));
         };
         let checksum = Checksum::of_digits(digits).filter(|c| c.algorithm == algorithm);
-        let wrong = || format!("{}: needs {} hex digits", algorithm.name(), algorithm.digits());
+        let wrong = || format!("{}: expected {} hex digits", algorithm.name(), algorithm.digits());
         checksum.map(Self::Known).ok_or_else(wrong)
     }
 }
@@ -111,8 +110,7 @@ pub(super) fn find_in_list(list: &str, name: &str) -> Result<Checksum> {
     }
     found.ok_or_else(|| {
         fail::usage(format!(
-            "the list has no SHA-256 or SHA-512 checksum of {name}; look into it, and give the \
-             checksum itself: --checksum sha256:HEX"
+            "the list has no SHA-256 or SHA-512 checksum of {name}; pass the checksum directly: --checksum sha256:HEX"
         ))
     })
 }

@@ -75,7 +75,7 @@ impl DataFiles {
             return Ok(None);
         }
         let range: MappedRange =
-            serde_json::from_str(line).or_failure("read what qemu-img map says")?;
+            serde_json::from_str(line).or_failure("parse the output of qemu-img map")?;
         let Some(offset) = range.offset.filter(|_| range.data) else { return Ok(None) };
         let end = offset.saturating_add(range.length);
         let file = self.0.get(range.depth).into_iter().flatten().find(|f| range.start < f.disk_end);

@@ -14,7 +14,7 @@ pub fn target_size(image_bytes: u64, wanted: Option<u64>) -> Result<u64> {
     if least > VOLUME_BYTES_MAX {
         let has = ByteLen(image_bytes);
         let most = ByteLen(VOLUME_BYTES_MAX);
-        return Err(fail::usage(format!("the image has {has}; a volume has at most {most}")));
+        return Err(fail::usage(format!("the image is too large: {has}, the maximum is {most}")));
     }
     match wanted {
         Some(size) if size < least => {
@@ -31,7 +31,7 @@ pub fn sector_bytes(image: &Image, wanted: Option<u32>) -> Result<u32> {
     match (wanted, gpt_sector_bytes(&image.head()?)) {
         (Some(wanted), Some(made_for)) if wanted != made_for => Err(fail::usage(format!(
             "the image was partitioned for sectors of {made_for} bytes, and a guest would find \
-                 no partitions on a volume with {wanted}; leave out --sector-size"
+                 no partitions on a volume with {wanted}; omit --sector-size"
         ))),
         (Some(wanted), _) => Ok(wanted),
         (None, made_for) => Ok(made_for.unwrap_or(SECTOR_BYTES)),

@@ -38,8 +38,7 @@ impl FileStamp {
     pub(super) fn since_now(file: &File, path: &Path, force: bool) -> Result<Self> {
         if !force && is_taken(file, &READER_LOCKS, &AGAINST_READER) {
             return Err(fail::conflict(format!(
-                "a running VM writes to {}; stop it first (--force-share reads the image all the \
-                 same, and the copy may be damaged)",
+                "a running VM writes to {}; stop it first (--force-share reads the image anyway, and the copy may be damaged)",
                 path.display()
             )));
         }
@@ -57,7 +56,7 @@ impl FileStamp {
             return Ok(());
         }
         Err(fail::conflict(format!(
-            "{} was changed while it was read; wait until nobody writes to it",
+            "{} changed while it was read; wait until nothing writes to it",
             path.display()
         )))
     }
@@ -88,7 +87,7 @@ pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File> {
         let path = path.display();
         let anyway = if write { "" } else { " (--force-share reads it; the copy may be damaged)" };
         fail::conflict(format!(
-            "{path} is in use: it or a partition of it is mounted, or a program has it{anyway}; \
+            "{path} is in use: it or a partition of it is mounted, or a program has it open{anyway}; \
              see: lsblk {path}"
         ))
     })

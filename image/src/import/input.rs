@@ -126,7 +126,7 @@ pub(super) fn not_read(source: io::Error) -> CliError {
         Ok(error) => error.into(),
         Err(source) => CliError::caused(
             ErrorKind::Failure,
-            "it cannot be read to its end (damaged or cut short?)",
+            "cannot read it to the end (damaged or truncated?)",
             source,
         ),
     }

@@ -78,8 +78,8 @@ pub(super) enum Packing {
 const UNZIP: &str = "is a zip archive; name the file in it that you want: unzip -p ARCHIVE NAME | \
     ogee image import - VOLUME";
 const ANDROID: &str = "is an Android sparse image; unpack it with simg2img";
-const DESCRIPTOR: &str = "is only the description of a VMDK, whose data are in other files; if \
-    all of them are your own, give --allow-references";
+const DESCRIPTOR: &str = "is only a VMDK descriptor, whose data are in other files; if \
+    all of them are your own, add --allow-references";
 
 /// Offset, magic bytes and file type. The first match wins.
 const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
@@ -149,9 +149,7 @@ pub(super) fn recognise(head: &[u8], tail: &[u8]) -> FileKind {
     {
         let first = String::from_utf8_lossy(start).trim_start().to_lowercase();
         if ["<!doctype", "<html", "<?xml"].iter().any(|tag| first.starts_with(tag)) {
-            return FileKind::NoDisk(
-                "is a web page: the server sent an answer in place of the image; download it again",
-            );
+            return FileKind::NoDisk("is a web page, not a disk image; download it again");
         }
         return FileKind::NoDisk("is text, not a disk image");
     }

@@ -112,8 +112,8 @@ impl OpenedImage {
         checksum: Option<Checksum>,
     ) -> Result<Self> {
         if wanted.allowed.references {
-            let text = "an image from the web gets no other files of this host; download all its \
-                files first, or leave out --allow-references";
+            let text = "a downloaded image must not refer to local files; download all its \
+                files first, or omit --allow-references";
             return Err(fail::usage(text));
         }
         let algorithm = checksum.as_ref().map_or(Algorithm::Sha256, Checksum::algorithm);
@@ -170,8 +170,7 @@ async fn expected_checksum(wanted: &ImageRequest) -> Result<Option<Checksum>> {
     };
     let path = wanted.path.to_string_lossy();
     if is_stdin(&wanted.path) {
-        let text = "a list of checksums has none of standard input; give the checksum itself: \
-            --checksum sha256:HEX";
+        let text = "a checksum list cannot be used with standard input; use --checksum sha256:HEX";
         return Err(fail::usage(text));
     }
     let name = web::file_name(&path).to_owned();
@@ -365,13 +364,13 @@ async fn foreign(
 ) -> Result<Disk> {
     // Check this here: qemu-img would open the referenced files before it reports them.
     if driver == Driver::Vmdk && !allowed.references && !is_whole_vmdk(head) {
-        return Err(refers_to(path, "it is only the description of a VMDK"));
+        return Err(refers_to(path, "it is only a VMDK descriptor"));
     }
     if driver == Driver::Vhd
         && is_vhd_difference(if head.starts_with(b"conectix") { head } else { tail })
     {
         let text =
-            format!("{} has only the differences to another VHD; merge them first", path.display());
+            format!("{} is a differencing VHD; merge it with its parent first", path.display());
         return Err(fail::usage(text));
     }
     Ok(Disk::Qemu(Box::new(QemuImage::open(file, path, driver, allowed).await?)))
@@ -392,8 +391,7 @@ fn is_vhd_difference(footer: &[u8]) -> bool {
 
 fn unknown(path: &Path) -> CliError {
     fail::usage(format!(
-        "{} is not known as a disk image: it has no partition table and no file system; if it is \
-         the plain bytes of a disk, unpack it first if it is compressed, and say so: --format raw",
+        "{} is not a recognised disk image: it has no partition table and no file system; if it is a raw disk, decompress it if needed and use --format raw",
         path.display()
     ))
 }
@@ -416,7 +414,7 @@ fn is_stdin(path: &Path) -> bool {
 fn stdin() -> Result<File> {
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
-        let text = "- is standard input, and that is a terminal; give a file, or pipe an image in";
+        let text = "standard input is a terminal; specify a file, or pipe an image in";
         return Err(fail::usage(text));
     }
     let file = stdin.as_fd().try_clone_to_owned();

@@ -117,7 +117,7 @@ impl QemuImage {
         let mut args = vec!["info", "--output=json", &self.node];
         args.extend(self.allowed.references.then_some("--backing-chain"));
         let answer: Value = serde_json::from_slice(&self.ask(&args).await?.stdout)
-            .or_failure("read what qemu-img info says")?;
+            .or_failure("parse the output of qemu-img info")?;
         let chain = answer.as_array().map_or(std::slice::from_ref(&answer), Vec::as_slice);
         let info = chain.first().unwrap_or(&answer);
         if !self.allowed.references
@@ -126,7 +126,7 @@ impl QemuImage {
             return Err(refers_to(&self.path, &format!("{other:?}")));
         }
         let size = info["virtual-size"].as_u64();
-        self.size_bytes = size.ok_or_else(|| fail::failure("qemu-img info names no size"))?;
+        self.size_bytes = size.ok_or_else(|| fail::failure("qemu-img info reported no size"))?;
         let snapshots = info["snapshots"].as_array().into_iter().flatten();
         self.snapshots = snapshots.filter_map(|s| s["name"].as_str().map(str::to_owned)).collect();
         self.data_files = DataFiles::of(chain, &self.seen_as, self.folder());
@@ -152,7 +152,7 @@ impl QemuImage {
                     let file =
                         if file == Path::new(&self.seen_as) { self.path.as_path() } else { file };
                     return Err(fail::usage(format!(
-                        "{} is cut short: some of its data lie beyond its end; get it again",
+                        "{} is truncated: some of its data lie beyond its end; get it again",
                         file.display()
                     )));
                 }
@@ -178,7 +178,7 @@ impl QemuImage {
     async fn ask(&self, args: &[&str]) -> Result<Output> {
         let ended = tokio::time::timeout(INFO_TIMEOUT, self.finish(self.start(args)?)).await;
         let path = self.path.display();
-        let hangs = || format!("qemu-img does not finish reading the header of {path}");
+        let hangs = || format!("qemu-img timed out reading the header of {path}");
         ended.map_err(|_| fail::failure(hangs()))?
     }
 
@@ -218,7 +218,7 @@ impl QemuImage {
         let text = String::from_utf8_lossy(stderr).replace(&self.node, "the image");
         let text = text.replace(&self.seen_as, &self.path.display().to_string());
         let line = text.lines().rfind(|l| !l.trim().is_empty());
-        let line = line.unwrap_or("qemu-img failed without a word");
+        let line = line.unwrap_or("qemu-img failed without a message");
         let kind =
             if line.contains("No space left") { ErrorKind::NoSpace } else { ErrorKind::Failure };
         CliError::new(kind, line)
@@ -269,8 +269,8 @@ impl QemuImage {
 
 pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
     fail::usage(format!(
-        "{} wants the content of another file of this host: {what}; if somebody else made the \
-         image, do not import it; if both are your own, give --allow-references",
+        "{} refers to another file on this host: {what}; if somebody else made the \
+         image, do not import it; if both are your own, add --allow-references",
         path.display()
     ))
 }
@@ -305,7 +305,7 @@ async fn follow(stdout: Option<impl AsyncRead + Unpin>, size_bytes: u64, progres
 fn private_folder() -> Result<tempfile::TempDir> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("ogee-import-").permissions(Permissions::from_mode(0o700));
-    builder.tempdir_in("/tmp").on_file("make a folder in", Path::new("/tmp"))
+    builder.tempdir_in("/tmp").on_file("create a folder in", Path::new("/tmp"))
 }
 
 #[cfg(test)]

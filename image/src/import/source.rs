@@ -99,7 +99,7 @@ pub(super) fn raw_size(file: &File, path: &Path) -> Result<u64> {
         return seek(file, SeekFrom::End(0)).map_err(|e| CliError::file("measure", path, e.into()));
     }
     Err(fail::usage(format!(
-        "{} is neither a regular file nor a block device nor a pipe; name an image",
+        "{} is not a regular file, a block device or a pipe; specify an image",
         path.display()
     )))
 }

@@ -157,8 +157,8 @@ pub(super) fn refuse_cut(
 ) -> Result<()> {
     match whole_bytes {
         Some(whole) if whole > size_bytes => Err(fail::usage(format!(
-            "{} is cut short: its disk has {size_bytes} bytes, and its partition table or file \
-             system needs {whole}; get all of it, or take it as it is (unpack it first): \
+            "{} is truncated: its disk has {size_bytes} bytes, and its partition table or file \
+             system needs {whole}; get the complete image, or import it as it is (unpack it first): \
              --format {format}",
             path.display()
         ))),

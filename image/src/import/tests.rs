@@ -168,7 +168,7 @@ async fn what_is_packed_is_unpacked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs sfdisk"]
+#[ignore = "needs qemu-img and sfdisk"]
 async fn what_is_no_disk_is_refused() {
     let cases = [
         (": > image", "is empty"),
@@ -178,12 +178,12 @@ async fn what_is_no_disk_is_refused() {
         ("printf 'PK\\003\\004....' > image", "unzip -p"),
         ("head -c 1M /dev/zero > image", "--format raw"),
         ("head -c 1M /dev/zero | gzip > image", "--format raw"),
-        ("echo a > a; tar cf image a", "no file in it"),
+        ("echo a > a; tar cf image a", "no recognised disk image"),
         (
             "truncate -s 12M image; echo 'label: gpt' | sfdisk -q image; truncate -s 9M image",
-            "cut short",
+            "truncated",
         ),
-        ("echo ,, | sfdisk -q disk.raw; head -c 9M disk.raw > image", "cut short"),
+        ("echo ,, | sfdisk -q disk.raw; head -c 9M disk.raw > image", "truncated"),
         (
             "echo ,, | sfdisk -q disk.raw; truncate -s 9M disk.raw; \
              qemu-img convert -O vmdk disk.raw image",
@@ -192,10 +192,10 @@ async fn what_is_no_disk_is_refused() {
         ("truncate -s 2M blank; tar cf image disk.raw blank", "may be a disk"),
         ("truncate -s 2M blank; tar --format=oldgnu -Scf image blank disk.raw", "may be a disk"),
         ("cp disk.raw b.raw; tar cf image disk.raw b.raw", "several disks"),
-        ("fallocate -d disk.raw; tar --format=posix -Scf image disk.raw", "newer kind of tar"),
+        ("fallocate -d disk.raw; tar --format=posix -Scf image disk.raw", "unsupported tar format"),
         (
             "cp disk.raw image; for i in 1 2 3 4 5; do gzip -1 image; mv image.gz image; done",
-            "too many archives",
+            "too many nested archives",
         ),
     ];
     for (way, word) in cases {
@@ -211,8 +211,8 @@ async fn what_is_no_disk_is_refused() {
         .expect("the user said so");
     assert_eq!(zeros.size_bytes(), 1 << 20);
     let cut = open(&folder.path().join("cut")).await.expect("its beginning is good");
-    let cut = content(cut).await.expect_err("cut short");
-    assert!(cut.chain().contains("cut short"), "{}", cut.chain());
+    let cut = content(cut).await.expect_err("truncated");
+    assert!(cut.chain().contains("truncated"), "{}", cut.chain());
 }
 
 /// Each of these would put the file `secret` of this host into the volume.
@@ -269,17 +269,17 @@ async fn an_image_whose_file_is_cut_short_is_refused() {
         qemu-io -c 'write 0 1M' -c 'write 2G 4M' image";
     // How it is made, the file that loses its last 2 MiB, and what the error says.
     let cases = [
-        (convert("vmdk"), "image", "image is cut short"),
-        (convert("vdi"), "image", "image is cut short"),
-        (convert("vdi -o static=on"), "image", "image is cut short"),
-        (convert("qcow2 -o compression_type=zstd"), "image", "image is cut short"),
-        (convert("qcow2 -o extended_l2=on"), "image", "image is cut short"),
-        (convert("qcow2 -o data_file=data"), "data", "data is cut short"),
-        (convert("vmdk -o subformat=monolithicFlat"), "image-flat", "image-flat is cut short"),
-        (backed.to_owned(), "base", "base is cut short"),
-        (split.to_owned(), "image-s002", "image-s002 is cut short"),
+        (convert("vmdk"), "image", "image is truncated"),
+        (convert("vdi"), "image", "image is truncated"),
+        (convert("vdi -o static=on"), "image", "image is truncated"),
+        (convert("qcow2 -o compression_type=zstd"), "image", "image is truncated"),
+        (convert("qcow2 -o extended_l2=on"), "image", "image is truncated"),
+        (convert("qcow2 -o data_file=data"), "data", "data is truncated"),
+        (convert("vmdk -o subformat=monolithicFlat"), "image-flat", "image-flat is truncated"),
+        (backed.to_owned(), "base", "base is truncated"),
+        (split.to_owned(), "image-s002", "image-s002 is truncated"),
         // Without its footer this is a raw disk, and its partition table tells.
-        (convert("vpc -o subformat=fixed,force_size=on"), "image", "image is cut short"),
+        (convert("vpc -o subformat=fixed,force_size=on"), "image", "image is truncated"),
         // qemu-img notices these itself.
         (convert("vmdk -o subformat=streamOptimized"), "image", "error while reading"),
         (convert("vpc"), "image", "truncated"),
@@ -317,7 +317,7 @@ async fn a_file_system_without_partitions_is_refused_if_it_is_cut_short() {
         sh(folder.path(), way);
         open(&image).await.expect(way);
         sh(folder.path(), "truncate -s -512 image");
-        assert!(refused(&image).await.contains("is cut short"), "{way}");
+        assert!(refused(&image).await.contains("is truncated"), "{way}");
     }
 }
 
@@ -453,7 +453,7 @@ async fn an_image_from_the_web_has_the_checksum_of_its_publisher() {
         let format = if name == "disk.qcow2" { "qcow2" } else { "raw" };
         assert_qemu_agrees(folder.path(), &bytes, name.trim_end_matches(".gz"), format);
         let said = get(&wrong).await.expect_err("another file").chain();
-        assert!(said.contains("the checksum is wrong"), "{name}: {said}");
+        assert!(said.contains("checksum mismatch"), "{name}: {said}");
     }
 }
 
@@ -473,7 +473,7 @@ async fn a_file_of_this_host_can_have_a_checksum_too() {
     assert!(said.contains("no SHA-256 or SHA-512 checksum of packed"), "{said}");
     for name in ["disk.raw", "packed"] {
         let said = open(name, "0".repeat(64)).await.expect_err("another file").chain();
-        assert!(said.contains("the checksum is wrong"), "{name}: {said}");
+        assert!(said.contains("checksum mismatch"), "{name}: {said}");
     }
 }
 

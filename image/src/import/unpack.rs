@@ -82,7 +82,7 @@ pub(super) fn plain(mut input: Box<dyn Read + Send>) -> Result<UnpackedImage> {
 }
 
 fn too_deep() -> CliError {
-    fail::usage("too many archives lie in each other; unpack them first")
+    fail::usage("too many nested archives; unpack them first")
 }
 
 fn layer(input: &mut dyn Read, layers: u32) -> Result<File> {
@@ -92,7 +92,7 @@ fn layer(input: &mut dyn Read, layers: u32) -> Result<File> {
         FileKind::Packed(_) | FileKind::Tar if layers == 0 => Err(too_deep()),
         FileKind::Packed(packing) => layer(&mut Decoder::new(packing, &mut whole)?, layers - 1),
         FileKind::Tar => only_disk(&mut whole, layers - 1),
-        FileKind::NoDisk(what) => Err(fail::usage(format!("what is in it {what}"))),
+        FileKind::NoDisk(what) => Err(fail::usage(format!("its content {what}"))),
         // Detection runs again on the whole file, where a VHD footer is visible.
         FileKind::Raw | FileKind::Qcow2 | FileKind::Foreign(_) | FileKind::Unknown => {
             spool(&mut whole)
@@ -157,7 +157,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
         if extensions.is_some_and(|mut all| {
             all.any(|e| e.is_ok_and(|e| e.key_bytes().starts_with(b"GNU.sparse")))
         }) {
-            let text = format!("{name:?} is a sparse file of a newer kind of tar; {PIPE}");
+            let text = format!("{name:?} is a sparse file in an unsupported tar format; {PIPE}");
             return Err(fail::usage(text));
         }
         let head = head_of(&mut entry)?;
@@ -179,7 +179,7 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
     }
     // A decoder verifies its checksum only at its own end, which lies behind the end of the tar.
     io::copy(archive.into_inner(), &mut io::sink()).map_err(not_read)?;
-    let none = || fail::usage(format!("no file in it is known as a disk image; {PIPE}"));
+    let none = || fail::usage(format!("it contains no recognised disk image; {PIPE}"));
     found.map(|(_, file)| file).ok_or_else(none)
 }
 
@@ -191,9 +191,9 @@ pub(super) fn spool(input: &mut dyn Read) -> Result<File> {
     let folder = folder();
     let failed = |verb, e| {
         CliError::file(verb, &folder, e)
-            .with_advice("TMPDIR names another folder for unpacked images")
+            .with_advice("set TMPDIR to unpack images in another folder")
     };
-    let file = tempfile::tempfile_in(&folder).map_err(|e| failed("make a file in", e))?;
+    let file = tempfile::tempfile_in(&folder).map_err(|e| failed("create a file in", e))?;
     let mut piece = Vec::with_capacity(PIECE_BYTES);
     let mut at = 0;
     loop {
@@ -207,7 +207,7 @@ pub(super) fn spool(input: &mut dyn Read) -> Result<File> {
         at += len as u64;
         if at > VOLUME_BYTES_MAX {
             let most = ByteLen(VOLUME_BYTES_MAX);
-            let text = format!("what is in it is larger than a volume can be ({most})");
+            let text = format!("its content exceeds the maximum volume size ({most})");
             return Err(fail::usage(text));
         }
         if len < PIECE_BYTES {

@@ -26,28 +26,26 @@ const TEXT_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Error)]
 pub(super) enum WebError {
-    #[error("the server answers {0}")]
+    #[error("the server returned {0}")]
     Status(StatusCode),
     #[error("the file was changed on the server during the download; start again")]
     Changed,
     /// The end of the file would be indistinguishable from a broken connection.
     #[error(
-        "the server does not say how long the file is, so a part of it would look complete; give \
-         its checksum: --checksum sha256:HEX"
+        "the server sent no content length, so a partial download would look complete; add --checksum sha256:HEX"
     )]
     NoLength,
-    #[error("the connection broke after {done_bytes} bytes and does not come back ({last})")]
+    #[error("the connection broke after {done_bytes} bytes and could not be resumed ({last})")]
     Broken {
         done_bytes: u64,
         /// Why the last attempt failed.
         last: String,
     },
-    #[error("this host has no certificates to check the server with; install ca-certificates")]
+    #[error("this host has no CA certificates to verify the server with; install ca-certificates")]
     NoRoots,
     /// A redirect from HTTPS to HTTP, which would allow tampering.
     #[error(
-        "the server leads from https to {0}, where anybody on the way can change the file; give \
-         its checksum: --checksum sha256:HEX"
+        "the server redirects from https to {0}, where the file can be modified in transit; add --checksum sha256:HEX"
     )]
     Downgrade(String),
     /// A connection or protocol error.
@@ -312,7 +310,7 @@ impl Read for Download {
             let read = self.body.as_mut().map(|body| body.read(&mut buffer[..most]));
             let why = match read {
                 Some(Ok(0)) if self.total_bytes.is_none() => return Ok(0),
-                Some(Ok(0)) | None => "it ended early".to_owned(),
+                Some(Ok(0)) | None => "unexpected end of data".to_owned(),
                 Some(Ok(len)) => {
                     self.hasher.update(&buffer[..len]);
                     self.done_bytes += len as u64;

@@ -7,16 +7,16 @@ pub enum Qcow2Error {
     #[error("not a qcow2 image (the first bytes are not QFI\\xfb)")]
     BadMagic,
     /// A version other than 2 and 3.
-    #[error("qcow2 version {0} is not understood (2 and 3 are)")]
+    #[error("unsupported qcow2 version {0}; expected 2 or 3")]
     Version(u32),
     /// The image has a backing file. Its author chose the path, so we must not advise flattening.
-    #[error("the image wants the content of another file of this host, its backing file {name:?}")]
+    #[error("the image refers to another file on this host, its backing file {name:?}")]
     BackingFile {
         /// The name as written in the image, shortened.
         name: String,
     },
     /// The image keeps its data in an external file, whose path its author also chose.
-    #[error("the image wants the content of another file of this host, its external data file")]
+    #[error("the image refers to another file on this host, its external data file")]
     DataFile,
     /// The image is encrypted.
     #[error("the image is encrypted (method {0}); decrypt it first with qemu-img convert")]
@@ -36,7 +36,7 @@ pub enum Qcow2Error {
     },
     /// Something lies beyond the end of the file.
     #[error(
-        "{what} at byte {offset} lies beyond the end of the file ({file_bytes} bytes): the image is cut short"
+        "{what} at byte {offset} lies beyond the end of the file ({file_bytes} bytes): the image is truncated"
     )]
     Truncated {
         /// The structure being read.
@@ -47,7 +47,7 @@ pub enum Qcow2Error {
         file_bytes: u64,
     },
     /// A compressed cluster does not unpack to one cluster.
-    #[error("the compressed cluster at byte {offset} does not unpack: the image is damaged")]
+    #[error("the compressed cluster at byte {offset} cannot be decompressed: the image is damaged")]
     Inflate {
         /// Byte offset in the file.
         offset: u64,

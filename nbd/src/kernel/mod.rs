@@ -78,7 +78,7 @@ pub enum KernelError {
     #[error("this kernel has no NBD client loaded")]
     NoModule,
     /// The caller lacks CAP_SYS_ADMIN.
-    #[error("{verb}: only root may do that")]
+    #[error("{verb}: requires root")]
     NotPermitted {
         /// The operation.
         verb: &'static str,

@@ -125,7 +125,7 @@ async fn export(job: &Job<'_>, task: &BackupTask, repo: &Repository) -> Result<I
 /// The cluster id in hexadecimal, as indexes store it.
 pub(super) async fn identity(job: &Job<'_>) -> Result<String> {
     let status = job.cluster.mds().cluster_status().await;
-    Ok(hex::encode(status.map_err(|e| TaskFailure::call("ask for the cluster", &e))?.cluster))
+    Ok(hex::encode(status.map_err(|e| TaskFailure::call("get the cluster status", &e))?.cluster))
 }
 
 pub(super) fn volume_path(text: &str) -> Result<VolumePath> {
@@ -190,7 +190,7 @@ pub(super) async fn remove_old(job: &Job<'_>, repo: &Repository, index: &Index) 
         Err(_) if repo.is_removed(index.backup_id()).await? => {}
         Err(e) => return Err(e),
     }
-    tracing::info!(target: "controlpath", task = job.lease.task(), backup = index.id, volume = index.volume, "a backup is not kept");
+    tracing::info!(target: "controlpath", task = job.lease.task(), backup = index.id, volume = index.volume, "a backup has expired");
     Ok(())
 }
 

@@ -94,16 +94,16 @@ pub type ConfigError = ogee_config::ConfigError<ConfigProblem>;
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigProblem {
     /// No MDS address is given.
-    #[error("mds: give at least one host:port")]
+    #[error("mds: expected at least one host:port")]
     NoMds,
     /// An MDS address is malformed.
-    #[error("mds: {0:?} is not an address; write host:port")]
+    #[error("mds: invalid address {0:?}; expected host:port")]
     MdsAddr(String),
     /// `tasks` is 0 or above the limit that bounds memory use.
-    #[error("tasks = {0}: 1 to {SNAPCLONE_TASKS_MAX} are possible")]
+    #[error("tasks = {0}: expected 1 to {SNAPCLONE_TASKS_MAX}")]
     Tasks(usize),
     /// There are no repositories, or too many.
-    #[error("[[repository]]: {0} are given; 1 to {SERVICE_TASK_CHOICES_MAX} are possible")]
+    #[error("[[repository]]: found {0}, expected 1 to {SERVICE_TASK_CHOICES_MAX}")]
     Repositories(usize),
     /// A malformed name.
     #[error("repository name = {0:?}: {1}")]
@@ -115,7 +115,7 @@ pub enum ConfigProblem {
     #[error("repository {0:?}: {text}", text = chain(.1))]
     RepoLocation(String, RepoError),
     /// A relative path.
-    #[error("{0} = {1:?}: give an absolute path")]
+    #[error("{0} = {1:?}: expected an absolute path")]
     RelativePath(&'static str, PathBuf),
     /// The REST API would be open to the network without tokens.
     #[error(
@@ -124,11 +124,11 @@ pub enum ConfigProblem {
     Open(ListenAddr),
     /// Curve's API would be open to the network without `trust_network`.
     #[error(
-        "curve.listen = {0}: others can connect, and Curve's clients show no tokens; listen on a loopback address or unix:/path, or say curve.trust_network = true"
+        "curve.listen = {0}: others can connect, and Curve's clients send no tokens; listen on a loopback address or unix:/path, or set curve.trust_network = true"
     )]
     CurveOpen(ListenAddr),
     /// TLS is configured for a UNIX socket.
-    #[error("api.tls_dir: a UNIX socket has no TLS")]
+    #[error("api.tls_dir: TLS is not supported on a UNIX socket")]
     SocketTls,
 }
 
@@ -265,8 +265,8 @@ mod tests {
             ("[api]\nlisten = \"0.0.0.0:5556\"\n", "api.tokens"),
             ("[api]\nlisten = \"[::]:5556\"\n", "api.tokens"),
             ("[api]\nlisten = \"127.0.0.1:5556\"\ntokens = \"tokens\"\n", "absolute"),
-            ("[api]\nlisten = \"unix:/a\"\ntls_dir = \"/tls\"\n", "no TLS"),
-            ("[api]\nlisten = \"5556\"\n", "no address"),
+            ("[api]\nlisten = \"unix:/a\"\ntls_dir = \"/tls\"\n", "TLS is not supported"),
+            ("[api]\nlisten = \"5556\"\n", "invalid address"),
             ("[curve]\nlisten = \"10.0.0.1:5555\"\n", "trust_network"),
         ] {
             let error = with(bad).expect_err(bad).to_string();

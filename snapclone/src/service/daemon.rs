@@ -49,7 +49,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     /// The certificates cannot be used.
-    #[error("set TLS up")]
+    #[error("set up TLS")]
     Tls(#[from] TlsError),
     /// The cluster client cannot be created.
     #[error("connect to the cluster")]
@@ -96,7 +96,7 @@ pub async fn run(
     LocalSet::new().run_until(daemon.serve(limit, shutdown)).await;
     while let Some(ended) = serving.join_next().await {
         if let Err(error) = ended {
-            tracing::error!(target: "controlpath", %error, "an API ended by a bug");
+            tracing::error!(target: "controlpath", %error, "an API server panicked");
         }
     }
     Ok(())
@@ -219,7 +219,7 @@ impl Drop for AbortOnDrop {
 
 fn report(ended: Result<(), tokio::task::JoinError>) {
     if let Err(error) = ended {
-        tracing::error!(target: "controlpath", %error, "a task's work ended by a bug; it will be taken again");
+        tracing::error!(target: "controlpath", %error, "a task panicked; it will be retried");
     }
 }
 
@@ -230,7 +230,7 @@ fn said(lease: &Lease, end: &str, result: Result<()>) {
         Ok(()) => tracing::info!(target: "controlpath", task, end, "task ended"),
         Err(TaskFailure::Lost) => tracing::warn!(target: "controlpath", task, end, "task lost"),
         Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) => {
-            tracing::warn!(target: "controlpath", task, end, why, "the end of a task is not noted; the next owner will");
+            tracing::warn!(target: "controlpath", task, end, why, "failed to record the end of a task; its next owner will");
         }
     }
 }
@@ -276,7 +276,7 @@ impl Job<'_> {
     async fn outcome(&self, mut stop: watch::Receiver<bool>) -> TaskOutcome {
         if self.lease.fence() > SERVICE_TASK_TAKES_MAX {
             return TaskOutcome::Failed(format!(
-                "it was taken {SERVICE_TASK_TAKES_MAX} times and nobody came to its end"
+                "it was started {SERVICE_TASK_TAKES_MAX} times and never finished"
             ));
         }
         tokio::select! {
@@ -295,7 +295,7 @@ impl Job<'_> {
                 Ok(result) => return TaskOutcome::Done(result),
                 Err(TaskFailure::Lost) => return TaskOutcome::Lost,
                 Err(TaskFailure::Passing(why)) if attempt < SERVICE_TASK_ATTEMPTS => {
-                    tracing::warn!(target: "controlpath", task = self.lease.task(), why, attempt, "the task is tried again");
+                    tracing::warn!(target: "controlpath", task = self.lease.task(), why, attempt, "retrying the task");
                 }
                 Err(TaskFailure::Passing(why) | TaskFailure::Final(why)) => {
                     return TaskOutcome::Failed(why);
@@ -364,7 +364,7 @@ impl Job<'_> {
             }
             Err(TaskFailure::Passing(left) | TaskFailure::Final(left)) => {
                 let why = if is_cancelled { "cancelled".to_owned() } else { why };
-                self.end("failed", format!("{why}; what was begun is not undone: {left}")).await;
+                self.end("failed", format!("{why}; cleanup failed: {left}")).await;
             }
         }
     }
@@ -408,7 +408,7 @@ fn open_api(api: &ApiConfig) -> Result<(HttpListener, Option<Tokens>), ApiStartE
     let listener =
         listener.map_err(|source| ApiStartError::Listen { api: "the REST API", source })?;
     if tokens.is_some() && api.tls_dir.is_none() && !api.listen.is_local() {
-        tracing::warn!(target: "controlpath", listen = %api.listen, "tokens travel in the clear: set api.tls_dir");
+        tracing::warn!(target: "controlpath", listen = %api.listen, "tokens are sent unencrypted; set api.tls_dir");
     }
     tracing::info!(target: "controlpath", listen = %api.listen, "the REST API is served");
     Ok((listener, tokens))

@@ -116,7 +116,7 @@ async fn fill_layer(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
             let request = m::CompleteBackupParentRequest { layer: task.layer };
             let completed = job.cluster.mds().complete_backup_parent(request).await;
             completed.map_err(|e| {
-                TaskFailure::call(&format!("say that volume {} is complete", task.volume), &e)
+                TaskFailure::call(&format!("mark volume {} as complete", task.volume), &e)
             })?;
             failpoint::hit("hydrate-completed");
             return done();
@@ -141,7 +141,7 @@ async fn backing_backup(job: &Job<'_>, layer: u64) -> Result<Option<([u8; 16], B
         return Ok(None);
     };
     let bad = |what: &str| {
-        TaskFailure::Final(format!("the MDS tells of layer {layer} with a bad {what}"))
+        TaskFailure::Final(format!("the MDS reported layer {layer} with an invalid {what}"))
     };
     let identity = list.cluster.as_ref().try_into().map_err(|_| bad("cluster"))?;
     Ok(Some((identity, BackupParent::of(message).map_err(bad)?)))
@@ -171,7 +171,7 @@ async fn with_retries<T, F: Future<Output = Result<T, BackupError>>>(
                 return Err(TaskFailure::Final(chain(&e)));
             }
             Err(e) => {
-                tracing::warn!(target: "controlpath", error = chain(&e), "a backup is not read; its hydrator waits")
+                tracing::warn!(target: "controlpath", error = chain(&e), "cannot read a backup; its hydrator waits")
             }
         }
         backoff.wait().await;

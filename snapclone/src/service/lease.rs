@@ -168,7 +168,7 @@ impl Lease {
                 Err(TaskFailure::Lost)
             }
             Err(e) => {
-                Err(TaskFailure::call(&format!("note what task {} began", self.holder.id), &e))
+                Err(TaskFailure::call(&format!("record the state of task {}", self.holder.id), &e))
             }
         }
     }

@@ -50,7 +50,7 @@ impl TryFrom<String> for ListenAddr {
             _ => text
                 .parse()
                 .map(Self::Tcp)
-                .map_err(|_| format!("{text:?} is no address; write ip:port or unix:/path")),
+                .map_err(|_| format!("invalid address {text:?}; expected ip:port or unix:/path")),
         }
     }
 }
@@ -87,10 +87,10 @@ pub enum ListenError {
         source: io::Error,
     },
     /// The UNIX socket cannot be created.
-    #[error("make the socket")]
+    #[error("create the socket")]
     Unix(#[from] SocketError),
     /// The certificates cannot be used.
-    #[error("set TLS of the API up")]
+    #[error("set up TLS for the API")]
     Tls(#[from] TlsError),
 }
 
@@ -156,7 +156,7 @@ impl HttpListener {
         drop(self);
         let ended = async { while connections.join_next().await.is_some() {} };
         if tokio::time::timeout(API_SHUTDOWN_TIMEOUT, ended).await.is_err() {
-            tracing::warn!(target: "controlpath", "requests that did not end in time are cut off");
+            tracing::warn!(target: "controlpath", "aborting requests that did not finish in time");
         }
     }
 }
@@ -178,7 +178,7 @@ impl Accepted {
             Ok(Err(refused)) => {
                 tracing::debug!(target: "controlpath", error = %refused.error, "a client was refused")
             }
-            Err(_) => tracing::debug!(target: "controlpath", "no TLS handshake in time"),
+            Err(_) => tracing::debug!(target: "controlpath", "TLS handshake timed out"),
         }
     }
 }

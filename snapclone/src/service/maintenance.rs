@@ -73,7 +73,7 @@ pub(super) async fn remove_unless_needed(
         return removal.carry_out().await.map(|()| None).map_err(TaskFailure::from);
     }
     if let Err(e) = removal.take_back().await {
-        tracing::warn!(target: "controlpath", backup = %id, error = chain(&e), "a removal that was not carried out is not taken back: gc does it");
+        tracing::warn!(target: "controlpath", backup = %id, error = chain(&e), "failed to cancel a removal; gc will cancel it");
     }
     asked
 }
@@ -146,7 +146,7 @@ pub(super) async fn gc_daily(job: &Job<'_>) {
     if let Err(error) = job.cluster.mds().create_service_task(request).await {
         let repository = job.repository;
         let why = error.message;
-        tracing::warn!(target: "controlpath", repository, why, "no task collects garbage yet");
+        tracing::warn!(target: "controlpath", repository, why, "failed to queue a gc task");
     }
 }
 

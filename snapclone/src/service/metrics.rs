@@ -67,7 +67,7 @@ impl ServiceFigures {
     pub(super) fn serve(self: &Arc<Self>, addr: SocketAddr) -> Option<MetricsServer> {
         let started = MetricsServer::start(addr, self.clone());
         if let Err(error) = &started {
-            tracing::error!(target: "controlpath", error = error as &dyn std::error::Error, %addr, "there are no metrics");
+            tracing::error!(target: "controlpath", error = error as &dyn std::error::Error, %addr, "cannot serve metrics");
         }
         started.ok()
     }
@@ -76,14 +76,19 @@ impl ServiceFigures {
 impl Figures for ServiceFigures {
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result {
         let running = self.running.lock().clone();
-        page.gauges("snapclone_tasks_running", "Tasks that this instance is at", "kind", running)?;
+        page.gauges(
+            "snapclone_tasks_running",
+            "Tasks that this instance is running",
+            "kind",
+            running,
+        )?;
         let mut ended = self.ended.lock().clone();
         // Start at 0: Prometheus sees no increase in a counter that first appears as 1.
         for key in KINDS.iter().flat_map(|kind| [(*kind, "done"), (*kind, "failed")]) {
             ended.entry(key).or_default();
         }
         let ended = ended.into_iter().map(|((kind, end), n)| ([kind, end], n));
-        let help = "Tasks that this instance parted with";
+        let help = "Tasks that this instance finished or gave up";
         page.counters_by("snapclone_tasks_ended", help, ["kind", "end"], ended)?;
         let usable = self.usable.lock().clone();
         let usable = usable.iter().map(|(name, is_usable)| (name.as_str(), u64::from(*is_usable)));

@@ -60,7 +60,7 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
         return complete(job, task).await?.ok_or_else(failed);
     }
     failpoint::hit("restore-renamed");
-    let gone = format!("volume {} was taken away right after it was restored", task.volume);
+    let gone = format!("volume {} was removed right after it was restored", task.volume);
     complete(job, task).await?.ok_or(TaskFailure::Final(gone))
 }
 
@@ -87,7 +87,7 @@ fn temporary(job: &Job<'_>, task: &RestoreTask) -> Result<VolumePath> {
 async fn stat(job: &Job<'_>, path: &VolumePath) -> Result<Option<m::Volume>> {
     let found =
         job.cluster.mds().stat_volume(m::StatVolumeRequest { path: path.to_string() }).await;
-    tolerate(found, NotFound, &format!("look for volume {path}"))
+    tolerate(found, NotFound, &format!("look up volume {path}"))
 }
 
 /// Whether the volume was made by this task.

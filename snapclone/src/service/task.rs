@@ -151,10 +151,10 @@ pub enum Work {
 #[derive(Debug, thiserror::Error)]
 pub enum TaskError {
     /// The kind is unknown.
-    #[error("there is no kind of task {0:?}")]
+    #[error("unknown task kind {0:?}")]
     Kind(Box<str>),
     /// The arguments or the note cannot be parsed.
-    #[error("its {what} make no sense; a newer snapclone may understand them")]
+    #[error("invalid {what}; a newer snapclone may understand them")]
     Text {
         /// The part that failed to parse.
         what: &'static str,

@@ -217,12 +217,12 @@ async fn a_damaged_newest_backup_is_not_passed_over() {
         let error = repo.find(name).await.expect_err("it cannot be read");
         let below = std::error::Error::source(&error).expect("a cause").to_string();
         assert!(
-            error.kind == RepoErrorKind::Corrupt && error.to_string().contains("by its identity"),
+            error.kind == RepoErrorKind::Corrupt && error.to_string().contains("specify its id"),
             "{error:?}"
         );
         assert!(below.contains(&made[1].id), "the damaged one is named: {below}");
     }
-    assert_eq!(repo.find(&made[0].id).await.expect("by its identity"), made[0]);
+    assert_eq!(repo.find(&made[0].id).await.expect("specify its id"), made[0]);
     assert_eq!(repo.find("vms/2").await.expect("another volume's"), made[2]);
     std::fs::write(&newest, whole).expect("mended");
     std::fs::write(file_of(&made[0]).0, b"OGEB").expect("damaged");
@@ -434,9 +434,11 @@ async fn two_runs_at_once_do_not_disturb_each_other() {
 #[tokio::test]
 async fn golden_repositories_are_read() {
     let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let bytes = content(300 * BLOCK + 4096, |i| {
-        if i / BLOCK % 100 == 7 { u8::try_from(i / 512 % 7).expect("small") } else { 0 }
-    });
+    let mut bytes = vec![0; 300 * BLOCK + 4096];
+    for start in [7, 107, 207].map(|block| block * BLOCK) {
+        let block = content(BLOCK, |i| u8::try_from((start + i) / 512 % 7).expect("small"));
+        bytes[start..start + BLOCK].copy_from_slice(&block);
+    }
     for (name, key) in [("plain", None), ("encrypted", Some([3; 32]))] {
         let root = golden.join(name);
         if std::env::var_os("OGEE_BLESS").is_some() {

@@ -163,12 +163,12 @@ impl Acceptor {
                 }
                 Ok(Some(_)) => self.hear(preparing.take()),
                 Ok(None) => {
-                    tracing::warn!(target: "controlpath", limit = ?VHOST_UPGRADE_PREPARE, "a daemon that wants to take over does not get ready");
+                    tracing::warn!(target: "controlpath", limit = ?VHOST_UPGRADE_PREPARE, "timed out waiting for the new daemon to get ready");
                     preparing = None;
                     *self.slot.lock() = SuccessorSlot::Free;
                 }
                 Err(error) => {
-                    tracing::error!(target: "controlpath", %error, source = ?std::error::Error::source(&error), "no upgrade is possible any more");
+                    tracing::error!(target: "controlpath", %error, source = ?std::error::Error::source(&error), "upgrades are no longer possible");
                     return;
                 }
             }
@@ -186,11 +186,11 @@ impl Acceptor {
         match stream.set_nonblocking(false).and_then(|()| stranger(&stream)) {
             Ok(None) => Some(stream),
             Ok(Some(uid)) => {
-                tracing::warn!(target: "controlpath", uid, "another user wants to take over: not let in");
+                tracing::warn!(target: "controlpath", uid, "refused a hand-over to another user");
                 None
             }
             Err(error) => {
-                tracing::warn!(target: "controlpath", %error, "it is not known who wants to take over: not let in");
+                tracing::warn!(target: "controlpath", %error, "refused a hand-over to an unidentified peer");
                 None
             }
         }
@@ -206,7 +206,7 @@ impl Acceptor {
             }
         };
         if let Err(refusal) = self.judge(&hello) {
-            tracing::warn!(target: "controlpath", %refusal, version = hello.version, "a daemon that wants to take over is refused");
+            tracing::warn!(target: "controlpath", %refusal, version = hello.version, "refused a hand-over");
             refuse(&stream, refusal);
             return None;
         }
@@ -216,7 +216,7 @@ impl Acceptor {
             [&client.to_le_bytes()[..], &volume.to_le_bytes(), &queues.to_le_bytes()].concat();
         match send(&stream, FrameKind::Welcome, &welcome, &[]) {
             Ok(()) => {
-                tracing::info!(target: "controlpath", "another daemon gets ready to take over");
+                tracing::info!(target: "controlpath", "another daemon is preparing to take over");
                 Some(stream)
             }
             Err(error) => {
@@ -273,6 +273,6 @@ pub(crate) fn shape_bytes((num_queues, queue_size): (u16, u16)) -> [u8; 4] {
 
 pub(crate) fn refuse(stream: &UnixStream, refusal: HandOverRefusal) {
     if let Err(error) = send(stream, FrameKind::Refused, &refusal.code().to_le_bytes(), &[]) {
-        tracing::debug!(target: "controlpath", %error, "refusal not told");
+        tracing::debug!(target: "controlpath", %error, "failed to send the refusal");
     }
 }

@@ -36,9 +36,9 @@ enum SourceError {
     #[error("duplicate descriptors")]
     Io(#[from] io::Error),
     /// The new daemon died, timed out, or rejected the state by exiting.
-    #[error("speak with the new daemon")]
+    #[error("talk to the new daemon")]
     Wire(#[from] WireError),
-    #[error("the new daemon said something out of place")]
+    #[error("unexpected message from the new daemon")]
     UnexpectedMessage,
 }
 
@@ -67,7 +67,7 @@ pub(crate) fn hand_over<D: BlockDevice>(
     let given = paused.and_then(|()| offer(acceptor, successor, listener, connection));
     if let Err(error) = given {
         tracing::warn!(target: "controlpath", %error, source = ?std::error::Error::source(&error), stood = ?began.elapsed(),
-            "no hand-over: this daemon goes on");
+            "hand-over failed; this daemon keeps serving");
         // If the protocol thread did not park, it may be stopping a ring. Do not thaw that ring.
         if let Some(connection) = connection.filter(|_| !matches!(error, SourceError::NotParked)) {
             connection.backend.thaw();
@@ -86,7 +86,7 @@ pub(crate) fn hand_over<D: BlockDevice>(
             tracing::info!(target: "controlpath", stood = ?began.elapsed(), "handed over to another daemon")
         }
         Err(error) => tracing::error!(target: "controlpath", %error,
-            "the new daemon ended as it took over: the hypervisor has to connect to the next one"),
+            "the new daemon exited during the hand-over: the hypervisor has to connect to the next one"),
     }
     true
 }

@@ -112,7 +112,7 @@ pub(crate) struct HandOverState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     /// The data is truncated.
-    #[error("the state of the running daemon is cut short")]
+    #[error("the state of the running daemon is truncated")]
     Short,
     /// A descriptor is missing.
     #[error("the state of the running daemon lacks a descriptor")]
@@ -124,7 +124,7 @@ pub enum StateError {
         field: &'static str,
     },
     /// There are trailing bytes or descriptors.
-    #[error("the state of the running daemon has more than it should")]
+    #[error("the state of the running daemon has trailing data")]
     Trailing,
 }
 
@@ -275,7 +275,7 @@ impl Decoder<'_> {
             descriptors: self.u64()?,
             available: self.u64()?,
             used: self.u64()?,
-            used_in_log: self.option("place of a used ring in the log", Self::u64)?,
+            used_in_log: self.option("address of a used ring in the log", Self::u64)?,
             ready: self.flag("started")?,
             enabled: self.flag("enabled")?,
             kick: self.option("kick", Self::file)?,

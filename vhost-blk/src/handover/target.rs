@@ -72,7 +72,7 @@ impl Upgrade {
             }
             Err(source) => return Err(SocketError::Io { verb: "connect to", path, source }.into()),
         };
-        if let Some(uid) = stranger(&stream).map_err(io_error("ask whose the running daemon is"))? {
+        if let Some(uid) = stranger(&stream).map_err(io_error("get the running daemon's user"))? {
             return Err(HandOverError::OtherUser { path, uid });
         }
         let hello =
@@ -219,7 +219,7 @@ impl<D: BlockDevice> PreparedUpgrade<D> {
         }
         let adopted = handler.lock().unwrap_or_else(PoisonError::into_inner).adopt(state);
         let started = adopted.map_err(HandOverError::FrontEnd)?;
-        let parking = Parking::new().map_err(io_error("make connection event"))?;
+        let parking = Parking::new().map_err(io_error("create connection event"))?;
         let connection = Connection { stream, backend, handler, channel, parking };
         Ok(TakenConnection { connection, requests, started })
     }
@@ -232,7 +232,7 @@ fn led<D: BlockDevice>(
     handler: &Arc<Mutex<Handler<D>>>,
     state: &FrontEndState,
 ) -> Result<Requests<D>, HandOverError> {
-    let (ours, mut theirs) = UnixStream::pair().map_err(io_error("make a socket pair"))?;
+    let (ours, mut theirs) = UnixStream::pair().map_err(io_error("create a socket pair"))?;
     let slot = FdSlot::of(&ours);
     let mut requests = BackendReqHandler::from_stream(ours, Arc::clone(handler));
     let mut say = |request: FrontendReq, value: Option<u64>| {
@@ -253,7 +253,7 @@ fn led<D: BlockDevice>(
     if state.protocol_features != 0 {
         say(FrontendReq::SET_PROTOCOL_FEATURES, Some(state.protocol_features))?;
     }
-    slot.take(stream).map_err(io_error("put the connection in place"))?;
+    slot.take(stream).map_err(io_error("install the connection"))?;
     Ok(requests)
 }
 

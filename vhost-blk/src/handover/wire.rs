@@ -82,7 +82,7 @@ pub(crate) struct Frame {
 #[derive(Debug, thiserror::Error)]
 pub enum WireError {
     /// The other process ended, or closed its socket.
-    #[error("the other daemon has ended")]
+    #[error("the other daemon has exited")]
     Ended,
     /// The peer did not respond in time.
     #[error("the other daemon did not answer within {limit:?}")]
@@ -102,7 +102,7 @@ pub enum WireError {
         files: usize,
     },
     /// Descriptors did not arrive: the limit of open files of one of the processes is too low.
-    #[error("descriptors were lost on the way; is the limit of open files too low?")]
+    #[error("descriptors were lost in transit; is the limit of open files too low?")]
     FilesLost,
     /// A system call failed.
     #[error("{verb} the other daemon")]

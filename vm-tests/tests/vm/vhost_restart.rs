@@ -61,7 +61,7 @@ fn a_verifying_guest_sees_no_error_across_upgrades() -> Result<()> {
             .with_context(|| format!("upgrade {upgrade}"))?;
         std::mem::replace(&mut backend, next).handed_over()?;
         hammer.goes_on(&mut vm)?;
-        ensure!(!backend.output().contains("front end left"), "QEMU has reconnected");
+        ensure!(!backend.output().contains("front end disconnected"), "QEMU has reconnected");
     }
     hammer.finish(&mut vm)?;
     // QEMU stops the rings on the connection that was handed over.

@@ -66,12 +66,13 @@ pub(crate) fn start(
         ChildSession::Own => command.env(DETACH_VARIABLE, "1"),
         ChildSession::Parents => command.env_remove(DETACH_VARIABLE).process_group(0),
     };
-    let failed = |e| CliError::caused(ErrorKind::Failure, "start a process of ogee", e);
+    let failed = |e| CliError::caused(ErrorKind::Failure, "start an ogee process", e);
     let mut child = command.spawn().map_err(failed)?;
     let mut stdout = child.stdout.take().ok_or(fail::failure("no pipe to the new process"))?;
     match first_line(&mut stdout, stop).map_err(failed)? {
         Some(line) => {
-            let line = serde_json::from_str(&line).or_failure("read what the new process says")?;
+            let line =
+                serde_json::from_str(&line).or_failure("read the output of the new process")?;
             Ok(Some(ReadyChild { child, _stdout: stdout, line }))
         }
         None if stop.is_some_and(|stop| is_readable(stop, Duration::ZERO) == Ok(true)) => {
@@ -85,7 +86,7 @@ pub(crate) fn start(
             let status = child.wait().map_err(failed)?;
             let kind = ErrorKind::of_exit_code(status.code());
             let said =
-                last_error(files, logged).unwrap_or_else(|| format!("it ended with {status}"));
+                last_error(files, logged).unwrap_or_else(|| format!("it exited with {status}"));
             Err(CliError::new(kind, said))
         }
     }
@@ -115,7 +116,7 @@ fn first_line(
         }
         line.extend(byte);
     }
-    Err(std::io::Error::other("a first line without end"))
+    Err(std::io::Error::other("its first line of output is too long"))
 }
 
 /// The last error that a process logged after byte `from`.

@@ -119,7 +119,7 @@ impl MappingFiles {
     pub(crate) fn lock(&self) -> Result<File> {
         let path = self.file("lock");
         let file = ogee_cli_support::open_to_append(&path)?;
-        lock_file(&file, &path, "another process keeps this mapping").map(|()| file)
+        lock_file(&file, &path, "another process supervises this mapping").map(|()| file)
     }
 
     /// The record, if there is a readable one.

@@ -68,7 +68,7 @@ pub fn start_supervisor(plan: &MappingPlan) -> Result<Mapped> {
         return match plan.options.device {
             Some(wanted) if wanted != record.index => Err(mapped_already(record.index)),
             _ if plan.options.read_only && !record.read_only => Err(fail::conflict(format!(
-                "it is mapped for writing already; first: ogee nbd unmap {volume}"
+                "already mapped for writing; first: ogee nbd unmap {volume}"
             ))),
             _ => Ok(Mapped::of(&record, true)),
         };
@@ -83,7 +83,7 @@ pub fn start_supervisor(plan: &MappingPlan) -> Result<Mapped> {
     arguments.extend(plan.cluster.iter().cloned());
     let ready = child::start(&plan.files, &arguments, ChildSession::Own, None)?;
     let ready = ready.ok_or_else(|| fail::failure("the supervisor was stopped"))?;
-    serde_json::from_value(ready.line).or_failure("read what the supervisor says")
+    serde_json::from_value(ready.line).or_failure("parse the supervisor's output")
 }
 
 /// Runs the supervisor in this process. Calls `ready` once with the mapping.
@@ -94,7 +94,7 @@ pub async fn supervise(
     detach_if_asked();
     let mut signals = StopSignals::listen()?;
     plan.files.make_dir()?;
-    let (stop, stopped) = UnixStream::pair().or_failure("make a pair of sockets")?;
+    let (stop, stopped) = UnixStream::pair().or_failure("create a socket pair")?;
     let mut supervising = tokio::task::spawn_blocking(move || {
         supervisor::supervise(&plan, &stopped, |record| ready(&Mapped::of(record, false)))
     });
@@ -105,5 +105,5 @@ pub async fn supervise(
             supervising.await
         }
     };
-    ended.or_failure("keep the mapping")?
+    ended.or_failure("supervise the mapping")?
 }

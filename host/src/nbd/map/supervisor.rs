@@ -140,10 +140,10 @@ pub(crate) fn supervise(
     tracing::info!(target: "controlpath", volume = %plan.volume, device = %device_path(index).display(), adopted = found.is_some(), "mapped");
     match supervisor.watch(index, size_bytes)? {
         SupervisorExit::Left => {
-            tracing::info!(target: "controlpath", "the supervisor goes, the mapping stays")
+            tracing::info!(target: "controlpath", "the supervisor exits; the mapping stays")
         }
         SupervisorExit::Detached => {
-            tracing::info!(target: "controlpath", device = %device_path(index).display(), "detached by the kernel or by somebody else");
+            tracing::info!(target: "controlpath", device = %device_path(index).display(), "detached by the kernel or by another process");
             supervisor.end_server()?;
             plan.files.forget();
         }
@@ -225,7 +225,7 @@ impl Supervisor<'_> {
                 match self.start_server(false) {
                     Ok(None) => return Ok(SupervisorExit::Left),
                     Ok(Some(server)) => {
-                        tracing::info!(target: "controlpath", pid = server.child.id(), "the server runs again");
+                        tracing::info!(target: "controlpath", pid = server.child.id(), "the server was restarted");
                         self.server = Some(server);
                         backoff = Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX);
                         continue;
@@ -271,7 +271,7 @@ impl Supervisor<'_> {
                 Err(error) if error.is_errno(EINVAL) => return Ok(None),
                 Err(error) => return Err(kernel_failed(error)),
             }
-            if !is_taken(&socket).or_failure("look at a connection")? {
+            if !is_taken(&socket).or_failure("check a connection")? {
                 // The kernel has not noticed yet that the old one is dead.
                 break;
             }
@@ -307,7 +307,7 @@ impl Supervisor<'_> {
         if let Some(running) = &mut self.server
             && let Ok(Some(status)) = running.child.try_wait()
         {
-            tracing::warn!(target: "controlpath", pid, %status, "the server ended; IO waits for the next one");
+            tracing::warn!(target: "controlpath", pid, %status, "the server exited; IO waits for the next one");
             self.server = None;
         }
         Ok((!self.system.is_attached(index)).then_some(SupervisorExit::Detached))
@@ -365,7 +365,7 @@ impl Supervisor<'_> {
 
 /// The error for a volume that is mapped on another device than the wanted one.
 pub(crate) fn mapped_already(index: u32) -> CliError {
-    fail::conflict(format!("it is mapped already, on {}", device_path(index).display()))
+    fail::conflict(format!("already mapped on {}", device_path(index).display()))
 }
 
 /// Converts a kernel error and adds advice.
@@ -376,7 +376,7 @@ pub(crate) fn kernel_failed(error: KernelError) -> CliError {
             "; load it: modprobe nbd; without the module use nbdfuse and a loop device (docs/guide/bare-host.md), or ogee vhost-blk for a virtual machine",
         ),
         KernelError::InUse { .. } => {
-            (ErrorKind::Conflict, "; choose another one, or leave --device out")
+            (ErrorKind::Conflict, "; choose another one, or omit --device")
         }
         KernelError::Refused { .. } => (ErrorKind::Failure, "; dmesg may say why"),
         _ => (ErrorKind::Failure, ""),

@@ -85,7 +85,8 @@ fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Resul
 
 /// Opens the device exclusively and flushes it.
 fn flushed(files: &MappingFiles, record: &MappingRecord) -> Result<File> {
-    let in_use = |how: &str| fail::conflict(format!("it is {how}; stop that first, or --force"));
+    let in_use =
+        |how: &str| fail::conflict(format!("it is {how}; stop that first, or use --force"));
     let mut polls = 0;
     while let Some(user) = System::default().user(record.index)? {
         polls += 1;
@@ -96,7 +97,7 @@ fn flushed(files: &MappingFiles, record: &MappingRecord) -> Result<File> {
     }
     if child::find_server(files).is_none() {
         return Err(fail::conflict(format!(
-            "its server does not run; ogee nbd map {} starts it, --force loses what is not written",
+            "its server is not running; ogee nbd map {} starts it, --force loses unwritten data",
             record.volume
         )));
     }
@@ -107,7 +108,7 @@ fn flushed(files: &MappingFiles, record: &MappingRecord) -> Result<File> {
         std::io::ErrorKind::ResourceBusy => in_use("in use"),
         _ => CliError::file("open", &path, e),
     })?;
-    let advice = "--force loses what is not written";
+    let advice = "--force loses unwritten data";
     device.sync_all().map_err(|e| CliError::file("flush", &path, e).with_advice(advice))?;
     Ok(device)
 }

@@ -102,7 +102,7 @@ async fn open(api: &Api, repository: &str) -> Result<Repository, Problem> {
 
 fn backup_name(text: &str) -> Result<String, Problem> {
     if !(1..=BACKUP_NAME_BYTES_MAX).contains(&text.len()) {
-        return Err(Problem::invalid("backup: give its identity or a volume's name"));
+        return Err(Problem::invalid("backup: expected a backup id or a volume name"));
     }
     Ok(text.to_owned())
 }
@@ -171,12 +171,12 @@ pub(super) async fn create(
     api.location(&repository)?;
     let volume = volume_path("volume", &new.volume)?;
     let list = api.mds.list_snapshots(m::ListSnapshotsRequest { path: volume.clone() }).await;
-    let list = list.context("look for the volume")?;
+    let list = list.context("look up the volume")?;
     let NewBackup { snapshot, throttle, full, .. } = new;
     if let Some(name) = &snapshot
         && list.snapshots.iter().all(|s| s.name != *name)
     {
-        let why = format!("there is no snapshot {name:?} of volume {volume:?}");
+        let why = format!("snapshot {name:?} of volume {volume:?} not found");
         return Err(Problem::new(ProblemKind::NotFound, why));
     }
     let work = Work::Backup(BackupTask { volume, snapshot, throttle, full, keep: None });
@@ -235,7 +235,7 @@ pub(super) async fn gc(
 /// Starts a restore task. The new volume appears once all its data is copied.
 #[utoipa::path(post, operation_id = "create_restore", path = "/v1/repositories/{repository}/restores", tag = "restores", request_body = NewRestore,
     params(("repository" = String, Path, description = "its name"), ("Idempotency-Key" = Option<String>, Header, description = "the same key makes one task")),
-    responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores do not exist yet", body = ProblemView, content_type = "application/problem+json"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "the task", body = TaskView), (status = 501, description = "lazy restores are not supported by this API", body = ProblemView, content_type = "application/problem+json"), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn restore(
     api: Shared,
     Parted(repository): Parted<String>,
@@ -244,11 +244,13 @@ pub(super) async fn restore(
 ) -> Answer<TaskView> {
     api.location(&repository)?;
     if new.lazy {
-        let why = "leave lazy out: the volume shows when all its data is there";
+        let why = "omit lazy; the volume appears when the restore is complete";
         return Err(Problem::new(ProblemKind::LazyRestore, why));
     }
     if let Some(bytes) = new.sector_bytes.filter(|bytes| !matches!(bytes, 512 | 4096)) {
-        return Err(Problem::invalid(format!("sector_bytes {bytes}: 512 or 4096 are possible")));
+        return Err(Problem::invalid(format!(
+            "invalid sector_bytes {bytes}: expected 512 or 4096"
+        )));
     }
     if !new.owner.is_empty() {
         name("owner", &new.owner)?;

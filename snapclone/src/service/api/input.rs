@@ -52,7 +52,7 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
         let bytes = match Limited::new(body, API_BODY_BYTES_MAX).collect().await {
             Ok(collected) => collected.to_bytes(),
             Err(e) if e.is::<LengthLimitError>() => {
-                let why = format!("a body has at most {API_BODY_BYTES_MAX} bytes");
+                let why = format!("the body exceeds {API_BODY_BYTES_MAX} bytes");
                 return Err(Problem::new(ProblemKind::TooLarge, why));
             }
             Err(_) => return Err(Problem::new(ProblemKind::Malformed, "the body ended early")),
@@ -99,7 +99,7 @@ pub(super) fn task_key(headers: &HeaderMap, who: &str) -> Result<Vec<u8>, Proble
         && text.bytes().all(|b| b.is_ascii_graphic() || b == b' ');
     if !fits || all.next().is_some() {
         let why = format!(
-            "Idempotency-Key has 1 to {KEY_BYTES_MAX} visible ASCII characters, and is given once"
+            "Idempotency-Key must appear once and have 1 to {KEY_BYTES_MAX} visible ASCII characters"
         );
         return Err(Problem::new(ProblemKind::Malformed, why));
     }
@@ -112,7 +112,9 @@ pub(super) fn page_limit(limit: Option<u32>) -> Result<usize, Problem> {
     match limit {
         None => Ok(API_PAGE_DEFAULT),
         Some(n) if (1..=API_PAGE_MAX).contains(&(n as usize)) => Ok(n as usize),
-        Some(n) => Err(Problem::invalid(format!("limit {n}: 1 to {API_PAGE_MAX} are possible"))),
+        Some(n) => {
+            Err(Problem::invalid(format!("invalid limit {n}: expected 1 to {API_PAGE_MAX}")))
+        }
     }
 }
 
@@ -122,7 +124,7 @@ pub(super) fn cursor(list: &str, last: &str) -> String {
 }
 
 fn wrong_cursor() -> Problem {
-    Problem::new(ProblemKind::Malformed, "the cursor is not one of this list")
+    Problem::new(ProblemKind::Malformed, "invalid cursor for this list")
 }
 
 /// Like [`after`], for a list that is sorted by id. Without a cursor it is 0.

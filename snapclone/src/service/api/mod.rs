@@ -65,7 +65,7 @@ impl Api {
     /// The location of a repository that the configuration names.
     fn location(&self, repository: &str) -> Result<&RepoLocation, Problem> {
         self.locations.get(repository).ok_or_else(|| {
-            let why = format!("there is no repository {repository:?} in the configuration");
+            let why = format!("repository {repository:?} is not configured");
             Problem::new(ProblemKind::UnknownRepository, why)
         })
     }

@@ -43,34 +43,34 @@ macro_rules! problem_kinds {
 }
 
 problem_kinds! {
-    Malformed = "malformed", BAD_REQUEST, "The request cannot be understood";
+    Malformed = "malformed", BAD_REQUEST, "Malformed request";
     /// A value is out of range or malformed.
-    InvalidArgument = "invalid-argument", BAD_REQUEST, "A value cannot be";
+    InvalidArgument = "invalid-argument", BAD_REQUEST, "Invalid value";
     /// The token is missing or unknown.
-    Unauthorized = "unauthorized", UNAUTHORIZED, "A known token is needed";
+    Unauthorized = "unauthorized", UNAUTHORIZED, "Authentication required";
     Forbidden = "read-only-token", FORBIDDEN, "The token's role does not allow this";
-    NoRoute = "no-such-route", NOT_FOUND, "The API has no such path";
-    NoMethod = "method-not-allowed", METHOD_NOT_ALLOWED, "The path does not have this method";
-    NotFound = "not-found", NOT_FOUND, "There is no such object";
+    NoRoute = "no-such-route", NOT_FOUND, "Unknown path";
+    NoMethod = "method-not-allowed", METHOD_NOT_ALLOWED, "Method not allowed";
+    NotFound = "not-found", NOT_FOUND, "Not found";
     AlreadyExists = "already-exists", CONFLICT, "The name is taken";
     Attached = "attached", CONFLICT, "The volume is attached";
-    InUse = "in-use", CONFLICT, "Something still refers to it";
+    InUse = "in-use", CONFLICT, "Still in use";
     /// The owner does not match, or the attach was fenced.
     WrongOwner = "wrong-owner", FORBIDDEN, "It belongs to another owner";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, "The idempotency key was used for another request";
     TooLarge = "body-too-large", PAYLOAD_TOO_LARGE, "The body is too long";
     MediaType = "unsupported-media-type", UNSUPPORTED_MEDIA_TYPE, "The body must be application/json";
-    Limit = "limit-reached", TOO_MANY_REQUESTS, "A limit of the system is reached";
+    Limit = "limit-reached", TOO_MANY_REQUESTS, "Limit reached";
     /// Too few chunkservers, or too little free space.
-    NoSpace = "no-space", INSUFFICIENT_STORAGE, "There is not enough space";
-    UnknownRepository = "unknown-repository", NOT_FOUND, "This instance does not know the repository";
+    NoSpace = "no-space", INSUFFICIENT_STORAGE, "Not enough space";
+    UnknownRepository = "unknown-repository", NOT_FOUND, "Unknown repository";
     Damaged = "damaged", INTERNAL_SERVER_ERROR, "The repository or the backup is damaged";
-    LazyRestore = "lazy-restore-not-supported", NOT_IMPLEMENTED, "Lazy restores do not exist yet";
+    LazyRestore = "lazy-restore-not-supported", NOT_IMPLEMENTED, "Lazy restores are not supported";
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, "The cluster or the repository does not answer";
     /// The request timed out, but may have taken effect.
-    Timeout = "timeout", GATEWAY_TIMEOUT, "It took too long";
+    Timeout = "timeout", GATEWAY_TIMEOUT, "Timed out";
     /// A bug or a configuration error.
-    Internal = "internal", INTERNAL_SERVER_ERROR, "Something is wrong in the service";
+    Internal = "internal", INTERNAL_SERVER_ERROR, "Internal error";
 }
 
 /// A refused or failed request.
@@ -122,7 +122,7 @@ impl Problem {
                 ProblemKind::Unavailable
             }
         };
-        let unknown = if error.outcome_unknown { " (it may have been done)" } else { "" };
+        let unknown = if error.outcome_unknown { " (it may still have succeeded)" } else { "" };
         Self::new(kind, format!("{action}: {}{unknown}", error.message))
     }
 
@@ -193,7 +193,7 @@ mod tests {
         let problem = Problem::call("clone", &error(MdsErrorKind::InUse));
         assert_eq!(
             (problem.kind, problem.detail.as_str()),
-            (ProblemKind::InUse, "clone: m (it may have been done)")
+            (ProblemKind::InUse, "clone: m (it may still have succeeded)")
         );
         let response = Problem::new(ProblemKind::Unauthorized, "x").into_response();
         assert_eq!(response.status(), StatusCode::UNAUTHORIZED);

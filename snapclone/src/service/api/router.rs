@@ -97,7 +97,7 @@ async fn attend(State(api): State<Arc<Api>>, mut request: Request, next: Next) -
         Ok(principal) => {
             request.extensions_mut().insert(principal);
             let done = tokio::time::timeout(API_REQUEST_TIMEOUT, next.run(request)).await;
-            done.map_err(|_| Problem::new(ProblemKind::Timeout, "it may have been done"))
+            done.map_err(|_| Problem::new(ProblemKind::Timeout, "it may still have succeeded"))
         }
         Err(problem) => Err(problem),
     };

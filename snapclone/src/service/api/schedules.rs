@@ -58,13 +58,13 @@ pub(super) async fn put(
         weekly: new.keep_weekly,
     };
     if !keep.keeps_any() {
-        return Err(Problem::invalid("at least one backup must stay: keep_last 1"));
+        return Err(Problem::invalid("at least one backup must be kept: keep_last 1"));
     }
     let Some(every_ms) = new.every_seconds.checked_mul(1000) else {
-        return Err(Problem::invalid("every_seconds: 10 seconds to 366 days are possible"));
+        return Err(Problem::invalid("every_seconds must be between 10 seconds and 366 days"));
     };
     let found = api.mds.stat_volume(m::StatVolumeRequest { path: volume.clone() }).await;
-    found.context("look for the volume")?;
+    found.context("look up the volume")?;
     let work = Work::Backup(BackupTask {
         volume: volume.clone(),
         snapshot: None,
@@ -110,6 +110,9 @@ pub(super) async fn delete(
     Parted(volume): Parted<String>,
 ) -> Result<StatusCode, Problem> {
     let name = volume_path("volume", &volume)?;
-    api.mds.delete_schedule(m::DeleteScheduleRequest { name }).await.context("end the schedule")?;
+    api.mds
+        .delete_schedule(m::DeleteScheduleRequest { name })
+        .await
+        .context("remove the schedule")?;
     Ok(StatusCode::NO_CONTENT)
 }

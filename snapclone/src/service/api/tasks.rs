@@ -37,10 +37,10 @@ impl TaskQuery {
     fn check(&self) -> Result<(), Problem> {
         let known = |state: &str| is_open(state) || ENDED_STATES.contains(&state);
         if let Some(state) = self.state.as_deref().filter(|state| !known(state)) {
-            return Err(Problem::invalid(format!("there is no state {state:?}")));
+            return Err(Problem::invalid(format!("unknown state {state:?}")));
         }
         if let Some(kind) = self.kind.as_deref().filter(|kind| !KINDS.contains(kind)) {
-            return Err(Problem::invalid(format!("there is no kind of task {kind:?}")));
+            return Err(Problem::invalid(format!("unknown task kind {kind:?}")));
         }
         Ok(())
     }
@@ -62,7 +62,9 @@ fn is_open(state: &str) -> bool {
 
 fn task_id(text: &str) -> Result<u64, Problem> {
     let id = text.parse().ok().filter(|id| *id > 0);
-    id.ok_or_else(|| Problem::invalid(format!("task {text:?}: a task is a number from 1 on")))
+    id.ok_or_else(|| {
+        Problem::invalid(format!("invalid task id {text:?}: expected a positive number"))
+    })
 }
 
 /// Lists tasks, oldest first. Finished tasks eventually expire.
@@ -96,7 +98,7 @@ pub(super) async fn list(
     responses((status = 200, description = "the task", body = TaskView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn get(api: Shared, Parted(task): Parted<String>) -> Answer<TaskView> {
     let found = api.mds.stat_service_task(m::ServiceTaskRequest { id: task_id(&task)? }).await;
-    Ok(Json::ok(found.context("look for the task")?.into()))
+    Ok(Json::ok(found.context("look up the task")?.into()))
 }
 
 /// Cancels a task and undoes its partial work. Has no effect on a finished task.
@@ -123,6 +125,6 @@ pub(super) async fn make(
         Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
             Err(Problem::new(ProblemKind::KeyReused, e.message))
         }
-        Err(e) => Err(Problem::call("make a task", &e)),
+        Err(e) => Err(Problem::call("create a task", &e)),
     }
 }

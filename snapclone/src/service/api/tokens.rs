@@ -63,18 +63,18 @@ pub enum TokensError {
     #[error("the tokens file has mode {0:04o}; others must not read it: chmod 0640")]
     Mode(u32),
     /// The file is too long or not UTF-8.
-    #[error("the tokens file is no text of at most 1 MiB")]
+    #[error("the tokens file must be text of at most 1 MiB")]
     NoText,
     /// This line is malformed.
     #[error(
-        "line {0} of the tokens file: write NAME viewer|operator|admin TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
+        "line {0} of the tokens file: expected NAME viewer|operator|admin TOKEN, the token with {TOKEN_BYTES_MIN} to {TOKEN_BYTES_MAX} visible characters"
     )]
     Line(usize),
     /// This line repeats a name or token.
-    #[error("line {0} of the tokens file: the name or the token is there twice")]
+    #[error("line {0} of the tokens file: duplicate name or token")]
     Twice(usize),
     /// The file has no tokens, or too many.
-    #[error("the tokens file has {0} tokens; 1 to {API_TOKENS_MAX} are possible")]
+    #[error("the tokens file has {0} tokens; expected 1 to {API_TOKENS_MAX}")]
     Count(usize),
 }
 

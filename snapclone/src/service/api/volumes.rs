@@ -116,7 +116,7 @@ pub(super) async fn delete_snapshot(
 pub(super) async fn volume(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
     let path = volume_path("volume", &volume)?;
     let found = api.mds.stat_volume(m::StatVolumeRequest { path }).await;
-    Ok(Json::ok(found.context("look for the volume")?.into()))
+    Ok(Json::ok(found.context("look up the volume")?.into()))
 }
 
 /// Clones a volume or snapshot of any size in one transaction. The clone is usable immediately.
@@ -160,7 +160,7 @@ pub(super) async fn rollback(
 /// Starts copying the parents' data into a volume. GET the volume to see the progress.
 #[utoipa::path(post, operation_id = "flatten_volume", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 202, description = "under way or done", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "in progress or done", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn flatten(api: Shared, Parted(volume): Parted<String>) -> Answer<VolumeView> {
     flatten_or_stop(&api, &volume, false).await
 }
@@ -168,7 +168,7 @@ pub(super) async fn flatten(api: Shared, Parted(volume): Parted<String>) -> Answ
 /// Stops a flatten and keeps the data copied so far.
 #[utoipa::path(delete, operation_id = "stop_flatten", path = "/v1/volumes/{volume}/flatten", tag = "clones",
     params(("volume" = String, Path, description = "the volume's path, its slashes as %2F")),
-    responses((status = 202, description = "stopped, or none was under way", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
+    responses((status = 202, description = "stopped, or none was in progress", body = VolumeView), (status = "default", description = "a problem", body = ProblemView, content_type = "application/problem+json")))]
 pub(super) async fn stop_flatten(
     api: Shared,
     Parted(volume): Parted<String>,

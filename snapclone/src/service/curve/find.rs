@@ -67,7 +67,7 @@ impl Curve {
                 Ok(Some(volume))
             }
             Err(e) if is_missing(&e) => Ok(None),
-            Err(e) => Err(Code::of("look for a volume", &e)),
+            Err(e) => Err(Code::of("look up a volume", &e)),
         }
     }
 

@@ -101,19 +101,19 @@ macro_rules! codes {
 codes! {
     Internal = -1, "the service or the cluster failed";
     BadRequest = -5, "a parameter is missing or malformed, or the action is unknown";
-    TaskExists = -6, "it exists already";
+    TaskExists = -6, "it already exists";
     InvalidUser = -7, "it belongs to another user";
     NoFile = -8, "it does not exist";
-    FileStatus = -9, "the volume is not in a state for this";
-    NameMismatch = -11, "the snapshot is of another volume";
+    FileStatus = -9, "the volume's state does not allow this";
+    NameMismatch = -11, "the snapshot belongs to another volume";
     DeleteUnfinished = -12, "an unfinished snapshot cannot be deleted";
     CancelFinished = -14, "a finished snapshot cannot be cancelled";
     InvalidSnapshot = -15, "the snapshot cannot be used for this";
     InUse = -16, "clones depend on the snapshot";
-    CleanUnfinished = -17, "the task has not come to its end";
-    SnapshotLimit = -18, "the volume has as many snapshots as it may";
+    CleanUnfinished = -17, "the task has not finished";
+    SnapshotLimit = -18, "the volume has reached its snapshot limit";
     FileExists = -19, "the destination exists";
-    QueueFull = -20, "too much is under way; try again later";
+    QueueFull = -20, "too many operations in progress; try again later";
     NotSupported = -21, "this is not supported";
 }
 

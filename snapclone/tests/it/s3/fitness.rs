@@ -100,7 +100,7 @@ async fn a_server_that_refuses_the_header_is_distinguished_from_one_that_refuses
         let error = create().await.expect_err("refused");
         assert!(
             error.kind == RepoErrorKind::NoCreateIfAbsent
-                && error.to_string().contains("does not know"),
+                && error.to_string().contains("does not support"),
             "{error}"
         );
         proxy.does(move |r| {

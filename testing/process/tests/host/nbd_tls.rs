@@ -192,7 +192,7 @@ fn strangers_are_refused_and_the_others_go_on() -> Result<()> {
         // GnuTLS ends a handshake with a server that it does not trust without an alert, and
         // libnbd the connection.
         "TLS handshake: ",
-        "the client began no TLS, which is demanded here",
+        "TLS is required, but the client did not start it",
     ] {
         wait::for_value(&format!("{reason:?} in the log"), || {
             Ok(server.output().text().contains(reason).then_some(()))

@@ -167,7 +167,10 @@ async fn a_refused_command_takes_no_volume_from_its_client() -> Result<()> {
             (&["vhost-blk", "guest", "--steal", "--socket", socket], "another process serves"),
             (&["vhost-blk", "guest", "--steal", "--socket", file], "not a socket"),
             (&["vhost-blk", "guest", "--steal", "--socket", nowhere], "no such directory"),
-            (&["vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"], "65 queues"),
+            (
+                &["vhost-blk", "guest", "--steal", "--socket", free, "--queues", "65"],
+                "number of queues 65",
+            ),
             (&["vhost-blk", "guest", "--steal", "--socket", free, "--metrics", address], "metrics"),
             (&["vhost-blk", "guest", "--socket", free], "attached by"),
             (&["vhost-blk", "guest@s", "--steal", "--socket", free], "snapshot"),
@@ -248,7 +251,7 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     attach(&["--socket", &taken.file], "not a socket")?;
     attach(&["--socket", &taken.nowhere], "no such directory")?;
     attach(&["--socket", others], "attached already")?;
-    attach(&["--queues", "65"], "65 queues")?;
+    attach(&["--queues", "65"], "number of queues 65")?;
     attach(&["--serial", "a serial that is much too long"], "serial")?;
     // The daemon cannot write its state file.
     let blocked = host.state.with_file_name("many.state.new");

@@ -687,7 +687,7 @@ fn a_guest_keeps_its_volume_when_another_gets_its_name() -> Result<()> {
     waits_because(
         &host,
         "old",
-        "was deleted; end the virtual machine that has this socket, then: ogee vhost-blk detach --socket",
+        "was deleted; stop the virtual machine that has this socket, then: ogee vhost-blk detach --socket",
     )?;
     let reason = host.listed("old")?["reason"].as_str().context("a reason")?.to_owned();
     let command = reason.split("then: ogee ").nth(1).context("a command")?;
