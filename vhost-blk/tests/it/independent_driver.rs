@@ -88,9 +88,9 @@ fn run(
     let poll = PollContext::<u32>::new().unwrap();
     poll.add(transport.get_completion_fd(index).as_ref(), 0).unwrap();
     while left > 0 {
-        let left = deadline.saturating_duration_since(ogee_common::clock::now());
+        let time_left = deadline.saturating_duration_since(ogee_common::clock::now());
         assert!(
-            poll.wait_timeout(left).unwrap().iter().next().is_some(),
+            poll.wait_timeout(time_left).unwrap().iter().next().is_some(),
             "{left} requests not answered in time"
         );
         transport.get_completion_fd(index).read().unwrap();
