@@ -300,7 +300,7 @@ fn drilled(cluster: &Cluster, repo: &str) {
     assert!(exited.contains("SeaBIOS"), "{exited}");
     fake_qemu("exec sleep 600");
     let silent = cluster.fails(&[&boot[..], &["--boot-timeout=1", "--accel=tcg"]].concat(), 1);
-    assert!(silent.contains("did not say \"login:\""), "{silent}");
+    assert!(silent.contains("did not print \"login:\""), "{silent}");
     let started = cluster.path("started");
     fake_qemu(&format!("echo $$ >{}; exec sleep 600", started.display()));
     let machine = || std::fs::read_to_string(&started).ok()?.trim().parse::<u32>().ok();
@@ -382,7 +382,7 @@ fn restored(cluster: &Cluster, repo: &str) {
     let block = std::fs::read_dir(own).expect("a folder").flatten().next().expect("a block").path();
     let object = std::fs::read(&block).expect("read");
     std::fs::write(&block, &object[..object.len() / 2]).expect("written");
-    assert!(cluster.fails(&["restore", "golden", "bad", "--repo", repo], 1).contains("cut short"));
+    assert!(cluster.fails(&["restore", "golden", "bad", "--repo", repo], 1).contains("truncated"));
     assert!(cluster.fails(&["backup", "verify", "golden", "--repo", repo], 1).contains("1 object"));
     assert!(cluster.fails(&["backup", "drill", "golden", "--repo", repo], 1).contains("backup"));
     cluster.fails(&["volume", "info", "bad"], 3);

@@ -9,7 +9,7 @@ use std::process::{Command, Output};
 /// A cluster with the volume `vm`.
 fn cluster_with(name: &str, data_bytes: usize) -> Cluster {
     let cluster = support::start(name, 1);
-    cluster.logs().expect("the task is tried again");
+    cluster.logs().expect("retrying the task");
     std::fs::write(cluster.path("vm.raw"), noise(data_bytes, 1)).expect("written");
     cluster.answer(&["image", "import", "vm.raw", "vm", "--format", "raw"]);
     cluster

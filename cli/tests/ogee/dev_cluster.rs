@@ -164,7 +164,7 @@ fn the_web_gives_the_right_image_or_none(cluster: &Cluster) {
     assert_eq!(cluster.sha256("web"), sha256(&disk));
     let wrong = "0".repeat(64);
     let said = cluster.fails(&["image", "import", &image, "wrong", "--checksum", &wrong], 1);
-    assert!(said.contains("the checksum is wrong"), "{said}");
+    assert!(said.contains("checksum mismatch"), "{said}");
     assert!(!cluster.volumes().iter().any(|n| n.starts_with("wrong")), "{:?}", cluster.volumes());
 }
 
@@ -371,7 +371,7 @@ fn serve(cluster: &Cluster) {
     cluster.fails(&["vhost-blk", "nobody", "--socket", path], 3);
     cluster.fails(&["vhost-blk", "golden@v1", "--socket", path], 2);
     let line = cluster.fails(&["vhost-blk", "vms/vm2", "--socket", "/var/tmp/no/such/folder/s"], 3);
-    assert!(line.contains("there is no such directory"), "{line}");
+    assert!(line.contains("no such directory"), "{line}");
     let server = cluster
         .spawn(&[
             "vhost-blk",

@@ -318,7 +318,7 @@ fn what_does_not_fit_changes_nothing(cluster: &Cluster, diff: &[u8]) {
     let sum = cluster.sha256("copy");
     std::fs::write(cluster.path("short.diff"), &diff[..diff.len() - 1]).expect("written");
     let said = cluster.fails(&["import-diff", "copy", "short.diff"], 1);
-    assert!(said.contains("cut short") && said.contains("as it was before"), "{said}");
+    assert!(said.contains("truncated") && said.contains("is unchanged"), "{said}");
     assert_eq!(cluster.sha256("copy"), sum, "what was written is taken back");
     cluster.fails(&["import-diff", "copy", "a.raw"], 1);
     // As if the command had died half way: changes that nobody knows of.

@@ -320,7 +320,8 @@ proptest! {
         table_changes in proptest::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..20),
         cut in proptest::option::of(any::<prop::sample::Index>()),
     ) {
-        let mut bytes = small_image();
+        static IMAGE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(small_image);
+        let mut bytes = IMAGE.clone();
         for (at, value) in changes {
             bytes[at] = value;
         }
@@ -337,14 +338,16 @@ proptest! {
 
 #[test]
 fn a_header_that_asks_for_a_huge_table_is_refused_before_room_is_made() {
-    let mut bytes = small_image();
+    static IMAGE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(small_image);
+    let mut bytes = IMAGE.clone();
     // 64 TiB in 512-byte clusters needs an L1 table of 16 GiB.
     bytes[20..24].copy_from_slice(&9u32.to_be_bytes());
     bytes[24..32].copy_from_slice(&(64u64 << 40).to_be_bytes());
     bytes[36..40].copy_from_slice(&u32::MAX.to_be_bytes());
     assert!(matches!(Header::parse(&bytes), Err(Qcow2Error::OutOfRange { field: "l1_size", .. })));
     // A table that would fit the limit but is not in the file.
-    let mut bytes = small_image();
+    static IMAGE: std::sync::LazyLock<Vec<u8>> = std::sync::LazyLock::new(small_image);
+    let mut bytes = IMAGE.clone();
     bytes[24..32].copy_from_slice(&(64u64 << 40).to_be_bytes());
     bytes[36..40].copy_from_slice(&(1u32 << 20).to_be_bytes());
     let file = tempfile::tempfile_in("/var/tmp").expect("a file");

@@ -254,16 +254,14 @@ fn attach_to_a_daemon(cluster: &Cluster, writer: &Writer, taken: &Taken) -> Resu
     attach(&["--queues", "65"], "number of queues 65")?;
     attach(&["--serial", "a serial that is much too long"], "serial")?;
     // The daemon cannot write its state file.
-    let blocked = host.state.with_file_name("many.state.new");
-    std::fs::create_dir(&blocked)?;
-    attach(&[], "many.state.new")?;
-    check(
-        cluster,
-        writer,
-        &[(&host.arguments(&["detach", "other", "--force"]), "many.state.new")],
-    )?;
+    let saved = host.state.with_extension("saved");
+    std::fs::rename(&host.state, &saved)?;
+    std::fs::create_dir(&host.state)?;
+    attach(&[], "many.state")?;
+    check(cluster, writer, &[(&host.arguments(&["detach", "other", "--force"]), "many.state")])?;
     ensure!(host.json(&["ls"])?[0]["state"] == "serving", "a refused detach changes nothing");
-    std::fs::remove_dir(&blocked)?;
+    std::fs::remove_dir(&host.state)?;
+    std::fs::rename(&saved, &host.state)?;
     check(cluster, writer, &[(&host.arguments(&["attach", "guest"]), "attached by")])?;
     check(
         cluster,

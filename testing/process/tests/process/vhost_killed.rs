@@ -370,8 +370,9 @@ fn answer(stream: &mut UnixStream) -> Result<(u16, u8)> {
 fn an_upgrade_that_fails_leaves_the_old_daemon_serving() -> Result<()> {
     let mut rng = SmallRng::seed_from_u64(0x0_6f0);
     let mut cluster = Cluster::start("vhost-upgrade-fails", 3, 1)?;
-    cluster.logs().expect("to take over");
-    cluster.logs().expect("no hand-over");
+    cluster.logs().expect("refused a hand-over");
+    cluster.logs().expect("get ready");
+    cluster.logs().expect("hand-over failed");
     for name in ["disk", "other"] {
         cluster.ok(&["volume", "create", name, "--size", "1G"])?;
     }
