@@ -378,7 +378,6 @@ fn hostile_lines(host: &HostDaemon<'_>) -> Result<()> {
 #[ignore = "system test"]
 fn many_volumes_in_one_daemon() -> Result<()> {
     let cluster = Cluster::start("vhost-many", 3, 1)?;
-    cluster.logs().expect("volume is not served volume=nobody");
     let names: Vec<String> = (0..VOLUMES).map(|number| format!("v{number}")).collect();
     let mut host = HostDaemon::new(&cluster, "vhost-many-daemon");
     ensure!(host.refused(&["ls"])?.0 == 3, "nobody is there");
@@ -804,7 +803,6 @@ fn goes_on(socket: &Path, guest: &Guest, inflight: &Inflight) -> bool {
 #[ignore = "system test"]
 fn a_waiting_guest_does_not_go_on_after_another_writer() -> Result<()> {
     let cluster = Cluster::start("vhost-many-waits", 3, 1)?;
-    cluster.logs().expect("boot it again");
     let mut host = HostDaemon::new(&cluster, "vhost-many-waits-daemon");
     cluster.ok(&["volume", "create", "vm1", "--size", "64M"])?;
     let daemon = host.start()?;
