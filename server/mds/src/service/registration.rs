@@ -198,6 +198,9 @@ impl Core {
         self.claims.taken(id, r.incarnation, identity.incarnation);
         self.displace_others(id)?;
         self.confirmed_by(id)?;
+        for copyset in &accepted {
+            self.live.forget_leader(CopysetId(*copyset));
+        }
         Ok(Reply { high_water_mark: older_than, accepted, ..granted(id, cluster) })
     }
 

@@ -31,7 +31,7 @@ fn refusal(chunkserver: Process) -> Result<String> {
 async fn write(cluster: &Cluster, byte: u8, len: usize) -> Result<()> {
     let volume = cluster.attach("disk").await?;
     for range in 0..64 {
-        volume.write(range << 18, vec![byte; len].into()).await?;
+        wait::watched("a write", volume.write(range << 18, vec![byte; len].into())).await?;
     }
     Ok(volume.detach().await?)
 }
@@ -245,7 +245,12 @@ async fn a_disk_that_is_newer_than_the_accepted_copies_is_rebuilt_from_them() ->
     kill_chunkservers(&cluster)?;
     (1..=2).try_for_each(|n| copy(&data(&cluster, n), &copy_of(&cluster, n)))?;
     cluster.revive()?;
-    write(&cluster, 2, 2048).await?;
+    // Elections make the terms that the MDS knows higher than those of the copies.
+    for _ in 0..2 {
+        kill_chunkservers(&cluster)?;
+        cluster.revive()?;
+        write(&cluster, 2, 2048).await?;
+    }
     kill_chunkservers(&cluster)?;
     (1..=2).try_for_each(|n| copy(&copy_of(&cluster, n), &data(&cluster, n)))?;
     let mut accepted = vec![];
