@@ -72,7 +72,7 @@ export function Hosts() {
     [name, name, list.length, list.reduce((n, c) => n + c.volumes, 0)]);
   return html`
     <${Live} polls=${[disks, status, balance, versions]}>
-      ${!finalised && html`<p class="note busy">An upgrade is under way: ogee cluster upgrade</p>`}
+      ${!finalised && html`<p class="note busy">An upgrade is in progress: ogee cluster upgrade</p>`}
       ${balance.data && html`<${Balance} data=${balance.data} disks=${all} />`}
       <${Card} title="Disks" aside="${counted(all.length, "disk")}, ${counted(hosts.size, "host")}">
         <${Table} head=${["Host", "State", "Used", "Replicas", "Leaders", "Version", ""]}

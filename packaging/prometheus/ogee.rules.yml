@@ -10,7 +10,7 @@ groups:
         expr: max(ogee_mds_used_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
       - record: ogee:free_bytes
         expr: max(ogee_mds_free_bytes) unless on () (ogee_disk_up == 1 unless ogee_disk_free_bytes)
-      # At the pace of the last day; 365 means a year or more. The pace is that of the used bytes,
+      # At the rate of the last day; 365 means a year or more. The rate is that of the used bytes,
       # because the free bytes jump when a disk is added.
       - record: ogee:days_until_full
         expr: >-
