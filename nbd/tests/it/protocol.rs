@@ -326,7 +326,7 @@ fn tls_transcript(offer: TlsOffer, parts: &[(&str, &str)]) -> Result<Progress, H
 }
 
 const FLAGS: &str = "00000003";
-const REFUSED_WITHOUT_TLS: &str = "80000005 00000015 'this server wants TLS'";
+const REFUSED_WITHOUT_TLS: &str = "80000005 0000000f 'TLS is required'";
 
 #[test]
 fn what_wants_tls_is_refused_before_it_and_answered_under_it() {

@@ -855,7 +855,7 @@ async fn the_handshake_timeout_closes_silent_clients_at_every_stage_and_no_other
     let under_tls = greeted().await.start_tls(&tls).await.unwrap();
     let mut good = greeted().await.start_tls(&tls).await.unwrap().go("disk").await;
     device.advance_server_clock(TIMEOUT).await;
-    for mut silent in [in_the_clear, before_tls, under_tls] {
+    for silent in [in_the_clear, before_tls, under_tls] {
         assert!(wait::watched("the end of a silent client", silent.closes()).await);
     }
     assert_eq!(good.ask(READ, 0, 0, 512, &[]).await, (0, vec![0; 512]));
