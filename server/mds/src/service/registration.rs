@@ -160,6 +160,9 @@ impl Core {
             holder.row.as_ref().is_some_and(|row| row.addr == new.addr && row.uuid == new.uuid);
         let accepted = if r.accept_older { self.without_majority(id)? } else { vec![] };
         self.go_on_without_absent(id, &accepted).await?;
+        for copyset in &accepted {
+            self.live.forget_leader(CopysetId(*copyset));
+        }
         if is_known
             && identity.incarnation == r.incarnation
             && r.high_water_mark >= identity.high_water_mark.max(remembered)
@@ -198,9 +201,6 @@ impl Core {
         self.claims.taken(id, r.incarnation, identity.incarnation);
         self.displace_others(id)?;
         self.confirmed_by(id)?;
-        for copyset in &accepted {
-            self.live.forget_leader(CopysetId(*copyset));
-        }
         Ok(Reply { high_water_mark: older_than, accepted, ..granted(id, cluster) })
     }
 
