@@ -365,7 +365,7 @@ fn what_wants_tls_is_refused_before_it_and_answered_under_it() {
             // Under TLS.
             (
                 &format!("{OPT} 00000005 00000000"),
-                &format!("{REP} 00000005 80000003 00000015 'TLS has begun already'"),
+                &format!("{REP} 00000005 80000003 00000015 'TLS is already active'"),
             ),
             (
                 &format!("{OPT} 00000007 00000009 00000003 'vm1' 0000"),
