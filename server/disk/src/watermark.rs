@@ -22,6 +22,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const FILE_NAME: &str = "watermark";
+/// A crash in [`Watermark::create`] may leave this file.
+pub(crate) const TEMP_NAME: &str = "watermark.new";
 const SLOT_BYTES: usize = 28;
 const SECOND_SLOT: usize = 512;
 
@@ -61,7 +63,7 @@ impl Watermark {
     pub fn create(folder: &Path, value: WatermarkValue) -> Result<Self> {
         let path = folder.join(FILE_NAME);
         let create = || {
-            let temp = path.with_extension("new");
+            let temp = folder.join(TEMP_NAME);
             let file = File::create(&temp)?;
             file.write_all_at(&encode(value), 0)?;
             file.write_all_at(&encode(value), SECOND_SLOT as u64)?;

@@ -13,6 +13,8 @@
 //!   head reuses its sequence.
 //! - The log must reach its watermark: the last acknowledged batch, in a segment of the right size.
 //!   Otherwise a segment was truncated, deleted or partly lost, which no crash does.
+//! - A new log gets its watermark, then its identity, then segments. If one of them is there, all
+//!   earlier ones must be.
 //! - Each group's live entries must be contiguous.
 //!
 //! Recovered records count as durable, but a killed process may not have flushed them, so recovery
@@ -27,10 +29,12 @@ use super::segments::{IDENTITY_NAME, TEMP_NAME, WalIdentity, segment_name, segme
 use ogee_disk::{ALIGN, DataDir, LogFile, Watermark, WatermarkValue};
 use std::sync::Arc;
 
+/// The watermark of a log without batches.
+const EMPTY: WatermarkValue = [0; 3];
+
 /// What recovery found, besides the state in the [`WalCore`].
 pub(super) struct RecoveredWal {
     pub(super) core: WalCore,
-    pub(super) identity: WalIdentity,
     pub(super) watermark: Watermark,
     /// Number of the next segment to be written.
     pub(super) next_number: u64,
@@ -69,10 +73,15 @@ pub(super) fn recover(
     let names = dir.list(sub).map_err(disk)?;
     let mut numbers: Vec<u64> = names.iter().filter_map(|n| segment_number(n)).collect();
     numbers.sort_unstable();
-    let identity = match WalIdentity::read(dir, &path(IDENTITY_NAME))? {
-        Some(identity) => identity,
-        None if numbers.is_empty() => WalIdentity::create(dir, &path(IDENTITY_NAME))?,
-        None => return Err(corrupt("open log without identity", numbers[0], 0)),
+    let identity = WalIdentity::read(dir, &path(IDENTITY_NAME))?;
+    let (identity, durable) = match (identity, Watermark::read(&dir.path(sub)).map_err(disk)?) {
+        (Some(identity), Some(durable)) => (identity, durable),
+        (Some(_), None) => return Err(WalError::new(WalErrorKind::Corrupt, "find the watermark")),
+        (None, None | Some(EMPTY)) if numbers.is_empty() => {
+            Watermark::create(&dir.path(sub), EMPTY).map_err(disk)?;
+            (WalIdentity::create(dir, &path(IDENTITY_NAME))?, EMPTY)
+        }
+        (None, _) => return Err(WalError::new(WalErrorKind::Corrupt, "open log without identity")),
     };
     let mut found = vec![];
     for number in numbers {
@@ -80,7 +89,7 @@ pub(super) fn recover(
         let head = head_of(&file, identity.log, number)?;
         found.push(FoundSegment { number, file, head });
     }
-    check_order(&found, identity)?;
+    check_order(&found)?;
     let mut core = new_core(identity.log);
     let used = found.iter().take_while(|f| f.head.is_some()).count();
     let empties = found.split_off(used);
@@ -88,9 +97,8 @@ pub(super) fn recover(
         let next_head = found.get(i + 1).and_then(|f| f.head);
         replay(&mut core, identity.log, segment, next_head)?;
     }
-    let end = found.last().map_or([0; 3], |last| [core.sequence, last.number, last.file.bytes()]);
-    // The log of an older build has no watermark.
-    check_end(end, Watermark::read(&dir.path(sub)).map_err(disk)?.unwrap_or_default())?;
+    let end = found.last().map_or(EMPTY, |last| [core.sequence, last.number, last.file.bytes()]);
+    check_end(end, durable)?;
     for spare in empties.iter().skip(1).rev() {
         dir.unlink(&path(&segment_name(spare.number))).map_err(disk)?;
     }
@@ -108,7 +116,7 @@ pub(super) fn recover(
     })?;
     let empty = empties.into_iter().next().map(|f| f.file);
     let watermark = Watermark::create(&dir.path(sub), end).map_err(disk)?;
-    Ok(RecoveredWal { core, identity, watermark, next_number, empty })
+    Ok(RecoveredWal { core, watermark, next_number, empty })
 }
 
 /// Compares the end of the recovered log with its watermark. Both are the sequence of a batch, and
@@ -126,7 +134,7 @@ fn check_end(found: WatermarkValue, watermark: WatermarkValue) -> Result<()> {
 }
 
 /// Only the last segments may lack a head: a crash left them unused or tore their first batch.
-fn check_order(found: &[FoundSegment], identity: WalIdentity) -> Result<()> {
+fn check_order(found: &[FoundSegment]) -> Result<()> {
     for pair in found.windows(2) {
         if pair[1].number != pair[0].number + 1 {
             return Err(corrupt("find segment", pair[0].number + 1, 0));
@@ -134,9 +142,6 @@ fn check_order(found: &[FoundSegment], identity: WalIdentity) -> Result<()> {
         if pair[0].head.is_none() && pair[1].head.is_some() {
             return Err(corrupt("read head of segment", pair[0].number, 0));
         }
-    }
-    if identity.used && found.iter().all(|f| f.head.is_none()) {
-        return Err(corrupt("find first segment", 0, 0));
     }
     Ok(())
 }

@@ -30,31 +30,24 @@ pub(super) fn segment_number(name: &str) -> Option<u64> {
     u64::from_str_radix(digits, 16).ok()
 }
 
-/// The log's id, and whether the log was ever written to.
+/// The log's id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct WalIdentity {
     /// A random id, stored in every batch.
     pub(super) log: u64,
-    /// Set once the first batch is durable. After that, a log without segments is damaged, not new.
-    pub(super) used: bool,
 }
 
 impl WalIdentity {
     pub(super) fn create(dir: &DataDir, path: &str) -> Result<Self> {
-        let identity = Self { log: rng::nonzero_u64(), used: false };
-        identity.write(dir, path).map_err(|e| WalError::disk("create log", e))?;
+        let identity = Self { log: rng::nonzero_u64() };
+        dir.write_small(path, &identity.encode()).map_err(|e| WalError::disk("create log", e))?;
         Ok(identity)
-    }
-
-    pub(super) fn write(self, dir: &DataDir, path: &str) -> Result<(), DiskError> {
-        dir.write_small(path, &self.encode())
     }
 
     pub(super) fn encode(self) -> [u8; IDENTITY_BYTES] {
         let mut b = [0u8; IDENTITY_BYTES];
         b[..4].copy_from_slice(IDENTITY_MAGIC);
         b[4] = 1;
-        b[5] = u8::from(self.used);
         b[8..16].copy_from_slice(&self.log.to_le_bytes());
         let crc = crc32c(&b[..20]);
         b[20..].copy_from_slice(&crc.to_le_bytes());
@@ -64,10 +57,10 @@ impl WalIdentity {
     pub(super) fn decode(b: &[u8]) -> Option<Self> {
         let b: &[u8; IDENTITY_BYTES] = b.try_into().ok()?;
         let crc = u32_at(b, 20);
-        if b[..4] != *IDENTITY_MAGIC || b[4] != 1 || b[5] > 1 || crc != crc32c(&b[..20]) {
+        if b[..4] != *IDENTITY_MAGIC || b[4] != 1 || crc != crc32c(&b[..20]) {
             return None;
         }
-        Some(Self { log: u64_at(b, 8), used: b[5] == 1 })
+        Some(Self { log: u64_at(b, 8) })
     }
 
     pub(super) fn read(dir: &DataDir, path: &str) -> Result<Option<Self>> {
@@ -131,7 +124,7 @@ mod tests {
         assert_eq!(segment_number(&segment_name(u64::MAX)), Some(u64::MAX));
         assert_eq!(segment_number("segment-1"), None);
         assert_eq!(segment_number("creating.tmp"), None);
-        let identity = WalIdentity { log: 7, used: true };
+        let identity = WalIdentity { log: 7 };
         assert_eq!(WalIdentity::decode(&identity.encode()), Some(identity));
         for i in 0..IDENTITY_BYTES {
             let mut b = identity.encode();

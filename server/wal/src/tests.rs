@@ -602,12 +602,12 @@ async fn damage_in_front_of_the_tail_is_refused() {
 
 #[tokio::test]
 async fn missing_files_are_refused() {
-    for name in ["identity", "first", "middle", "all"] {
+    for name in ["identity", "watermark", "first", "middle", "all"] {
         let temp = temp();
         three_segments(temp.path()).await;
         let files = segment_files(temp.path());
         let remove: Vec<&str> = match name {
-            "identity" => vec!["identity"],
+            "identity" | "watermark" => vec![name],
             "first" => vec![&files[0]],
             "middle" => vec![&files[1]],
             _ => files.iter().map(String::as_str).collect(),
@@ -617,6 +617,38 @@ async fn missing_files_are_refused() {
         }
         let opened = open_with(temp.path(), small(), None).await;
         assert_eq!(opened.expect_err("incomplete").kind(), WalErrorKind::Corrupt, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_log_of_which_only_the_identity_or_the_watermark_is_left_is_not_new() {
+    for left in ["identity", "watermark"] {
+        let temp = temp();
+        three_segments(temp.path()).await;
+        for entry in std::fs::read_dir(temp.path().join("wal")).expect("list") {
+            let path = entry.expect("an entry").path();
+            if !path.ends_with(left) {
+                std::fs::remove_file(path).expect("remove");
+            }
+        }
+        let opened = open_with(temp.path(), small(), None).await;
+        assert_eq!(opened.expect_err("incomplete").kind(), WalErrorKind::Corrupt, "{left}");
+    }
+}
+
+#[tokio::test]
+async fn a_crash_at_any_step_of_the_creation_is_recovered() {
+    let steps: [fn(&DataDir); 3] = [
+        |dir| dir.create_dir("wal").expect("a folder"),
+        |dir| drop(Watermark::create(&dir.path("wal"), [0; 3]).expect("a watermark")),
+        |dir| _ = segments::WalIdentity::create(dir, "wal/identity").expect("an identity"),
+    ];
+    for done in 1..=steps.len() {
+        let temp = temp();
+        let dir = DataDir::open(temp.path()).expect("open");
+        steps[..done].iter().for_each(|step| step(&dir));
+        let wal = Wal::open(&dir, "wal", small()).await.expect("a new log");
+        wal.close().await.expect("close");
     }
 }
 

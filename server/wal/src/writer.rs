@@ -21,7 +21,7 @@
 use super::core::{InFlightBatch, WalCore, WalPhase};
 use super::error::{Result, WalError, WalErrorKind};
 use super::recovery::{self, RecoveredWal};
-use super::segments::{IDENTITY_NAME, SegmentDir, WalIdentity};
+use super::segments::SegmentDir;
 use super::stats::WalCounters;
 use super::{Completion, WalOptions, WalShared, entry_bytes_max};
 use futures_util::FutureExt as _;
@@ -43,7 +43,6 @@ pub(super) struct WalWriter {
     io: LogWriter,
     /// Holds one batch, and grows as needed.
     buf: AlignedBuf,
-    identity: WalIdentity,
     watermark: Arc<Watermark>,
     /// Number of the segment that is prepared or will be.
     next_number: u64,
@@ -100,7 +99,7 @@ impl WalWriter {
         });
         let (recovered, segments, options) =
             task.await.map_err(|_| WalError::new(WalErrorKind::Closed, "open log"))??;
-        let RecoveredWal { mut core, identity, watermark, next_number, empty } = recovered;
+        let RecoveredWal { mut core, watermark, next_number, empty } = recovered;
         core.prepared_bytes = empty.as_ref().map_or(0, |f| f.bytes());
         core.observe();
         let buf = AlignedBuf::in_huge_pages(ALIGN);
@@ -112,7 +111,6 @@ impl WalWriter {
             options,
             io,
             buf,
-            identity,
             watermark: Arc::new(watermark),
             next_number,
             ready: empty,
@@ -321,20 +319,11 @@ impl WalWriter {
         }
     }
 
-    /// After a segment's first batch, flushes the watermark. After the log's first batch, also sets
-    /// the identity's `used` flag.
+    /// After a segment's first batch, flushes the watermark.
     async fn record_new_segment(&mut self) -> Result<()> {
         let op = "record new segment";
-        let was_used = std::mem::replace(&mut self.identity.used, true);
-        let identity = self.identity;
-        let segments = self.segments.clone();
         let watermark = Arc::clone(&self.watermark);
-        let task = sim::spawn_blocking(move || {
-            if !was_used {
-                identity.write(&segments.dir, &segments.path(IDENTITY_NAME))?;
-            }
-            watermark.flush()
-        });
+        let task = sim::spawn_blocking(move || watermark.flush());
         let written = task.await.map_err(|_| WalError::new(WalErrorKind::Closed, op))?;
         written.map_err(|e| WalError::disk(op, e))
     }

@@ -17,7 +17,8 @@
 //!
 //! So each sync is followed by a [`Watermark`]: the sequence number, and the number, length and
 //! checksum of the manifest. Recovery stops at the first bad record, and fails if that is before the
-//! watermark.
+//! watermark. A new store gets its watermark before any other file, so a store without one is
+//! damaged.
 
 use super::{
     Batch, Change, Durability, KeyValue, MetaStore, Result, RowSink, StoreError, StoreErrorKind,
@@ -25,7 +26,7 @@ use super::{
 };
 use crate::error::{DiskError, DiskErrorKind};
 use crate::fault::{self, DiskOp, Faults};
-use crate::watermark::{Watermark, WatermarkValue};
+use crate::watermark::{self, Watermark, WatermarkValue};
 use ogee_common::checksum::crc32c;
 use parking_lot::Mutex;
 use rocksdb::{
@@ -45,6 +46,8 @@ const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Size limit of RocksDB's own log. It bounds the recovery time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 const OPEN_FILES_MAX: i32 = 256;
+/// The watermark until the first [`RocksStore::open`] returns. No manifest has the number 0.
+const CREATING: WatermarkValue = [0; 3];
 
 /// Monotonic counters of a store since it was opened.
 #[derive(Debug, Default)]
@@ -72,11 +75,12 @@ impl RocksStore {
     /// Opens a store, creating it if missing, and recovers it. Fails with `Locked` when another
     /// process has it open, or with `Corrupt`, `NoSpace` or `Io`.
     pub fn open(path: &Path) -> Result<Self> {
-        let mut options = options();
-        // Without a watermark, the store is new or from an older build, and the strict mode stays.
-        if let Some(synced) = Watermark::read(path).map_err(|e| disk_error("open", e))? {
-            options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-            check_recovery(&options, path, synced.into())?;
+        let options = options();
+        match Watermark::read(path).map_err(|e| disk_error("open", e))? {
+            None => begin_creation(path)?,
+            // A crash interrupted the creation. The files may be torn, and hold nothing of ours.
+            Some(CREATING) => DB::destroy(&options, path).map_err(|e| error("create", e))?,
+            Some(synced) => check_recovery(&options, path, synced.into())?,
         }
         let db = DB::open(&options, path).map_err(|e| error("open", e))?;
         // Opening has flushed all recovered batches to a table file.
@@ -185,6 +189,20 @@ impl Manifest {
     }
 }
 
+/// Gives a new store its watermark. Fails with `Corrupt` if the folder has files of a store.
+fn begin_creation(path: &Path) -> Result<()> {
+    let failed = |e| disk_error("create", DiskError::new("create store", path, e));
+    fs::create_dir_all(path).map_err(failed)?;
+    for entry in fs::read_dir(path).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        if name != watermark::TEMP_NAME && name != "lost+found" {
+            let why = "the watermark is missing".into();
+            return Err(StoreError::new(StoreErrorKind::Corrupt, "open", why));
+        }
+    }
+    Watermark::create(path, CREATING).map(drop).map_err(|e| disk_error("create", e))
+}
+
 /// Fails unless recovery reaches the watermark. It tries read-only, because a real recovery would
 /// delete what follows the damage.
 fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<()> {
@@ -252,7 +270,7 @@ fn options() -> Options {
     options.set_paranoid_checks(true);
     // Fail if a log that the manifest records as complete is missing or truncated.
     options.set_track_and_verify_wals_in_manifest(true);
-    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
+    options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_max_background_jobs(2);
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
@@ -359,5 +377,51 @@ impl MetaStore for RocksStore {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TABLE: Table = Table::new(1, "test");
+
+    fn write_row(path: &Path) {
+        let mut batch = Batch::new();
+        batch.put(TABLE, b"key", b"value");
+        RocksStore::open(path).unwrap().write(batch, Durability::Synced).unwrap();
+    }
+
+    fn has_row(path: &Path) -> bool {
+        RocksStore::open(path).unwrap().get(TABLE, b"key").unwrap().is_some()
+    }
+
+    #[test]
+    fn a_store_without_its_watermark_is_refused_and_keeps_its_rows() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("meta");
+        write_row(&path);
+        fs::rename(path.join("watermark"), folder.path().join("kept")).unwrap();
+        for _ in 0..2 {
+            assert_eq!(RocksStore::open(&path).unwrap_err().kind(), StoreErrorKind::Corrupt);
+        }
+        fs::rename(folder.path().join("kept"), path.join("watermark")).unwrap();
+        assert!(has_row(&path));
+    }
+
+    #[test]
+    fn a_crash_at_any_step_of_the_creation_is_recovered() {
+        let steps: [fn(&Path); 4] = [
+            |path| fs::write(path.join(watermark::TEMP_NAME), "torn").unwrap(),
+            |path| begin_creation(path).unwrap(),
+            |path| drop(DB::open(&options(), path).unwrap()),
+            |path| Manifest::current(path).unwrap().file.write_all_at(&[0; 512], 9).unwrap(),
+        ];
+        for done in 1..=steps.len() {
+            let folder = tempfile::tempdir().unwrap();
+            steps[..done].iter().for_each(|step| step(folder.path()));
+            write_row(folder.path());
+            assert!(has_row(folder.path()), "after step {done}");
+        }
     }
 }

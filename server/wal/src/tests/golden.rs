@@ -60,7 +60,7 @@ fn the_batch_is_the_golden_one() {
     let used = used(&batch);
     assert!(batch.len() == 4096 && batch[used..].iter().all(|b| *b == 0));
     assert_eq!(hex(&batch[..used]), include_str!("../../tests/golden/wal-batch-v1.hex"));
-    let identity = WalIdentity { log: ID.log, used: true }.encode();
+    let identity = WalIdentity { log: ID.log }.encode();
     assert_eq!(hex(&identity), include_str!("../../tests/golden/wal-identity-v1.hex"));
 }
 
