@@ -204,8 +204,7 @@ impl From<m::Volume> for VolumeDetails {
             attached_by: std::mem::take(&mut volume.attached_by),
             attach_epoch: volume.attach_epoch,
             folder: volume.directory,
-            // An older MDS sends 0 and supports only the default.
-            sector_bytes: if volume.sector_bytes == 0 { SECTOR_BYTES } else { volume.sector_bytes },
+            sector_bytes: volume.sector_bytes,
             limits: qos::view(volume_limits(volume.limits.as_ref())),
             backup: backup.as_ref().map_or_else(String::new, |b| format!("{:016x}", b.backup)),
             backup_repository: backup.map_or_else(String::new, |b| b.repository),

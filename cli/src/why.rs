@@ -158,7 +158,7 @@ impl WhyView {
                 "No client has this volume attached for writing.".to_owned()
             }
             None => format!(
-                "Its client ({}) does not answer: it is dead, frozen or too old.",
+                "Its client ({}) does not answer: it is dead or frozen.",
                 volume.attached_by
             ),
             Some(c) if c.ios + c.in_flight == 0 => "The guest sent no IO.".to_owned(),

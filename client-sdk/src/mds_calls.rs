@@ -3,13 +3,11 @@
 //! Invariant: a mutation sent by `call_once` runs once, however often it is retried. Its attempts
 //! share a request number, and the MDS returns the reply of the attempt that ran.
 
-use crate::mds_client::{Client, MdsCallError, MdsClient, MdsResult, RpcAttempt};
-use ogee_common::id::VolumeId;
-use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_SLOW_ATTEMPT_TIMEOUT, SECTOR_BYTES};
-use ogee_common::name::VolumePath;
+use crate::mds_client::{Client, MdsClient, MdsResult, RpcAttempt};
+use ogee_common::limits::{MDS_ATTEMPT_TIMEOUT, MDS_SLOW_ATTEMPT_TIMEOUT};
 use ogee_common::rng;
+use ogee_proto::REQUEST_METADATA;
 use ogee_proto::mds as m;
-use ogee_proto::{MdsErrorKind, REQUEST_METADATA, volume_limits};
 use tonic::metadata::AsciiMetadataValue;
 
 /// Methods that are retried as they are. The second form is for rpcs whose request is `Empty`.
@@ -53,6 +51,9 @@ macro_rules! slow_rpcs {
 rpcs! {
     /// A volume by its path.
     pub stat_volume(m::StatVolumeRequest) -> m::Volume;
+    /// A volume by its id, even after a rename.
+    /// Errors: `not-found`, `unavailable`.
+    pub find_volume(m::FindVolumeRequest) -> m::Volume;
     /// One page of a folder's volumes and folders, or of the whole tree.
     pub list_volumes(m::ListVolumesRequest) -> m::ListVolumesReply;
     /// Grows a volume; an equal size is no error.
@@ -161,11 +162,15 @@ rpcs! {
 }
 
 slow_rpcs! {
+    /// Creates an empty volume.
+    /// Errors: `already-exists`, `not-found` (parent folder or pool), `invalid-argument`, `limit`,
+    /// `unavailable`.
+    pub create_volume(m::CreateVolumeRequest) -> m::Volume;
     /// Moves a volume to another path.
     /// Errors: `not-found`, `already-exists`, `invalid-argument`, `unavailable`.
     pub rename_volume(m::RenameVolumeRequest) -> m::Volume;
     /// Creates a volume that is lazily restored from a backup.
-    /// Errors: `already-exists`, `not-found` (pool), `invalid-argument` (also from an older MDS),
+    /// Errors: `already-exists`, `not-found` (pool), `invalid-argument`,
     /// `no-space`, `unavailable`.
     pub create_lazy_volume(m::CreateLazyVolumeRequest) -> m::Volume;
     /// Takes an exact snapshot; may pause the writes of an attached client for some milliseconds.
@@ -184,12 +189,10 @@ slow_rpcs! {
     /// Errors: `not-found`, `attached` (without `detach`), `limit`, `unavailable`.
     pub rollback_volume(m::RollbackVolumeRequest) -> m::Volume;
     /// Deletes a volume, which can be brought back for a time if the cluster has a trash.
-    /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument`
-    /// from an MDS of an older build.
+    /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
     pub trash_volume(m::TrashVolumeRequest) -> m::Trashed;
     /// Deletes a snapshot, which can be brought back for a time if the cluster has a trash.
-    /// Errors: `not-found`, `in-use`, `unavailable`; `invalid-argument` from an MDS of an older
-    /// build.
+    /// Errors: `not-found`, `in-use`, `unavailable`.
     pub trash_snapshot(m::DeleteSnapshotRequest) -> m::Trashed;
     /// Recovers a volume or snapshot from the trash.
     /// Errors: `not-found`, `already-exists`, `limit`, `unavailable`.
@@ -225,23 +228,6 @@ impl MdsClient {
         self.call(rpc, MDS_SLOW_ATTEMPT_TIMEOUT, attempt).await
     }
 
-    /// Creates an empty volume.
-    /// Errors: `already-exists`, `not-found` (parent folder or pool), `invalid-argument` (also if
-    /// an older MDS created the volume but ignored some options), `limit`, `unavailable`.
-    pub async fn create_volume(&self, request: m::CreateVolumeRequest) -> MdsResult<m::Volume> {
-        let asked =
-            (request.sector_bytes.max(SECTOR_BYTES), volume_limits(request.limits.as_ref()));
-        let ask = |mut client: Client, request| async move { client.create_volume(request).await };
-        let volume = self.call_once("create_volume", request, ask).await?;
-        if asked == (volume.sector_bytes.max(SECTOR_BYTES), volume_limits(volume.limits.as_ref())) {
-            return Ok(volume);
-        }
-        let message =
-            "the volume was made without its sector size or limits: the MDS is of an older build"
-                .to_owned();
-        Err(MdsCallError::new(MdsErrorKind::InvalidArgument, "create_volume", message))
-    }
-
     /// Deletes a volume that is detached and has neither snapshots nor clones.
     /// Errors: `not-found`, `attached`, `in-use`, `wrong-owner`, `unavailable`.
     pub async fn delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
@@ -251,41 +237,12 @@ impl MdsClient {
 
     /// Like [`MdsClient::delete_volume`], even if a client has the volume attached. If the MDS
     /// refuses, that client keeps the volume.
-    /// Errors: `not-found`, `in-use`, `wrong-owner`, `unavailable`; `invalid-argument` from an
-    /// older MDS.
+    /// Errors: `not-found`, `in-use`, `wrong-owner`, `unavailable`.
     pub async fn take_and_delete_volume(&self, request: m::DeleteVolumeRequest) -> MdsResult<()> {
         let ask = |mut client: Client, request| async move {
             client.take_and_delete_volume(request).await
         };
         self.call_once("take_and_delete_volume", request, ask).await.map(drop)
-    }
-
-    /// Finds a volume by id, even after a rename. An older MDS can only search by name, so there
-    /// `last_name` must still be current.
-    /// Errors: `not-found`, `unavailable`.
-    pub async fn find_volume(
-        &self,
-        volume: VolumeId,
-        last_name: &VolumePath,
-    ) -> MdsResult<m::Volume> {
-        let request = m::FindVolumeRequest { volume: volume.0 };
-        let ask = move |mut client: Client| async move { client.find_volume(request).await };
-        let found = self.call("find_volume", MDS_ATTEMPT_TIMEOUT, ask).await;
-        // For this rpc, `InvalidArgument` can only mean that the MDS does not support it.
-        let is_older = found.as_ref().is_err_and(|e| e.kind == MdsErrorKind::InvalidArgument);
-        if !is_older {
-            return found;
-        }
-        let found = self.stat_volume(m::StatVolumeRequest { path: last_name.to_string() }).await?;
-        if found.id == volume.0 {
-            return Ok(found);
-        }
-        // Not `NotFound`: the volume may only be renamed, and an upgraded MDS would find it.
-        let message = format!(
-            "{last_name} is {} now, and an MDS of an older build cannot find {volume} by its number",
-            VolumeId(found.id)
-        );
-        Err(MdsCallError::new(MdsErrorKind::Unavailable, "find_volume", message))
     }
 
     /// Deletes a snapshot that has no children.

@@ -128,7 +128,7 @@ impl BlockDevice for Volume {
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
     /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
-    /// changed, as it does on older chunkservers. Sends one query per placed chunk (16 MiB). Not
+    /// changed. Sends one query per placed chunk (16 MiB). Not
     /// counted as an IO.
     async fn extents(
         &self,

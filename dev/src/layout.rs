@@ -52,7 +52,7 @@ pub struct DaemonSpec {
     pub number: u32,
     /// Where it listens.
     pub addr: SocketAddr,
-    /// Address of its metrics endpoint; `None` in clusters that predate metrics.
+    /// Address of its metrics endpoint; `None` if the record lists none for it.
     pub metrics: Option<SocketAddr>,
     /// Its folder.
     pub dir: PathBuf,

@@ -30,10 +30,10 @@ pub(crate) struct DevClusterRecord {
     pub mds: Vec<SocketAddr>,
     /// Addresses of `cs-1`, `cs-2`, ...
     pub chunkservers: Vec<SocketAddr>,
-    /// Metrics addresses of the MDS nodes; empty in older records.
+    /// Metrics addresses of the MDS nodes. Without them, they serve no metrics.
     #[serde(default)]
     pub mds_metrics: Vec<SocketAddr>,
-    /// Metrics addresses of the chunkservers; empty in older records.
+    /// Metrics addresses of the chunkservers. Without them, they serve no metrics.
     #[serde(default)]
     pub chunkserver_metrics: Vec<SocketAddr>,
     /// Whether connections use TLS, with certificates in `DIR/tls`.
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_from_before_there_were_metrics_is_read() {
+    fn a_record_without_metrics_is_read() {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(
             dir.path().join(FILE),

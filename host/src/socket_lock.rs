@@ -12,13 +12,12 @@
 //! ```
 //!
 //! The volume's number shows whether the name still refers to the volume that the guest has
-//! requests in flight for. Only single-volume daemons write it (`vhost/single.rs`). Older daemons
-//! neither write nor read anything after the client id.
+//! requests in flight for. Only single-volume daemons write it (`vhost/single.rs`).
 //!
 //! `named` means that every guest on this socket has its volume's identity in its in-flight memory,
 //! so the server can refuse a guest that reconnects to a different volume. A volume recreated under
-//! the old name can then be served immediately. Without this line it is refused, because an older
-//! daemon's guest, which has no identity, may be waiting.
+//! the old name can then be served immediately. Without this line it is refused, because an NBD
+//! client, which has no identity, may be waiting.
 //!
 //! `attaches` is the range of this socket's attach epochs during which no other client wrote the
 //! volume or rolled it back. A waiting guest may resume if it was served within that range
@@ -357,7 +356,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let socket = dir.path().join("s");
         let path = dir.path().join("s.client");
-        fs::write(&path, "ogee-client 1\nvm1\n12").expect("an older daemon's file");
+        fs::write(&path, "ogee-client 1\nvm1\n12").expect("a file without the line `named`");
         let mut next = SocketLock::take(&socket, "vm1").expect("nobody else");
         next.identify(VolumeId(7)).expect("it did not say which volume");
         next.identify(VolumeId(7)).expect("once more");

@@ -24,9 +24,19 @@ pub mod mds {
 /// The human-readable version of this build.
 pub const BUILD_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// The newest feature level that this build supports. A level covers disk and log formats that
-/// older builds cannot read. A cluster uses the level that its operator has finalised. Level 0 is
-/// the build of 2026-12-23. See `docs/internals/upgrades.md`.
-pub const FEATURE_LEVEL: u32 = 1;
+/// older builds cannot read. A cluster uses the level that its operator has finalised. See
+/// `docs/internals/upgrades.md`.
+///
+/// A build with the feature `test-hooks` plays an older one if `OGEE_TEST_LEVEL` names its level.
+pub fn feature_level() -> u32 {
+    const NEWEST: u32 = 2;
+    if ogee_common::TEST_HOOKS
+        && let Ok(level) = std::env::var("OGEE_TEST_LEVEL")
+    {
+        return level.parse().expect("the test sets OGEE_TEST_LEVEL to a number");
+    }
+    NEWEST
+}
 
 /// gRPC metadata key for a request's unique number, 32 hex digits. The MDS applies a mutation once
 /// and gives every retry the same reply.

@@ -348,16 +348,6 @@ pub async fn serve<H: Handler>(
     process: u32,
     accept: impl FnOnce(&HelloHeader) -> Result<H, HelloRefusal> + Send,
 ) -> io::Result<()> {
-    serve_up_to(PROTOCOL_MAX, stream, process, accept).await
-}
-
-/// Like [`serve`], but caps the protocol version, so that tests can imitate older servers.
-pub async fn serve_up_to<H: Handler>(
-    version_max: u16,
-    stream: Stream,
-    process: u32,
-    accept: impl FnOnce(&HelloHeader) -> Result<H, HelloRefusal> + Send,
-) -> io::Result<()> {
     let peer = stream.peer();
     let (read, mut write) = stream.into_split();
     let mut frames = FrameReader::new(read);
@@ -367,7 +357,7 @@ pub async fn serve_up_to<H: Handler>(
         .ok_or(io::ErrorKind::InvalidData)?
         .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
     // The highest version that both sides support.
-    let version = hello.version_max.min(version_max);
+    let version = hello.version_max.min(PROTOCOL_MAX);
     let outcome = if version < hello.version_min.max(PROTOCOL_MIN) {
         Err(Status::Version)
     } else if peer == Peer::Client && hello.role != Role::Client {

@@ -56,7 +56,7 @@ pub fn limit_changes(message: Option<&mds::VolumeLimits>) -> LimitChanges {
     changes
 }
 
-/// The limits in an MDS reply. An older MDS sends none, which means unlimited.
+/// The limits in an MDS reply. An absent limit means unlimited.
 pub fn volume_limits(message: Option<&mds::VolumeLimits>) -> VolumeLimits {
     limit_changes(message).apply(VolumeLimits::NONE)
 }

@@ -85,19 +85,16 @@ pub struct Index {
     pub snapshot: String,
     /// When the snapshot was taken, milliseconds since 1970.
     pub snapshot_unix_ms: u64,
-    /// The snapshot's layer; 0 if unknown, as in indexes written by older versions.
-    #[serde(default)]
+    /// The snapshot's layer; 0 if the source did not name it.
     pub layer: u64,
     /// The newest seq of the layer that the snapshot includes.
-    #[serde(default)]
     pub seq: u64,
     /// When the backup was complete, milliseconds since 1970.
     pub made_unix_ms: u64,
     /// Size of the volume.
     pub size_bytes: u64,
-    /// The volume's logical sector size. Indexes written by older versions do not have it.
-    #[serde(default)]
-    pub sector_bytes: Option<u32>,
+    /// The volume's logical sector size.
+    pub sector_bytes: u32,
     /// Bytes of a block; the last may be shorter.
     pub block_bytes: u32,
     /// Bytes of blocks that are not all zeros.
@@ -300,7 +297,7 @@ mod tests {
             seq: 9,
             made_unix_ms: 2,
             size_bytes: 300 << 20,
-            sector_bytes: Some(4096),
+            sector_bytes: 4096,
             block_bytes: 256 << 10,
             data_bytes: 5,
             new_bytes: 4,

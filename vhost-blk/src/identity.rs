@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(read(8).check(left), Err(IdentityMismatch::Layer));
         assert_eq!(Identity::default().check(left), Ok(()), "a null device");
         assert_eq!(served(7, 6, 6).check(read(7).stamp()), Ok(()), "no more was known");
-        assert_eq!(served(7, 6, 6).check(0), Ok(()), "an older daemon said nothing");
+        assert_eq!(served(7, 6, 6).check(0), Ok(()), "new memory has no stamp");
         let wraps = ATTACHES - 1;
         assert_eq!(served(7, wraps, wraps + 3).check(served(7, wraps, wraps + 2).stamp()), Ok(()));
         assert_eq!(

@@ -27,11 +27,10 @@
 //! - Chains are answered one at a time, in four steps: `next` and `last_batch_head`, used ring,
 //!   `inflight = 0`, `used_idx`. A crash between steps two and three leaves `used_idx` behind the
 //!   used ring. [`QueueRecord::recover`] then clears the one entry that was already answered.
-//! - Version 1 is the specification's. It is used whenever the ring fits into the record, so that
-//!   daemons without version 2 can resume. Resizing a ring requires a reset, which leaves nothing
-//!   in flight. So entries of the other version are stale, and [`QueueRecord::recover`] drops them.
-//! - Memory whose stamp does not match the served volume is refused. Older daemons leave the stamp
-//!   unchanged.
+//! - Version 1 is the specification's. It is used whenever the ring fits into the record. Resizing
+//!   a ring requires a reset, which leaves nothing in flight. So entries of the other version are
+//!   stale, and [`QueueRecord::recover`] drops them.
+//! - Memory whose stamp does not match the served volume is refused.
 //! - Every store has release ordering, so a reader that sees one also sees all earlier ones.
 //!   Killing the process loses none of them.
 //! - The file must be sealed against shrinking, so access never raises SIGBUS. Its contents are

@@ -334,7 +334,7 @@ impl<D: BlockDevice> VhostBlkServer<D> {
         if let Some(TakenConnection { connection, requests, started }) = taken {
             let handler = Arc::clone(&connection.handler);
             handler.lock().unwrap_or_else(PoisonError::into_inner).start_rings(&started);
-            // The size may have changed during the hand-over, or an older daemon never reported it.
+            // The size may have changed during the hand-over.
             if connection.backend.must_tell_size() {
                 connection.channel.config_changed();
             }

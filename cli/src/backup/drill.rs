@@ -18,7 +18,6 @@ use ogee_cli_support::lookup::open_to_write;
 use ogee_cli_support::staging::{VolumeSpec, create_on, volume_bytes_for};
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::{BlockDevice, Cluster};
-use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
@@ -198,7 +197,7 @@ async fn try_out(
         size_bytes: volume_bytes_for(index.size_bytes),
         owner: None,
         pool: &args.pool,
-        sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
+        sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
         limits: None,
     };
     create_on(cluster, &spec, parent_of(index, repository).map_err(repo_failed)?).await?;

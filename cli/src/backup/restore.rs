@@ -20,7 +20,6 @@ use ogee_cli_support::staging::{
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::{Cluster, Volume};
 use ogee_common::clock;
-use ogee_common::limits::SECTOR_BYTES;
 use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes};
 use ogee_proto::{MdsErrorKind, mds as m};
@@ -115,7 +114,7 @@ async fn look_first(
         return Ok(VolumeSettings {
             owner: args.owner.clone(),
             pool: args.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned(),
-            sector_bytes: args.sector_size.or(index.sector_bytes).unwrap_or(SECTOR_BYTES),
+            sector_bytes: args.sector_size.unwrap_or(index.sector_bytes),
             limits: None,
         });
     }
@@ -130,7 +129,7 @@ async fn look_first(
     Ok(VolumeSettings {
         owner,
         pool: inherited_pool(args.pool.as_deref(), old.pool, &list.pools).to_owned(),
-        sector_bytes: index.sector_bytes.unwrap_or(old.sector_bytes.max(SECTOR_BYTES)),
+        sector_bytes: index.sector_bytes,
         limits: old.limits,
     })
 }

@@ -71,11 +71,6 @@ fn objection(reply: &m::CheckStopReply) -> Option<String> {
 
 /// Returns the reason, if any, not to stop the MDS nodes. Fails if a node is unknown.
 fn mds_objection(status: &m::ClusterStatusReply, ids: &[u32]) -> Result<Option<String>> {
-    if status.mds.iter().any(|node| node.role.is_empty()) {
-        let why = "the MDS is of an older version and does not tell which of its nodes are up; \
-            look at each of them: systemctl status ogee-mds";
-        return Ok(Some(why.to_owned()));
-    }
     let votes = |node: &m::MdsPeer| node.up && matches!(&node.role[..], "leader" | "voter");
     // A node that has just died still counts as up.
     let is_doubtful = |node: &&m::MdsPeer| {
@@ -162,7 +157,5 @@ mod tests {
         status.mds[2].silent_ms = NODES_AWAITED_MS;
         assert!(mds_objection(&status, &[1]).expect("known").is_some(), "one has just died");
         assert_eq!(mds_objection(&status, &[3]).expect("known"), None);
-        status.mds.iter_mut().for_each(|node| node.role.clear());
-        assert!(mds_objection(&status, &[3]).expect("known").is_some(), "an older MDS leads");
     }
 }

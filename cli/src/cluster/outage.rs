@@ -60,8 +60,6 @@ async fn affected(
 pub(super) async fn run(context: &Context) -> Result<()> {
     let mds = context.mds()?;
     let action = "find the affected volumes";
-    // An older MDS reports no states, which would look like health. It refuses this call.
-    mds.check_stop(m::CheckStopRequest::default()).await.context(action)?;
     let rank = |state: &str| STATES.iter().position(|(known, _)| *known == state);
     let copysets = mds.list_copysets().await.context(action)?.copysets;
     let troubled: HashMap<_, _> =

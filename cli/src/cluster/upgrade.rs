@@ -13,7 +13,7 @@ struct DaemonView {
     kind: &'static str,
     id: u32,
     addr: String,
-    /// Empty if the daemon is too old to report it, or silent since the MDS leader changed.
+    /// Empty if the daemon has been silent since the MDS leader changed.
     version: String,
     level: u32,
     up: bool,
@@ -23,7 +23,6 @@ struct DaemonView {
 #[derive(Debug, Serialize)]
 struct ClientView {
     client: String,
-    /// Empty for an older build.
     version: String,
     protocol: String,
     volumes: u32,
@@ -31,7 +30,7 @@ struct ClientView {
 
 /// The versions of the data protocol that a program speaks.
 fn protocol(min: u32, max: u32) -> String {
-    if max == 0 { "-".to_owned() } else { format!("{}-{max}", min.max(1)) }
+    if max == 0 { "-".to_owned() } else { format!("{min}-{max}") }
 }
 
 #[derive(Debug, Serialize)]
@@ -96,8 +95,7 @@ impl UpgradeView {
     }
 }
 
-/// Finalizing fails with `Conflict` if a daemon is older or silent. The command also fails if the
-/// MDS leader itself is too old.
+/// Finalizing fails with `Conflict` if a daemon is older or silent.
 pub(super) async fn run(context: &Context, args: UpgradeArgs) -> Result<()> {
     let mds = context.mds()?;
     let request =

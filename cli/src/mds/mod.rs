@@ -75,7 +75,7 @@ pub(crate) struct MdsNodeView {
     id: u32,
     addr: String,
     leader: bool,
-    /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`; empty from an older MDS.
+    /// `leader`, `voter`, `standby`, `joining`, `older-copy` or `removed`.
     pub(crate) role: String,
     up: bool,
     silent_ms: u64,
@@ -85,9 +85,7 @@ pub(crate) struct MdsNodeView {
 
 impl From<m::MdsPeer> for MdsNodeView {
     fn from(p: m::MdsPeer) -> Self {
-        // An older MDS does not report liveness.
-        let up = p.up || p.role.is_empty();
-        let m::MdsPeer { id, addr, leader, role, silent_ms, behind, .. } = p;
+        let m::MdsPeer { id, addr, leader, role, up, silent_ms, behind } = p;
         Self { id, addr, leader, role, up, silent_ms, behind }
     }
 }
@@ -182,6 +180,5 @@ mod tests {
         assert_eq!(brief(peer("voter", true, 10)), "a:1");
         assert_eq!(brief(peer("standby", true, 10)), "a:1 (standby)");
         assert_eq!(brief(peer("voter", false, 7000)), "a:1 (DOWN for 7s)");
-        assert_eq!(brief(peer("", false, 0)), "a:1", "an older MDS");
     }
 }

@@ -32,7 +32,7 @@ pub async fn look_up_known(
     last_name: &VolumeRef,
     volume_id: VolumeId,
 ) -> Result<mds::Volume> {
-    let found = cluster.mds().find_volume(volume_id, &last_name.path).await;
+    let found = cluster.mds().find_volume(mds::FindVolumeRequest { volume: volume_id.0 }).await;
     found.context(format!("open volume {} ({last_name})", volume_id.0))
 }
 
@@ -73,7 +73,6 @@ fn opened(name: &VolumeRef, outcome: Result<Volume, OpenError>) -> Result<Volume
             call_failed(&action, &source).with_advice(STOP_IT_FIRST)
         }
         OpenError::Attach { source, .. } => call_failed(&action, &source),
-        OpenError::OtherVolume { .. } => CliError::caused(ErrorKind::Conflict, action, error),
         OpenError::SnapshotIsReadOnly { .. } => CliError::caused(ErrorKind::Usage, action, error),
         _ => CliError::caused(ErrorKind::Failure, action, error),
     })

@@ -280,7 +280,7 @@ fn leaders_die_before_they_answer(world: &mut World, volumes: &mut Vec<String>) 
     // What a cancelled task began is undone, and the leader dies over that.
     let given_up = cluster.queue(&["restore", &world.base, "last/given-up", "--throttle", "64KiB"]);
     cluster.wait_task("the first bytes", &given_up, |t| t["done_bytes"].as_u64() > Some(0));
-    std::fs::write(folder.join("Taking(Delete"), "").expect("written");
+    std::fs::write(folder.join("DeleteVolume { takes: true"), "").expect("written");
     cluster.answer(&["task", "cancel", &given_up]);
     revive_until_all_died(cluster, &folder);
     cluster.wait_task("it to be undone", &given_up, |t| t["state"] == "cancelled");

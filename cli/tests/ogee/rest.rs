@@ -110,7 +110,7 @@ fn tokens_file(cluster: &Cluster, name: &str, mode: u32) -> String {
     let path = cluster.path(name);
     std::fs::write(
         &path,
-        format!("ops read-write {WRITER}\nmonitor read-only {READER}\nday operator {OPERATOR}\n"),
+        format!("ops admin {WRITER}\nmonitor viewer {READER}\nday operator {OPERATOR}\n"),
     )
     .expect("written");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(mode)).expect("set");

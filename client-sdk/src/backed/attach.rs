@@ -13,7 +13,7 @@ use crate::path::session::ClientSession;
 use crate::volume::{OpenError, OpenResult};
 use ogee_common::id::VolumeId;
 use ogee_common::name::VolumeRef;
-use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, StatVolumeRequest};
+use ogee_proto::mds::{AttachGrant, DetachVolumeRequest, FindVolumeRequest, StatVolumeRequest};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 
@@ -36,7 +36,7 @@ pub(crate) async fn check_before_attach(
         return Ok(());
     }
     let found = match number {
-        Some(number) => cluster.mds().find_volume(number, &name.path).await,
+        Some(number) => cluster.mds().find_volume(FindVolumeRequest { volume: number.0 }).await,
         None => cluster.mds().stat_volume(StatVolumeRequest { path: name.path.to_string() }).await,
     };
     let found = found.map_err(|source| OpenError::Attach { volume: name.to_string(), source })?;

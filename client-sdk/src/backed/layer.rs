@@ -96,7 +96,7 @@ impl BackupLayer {
             let path = DataPath::new(at, &self.session);
             at.admission.check()?;
             let copyset = self.copyset(chunk).await?;
-            let map = path.ask_pages(copyset, chunk, CopysetAction::Present).await?;
+            let map = path.ask_pages(copyset, chunk, CopysetAction::PageMap(None)).await?;
             let map = map.ok_or(IoErrorKind::InvalidInput)?;
             Ok(map.data.union(&map.zero))
         };

@@ -33,12 +33,12 @@ use ogee_common::limits::{
     ATTEMPT_TIMEOUT, CORRUPT_RETRIES_MAX, POLL_WINDOW, RETRY_BACKOFF_MAX, RETRY_BACKOFF_MIN,
 };
 use ogee_common::rng;
-use ogee_proto::data::{Frame, Opcode, PageMapReply, Status};
+use ogee_proto::data::{Frame, Opcode, Status};
 use ogee_proto::mds::RequestTimes;
 use std::error::Error;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Consecutive retries without backoff: enough for a redirect, a new seq and a fence.
@@ -80,14 +80,6 @@ impl<'a> DataPath<'a> {
                 pauses.pause().await;
                 continue;
             };
-            // Any chunkserver is new enough for a write.
-            if connection.link.version() < request.action.version_min() {
-                match too_old(request, &target, &connection) {
-                    Some(outcome) => return Ok(outcome),
-                    None => pauses.pause().await,
-                }
-                continue;
-            }
             // 3. Send. No await from here until the request is queued; see `session.rs`.
             let seq = self.at.admission.seq();
             // A snapshot bypassed this client after the fence check. The copyset must learn the new
@@ -353,21 +345,6 @@ struct ReplyError {
     copyset: CopysetId,
     status: Status,
     note: String,
-}
-
-/// The outcome of a request that would make an older chunkserver end the connection, or `None` if
-/// it must wait. Logs that once per process, because every IO of the volume would trigger it.
-fn too_old(request: &Request, target: &LeaderTarget, to: &Connection) -> Option<RequestOutcome> {
-    static REPORTED: Once = Once::new();
-    if matches!(request.action, CopysetAction::PageMap(_)) {
-        return Some(RequestOutcome::PageMap(Box::new(PageMapReply::unknown())));
-    }
-    REPORTED.call_once(|| {
-        let chunkserver = target.chunkserver;
-        let version = to.link.version();
-        tracing::error!(target: "datapath", %chunkserver, version, "a volume on a backup needs newer chunkservers; its IO waits");
-    });
-    None
 }
 
 struct RetryBackoff {

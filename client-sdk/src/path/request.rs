@@ -10,9 +10,8 @@ use ogee_common::checksum::fragment_crcs;
 use ogee_common::geometry::{ChunkSpan, page_fragments};
 use ogee_common::id::{CopysetId, LayerId, VolumeSeq};
 use ogee_proto::data::{
-    Ancestor, COPY_UP_SINCE, CopyUpHeader, CopyUpPages, Frame, LayerHeader, Opcode,
-    OpenLayerHeader, PAGE_MAP_SINCE, PROTOCOL_MIN, PageMapHeader, PageMapReply, ReadHeader,
-    ReadReply, ThinReply, WriteHeader, ZeroHeader,
+    Ancestor, CopyUpHeader, CopyUpPages, Frame, LayerHeader, Opcode, OpenLayerHeader,
+    PageMapHeader, PageMapReply, ReadHeader, ReadReply, ThinReply, WriteHeader, ZeroHeader,
 };
 use smallvec::SmallVec;
 
@@ -35,9 +34,6 @@ pub(crate) enum CopysetAction {
     ReadThin,
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
     CopyUp { layer: LayerId, pages: Box<CopyUpPages>, data: Bytes },
-    /// Like `PageMap(None)`, but waits for a chunkserver that supports copy-up instead of assuming
-    /// "all data" for an older one.
-    Present,
     /// Zero the span. `masks` is set if a backup may lie below.
     Zero { masks: bool },
     /// Write the span. `crcs` has one checksum per page fragment.
@@ -45,19 +41,6 @@ pub(crate) enum CopysetAction {
 }
 
 impl CopysetAction {
-    /// The first version of the protocol that has this action.
-    pub(super) const fn version_min(&self) -> u16 {
-        match self {
-            Self::ReadThin | Self::Present | Self::CopyUp { .. } | Self::Zero { masks: true } => {
-                COPY_UP_SINCE
-            }
-            Self::PageMap(_) => PAGE_MAP_SINCE,
-            Self::Open | Self::Read | Self::Write { .. } | Self::Zero { masks: false } => {
-                PROTOCOL_MIN
-            }
-        }
-    }
-
     /// A write of `data` at byte `offset` of its chunk.
     pub(crate) fn write(offset: u32, data: Bytes) -> Self {
         let crcs = fragment_crcs(offset, &data).collect();
@@ -109,9 +92,6 @@ impl Request {
                     CopyUpHeader { copyset, layer: *layer, chunk, pages: (**pages).clone() };
                 (Opcode::CopyUp, header.encode(), smallvec::smallvec![data.clone()])
             }
-            CopysetAction::Present => {
-                (Opcode::PageMap, PageMapHeader { at, since: None, chain: chain() }.encode(), none)
-            }
             CopysetAction::PageMap(since) => {
                 let since =
                     since.map(|position| Ancestor { layer: position.layer, seq: position.seq });
@@ -146,11 +126,9 @@ pub(super) fn verified(request: &Request, frame: &Frame) -> Option<RequestOutcom
             let piece = read_data(request, frame, &read.crcs).filter(|_| missing.len() == pages)?;
             Some(RequestOutcome::Thin(piece, missing))
         }
-        CopysetAction::PageMap(_) | CopysetAction::Present => {
-            PageMapReply::decode(frame.op_header())
-                .ok()
-                .map(|map| RequestOutcome::PageMap(Box::new(map)))
-        }
+        CopysetAction::PageMap(_) => PageMapReply::decode(frame.op_header())
+            .ok()
+            .map(|map| RequestOutcome::PageMap(Box::new(map))),
         _ => Some(RequestOutcome::Done),
     }
 }

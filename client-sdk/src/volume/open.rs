@@ -68,17 +68,6 @@ pub enum OpenError {
         /// The repository.
         source: UnknownRepository,
     },
-    /// An older MDS attached by name, but the name now belongs to another volume. That volume has
-    /// been detached again.
-    #[error("{volume} is {granted} now, not {wanted}")]
-    OtherVolume {
-        /// The requested name.
-        volume: String,
-        /// The requested volume.
-        wanted: VolumeId,
-        /// The volume that now has the name.
-        granted: VolumeId,
-    },
     /// The MDS returned an invalid grant. No IO was sent.
     #[error("the MDS granted an attach of {volume} with a bad {field}")]
     BadGrant {
@@ -150,12 +139,6 @@ impl Volume {
         let attach = cluster.mds().attach_volume(request);
         let grant =
             attach.await.map_err(|source| OpenError::Attach { volume: name.clone(), source })?;
-        let granted = VolumeId(grant.volume.as_ref().map_or(0, |volume| volume.id));
-        if let Some(wanted) = number.filter(|wanted| *wanted != granted) {
-            // An older MDS ignores the id and attaches by path.
-            backup_attach::release_grant(cluster, &grant).await;
-            return Err(OpenError::OtherVolume { volume: name, wanted, granted });
-        }
         let volume = &called_now(volume, &grant);
         let bad = |field| OpenError::BadGrant { volume: name.clone(), field };
         let below = backup_attach::of(cluster, &grant, &name);

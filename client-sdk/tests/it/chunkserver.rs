@@ -11,10 +11,10 @@ use ogee_common::geometry::page_fragments;
 use ogee_common::id::Term;
 use ogee_proto::data::{
     Ancestor, ChunkPages, Command, Frame, HelloHeader, LayerHeader, Opcode, OpenLayerHeader,
-    PROTOCOL_MAX, PageMapHeader, PageMapReply, ReadHeader, ReadReply, Redirect, Status,
-    StatusHeader, StatusReply, ThinReply, WriteHeader, ZeroHeader,
+    PageMapHeader, PageMapReply, ReadHeader, ReadReply, Redirect, Status, StatusHeader,
+    StatusReply, ThinReply, WriteHeader, ZeroHeader,
 };
-use ogee_proto::link::{Handler, Responder, serve_up_to};
+use ogee_proto::link::{Handler, Responder, serve};
 use ogee_proto::net;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::SocketAddr;
@@ -100,8 +100,6 @@ pub(crate) struct State {
     rules: Vec<Rule>,
     pub(crate) log: Vec<Observed>,
     generations: HashMap<(u64, u32), u64>,
-    /// The version of the protocol that they speak, if it is an older one.
-    pub(crate) version: Option<u16>,
     /// A fault: what older connections hold back is not dropped.
     pub(crate) ignores_generations: bool,
     /// Never forgotten, so that what a connection holds back outlives its socket.
@@ -161,10 +159,7 @@ impl Chunkservers {
                     let close = Arc::new(Notify::new());
                     let stream =
                         net::Network::default().admit(accepted).await.expect("a plain connection");
-                    let version = all.state().version.unwrap_or(PROTOCOL_MAX);
-                    let serving = serve_up_to(version, stream, id, |hello| {
-                        all.accept(id, hello, close.clone())
-                    });
+                    let serving = serve(stream, id, |hello| all.accept(id, hello, close.clone()));
                     tokio::select! {
                         _ = serving => {}
                         () = close.notified() => {}

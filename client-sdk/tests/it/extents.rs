@@ -1,4 +1,4 @@
-//! Extents: holes, zeros and data by page, what changed since a snapshot, and older chunkservers.
+//! Extents: holes, zeros and data by page, and what changed since a snapshot.
 
 use crate::chunkserver::Reaction;
 use crate::mds::{FakeVolume, LAYER, SIZE};
@@ -219,19 +219,6 @@ async fn a_clone_is_seen_through_to_its_parent() {
             "one is masked, one is its own"
         );
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_older_chunkserver_is_not_asked_and_everything_counts() {
-    let f = Fixture::new().await;
-    f.data.state().version = Some(1);
-    f.mds.commit_snapshot();
-    let v = f.open().await;
-    write(&v, PAGE, pattern(1, 4096)).await;
-    let segment = 1 << 30;
-    assert_eq!(map(&v, Some(FIRST)).await, [(segment, Data, true), (SIZE - segment, Hole, false)]);
-    assert_eq!(f.data.arrived(Opcode::PageMap), 0);
-    assert_eq!(v.stats().retries, 0);
 }
 
 #[tokio::test(start_paused = true)]

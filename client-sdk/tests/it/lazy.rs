@@ -15,7 +15,7 @@ use ogee_client::{
 };
 use ogee_common::name::VolumeRef;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::data::{Opcode, PAGE_MAP_SINCE, Status};
+use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds as m;
 use ogee_testkit::wait::until_async;
 use std::collections::{BTreeMap, BTreeSet};
@@ -418,19 +418,6 @@ async fn a_copy_up_that_is_refused_ends_nothing() {
     until_async("a copy-up", || f.data.arrived(Opcode::CopyUp) == 1).await;
     write(&v, 8192, pattern(7, 4096)).await;
     is_read(&v, 0, 4096).await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn chunkservers_that_cannot_tell_missing_pages_are_waited_for() {
-    let (f, _repo) = lazy(|config| config.io_timeout = Some(Duration::from_millis(300))).await;
-    f.data.state().version = Some(PAGE_MAP_SINCE);
-    let v = f.open().await;
-    assert_eq!(within(v.read(0, 4096)).await.expect_err("never zeros").kind, IoErrorKind::TimedOut);
-    assert_eq!(
-        within(v.discard(0, 4096)).await.expect_err("it would not mask").kind,
-        IoErrorKind::TimedOut
-    );
-    assert_eq!(f.data.arrived(Opcode::Read), 0);
 }
 
 /// What a hydrator does: all blocks with data are copied up, and the MDS drops the row. Clients are

@@ -27,7 +27,7 @@ use crate::served::VolumeVersion;
 use crate::volume_metrics::KINDS;
 use ogee_cli_support::error::{CliError, ErrorKind, Result};
 use ogee_cli_support::fail;
-use ogee_cli_support::open::{look_up, look_up_incoming, look_up_known, open_same, release};
+use ogee_cli_support::open::{look_up_incoming, look_up_known, open_same, release};
 use ogee_cli_support::shell_words;
 use ogee_client::{IncomingEnd, IncomingVolume, OpStats, OpenMode, Volume, VolumeStats};
 use ogee_common::clock::{self, Instant};
@@ -90,7 +90,7 @@ pub(super) struct Attachment {
     pub(super) spec: Spec,
     /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
-    known: Mutex<Option<AttachHistory>>,
+    known: Mutex<AttachHistory>,
     /// The VM that owns the attachment, and since when.
     guest: Mutex<(Option<Guest>, Instant)>,
     view: Mutex<AttachmentView>,
@@ -146,7 +146,7 @@ impl Attachment {
         }
     }
 
-    pub(super) fn known(&self) -> Option<AttachHistory> {
+    pub(super) fn known(&self) -> AttachHistory {
         *self.known.lock()
     }
 
@@ -171,12 +171,7 @@ impl Attachment {
 
     /// Updates the attach history in memory only.
     pub(super) fn learn(&self, known: AttachHistory) {
-        *self.known.lock() = Some(known);
-    }
-
-    /// Whether this is known to be a writable attachment of `volume_id`.
-    pub(super) fn writes(&self, volume_id: VolumeId) -> bool {
-        !self.spec.read_only && self.known().is_some_and(|known| known.volume_id == volume_id)
+        *self.known.lock() = known;
     }
 
     /// Asks the task to stop, without waiting.
@@ -341,21 +336,15 @@ impl Attachment {
         }
     }
 
-    /// Looks up the volume by id, or by name if an older daemon's state file has no id.
+    /// Looks up the volume by id, because it may have been renamed.
     async fn find(&self, context: &DaemonContext) -> Result<(AttachHistory, mds::Volume)> {
         let known = self.known();
         let name = self.name();
-        let found = match known {
-            Some(known) => look_up_known(&context.cluster, &name, known.volume_id)
-                .await
-                .map_err(|e| self.if_gone(context, known, e))?,
-            None => look_up(&context.cluster, &name).await?,
-        };
+        let found = look_up_known(&context.cluster, &name, known.volume_id)
+            .await
+            .map_err(|e| self.if_gone(context, known, e))?;
         self.is_called(&found.path);
-        if known.is_none() {
-            context.store.table().identify(self, VolumeId(found.id))?;
-        }
-        Ok((known.unwrap_or(AttachHistory::unattached(VolumeId(found.id))), found))
+        Ok((known, found))
     }
 
     /// Prepares the volume for an incoming migration.
@@ -428,8 +417,7 @@ impl Attachment {
     /// Records a successful attach.
     async fn note_attach(&self, context: &DaemonContext, volume: &Volume) -> AttachHistory {
         let info = volume.attach_info();
-        let known =
-            self.known().unwrap_or(AttachHistory::unattached(info.volume)).attached(info.epoch);
+        let known = self.known().attached(info.epoch);
         if let Err(error) = self.remember(context, known).await {
             // Serve it anyway: the next daemon has the same client id and can resume the attach.
             tracing::warn!(target: "controlpath", volume = %self.name(), error = error.message,
@@ -509,7 +497,7 @@ impl Attachment {
             return Err(ControlRefusal::new(ErrorKind::Failure, why));
         }
         tracing::info!(target: "controlpath", volume = %self.name(), "volume is no longer served");
-        let was_ever_attached = self.known().is_some_and(|known| known.epoch.0 != 0);
+        let was_ever_attached = self.known().epoch.0 != 0;
         Ok(match served.and(closed) {
             Ok(IncomingEnd::GivenBack) => AttachmentEnd::Released,
             Ok(IncomingEnd::NeverAttached) if !was_ever_attached => AttachmentEnd::Released,

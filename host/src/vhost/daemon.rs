@@ -165,8 +165,7 @@ impl Daemon {
                 format!("{volume} is the disk of the virtual machine {domain}; stop that first");
             return Err(conflict(text));
         }
-        let is_it = attachment.known().is_some_and(|known| known.volume_id == volume_id)
-            && listed.state == Phase::Serving;
+        let is_it = attachment.known().volume_id == volume_id && listed.state == Phase::Serving;
         // An incoming volume is not attached yet. It is requested a second time when its VM is
         // prepared.
         if is_it
@@ -208,7 +207,7 @@ impl Daemon {
             // Do not steal a volume if we cannot save the state, for example on a full disk.
             self.save().await?;
         }
-        let attachment = self.add(SavedAttachment { spec, attach: Some(known), guest })?;
+        let attachment = self.add(SavedAttachment { spec, attach: known, guest })?;
         self.start(&attachment, StartReason::Asked { steal }).await?;
         self.table().keep(&attachment, true);
         let Err(error) = self.save().await else { return Ok(()) };
@@ -264,10 +263,10 @@ impl Daemon {
     /// Refreshes the names of attachments still listed as `name`, which now belongs to `has_it`.
     async fn learn_who_had_the_name(&self, name: &VolumeRef, has_it: VolumeId) {
         for attachment in self.attachments() {
-            let before = attachment
-                .known()
-                .filter(|known| known.volume_id != has_it && attachment.name().path == name.path);
-            let Some(before) = before else { continue };
+            let before = attachment.known();
+            if before.volume_id == has_it || attachment.name().path != name.path {
+                continue;
+            }
             if let Ok(found) = look_up_known(&self.context.cluster, name, before.volume_id).await {
                 attachment.is_called(&found.path);
             }
@@ -352,7 +351,7 @@ impl Daemon {
         attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
         self.table().remove(attachment);
-        if ended == AttachmentEnd::Released || left.attach.is_none_or(|known| known.epoch.0 == 0) {
+        if ended == AttachmentEnd::Released || left.attach.epoch.0 == 0 {
             self.context.store.forget(&left).await;
         } else {
             drop(tokio::spawn(guests::release(Arc::clone(&self.context), left)));

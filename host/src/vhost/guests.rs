@@ -59,10 +59,10 @@ impl Guest {
 /// Detaches a volume that is no longer served. Retries until the MDS confirms, or until another
 /// client has the volume.
 pub(super) async fn release(context: Arc<DaemonContext>, kept: SavedAttachment) {
-    let (Some(known), Ok(name)) = (kept.attach, VolumeRef::parse(&kept.spec.volume)) else {
+    let Ok(name) = VolumeRef::parse(&kept.spec.volume) else {
         return context.store.forget(&kept).await;
     };
-    while let Err(error) = released(&context, &name, known).await {
+    while let Err(error) = released(&context, &name, kept.attach).await {
         tracing::debug!(target: "controlpath", volume = %name, error, "failed to detach the volume; retrying");
         tokio::time::sleep(PAUSE).await;
     }

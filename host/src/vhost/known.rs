@@ -18,8 +18,7 @@ pub(crate) struct AttachHistory {
     pub volume_id: VolumeId,
     /// Our last attach for writing; 0 if there was none.
     pub epoch: AttachEpoch,
-    /// The first attach of the range. 0 in files of older daemons; `u64::MAX`: the range is empty.
-    #[serde(default)]
+    /// The first attach of the range. `u64::MAX`: the range is empty.
     pub first: u64,
 }
 

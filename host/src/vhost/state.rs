@@ -9,8 +9,7 @@
 //! sync the directory); an invalid file is never overwritten, and the daemon refuses to start on
 //! it. The file holds no client id, because the MDS decides at each start who may write. Each entry
 //! has the volume id and the last attach epoch (`known.rs`), so that a guest never resumes on a
-//! different volume or after another writer. Older files have neither. Without `--state` nothing is
-//! saved.
+//! different volume or after another writer. Without `--state` nothing is saved.
 
 use super::guests::Guest;
 use super::known::AttachHistory;
@@ -50,26 +49,20 @@ pub(crate) struct SavedAttachment {
     /// The attachment's settings.
     #[serde(flatten)]
     pub spec: Spec,
-    /// The volume id and attach epochs. Missing in files of older daemons.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub attach: Option<AttachHistory>,
+    /// The volume id and attach epochs.
+    pub attach: AttachHistory,
     /// The VM that owns the attachment. Without one, it lasts until an explicit detach.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub guest: Option<Guest>,
 }
 
 impl SavedAttachment {
-    /// Whether two entries share a socket or write the same volume. Volumes are compared by id if
-    /// both ids are known, because names can move.
+    /// Whether two entries share a socket or write the same volume. Volumes are compared by id,
+    /// because names can move.
     pub(super) fn conflicts_with(&self, other: &Self) -> bool {
-        // A leading slash names the same volume.
-        let name = |kept: &Self| kept.spec.volume.trim_start_matches('/').to_owned();
-        let is_same_volume = || match (self.attach, other.attach) {
-            (Some(mine), Some(theirs)) => mine.volume_id == theirs.volume_id,
-            _ => name(self) == name(other),
-        };
+        let is_same_volume = self.attach.volume_id == other.attach.volume_id;
         self.spec.socket == other.spec.socket
-            || (!self.spec.read_only && !other.spec.read_only && is_same_volume())
+            || (!self.spec.read_only && !other.spec.read_only && is_same_volume)
     }
 }
 
@@ -161,7 +154,7 @@ impl TableStore {
             Self::SocketLock(single) => single
                 .socket_lock
                 .lock()
-                .attached(volumes.first().and_then(|kept| kept.attach?.attaches())),
+                .attached(volumes.first().and_then(|kept| kept.attach.attaches())),
         }
     }
 }
@@ -262,21 +255,12 @@ mod tests {
       "queues": 2,
       "serial": "SN1",
       "socket_mode": 432,
-      "socket_group": 64055
-    }
-  ]
-}
-"#;
-    /// A file from an older daemon, which tracked volumes only by name.
-    const OLD: &str = r#"{
-  "format": "ogee-vhost-blk-state",
-  "version": 1,
-  "volumes": [
-    {
-      "volume": "team/a",
-      "socket": "/run/ogee/a.sock",
-      "read_only": false,
-      "queues": 2
+      "socket_group": 64055,
+      "attach": {
+        "volume_id": 8,
+        "epoch": 0,
+        "first": 0
+      }
     }
   ]
 }
@@ -297,56 +281,43 @@ mod tests {
         vec![
             SavedAttachment {
                 spec: spec("team/a", "/run/ogee/a.sock"),
-                attach: Some(known),
+                attach: known,
                 guest: None,
             },
-            SavedAttachment { spec: golden, attach: None, guest: None },
+            SavedAttachment {
+                spec: golden,
+                attach: AttachHistory::unattached(VolumeId(8)),
+                guest: None,
+            },
         ]
     }
 
     #[test]
     fn a_socket_and_a_writer_are_there_once() {
-        let writer = |volume, socket| SavedAttachment {
+        let writer = |volume, socket, id| SavedAttachment {
             spec: spec(volume, socket),
-            attach: None,
+            attach: AttachHistory::unattached(VolumeId(id)),
             guest: None,
         };
-        let reader = |volume, socket| SavedAttachment {
+        let reader = |volume, socket, id| SavedAttachment {
             spec: Spec { read_only: true, ..spec(volume, socket) },
-            attach: None,
-            guest: None,
+            ..writer(volume, socket, id)
         };
-        let known = |volume, socket, number| SavedAttachment {
-            attach: Some(AttachHistory::unattached(VolumeId(number))),
-            ..writer(volume, socket)
-        };
-        assert!(writer("a", "/s").conflicts_with(&writer("b", "/s")));
-        assert!(writer("a", "/s").conflicts_with(&writer("/a", "/t")));
-        assert!(writer("a", "/s").conflicts_with(&known("a", "/t", 7)));
-        assert!(known("a", "/s", 7).conflicts_with(&known("b", "/t", 7)), "it was renamed");
+        assert!(writer("a", "/s", 7).conflicts_with(&writer("b", "/s", 8)));
+        assert!(writer("a", "/s", 7).conflicts_with(&writer("b", "/t", 7)), "it was renamed");
         assert!(
-            !known("a", "/s", 7).conflicts_with(&known("a", "/t", 8)),
+            !writer("a", "/s", 7).conflicts_with(&writer("a", "/t", 8)),
             "another one got its name"
         );
-        assert!(!writer("a", "/s").conflicts_with(&reader("a", "/t")));
-        assert!(!reader("a", "/s").conflicts_with(&reader("a", "/t")));
-        assert!(reader("a", "/s").conflicts_with(&reader("b", "/s")));
+        assert!(!writer("a", "/s", 7).conflicts_with(&reader("a", "/t", 7)));
+        assert!(!reader("a", "/s", 7).conflicts_with(&reader("a", "/t", 7)));
+        assert!(reader("a", "/s", 7).conflicts_with(&reader("b", "/s", 8)));
     }
 
     #[test]
     fn the_file_is_this() {
         assert_eq!(text_of(both()).expect("text"), GOLDEN);
         assert_eq!(parse(GOLDEN.as_bytes()).expect("read again"), both());
-        let without_range =
-            parse(GOLDEN.replace(",\n        \"first\": 2", "").as_bytes()).expect("an older one");
-        assert_eq!(without_range[0].attach.and_then(AttachHistory::attaches), Some((0, 3)));
-        let old = vec![SavedAttachment {
-            spec: spec("team/a", "/run/ogee/a.sock"),
-            attach: None,
-            guest: None,
-        }];
-        assert_eq!(parse(OLD.as_bytes()).expect("an older one"), old);
-        assert_eq!(text_of(old).expect("text"), OLD);
     }
 
     #[test]
@@ -373,15 +344,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("state");
         let twice = GOLDEN.replace("/run/ogee/g.sock", "/run/ogee/a.sock");
-        let writers = text_of(
-            ["a", "b"]
-                .map(|name| SavedAttachment {
-                    spec: spec(name, &format!("/{name}")),
-                    ..both().remove(0)
-                })
-                .to_vec(),
-        )
-        .expect("text");
+        let writers = GOLDEN
+            .replace("golden@v1", "team/a")
+            .replace("true", "false")
+            .replace("\"volume_id\": 8", "\"volume_id\": 7");
         for (damaged, word) in [
             (String::new(), "EOF"),
             (GOLDEN[..GOLDEN.len() / 2].to_owned(), "EOF"),

@@ -6,7 +6,6 @@
 //! entries are saved or can be detached.
 
 use super::attachment::Attachment;
-use super::known::AttachHistory;
 use super::protocol::{ControlRefusal, Which};
 use super::state::SavedAttachment;
 use ogee_cli_support::error::ErrorKind;
@@ -47,38 +46,15 @@ impl AttachmentTable {
         {
             let at = format!("{} on {}", spec.volume, spec.socket.display());
             let name = &mine.spec.volume;
-            let text = match mine.attach {
-                Some(known) if spec.volume != *name && spec.socket != mine.spec.socket => {
-                    format!("{name} is volume {}, which is attached as {at}", known.volume_id.0)
-                }
-                _ => format!("attached already: {at}"),
+            let text = if spec.volume != *name && spec.socket != mine.spec.socket {
+                format!("{name} is volume {}, which is attached as {at}", mine.attach.volume_id.0)
+            } else {
+                format!("attached already: {at}")
             };
             return Err(ControlRefusal::new(ErrorKind::Conflict, text));
         }
         let entry = TableEntry { attachment: Arc::clone(attachment), is_kept: false };
         self.entries.insert(mine.spec.socket, entry);
-        Ok(())
-    }
-
-    /// Sets the volume id of an attachment that only had a name. Fails with [`ErrorKind::Conflict`]
-    /// if the volume would have two writers. The MDS cannot check this: it sees the daemon as one
-    /// client, and lets a client take a volume from itself.
-    pub(super) fn identify(
-        &self,
-        attachment: &Attachment,
-        volume_id: VolumeId,
-    ) -> Result<(), ControlRefusal> {
-        let spec = &attachment.spec;
-        let mut others = self.entries.values().map(|entry| &entry.attachment);
-        let writer = others.find(|one| one.spec.socket != spec.socket && one.writes(volume_id));
-        if let Some(other) = writer.filter(|_| !spec.read_only) {
-            let at = format!("{} on {}", other.name(), other.spec.socket.display());
-            let name = attachment.name();
-            let id = volume_id.0;
-            let text = format!("{name} is volume {id}, which is attached as {at}");
-            return Err(ControlRefusal::new(ErrorKind::Conflict, text));
-        }
-        attachment.learn(AttachHistory::unattached(volume_id));
         Ok(())
     }
 
@@ -112,11 +88,12 @@ impl AttachmentTable {
             attachment.name().to_string() == volume.trim_start_matches('/')
         };
         let is_meant = |attachment: &Attachment| match which {
-            Which::Volume(volume) => match (number, attachment.known()) {
-                (Some(number), Some(known)) => {
-                    known.volume_id == number && attachment.name().snapshot == snapshot_of(volume)
+            Which::Volume(volume) => match number {
+                Some(number) => {
+                    attachment.known().volume_id == number
+                        && attachment.name().snapshot == snapshot_of(volume)
                 }
-                _ => has_name(attachment, volume),
+                None => has_name(attachment, volume),
             },
             Which::Socket(socket) => attachment.spec.socket == *socket,
         };
@@ -202,20 +179,21 @@ fn snapshot_of(volume: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vhost::known::AttachHistory;
     use crate::vhost::spec::Spec;
     use crate::vhost::spec::tests::spec;
     use ogee_common::id::AttachEpoch;
 
+    /// An attachment whose volume id follows from its name.
     fn attachment(spec: Spec) -> Arc<Attachment> {
-        let name = spec.check().expect("good");
-        Arc::new(Attachment::new(SavedAttachment { spec, attach: None, guest: None }, name))
+        let volume = ogee_common::checksum::crc32c(spec.volume.as_bytes());
+        identified(spec, volume.into())
     }
 
-    /// Returns an attachment with a known volume id.
     fn identified(spec: Spec, volume: u64) -> Arc<Attachment> {
-        let attachment = attachment(spec);
-        attachment.learn(AttachHistory::unattached(VolumeId(volume)));
-        attachment
+        let name = spec.check().expect("good");
+        let attach = AttachHistory::unattached(VolumeId(volume));
+        Arc::new(Attachment::new(SavedAttachment { spec, attach, guest: None }, name))
     }
 
     fn kind(refused: Result<Arc<Attachment>, ControlRefusal>) -> ErrorKind {
@@ -252,9 +230,8 @@ mod tests {
         assert_eq!(kind(table.find(&volume("c"), None)), ErrorKind::NotFound);
         let known = AttachHistory { volume_id: VolumeId(7), epoch: AttachEpoch(3), first: 2 };
         b.learn(known);
-        let kept_a = SavedAttachment { spec: spec("a", "/a"), attach: None, guest: None };
-        let kept_b =
-            SavedAttachment { spec: spec("team/b", "/b"), attach: Some(known), guest: None };
+        let kept_a = SavedAttachment { spec: spec("a", "/a"), attach: a.known(), guest: None };
+        let kept_b = SavedAttachment { spec: spec("team/b", "/b"), attach: known, guest: None };
         assert_eq!(table.kept(), [kept_a, kept_b.clone()]);
         table.keep(&a, false);
         assert_eq!(table.kept(), [kept_b]);
@@ -283,15 +260,6 @@ mod tests {
         );
         table.add(&identified(reader("new", "/b"), 1)).expect("it is only read");
         table.add(&identified(spec("other", "/c"), 2)).expect("another volume");
-        let unknown = attachment(spec("new", "/d"));
-        table.add(&unknown).expect("nothing is known of it");
-        assert_eq!(
-            table.identify(&unknown, VolumeId(1)).expect_err("now it is").kind,
-            ErrorKind::Conflict
-        );
-        assert_eq!(unknown.known(), None);
-        table.identify(&unknown, VolumeId(3)).expect("nobody else has it");
-        assert_eq!(unknown.known(), Some(AttachHistory::unattached(VolumeId(3))));
     }
 
     #[test]

@@ -27,7 +27,7 @@ use std::num::NonZeroU64;
 
 const TAKING: &str = "take over";
 
-/// The string that both daemons must agree on. Do not change it: older builds compare it verbatim.
+/// The string that both daemons must agree on. They compare it verbatim.
 pub(super) fn subject(spec: &Spec) -> String {
     let mode = if spec.read_only { "read-only" } else { "read-write" };
     let incoming = if spec.incoming { " incoming" } else { "" };

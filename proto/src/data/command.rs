@@ -66,11 +66,9 @@ pub enum Command {
     Seal(SealHeader),
     /// The MDS's order to delete a layer.
     DropLayer(LayerId),
-    /// The MDS's order to merge versions.
-    DropVersion(DropVersionHeader),
     /// The leader's order to copy pages of a layer's ancestors into it.
     Flatten(FlattenHeader),
-    /// One step of a DropVersion that the leader has split up.
+    /// One step of the MDS's order to merge versions.
     Merge(MergeHeader),
     /// The leader's order to free pages that can no longer be read.
     Reclaim(ReclaimHeader),
@@ -88,9 +86,6 @@ impl Command {
             Self::OpenLayer(header) => header.encode(),
             Self::Seal(s) => encode_u64s(Opcode::Seal, &[s.layer.0, s.seq.0]),
             Self::DropLayer(layer) => encode_u64s(Opcode::DropLayer, &[layer.0]),
-            Self::DropVersion(d) => {
-                encode_u64s(Opcode::DropVersion, &[d.layer.0, d.after.0, d.seq.0, d.next.0])
-            }
             Self::Flatten(header) => header.encode(),
             Self::Merge(header) => header.encode(),
             Self::Reclaim(header) => header.encode(),
@@ -127,7 +122,6 @@ impl Command {
                 Ok(Self::Seal(SealHeader { layer, seq }))
             }),
             Opcode::DropLayer => whole(fields, |r| Ok(Self::DropLayer(LayerId(r.u64("layer")?)))),
-            Opcode::DropVersion => whole(fields, DropVersionHeader::take).map(Self::DropVersion),
             other => Err(DecodeError::Opcode(other as u8)),
         }
     }

@@ -18,16 +18,7 @@ pub const VERSION: u8 = 1;
 /// Lowest version of the protocol that this build speaks.
 pub const PROTOCOL_MIN: u16 = 1;
 /// Highest version of the protocol that this build speaks.
-pub const PROTOCOL_MAX: u16 = 5;
-/// First version with [`Opcode::PageMap`]. An older process closes the connection on that opcode.
-pub const PAGE_MAP_SINCE: u16 = 2;
-/// First version with [`Opcode::CopyUp`], reads that report missing pages, and masking zero
-/// requests. An older process would treat the last two as plain requests.
-pub const COPY_UP_SINCE: u16 = 3;
-/// First version whose chunkservers support [`Opcode::Merge`] in a Raft log.
-pub const MERGE_SINCE: u16 = 4;
-/// First version whose chunkservers support [`Opcode::Reclaim`] in a Raft log.
-pub const RECLAIM_SINCE: u16 = 5;
+pub const PROTOCOL_MAX: u16 = 1;
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 32;
 
@@ -71,8 +62,6 @@ opcodes! {
     Seal = 0x10,
     /// Only in the Raft log: delete a layer.
     DropLayer = 0x11,
-    /// Only in the Raft log: merge a version into the next.
-    DropVersion = 0x12,
     /// Only in the Raft log: copy pages of a chunk from the ancestors into the layer.
     Flatten = 0x13,
     /// Only in the Raft log: merge versions of one chunk, a row at a time.
@@ -104,7 +93,7 @@ pub struct FrameHeader {
     pub is_reply: bool,
     /// [`Status`] of a reply; 0 in a request.
     pub status: u16,
-    /// In a reply, how long the server had the request. Zero in requests and from older servers.
+    /// In a reply, how long the server had the request. Zero in requests.
     pub service: ServiceTime,
     /// Chosen by the sender, unique among its pending requests on the connection.
     pub request: u64,

@@ -229,7 +229,6 @@ pub struct ZeroHeader {
     /// Address and fencing fields.
     pub at: LayerHeader,
     /// Record zero pages even if no version lies below them, because a backup may have data there.
-    /// Requires [`super::COPY_UP_SINCE`].
     pub masks: bool,
 }
 
@@ -278,8 +277,7 @@ pub(super) fn take_chain(count: usize, r: &mut Reader<'_>) -> Result<Vec<Ancesto
 pub struct ReadHeader {
     /// Address and fencing fields.
     pub at: LayerHeader,
-    /// Reply with a [`super::ThinReply`], which distinguishes missing pages from zeros. Requires
-    /// [`super::COPY_UP_SINCE`].
+    /// Reply with a [`super::ThinReply`], which distinguishes missing pages from zeros.
     pub reports_missing: bool,
     /// Parents to read through to, nearest first.
     pub chain: Vec<Ancestor>,

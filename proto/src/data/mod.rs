@@ -24,8 +24,8 @@ pub use command::{
 };
 pub use copy_up::{CopyUpHeader, CopyUpPages};
 pub use frame::{
-    COPY_UP_SINCE, Frame, FrameHeader, HEADER_BYTES, MAGIC, MERGE_SINCE, Opcode, OutFrame,
-    PAGE_MAP_SINCE, PROTOCOL_MAX, PROTOCOL_MIN, RECLAIM_SINCE, ServiceTime, VERSION,
+    Frame, FrameHeader, HEADER_BYTES, MAGIC, Opcode, OutFrame, PROTOCOL_MAX, PROTOCOL_MIN,
+    ServiceTime, VERSION,
 };
 pub use headers::{
     Ancestor, HelloHeader, HelloReply, LIVE_READ_SEQ, LayerHeader, OpenLayerHeader, RaftHeader,

@@ -1,7 +1,7 @@
 //! [`PageMapHeader`] and [`PageMapReply`]: which pages of a chunk hold data, and which have
 //! changed.
 //!
-//! Requires protocol version 2. Invariants: a reply covers the whole chunk and has one of two fixed
+//! Invariants: a reply covers the whole chunk and has one of two fixed
 //! sizes, whatever the chunk holds. No page is both data and zero.
 
 use super::codec::{DecodeError, PAGE_SET_BYTES, Reader, Result, reject_if};

@@ -252,15 +252,6 @@ fn all_commands() -> Vec<(&'static str, Command)> {
         ("command_seal", Command::Seal(SealHeader { layer, seq: VolumeSeq(5) })),
         ("command_drop_layer", Command::DropLayer(layer)),
         (
-            "command_drop_version",
-            Command::DropVersion(DropVersionHeader {
-                layer,
-                after: VolumeSeq(1),
-                seq: VolumeSeq(2),
-                next: VolumeSeq(3),
-            }),
-        ),
-        (
             "command_flatten",
             Command::Flatten(FlattenHeader {
                 layer,

@@ -141,7 +141,6 @@ async fn refusals_and_unsupported_versions_are_reported() {
 async fn the_highest_common_version_is_chosen() {
     crate::freeze_clock();
     for (min, max, chosen) in [
-        (1, 1, 1),
         (1, PROTOCOL_MAX, PROTOCOL_MAX),
         (1, PROTOCOL_MAX + 7, PROTOCOL_MAX),
         (PROTOCOL_MAX, u16::MAX, PROTOCOL_MAX),

@@ -44,7 +44,7 @@ struct AttachSession {
     /// When the client was last known to be alive.
     seen: Instant,
     quiesce: Option<PendingQuiesce>,
-    /// `None` for a client that is too old to say.
+    /// `None` until the client has opened a stream.
     build: Option<Build>,
 }
 
@@ -308,7 +308,7 @@ impl ClientRegistry {
         millis: u32,
     ) -> Option<oneshot::Receiver<ClientSample>> {
         let mut state = self.state.lock();
-        let session = state.sessions.get(&volume).filter(|s| s.build.is_some())?;
+        let session = state.sessions.get(&volume)?;
         // Leave room for quiesces: a full stream is closed.
         let (_, stream) = session.stream.as_ref().filter(|(_, s)| s.capacity() > EVENTS_MAX / 2)?;
         let token = rng::nonzero_u64();

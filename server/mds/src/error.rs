@@ -1,6 +1,7 @@
 //! [`MdsError`]: why a node did not start or stopped.
 
 use crate::config::ConfigError;
+use crate::identity::FORMAT;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 
@@ -45,6 +46,18 @@ pub enum MdsError {
     /// The data directory has no identity and `bootstrap` is not set.
     #[error("{} has no identity; with `bootstrap = true` it becomes that of a new node", .0.display())]
     NoIdentity(PathBuf),
+    /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.
+    #[error(
+        "{} has data format {found}, but this version of Ogee reads only format {FORMAT}; start \
+         it with the version that wrote it",
+        dir.display()
+    )]
+    Format {
+        /// The directory.
+        dir: PathBuf,
+        /// Its format.
+        found: u8,
+    },
     /// The data directory belongs to another node or cluster.
     #[error("{} belongs to node {node} of cluster {cluster:?}", dir.display())]
     OtherIdentity {

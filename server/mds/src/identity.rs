@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! offset size field
-//! 0      8    magic "OGEEMDS2" (its last byte is the version)
+//! 0      8    magic "OGEEMDS3" (its last byte is the version)
 //! 8      4    node number, u32 little-endian; 0: not a member yet
 //! 12     4    `node` of the configuration that it was made with, u32 little-endian
 //! 16     16   instance, random
@@ -10,7 +10,7 @@
 //! 34     n    name, UTF-8
 //! 34+n   4    CRC32C of everything before
 //! ```
-//! Version 1 lacks the configured number (read as the node number) and the instance (read as zero).
+//! The version stands for the format of the whole data directory.
 //!
 //! Invariants: only the node and cluster that created a directory use it. A node is identified by
 //! its number *and* its instance. A wiped directory gets a new instance, so peers cannot mistake it
@@ -24,14 +24,19 @@ use ogee_common::rng;
 use ogee_disk::DataDir;
 
 const NAME: &str = "identity";
-const MAGIC_1: &[u8; 8] = b"OGEEMDS1";
-const MAGIC_2: &[u8; 8] = b"OGEEMDS2";
+const MAGIC: &[u8; 7] = b"OGEEMDS";
+/// Stored as an ASCII digit.
+pub(crate) const FORMAT: u8 = 3;
 /// Maximum file size: enough for the fields and a 255-byte name.
 const BYTES_MAX: u64 = 512;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the identity file is damaged")]
-struct DamagedIdentity;
+enum IdentityError {
+    #[error("the identity file is damaged")]
+    Damaged,
+    #[error("the identity file has format {0}")]
+    Format(u8),
+}
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Identity {
@@ -39,7 +44,7 @@ pub(crate) struct Identity {
     pub(crate) node: u32,
     /// `node` of the configuration at its first start.
     pub(crate) configured: u32,
-    /// Random, or all zeros if an older build created the directory.
+    /// Random, and never all zeros.
     pub(crate) instance: [u8; 16],
     pub(crate) cluster: String,
 }
@@ -47,7 +52,8 @@ pub(crate) struct Identity {
 impl Identity {
     fn encode(&self) -> Vec<u8> {
         let len = u16::try_from(self.cluster.len()).expect("a name has at most 255 bytes");
-        let mut bytes = MAGIC_2.to_vec();
+        let mut bytes = MAGIC.to_vec();
+        bytes.push(b'0' + FORMAT);
         bytes.extend_from_slice(&self.node.to_le_bytes());
         bytes.extend_from_slice(&self.configured.to_le_bytes());
         bytes.extend_from_slice(&self.instance);
@@ -58,28 +64,27 @@ impl Identity {
         bytes
     }
 
-    fn decode(bytes: &[u8]) -> Result<Self, DamagedIdentity> {
-        let (body, crc) = bytes.split_last_chunk().ok_or(DamagedIdentity)?;
+    fn decode(bytes: &[u8]) -> Result<Self, IdentityError> {
+        let (body, crc) = bytes.split_last_chunk().ok_or(IdentityError::Damaged)?;
         if u32::from_le_bytes(*crc) != crc32c(body) {
-            return Err(DamagedIdentity);
+            return Err(IdentityError::Damaged);
         }
-        let (magic, rest) = body.split_first_chunk::<8>().ok_or(DamagedIdentity)?;
-        let (node, rest) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
-        let node = u32::from_le_bytes(*node);
-        let (configured, instance, rest) = match magic {
-            MAGIC_1 => (node, [0; 16], rest),
-            MAGIC_2 => {
-                let (configured, rest) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
-                let (instance, rest) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
-                (u32::from_le_bytes(*configured), *instance, rest)
-            }
-            _ => return Err(DamagedIdentity),
+        let Some([digit @ b'0'..=b'9', rest @ ..]) = body.strip_prefix(MAGIC) else {
+            return Err(IdentityError::Damaged);
         };
-        let (len, name) = rest.split_first_chunk().ok_or(DamagedIdentity)?;
-        if usize::from(u16::from_le_bytes(*len)) != name.len() {
-            return Err(DamagedIdentity);
+        if digit - b'0' != FORMAT {
+            return Err(IdentityError::Format(digit - b'0'));
         }
-        let cluster = str::from_utf8(name).map_err(|_| DamagedIdentity)?.to_owned();
+        let (node, rest) = rest.split_first_chunk().ok_or(IdentityError::Damaged)?;
+        let node = u32::from_le_bytes(*node);
+        let (configured, rest) = rest.split_first_chunk().ok_or(IdentityError::Damaged)?;
+        let configured = u32::from_le_bytes(*configured);
+        let (&instance, rest) = rest.split_first_chunk().ok_or(IdentityError::Damaged)?;
+        let (len, name) = rest.split_first_chunk().ok_or(IdentityError::Damaged)?;
+        if usize::from(u16::from_le_bytes(*len)) != name.len() {
+            return Err(IdentityError::Damaged);
+        }
+        let cluster = str::from_utf8(name).map_err(|_| IdentityError::Damaged)?.to_owned();
         Ok(Self { node, configured, instance, cluster })
     }
 
@@ -104,25 +109,21 @@ pub(crate) fn random_id() -> [u8; 16] {
     ((u128::from(high) << 64) | u128::from(low)).to_be_bytes()
 }
 
-/// Rewrites a version 1 identity as version 2, which older builds refuse before they touch anything
-/// else. Blocks for one read, and for two flushes if it rewrites the file.
-pub(crate) fn renew(dir: &DataDir) -> Result<(), MdsError> {
-    let bytes = dir.read_small(NAME, BYTES_MAX).map_err(MdsError::at(MdsErrorStage::Identity))?;
-    let Some(bytes) = bytes.filter(|bytes| bytes.starts_with(MAGIC_1)) else { return Ok(()) };
-    let identity = Identity::decode(&bytes).map_err(MdsError::at(MdsErrorStage::Identity))?;
-    dir.write_small(NAME, &identity.encode()).map_err(MdsError::at(MdsErrorStage::Identity))
-}
-
 /// Checks that a directory belongs to the configured node. Blocks for two flushes if it is new.
 ///
 /// # Errors
-/// `NoIdentity` for a new directory without `bootstrap`, `OtherIdentity`; `Failed` when it cannot
-/// be read or written.
+/// `NoIdentity` for a new directory without `bootstrap`, `OtherIdentity`, `Format`; `Failed` when
+/// it cannot be read or written.
 pub(crate) fn claim(dir: &DataDir, config: &MdsConfig) -> Result<Identity, MdsError> {
     let bytes = dir.read_small(NAME, BYTES_MAX).map_err(MdsError::at(MdsErrorStage::Identity))?;
     match bytes {
         Some(bytes) => {
-            let found = Identity::decode(&bytes).map_err(MdsError::at(MdsErrorStage::Identity))?;
+            let found = Identity::decode(&bytes).map_err(|error| match error {
+                IdentityError::Format(found) => {
+                    MdsError::Format { dir: config.data_dir.clone(), found }
+                }
+                IdentityError::Damaged => MdsError::at(MdsErrorStage::Identity)(error),
+            })?;
             if found.fits(config) {
                 return Ok(found);
             }
@@ -157,8 +158,8 @@ mod tests {
             prop_assert_eq!(Identity::decode(&bytes), Ok(identity));
             let at = at % bytes.len();
             bytes[at] ^= flip;
-            prop_assert_eq!(Identity::decode(&bytes), Err(DamagedIdentity));
-            prop_assert_eq!(Identity::decode(&bytes[..at]), Err(DamagedIdentity));
+            prop_assert_eq!(Identity::decode(&bytes), Err(IdentityError::Damaged));
+            prop_assert_eq!(Identity::decode(&bytes[..at]), Err(IdentityError::Damaged));
         }
     }
 
@@ -167,23 +168,8 @@ mod tests {
         let identity =
             Identity { node: 3, configured: 1, instance: [7; 16], cluster: "dev".into() };
         let bytes = identity.encode();
-        assert_eq!(bytes[..37], *b"OGEEMDS2\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
+        assert_eq!(bytes[..37], *b"OGEEMDS3\x03\0\0\0\x01\0\0\0\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x07\x03\0dev");
         assert_eq!(bytes.len(), 41);
-        assert_eq!(
-            Identity::decode(&version_1(3, "dev")),
-            Ok(Identity { configured: 3, instance: [0; 16], ..identity })
-        );
-    }
-
-    /// Encodes an identity the way older builds did.
-    fn version_1(node: u32, cluster: &str) -> Vec<u8> {
-        let mut bytes = MAGIC_1.to_vec();
-        bytes.extend_from_slice(&node.to_le_bytes());
-        bytes.extend_from_slice(&u16::try_from(cluster.len()).expect("short").to_le_bytes());
-        bytes.extend_from_slice(cluster.as_bytes());
-        let crc = crc32c(&bytes);
-        bytes.extend_from_slice(&crc.to_le_bytes());
-        bytes
     }
 
     #[test]
@@ -217,14 +203,7 @@ mod tests {
             claim(&dir, &config(2, true)),
             Err(MdsError::OtherIdentity { node: 4, .. })
         ));
-        dir.write_small(NAME, &version_1(1, "dev")).expect("write");
-        let older = claim(&dir, &config(1, false)).expect("of an older build");
-        renew(&dir).expect("written");
-        assert_eq!(claim(&dir, &config(1, false)).expect("the same node"), older);
-        assert!(
-            dir.read_small(NAME, BYTES_MAX).expect("read").expect("there").starts_with(MAGIC_2)
-        );
-        dir.write_small(NAME, b"OGEEMDS2").expect("write");
+        dir.write_small(NAME, b"OGEEMDS3").expect("write");
         assert!(matches!(claim(&dir, &config(1, true)), Err(MdsError::Failed { .. })));
     }
 }

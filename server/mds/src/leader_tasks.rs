@@ -11,7 +11,7 @@ use crate::machine::command::Command;
 use crate::machine::row::ClusterRow;
 use crate::service::Core;
 use crate::service::status::CallError;
-use ogee_proto::FEATURE_LEVEL;
+use ogee_proto::feature_level;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,10 +46,7 @@ async fn run_once(core: &Core) -> Result<(), CallError> {
     core.lead_even_if_outdated().await?;
     if core.row::<ClusterRow>(&())?.is_none() {
         let cluster = random_id();
-        // Older builds cannot found a cluster together with this build.
-        if core.nodes.known().nodes.values().all(|node| node.instance != [0; 16]) {
-            core.propose(Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
-        }
+        core.propose(Command::RaiseLevel { level: feature_level() }).await?;
         core.propose(Command::FormCluster { cluster }).await?;
         tracing::info!(target: "controlpath", "the cluster was given its identity");
     }

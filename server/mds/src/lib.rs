@@ -33,7 +33,6 @@ mod rebuild;
 mod recover;
 mod refusal;
 mod run;
-mod seeded;
 mod segments;
 mod service;
 mod slow;

@@ -301,7 +301,7 @@ impl Liveness {
         loads.note(id, pool, total, up);
     }
 
-    /// `None` if the chunkserver is not up, or too old to report its load.
+    /// `None` if the chunkserver is not up, or has not reported its load yet.
     pub(crate) fn load(&self, id: ChunkserverId) -> Option<LoadHistory> {
         let known = self.0.lock().loads.0.get(&id).cloned();
         known.filter(|_| self.is_up(id))

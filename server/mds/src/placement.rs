@@ -7,8 +7,10 @@
 //! per disk), so many disks help to rebuild a lost one. The planner handles any number and size of
 //! zones without retries.
 
-use crate::seeded::Seeded;
 use ogee_common::id::ChunkserverId;
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom as _;
 use std::collections::BTreeMap;
 
 /// Default copysets per chunkserver: the fewest that keep placement even, because Raft batches
@@ -57,7 +59,7 @@ pub(crate) fn plan(
     if replicas == 0 || replicas > REPLICAS_MAX {
         return Err(PlacementError::Replicas(replicas));
     }
-    let mut planner = Planner::new(disks, Seeded::new(seed));
+    let mut planner = Planner::new(disks, SmallRng::seed_from_u64(seed));
     if planner.zones.len() < replicas as usize {
         return Err(PlacementError::TooFewZones { zones: planner.zones.len(), replicas });
     }
@@ -109,11 +111,11 @@ struct Planner<'a> {
     load: Vec<usize>,
     /// Copysets shared by two disks, `shared[a * disks + b]`.
     shared: Vec<u32>,
-    random: Seeded,
+    random: SmallRng,
 }
 
 impl<'a> Planner<'a> {
-    fn new(disks: &'a [Disk], random: Seeded) -> Self {
+    fn new(disks: &'a [Disk], random: SmallRng) -> Self {
         let mut zones: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (position, disk) in disks.iter().enumerate() {
             zones.entry(&disk.zone).or_default().push(position);
@@ -125,12 +127,12 @@ impl<'a> Planner<'a> {
 
     fn next_copyset(&mut self, replicas: usize, quotas: &mut [usize]) -> Vec<ChunkserverId> {
         let mut order: Vec<usize> = (0..quotas.len()).collect();
-        self.random.shuffle(&mut order);
+        order.shuffle(&mut self.random);
         // Take the zones with the largest remaining quota, so that no quota exceeds the number of
         // copysets left to plan.
         order.sort_by_key(|z| std::cmp::Reverse(quotas[*z]));
         order.truncate(replicas);
-        self.random.shuffle(&mut order);
+        order.shuffle(&mut self.random);
         let mut chosen: Vec<usize> = Vec::with_capacity(replicas);
         for zone in order {
             quotas[zone] -= 1;
@@ -148,7 +150,7 @@ impl<'a> Planner<'a> {
 
     fn pick(&mut self, zone: usize, chosen: &[usize]) -> usize {
         let mut candidates = self.zones[zone].clone();
-        self.random.shuffle(&mut candidates);
+        candidates.shuffle(&mut self.random);
         let shared =
             |d: usize| chosen.iter().map(|c| self.shared[d * self.disks.len() + c]).sum::<u32>();
         let best = candidates.into_iter().min_by_key(|d| (self.load[*d], shared(*d)));

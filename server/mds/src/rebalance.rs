@@ -176,10 +176,8 @@ impl ClusterScene {
     fn balanced_disks(&self) -> Vec<DiskShare> {
         let counts = self.replicas_per_disk();
         let staying = || self.chunkservers.values().filter(|c| !c.out);
-        let unclear: HashSet<Option<PoolId>> = staying()
-            .filter(|c| !c.steady || !c.understands || c.room.is_none())
-            .map(|c| c.pool)
-            .collect();
+        let unclear: HashSet<Option<PoolId>> =
+            staying().filter(|c| !c.steady || c.room.is_none()).map(|c| c.pool).collect();
         let known = self.chunkservers.iter().filter(|(_, c)| !c.out && !unclear.contains(&c.pool));
         let sizes = self.sizes();
         let moving: Vec<_> =
@@ -269,7 +267,6 @@ mod tests {
             up: true,
             steady: true,
             out: false,
-            understands: true,
             room: Some(DiskRoom {
                 capacity_bytes: tib * TIB,
                 free_bytes: tib * TIB / 2,
@@ -333,7 +330,6 @@ mod tests {
         assert_eq!(with(&|s| s.rebalance_paused = true), None);
         assert_eq!(with(&|s| first(s, |c| c.steady = false)), None, "one was silent a moment ago");
         assert_eq!(with(&|s| first(s, |c| c.out = true)), None, "what is lost is rebuilt first");
-        assert_eq!(with(&|s| first(s, |c| c.understands = false)), None, "an older build");
         assert_eq!(
             with(
                 &|s| s.failed = s.copysets.iter().map(|(_, row)| row.replicas[0].replica).collect()

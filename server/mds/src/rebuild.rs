@@ -8,7 +8,6 @@
 //!   same pool, below its copyset limit, and in a zone that no other replica of the copyset uses.
 //!   It has room for the replica, because a full disk stops the writes of all its copysets.
 //! - A move starts only while a majority of the copyset's replicas is up and healthy.
-//! - The target's build understands every log entry in use.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
 //!   do not starve guest IO.
 
@@ -34,9 +33,6 @@ pub(crate) struct CandidateDisk {
     /// It has been up long enough to count as stable.
     pub(crate) steady: bool,
     pub(crate) out: bool,
-    /// It understands every log entry now written to copysets. For an older build, that holds only
-    /// while no volume depends on a backup.
-    pub(crate) understands: bool,
     /// Unknown until its first heartbeat.
     pub(crate) room: Option<DiskRoom>,
 }
@@ -237,7 +233,6 @@ impl ClusterScene {
         let mut staying = row.replicas.iter().filter(|r| r.replica != lost.replica);
         new.up
             && !new.out
-            && new.understands
             && new.pool == Some(row.pool)
             && row.replicas.iter().all(|r| r.chunkserver != id)
             && staying.all(|r| zone_of(r) != Some(&new.zone))
@@ -269,7 +264,6 @@ pub(crate) mod tests {
             up: true,
             steady: true,
             out: false,
-            understands: true,
             room: None,
         }
     }
@@ -320,9 +314,7 @@ pub(crate) mod tests {
         change(&mut s, 3, |c| c.up = false);
         assert_eq!(s.plan(), vec![], "no majority");
         change(&mut s, 3, |c| c.up = true);
-        change(&mut s, 4, |c| c.understands = false);
-        assert_eq!(s.plan(), vec![], "a chunkserver of an older build");
-        change(&mut s, 4, |c| (c.understands, c.zone) = (true, "z0".to_owned()));
+        change(&mut s, 4, |c| c.zone = "z0".to_owned());
         assert_eq!(s.plan(), vec![], "two replicas in one zone");
     }
 

@@ -7,9 +7,11 @@
 //! copyset's fullest disk. Method: systematic sampling of a shuffled list (equally spaced points
 //! from a random start), then dealt out in rounds.
 
-use crate::seeded::Seeded;
 use ogee_common::id::CopysetId;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
+use rand::rngs::SmallRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
 use std::collections::BTreeMap;
 
 /// A copyset that could hold chunks.
@@ -22,17 +24,17 @@ pub(crate) struct CandidateCopyset {
 
 /// The copysets of a segment's chunks, in chunk order; `None` when no candidate has weight.
 pub(crate) fn choose(candidates: &[CandidateCopyset], seed: u64) -> Option<Vec<CopysetId>> {
-    let mut random = Seeded::new(seed);
+    let mut random = SmallRng::seed_from_u64(seed);
     let mut list: Vec<CandidateCopyset> =
         candidates.iter().copied().filter(|c| c.weight > 0).collect();
     if list.is_empty() {
         return None;
     }
-    random.shuffle(&mut list);
+    list.shuffle(&mut random);
     let total: u128 = list.iter().map(|c| u128::from(c.weight)).sum();
     let chunks = u128::from(CHUNKS_PER_SEGMENT);
     // Point i is at (start + i * total) / 64. Weights are scaled by 64 to stay in integers.
-    let start = random.below(total);
+    let start = random.random_range(0..total);
     let mut reached = 0;
     let mut taken = 0;
     let mut rounds: BTreeMap<usize, Vec<CopysetId>> = BTreeMap::new();

@@ -22,7 +22,7 @@ use crate::restore::restore;
 use crate::throttle::Throttle;
 use ogee_client::{OpenMode, Volume};
 use ogee_common::failpoint;
-use ogee_common::limits::{PAGE_BYTES, SECTOR_BYTES, VOLUME_BYTES_MIN};
+use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MIN};
 use ogee_common::name::{VolumePath, VolumeRef};
 use ogee_proto::MdsErrorKind::{AlreadyExists, NotFound};
 use ogee_proto::mds as m;
@@ -114,7 +114,7 @@ async fn create(
 ) -> Result<()> {
     let size_bytes = index.size_bytes.next_multiple_of(u64::from(PAGE_BYTES)).max(VOLUME_BYTES_MIN);
     let sector_bytes = match task.sector_bytes {
-        0 => index.sector_bytes.unwrap_or(SECTOR_BYTES),
+        0 => index.sector_bytes,
         wanted => wanted,
     };
     let id = match stat(job, temporary).await? {

@@ -429,7 +429,7 @@ async fn two_runs_at_once_do_not_disturb_each_other() {
     assert!(restored(&repo, &rb.index).await.expect("restored") == b);
 }
 
-/// What an older program wrote is read by this one: `tests/golden` is two repositories, one of them
+/// The format is pinned: `tests/golden` is two repositories, one of them
 /// encrypted.
 #[tokio::test]
 async fn golden_repositories_are_read() {

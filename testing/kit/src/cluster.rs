@@ -63,20 +63,6 @@ pub struct Cluster {
     reaper: Option<Reaper>,
 }
 
-/// Replaces a binary by rename, so that running processes keep the old file.
-fn replace_program(from: &Path, to: &Path) -> Result<()> {
-    let new = to.with_extension("new");
-    // Renaming a hard link onto another link to the same file leaves both names. A copy to the
-    // leftover name would overwrite the original.
-    if new.exists() {
-        std::fs::remove_file(&new).with_context(|| format!("remove {}", new.display()))?;
-    }
-    if std::fs::hard_link(from, &new).is_err() {
-        std::fs::copy(from, &new).with_context(|| format!("copy {}", from.display()))?;
-    }
-    std::fs::rename(&new, to).with_context(|| format!("replace {}", to.display()))
-}
-
 impl Cluster {
     /// Starts a cluster and waits until it serves. `name` must be unique among the tests: it names
     /// the log folder.
@@ -86,23 +72,22 @@ impl Cluster {
 
     /// Like [`Cluster::start`], with extra arguments for the first `ogee dev up`.
     pub fn start_with(name: &str, chunkservers: u32, mds: u32, options: &[&str]) -> Result<Self> {
-        let binary = binary()?;
-        Self::start_in(paths::scratch_folder()?, binary, name, [chunkservers, mds], options)
+        Self::start_in(&[], binary()?, name, [chunkservers, mds], options)
     }
 
-    /// Starts a cluster from a private copy of `program`, which [`Cluster::install`] can replace.
+    /// Starts a cluster of another `program`.
     pub fn start_of(program: &Path, name: &str, chunkservers: u32, mds: u32) -> Result<Self> {
-        let folder = paths::scratch_folder()?;
-        let binary = folder.join("ogee");
-        replace_program(program, &binary)?;
-        Self::start_in(folder, binary, name, [chunkservers, mds], &[])
+        Self::start_in(&[], program.canonicalize()?, name, [chunkservers, mds], &[])
     }
 
-    /// Replaces the binary, as a package upgrade does. New commands and daemons use the new build.
-    /// The cluster must have been started with [`Cluster::start_of`].
-    pub fn install(&self, program: &Path) -> Result<()> {
-        ensure!(self.binary.starts_with(&self.folder), "this cluster does not own its program");
-        replace_program(program, &self.binary)
+    /// Like [`Cluster::start`], with extra environment variables for the daemons' first start.
+    pub fn start_with_env(
+        name: &str,
+        chunkservers: u32,
+        mds: u32,
+        environment: &[(&str, &str)],
+    ) -> Result<Self> {
+        Self::start_in(environment, binary()?, name, [chunkservers, mds], &[])
     }
 
     /// The program of this cluster.
@@ -163,15 +148,15 @@ impl Cluster {
     }
 
     fn start_in(
-        folder: PathBuf,
+        environment: &[(&str, &str)],
         binary: PathBuf,
         name: &str,
         [chunkservers, mds]: [u32; 2],
         options: &[&str],
     ) -> Result<Self> {
-        let mut cluster = Self::new(folder, binary, name, [chunkservers, mds])?;
+        let mut cluster = Self::new(paths::scratch_folder()?, binary, name, [chunkservers, mds])?;
         cluster.reserve_ports(options.contains(&"--tls"))?;
-        cluster.up(options, &[])?;
+        cluster.up(options, environment)?;
         let expected = usize::try_from(chunkservers + mds).context("size of the cluster")?;
         ensure!(
             cluster.daemons.len() == expected,

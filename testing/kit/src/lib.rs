@@ -14,7 +14,6 @@
 //! | [`logs`] | finds warnings and errors that a test did not expect |
 //! | [`metrics`] | reads a daemon's metrics |
 //! | [`nbd`] | a running `ogee nbd serve`, and NBD clients |
-//! | [`nbd_device`] | an NBD export for a verified load |
 //! | [`stall`] | measures how long IO stalls when a chunkserver dies or hangs |
 //! | [`vhost`] | a process that serves a disk on a vhost-user socket |
 //!
@@ -34,7 +33,6 @@ pub mod load;
 pub mod logs;
 pub mod metrics;
 pub mod nbd;
-pub mod nbd_device;
 pub mod net;
 pub mod paths;
 pub mod ports;

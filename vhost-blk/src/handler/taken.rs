@@ -30,7 +30,6 @@ impl<D: BlockDevice> Handler<D> {
             owned: self.owned,
             writeback: self.backend.config.has_writeback(),
             arrival: self.backend.known_arrival(),
-            size_bytes: self.backend.device.info().size_bytes,
             regions: self.region_states()?,
             inflight,
             log,
@@ -52,10 +51,7 @@ impl<D: BlockDevice> Handler<D> {
             let memory = SharedMemory { size: len, offset: at.start(), file };
             Ok(RegionState { guest, user, memory })
         };
-        // Hot-plugged regions may be out of order, and older daemons require them sorted.
-        let mut mappings = self.mappings.clone();
-        mappings.sort_by_key(|mapping| mapping.guest);
-        mappings.iter().map(state).collect()
+        self.mappings.iter().map(state).collect()
     }
 
     fn queue_state(&self, index: usize) -> Result<QueueState> {

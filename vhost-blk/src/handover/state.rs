@@ -10,7 +10,7 @@
 //! | lock | ?, descriptor |
 //! | front end | ?, then all that follows |
 //! | connection | descriptor |
-//! | features, protocol features, size of the device (for older daemons) | 8, 8, 8 |
+//! | features, protocol features | 8, 8 |
 //! | owned, write cache, arrival (0 unknown, 1 new, 2 used) | 1, 1, 1 |
 //! | number of memory regions; each: guest address, front end's address, length, offset in its file | 2; 32, descriptor |
 //! | in-flight memory: length, offset, queues, entries | ?, 8, 8, 2, 2, descriptor |
@@ -88,7 +88,6 @@ pub(crate) struct QueueState {
 pub(crate) struct FrontEndState {
     pub(crate) features: u64,
     pub(crate) protocol_features: u64,
-    pub(crate) size_bytes: u64,
     pub(crate) owned: bool,
     pub(crate) writeback: bool,
     pub(crate) arrival: KnownArrival,
@@ -173,7 +172,6 @@ impl<'a> EncodedState<'a> {
     fn front_end(&mut self, state: &'a FrontEndState) {
         self.u64(state.features);
         self.u64(state.protocol_features);
-        self.u64(state.size_bytes);
         self.u8(u8::from(state.owned));
         self.u8(u8::from(state.writeback));
         self.u8(match state.arrival {
@@ -288,7 +286,6 @@ impl Decoder<'_> {
         Ok(FrontEndState {
             features: self.u64()?,
             protocol_features: self.u64()?,
-            size_bytes: self.u64()?,
             owned: self.flag("owned")?,
             writeback: self.flag("write cache")?,
             arrival: match self.array()? {

@@ -157,7 +157,7 @@ fn memory_of_a_guest_that_had_something_else_is_refused() {
     map(served(3, 4)).expect("the next daemon");
     assert!(matches!(map(served(5, 5)), Err(InflightError::Mismatch(IdentityMismatch::Written))));
     map(served(4, 5)).expect("the refusal has changed nothing");
-    // An older daemon has not said what it served.
+    // Memory without a stamp.
     file.write_all_at(&[0; 8], 0).expect("room");
     file.write_all_at(&[0; 8], record_bytes(8) as u64).expect("room");
     map(eight).expect("nobody knows better");

@@ -7,6 +7,7 @@
 //! unless it is unverified and has none.
 
 use crate::store::ChunkKey;
+use crate::store::MergedSeqs;
 use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::{RowKey, VersionKey};
 use crate::store::layers::{LayerInfo, LayerTable};
@@ -16,7 +17,7 @@ use crate::store::row::{PageState, Row};
 use bytes::Bytes;
 use ogee_common::checksum::{PAGE, crc32c};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
-use ogee_common::limits::{ANCESTRY_DEPTH_MAX, ROWS_PER_CHUNK};
+use ogee_common::limits::ROWS_PER_CHUNK;
 use std::collections::BTreeMap;
 
 /// Bytes of an encoded [`RowDigest`].
@@ -357,27 +358,17 @@ pub fn pages_sent(row: &Row) -> PageSet {
     row.data().minus(row.damaged())
 }
 
-/// Encodes the layers of a Raft snapshot. A layer with merged seqs is listed several times. The
-/// last entry is the real one; the earlier ones carry the merged spans in the ancestor field. Older
-/// builds keep only the last entry.
+/// Encodes the layers of a Raft snapshot.
 #[must_use]
 pub fn encode_manifest(layers: &LayerTable) -> Bytes {
-    let mut listed = vec![];
-    let mut count = 0;
-    let mut list = |layer: LayerId, info: &LayerInfo| {
-        listed.extend_from_slice(&layer.0.to_le_bytes());
-        info.put(&mut listed);
-        count += 1;
-    };
-    for (layer, info) in layers.iter() {
-        for spans in info.merged.as_ancestors().chunks(ANCESTRY_DEPTH_MAX) {
-            list(layer, &LayerInfo { chain: spans.into(), ..LayerInfo::default() });
-        }
-        list(layer, info);
-    }
     let mut out = vec![FORMAT];
-    put_count(count, &mut out);
-    out.append(&mut listed);
+    put_count(layers.iter().count(), &mut out);
+    for (layer, info) in layers.iter() {
+        out.extend_from_slice(&layer.0.to_le_bytes());
+        info.put(&mut out);
+        put_count(info.merged.spans().len(), &mut out);
+        info.merged.put(&mut out);
+    }
     seal(&[], out).into()
 }
 
@@ -385,16 +376,12 @@ pub fn encode_manifest(layers: &LayerTable) -> Bytes {
 pub fn decode_manifest(manifest: &[u8]) -> Result<LayerTable> {
     open("manifest", manifest, |f| {
         let mut layers = LayerTable::default();
-        let mut before: Option<(LayerId, LayerInfo)> = None;
-        for _ in 0..f.count(27)? {
+        for _ in 0..f.count(31)? {
             let layer = LayerId(f.u64()?);
             let mut info = LayerInfo::take(f)?;
-            if let Some((_, spans)) = before.take_if(|(same, _)| *same == layer) {
-                info.merged = spans.merged;
-                info.merged.add_ancestors(&spans.chain);
-            }
-            layers.restore(layer, info.clone());
-            before = Some((layer, info));
+            let spans = f.count(MergedSeqs::SPAN_BYTES)?;
+            info.merged = MergedSeqs::take(f, spans)?;
+            layers.restore(layer, info);
         }
         Ok(layers)
     })

@@ -11,9 +11,9 @@
 //! receiver then replays the log from S. It refuses exactly the same entries, because fences,
 //! minimum seqs and tombstones are those of S. For pages, the argument in the module docs of
 //! `store` applies: a fetched page is just a newer file. The set of versions may be newer too:
-//! - Suppose a `DropVersion` at d, S < d <= S', merged a version away. Replayed writes below d
+//! - Suppose a `Merge` at d, S < d <= S', merged a version away. Replayed writes below d
 //!   recreate it, without the correct data beneath it. But the target already holds every page of
-//!   that version, so the replayed `DropVersion` copies nothing. The recreated content is never
+//!   that version, so the replayed `Merge` copies nothing. The recreated content is never
 //!   visible at or above d.
 //! - A layer dropped by S' is recreated, and then dropped again by its entry.
 //! - A partial write to a child reads its parent, which may be gone at S'. Then the child is gone
@@ -418,14 +418,8 @@ impl CopysetStore {
     }
 
     /// Finishes an install by writing the Raft snapshot's position and layers in one synced batch.
-    async fn finish_install(
-        self: &Arc<Self>,
-        applied: &Applied,
-        mut layers: LayerTable,
-    ) -> Result<()> {
+    async fn finish_install(self: &Arc<Self>, applied: &Applied, layers: LayerTable) -> Result<()> {
         let index = applied.pos.map_or(0, |p| p.index);
-        // Older builds do not send merged seqs.
-        layers.learn_merged(&self.state().layers);
         let ahead = index.saturating_add(self.process.tuning.horizon_entries);
         let horizon = ahead.max(self.state().lenient_until);
         let recovery = RecoveryRecord { horizon, install_high: 0, installing: false };

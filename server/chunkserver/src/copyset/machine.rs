@@ -80,7 +80,6 @@ impl CopysetMachine {
             Command::Zero(header) => self.store.zero(pos.index, &header).await?,
             Command::CopyUp(header, data) => self.store.copy_up(pos.index, &header, &data).await?,
             Command::DropLayer(layer) => self.store.drop_layer(layer).await,
-            Command::DropVersion(order) => self.store.drop_version(pos.index, &order).await?,
             Command::Flatten(header) => self.store.flatten(pos.index, &header).await?,
             Command::Merge(header) => self.store.merge_part(pos.index, &header).await?,
             Command::Reclaim(header) => self.store.reclaim(pos.index, &header).await?,
@@ -114,7 +113,7 @@ impl CopysetMachine {
                 Ok(())
             }
             Command::Reclaim(header) => state.layers.check_not_gone(header.layer),
-            Command::DropVersion(order) | Command::Merge(MergeHeader { order, .. }) => {
+            Command::Merge(MergeHeader { order, .. }) => {
                 if state.layers.merge(order)? {
                     state.sweep_layer(order.layer);
                 }

@@ -24,7 +24,7 @@
 //! moments**, as data or as zeros. Without merges and flattens this follows from the lookup rule.
 //! Later operations preserve it:
 //!
-//! - *A merge* (`DropVersion`) moves pages up within their layer, from `(after, seq]` to a version
+//! - *A merge* moves pages up within their layer, from `(after, seq]` to a version
 //!   in `(seq, next]`. The viewed seq is still needed, so `next` does not exceed it, and no page
 //!   leaves the newer versions. A page may enter them if the moment itself is no longer needed.
 //!   That only causes a false positive, so the moment's snapshot may be deleted.

@@ -4,7 +4,7 @@
 //! finishes. A task is reported as done only after a leader in this process applied its command. A
 //! lost report is repeated, because the MDS reissues the task.
 
-use super::copying::{CopyOutcome, Copying, drop_version, merge_of, order_of};
+use super::copying::{CopyOutcome, Copying, merge_of, order_of};
 use super::copysets::{Copysets, HostedReplica};
 use super::identity::Identity;
 use super::load::LoadMeter;
@@ -19,7 +19,7 @@ use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_disk::DataDir;
 use ogee_proto::data::{Command, DropVersionHeader, PROTOCOL_MAX, PROTOCOL_MIN, SealHeader};
 use ogee_proto::mds::layer_task::Kind;
-use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
+use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use ogee_raft::AddressBook;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{HashMap, HashSet};
@@ -173,7 +173,7 @@ impl Control {
         if let Some(order) = &reply.verify {
             self.verify.apply_order(order);
         }
-        self.copying.follow(&reply.tasks, reply.reclaim);
+        self.copying.follow(&reply.tasks);
         for task in reply.tasks {
             self.start(&task);
         }
@@ -195,7 +195,6 @@ impl Control {
         }
         if let Some(version) = &reply.version {
             self.witness.remember(version).await?;
-            self.store.write_for_older(!self.witness.is_finalised());
         }
         if reply.keep_copy {
             tokio::spawn(self.witness.clone().fetch(self.mds.clone()));
@@ -235,7 +234,7 @@ impl Control {
             high_water_mark: self.identity.high_water_mark(),
             space: self.space.report(),
             version: BUILD_VERSION.to_owned(),
-            level: FEATURE_LEVEL,
+            level: feature_level(),
             protocol_min: u32::from(PROTOCOL_MIN),
             load: Some(self.load.report(&self.store)),
         }
@@ -299,9 +298,8 @@ fn command_of(task: &mds::LayerTask) -> Option<Command> {
     Some(match task.kind.as_ref()? {
         Kind::Seal(seq) => Command::Seal(SealHeader { layer, seq: VolumeSeq(*seq) }),
         Kind::DropLayer(_) => Command::DropLayer(layer),
-        Kind::DropVersion(order) => Command::DropVersion(drop_version(task.layer, order)),
-        // Only invalid flattens get here. Valid ones take many commands and are handled earlier.
-        Kind::Flatten(_) => return None,
+        // These take many commands and are handled earlier. Only an invalid flatten gets here.
+        Kind::Flatten(_) | Kind::DropVersion(_) => return None,
     })
 }
 
@@ -310,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_task_has_its_command() {
+    fn a_task_of_one_entry_has_its_command() {
         let task = |kind| mds::LayerTask { id: 1, layer: 2, copysets: vec![], kind };
         let layer = LayerId(2);
         assert_eq!(command_of(&task(None)), None);
@@ -319,13 +317,6 @@ mod tests {
         assert_eq!(
             command_of(&task(Some(Kind::DropLayer(mds::Empty {})))),
             Some(Command::DropLayer(layer))
-        );
-        let merge =
-            DropVersionHeader { layer, after: VolumeSeq(1), seq: VolumeSeq(2), next: VolumeSeq(3) };
-        let wire = mds::DropVersion { after: 1, seq: 2, next: 3, steps: false };
-        assert_eq!(
-            command_of(&task(Some(Kind::DropVersion(wire)))),
-            Some(Command::DropVersion(merge))
         );
     }
 

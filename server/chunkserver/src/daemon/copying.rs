@@ -19,7 +19,6 @@ use ogee_proto::data::{Ancestor, Command, DropVersionHeader, MergeHeader, NOBODY
 use ogee_proto::mds;
 use parking_lot::Mutex;
 use std::collections::HashSet;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Delay before retrying on a replica that is busy or out of space.
@@ -33,8 +32,6 @@ pub(super) struct Copying {
     flattens: tokio::sync::Mutex<()>,
     /// One merge at a time.
     pub(super) merges: tokio::sync::Mutex<()>,
-    /// Every replica supports Reclaim entries.
-    reclaims: AtomicBool,
     /// The (task, copyset) pairs in the last heartbeat reply.
     ordered: Mutex<HashSet<(u64, u32)>>,
 }
@@ -62,19 +59,15 @@ pub(super) fn order_of(task: &mds::LayerTask) -> Option<FlattenOrder> {
     })
 }
 
-/// Decodes a stepwise merge task; `None` for any other task.
+/// Decodes a merge task; `None` for any other task.
 pub(super) fn merge_of(task: &mds::LayerTask) -> Option<DropVersionHeader> {
     let Some(mds::layer_task::Kind::DropVersion(order)) = &task.kind else { return None };
-    order.steps.then(|| drop_version(task.layer, order))
-}
-
-pub(super) const fn drop_version(layer: u64, order: &mds::DropVersion) -> DropVersionHeader {
-    DropVersionHeader {
-        layer: LayerId(layer),
+    Some(DropVersionHeader {
+        layer: LayerId(task.layer),
         after: VolumeSeq(order.after),
         seq: VolumeSeq(order.seq),
         next: VolumeSeq(order.next),
-    }
+    })
 }
 
 impl Copying {
@@ -84,22 +77,11 @@ impl Copying {
 
     fn with_throttle(throttle: Throttle) -> Self {
         let (flattens, merges) = Default::default();
-        Self {
-            throttle,
-            flattens,
-            merges,
-            reclaims: AtomicBool::new(false),
-            ordered: Mutex::default(),
-        }
-    }
-
-    pub(super) fn may_reclaim(&self) -> bool {
-        self.reclaims.load(Ordering::Relaxed)
+        Self { throttle, flattens, merges, ordered: Mutex::default() }
     }
 
     /// Records the tasks that the MDS currently orders. All others stop.
-    pub(super) fn follow(&self, tasks: &[mds::LayerTask], reclaims: bool) {
-        self.reclaims.store(reclaims, Ordering::Relaxed);
+    pub(super) fn follow(&self, tasks: &[mds::LayerTask]) {
         let wanted =
             tasks.iter().filter(|task| order_of(task).is_some() || merge_of(task).is_some());
         let wanted = wanted
@@ -162,10 +144,6 @@ impl Copying {
         let goes_on = || self.is_ordered(task, hosted.copyset.0) && hosted.group.is_leader();
         // The barrier ensures that all entries from before the order are applied.
         if !goes_on() || hosted.group.read_barrier().await.is_err() {
-            return CopyOutcome::Broken;
-        }
-        if order.next == NOBODY_READS && !self.may_reclaim() {
-            // Retry once every replica supports Reclaim entries.
             return CopyOutcome::Broken;
         }
         // First make the deleted snapshot unreadable, even if there is nothing to merge.
@@ -290,19 +268,12 @@ mod tests {
             order_of(&task(7, Kind::Flatten(mds::Flatten { needed: 4, chain: many }))).is_none(),
             "too many"
         );
-        let merge =
-            |steps| Kind::DropVersion(mds::DropVersion { after: 1, seq: 2, next: 3, steps });
-        copying.follow(
-            &[flatten, task(8, Kind::Seal(1)), task(9, merge(true)), task(10, merge(false))],
-            true,
-        );
-        assert!(
-            copying.is_ordered(9, 5) && !copying.is_ordered(10, 5),
-            "what is one entry needs no order that stands"
-        );
+        let merge = Kind::DropVersion(mds::DropVersion { after: 1, seq: 2, next: 3 });
+        copying.follow(&[flatten, task(8, Kind::Seal(1)), task(9, merge)]);
+        assert!(copying.is_ordered(9, 5));
         assert!(copying.is_ordered(7, 5) && copying.is_ordered(7, 6));
         assert!(!copying.is_ordered(8, 5) && !copying.is_ordered(7, 4));
-        copying.follow(&[], false);
+        copying.follow(&[]);
         assert!(!copying.is_ordered(7, 5));
     }
 }

@@ -80,8 +80,12 @@ pub(super) enum DaemonErrorReason {
          the disk comes back as a new one"
     )]
     Condemned,
-    #[error("the superblock has a format that this version does not know")]
-    NewerSuperblock,
+    /// An incompatible version of Ogee wrote the data directory. Nothing in it was changed.
+    #[error(
+        "the folder has data format {found}, but this version of Ogee reads only format {known}; \
+         start it with the version that wrote it"
+    )]
+    Format { found: u32, known: u32 },
     #[error("the MDS knows this disk under another id or cluster")]
     IdentityMismatch,
     /// The directory was deleted, or its disk was removed.

@@ -18,7 +18,7 @@ use ogee_common::id::ChunkserverId;
 use ogee_common::rng;
 use ogee_disk::{DataDir, StoreError};
 use ogee_proto::mds::RegisterChunkserverRequest as Request;
-use ogee_proto::{ERROR_METADATA, FEATURE_LEVEL, MdsErrorKind, mds};
+use ogee_proto::{ERROR_METADATA, MdsErrorKind, feature_level, mds};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -120,7 +120,7 @@ impl Registration {
             ask_only: false,
             accept_older: options.accept_older_copy && !is_new,
             seen: None,
-            level: FEATURE_LEVEL,
+            level: feature_level(),
         };
         Self { request, config: config.clone(), options, mds }
     }

@@ -109,12 +109,6 @@ impl MetadataWitness {
         self.known.lock().seen.clone()
     }
 
-    /// Whether this disk knows that the cluster's upgrade to this build is finalised. Until then,
-    /// the metadata has no version.
-    pub(super) fn is_finalised(&self) -> bool {
-        self.known.lock().seen.as_ref().is_some_and(|version| version.lead > 0)
-    }
-
     pub(super) fn copy(&self) -> Option<mds::MetadataVersion> {
         self.known.lock().copy.clone()
     }

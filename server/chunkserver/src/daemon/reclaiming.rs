@@ -1,9 +1,8 @@
 //! Frees hidden pages (`crate::store::compaction`) in every copyset that is led here.
 //!
-//! Invariants: this runs only while the MDS says that all chunkservers support Reclaim entries. It
-//! sweeps one copyset at a time and shares the copying rate limit, so guests come first. It never
-//! overlaps with a merge in this process, which could move pages into the versions being examined.
-//! An interrupted chunk is queued again.
+//! Invariants: this sweeps one copyset at a time and shares the copying rate limit, so guests come
+//! first. It never overlaps with a merge in this process, which could move pages into the versions
+//! being examined. An interrupted chunk is queued again.
 
 use super::copying::{Copying, proposed};
 use super::copysets::{Copysets, HostedReplica};
@@ -23,7 +22,7 @@ pub(super) async fn run(copysets: Arc<Copysets>, copying: Arc<Copying>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         for hosted in copysets.all() {
-            if copying.may_reclaim() && hosted.group.is_leader() {
+            if hosted.group.is_leader() {
                 sweep(&hosted, &copying).await;
             }
         }

@@ -114,7 +114,6 @@ impl Process {
         let raft = RaftProcess::new(in_raft, wal.clone(), addresses.clone(), RaftTuning::default());
         witness.keep_catalog_in(meta.clone());
         let store = ChunkStore::new(dir.clone(), meta.clone(), store_tuning(config, &dir));
-        store.write_for_older(!witness.is_finalised());
         let copysets =
             Arc::new(Copysets::new(raft.clone(), store.clone(), meta.clone(), path.clone()));
         tokio::select! {

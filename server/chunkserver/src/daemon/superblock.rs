@@ -3,7 +3,7 @@
 //! | offset | bytes | field |
 //! | --: | --: | --- |
 //! | 0 | 8 | magic `OGEECS\0\1` |
-//! | 8 | 4 | format version, 1 |
+//! | 8 | 4 | format of the whole data directory, 2 |
 //! | 12 | 4 | chunkserver id; 0 until the MDS gave one |
 //! | 16 | 16 | uuid, random, for life |
 //! | 32 | 16 | cluster; zeros until known |
@@ -24,7 +24,7 @@ use std::path::Path;
 /// File name in the data directory.
 const FILE: &str = "superblock";
 const MAGIC: [u8; 8] = *b"OGEECS\0\x01";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl Superblock {
             return Err(DaemonErrorReason::DamagedSuperblock);
         }
         if u32_at(8) != VERSION {
-            return Err(DaemonErrorReason::NewerSuperblock);
+            return Err(DaemonErrorReason::Format { found: u32_at(8), known: VERSION });
         }
         let mut v = Self { id: ChunkserverId(u32_at(12)), uuid: [0; 16], cluster: [0; 16] };
         v.uuid.copy_from_slice(&bytes[16..32]);
@@ -144,7 +144,7 @@ mod tests {
             &hex[..120],
             concat!(
                 "4f47454543530001",
-                "01000000",
+                "02000000",
                 "07000000",
                 "abababababababababababababababab",
                 "cdcdcdcdcdcdcdcdcdcdcdcdcdcdcdcd",
@@ -172,6 +172,22 @@ mod tests {
         let error = Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh())
             .expect_err("must be refused");
         assert_eq!(error.kind, DaemonErrorKind::DataDir);
+    }
+
+    #[test]
+    fn a_directory_of_an_older_format_is_refused_and_not_changed() {
+        let tmp = tempfile::tempdir().expect("a temporary directory");
+        let mut older = example().encode();
+        older[8] = 1;
+        let crc = crc32c(&older[..60]);
+        older[60..].copy_from_slice(&crc.to_le_bytes());
+        std::fs::write(tmp.path().join(FILE), older).expect("a file");
+        let dir = DataDir::open(tmp.path()).expect("open");
+        let error = Superblock::load_or_create(&dir, tmp.path(), Superblock::fresh())
+            .expect_err("must be refused");
+        let why = std::error::Error::source(&error).expect("a cause").to_string();
+        assert!(why.contains("has data format 1, but this version of Ogee reads only"), "{why}");
+        assert_eq!(std::fs::read(tmp.path().join(FILE)).expect("read"), older);
     }
 
     #[test]

@@ -213,7 +213,7 @@ impl CopysetStore {
 
     pub(crate) fn put_layer(&self, batch: &mut Batch, layer: LayerId, info: &LayerInfo) {
         let key = layer_key(self.id, layer);
-        batch.put(TABLE_LAYER, &key, &self.process.encode_layer(&key, info));
+        batch.put(TABLE_LAYER, &key, &info.encode(&key));
     }
 
     /// Adds position and recovery record to a batch.

@@ -3,7 +3,7 @@
 //!
 //! # Merge
 //!
-//! Applies DropVersion, Merge and DropLayer entries, and splits a DropVersion into Merges.
+//! Applies Merge and DropLayer entries, and splits the MDS's DropVersion into Merges.
 //!
 //! The *sources* are the versions in `(after, seq]`; the *target* is the oldest in `(seq, next]`.
 //! Newest first, each source copies the pages that the target lacks and is then removed. A chunk
@@ -11,7 +11,7 @@
 //! what seqs up to `after` and from `next` on read, because pages are copied before their source is
 //! removed. Merging is idempotent: a repeated order finds no source.
 //!
-//! A DropVersion does all this in one entry and blocks other entries: on a 3 GiB volume it delayed
+//! All this in one entry would block other entries: on a 3 GiB volume it delayed
 //! a guest write by 21 seconds. So the leader splits the order into one entry per row, throttled in
 //! favour of guest IO. A final entry per chunk removes the sources. By the same invariant the early
 //! copies are invisible, so repeated entries, entries from an old leader and entries of a finished
@@ -63,7 +63,7 @@
 //!   the ancestors' content, zero marks included. So a racing guest write, zero or discard wins,
 //!   and snapshots need no special handling.
 //! - **Invisible pages are skipped**: those already held by a version up to `needed`, the lowest
-//!   seq that is still read. They stay invisible, because only `DropVersion` takes a page from a
+//!   seq that is still read. They stay invisible, because only `Merge` takes a page from a
 //!   version, and it moves the page to a version that every higher needed seq reads. Only the
 //!   leader checks this; the entry lists the pages.
 //! - **Reading with the old ancestry stays correct forever**, even after the parent's snapshot is
@@ -139,19 +139,6 @@ impl CopysetStore {
             }
         }
         self.recount(&mut state);
-    }
-
-    pub(crate) async fn drop_version(
-        self: &Arc<Self>,
-        index: u64,
-        order: &DropVersionHeader,
-    ) -> Result<()> {
-        let chunks = self.state().chunks_of(order.layer);
-        for at in chunks {
-            self.merge_part(index, &MergeHeader { order: *order, chunk: at.chunk, row: None })
-                .await?;
-        }
-        Ok(())
     }
 
     pub(crate) async fn merge_part(

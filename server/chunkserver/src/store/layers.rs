@@ -237,15 +237,6 @@ impl LayerTable {
         Ok(is_news)
     }
 
-    /// Copies the merged seqs from a table at an earlier log position. Merged seqs stay merged.
-    pub(crate) fn learn_merged(&mut self, older: &Self) {
-        for (layer, info) in older.iter().filter(|(_, info)| !info.merged.is_empty()) {
-            if let Some(known) = self.layers.get_mut(&layer).filter(|known| !known.gone) {
-                known.merged.learn(&info.merged);
-            }
-        }
-    }
-
     /// Opens a layer and raises its fence.
     pub fn open(&mut self, header: &OpenLayerHeader, term: Term) -> Result<(), LayerRefusal> {
         if header.term != term {
@@ -344,8 +335,9 @@ impl LayerInfo {
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("layer record", key, record, |fields| {
             let info = Self::take(fields)?;
-            // The record ends here if nothing was merged away or an older build wrote it.
-            Ok(Self { merged: MergedSeqs::take(fields)?, ..info })
+            // The spans fill the rest of the record.
+            let spans = fields.rest().len().div_ceil(MergedSeqs::SPAN_BYTES);
+            Ok(Self { merged: MergedSeqs::take(fields, spans)?, ..info })
         })
     }
 }

@@ -7,8 +7,8 @@
 
 use super::error::Result;
 use super::record::FieldReader;
-use ogee_common::id::{LayerId, VolumeSeq};
-use ogee_proto::data::{Ancestor, DropVersionHeader, NOBODY_READS};
+use ogee_common::id::VolumeSeq;
+use ogee_proto::data::{DropVersionHeader, NOBODY_READS};
 use std::ops::RangeInclusive;
 
 /// A layer's merged seqs, as sorted spans.
@@ -16,6 +16,8 @@ use std::ops::RangeInclusive;
 pub struct MergedSeqs(Vec<RangeInclusive<u64>>);
 
 impl MergedSeqs {
+    pub(crate) const SPAN_BYTES: usize = 16;
+
     /// Whether a seq was merged away.
     #[must_use]
     pub fn contains(&self, seq: VolumeSeq) -> bool {
@@ -60,13 +62,6 @@ impl MergedSeqs {
             || self.0.iter().any(|known| known.contains(span.start()) && known.contains(span.end()))
     }
 
-    /// Adds all seqs of `other`.
-    pub fn learn(&mut self, other: &Self) {
-        for span in &other.0 {
-            self.add(span.clone());
-        }
-    }
-
     fn add(&mut self, span: RangeInclusive<u64>) {
         let first = *span.start();
         let last = *span.end();
@@ -86,10 +81,10 @@ impl MergedSeqs {
         }
     }
 
-    /// Decodes spans from the rest of a record.
-    pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
+    /// Decodes `spans` spans.
+    pub(crate) fn take(fields: &mut FieldReader<'_>, spans: usize) -> Result<Self> {
         let mut merged = Self::default();
-        while !fields.rest().is_empty() {
+        for _ in 0..spans {
             let first = fields.u64()?;
             let last = fields.u64()?;
             if first > last {
@@ -104,21 +99,6 @@ impl MergedSeqs {
     pub fn spans(&self) -> &[RangeInclusive<u64>] {
         &self.0
     }
-
-    /// Encodes the spans as ancestors `(first, last)`, for a manifest.
-    pub(crate) fn as_ancestors(&self) -> Vec<Ancestor> {
-        self.0
-            .iter()
-            .map(|span| Ancestor { layer: LayerId(*span.start()), seq: VolumeSeq(*span.end()) })
-            .collect()
-    }
-
-    /// Adds spans encoded by [`MergedSeqs::as_ancestors`].
-    pub(crate) fn add_ancestors(&mut self, spans: &[Ancestor]) {
-        for span in spans.iter().filter(|span| span.layer.0 <= span.seq.0) {
-            self.add(span.layer.0..=span.seq.0);
-        }
-    }
 }
 
 /// The seqs that `order` makes unreadable. With [`NOBODY_READS`], `order.seq` is the layer's last.
@@ -131,6 +111,7 @@ const fn between(order: &DropVersionHeader) -> RangeInclusive<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use ogee_common::id::LayerId;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
 
@@ -144,7 +125,6 @@ mod tests {
         fn agrees_with_a_plain_set(orders in prop::collection::vec((0u64..40, 2u64..12), 0..12)) {
             let mut merged = MergedSeqs::default();
             let mut plain = BTreeSet::new();
-            let mut other = MergedSeqs::default();
             for (after, width) in orders {
                 let order = order((after, after + width));
                 let seqs = after + 1..after + width;
@@ -160,11 +140,9 @@ mod tests {
             }
             let apart = merged.0.windows(2).all(|pair| pair[0].end() + 1 < *pair[1].start());
             prop_assert!(apart, "{:?}", merged);
-            other.add_ancestors(&merged.as_ancestors());
-            prop_assert_eq!(&other, &merged);
             let mut record = vec![];
             merged.put(&mut record);
-            prop_assert_eq!(MergedSeqs::take(&mut FieldReader::bare("test", &record)).expect("decode"), merged);
+            prop_assert_eq!(MergedSeqs::take(&mut FieldReader::bare("test", &record), merged.0.len()).expect("decode"), merged);
         }
     }
 

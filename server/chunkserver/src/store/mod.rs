@@ -34,7 +34,7 @@
 //!   child sees ([`LayerTable::open`]). All writes to them come earlier in the log and are replayed
 //!   first. Hole punches and in-place writes touch only the newest version. A removed version keeps
 //!   its file until a checkpoint covers the removal.
-//! - A merge (`DropVersion`) reads the older version, immutable as above, and fills only pages that
+//! - A merge reads the older version, immutable as above, and fills only pages that
 //!   the newer one lacks at that point in the log.
 //! - A reclaim marks the listed pages as zero. Their blocks are freed only after a checkpoint
 //!   covers the entry (`compaction`).

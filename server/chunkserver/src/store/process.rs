@@ -10,8 +10,6 @@ use super::error::{ChunkStoreError, Result, with_causes};
 use super::key::{
     RowKey, TABLE_COPYSET, TABLE_LAYER, TABLE_ROW, TABLE_VERSION, VersionKey, directory,
 };
-use super::layers::LayerInfo;
-use super::merged::MergedSeqs;
 use super::row::Row;
 use super::throttle::{GuestActivity, Throttle};
 use super::unread::UnreadBytes;
@@ -147,8 +145,6 @@ pub struct ChunkStore {
     /// Copysets that are open.
     pub(crate) copysets: AtomicUsize,
     full: AtomicBool,
-    /// Records must stay readable by an older build.
-    for_older: AtomicBool,
     /// Throttles fetches for our installs.
     pub(crate) throttle: Throttle,
     /// Throttles replies to other replicas' installs.
@@ -190,7 +186,6 @@ impl ChunkStore {
             dirty_files: AtomicUsize::new(0),
             copysets: AtomicUsize::new(0),
             full: AtomicBool::new(false),
-            for_older: AtomicBool::new(false),
             throttle,
             serving: Throttle::new(0),
             guests: GuestActivity::default(),
@@ -198,21 +193,6 @@ impl ChunkStore {
             failure: watch::Sender::new(None),
             counters: StoreCounters::default(),
         })
-    }
-
-    /// Sets whether records must stay readable by an older build. A downgrade is possible until the
-    /// upgrade is finalised.
-    pub fn write_for_older(&self, older: bool) {
-        self.for_older.store(older, Ordering::Relaxed);
-    }
-
-    /// Encodes a layer record. Omits merged seqs for older builds, which reject them. Without them,
-    /// reads of a deleted snapshot behave as in those builds.
-    pub(crate) fn encode_layer(&self, key: &[u8], info: &LayerInfo) -> Vec<u8> {
-        match self.for_older.load(Ordering::Relaxed) {
-            true => LayerInfo { merged: MergedSeqs::default(), ..info.clone() }.encode(key),
-            false => info.encode(key),
-        }
     }
 
     /// The copyset's part of the store. At most one may live at a time per copyset.

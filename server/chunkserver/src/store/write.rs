@@ -19,7 +19,7 @@
 //!   late. Two hydrators and a guest's client may copy up concurrently.
 //! - **Deleted layers stay deleted.** Each copyset keeps a tombstone and layer ids are never
 //!   reused, so a late copy-up is refused ([`super::LayerRefusal::LayerGone`]).
-//! - **A present page stays present** at every seq that is read. Only `DropVersion` takes a page
+//! - **A present page stays present** at every seq that is read. Only `Merge` takes a page
 //!   from a version, and it moves the page to a version that every higher needed seq reads. A
 //!   client relies on this when it makes a page present and then writes part of it.
 //!

@@ -12,7 +12,7 @@ use ogee_proto::data::{
     Status, ZeroHeader,
 };
 use std::sync::atomic::Ordering;
-use support::ops::{LAYER, at, open, write};
+use support::ops::{LAYER, at, merge_chunk, open, write};
 use support::replica::{Replica, status_of, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -137,9 +137,7 @@ fn snapshots_and_children_see_it_as_if_it_had_always_been_there() {
         assert_eq!(replica.read(&range).await.expect("read"), [2; 4096]);
         // Delete the snapshot. Pages that only it could see must not reappear.
         let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
-        replica
-            .apply(&Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }))
-            .await;
+        replica.apply(&merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next })).await;
         assert_eq!(thin(&replica, 2, 0..4).await, [Some(5), Some(6), Some(3), None]);
     });
 }

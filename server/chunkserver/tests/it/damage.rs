@@ -12,7 +12,7 @@ use ogee_proto::data::{Command, DropVersionHeader, Status};
 use ogee_raft::api::StateMachine;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use support::ops::{LAYER, Other, is_corrupt, open, write, zero};
+use support::ops::{LAYER, Other, is_corrupt, merge_chunk, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -93,7 +93,7 @@ fn rot_in_an_older_version_is_not_laundered_into_a_newer_one() {
             seq: VolumeSeq(1),
             next: VolumeSeq(2),
         };
-        replica.apply(&Command::DropVersion(order)).await;
+        replica.apply(&merge_chunk(order)).await;
         assert_eq!(replica.store().versions().len(), 1);
         assert!(is_corrupt(&replica.read_at(2, 8192, 4096).await, 2), "a merge passes damage on");
         assert_eq!(replica.read_at(2, 12288, 4096).await.expect("merged"), [7; 4096]);

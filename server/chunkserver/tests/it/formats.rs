@@ -124,10 +124,9 @@ fn layers_with_merged_seqs() {
     let mut layers = LayerTable::default();
     layers.restore(LayerId(5), info);
     let manifest = encode_manifest(&layers);
-    // First the spans as ancestors of the layer, then the layer: an older build keeps only that.
     let none = "0000000000000000 0000000000000000";
-    let listed = format!("0500000000000000 00 0200 {none} {spans} 0500000000000000 00 0000 {none}");
-    golden(&[], &manifest, &format!("01 02000000 {listed}"));
+    let listed = format!("0500000000000000 00 0000 {none} 02000000 {spans}");
+    golden(&[], &manifest, &format!("01 01000000 {listed}"));
     assert_eq!(decode_manifest(&manifest).expect("decode"), layers);
 }
 
@@ -182,7 +181,7 @@ fn manifest() {
     layers.restore(LayerId(5), layer());
     let manifest = encode_manifest(&layers);
     let info = "01 0100 0100000000000000 0200000000000000 0300000000000000 0400000000000000";
-    golden(&[], &manifest, &format!("01 01000000 0500000000000000 {info}"));
+    golden(&[], &manifest, &format!("01 01000000 0500000000000000 {info} 00000000"));
     assert_eq!(decode_manifest(&manifest).expect("decode"), layers);
     is_guarded(&[], &manifest, |key, m| decode_manifest(if key.is_empty() { m } else { key }));
 }

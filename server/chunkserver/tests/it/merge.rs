@@ -4,13 +4,13 @@ use crate::support;
 use ogee_chunkserver::store::{ChunkKey, ReadChain, ReadRange};
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
 use ogee_proto::data::{Ancestor, Command, DropVersionHeader, FlattenHeader};
-use support::ops::{LAYER, open, write, zero};
+use support::ops::{LAYER, merge_chunk, open, write, zero};
 use support::replica::{Replica, tiny};
 use support::run;
 
 fn order(after: u64, seq: u64, next: u64) -> Command {
     let [after, seq, next] = [after, seq, next].map(VolumeSeq);
-    Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next })
+    merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next })
 }
 
 fn seqs(replica: &Replica) -> Vec<u64> {
@@ -114,7 +114,7 @@ fn a_flattened_layer_does_not_show_what_a_merge_lays_bare_in_its_parent() {
             seq: VolumeSeq(2),
             next: VolumeSeq(3),
         };
-        replica.apply(&Command::DropVersion(order)).await;
+        replica.apply(&merge_chunk(order)).await;
         assert_eq!(
             replica.read_at(2, 0, 4096).await.expect("read"),
             vec![7; 4096],
@@ -145,7 +145,7 @@ fn a_merge_in_steps_changes_no_read() {
             seq: VolumeSeq(3),
             next: VolumeSeq(4),
         };
-        whole.apply(&Command::DropVersion(order)).await;
+        whole.apply(&merge_chunk(order)).await;
         let steps = replica.store().merges(&order);
         assert_eq!(steps.iter().map(|s| s.row).collect::<Vec<_>>(), [Some(0), None]);
         assert_eq!(

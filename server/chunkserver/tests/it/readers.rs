@@ -10,14 +10,14 @@ use ogee_proto::data::{
     Command, DropVersionHeader, LIVE_READ_SEQ, LayerHeader, PageMapHeader, ReadHeader,
     SEALED_FOR_GOOD, SealHeader, Status,
 };
-use support::ops::{LAYER, open, write};
+use support::ops::{LAYER, merge_chunk, open, write};
 use support::replica::{Replica, reader, tiny};
 use support::run;
 
 /// Deletes the snapshot at seq 1.
 fn delete() -> Command {
     let [after, seq, next] = [0, 1, 2].map(VolumeSeq);
-    Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next })
+    merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next })
 }
 
 fn read_header(at: LayerHeader) -> ReadHeader {

@@ -6,7 +6,7 @@ use ogee_chunkserver::store::{BASE_SEQ, ChunkView, VersionKey};
 use ogee_common::id::{ChunkIndex, VolumeSeq};
 use ogee_proto::data::{Command, CopyUpHeader, CopyUpPages, DropVersionHeader, NOBODY_READS};
 use std::os::unix::fs::MetadataExt;
-use support::ops::{LAYER, open, write};
+use support::ops::{LAYER, merge_chunk, open, write};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -22,9 +22,7 @@ fn disk_bytes(replica: &Replica) -> u64 {
 /// The MDS deletes the snapshot at `seq`.
 async fn delete(replica: &mut Replica, (after, seq, next): (u64, u64, u64)) {
     let [after, seq, next] = [after, seq, next].map(VolumeSeq);
-    replica
-        .apply(&Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }))
-        .await;
+    replica.apply(&merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next })).await;
 }
 
 /// The leader's periodic sweep.
@@ -110,7 +108,7 @@ fn a_replay_reads_what_was_not_hidden_yet() {
         }
         assert!(log.len() > 1, "page 0 of seq 2 is hidden, the others are needed");
         let [after, seq, next] = [0, 1, 3].map(VolumeSeq);
-        log.push(Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }));
+        log.push(merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next }));
         for entry in &log[1..] {
             replica.apply(entry).await;
         }
@@ -163,7 +161,7 @@ fn what_lies_behind_the_last_snapshot_of_an_old_head_is_given_back() {
             seq: VolumeSeq(2),
             next: NOBODY_READS,
         };
-        replica.apply(&Command::DropVersion(order)).await;
+        replica.apply(&merge_chunk(order)).await;
         for header in replica.store().unread_behind(&order) {
             replica.apply(&Command::Reclaim(header)).await;
         }

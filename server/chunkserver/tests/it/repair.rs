@@ -11,7 +11,9 @@ use ogee_raft::api::{LogPos, SnapshotSource, StateMachine, StateMachineError, Wa
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use support::ops::{LAYER, Other, at, is_corrupt, must_wait, open, read_with_repair, write, zero};
+use support::ops::{
+    LAYER, Other, at, is_corrupt, merge_chunk, must_wait, open, read_with_repair, write, zero,
+};
 use support::replica::{Replica, tiny};
 use support::run;
 use support::world::COPYSET;
@@ -253,7 +255,7 @@ fn a_parent_version_and_a_merged_one_are_repaired() {
             seq: VolumeSeq(1),
             next: VolumeSeq(2),
         };
-        both(&mut own, &mut other, &Command::DropVersion(order)).await;
+        both(&mut own, &mut other, &merge_chunk(order)).await;
         assert!(is_corrupt(&own.read_at(2, 8192, 4096).await, 2), "a merge passes damage on");
         assert_eq!(
             read_with_repair(&own, &others, 2, 8192, 4096).await.expect("merged version"),

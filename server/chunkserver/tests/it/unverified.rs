@@ -2,7 +2,7 @@
 //! No client gets such a page before another replica has confirmed or corrected it.
 
 use crate::support::ops::{
-    LAYER, Other, is_corrupt, must_wait, open, read_with_repair, write, zero,
+    LAYER, Other, is_corrupt, merge_chunk, must_wait, open, read_with_repair, write, zero,
 };
 use crate::support::replica::{Replica, tiny};
 use crate::support::run;
@@ -132,7 +132,7 @@ fn a_page_stays_unverified_through_writes_snapshots_merges_and_restarts() {
         zero(1, 2048, 512),
         write(2, 3072, vec![5; 512]),
         write(3, 8192, vec![6; 4096]),
-        Command::DropVersion(DropVersionHeader { layer: LAYER, after, seq, next }),
+        merge_chunk(DropVersionHeader { layer: LAYER, after, seq, next }),
     ];
     run(async {
         let mut own = replayed(Some(100)).await;

@@ -10,7 +10,7 @@ use ogee_proto::data::{Command, DropVersionHeader, Status};
 use ogee_raft::api::{ApplyEntry, EntryKind, LogPos, StateMachine as _, WalBypass};
 use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
-use support::ops::{LAYER, open, write, zero};
+use support::ops::{LAYER, merge_chunk, open, write, zero};
 use support::replica::{Replica, status_of, tiny};
 use support::run;
 
@@ -228,7 +228,7 @@ fn a_late_write_touches_no_version_that_a_replay_still_needs() {
             open(),
             write(1, 0, content(1)),
             write(2, 0, vec![2; 512]),
-            Command::DropVersion(drop_first),
+            merge_chunk(drop_first),
             write(1, 0, content(9)),
         ];
         for command in &log[..2] {

@@ -8,7 +8,7 @@
 use super::attach::WantedSegment;
 use super::command::{Answer, Command, CommandOutcome, Envelope, decode_answer, encode_answer};
 use super::namespace::NewVolume;
-use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow, VolumeOptionsRow};
+use super::row::{Counter, RebalanceLimitRow, RequestOrderRow, RequestRow};
 use super::snapshots::NewSnapshot;
 use super::tx::{RowError, Tx};
 use super::{
@@ -60,6 +60,7 @@ fn keep(tx: &mut Tx<'_>, request: [u8; 16], answer: &Answer) -> Result<(), RowEr
 
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
+    level::check(level::needed(command))?;
     version::admit(tx, command)?;
     let empty_volume = |path, &size_bytes, owner: &String, &create_parents, options| NewVolume {
         path,
@@ -73,12 +74,7 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
     };
     match command {
         Command::FormCluster { cluster } => topology::form(tx, *cluster, now_unix_ms),
-        Command::CreateVolume { path, size_bytes, owner, create_parents, pool } => {
-            let options = VolumeOptionsRow::default();
-            let new = empty_volume(path, size_bytes, owner, create_parents, options);
-            namespace::create(tx, new, pool)
-        }
-        Command::CreateVolumeWith { path, size_bytes, owner, create_parents, pool, options } => {
+        Command::CreateVolume { path, size_bytes, owner, create_parents, pool, options } => {
             let new = empty_volume(path, size_bytes, owner, create_parents, *options);
             namespace::create(tx, new, pool)
         }
@@ -97,9 +93,14 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         }
         Command::CompleteBackup { layer } => backups::complete(tx, *layer),
         Command::SetLimits { path, changes } => options::set_limits(tx, path, changes),
-        Command::DeleteVolume { path, owner } => namespace::delete(tx, path, owner),
-        Command::RenameVolume { path, new_path, create_parents } => {
-            namespace::rename(tx, path, new_path, *create_parents)
+        Command::DeleteVolume { takes: false, path, owner } => namespace::delete(tx, path, owner),
+        Command::DeleteVolume { takes: true, path, owner } => taking::delete(tx, path, owner),
+        Command::RenameVolume { path, new_path, create_parents, with_schedules } => {
+            let done = namespace::rename(tx, path, new_path, *create_parents)?;
+            if *with_schedules {
+                schedules::follow(tx, path, new_path)?;
+            }
+            Ok(done)
         }
         Command::ExtendVolume { path, size_bytes } => namespace::extend(tx, path, *size_bytes),
         &Command::CreateSnapshot { volume, ref name, expected, consistency } => {
@@ -117,20 +118,20 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
             clones::clone_volume(tx, snapshot, new_path, owner, create_parents, now_unix_ms)
         }
         Command::RollbackVolume { path, snapshot, ends } => {
-            clones::rollback(tx, path, snapshot, *ends).map(|(done, _)| done)
+            clones::rollback(tx, path, snapshot, *ends)
         }
-        Command::RollbackForReaders { path, snapshot, ends } => {
-            clones::rollback_for_readers(tx, path, snapshot, *ends)
+        Command::AttachVolume { volume, client, description, takes_over } => {
+            attach::attach(tx, volume.find(tx)?, *client, description, *takes_over)
         }
-        Command::AttachVolume { path, client, description, takes_over } => {
-            attach::attach(tx, namespace::volume(tx, path)?, *client, description, *takes_over)
+        Command::ResumeAttach { volume, client, description, epoch } => {
+            attach::resume(tx, *volume, *client, description, *epoch)
         }
-        Command::DetachVolume { volume, epoch } => attach::detach(tx, *volume, *epoch, false),
-        Command::DetachUnclean { volume, epoch } => attach::detach(tx, *volume, *epoch, true),
+        Command::DetachVolume { volume, epoch, unclean } => {
+            attach::detach(tx, *volume, *epoch, *unclean)
+        }
         &Command::AllocateSegment { volume, epoch, layer, index, ref copysets } => {
             attach::allocate(tx, WantedSegment { volume, epoch, layer, index }, copysets)
         }
-        Command::RegisterChunkserver(new) => topology::register(tx, new, now_unix_ms),
         Command::ReplicasCreated { replicas } => topology::created(tx, replicas),
         Command::TasksDone { done } => {
             for (task, copyset) in done {
@@ -166,12 +167,6 @@ fn run(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step {
         Command::Recovery(command) => recovery::run(tx, command),
         Command::Identity(command) => identity::run(tx, command, now_unix_ms),
         Command::MdsNode(command) => nodes::run(tx, command),
-        Command::Taking(command) => taking::run(tx, command),
-        Command::RenameWithSchedules { path, new_path, create_parents } => {
-            let done = namespace::rename(tx, path, new_path, *create_parents)?;
-            schedules::follow(tx, path, new_path)?;
-            Ok(done)
-        }
         Command::RaiseLevel { level } => level::raise(tx, *level),
         Command::Trash(command) => trash::run(tx, command, now_unix_ms),
         Command::PauseRebalance { paused } => moves::pause_rebalance(tx, *paused, now_unix_ms),

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!              AttachVolume(takes_over: none)           DetachVolume(epoch)
-//!   detached ────────────────────────────────> attached ──────────────────> detached    DetachUnclean: the same, unclean
+//!   detached ────────────────────────────────> attached ──────────────────> detached
 //!                                               │    ^
 //!                                               └────┘ AttachVolume(takes_over: epoch): epoch + 1, unclean
 //! ```
@@ -13,6 +13,7 @@
 //! writes, the layer is *unclean*: some writes may still land. See [`super::snapshots`].
 
 use super::command::{CommandOutcome, ExpectedHead, Grant};
+use super::namespace::VolumeSelector;
 use super::row::{
     AttachRow, BackupRow, ClusterRow, CopysetRow, LayerRow, SegmentRow, SnapshotState, TaskEffect,
     TaskKind, VolumeRow,
@@ -50,6 +51,21 @@ pub(crate) fn attach(
     tx.put(&id, &volume);
     let grant = read_found(tx, (id, volume.clone()), None)?;
     Ok(CommandOutcome::Attached(Box::new(Grant { epoch: volume.epoch, ..grant })))
+}
+
+/// Replaces the attach `epoch`. Fails like [`attach`], or with `Fenced` if that attach has ended.
+pub(crate) fn resume(
+    tx: &mut Tx<'_>,
+    id: VolumeId,
+    client: u64,
+    description: &str,
+    epoch: AttachEpoch,
+) -> Step {
+    let (id, row) = VolumeSelector::Number(id).find(tx)?;
+    if row.attached.is_none() {
+        return Err(CommandRefusal::Fenced { given: epoch, current: row.epoch }.into());
+    }
+    attach(tx, (id, row), client, description, Some(epoch))
 }
 
 /// Notes that writes to the layer may still be in flight.

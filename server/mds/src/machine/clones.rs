@@ -7,7 +7,7 @@
 
 use super::namespace::{self, NewVolume};
 use super::row::{Counter, LayerRow, SnapshotRow, SnapshotState, VolumeOptionsRow, VolumeRow};
-use super::{CommandOutcome, CommandRefusal, Step, Tx, info, layers, options, snapshots};
+use super::{CommandRefusal, Step, Tx, info, layers, options, snapshots};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 
@@ -60,31 +60,10 @@ pub(crate) fn clone_volume(
     info::volume_now(tx, volume)
 }
 
-/// Like [`rollback`], but also refuses readers of the old head and frees its unreachable data.
-pub(crate) fn rollback_for_readers(
-    tx: &mut Tx<'_>,
-    path: &str,
-    name: &str,
-    ends: Option<AttachEpoch>,
-) -> Step {
-    let (done, left) = rollback(tx, path, name, ends)?;
-    // If an attach ends, its fence already refuses the readers.
-    if ends.is_none() {
-        layers::refuse_readers(tx, left)?;
-    }
-    layers::free_unread(tx, left)?;
-    Ok(done)
-}
-
-/// Rolls a volume back to one of its snapshots. Returns the updated volume and its old head. `ends`
-/// names the attach that the caller agreed to end. Fails with `NotFound`, `Attached` or `Limit`, or
-/// with `Unavailable` while the snapshot is not ready.
-pub(crate) fn rollback(
-    tx: &mut Tx<'_>,
-    path: &str,
-    name: &str,
-    ends: Option<AttachEpoch>,
-) -> Step<(CommandOutcome, LayerId)> {
+/// Rolls a volume back to one of its snapshots. Refuses readers of the old head and frees its
+/// unreachable data. `ends` names the attach that the caller agreed to end. Fails with `NotFound`,
+/// `Attached` or `Limit`, or with `Unavailable` while the snapshot is not ready.
+pub(crate) fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step {
     let (volume_id, mut volume) = namespace::volume(tx, path)?;
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
     if let Some(attached) = volume.attached.take() {
@@ -98,7 +77,12 @@ pub(crate) fn rollback(
         layers::fence_head(tx, old)?;
     }
     layers::retire_head(tx, old)?;
-    Ok((info::volume_now(tx, volume_id)?, old))
+    // If an attach ends, its fence already refuses the readers.
+    if ends.is_none() {
+        layers::refuse_readers(tx, old)?;
+    }
+    layers::free_unread(tx, old)?;
+    info::volume_now(tx, volume_id)
 }
 
 /// Gives a detached volume a new head on one of its snapshots. Returns the old head, which the

@@ -5,6 +5,7 @@
 //! liveness), so it produces the same rows on every replica. The service has validated all names.
 
 use super::identity::IdentityCommand;
+use super::namespace::VolumeSelector;
 use super::nodes::NodeCommand;
 use super::recovery::RecoveryCommand;
 use super::row::{
@@ -12,7 +13,6 @@ use super::row::{
 };
 use super::schedules::ScheduleCommand;
 use super::service_tasks::ServiceTaskCommand;
-use super::taking::TakingCommand;
 use super::trash::TrashCommand;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
@@ -22,7 +22,7 @@ use ogee_common::id::{
 use ogee_common::qos::LimitChanges;
 use serde::{Deserialize, Serialize};
 
-pub(crate) const COMMAND_VERSION: u8 = 1;
+pub(crate) const COMMAND_VERSION: u8 = 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Envelope {
@@ -73,18 +73,19 @@ pub(crate) struct Registration {
 pub(crate) enum Command {
     /// Gives the cluster its identity, once.
     FormCluster { cluster: [u8; 16] },
-    /// Creates an empty volume with default options.
+    /// Creates an empty volume.
     CreateVolume {
         path: String,
         size_bytes: u64,
         owner: String,
         create_parents: bool,
         pool: String,
+        options: VolumeOptionsRow,
     },
-    /// Deletes a volume or an empty folder.
-    DeleteVolume { path: String, owner: String },
-    /// Moves a volume.
-    RenameVolume { path: String, new_path: String, create_parents: bool },
+    /// Deletes a volume or an empty folder. With `takes`, even an attached volume.
+    DeleteVolume { takes: bool, path: String, owner: String },
+    /// Moves a volume. Without `with_schedules`, its schedules stay with the old name.
+    RenameVolume { path: String, new_path: String, create_parents: bool, with_schedules: bool },
     /// Grows a volume.
     ExtendVolume { path: String, size_bytes: u64 },
     /// Creates a snapshot. Without a name it is a hidden snapshot for a clone.
@@ -112,9 +113,17 @@ pub(crate) enum Command {
     /// Rolls a volume back to one of its snapshots and ends the attach `ends`.
     RollbackVolume { path: String, snapshot: String, ends: Option<AttachEpoch> },
     /// Attaches for writing and replaces the attach `takes_over`.
-    AttachVolume { path: String, client: u64, description: String, takes_over: Option<AttachEpoch> },
-    /// Ends an attach whose client has drained.
-    DetachVolume { volume: VolumeId, epoch: AttachEpoch },
+    AttachVolume {
+        volume: VolumeSelector,
+        client: u64,
+        description: String,
+        takes_over: Option<AttachEpoch>,
+    },
+    /// Like `AttachVolume`, but fails with `Fenced` if the attach `epoch` has ended. The content
+    /// may have changed since then.
+    ResumeAttach { volume: VolumeId, client: u64, description: String, epoch: AttachEpoch },
+    /// Ends an attach. With `unclean`, its client abandoned writes with an unknown outcome.
+    DetachVolume { volume: VolumeId, epoch: AttachEpoch, unclean: bool },
     /// Places a segment.
     AllocateSegment {
         volume: VolumeId,
@@ -123,16 +132,12 @@ pub(crate) enum Command {
         index: SegmentIndex,
         copysets: Vec<CopysetId>,
     },
-    /// Registers a chunkserver.
-    RegisterChunkserver(Registration),
     /// These replicas exist on their disks.
     ReplicasCreated { replicas: Vec<(CopysetId, ReplicaId)> },
     /// These copysets have done these tasks.
     TasksDone { done: Vec<(u64, CopysetId)> },
     /// Creates a pool with these copysets.
     CreatePool { name: String, replicas: u32, copysets: Vec<Vec<ChunkserverId>> },
-    /// Ends an attach whose client abandoned writes with an unknown outcome.
-    DetachUnclean { volume: VolumeId, epoch: AttachEpoch },
     /// Atomically snapshots several volumes at one consistency point.
     CreateGroup { parts: Vec<GroupPart> },
     /// Confirms that a group snapshot is exact.
@@ -153,15 +158,6 @@ pub(crate) enum Command {
     RemoveChunkserver { chunkserver: ChunkserverId },
     /// Starts or cancels flattening a volume's head.
     FlattenVolume { path: String, cancels: bool },
-    /// Creates a volume with non-default options.
-    CreateVolumeWith {
-        path: String,
-        size_bytes: u64,
-        owner: String,
-        create_parents: bool,
-        pool: String,
-        options: VolumeOptionsRow,
-    },
     /// Sets some limits of a volume.
     SetLimits { path: String, changes: LimitChanges },
     /// See [`super::service_tasks`].
@@ -192,16 +188,10 @@ pub(crate) enum Command {
     Recovery(RecoveryCommand),
     /// See [`super::identity`].
     Identity(IdentityCommand),
-    /// Changes the MDS membership. Older builds cannot decode this; see `nodes::seed`.
+    /// Changes the MDS membership.
     MdsNode(NodeCommand),
-    /// Like `RollbackVolume`, but also refuses readers of the old head.
-    RollbackForReaders { path: String, snapshot: String, ends: Option<AttachEpoch> },
-    /// See [`super::taking`].
-    Taking(TakingCommand),
     /// Flattens this layer to shorten a long chain, if [`super::flatten::is_due`].
     FlattenLayer { layer: LayerId },
-    /// Like `RenameVolume`, but also updates the volume's schedules.
-    RenameWithSchedules { path: String, new_path: String, create_parents: bool },
     /// Raises the cluster's feature level. Older builds cannot apply this and stop.
     RaiseLevel { level: u32 },
     /// See [`super::trash`].
@@ -224,8 +214,6 @@ pub(crate) enum CommandOutcome {
     Attached(Box<Grant>),
     /// The placement of the segment, and the seal that must be done before it is used.
     Segment { copysets: Vec<CopysetId>, sealing: Option<u64> },
-    /// The chunkserver and its cluster.
-    Registered { id: ChunkserverId, cluster: [u8; 16] },
     /// The new pool.
     Pool(PoolId),
     /// The snapshots of the group as they are now.
@@ -298,7 +286,7 @@ pub(crate) type Answer = Result<CommandOutcome, CommandRefusal>;
 pub(crate) enum DecodeError {
     #[error("empty")]
     Empty,
-    /// Written by a newer build.
+    /// Written in another format.
     #[error("version {0}, this build knows {COMMAND_VERSION}")]
     Version(u8),
     #[error("malformed")]

@@ -66,8 +66,7 @@ fn take(tx: &mut Tx<'_>, claim: &Claim, now_unix_ms: u64) -> Step {
     if !claim.new_disk {
         refuse_taken_address(tx, &claim.registration)?;
     }
-    let outcome = topology::register(tx, &claim.registration, now_unix_ms)?;
-    let CommandOutcome::Registered { id, cluster } = outcome else { return Ok(outcome) };
+    let (id, cluster) = topology::register(tx, &claim.registration, now_unix_ms)?;
     let row = of(tx, id)?;
     if row.incarnation != claim.instead_of && row.incarnation != claim.incarnation {
         return Err(CommandRefusal::PlanOutdated.into());

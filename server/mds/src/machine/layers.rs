@@ -17,7 +17,7 @@ use super::row::{
     BackupRow, ChildRow, LayerRow, LayerSnapshotRow, ParentRef, PoolRow, SegmentRow, SnapshotRow,
     TaskEffect, TaskKind, TaskRow,
 };
-use super::{Step, Tx, flatten, level, snapshots, tasks};
+use super::{Step, Tx, flatten, snapshots, tasks};
 use ogee_common::id::{CopysetId, LayerId, PoolId, SegmentIndex, VolumeId, VolumeSeq};
 use ogee_proto::data::{NOBODY_READS, SEALED_FOR_GOOD};
 use std::collections::{BTreeMap, BTreeSet};
@@ -133,9 +133,6 @@ pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
 /// Frees a former head's data after its newest snapshot, which is unreachable. Call this after
 /// creating the seal that refuses its last writer and readers.
 pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
-    if level::of(tx)? == 0 {
-        return Ok(());
-    }
     let Some(layer) = former_head(tx, id)?.filter(|l| l.snapshots > 0) else { return Ok(()) };
     let snapshots = tx.under::<LayerSnapshotRow>(&id)?;
     let after = snapshots.last().map_or(VolumeSeq(0), |((_, seq), _)| *seq);

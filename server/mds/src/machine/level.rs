@@ -1,9 +1,10 @@
 //! The cluster's feature level: which commands and rows every MDS node can read.
+//! | level | what it adds |
+//! | --- | --- |
+//! | 1 | the base |
+//! | 2 | `LimitRebalance` |
 //!
-//! | level | build | what it adds |
-//! | --- | --- | --- |
-//! | 0 | 2026-12-23 | |
-//! | 1 | 2026-12-24 | version and recovery of the metadata, MDS nodes that join, identities of chunkservers, the trash |
+//! No release has level 1. It exists so that the upgrade test has a real command to be refused.
 //!
 //! A new cluster starts at the level of its build. An existing one keeps its level until the
 //! operator finalises the upgrade ([`crate::service`], `upgrades`). Invariants: the leader proposes
@@ -15,15 +16,18 @@ use super::Step;
 use super::command::{Command, CommandOutcome};
 use super::row::LevelRow;
 use super::tx::{RowError, Tx};
-use ogee_proto::FEATURE_LEVEL;
+use ogee_proto::feature_level;
+
+/// The level of a cluster that has never raised it.
+const BASE: u32 = 1;
 
 pub(crate) fn of(tx: &Tx<'_>) -> Result<u32, RowError> {
-    Ok(tx.get::<LevelRow>(&())?.map_or(0, |LevelRow(level)| level))
+    Ok(tx.get::<LevelRow>(&())?.map_or(BASE, |LevelRow(level)| level))
 }
 
-/// Fails with `TooOld`, which stops the replica, if a newer build may have written the rows.
+/// Fails with `TooOld`, which stops the replica, if only a newer build knows `level`.
 pub(crate) fn check(level: u32) -> Result<(), RowError> {
-    if level > FEATURE_LEVEL { Err(RowError::TooOld { level }) } else { Ok(()) }
+    if level > feature_level() { Err(RowError::TooOld { level }) } else { Ok(()) }
 }
 
 /// Raises the level. Idempotent. Fails with `TooOld`: the replica stops.
@@ -55,11 +59,10 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::AttachVolume { .. }
         | C::DetachVolume { .. }
         | C::AllocateSegment { .. }
-        | C::RegisterChunkserver(_)
         | C::ReplicasCreated { .. }
         | C::TasksDone { .. }
         | C::CreatePool { .. }
-        | C::DetachUnclean { .. }
+        | C::ResumeAttach { .. }
         | C::CreateGroup { .. }
         | C::ConfirmGroup { .. }
         | C::DropGroup { .. }
@@ -70,27 +73,23 @@ pub(crate) const fn needed(command: &Command) -> u32 {
         | C::EndMove { .. }
         | C::RemoveChunkserver { .. }
         | C::FlattenVolume { .. }
-        | C::CreateVolumeWith { .. }
         | C::SetLimits { .. }
         | C::ServiceTask(_)
         | C::Schedule(_)
         | C::CreateLazyVolume { .. }
         | C::CompleteBackup { .. }
+        | C::BeginLead { .. }
+        | C::DeleteOrphan { .. }
+        | C::Identity(_)
+        | C::MdsNode(_)
+        | C::FlattenLayer { .. }
+        | C::Trash(_)
+        | C::PauseRebalance { .. }
         // The proposer has checked that every node can decode this.
         | C::RaiseLevel { .. }
         // Outdated metadata may also hold an outdated level.
         | C::NoteOutdated { .. }
-        | C::Recovery(_) => 0,
-        C::BeginLead { .. }
-        | C::DeleteOrphan { .. }
-        | C::Identity(_)
-        | C::MdsNode(_)
-        | C::RollbackForReaders { .. }
-        | C::Taking(_)
-        | C::FlattenLayer { .. }
-        | C::RenameWithSchedules { .. }
-        | C::Trash(_)
-        | C::PauseRebalance { .. }
-        | C::LimitRebalance { .. } => 1,
+        | C::Recovery(_) => BASE,
+        C::LimitRebalance { .. } => 2,
     }
 }

@@ -17,11 +17,11 @@
 //! | `options` | sector sizes and limits |
 //! | `backups` | layers based on a backup |
 //! | `attach` | epochs, segments |
-//! | `taking` | commands that take a volume from its client |
+//! | `taking` | deleting a volume that is attached |
 //! | `tasks` | work for copysets |
 //! | `service_tasks`, `schedules` | one-off and periodic work for daemons such as snapclone |
 //! | `topology` | chunkservers, pools, copysets, replica ids |
-//! | `level` | compatibility with older builds |
+//! | `level` | what may be used during a rolling upgrade |
 //! | `version`, `recovery` | detecting and replacing outdated metadata |
 //! | `identity` | which process holds a chunkserver identity, and its disk's high-water mark |
 //! | `nodes` | MDS membership |
@@ -311,7 +311,9 @@ impl StateMachine for MdsMachine {
         let row = blocking("install metadata", move || {
             let _guard = shared.lock.write();
             shared.store.replace_all(row::TABLES, rows)?;
-            Tx::new(&*shared.store).expect::<AppliedRow>(&())
+            let tx = Tx::new(&*shared.store);
+            level::check(level::of(&tx)?)?;
+            tx.expect::<AppliedRow>(&())
         });
         self.applied = row.await?;
         Ok(())

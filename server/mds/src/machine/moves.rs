@@ -19,7 +19,7 @@ use super::row::{
     ChunkserverRow, CopysetRow, Counter, HostedRow, MoveRow, MoveState, OutReason, OutRow,
     RebalancePausedRow, ReplicaRow, RetiredRow,
 };
-use super::{CommandOutcome, CommandRefusal, Step, Tx, level};
+use super::{CommandOutcome, CommandRefusal, Step, Tx};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
 /// Marks a chunkserver out, or back in. `Silent` never overwrites an operator's reason. Fails with
@@ -122,7 +122,7 @@ pub(crate) fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> S
     let mut row: CopysetRow = tx.expect(&copyset)?;
     for replica in row.replicas.iter_mut().filter(|r| r.replica == ended.removed) {
         tx.delete::<HostedRow>(&(replica.chunkserver, copyset));
-        retire(tx, copyset, *replica)?;
+        retire(tx, copyset, *replica);
         // The replica is a member, so it exists.
         *replica = ReplicaRow { created: true, ..ended.added };
     }
@@ -142,19 +142,15 @@ pub(crate) fn end_cancelled(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaI
         if row.replicas.iter().all(|r| r.chunkserver != ended.added.chunkserver) {
             tx.delete::<HostedRow>(&(ended.added.chunkserver, copyset));
         }
-        retire(tx, copyset, ended.added)?;
+        retire(tx, copyset, ended.added);
         tx.delete::<MoveRow>(&copyset);
     }
     Ok(CommandOutcome::Done)
 }
 
-/// Records that a replica was replaced. Older builds do not know this table, so at level 0 the
-/// replica is kept and later shows up as an orphan.
-fn retire(tx: &mut Tx<'_>, copyset: CopysetId, gone: ReplicaRow) -> Step<()> {
-    if level::of(tx)? > 0 {
-        tx.put(&(copyset, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
-    }
-    Ok(())
+/// Records that a replica was replaced.
+fn retire(tx: &mut Tx<'_>, copyset: CopysetId, gone: ReplicaRow) {
+    tx.put(&(copyset, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
 }
 
 /// The status in the metadata of a replica that a chunkserver holds.

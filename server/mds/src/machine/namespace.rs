@@ -14,6 +14,7 @@ use ogee_common::id::{
     AttachEpoch, DirectoryId, LayerId, PoolId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::limits::{PAGE_BYTES, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use serde::{Deserialize, Serialize};
 
 /// The root folder. It has no row.
 pub(crate) const ROOT: DirectoryId = DirectoryId(1);
@@ -93,7 +94,7 @@ pub(crate) fn volume(tx: &Tx<'_>, path: &str) -> Step<(VolumeId, VolumeRow)> {
 }
 
 /// Selects a volume by path or by id.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum VolumeSelector {
     Path(String),
     Number(VolumeId),

@@ -34,7 +34,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &NodeCommand) -> Step {
     }
 }
 
-/// The roster. Empty while an older build leads the cluster.
+/// The roster. Empty until the first leader seeds it.
 pub(crate) fn roster(tx: &Tx<'_>) -> Result<Roster, RowError> {
     Ok(tx.all::<MdsNodeRow>()?.into_iter().collect())
 }

@@ -1,6 +1,6 @@
 //! Volume options: the logical sector size, and the rate limits that clients enforce.
 //!
-//! Options have their own table, so the volume row needed no new version. A volume with default
+//! A volume with default
 //! options has no row. Invariants: the sector size is fixed at creation, and a clone inherits it
 //! because the data was laid out for it. Limits belong to the volume's user, so a clone starts
 //! without any and a rollback keeps them. The service has validated all ranges.

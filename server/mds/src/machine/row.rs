@@ -510,7 +510,7 @@ pub(crate) struct RebalancePausedRow {
 /// Which process holds a chunkserver's identity. See [`crate::machine::identity`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub(crate) struct IdentityRow {
-    /// The process that registered last; 0 for older builds, which send no incarnation.
+    /// The process that registered last; 0 if none is known.
     pub(crate) incarnation: u64,
     /// The highest value that the disk has reported. Up to a minute stale while the process runs.
     pub(crate) high_water_mark: u64,
@@ -547,7 +547,7 @@ pub(crate) struct GroupedRow(pub(crate) SnapshotGroupId);
 
 // Volume options. See `machine::options`.
 
-/// A volume's options. Volumes without a row, which include all from older builds, use defaults.
+/// A volume's options. Volumes without a row use defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VolumeOptionsRow {
     /// Bytes of a logical sector: 512 or 4,096. Never changes.
@@ -564,7 +564,7 @@ impl Default for VolumeOptionsRow {
 // Layers based on a backup. See `machine::backups`.
 
 /// The backup from which clients read pages that no version of the layer has. Layers without a
-/// backup, which include all from older builds, have no row.
+/// backup have no row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BackupRow {
     /// The repository's name in the clients' configuration.
@@ -645,7 +645,7 @@ pub(crate) struct StagedRow {
 pub(crate) struct MdsNodeRow {
     /// Where it listens, `ip:port`.
     pub(crate) addr: String,
-    /// Random id of its data directory; all zeros if an older build created that.
+    /// Random id of its data directory.
     pub(crate) instance: [u8; 16],
     /// Removal is permanent.
     pub(crate) removed: bool,

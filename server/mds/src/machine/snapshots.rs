@@ -22,7 +22,7 @@ use super::row::{
     Consistency, Counter, DeletedSnapshotRow, GroupedRow, LayerRow, LayerSnapshotRow,
     SnapshotNameRow, SnapshotRow, SnapshotState, TaskEffect, TaskKind, UnsettledRow, VolumeRow,
 };
-use super::{Step, Tx, groups, info, layers, level, namespace, tasks, trash};
+use super::{Step, Tx, groups, info, layers, namespace, tasks, trash};
 use crate::refusal::{CommandRefusal, SNAPSHOTS_PER_VOLUME_MAX};
 use ogee_common::id::{LayerId, VolumeId, VolumeSeq, VolumeSnapshotId};
 
@@ -271,7 +271,7 @@ pub(crate) fn remove(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -
     }
     let (after, next) = neighbours(tx, row.layer, row.seq)?;
     let next = next.unwrap_or(layer.seq);
-    if !layer.head && next == layer.seq && level::of(tx)? > 0 {
+    if !layer.head && next == layer.seq {
         layers::refuse_readers(tx, row.layer)?;
         return layers::free_unread(tx, row.layer);
     }

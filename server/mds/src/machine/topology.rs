@@ -23,9 +23,14 @@ pub(crate) fn form(tx: &mut Tx<'_>, cluster: [u8; 16], now_unix_ms: u64) -> Step
     Ok(CommandOutcome::Done)
 }
 
-/// Registers a disk or brings its row up to date. Fails with `WrongCluster` when the identities do
-/// not fit, or with `InvalidArgument` when a disk in use changes its zone or pool.
-pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) -> Step {
+/// Registers a disk or brings its row up to date. Returns its id and the cluster's. Fails with
+/// `WrongCluster` when the identities do not fit, or with `InvalidArgument` when a disk in use
+/// changes its zone or pool.
+pub(crate) fn register(
+    tx: &mut Tx<'_>,
+    new: &Registration,
+    now_unix_ms: u64,
+) -> Step<(ChunkserverId, [u8; 16])> {
     let cluster: ClusterRow = tx.get(&())?.ok_or(CommandRefusal::NotFormed)?;
     if new.cluster.is_some_and(|c| c != cluster.cluster) {
         return Err(CommandRefusal::WrongCluster.into());
@@ -45,7 +50,7 @@ pub(crate) fn register(tx: &mut Tx<'_>, new: &Registration, now_unix_ms: u64) ->
         return Err(CommandRefusal::LocationFixed(id).into());
     }
     put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms));
-    Ok(CommandOutcome::Registered { id, cluster: cluster.cluster })
+    Ok((id, cluster.cluster))
 }
 
 /// Writes the rows of a chunkserver that first registered at `registered_unix_ms`.

@@ -35,7 +35,7 @@ pub(crate) enum TrashCommand {
     TrashVolume { path: String, owner: String, takes: bool, until_unix_ms: u64 },
     /// Moves a snapshot to the trash.
     TrashSnapshot { path: String, name: String, until_unix_ms: u64 },
-    /// Like `RollbackForReaders`, but keeps the volume's previous contents in the trash.
+    /// Like `RollbackVolume`, but keeps the volume's previous contents in the trash.
     Rollback { path: String, snapshot: String, ends: Option<AttachEpoch>, until_unix_ms: u64 },
     /// Recovers a volume to `path`, or to its old path if that is empty.
     RecoverVolume { volume: VolumeId, path: String },
@@ -67,7 +67,7 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> 
         TrashCommand::Rollback { path, snapshot, ends, until_unix_ms } => {
             let time = time_in_trash(tx, path, now_unix_ms, *until_unix_ms)?;
             keep_head(tx, (path, snapshot), time)?;
-            clones::rollback_for_readers(tx, path, snapshot, *ends)?;
+            clones::rollback(tx, path, snapshot, *ends)?;
             // Even if the volume is detached, a guest with a stale page cache may be waiting for
             // its daemon. The daemon detects the rollback by the new epoch.
             let (id, mut row) = namespace::volume(tx, path)?;

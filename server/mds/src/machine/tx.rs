@@ -9,7 +9,7 @@
 use super::key::KeyPart;
 use super::row::{Counter, CounterRow, Row};
 use ogee_disk::meta::{Batch, KeyValue, MetaStore, StoreError, Table, prefix_end};
-use ogee_proto::FEATURE_LEVEL;
+use ogee_proto::feature_level;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -37,7 +37,8 @@ pub(crate) enum RowError {
     Missing { table: &'static str },
     /// The operator has finalised an upgrade to a newer build.
     #[error(
-        "the cluster was upgraded to level {level}, and this build knows {FEATURE_LEVEL}: start a newer ogee"
+        "the cluster was upgraded to level {level}, and this build knows {}: start a newer ogee",
+        feature_level()
     )]
     TooOld { level: u32 },
     #[error("decode command of the log")]

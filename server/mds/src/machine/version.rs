@@ -18,7 +18,7 @@
 use super::command::{Command, CommandOutcome};
 use super::row::{LeadRow, MetadataVersion, OutdatedRow, VersionRow};
 use super::tx::{RowError, Tx};
-use super::{CommandRefusal, Step, level};
+use super::{CommandRefusal, Step};
 use ogee_common::id::ChunkserverId;
 
 /// Number of leads kept. A version from an older lead cannot be checked and is accepted.
@@ -41,12 +41,8 @@ pub(crate) fn begin_lead(tx: &mut Tx<'_>, tag: [u8; 16]) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Raises the revision after a command changed rows. Skipped at level 0: older builds keep no
-/// revision and cannot handle the row.
+/// Raises the revision after a command changed rows.
 pub(crate) fn advance(tx: &mut Tx<'_>) -> Result<(), RowError> {
-    if level::of(tx)? == 0 {
-        return Ok(());
-    }
     let now: VersionRow = tx.get(&())?.unwrap_or_default();
     tx.put(&(), &VersionRow { revision: now.revision + 1, ..now });
     Ok(())
@@ -91,8 +87,7 @@ pub(crate) fn note_outdated(
 
 /// Refuses commands that are unsafe on outdated metadata: allocating ids, deleting, attaching.
 pub(crate) fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
-    let ends_attach =
-        matches!(command, Command::DetachVolume { .. } | Command::DetachUnclean { .. });
+    let ends_attach = matches!(command, Command::DetachVolume { .. });
     if ends_attach || is_about_mds(command) { Ok(()) } else { refuse_outdated(tx) }
 }
 
@@ -116,8 +111,7 @@ pub(crate) fn is_of_client(command: &Command) -> bool {
     use Command as C;
     let of_chunkserver = matches!(
         command,
-        C::RegisterChunkserver(_)
-            | C::Identity(_)
+        C::Identity(_)
             | C::ReplicasCreated { .. }
             | C::TasksDone { .. }
             | C::FinishMove { .. }

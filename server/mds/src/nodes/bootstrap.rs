@@ -81,7 +81,6 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     for (PeerConfig { addr, .. }, answer) in answers {
         return BootstrapStep::Wait(match answer {
             ProbeResult::Silent => format!("{addr} does not answer"),
-            ProbeResult::Older => format!("{addr} runs an older version; upgrade it first"),
             ProbeResult::Refused(why) => format!("{addr} refuses: {why}"),
             ProbeResult::Met(_) => continue,
         });
@@ -98,7 +97,7 @@ fn next(own: &OwnNode, config: &MdsConfig, answers: &[(PeerConfig, ProbeResult)]
     if let Some(first) = peers.iter().min_by_key(|p| p.id).filter(|p| p.id != own.configured) {
         return BootstrapStep::Wait(format!("{} has not formed the cluster yet", first.addr));
     }
-    found(own, met().map(|(peer, m)| (peer, m.own.clone().unwrap_or_default())))
+    initial_roster(own, met().map(|(peer, m)| (peer, m.own.clone().unwrap_or_default())))
 }
 
 fn node_row(addr: SocketAddr, instance: [u8; 16]) -> MdsNodeRow {
@@ -106,7 +105,7 @@ fn node_row(addr: SocketAddr, instance: [u8; 16]) -> MdsNodeRow {
 }
 
 /// Builds the roster of a new cluster.
-fn found<'a>(
+fn initial_roster<'a>(
     own: &OwnNode,
     others: impl Iterator<Item = (&'a PeerConfig, MdsNode)>,
 ) -> BootstrapStep {
@@ -135,10 +134,9 @@ pub(crate) fn open(
         // The number is written after the roster, so a roster without a number is ignored.
         _ if identity.node == 0 => StoredRoster::default(),
         Some(known) => known,
-        // Older builds wrote no roster. Use the configuration until the rows have one.
         None => {
-            let nodes = config.nodes().iter().map(|p| (p.id, node_row(p.addr, [0; 16]))).collect();
-            StoredRoster { initial: true, nodes }
+            let why = "the file `roster` is missing".to_owned();
+            return Err(MdsError::Damaged { dir: config.data_dir.clone(), why });
         }
     };
     let roster_store = roster_store_of(&identity, dir, config, network, known);

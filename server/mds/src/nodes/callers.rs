@@ -24,8 +24,6 @@ const CLIENTS_MAX: usize = 64;
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ProbeResult {
     Met(Box<MeetMdsReply>),
-    /// The node is up, but its build does not implement the call.
-    Older,
     /// The node belongs to another cluster or denied permission.
     Refused(String),
     /// No answer in time.
@@ -67,7 +65,6 @@ impl Callers {
         match tokio::time::timeout(MEET_TIMEOUT, client.meet_mds(request)).await {
             Ok(Ok(reply)) => ProbeResult::Met(Box::new(reply.into_inner())),
             Ok(Err(status)) => match status.code() {
-                Code::Unimplemented => ProbeResult::Older,
                 Code::InvalidArgument | Code::PermissionDenied => {
                     ProbeResult::Refused(status.message().to_owned())
                 }

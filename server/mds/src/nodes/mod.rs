@@ -10,8 +10,7 @@
 //!
 //! The rows (`crate::machine::nodes`) define the membership. On the leader, [`run`] reconciles the
 //! Raft group with them, one step at a time. Invariants: a number belongs to one data directory
-//! (INV: a wiped node cannot vote under its old number). The rows are created only once no node
-//! runs an older build, which could not read those log entries. A removed node serves until it has
+//! (INV: a wiped node cannot vote under its old number). A removed node serves until it has
 //! left the group, and then exits.
 
 pub(crate) mod bootstrap;
@@ -57,10 +56,7 @@ pub(crate) async fn run(core: Arc<Core>, group: RaftGroup, dir: &Path) -> Result
     let mut change: Option<JoinHandle<()>> = None;
     loop {
         match core.shared.read(roster) {
-            Ok(rows) if !rows.is_empty() => {
-                follow(&core, &group, &rows).await?;
-                core.nodes.leave_older_builds().await?;
-            }
+            Ok(rows) if !rows.is_empty() => follow(&core, &group, &rows).await?,
             Ok(_) => {}
             Err(error) => {
                 tracing::error!(target: "controlpath", %error, "read the rows of MDS nodes")
@@ -163,17 +159,9 @@ async fn lead(core: &Arc<Core>, group: &RaftGroup) -> Result<MembershipStep, Cal
     if !rows.is_empty() {
         return Ok(plan::plan(&core.node_scene(group, &rows)));
     }
-    if core.level()? == 0 {
-        return Ok(MembershipStep::Wait);
-    }
-    // Only older builds make directories without an instance.
-    let is_older = |n: &u32| known.get(n).is_some_and(|row| row.instance == [0; 16]);
-    let older: Vec<u32> = others.into_iter().filter(is_older).collect();
-    if core.watch.may_seed(&older) {
-        let nodes: Vec<_> = known.into_iter().collect();
-        tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");
-        core.propose(Command::MdsNode(NodeCommand::Seed { nodes })).await?;
-    }
+    let nodes: Vec<_> = known.into_iter().collect();
+    tracing::info!(target: "controlpath", nodes = ?nodes.iter().map(|n| n.0).collect::<Vec<_>>(), "the cluster lists its MDS nodes");
+    core.propose(Command::MdsNode(NodeCommand::Seed { nodes })).await?;
     Ok(MembershipStep::Wait)
 }
 
@@ -222,7 +210,6 @@ impl Core {
                     self.watch.answered(node, roster_store::roster_of(&reply.nodes), build);
                 }
             }
-            ProbeResult::Older => self.watch.is_older(node),
             ProbeResult::Refused(_) | ProbeResult::Silent => {}
         }
     }

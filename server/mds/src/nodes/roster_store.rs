@@ -7,8 +7,6 @@
 //! intended data directory or fails.
 
 use super::callers::Callers;
-use crate::error::{MdsError, MdsErrorStage};
-use crate::identity;
 use crate::machine::nodes::Roster;
 use crate::machine::row::MdsNodeRow;
 use ogee_common::checksum::crc32c;
@@ -16,7 +14,7 @@ use ogee_common::clock::{self, Instant};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_disk::{DataDir, DiskError};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
-use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
+use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use ogee_raft::AddressBook;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
@@ -88,7 +86,7 @@ impl StoredRoster {
         dir.write_small(NAME, &self.encode())
     }
 
-    /// Reads the file; `None` when there is none, as in the directory of an older build.
+    /// Reads the file; `None` when there is none.
     pub(crate) fn load(
         dir: &DataDir,
     ) -> Result<Option<Self>, Box<dyn std::error::Error + Send + Sync>> {
@@ -128,12 +126,11 @@ pub(crate) fn messages(roster: &Roster) -> Vec<mds::MdsNode> {
 }
 
 /// The cluster id for Raft connections: the FNV-1a hash of the cluster's name and the target's
-/// instance. Directories from older builds have no instance.
+/// instance.
 pub(crate) fn link_identity(cluster: &str, instance: &[u8; 16]) -> [u8; 16] {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-    let instance: &[u8] =
-        if *instance == [0; 16] || sim::injected(InjectedBug::EmptyVoter) { &[] } else { instance };
+    let instance: &[u8] = if sim::injected(InjectedBug::EmptyVoter) { &[] } else { instance };
     let bytes = cluster.bytes().chain(instance.iter().copied());
     bytes.fold(OFFSET, |hash, byte| (hash ^ u128::from(byte)).wrapping_mul(PRIME)).to_be_bytes()
 }
@@ -152,8 +149,6 @@ struct RosterState {
     met: Option<Instant>,
     /// An unknown caller that is a member of a cluster with the same name.
     stranger: Option<mds::MdsNode>,
-    /// The identity file is in the newest format.
-    is_renewed: bool,
 }
 
 impl RosterState {
@@ -283,24 +278,10 @@ impl RosterStore {
             nodes: messages(&state.known.nodes),
             gone: state.gone.iter().copied().collect(),
             version: BUILD_VERSION.to_owned(),
-            level: FEATURE_LEVEL,
+            level: feature_level(),
             protocol_min: PROTOCOL_MIN.into(),
             protocol_max: PROTOCOL_MAX.into(),
         }
-    }
-
-    /// Prevents older builds from opening this directory after an upgrade, because they could not
-    /// read its log.
-    pub(crate) async fn leave_older_builds(&self) -> Result<(), MdsError> {
-        if self.own.instance != [0; 16] || self.state.write().is_renewed {
-            return Ok(());
-        }
-        if let Some(dir) = self.dir.clone() {
-            let renewed = ogee_common::sim::spawn_blocking(move || identity::renew(&dir)).await;
-            renewed.map_err(MdsError::at(MdsErrorStage::Identity))??;
-        }
-        self.state.write().is_renewed = true;
-        Ok(())
     }
 
     fn knows(&self, node: &mds::MdsNode) -> bool {
@@ -391,16 +372,8 @@ pub(crate) mod tests {
 
     #[test]
     fn clusters_of_other_names_are_strangers() {
-        // Reference values of FNV-1a with 128 bits; nodes of older builds use the same.
-        let old = [0; 16];
-        assert_eq!(
-            link_identity("", &old),
-            0x6c62_272e_07bb_0142_62b8_2175_6295_c58d_u128.to_be_bytes()
-        );
-        assert_eq!(
-            link_identity("a", &old),
-            0xd228_cb69_6f1a_8caf_7891_2b70_4e4a_8964_u128.to_be_bytes()
-        );
+        assert_eq!(hex::encode(link_identity("a", &[1; 16])), "4d03c3afe48b331c7d5b63e93878e214");
+        assert_ne!(link_identity("a", &[1; 16]), link_identity("b", &[1; 16]));
         assert_ne!(link_identity("a", &[1; 16]), link_identity("a", &[2; 16]));
     }
 
@@ -408,7 +381,7 @@ pub(crate) mod tests {
     fn a_roster_survives_and_damage_is_found() {
         let known = StoredRoster { initial: true, nodes: Roster::from([(1, row(1))]) };
         let bytes = known.encode();
-        let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
+        let hex = hex::encode(&bytes);
         assert_eq!(
             hex[..68],
             *"4f4745454d44534e01010101 0b3132372e302e302e313a31 01010101010101010101"

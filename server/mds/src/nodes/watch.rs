@@ -38,8 +38,9 @@ impl SeenNode {
 #[derive(Debug)]
 struct ProbeAnswer {
     at: Instant,
-    /// Its durable roster and its build; `None` for an older build, which tells neither.
-    told: Option<(Roster, DaemonVersion)>,
+    /// Its durable roster.
+    knows: Roster,
+    build: DaemonVersion,
 }
 
 #[derive(Debug, Default)]
@@ -63,34 +64,20 @@ impl NodeWatch {
     }
 
     pub(crate) fn answered(&self, node: u32, knows: Roster, build: DaemonVersion) {
-        let answer = ProbeAnswer { at: clock::now(), told: Some((knows, build)) };
+        let answer = ProbeAnswer { at: clock::now(), knows, build };
         self.0.lock().answers.insert(node, answer);
     }
 
-    /// Records that a node's build does not implement the probe.
-    pub(crate) fn is_older(&self, node: u32) {
-        // The node may have been downgraded, so forget what it told before.
-        self.0.lock().answers.insert(node, ProbeAnswer { at: clock::now(), told: None });
-    }
-
     pub(crate) fn build(&self, node: u32) -> Option<DaemonVersion> {
-        self.0.lock().answers.get(&node)?.told.as_ref().map(|(_, build)| build.clone())
+        self.0.lock().answers.get(&node).map(|answer| answer.build.clone())
     }
 
     pub(crate) fn seen(&self, node: u32) -> SeenNode {
         let state = self.0.lock();
         let answer = state.answers.get(&node);
         let last = answer.map(|answer| answer.at).or(state.since);
-        let knows = answer.and_then(|answer| answer.told.as_ref()).map(|(knows, _)| knows.clone());
+        let knows = answer.map(|answer| answer.knows.clone());
         SeenNode { silent: last.map_or(Duration::ZERO, |at| at.elapsed()), knows }
-    }
-
-    /// Whether each of these nodes can decode roster commands or is lost.
-    pub(crate) fn may_seed(&self, nodes: &[u32]) -> bool {
-        nodes.iter().all(|node| {
-            let is_new = self.0.lock().answers.get(node).map(|answer| answer.told.is_some());
-            is_new.unwrap_or_else(|| self.seen(*node).is_lost())
-        })
     }
 }
 
@@ -103,20 +90,14 @@ mod tests {
         let watch = NodeWatch::default();
         watch.enter(Term(1));
         assert!(watch.seen(2).is_up(), "it had no time to answer");
-        assert!(!watch.may_seed(&[2]));
         tokio::time::advance(DOWN_AFTER).await;
         assert!(!watch.seen(2).is_up() && !watch.seen(2).is_lost());
-        watch.is_older(3);
-        tokio::time::advance(LOST_AFTER).await;
-        assert!(watch.seen(2).is_lost() && watch.may_seed(&[2]));
-        assert!(!watch.may_seed(&[2, 3]), "an older build could not read its log any more");
-        assert!(watch.seen(3).is_lost());
-        watch.is_older(3);
-        assert!(watch.seen(3).is_up(), "it works");
+        tokio::time::advance(LOST_AFTER - DOWN_AFTER).await;
+        assert!(watch.seen(2).is_lost() && watch.seen(3).is_lost());
         let build = DaemonVersion { level: 1, ..DaemonVersion::default() };
         watch.answered(3, Roster::new(), build.clone());
         assert_eq!(watch.build(3), Some(build));
-        assert!(watch.may_seed(&[2, 3]) && watch.seen(3).is_up());
+        assert!(watch.seen(3).is_up());
         watch.enter(Term(1));
         assert!(watch.seen(3).knows.is_some());
         watch.enter(Term(2));

@@ -4,9 +4,8 @@ use super::{CallError, Core, Result, convert, names};
 use crate::client_registry::EventStream;
 use crate::machine::attach::{self, WantedSegment};
 use crate::machine::command::{Command, CommandOutcome, Grant};
-use crate::machine::namespace::{self, VolumeSelector};
+use crate::machine::namespace::VolumeSelector;
 use crate::machine::row::{ChunkserverRow, CopysetRow, LayerRow, VolumeRow};
-use crate::machine::taking::TakingCommand;
 use crate::machine::tx::Tx;
 use crate::machine::{layers, options};
 use crate::refusal::CommandRefusal;
@@ -40,16 +39,7 @@ fn unreadable(grant: &Grant, reads_backups: bool) -> Option<CommandRefusal> {
 #[derive(Clone, Copy)]
 struct OwnAttach {
     volume: VolumeId,
-    layer: LayerId,
     epoch: AttachEpoch,
-    /// The epoch that the next attach gets.
-    next: AttachEpoch,
-}
-
-impl OwnAttach {
-    fn is_continued_by(self, grant: &Grant) -> bool {
-        grant.epoch == self.next && grant.layer == self.layer
-    }
 }
 
 impl Core {
@@ -88,34 +78,24 @@ impl Core {
                 None => false,
             };
             let own = (r.resume || is_overtaken).then(|| self.own(&which, client)).transpose()?;
-            let takes_over = own.map(|own| own.epoch).or(takes_over);
             let description = description.clone();
-            // Older builds can decode only the command with a path.
-            let has_older_builds = self.level()? == 0;
-            let which_now = if has_older_builds { self.by_path(&which)? } else { which.clone() };
-            let command = match (own, which_now) {
-                (Some(OwnAttach { volume, epoch, .. }), _) if !has_older_builds => {
-                    Command::Taking(TakingCommand::Resume { volume, client, description, epoch })
+            let command = match own {
+                Some(OwnAttach { volume, epoch }) => {
+                    Command::ResumeAttach { volume, client, description, epoch }
                 }
-                (_, VolumeSelector::Path(path)) => {
-                    Command::AttachVolume { path, client, description, takes_over }
-                }
-                (_, VolumeSelector::Number(volume)) => {
-                    let attach = TakingCommand::Attach { volume, client, description, takes_over };
-                    Command::Taking(attach)
+                None => {
+                    Command::AttachVolume { volume: which.clone(), client, description, takes_over }
                 }
             };
             attempts -= 1;
             match self.propose(command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
-                    let is_as_expected = match own {
-                        Some(own) => own.is_continued_by(&grant),
-                        None => r.after_epoch.is_none_or(|after| grant.epoch.0 == after + 1),
-                    };
+                    let is_as_expected = own.is_some()
+                        || r.after_epoch.is_none_or(|after| grant.epoch.0 == after + 1);
                     let error = if !is_as_expected {
                         // A rollback or another writer came between the check and the command.
-                        // Only `Resume` refuses that by itself.
+                        // Only `ResumeAttach` refuses that by itself.
                         CallError::NotAttached
                     } else if let Some(refusal) = unreadable(&grant, r.reads_backups) {
                         // Another volume took this name after the check above.
@@ -125,7 +105,7 @@ impl Core {
                     };
                     let volume = grant.volume.id;
                     let epoch = grant.epoch;
-                    self.propose(Command::DetachVolume { volume, epoch }).await?;
+                    self.propose(Command::DetachVolume { volume, epoch, unclean: false }).await?;
                     self.clients.detached(volume, epoch);
                     return Err(error);
                 }
@@ -138,18 +118,11 @@ impl Core {
         }
     }
 
-    /// Resolves the volume to its current path. If another volume takes that path before the
-    /// command is applied, the client detects it in the grant.
-    fn by_path(&self, which: &VolumeSelector) -> Result<VolumeSelector> {
-        self.read(|tx| Ok(VolumeSelector::Path(namespace::path_of(tx, &which.find(tx)?.1)?)))
-    }
-
     fn own(&self, which: &VolumeSelector, client: u64) -> Result<OwnAttach> {
         let (volume, row) = self.read(|tx| which.find(tx))?;
-        let next = AttachEpoch(row.epoch.0 + 1);
         match row.attached {
             Some(attached) if attached.client == client => {
-                Ok(OwnAttach { volume, layer: row.layer, epoch: attached.epoch, next })
+                Ok(OwnAttach { volume, epoch: attached.epoch })
             }
             Some(attached) => Err(attached.refusal().into()),
             None => Err(CallError::NotAttached),
@@ -184,9 +157,7 @@ impl Core {
     pub(crate) async fn detach_volume(&self, r: mds::DetachVolumeRequest) -> Result<mds::Empty> {
         let volume = VolumeId(names::id("volume", r.volume)?);
         let epoch = AttachEpoch(names::id("epoch", r.epoch)?);
-        let unclean = Command::DetachUnclean { volume, epoch };
-        let clean = Command::DetachVolume { volume, epoch };
-        self.propose(if r.unclean { unclean } else { clean }).await?;
+        self.propose(Command::DetachVolume { volume, epoch, unclean: r.unclean }).await?;
         self.clients.detached(volume, epoch);
         Ok(mds::Empty {})
     }

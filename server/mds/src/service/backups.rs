@@ -4,18 +4,16 @@ use super::{CallError, Core, RequestId, Result, names};
 use crate::machine::backups::{self, ListedBackup, PLACEMENTS_MAX};
 use crate::machine::command::{Command, CommandOutcome};
 use crate::machine::info::page;
-use crate::machine::row::{BackupRow, ClusterRow, CopysetRow, PoolRow, VolumeRow};
-use crate::machine::{namespace, topology};
+use crate::machine::namespace;
+use crate::machine::row::{BackupRow, ClusterRow, VolumeRow};
 use crate::refusal::CommandRefusal;
 use crate::segments;
-use ogee_common::id::{ChunkserverId, LayerId, PoolId};
+use ogee_common::id::LayerId;
 use ogee_common::limits::{
     BACKUP_BLOCK_BYTES_MAX, BACKUP_BLOCK_BYTES_MIN, SEGMENT_BYTES, VOLUME_BYTES_MAX,
 };
 use ogee_common::rng;
-use ogee_proto::data::COPY_UP_SINCE;
 use ogee_proto::mds;
-use std::collections::BTreeSet;
 
 /// Maximum layers per page of a listing.
 const LISTED_MAX: usize = 256;
@@ -68,7 +66,6 @@ impl Core {
         let backup = row_of(&parent)?;
         self.lead().await?;
         let pool_id = self.read(|tx| namespace::pool(tx, &pool))?;
-        self.check_protocol(pool_id)?;
         let candidates = self.candidates(pool_id)?;
         let count = usize::try_from(backup.size_bytes.div_ceil(SEGMENT_BYTES))
             .unwrap_or(PLACEMENTS_MAX)
@@ -90,44 +87,6 @@ impl Core {
         self.described(self.change_volume(id, command).await?)
     }
 
-    /// Refuses a pool in which a chunkserver does not support copy-ups and masking zeroings. As a
-    /// follower it would silently skip them. Checks the chunkservers that have replicas of the
-    /// pool, and those that are up and may get some.
-    ///
-    /// The state machine cannot check this, because protocol versions are only in the leader's
-    /// memory. They describe processes, not cluster state, and a new command for them would stop
-    /// older MDS nodes at the first heartbeat. The check is still safe: a deposed leader cannot
-    /// propose.
-    ///
-    /// # Errors
-    /// `InvalidArgument` for an older chunkserver; `Unavailable` if one with replicas has not
-    /// reported.
-    fn check_protocol(&self, pool: PoolId) -> Result<()> {
-        let (hosts, members) = self.read(|tx| {
-            let copysets = tx.all::<CopysetRow>()?;
-            let of_pool = copysets.into_iter().filter(|(_, row)| row.pool == pool);
-            let hosts: BTreeSet<ChunkserverId> =
-                of_pool.flat_map(|(_, row)| row.replicas).map(|r| r.chunkserver).collect();
-            let name = tx.expect::<PoolRow>(&pool)?.name;
-            Ok((hosts, topology::chunkservers_of(tx, &name)?))
-        })?;
-        let mut old = vec![];
-        let mut unheard = vec![];
-        let members = members.into_iter().map(|(id, _)| id);
-        for id in members.chain(hosts.iter().copied()).collect::<BTreeSet<_>>() {
-            match self.live.vitals(id).0.map(|v| v.protocol) {
-                Some(version) if version >= u32::from(COPY_UP_SINCE) => {}
-                _ if !hosts.contains(&id) && !self.live.is_up(id) => {}
-                Some(_) => old.push(id),
-                None => unheard.push(id),
-            }
-        }
-        if !old.is_empty() {
-            return Err(CallError::OldChunkservers { chunkservers: old });
-        }
-        if unheard.is_empty() { Ok(()) } else { Err(CallError::Unheard { chunkservers: unheard }) }
-    }
-
     /// Records that a layer no longer needs its backup. Idempotent.
     pub(crate) async fn complete_backup_parent(
         &self,
@@ -145,11 +104,11 @@ impl Core {
     /// client that misses it asks the MDS when it finds the backup gone.
     fn tell_complete(&self, layer: LayerId) {
         for volume in self.clients.watched() {
-            let stands = self.read(|tx| match tx.get::<VolumeRow>(&volume)? {
+            let depends = self.read(|tx| match tx.get::<VolumeRow>(&volume)? {
                 Some(row) => Ok(backups::bottom(tx, row.layer)? == Some(layer)),
                 None => Ok(false),
             });
-            if stands.unwrap_or(false) {
+            if depends.unwrap_or(false) {
                 self.clients.refresh(volume, || self.current(volume));
             }
         }

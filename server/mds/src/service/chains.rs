@@ -16,9 +16,6 @@ impl Core {
     /// Scans the next layers and flattens those that are due. After an error, the next pass
     /// retries.
     pub(crate) async fn shorten_long_chains(&self) -> Result<()> {
-        if self.level()? == 0 {
-            return Ok(());
-        }
         let after = *self.chain_scan.lock();
         let (last, due) = self.read(|tx| {
             let page = tx.scan::<LayerRow>(&(), after.as_ref(), LAYERS_PER_ROUND)?;

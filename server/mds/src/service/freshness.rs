@@ -7,7 +7,7 @@
 //! Invariants: the leader serves only chunkservers until a majority of them has reported or the
 //! silent ones count as down. It gives no orders to a chunkserver that has seen newer metadata.
 
-use super::{CallError, Core, Result};
+use super::{CallError, Core, Result, names};
 use crate::identity::random_id;
 use crate::machine::command::Command;
 use crate::machine::row::{
@@ -91,17 +91,14 @@ pub(super) fn beyond(seen: MetadataVersion) -> MetadataVersion {
 pub(super) struct Witness<'r> {
     pub(super) id: ChunkserverId,
     pub(super) addr: &'r str,
-    /// Empty for older builds.
     pub(super) cluster: &'r [u8],
     pub(super) seen: MetadataVersion,
 }
 
 impl Core {
-    /// Commits `BeginLead` once per term. A no-op at level 0. Fails with `NotLeader` or
-    /// `Unavailable`.
+    /// Commits `BeginLead` once per term. Fails with `NotLeader` or `Unavailable`.
     pub(crate) async fn begin_lead(&self) -> Result<()> {
-        // Until the upgrade is finalised, older nodes may exist that cannot decode this command.
-        if self.freshness.lead.lock().begun || self.level()? == 0 {
+        if self.freshness.lead.lock().begun {
             return Ok(());
         }
         let _one = self.freshness.beginning.lock().await;
@@ -159,10 +156,10 @@ impl Core {
         if sim::injected(InjectedBug::IgnoreNewerMetadata) {
             return Ok(true);
         }
+        let theirs = names::uuid("cluster", witness.cluster)?;
         let (known, foreign, own) = self.read(|tx| {
             let cluster = tx.get::<ClusterRow>(&())?.map(|row| row.cluster);
-            let foreign = !witness.cluster.is_empty()
-                && cluster.is_some_and(|own| own[..] != *witness.cluster);
+            let foreign = cluster.is_some_and(|own| own != theirs);
             let is_used = tx.has_under::<ChunkserverRow>(&())? || tx.has_under::<VolumeRow>(&())?;
             // Empty metadata may come from a wiped MDS. Then it is outdated, and the chunkserver is
             // not in the wrong cluster.

@@ -10,7 +10,7 @@ use crate::machine::tx::Tx;
 use crate::rebuild::ClusterScene;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::CopysetId;
-use ogee_proto::{FEATURE_LEVEL, mds};
+use ogee_proto::{feature_level, mds};
 use std::collections::HashMap;
 
 #[derive(Debug, Clone, Copy)]
@@ -106,7 +106,7 @@ impl Core {
         let rooms = || in_use().filter_map(|(id, c)| Some((id.0, c.room?)));
         let nearly_full = rooms().filter(|(_, room)| room.is_nearly_full());
         let daemons = self.daemon_versions()?;
-        let older = daemons.iter().filter(|d| d.up && d.level < FEATURE_LEVEL);
+        let older = daemons.iter().filter(|d| d.up && d.level < feature_level());
         Ok(mds::ClusterStatusReply {
             mds: nodes,
             mds_may_fail,
@@ -130,7 +130,7 @@ impl Core {
             moves_waiting: count_of(scene.waiting()),
             orphans: count_of(self.live.orphans().len()),
             schedules_failing: count_of(self.schedules_failing()?),
-            upgrading: self.level()? < FEATURE_LEVEL,
+            upgrading: self.level()? < feature_level(),
             daemons_older: count_of(older.count()),
             ..self.read(recorded)?
         })

@@ -210,8 +210,7 @@ impl Core {
         if crate::machine::version::is_of_client(&command) {
             self.lead().await?;
         }
-        let needed = level::needed(&command);
-        if needed > 0 && self.level()? < needed {
+        if self.level()? < level::needed(&command) {
             return Err(CallError::NotFinalised);
         }
         let envelope = Envelope { now_unix_ms: clock::unix_ms(), request, command };

@@ -9,20 +9,19 @@
 use super::convert::count_of;
 use super::{CallError, Core, Result, convert, names};
 use crate::balance::{self, LedCopyset};
+use crate::machine::Step;
 use crate::machine::command::Command;
 use crate::machine::moves::{ReplicaStatus, replica_status};
 use crate::machine::row::{
-    BackupRow, ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
+    ChunkserverRow, CopysetRow, MoveRow, MoveState, OutReason, OutRow, PoolNameRow,
     RebalanceLimitRow, RebalancePausedRow, ReplicaRow,
 };
 use crate::machine::tx::Tx;
-use crate::machine::{Step, level};
 use crate::rebalance::{DiskRoom, Transfer};
 use crate::rebuild::{CandidateDisk, ClusterScene, MoveAction};
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_common::limits::MOVE_BYTES_PER_SECOND_MIN;
 use ogee_common::{clock, sim};
-use ogee_proto::data::COPY_UP_SINCE;
 use ogee_proto::mds::{self, Empty};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::Ordering;
@@ -41,10 +40,8 @@ impl Core {
                 copysets_max: self.copysets_max,
                 ..ClusterScene::default()
             };
-            let has_copy_ups = tx.has_under::<BackupRow>(&())?;
             let steady = self.live.steady(STEADY_FOR);
-            // Do not rebalance until the upgrade is finalised.
-            scene.rebalance_paused = level::of(tx)? == 0 || tx.has::<RebalancePausedRow>(&())?;
+            scene.rebalance_paused = tx.has::<RebalancePausedRow>(&())?;
             let leaders =
                 scene.copysets.iter().map(|(id, _)| (*id, self.live.leader(*id).chunkserver));
             scene.leaders = leaders.collect();
@@ -52,8 +49,6 @@ impl Core {
                 let pool = tx.get::<PoolNameRow>(&row.pool)?.map(|PoolNameRow(pool)| pool);
                 let up = self.live.is_up(id);
                 let vitals = self.live.vitals(id).0;
-                let understands = !has_copy_ups
-                    || vitals.as_ref().is_some_and(|v| v.protocol >= u32::from(COPY_UP_SINCE));
                 let room = vitals.as_ref().filter(|v| v.capacity_bytes > 0).map(|v| {
                     let used_bytes = v.capacity_bytes.saturating_sub(v.free_bytes);
                     DiskRoom {
@@ -65,8 +60,7 @@ impl Core {
                 scene.failed.extend(vitals.filter(|_| up).into_iter().flat_map(|v| v.failed));
                 let steady = steady.contains(&id);
                 let out = tx.has::<OutRow>(&id)?;
-                let candidate =
-                    CandidateDisk { zone: row.zone, pool, up, steady, out, understands, room };
+                let candidate = CandidateDisk { zone: row.zone, pool, up, steady, out, room };
                 scene.chunkservers.insert(id, candidate);
             }
             scene.replica_bytes =

@@ -37,7 +37,7 @@ pub(crate) fn meet(
     Ok(roster_store.meet(r))
 }
 
-/// The roster. Empty if an older build has led so far, or while the cluster is being formed.
+/// The roster. Empty while the cluster is being formed.
 fn rows_of(core: &Core) -> Result<Roster> {
     core.read(|tx| Ok(roster(tx)?))
 }
@@ -47,7 +47,7 @@ impl Core {
         check_cluster(&self.nodes, &r.cluster)?;
         let asking = r.node.ok_or(CallError::Argument { what: "node", wanted: "who asks" })?;
         let instance: Option<[u8; 16]> = asking.instance[..].try_into().ok();
-        let instance = instance.filter(|i| asking.id != 0 || *i != [0; 16]);
+        let instance = instance.filter(|i| *i != [0; 16]);
         let instance =
             instance.ok_or(CallError::Argument { what: "instance", wanted: "16 random bytes" })?;
         let addr = names::addr(&asking.addr)?;

@@ -47,11 +47,9 @@ impl Core {
             host: names::name("host", &r.host)?,
             capacity_bytes: r.capacity_bytes,
         };
+        names::id("incarnation", r.incarnation)?;
         self.lead_even_if_outdated().await?;
-        let level = self.level()?;
-        if r.level < level {
-            return Err(CallError::OlderBuild);
-        }
+        self.refuse_older_build(r.level)?;
         if r.id != 0 {
             self.begin_lead().await?;
             let seen = self.seen_of_disk(r.id, r.seen.as_ref())?;
@@ -63,7 +61,7 @@ impl Core {
         if !r.new_disk
             && let Err(taken) = self.read(|tx| identity::refuse_taken_address(tx, &new))
         {
-            return refused(taken, r.incarnation);
+            return refused(taken);
         }
         if r.ask_only {
             return Ok(Reply::default());
@@ -78,9 +76,6 @@ impl Core {
             return Ok(reply);
         }
         self.live.restarted(holder.id);
-        if r.incarnation == 0 || level == 0 {
-            return self.register_older_build(new).await;
-        }
         self.claim(new, &holder, &r).await
     }
 
@@ -119,19 +114,12 @@ impl Core {
         }
         // `high_water_mark` never decreases across a restart. A lower value means a copy of the
         // disk.
-        let is_as_left = r.incarnation == 0
-            || r.high_water_mark
-                >= holder.identity.high_water_mark.max(self.claims.high_water_mark(id));
+        let is_as_left = r.high_water_mark
+            >= holder.identity.high_water_mark.max(self.claims.high_water_mark(id));
         let is_restart =
             row.addr == new.addr && is_as_left && !self.claims.was_replaced(id, r.incarnation);
-        if (r.incarnation != 0 && r.incarnation == incarnation)
-            || is_restart
-            || self.claims.is_silent(id)
-        {
+        if r.incarnation == incarnation || is_restart || self.claims.is_silent(id) {
             return Ok(None);
-        }
-        if r.incarnation == 0 {
-            return Err(CommandRefusal::WrongIdentity(id).into());
         }
         if self.claims.lives_beside(id, r.incarnation) {
             let holder = Some(holder_of(id, row));
@@ -187,7 +175,7 @@ impl Core {
                 // Another process won the race. Wait to see which one is alive.
                 return Ok(Reply { wait: true, ..Default::default() });
             }
-            Err(error) => return refused(error, r.incarnation),
+            Err(error) => return refused(error),
             Ok(outcome) => outcome,
         };
         let CommandOutcome::Claimed { id, cluster, older_than } = outcome else {
@@ -202,18 +190,6 @@ impl Core {
         self.displace_others(id)?;
         self.confirmed_by(id)?;
         Ok(Reply { high_water_mark: older_than, accepted, ..granted(id, cluster) })
-    }
-
-    /// Registers without an incarnation: the chunkserver sent none, or the cluster is at level 0.
-    async fn register_older_build(&self, new: Registration) -> Result<Reply> {
-        match self.propose(Command::RegisterChunkserver(new)).await? {
-            CommandOutcome::Registered { id, cluster } => {
-                self.displace_others(id)?;
-                self.confirmed_by(id)?;
-                Ok(granted(id, cluster))
-            }
-            _ => Err(CallError::OTHER_OUTCOME),
-        }
     }
 
     /// Marks other chunkservers with the same address as down: their disk or directory was
@@ -283,8 +259,7 @@ impl Core {
     }
 
     /// Returns `None` if the heartbeat comes from the identity's holder, or else the reply to send.
-    /// Fails with `WrongCluster` for an older build, which understands no such reply.
-    pub(super) async fn refuse_stranger(
+    pub(super) fn refuse_stranger(
         &self,
         id: ChunkserverId,
         row: &ChunkserverRow,
@@ -294,16 +269,8 @@ impl Core {
             return Ok(None);
         }
         let known = self.read(|tx| identity::of(tx, id))?;
-        // The rows store no incarnations until the upgrade is finalised.
-        let incarnation = if self.level()? == 0 { 0 } else { r.incarnation };
-        let is_at_home = r.addr.is_empty() || r.addr == row.addr;
-        if incarnation == 0 && !is_at_home {
-            // Older builds register only at startup, and may have moved while the MDS was down.
-            if !self.claims.is_silent(id) {
-                return Err(CommandRefusal::WrongIdentity(id).into());
-            }
-            self.moved(id, row, &r.addr).await?;
-        } else if incarnation != 0 && (incarnation != known.incarnation || !is_at_home) {
+        let incarnation = names::id("incarnation", r.incarnation)?;
+        if incarnation != known.incarnation || r.addr != row.addr {
             if self.claims.lives_beside(id, incarnation) {
                 let holder = Some(holder_of(id, row));
                 return Ok(Some(mds::HeartbeatReply { holder, ..Default::default() }));
@@ -314,20 +281,8 @@ impl Core {
         Ok(None)
     }
 
-    /// Updates the address of a chunkserver that runs an older build.
-    async fn moved(&self, id: ChunkserverId, row: &ChunkserverRow, addr: &str) -> Result<()> {
-        let ChunkserverRow { uuid, pool, zone, host, capacity_bytes, .. } = row.clone();
-        let addr = names::addr(addr)?;
-        let registration =
-            Registration { uuid, id, cluster: None, addr, pool, zone, host, capacity_bytes };
-        self.propose(Command::RegisterChunkserver(registration)).await.map(|_| ())
-    }
-
     /// Writes the disks' high-water marks to the log, if a save is due.
     pub(crate) async fn save_high_water_marks(&self) -> Result<()> {
-        if self.level()? == 0 {
-            return Ok(());
-        }
         let marks = self.claims.unsaved();
         if !marks.is_empty() {
             let command = IdentityCommand::SaveHighWaterMarks { marks: marks.clone() };
@@ -346,11 +301,10 @@ fn holder_of(id: ChunkserverId, row: &ChunkserverRow) -> mds::Holder {
     mds::Holder { chunkserver: id.0, addr: row.addr.clone(), host: row.host.clone() }
 }
 
-/// Turns `AddressTaken` into a reply that names the previous holder, if the caller supports that.
-fn refused(error: CallError, incarnation: u64) -> Result<Reply> {
+/// Turns `AddressTaken` into a reply that names the previous holder.
+fn refused(error: CallError) -> Result<Reply> {
     if let CallError::Refused(refusal) = &error
         && let CommandRefusal::AddressTaken { id, addr, host } = &**refusal
-        && incarnation != 0
     {
         let holder = mds::Holder { chunkserver: id.0, addr: addr.clone(), host: host.clone() };
         return Ok(Reply { holder: Some(holder), ..Default::default() });

@@ -142,14 +142,12 @@ impl Core {
             let row: VolumeRow = core.row(&volume)?.ok_or(CommandRefusal::VolumeGone)?;
             let ends = row.attached.filter(|_| r.detach).map(|a| a.epoch);
             let command = match core.trash_until(&path)? {
-                // Older builds may still be running.
-                _ if core.level()? == 0 => Command::RollbackVolume { path, snapshot: name, ends },
                 Some(until_unix_ms) => {
                     let rollback =
                         TrashCommand::Rollback { path, snapshot: name, ends, until_unix_ms };
                     Command::Trash(rollback)
                 }
-                None => Command::RollbackForReaders { path, snapshot: name, ends },
+                None => Command::RollbackVolume { path, snapshot: name, ends },
             };
             core.finish_rollback(core.change_volume(id, command).await?, r.detach).await
         });

@@ -20,7 +20,6 @@ use crate::placement::PlacementError;
 use crate::refusal::{self, CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::ChunkserverId;
 use ogee_common::name::NameError;
-use ogee_proto::data::COPY_UP_SINCE;
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
 use ogee_raft::RaftError;
 use std::error::Error;
@@ -72,30 +71,11 @@ pub(crate) enum CallError {
     /// A quiesce in a group broke before the consistency point.
     #[error("a client came back or went away while it was quiesced; try again")]
     QuiesceBroken,
-    /// These chunkservers run an older build, which would skip writes of a lazily restored volume.
-    #[error(
-        "a volume on a backup needs version {COPY_UP_SINCE} of the data protocol, which {} of its pool do not speak: upgrade all chunkservers first",
-        list(chunkservers.iter())
-    )]
-    OldChunkservers { chunkservers: Vec<ChunkserverId> },
-    /// These chunkservers have not reported their protocol version in this term.
-    #[error(
-        "it is not known whether {} of its pool are of a build that can hold a volume on a backup: they were not heard of; start them, or wait until \
-         their replicas were rebuilt elsewhere",
-        list(chunkservers.iter())
-    )]
-    Unheard { chunkservers: Vec<ChunkserverId> },
     /// Nodes of an older build could not read the command.
     #[error(
         "this works once all daemons are upgraded and the upgrade is finalised; see: ogee cluster upgrade"
     )]
     NotFinalised,
-    /// The trash needs a finalised upgrade, and the MDS must not delete permanently instead.
-    #[error(
-        "the cluster has no trash until its upgrade is finalised (ogee cluster upgrade); to delete it for good now, \
-         add --now"
-    )]
-    NoTrashYet,
     /// The upgrade cannot be finalised: these daemons run an older build.
     #[error("{} of an older version: upgrade {} first", all(daemons), if daemons.len() == 1 { "it" } else { "them" })]
     OlderDaemons { daemons: Vec<String> },
@@ -182,9 +162,7 @@ impl CallError {
             Self::Name { .. }
             | Self::Argument { .. }
             | Self::Twice { .. }
-            | Self::OldChunkservers { .. }
             | Self::NotFinalised
-            | Self::NoTrashYet
             | Self::OlderBuild
             | Self::BadCopy(_)
             | Self::BadPage(_)
@@ -207,7 +185,6 @@ impl CallError {
             | Self::FreshnessUnknown
             | Self::CopyGone
             | Self::Copy(_)
-            | Self::Unheard { .. }
             | Self::QuiesceBroken
             | Self::Raft(_)
             | Self::TimedOut { .. }

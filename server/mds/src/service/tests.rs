@@ -8,6 +8,7 @@ use crate::leader_tasks;
 use crate::liveness::{ReportedLeader, Vitals};
 use crate::log::{Lead, ReplicatedLog};
 use crate::machine::command::{Command, CommandOutcome, Envelope};
+use crate::machine::namespace::VolumeSelector;
 use crate::machine::row::{ClusterRow, Consistency, SnapshotRow, SnapshotState};
 use crate::machine::tests::{Bench, GIB};
 use crate::machine::{MdsMachine, SharedRows, attach, namespace};
@@ -245,7 +246,7 @@ async fn a_node_that_does_not_lead_refuses_and_ends_streams() {
         core.stat_volume(StatVolumeRequest { path: "a".into() }).await.expect_err("not the leader");
     assert!(matches!(&error, CallError::NotLeader { leader } if leader == "127.0.0.1:2"));
     assert_eq!(error.kind(), MdsErrorKind::NotLeader);
-    let delete = Command::DeleteVolume { path: "a".into(), owner: String::new() };
+    let delete = Command::DeleteVolume { path: "a".into(), owner: String::new(), takes: false };
     assert!(matches!(core.propose(delete).await, Err(CallError::NotLeader { .. })));
     log.lead.send_replace(Lead { stopped: true, ..Lead::default() });
     leader_tasks.await.expect("the leader tasks end with the replica");
@@ -261,7 +262,7 @@ async fn a_snapshot_starts_again_when_the_volume_changes_under_it() {
     let expected = core.read(|tx| attach::expected(tx, &row)).expect("expected");
     // Somebody attaches between the look and the command.
     let attached = Command::AttachVolume {
-        path: "a".into(),
+        volume: VolumeSelector::Path("a".into()),
         client: 9,
         description: String::new(),
         takes_over: None,
@@ -331,12 +332,16 @@ async fn a_resume_fails_if_another_writer_came_and_went_after_the_check() {
     let volume = bench.row("a").0;
     let (core, log) = service(bench);
     let steal = Command::AttachVolume {
-        path: "a".into(),
+        volume: VolumeSelector::Path("a".into()),
         client: 2,
         description: String::new(),
         takes_over: Some(own),
     };
-    let detach = Command::DetachVolume { volume, epoch: ogee_common::id::AttachEpoch(own.0 + 1) };
+    let detach = Command::DetachVolume {
+        volume,
+        epoch: ogee_common::id::AttachEpoch(own.0 + 1),
+        unclean: false,
+    };
     let resume = ogee_proto::mds::AttachVolumeRequest {
         path: "a".into(),
         client: 1,
@@ -456,9 +461,8 @@ async fn a_resume_that_races_with_a_rollback_is_never_granted() {
     let (core, log) = attached_with_snapshot();
     let row = || core.read(|tx| namespace::volume(tx, "a")).expect("volume");
     let (volume, before) = row();
-    let detach = Command::DetachVolume { volume, epoch: before.epoch };
-    let rollback =
-        Command::RollbackForReaders { path: "a".into(), snapshot: "s".into(), ends: None };
+    let detach = Command::DetachVolume { volume, epoch: before.epoch, unclean: false };
+    let rollback = Command::RollbackVolume { path: "a".into(), snapshot: "s".into(), ends: None };
     let resume = ogee_proto::mds::AttachVolumeRequest {
         path: "a".into(),
         client: 1,
@@ -502,4 +506,21 @@ async fn a_clock_that_is_ahead_does_not_empty_the_trash_at_once() {
         core.empty_trash().await.expect("looked");
         assert_eq!(core.rows::<DeletedVolumeRow>().expect("rows").len(), left);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_command_of_a_newer_level_stays_out_of_the_log_until_the_upgrade_is_finalised() {
+    let mut bench = Bench::empty();
+    bench.run(Command::FormCluster { cluster: [1; 16] }).expect("form");
+    let (core, _) = service(bench);
+    let newer = || Command::LimitRebalance { bytes_per_second: 1 };
+    let applied = core.log.applied();
+    assert!(matches!(core.propose(newer()).await, Err(CallError::NotFinalised)));
+    assert_eq!(core.log.applied(), applied);
+    core.refuse_older_build(1).expect("a chunkserver may still go back");
+
+    core.propose(Command::RaiseLevel { level: 2 }).await.expect("finalise");
+    core.propose(newer()).await.expect("every node knows it");
+    assert_eq!(core.log.applied(), applied + 2);
+    assert!(matches!(core.refuse_older_build(1), Err(CallError::OlderBuild)));
 }

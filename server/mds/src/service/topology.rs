@@ -11,13 +11,12 @@ use crate::machine::row::{
     TaskTodoRow,
 };
 use crate::machine::tx::Tx;
-use crate::machine::{Step, layers, level, tasks, topology};
+use crate::machine::{Step, layers, tasks, topology};
 use crate::placement::{self, Disk, PlacementError};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId, Term};
 use ogee_common::limits::COPYSETS_PER_CHUNKSERVER_LIMIT;
 use ogee_common::rng;
-use ogee_proto::data::{MERGE_SINCE, NOBODY_READS, RECLAIM_SINCE};
 use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -29,29 +28,13 @@ const DONE_PER_HEARTBEAT_MAX: usize = 4096;
 /// Maximum copyset reports per heartbeat. Replicas that moved away are reported for a while too.
 const REPORTS_MAX: usize = 2 * COPYSETS_PER_CHUNKSERVER_LIMIT as usize;
 
-/// Whether the chunkservers support a task's log entries. `reclaims` says that all support Reclaim;
-/// `merges` says that their support for incremental merges is known.
-fn may_be_ordered(task: &TaskRow, reclaims: bool, merges: impl Fn() -> bool) -> bool {
-    match task.kind {
-        TaskKind::DropVersion { next: NOBODY_READS, .. } => reclaims,
-        TaskKind::DropVersion { .. } => merges(),
-        _ => true,
-    }
-}
-
-/// A task for a chunkserver, without its copysets. `steps` says whether a merge may be incremental.
-fn layer_task(
-    tx: &Tx<'_>,
-    id: u64,
-    row: &TaskRow,
-    steps: impl Fn() -> Option<bool>,
-) -> Step<mds::LayerTask> {
+/// A task for a chunkserver, without its copysets.
+fn layer_task(tx: &Tx<'_>, id: u64, row: &TaskRow) -> Step<mds::LayerTask> {
     let kind = match row.kind {
         TaskKind::Seal(seq) => Kind::Seal(seq.0),
         TaskKind::DropLayer => Kind::DropLayer(mds::Empty {}),
         TaskKind::DropVersion { after, seq, next } => {
-            let steps = steps().unwrap_or_default();
-            Kind::DropVersion(mds::DropVersion { after: after.0, seq: seq.0, next: next.0, steps })
+            Kind::DropVersion(mds::DropVersion { after: after.0, seq: seq.0, next: next.0 })
         }
         TaskKind::Flatten { needed } => {
             let ancestry = layers::ancestry(tx, &tx.expect(&row.layer)?)?;
@@ -73,18 +56,15 @@ impl Core {
         let witness = Witness { id, addr: &r.addr, cluster: &r.cluster, seen };
         if !self.may_order(&witness).await? {
             self.observed_replicas.note(&r);
-            if r.cluster.is_empty() {
-                // An older build would mistake the empty reply for orders.
-                return Err(CommandRefusal::Outdated { chunkserver: id }.into());
-            }
             let recovery = self.recovery.wanted_from(id);
             return Ok(mds::HeartbeatReply { outdated: true, recovery, ..Default::default() });
         }
         self.observed_replicas.clear();
         let row = self.read(|tx| topology::identified(tx, id, uuid))?;
-        if let Some(reply) = self.refuse_stranger(id, &row, &r).await? {
+        if let Some(reply) = self.refuse_stranger(id, &row, &r)? {
             return Ok(reply);
         }
+        self.refuse_older_build(r.level)?;
         self.confirmed_by(id)?;
         let copied = r.copysets.iter().filter(|c| c.copied_bytes > 0);
         let vitals = Vitals {
@@ -170,21 +150,12 @@ impl Core {
             let of_pool = topology::chunkservers_of(tx, &row.pool)?;
             let addrs: HashMap<ChunkserverId, String> =
                 of_pool.into_iter().map(|(id, row)| (id, row.addr)).collect();
-            // A chunkserver with a Reclaim entry in its log cannot be downgraded.
-            let is_final = level::of(tx)? > 0;
-            let reclaim =
-                is_final && self.all_speak(RECLAIM_SINCE, addrs.keys().copied()) == Some(true);
-            let steps =
-                std::cell::LazyCell::new(|| self.all_speak(MERGE_SINCE, addrs.keys().copied()));
             let mut work: BTreeMap<u64, mds::LayerTask> = BTreeMap::new();
             for report in r.copysets.iter().filter(|c| c.leader == id.0) {
                 for (task, row) in tasks::of_copyset(tx, CopysetId(report.copyset))? {
-                    if !may_be_ordered(&row, reclaim, || steps.is_some()) {
-                        continue;
-                    }
                     let task = match work.entry(task) {
                         Entry::Occupied(known) => known.into_mut(),
-                        Entry::Vacant(new) => new.insert(layer_task(tx, task, &row, || *steps)?),
+                        Entry::Vacant(new) => new.insert(layer_task(tx, task, &row)?),
                     };
                     task.copysets.push(report.copyset);
                 }
@@ -212,15 +183,13 @@ impl Core {
                     .map(|o| mds::HandOver { copyset: o.copyset.0, replica: o.to.0 })
                     .collect(),
                 version: Some(freshness::message(version)),
-                keep_copy: is_final
-                    && self.copies.is_due(
-                        id,
-                        rank,
-                        freshness::from_message(r.copy.as_ref()),
-                        version,
-                    ),
+                keep_copy: self.copies.is_due(
+                    id,
+                    rank,
+                    freshness::from_message(r.copy.as_ref()),
+                    version,
+                ),
                 recovery: self.recovery.wanted_from(id),
-                reclaim,
                 scrub: self.live.scrub_order(id),
                 verify: self.live.verify_order(id),
                 host: own.map(|(id, row)| self.copyset(*id, row, &addrs)).collect(),
@@ -231,13 +200,6 @@ impl Core {
                 ..orders
             })
         })
-    }
-
-    /// Whether all live chunkservers in `ids` support data protocol version `since`. `None` if one
-    /// has not reported yet.
-    fn all_speak(&self, since: u16, ids: impl Iterator<Item = ChunkserverId>) -> Option<bool> {
-        let mut up = ids.filter(|id| self.live.is_up(*id));
-        up.try_fold(true, |all, id| Some(self.live.vitals(id).0?.protocol >= since.into() && all))
     }
 
     fn copyset(

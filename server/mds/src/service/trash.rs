@@ -121,12 +121,6 @@ impl Core {
         self.described(self.change_volume(None, Command::Trash(command)).await?)
     }
 
-    /// Fails while older builds, which have no trash, may be running. Deleting permanently instead
-    /// would lose data that the user meant to keep.
-    fn check_trash(&self) -> Result<()> {
-        if self.level()? == 0 { Err(CallError::NoTrashYet) } else { Ok(()) }
-    }
-
     /// Moves a volume to the trash, or deletes it if the trash is disabled.
     pub(crate) async fn trash_volume(
         &self,
@@ -146,7 +140,6 @@ impl Core {
             };
             return done.map(|_| mds::Trashed::default());
         };
-        self.check_trash()?;
         let command = TrashCommand::TrashVolume { path, owner, takes, until_unix_ms };
         match self.propose_once(id, Command::Trash(command)).await? {
             CommandOutcome::Volume(info) => {
@@ -174,7 +167,6 @@ impl Core {
         let Some(until_unix_ms) = self.trash_until(&path)? else {
             return self.delete_snapshot(id, r).await.map(|_| mds::Trashed::default());
         };
-        self.check_trash()?;
         let _op_guard = self.ops.wait(self.volume_at(&path)?).await;
         let command = TrashCommand::TrashSnapshot { path, name, until_unix_ms };
         self.propose_once(id, Command::Trash(command)).await?;

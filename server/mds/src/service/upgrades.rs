@@ -5,8 +5,8 @@
 //!   level as before: both builds work ─────> every daemon is new: raise ──> new commands and rows
 //! ```
 //! Invariant: the level rises only if every live daemon supports it. An older daemon that was
-//! silent at the time is refused when it returns: it cannot decode the commands in its log, so it
-//! stops before it does anything else.
+//! silent at the time is refused when it returns: an MDS node stops, and a chunkserver can neither
+//! register nor get orders.
 
 use super::{CallError, Core, Result};
 use crate::liveness::{Health, Vitals};
@@ -14,7 +14,7 @@ use crate::machine::command::Command;
 use crate::machine::level;
 use crate::machine::row::{ChunkserverRow, VolumeRow};
 use ogee_proto::data::{PROTOCOL_MAX, PROTOCOL_MIN};
-use ogee_proto::{BUILD_VERSION, FEATURE_LEVEL, mds};
+use ogee_proto::{BUILD_VERSION, feature_level, mds};
 use std::collections::BTreeMap;
 
 fn name(daemon: &mds::DaemonVersion) -> String {
@@ -27,7 +27,7 @@ fn objection(daemons: &[mds::DaemonVersion], without_silent: bool) -> Option<Cal
     let named = |wanted: &dyn Fn(&&mds::DaemonVersion) -> bool| {
         daemons.iter().filter(|d| wanted(d)).map(name).collect::<Vec<_>>()
     };
-    let older = named(&|d| d.up && d.level < FEATURE_LEVEL);
+    let older = named(&|d| d.up && d.level < feature_level());
     if !older.is_empty() {
         return Some(CallError::OlderDaemons { daemons: older });
     }
@@ -40,6 +40,11 @@ impl Core {
         self.read(|tx| Ok(level::of(tx)?))
     }
 
+    /// Refuses a chunkserver whose build does not know the cluster's level.
+    pub(super) fn refuse_older_build(&self, level: u32) -> Result<()> {
+        if level < self.level()? { Err(CallError::OlderBuild) } else { Ok(()) }
+    }
+
     /// Every daemon of the cluster, with what is known of its build.
     pub(super) fn daemon_versions(&self) -> Result<Vec<mds::DaemonVersion>> {
         let own = self.nodes.own.number;
@@ -48,7 +53,7 @@ impl Core {
             let build = if node.id == own {
                 mds::DaemonVersion {
                     version: BUILD_VERSION.to_owned(),
-                    level: FEATURE_LEVEL,
+                    level: feature_level(),
                     protocol_min: PROTOCOL_MIN.into(),
                     protocol_max: PROTOCOL_MAX.into(),
                     ..mds::DaemonVersion::default()
@@ -87,16 +92,16 @@ impl Core {
     ) -> Result<mds::ClusterVersions> {
         self.lead_even_if_outdated().await?;
         let daemons = self.daemon_versions()?;
-        if r.finalize && self.level()? < FEATURE_LEVEL {
+        if r.finalize && self.level()? < feature_level() {
             if let Some(objection) = objection(&daemons, r.without_silent) {
                 return Err(objection);
             }
-            self.propose(Command::RaiseLevel { level: FEATURE_LEVEL }).await?;
-            tracing::info!(target: "controlpath", level = FEATURE_LEVEL, "the upgrade is finalised");
+            self.propose(Command::RaiseLevel { level: feature_level() }).await?;
+            tracing::info!(target: "controlpath", level = feature_level(), "the upgrade is finalised");
         }
         Ok(mds::ClusterVersions {
             level: self.level()?,
-            newest: FEATURE_LEVEL,
+            newest: feature_level(),
             daemons,
             clients: self.client_versions()?,
         })
@@ -124,12 +129,13 @@ mod tests {
     #[test]
     fn an_upgrade_ends_when_every_daemon_is_known_to_be_new() {
         let daemon = |id, level, up| mds::DaemonVersion { id, level, up, ..Default::default() };
-        let new = daemon(1, FEATURE_LEVEL, true);
+        let new = daemon(1, feature_level(), true);
         assert!(objection(&[new.clone(), new.clone()], false).is_none());
-        let older =
-            objection(&[new.clone(), daemon(2, 0, true)], true).expect("refused").to_string();
+        let older = objection(&[new.clone(), daemon(2, feature_level() - 1, true)], true)
+            .expect("refused")
+            .to_string();
         assert!(older.contains("chunkserver 2") && !older.contains("chunkserver 1"), "{older}");
-        let silent = [new, daemon(3, FEATURE_LEVEL, false)];
+        let silent = [new, daemon(3, feature_level(), false)];
         let text = objection(&silent, false).expect("refused").to_string();
         assert!(text.contains("chunkserver 3") && text.contains("--without-silent"), "{text}");
         assert!(objection(&silent, true).is_none());

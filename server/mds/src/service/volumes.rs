@@ -4,13 +4,10 @@ use super::{CallError, Core, RequestId, Result, convert, names};
 use crate::machine::command::{Command, CommandOutcome, VolumeInfo};
 use crate::machine::info::Listing;
 use crate::machine::namespace::VolumeSelector;
-use crate::machine::row::{ScheduleRow, VolumeOptionsRow};
-use crate::machine::taking::TakingCommand;
 use crate::machine::trash::hours_of;
 use crate::machine::tx::Tx;
 use crate::machine::{Step, flatten, info, options};
 use ogee_common::id::VolumeId;
-use ogee_common::limits::SCHEDULES_MAX;
 use ogee_proto::mds;
 
 /// Maximum entries per page of a listing.
@@ -59,12 +56,8 @@ impl Core {
         let owner = names::owner(&r.owner)?;
         let create_parents = r.create_parents;
         let (pool, options) = names::pool_and_options(&r)?;
-        // Prefer the older command, which older builds can decode.
-        let command = if options == VolumeOptionsRow::default() {
-            Command::CreateVolume { path, size_bytes, owner, create_parents, pool }
-        } else {
-            Command::CreateVolumeWith { path, size_bytes, owner, create_parents, pool, options }
-        };
+        let command =
+            Command::CreateVolume { path, size_bytes, owner, create_parents, pool, options };
         self.described(self.change_volume(id, command).await?)
     }
 
@@ -85,7 +78,7 @@ impl Core {
     ) -> Result<mds::Empty> {
         let path = names::path("path", &r.path)?;
         let owner = names::owner(&r.owner)?;
-        self.propose_once(id, Command::DeleteVolume { path, owner }).await?;
+        self.propose_once(id, Command::DeleteVolume { path, owner, takes: false }).await?;
         Ok(mds::Empty {})
     }
 
@@ -97,7 +90,7 @@ impl Core {
     ) -> Result<mds::Empty> {
         let path = names::path("path", &r.path)?;
         let owner = names::owner(&r.owner)?;
-        let command = Command::Taking(TakingCommand::Delete { path, owner });
+        let command = Command::DeleteVolume { takes: true, path, owner };
         if let CommandOutcome::Volume(info) = self.propose_once(id, command).await? {
             self.clients.ended(info.id, info.epoch);
         }
@@ -112,21 +105,9 @@ impl Core {
         let path = names::path("path", &r.path)?;
         let new_path = names::path("new path", &r.new_path)?;
         let create_parents = r.create_parents;
-        self.lead().await?;
-        // With the older command, schedules would apply to the next volume that gets the old name.
-        let is_needed = r.with_schedules && (self.level()? > 0 || self.is_scheduled(&path)?);
-        let command = if is_needed {
-            Command::RenameWithSchedules { path, new_path, create_parents }
-        } else {
-            Command::RenameVolume { path, new_path, create_parents }
-        };
+        let with_schedules = r.with_schedules;
+        let command = Command::RenameVolume { path, new_path, create_parents, with_schedules };
         self.described(self.change_volume(id, command).await?)
-    }
-
-    fn is_scheduled(&self, path: &str) -> Result<bool> {
-        let quoted = serde_json::Value::from(path).to_string();
-        let schedules = self.read(|tx| Ok(tx.scan::<ScheduleRow>(&(), None, SCHEDULES_MAX)?))?;
-        Ok(schedules.iter().any(|(_, row)| row.arguments.contains(&quoted)))
     }
 
     pub(crate) async fn stat_volume(&self, r: mds::StatVolumeRequest) -> Result<mds::Volume> {

@@ -2,12 +2,10 @@
 //! ends.
 
 use crate::cluster;
-use cluster::{Client, Cluster, Fleet, GIB, attach, create, poll, refused, snapshot_of, watch};
+use cluster::{Client, Cluster, Fleet, GIB, attach, create, refused, snapshot_of, watch};
 use ogee_proto::MdsErrorKind;
-use ogee_proto::data::{COPY_UP_SINCE, PROTOCOL_MAX};
 use ogee_proto::mds as m;
 use ogee_proto::mds::attach_event::Event;
-use std::sync::atomic::Ordering;
 
 fn parent() -> m::BackupParent {
     m::BackupParent {
@@ -26,22 +24,7 @@ async fn started() -> (Cluster, Fleet, Client) {
     let cluster = Cluster::start(1);
     let fleet = Fleet::start(&cluster, 4).await;
     let (_, c) = cluster.leader().await;
-    for at in 0..fleet.servers.len() {
-        speaks(&fleet, at, PROTOCOL_MAX.into()).await;
-    }
     (cluster, fleet, c)
-}
-
-/// From now on a chunkserver says that it speaks this version of the data protocol, and the MDS has
-/// heard it.
-async fn speaks(fleet: &Fleet, at: usize, version: u32) {
-    let server = &fleet.servers[at];
-    server.protocol.store(version, Ordering::SeqCst);
-    let before = server.heartbeats.load(Ordering::SeqCst);
-    poll("two heartbeats", || async move {
-        (server.heartbeats.load(Ordering::SeqCst) >= before + 2).then_some(())
-    })
-    .await;
 }
 
 fn reader(path: &str, client: u64) -> m::AttachVolumeRequest {
@@ -159,24 +142,4 @@ async fn clients_that_depend_on_the_layer_hear_that_it_is_complete() {
         .await
         .expect("extend");
     assert!(!next_is_complete(&mut streams[1]).await, "another backup");
-}
-
-#[tokio::test]
-async fn no_volume_is_backed_by_a_backup_while_a_chunkserver_would_skip_its_entries() {
-    let (_cluster, fleet, mut c) = started().await;
-    let request =
-        m::CreateLazyVolumeRequest { volume: Some(create("a", 4 * GIB)), backup: Some(parent()) };
-    // One that does not say is of a build that does not know the question.
-    for version in [u32::from(COPY_UP_SINCE) - 1, 0] {
-        speaks(&fleet, 1, version).await;
-        let (kind, text) = refused(c.create_lazy_volume(request.clone()).await);
-        assert_eq!(
-            (kind, text.contains("upgrade all chunkservers")),
-            (MdsErrorKind::InvalidArgument, true),
-            "{text}"
-        );
-    }
-    c.create_volume(create("plain", 4 * GIB)).await.expect("others need nothing new");
-    speaks(&fleet, 1, u32::from(COPY_UP_SINCE) + 1).await;
-    c.create_lazy_volume(request).await.expect("all understand");
 }

@@ -1,8 +1,7 @@
 //! Several processes with one identity, disks restored from older copies, folders without their
 //! disks: who may speak for a chunkserver. The processes are played by the test.
 
-use crate::cluster::{Client, Cluster, client, poll, registration};
-use ogee_proto::data::PROTOCOL_MAX;
+use crate::cluster::{Client, Cluster, client, heartbeat, poll, registration};
 use ogee_proto::mds as m;
 
 /// A process with the identity of chunkserver `n`.
@@ -61,10 +60,10 @@ impl Process {
                 .map(|(copyset, replica)| m::HeldReplica { copyset: *copyset, replica: *replica })
                 .collect(),
             failed: self.failed.clone(),
-            protocol: PROTOCOL_MAX.into(),
+            cluster: self.claim.cluster.clone(),
             incarnation: self.claim.incarnation,
             high_water_mark: self.high_water_mark,
-            ..Default::default()
+            ..heartbeat()
         };
         let reply = c.heartbeat(request).await.expect("an answer").into_inner();
         for copyset in &reply.host {

@@ -2,7 +2,8 @@
 
 use crate::cluster;
 use cluster::{
-    Cluster, Fleet, GIB, allocate, attach, create, kind, leader_of, poll, registration, snapshot_of,
+    Cluster, Fleet, GIB, allocate, attach, create, heartbeat, kind, leader_of, poll, registration,
+    snapshot_of,
 };
 use ogee_proto::MdsErrorKind as K;
 use ogee_proto::mds::{self as m};
@@ -85,7 +86,8 @@ async fn a_new_disk_at_the_address_of_an_old_one() {
     let (_, mut c) = cluster.leader().await;
     c.register_chunkserver(registration(1)).await.expect("register");
     let new = m::RegisterChunkserverRequest { addr: registration(1).addr, ..registration(9) };
-    check(c.register_chunkserver(new.clone()).await, K::WrongCluster, Code::Unauthenticated);
+    let reply = c.register_chunkserver(new.clone()).await.expect("an answer").into_inner();
+    assert_eq!(reply.holder.map(|holder| holder.chunkserver), Some(1));
     c.register_chunkserver(m::RegisterChunkserverRequest { new_disk: true, ..new })
         .await
         .expect("register");
@@ -101,7 +103,7 @@ async fn a_new_disk_at_the_address_of_an_old_one() {
 async fn room_and_identities() {
     let cluster = Cluster::start(1);
     let (_, mut c) = cluster.leader().await;
-    c.register_chunkserver(registration(1)).await.expect("register");
+    let known = c.register_chunkserver(registration(1)).await.expect("register").into_inner();
     let pool = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets: 0 };
     check(c.create_pool(pool.clone()).await, K::NoSpace, Code::ResourceExhausted);
     let many = m::CreatePoolRequest { replicas: 1, copysets: 51, ..pool.clone() };
@@ -110,18 +112,25 @@ async fn room_and_identities() {
     check(c.create_pool(nine).await, K::InvalidArgument, Code::InvalidArgument);
     let foreign = m::RegisterChunkserverRequest { cluster: vec![1; 16].into(), ..registration(2) };
     check(c.register_chunkserver(foreign).await, K::WrongCluster, Code::Unauthenticated);
-    let heartbeat =
-        m::HeartbeatRequest { chunkserver: 1, uuid: vec![7; 16].into(), ..Default::default() };
-    check(c.heartbeat(heartbeat).await, K::WrongCluster, Code::Unauthenticated);
+    let anonymous = m::RegisterChunkserverRequest { incarnation: 0, ..registration(2) };
+    check(c.register_chunkserver(anonymous).await, K::InvalidArgument, Code::InvalidArgument);
+    let older = m::RegisterChunkserverRequest { level: 1, ..registration(2) };
+    check(c.register_chunkserver(older).await, K::InvalidArgument, Code::InvalidArgument);
+    let m::RegisterChunkserverRequest { uuid, addr, .. } = registration(1);
+    let own = m::HeartbeatRequest {
+        chunkserver: known.id,
+        cluster: known.cluster,
+        uuid,
+        addr,
+        ..heartbeat()
+    };
+    let other_disk = m::HeartbeatRequest { uuid: vec![7; 16].into(), ..own.clone() };
+    check(c.heartbeat(other_disk).await, K::WrongCluster, Code::Unauthenticated);
+    let older = m::HeartbeatRequest { level: 1, ..own.clone() };
+    check(c.heartbeat(older).await, K::InvalidArgument, Code::InvalidArgument);
     // One replica on a disk that is full.
     c.create_pool(m::CreatePoolRequest { replicas: 1, ..pool }).await.expect("pool");
-    let heartbeat = m::HeartbeatRequest {
-        chunkserver: 1,
-        uuid: vec![1; 16].into(),
-        free_bytes: 0,
-        ..Default::default()
-    };
-    c.heartbeat(heartbeat).await.expect("heartbeat");
+    c.heartbeat(m::HeartbeatRequest { free_bytes: 0, ..own }).await.expect("heartbeat");
     c.create_volume(create("a", GIB)).await.expect("create");
     let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
     check(c.allocate_segment(allocate(&grant, 0)).await, K::NoSpace, Code::ResourceExhausted);

@@ -305,22 +305,6 @@ async fn a_node_that_moves_to_another_address_is_found_there() {
 }
 
 #[tokio::test]
-async fn nodes_of_an_older_build_keep_their_numbers_and_take_new_ones_in() {
-    let mut cluster = Cluster::start_as_older(1);
-    let (_, mut leader) = cluster.leader().await;
-    // Until then the node could go back to that build, which knows nothing of nodes that join.
-    let finalize = m::UpgradeClusterRequest { finalize: true, ..Default::default() };
-    leader.upgrade_cluster(finalize).await.expect("every node is new");
-    cluster.join();
-    cluster.join();
-    let list = until(&cluster, 3, 0).await;
-    assert_eq!(list.nodes.iter().map(|n| n.id).collect::<Vec<_>>(), [1, 2, 3]);
-    cluster.nodes[0].stop().expect("stop");
-    cluster.restart(0);
-    until(&cluster, 3, 0).await;
-}
-
-#[tokio::test]
 async fn an_emptied_first_node_that_knows_nobody_forms_no_second_cluster() {
     let mut cluster = Cluster::start(1);
     let _fleet = Fleet::start(&cluster, 1).await;

@@ -3,9 +3,8 @@
 //! test.
 
 use crate::cluster;
-use cluster::{Client, Cluster, DEADLINE, registration};
+use cluster::{Client, Cluster, DEADLINE, heartbeat, registration};
 use ogee_common::clock;
-use ogee_proto::data::PROTOCOL_MAX;
 use ogee_proto::mds::{self as m};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,6 +20,7 @@ struct Player {
 
 #[derive(Default)]
 struct Play {
+    cluster: bytes::Bytes,
     players: Vec<Player>,
     /// Members of each group as its leader would report them, and learners.
     groups: BTreeMap<u32, (BTreeSet<u64>, BTreeSet<u64>)>,
@@ -54,8 +54,9 @@ impl Play {
         let request = registration(n);
         let uuid = request.uuid.to_vec();
         let addr = request.addr.clone();
-        let id = c.register_chunkserver(request).await.expect("register").into_inner().id;
-        self.players.push(Player { id, uuid, addr, held: BTreeMap::new() });
+        let reply = c.register_chunkserver(request).await.expect("register").into_inner();
+        self.cluster = reply.cluster;
+        self.players.push(Player { id: reply.id, uuid, addr, held: BTreeMap::new() });
     }
 
     /// The first player that is there and has the copyset leads it.
@@ -117,8 +118,8 @@ impl Play {
                     .map(|(c, r)| m::HeldReplica { copyset: *c, replica: *r })
                     .collect(),
                 failed: self.failed_of(player),
-                protocol: PROTOCOL_MAX.into(),
-                ..m::HeartbeatRequest::default()
+                cluster: self.cluster.clone(),
+                ..heartbeat()
             };
             let reply = c.heartbeat(request).await.expect("an answer").into_inner();
             self.obey(at, reply);

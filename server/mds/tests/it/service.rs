@@ -4,7 +4,6 @@ use crate::cluster;
 use cluster::{Cluster, Fleet, GIB, allocate, attach, create, kind, poll, refused, snapshot_of};
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use ogee_proto::MdsErrorKind;
-use ogee_proto::data::MERGE_SINCE;
 use ogee_proto::mds::layer_task::Kind;
 use ogee_proto::mds::{self as m};
 use ogee_proto::net::Network;
@@ -185,41 +184,6 @@ async fn every_leader_hears_of_a_replica_on_a_full_disk() {
         );
         let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
         assert_eq!((status.chunkservers_up, status.chunkservers_full), (3, u32::from(full)));
-    }
-}
-
-/// An older chunkserver would stop at the log entries of a merge in steps.
-#[tokio::test]
-async fn merges_are_made_in_steps_once_every_chunkserver_knows_them() {
-    let cluster = Cluster::start(1);
-    let fleet = Fleet::start(&cluster, 1).await;
-    let (_, mut c) = cluster.leader().await;
-    let volume = c.create_volume(create("a", GIB)).await.expect("create").into_inner();
-    let grant = c.attach_volume(attach("a", 1, false)).await.expect("attach").into_inner();
-    c.allocate_segment(allocate(&grant, 0)).await.expect("allocate");
-    c.detach_volume(m::DetachVolumeRequest {
-        volume: volume.id,
-        epoch: grant.epoch,
-        ..Default::default()
-    })
-    .await
-    .expect("detach");
-    for (name, protocol) in [("old", MERGE_SINCE - 1), ("new", MERGE_SINCE)] {
-        let server = &fleet.servers[1];
-        server.protocol.store(protocol.into(), Ordering::SeqCst);
-        let heartbeats = server.heartbeats.load(Ordering::SeqCst);
-        poll("two more heartbeats", || async {
-            (server.heartbeats.load(Ordering::SeqCst) > heartbeats + 2).then_some(())
-        })
-        .await;
-        c.create_snapshot(snapshot_of("a", name)).await.expect("snapshot");
-        c.delete_snapshot(m::DeleteSnapshotRequest { path: "a".into(), name: name.into() })
-            .await
-            .expect("delete");
-        let done = poll("the merge", || async { fleet.done(volume.layer).pop() }).await;
-        let Kind::DropVersion(order) = done else { panic!("{done:?}") };
-        assert_eq!(order.steps, protocol == MERGE_SINCE);
-        fleet.servers.iter().for_each(|s| s.done.lock().expect("lock").clear());
     }
 }
 

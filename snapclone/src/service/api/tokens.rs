@@ -117,10 +117,9 @@ impl Tokens {
             let words: Vec<&str> = line.split_whitespace().collect();
             let (name, role, token) = match words[..] {
                 [] => continue,
-                // `read-write` and `read-only` are the names of an earlier build.
-                [name, "admin" | "read-write", token] => (name, TokenRole::Admin, token),
+                [name, "admin", token] => (name, TokenRole::Admin, token),
                 [name, "operator", token] => (name, TokenRole::Operator, token),
-                [name, "viewer" | "read-only", token] => (name, TokenRole::Viewer, token),
+                [name, "viewer", token] => (name, TokenRole::Viewer, token),
                 _ => return Err(TokensError::Line(i + 1)),
             };
             let fits = (TOKEN_BYTES_MIN..=TOKEN_BYTES_MAX).contains(&token.len())
@@ -163,10 +162,9 @@ mod tests {
 
     #[test]
     fn tokens_are_distinguished_by_their_last_character() {
-        let tokens = Tokens::parse(&format!(
-            "# who\nops read-write {A}\n\nmonitor read-only {B} # scraper\n"
-        ))
-        .expect("tokens");
+        let tokens =
+            Tokens::parse(&format!("# who\nops admin {A}\n\nmonitor viewer {B} # scraper\n"))
+                .expect("tokens");
         assert_eq!(tokens.find(A.as_bytes()), Some(("ops", TokenRole::Admin)));
         assert_eq!(tokens.find(B.as_bytes()), Some(("monitor", TokenRole::Viewer)));
         assert_eq!(tokens.find(b""), None);
@@ -178,20 +176,14 @@ mod tests {
     fn files_that_are_of_no_use_are_refused() {
         let parse = |text: &str| Tokens::parse(text).expect_err("refused");
         assert!(matches!(parse("# none\n"), TokensError::Count(0)));
-        assert!(matches!(parse("ops read-write short"), TokensError::Line(1)));
+        assert!(matches!(parse("ops admin short"), TokensError::Line(1)));
         assert!(matches!(parse(&format!("\nops root {A}")), TokensError::Line(2)));
-        assert!(matches!(
-            parse(&format!("ops read-only {A}\nops read-only {B}")),
-            TokensError::Twice(2)
-        ));
-        assert!(matches!(
-            parse(&format!("ops read-only {A}\nb read-only {A}")),
-            TokensError::Twice(2)
-        ));
+        assert!(matches!(parse(&format!("ops viewer {A}\nops viewer {B}")), TokensError::Twice(2)));
+        assert!(matches!(parse(&format!("ops viewer {A}\nb viewer {A}")), TokensError::Twice(2)));
         assert!(matches!(Tokens::load(Path::new("/nowhere/tokens")), Err(TokensError::Read(_))));
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("tokens");
-        std::fs::write(&path, format!("ops read-write {A}\n")).expect("written");
+        std::fs::write(&path, format!("ops admin {A}\n")).expect("written");
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).expect("set");
         assert!(matches!(Tokens::load(&path), Err(TokensError::Mode(0o644))));
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).expect("set");

@@ -224,7 +224,7 @@ async fn all_metadata_is_lost_and_comes_back_from_the_chunkservers() -> Result<(
     cluster.shut_down()
 }
 
-/// As on disks that an older build wrote. The chunkservers are restarted too.
+/// The disks have lost both, and the chunkservers are restarted too.
 #[test]
 #[ignore = "system test"]
 fn without_copy_and_catalog_a_recovery_changes_nothing_and_asks_for_a_backup() -> Result<()> {

@@ -1,60 +1,39 @@
-//! A cluster of the build of 2026-12-23 is upgraded to this one, daemon by daemon and in random
-//! order, under a verified load that goes through a client of the old build. Each daemon also goes
-//! back once.
+//! A rolling upgrade, daemon by daemon and in random order, under a verified load. Each daemon also
+//! goes back once. `OGEE_SEED` chooses the order.
 //!
-//! The old program is `OGEE_OLD_BIN`. Without it the test says that it was left out. `OGEE_SEED`
-//! chooses the order.
+//! The program under test plays the old build too, which needs the feature `test-hooks`. As such it
+//! reports level 1, and its MDS stops at any command or row of level 2.
 
 use anyhow::{Context, Result, ensure};
-use ogee_testkit::cluster::{Cluster, binary};
+use ogee_testkit::cluster::Cluster;
 use ogee_testkit::load::{Load, Running};
-use ogee_testkit::nbd_device::NbdDevice;
 use ogee_testkit::process::is_alive;
-use ogee_testkit::vhost::{Readiness, VhostBackend};
 use ogee_testkit::wait;
+use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
-use std::io::Write as _;
-use std::path::PathBuf;
 
 const SIZE: u64 = 32 << 20;
 const CHUNKSERVERS: u32 = 4;
 const NODES: u32 = 3;
-
-/// `None`: there is none, and everybody is told.
-fn old_build() -> Option<PathBuf> {
-    let path = std::env::var_os("OGEE_OLD_BIN").map(PathBuf::from);
-    if path.is_none() {
-        let text = "---- LEFT OUT: the test of upgrades needs OGEE_OLD_BIN, the ogee of 2026-12-23";
-        // Unlike eprintln! this is shown by tests that pass, too.
-        writeln!(std::io::stderr(), "{text}").expect("standard error works");
-    }
-    path
-}
+const OLD_BUILD: &[(&str, &str)] = &[("OGEE_TEST_LEVEL", "1")];
+/// Needs level 2.
+const NEW_COMMAND: &[&str] = &["cluster", "rebalance", "--limit", "1GiB"];
+const FINALIZE: &[&str] = &["cluster", "upgrade", "--finalize"];
 
 /// The cluster, and what its volumes must hold.
 struct Upgrade {
     cluster: Cluster,
-    builds: [PathBuf; 2],
-    /// Whether the program that is installed is the new one.
-    is_new: bool,
     /// Checksums of volumes and snapshots that nobody writes any more.
     contents: BTreeMap<String, String>,
 }
 
 impl Upgrade {
-    fn install(&mut self, new: bool) -> Result<()> {
-        self.is_new = new;
-        self.cluster.install(&self.builds[usize::from(new)])
-    }
-
     /// Restarts a daemon with one of the builds.
     fn restart(&mut self, daemon: &str, new: bool) -> Result<()> {
         self.cluster.stop(daemon)?;
-        self.install(new)?;
-        self.cluster.revive().with_context(|| {
+        self.cluster.revive_with(if new { &[] } else { OLD_BUILD }).with_context(|| {
             format!("{daemon} starts with the {} build", if new { "new" } else { "old" })
         })
     }
@@ -80,8 +59,7 @@ impl Upgrade {
         write(&volume)?;
         c.ok(&["snapshot", "create", &format!("{volume}@kept")])?;
         write(&volume)?;
-        let rm = ["snapshot", "rm", &format!("{volume}@gone"), "--now"];
-        c.ok(&rm[..if self.is_new { 4 } else { 3 }])?;
+        c.ok(&["snapshot", "rm", &format!("{volume}@gone"), "--now"])?;
         c.ok(&["clone", &format!("{volume}@kept"), &clone])?;
         write(&clone)?;
         for name in [format!("{volume}@kept"), volume, clone] {
@@ -112,8 +90,9 @@ impl Upgrade {
             eprintln!("{name} gets the {} build", if new { "new" } else { "old" });
             self.restart(name, new)?;
             is_new.insert(name, new);
+            self.refuses_new_command()?;
             load.goes_on(running, 50).await?;
-            if rng.random_range(0..3) == 0 {
+            if round % 7 == 3 {
                 self.work(round)?;
             }
         }
@@ -121,38 +100,43 @@ impl Upgrade {
         Ok(())
     }
 
+    /// Whichever build leads, and also when all daemons are new.
+    fn refuses_new_command(&self) -> Result<()> {
+        let refused = self.cluster.refused(NEW_COMMAND)?;
+        ensure!(refused.contains("ogee cluster upgrade"), "{refused}");
+        Ok(())
+    }
+
     /// The upgrade is refused while anybody is old, and done once nobody is. Then new commands
     /// work.
     fn finalise(&mut self) -> Result<()> {
         self.restart("cs-1", false)?;
-        self.install(true)?;
         wait::for_value("the old chunkserver to be named", || {
-            let refused = self.cluster.refused(&["cluster", "upgrade", "--finalize"])?;
-            Ok(refused.contains("older version").then_some(()))
+            let refused = self.cluster.refused(FINALIZE)?;
+            Ok((refused.contains("chunkserver") && refused.contains("older version")).then_some(()))
         })?;
-        let refused = self.cluster.refused(&["volume", "rm", "v-last"])?;
-        ensure!(refused.contains("ogee cluster upgrade"), "{refused}");
         self.restart("cs-1", true)?;
+        self.refuses_new_command()?;
         wait::for_value("the upgrade to be finalised", || {
-            Ok(self.cluster.ok(&["cluster", "upgrade", "--finalize"]).is_ok().then_some(()))
+            Ok(self.cluster.ok(FINALIZE).is_ok().then_some(()))
         })?;
         let versions = self.cluster.json(&["cluster", "upgrade", "--json"])?;
         ensure!(versions["finalised"] == true, "{versions}");
-        Ok(())
+        self.cluster.ok(NEW_COMMAND).map(drop)
     }
 
-    /// What is finalised stays so: the old build refuses, and changes nothing.
+    /// What is finalised stays so: the old build refuses to run, and says why.
     fn cannot_go_back(&mut self) -> Result<()> {
-        for daemon in ["mds-2", "cs-2"] {
+        for (daemon, why) in [("mds-2", "start a newer ogee"), ("cs-2", "of an older version")] {
             self.cluster.stop(daemon)?;
-            self.install(false)?;
             // Two nodes of the MDS are enough, so the command may well succeed.
-            drop(self.cluster.revive());
+            drop(self.cluster.revive_with(OLD_BUILD));
             let pid = self.cluster.daemon(daemon)?.pid;
             wait::for_value(&format!("the old {daemon} to refuse"), || {
                 Ok((!is_alive(pid)).then_some(()))
             })?;
-            self.install(true)?;
+            let log = std::fs::read_to_string(&self.cluster.daemon(daemon)?.log)?;
+            ensure!(log.contains(why), "{log}");
             self.cluster.revive()?;
         }
         Ok(())
@@ -160,30 +144,20 @@ impl Upgrade {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system test"]
 async fn a_cluster_is_upgraded_in_any_order_and_goes_back_until_that_is_finalised() -> Result<()> {
-    let Some(old) = old_build() else { return Ok(()) };
     let seed = std::env::var("OGEE_SEED")
         .ok()
         .map_or(Ok(1), |text| text.parse())
-        .context("OGEE_SEED is no number")?;
+        .context("invalid OGEE_SEED")?;
     eprintln!("seed {seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let cluster = Cluster::start_of(&old, "upgrade", CHUNKSERVERS, NODES)?;
-    let mut upgrade = Upgrade {
-        cluster,
-        builds: [old.clone(), binary()?],
-        is_new: false,
-        contents: BTreeMap::new(),
-    };
+    let cluster = Cluster::start_with_env("upgrade", CHUNKSERVERS, NODES, OLD_BUILD)?;
+    let versions = cluster.json(&["cluster", "upgrade", "--json"])?;
+    ensure!(versions["level"] == 1, "this ogee lacks the feature test-hooks: {versions}");
+    let mut upgrade = Upgrade { cluster, contents: BTreeMap::new() };
     upgrade.cluster.ok(&["volume", "create", "guest", "--size", "32M"])?;
-    let socket = upgrade.cluster.folder().join("guest.nbd");
-    let mds = upgrade.cluster.mds().join(",");
-    // The client keeps the old program until the end.
-    let server =
-        VhostBackend::start("upgrade-nbd", &old, &socket, Readiness::ReadyLine, |command| {
-            command.env("OGEE_MDS", &mds).args(["nbd", "serve", "guest", "--socket"]).arg(&socket);
-        })?;
-    let device = NbdDevice::connect(&socket, "guest").await?;
+    let device = upgrade.cluster.attach("guest").await?;
     let load = Load::new(SIZE, 2, seed);
     let running = load.start(&device, 0);
     load.goes_on(&running, 100).await?;
@@ -196,13 +170,8 @@ async fn a_cluster_is_upgraded_in_any_order_and_goes_back_until_that_is_finalise
     upgrade.cannot_go_back()?;
     upgrade.work(101)?;
     upgrade.check()?;
-    let c = &upgrade.cluster;
-    c.ok(&["volume", "rm", "c101"])?;
-    c.ok(&["trash", "restore", "c101"])?;
-    upgrade.check()?;
     running.finish().await?;
     load.verify(&device).await?;
-    drop(device);
-    server.stop()?;
+    device.detach().await?;
     upgrade.cluster.shut_down()
 }

@@ -29,7 +29,6 @@ fn state() -> HandOverState {
     let state = FrontEndState {
         features: 1 << 32,
         protocol_features: 0x1_0203,
-        size_bytes: 1 << 30,
         owned: true,
         writeback: false,
         arrival: KnownArrival::Used,
@@ -77,7 +76,7 @@ fn the_layout_is_as_documented() {
     let state = state();
     let encoded = state.encode();
     let mut golden = vec![1, 1];
-    for value in [1_u64 << 32, 0x1_0203, 1 << 30] {
+    for value in [1_u64 << 32, 0x1_0203] {
         golden.extend(value.to_le_bytes());
     }
     golden.extend([1, 0, 2, 1, 0]);

@@ -9,7 +9,8 @@ use ogee_chunkserver::store::{
 use ogee_common::checksum::fragment_crcs;
 use ogee_common::id::{AttachEpoch, ChunkIndex, LayerId, Term, VolumeSeq};
 use ogee_proto::data::{
-    Command, LayerHeader, OpenLayerHeader, ReadHeader, Status, WriteHeader, ZeroHeader,
+    Command, DropVersionHeader, LayerHeader, MergeHeader, OpenLayerHeader, ReadHeader, Status,
+    WriteHeader, ZeroHeader,
 };
 use ogee_raft::api::{
     ApplyEntry, EntryKind, LogPos, SnapshotSource, StateMachine, StateMachineError,
@@ -138,4 +139,9 @@ pub async fn read_with_repair(
 
 pub fn must_wait(result: &Result<Vec<u8>, ReadError>) -> bool {
     matches!(result, Err(ReadError::NotReady))
+}
+
+/// Merges the whole of chunk 0 in one entry.
+pub fn merge_chunk(order: DropVersionHeader) -> Command {
+    Command::Merge(MergeHeader { order, chunk: ChunkIndex(0), row: None })
 }

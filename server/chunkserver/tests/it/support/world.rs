@@ -402,8 +402,8 @@ impl World {
         self.command(entry, if is_refused { Status::LayerGone } else { Status::Ok });
     }
 
-    /// In one entry; or in steps, as leaders make them: some are lost, some there twice, and
-    /// another leader may begin anew.
+    /// In one entry per chunk; or in steps, as leaders make them: some are lost, some there twice,
+    /// and another leader may begin anew.
     fn merge(&mut self, order: DropVersionHeader, rng: &mut Rng) {
         let in_steps = rng.chance(2);
         for _ in 0..if in_steps { 1 + rng.below(2) } else { 0 } {
@@ -420,7 +420,9 @@ impl World {
             }
         }
         if !in_steps {
-            self.command(&Command::DropVersion(order), Status::Ok);
+            for chunk in (0..CHUNKS).map(ChunkIndex) {
+                self.command(&Command::Merge(MergeHeader { order, chunk, row: None }), Status::Ok);
+            }
         }
     }
 

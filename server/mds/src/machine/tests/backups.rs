@@ -5,6 +5,7 @@ use super::super::command::{Command, CommandOutcome, Grant};
 use super::super::row::{BackupRow, Consistency, VolumeOptionsRow};
 use super::super::{attach, backups, layers};
 use super::{Bench, GIB, volume};
+use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, LayerId, SegmentIndex};
 
@@ -128,8 +129,13 @@ fn the_row_goes_with_the_layer() {
     volume(lazy_with(&mut b, "a", backup(GIB), placements)).expect("create");
     let snapshot = b.snapshot("a", None, Consistency::Detached).expect("snapshot");
     b.clone_of(&snapshot, "c").expect("clone");
-    b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
-        .expect("rename");
+    b.run(Command::RenameVolume {
+        path: "a".into(),
+        new_path: "z".into(),
+        create_parents: false,
+        with_schedules: false,
+    })
+    .expect("rename");
     assert_eq!(b.read(|tx| backups::list(tx, LayerId(0), 9))[0].2.as_deref(), Some("z"));
     b.delete("c").expect("delete");
     assert_eq!(b.count(BACKUPS_TABLE), 1, "its own volume needs it");
@@ -169,7 +175,7 @@ fn nonsense_is_refused_and_leaves_nothing() {
 fn granted(b: &mut Bench, path: &str) -> Grant {
     let takes_over = b.row(path).1.attached.map(|a| a.epoch);
     let attach = Command::AttachVolume {
-        path: path.into(),
+        volume: VolumeSelector::Path(path.into()),
         client: 5,
         description: String::new(),
         takes_over,
@@ -201,7 +207,8 @@ fn a_grant_has_ancestry_and_backup_of_one_state() {
     // What was granted before another state is what the state was: ancestry and backup, also when
     // the client hears of it later.
     let before = granted(&mut b, "a");
-    b.run(Command::DetachVolume { volume: before.volume.id, epoch: before.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume: before.volume.id, epoch: before.epoch, unclean: false })
+        .expect("detach");
     b.rollback("a", "s").expect("rollback");
     b.run(Command::CompleteBackup { layer }).expect("complete");
     assert_eq!((before.layer, before.backup), (layer, on));

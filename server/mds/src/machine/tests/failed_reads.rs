@@ -1,7 +1,6 @@
 //! A replica whose store fails one read must stop. It must not take the row for missing.
 
 use super::super::command::{Command, Envelope};
-use super::super::taking::TakingCommand;
 use super::super::trash::TrashCommand;
 use super::super::{MdsMachine, SharedRows};
 use super::{Bench, GIB};
@@ -68,8 +67,8 @@ fn no_deletion_goes_on_after_a_failed_read() {
         TrashCommand::TrashVolume { path: path(), owner: owner(), takes: true, until_unix_ms: 9 };
     for command in [
         Command::Trash(to_trash),
-        Command::Taking(TakingCommand::Delete { path: path(), owner: owner() }),
-        Command::DeleteVolume { path: path(), owner: owner() },
+        Command::DeleteVolume { takes: true, path: path(), owner: owner() },
+        Command::DeleteVolume { path: path(), owner: owner(), takes: false },
     ] {
         let envelope = Envelope { now_unix_ms: 1, request: None, command };
         let pos = LogPos { term: Term(1), index: bench.log.len() as u64 };

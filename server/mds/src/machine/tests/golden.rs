@@ -3,7 +3,8 @@
 //! or command is needed then.
 
 use super::super::command::{
-    Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer, encode_answer,
+    COMMAND_VERSION, Command, CommandOutcome, Envelope, ExpectedHead, GroupPart, decode_answer,
+    encode_answer,
 };
 use super::super::identity::{Claim, IdentityCommand};
 use super::super::key::KeyPart;
@@ -12,10 +13,10 @@ use super::super::recovery::RecoveryCommand;
 use super::super::row::*;
 use super::super::schedules::ScheduleCommand;
 use super::super::service_tasks::{ServiceTaskCommand, ServiceTaskHolder, TaskEnd};
-use super::super::taking::TakingCommand;
 use super::super::trash::TrashCommand;
 use super::super::tx::{decode_row, encode_row};
 use super::registration;
+use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PoolId, ReplicaId, SegmentIndex,
@@ -27,13 +28,6 @@ use std::fmt::{Debug, Write as _};
 
 const ROWS: &str = include_str!("../../../tests/golden/rows.txt");
 const COMMANDS: &str = include_str!("../../../tests/golden/commands.txt");
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, b| {
-        write!(text, "{b:02x}").expect("a string takes everything");
-        text
-    })
-}
 
 struct Lines(String);
 
@@ -49,8 +43,8 @@ impl Lines {
             self.0,
             "{number} {} | {} | {}",
             name.replace(' ', "-"),
-            hex(&key_bytes),
-            hex(&value)
+            hex::encode(&key_bytes),
+            hex::encode(&value)
         )
         .expect("text");
     }
@@ -324,9 +318,15 @@ fn commands() -> Vec<Command> {
             owner: owner.clone(),
             create_parents: true,
             pool: "p".into(),
+            options: options_row(),
         },
-        Command::DeleteVolume { path: path.clone(), owner: owner.clone() },
-        Command::RenameVolume { path: path.clone(), new_path: "b".into(), create_parents: false },
+        Command::DeleteVolume { path: path.clone(), owner: owner.clone(), takes: false },
+        Command::RenameVolume {
+            path: path.clone(),
+            new_path: "b".into(),
+            create_parents: false,
+            with_schedules: false,
+        },
         Command::ExtendVolume { path: path.clone(), size_bytes: 2 << 30 },
         Command::CreateSnapshot {
             volume,
@@ -340,8 +340,20 @@ fn commands() -> Vec<Command> {
         Command::ReapSnapshot { snapshot },
         Command::CloneVolume { snapshot, new_path: "c".into(), owner, create_parents: true },
         Command::RollbackVolume { path: path.clone(), snapshot: name, ends: Some(epoch) },
-        Command::AttachVolume { path, client: 77, description: "vm".into(), takes_over: None },
-        Command::DetachVolume { volume, epoch },
+        Command::AttachVolume {
+            volume: VolumeSelector::Number(volume),
+            client: 77,
+            description: "vm".into(),
+            takes_over: Some(epoch),
+        },
+        Command::ResumeAttach { volume, client: 77, description: "vm".into(), epoch },
+        Command::AttachVolume {
+            volume: VolumeSelector::Path(path),
+            client: 77,
+            description: "vm".into(),
+            takes_over: None,
+        },
+        Command::DetachVolume { volume, epoch, unclean: false },
         Command::AllocateSegment {
             volume,
             epoch,
@@ -349,7 +361,6 @@ fn commands() -> Vec<Command> {
             index: SegmentIndex(1),
             copysets: vec![CopysetId(300)],
         },
-        Command::RegisterChunkserver(registration(1)),
         Command::ReplicasCreated { replicas: vec![(CopysetId(1), ReplicaId(2))] },
         Command::TasksDone { done: vec![(6, CopysetId(1))] },
         Command::CreatePool {
@@ -357,7 +368,6 @@ fn commands() -> Vec<Command> {
             replicas: 3,
             copysets: vec![vec![ChunkserverId(1)]],
         },
-        Command::DetachUnclean { volume, epoch },
         Command::CreateGroup { parts },
         Command::ConfirmGroup { group },
         Command::DropGroup { group },
@@ -373,14 +383,6 @@ fn commands() -> Vec<Command> {
         Command::EndMove { copyset: CopysetId(1), added: ReplicaId(9) },
         Command::RemoveChunkserver { chunkserver: ChunkserverId(4) },
         Command::FlattenVolume { path: "f/a".into(), cancels: true },
-        Command::CreateVolumeWith {
-            path: "f/a".into(),
-            size_bytes: 1 << 30,
-            owner: "ann".into(),
-            create_parents: true,
-            pool: "p".into(),
-            options: options_row(),
-        },
         Command::SetLimits {
             path: "f/a".into(),
             changes: LimitChanges::default()
@@ -395,24 +397,13 @@ fn commands() -> Vec<Command> {
     .chain(version_commands())
     .chain(identity_commands().map(Command::Identity))
     .chain(node_commands().map(Command::MdsNode))
-    .chain([Command::RollbackForReaders {
-        path: "f/a".into(),
-        snapshot: "s".into(),
-        ends: Some(AttachEpoch(3)),
-    }])
-    .chain(taking_commands().map(Command::Taking))
-    .chain(newest_commands())
+    .chain(other_commands())
     .collect()
 }
 
-fn newest_commands() -> impl Iterator<Item = Command> {
+fn other_commands() -> impl Iterator<Item = Command> {
     let commands = [
         Command::FlattenLayer { layer: LayerId(300) },
-        Command::RenameWithSchedules {
-            path: "f/a".into(),
-            new_path: "b".into(),
-            create_parents: false,
-        },
         Command::RaiseLevel { level: 300 },
         Command::PauseRebalance { paused: true },
     ];
@@ -445,25 +436,6 @@ fn trash_commands() -> [TrashCommand; 8] {
         TrashCommand::PurgeVolume { volume: VolumeId(300) },
         TrashCommand::PurgeSnapshot { snapshot: VolumeSnapshotId(300) },
         TrashCommand::SetTime { path: "f/a".into(), hours: Some(72) },
-    ]
-}
-
-fn taking_commands() -> [TakingCommand; 3] {
-    let takes_over = Some(AttachEpoch(3));
-    [
-        TakingCommand::Delete { path: "f/a".into(), owner: "ann".into() },
-        TakingCommand::Attach {
-            volume: VolumeId(300),
-            client: 77,
-            description: "vm".into(),
-            takes_over,
-        },
-        TakingCommand::Resume {
-            volume: VolumeId(300),
-            client: 77,
-            description: "vm".into(),
-            epoch: AttachEpoch(3),
-        },
     ]
 }
 
@@ -564,7 +536,7 @@ fn commands_have_their_golden_bytes() {
         assert!(Envelope::decode(&[&bytes[..], &[0]].concat()).is_err(), "trailing bytes");
         let debug = format!("{:?}", envelope.command);
         let word = debug.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
-        writeln!(text, "{word} | {}", hex(&bytes)).expect("text");
+        writeln!(text, "{word} | {}", hex::encode(&bytes)).expect("text");
     }
     assert_eq!(text, COMMANDS, "commands.txt would be:\n{text}");
 }
@@ -572,8 +544,9 @@ fn commands_have_their_golden_bytes() {
 proptest! {
     #[test]
     fn decoders_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let with_version = [&[1u8][..], &bytes].concat();
-        for input in [&bytes, &with_version] {
+        let as_row = [&[1u8][..], &bytes].concat();
+        let as_command = [&[COMMAND_VERSION][..], &bytes].concat();
+        for input in [&bytes, &as_row, &as_command] {
             let _ = Envelope::decode(input);
             let _ = decode_answer(input);
             let _ = decode_row::<VolumeRow>(input);

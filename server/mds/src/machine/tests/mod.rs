@@ -6,7 +6,6 @@ mod backups;
 mod failed_reads;
 mod golden;
 mod groups;
-mod level;
 mod moves;
 mod nodes;
 mod options;
@@ -24,9 +23,11 @@ use super::command::{
     Command, CommandOutcome, Envelope, GroupPart, Registration, SnapshotInfo, VolumeInfo,
     decode_answer,
 };
+use super::identity::{Claim, IdentityCommand};
 use super::row::{Consistency, TABLES, VolumeRow};
 use super::tx::Tx;
 use super::{MdsMachine, SharedRows, Step, attach, namespace};
+use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, SegmentIndex, SnapshotGroupId, Term, VolumeId,
@@ -59,9 +60,9 @@ impl Bench {
     pub(crate) fn with_pool(copysets: u32) -> Self {
         let mut bench = Self::empty();
         bench.run(Command::FormCluster { cluster: CLUSTER }).expect("form");
-        bench.run(Command::RaiseLevel { level: ogee_proto::FEATURE_LEVEL }).expect("level");
+        bench.run(Command::RaiseLevel { level: ogee_proto::feature_level() }).expect("level");
         for n in 1..=3u8 {
-            bench.run(Command::RegisterChunkserver(registration(n))).expect("register");
+            bench.run(register(registration(n))).expect("register");
         }
         let hosts: Vec<ChunkserverId> = (1..=3).map(ChunkserverId).collect();
         let copysets = vec![hosts; copysets as usize];
@@ -100,11 +101,12 @@ impl Bench {
             owner,
             create_parents: true,
             pool,
+            options: Default::default(),
         }))
     }
 
     pub(crate) fn delete(&mut self, path: &str) -> Result<CommandOutcome, CommandRefusal> {
-        self.run(Command::DeleteVolume { path: path.into(), owner: String::new() })
+        self.run(Command::DeleteVolume { path: path.into(), owner: String::new(), takes: false })
     }
 
     pub(crate) fn row(&self, path: &str) -> (VolumeId, VolumeRow) {
@@ -158,11 +160,7 @@ impl Bench {
         name: &str,
     ) -> Result<VolumeInfo, CommandRefusal> {
         let ends = self.row(path).1.attached.map(|a| a.epoch);
-        volume(self.run(Command::RollbackForReaders {
-            path: path.into(),
-            snapshot: name.into(),
-            ends,
-        }))
+        volume(self.run(Command::RollbackVolume { path: path.into(), snapshot: name.into(), ends }))
     }
 
     /// Attaches, taking over whatever is there.
@@ -177,7 +175,12 @@ impl Bench {
     ) -> Result<AttachEpoch, CommandRefusal> {
         let takes_over = self.row(path).1.attached.map(|a| a.epoch);
         let description = format!("client {client}");
-        let attach = Command::AttachVolume { path: path.into(), client, description, takes_over };
+        let attach = Command::AttachVolume {
+            volume: VolumeSelector::Path(path.into()),
+            client,
+            description,
+            takes_over,
+        };
         match self.run(attach)? {
             CommandOutcome::Attached(grant) => Ok(grant.epoch),
             other => panic!("{other:?}"),
@@ -222,6 +225,19 @@ impl Bench {
     pub(crate) fn count(&self, table: u8) -> usize {
         self.rows().iter().filter(|(t, _, _)| *t == table).count()
     }
+}
+
+/// The command by which the first process of a disk registers.
+pub(crate) fn register(registration: Registration) -> Command {
+    let claim = Claim {
+        registration,
+        incarnation: 1,
+        high_water_mark: 0,
+        remembered: 0,
+        instead_of: 0,
+        new_disk: true,
+    };
+    Command::Identity(IdentityCommand::Claim(claim))
 }
 
 pub(crate) fn registration(n: u8) -> Registration {

@@ -2,7 +2,7 @@
 
 use super::super::command::{Command, CommandOutcome};
 use super::super::row::{CopysetRow, HostedRow, MoveRow, MoveState, OutReason, OutRow};
-use super::{Bench, registration};
+use super::{Bench, register, registration};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 
@@ -11,7 +11,7 @@ const NEW: ChunkserverId = ChunkserverId(4);
 
 fn bench() -> Bench {
     let mut b = Bench::with_pool(2);
-    b.run(Command::RegisterChunkserver(registration(4))).expect("a fourth");
+    b.run(register(registration(4))).expect("a fourth");
     b
 }
 
@@ -146,7 +146,7 @@ fn a_move_that_does_not_fit_is_refused() {
     ));
     let same_zone =
         super::super::command::Registration { zone: registration(1).zone, ..registration(5) };
-    b.run(Command::RegisterChunkserver(same_zone)).expect("a fifth");
+    b.run(register(same_zone)).expect("a fifth");
     outdated(start(&mut b, lost, ChunkserverId(5)));
     start(&mut b, replicas[0].replica, ChunkserverId(5))
         .expect("instead of the one in its zone it may");
@@ -189,8 +189,5 @@ fn what_a_person_gave_up_stays_so_and_what_is_empty_can_be_forgotten() {
     assert!(matches!(remove(&mut b, NEW), Err(CommandRefusal::NoSuchChunkserver(_))));
     // The same disk is the same chunkserver.
     let again = super::super::command::Registration { id: NEW, ..registration(4) };
-    assert!(matches!(
-        b.run(Command::RegisterChunkserver(again)),
-        Ok(CommandOutcome::Registered { id: NEW, .. })
-    ));
+    assert!(matches!(b.run(register(again)), Ok(CommandOutcome::Claimed { id: NEW, .. })));
 }

@@ -14,7 +14,7 @@ fn iops(rate: u64) -> RateLimit {
 }
 
 fn create_with(b: &mut Bench, path: &str, options: VolumeOptionsRow) {
-    let command = Command::CreateVolumeWith {
+    let command = Command::CreateVolume {
         path: path.into(),
         size_bytes: GIB,
         owner: String::new(),
@@ -37,7 +37,7 @@ fn of(b: &Bench, path: &str) -> VolumeOptionsRow {
 #[test]
 fn a_volume_without_a_row_has_the_default_options() {
     let mut b = Bench::with_pool(1);
-    b.create("a", GIB).expect("create, as an older build does");
+    b.create("a", GIB).expect("create");
     assert_eq!(of(&b, "a"), VolumeOptionsRow { sector_bytes: 512, limits: VolumeLimits::NONE });
     assert_eq!(b.count(OPTIONS_TABLE), 0);
     create_with(&mut b, "b", VolumeOptionsRow::default());
@@ -73,8 +73,13 @@ fn sectors_are_inherited_and_limits_are_not() {
     b.clone_of(&snapshot, "c").expect("clone");
     assert_eq!(of(&b, "c"), VolumeOptionsRow { sector_bytes: 4096, limits: VolumeLimits::NONE });
     b.rollback("a", "s").expect("rollback");
-    b.run(Command::RenameVolume { path: "a".into(), new_path: "z".into(), create_parents: false })
-        .expect("rename");
+    b.run(Command::RenameVolume {
+        path: "a".into(),
+        new_path: "z".into(),
+        create_parents: false,
+        with_schedules: false,
+    })
+    .expect("rename");
     assert_eq!(of(&b, "z"), VolumeOptionsRow { sector_bytes: 4096, limits });
     b.delete("c").expect("delete");
     assert_eq!(b.count(OPTIONS_TABLE), 1);

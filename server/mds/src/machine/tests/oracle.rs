@@ -13,7 +13,6 @@ use super::super::row::{
     SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState, TaskKind, TaskRow, TaskTodoRow,
     UnsettledRow, VolumeRow,
 };
-use super::super::taking::TakingCommand;
 use super::super::{flatten, groups, layers, namespace, tasks};
 use super::{Bench, GIB};
 use crate::refusal::CommandRefusal;
@@ -492,7 +491,7 @@ impl World {
             self.rows().into_iter().map(|(_, r)| r).filter(|r| r.volume == id).collect();
         let owner = String::new();
         let deleted = if takes {
-            self.bench.run(Command::Taking(TakingCommand::Delete { path: path.into(), owner }))
+            self.bench.run(Command::DeleteVolume { takes: true, path: path.into(), owner })
         } else {
             self.bench.delete(path)
         };
@@ -654,8 +653,12 @@ impl World {
                 let path = PATHS[a].into();
                 let new_path = PATHS[b].into();
                 let possible = self.find(PATHS[a]).is_some() && self.find(PATHS[b]).is_none();
-                let renamed =
-                    self.bench.run(Command::RenameVolume { path, new_path, create_parents: true });
+                let renamed = self.bench.run(Command::RenameVolume {
+                    path,
+                    new_path,
+                    create_parents: true,
+                    with_schedules: false,
+                });
                 assert_eq!(renamed.is_ok(), possible);
             }
             Op::Snapshot { volume, name, quiesces } => {
@@ -701,7 +704,7 @@ impl World {
         let Some((id, row)) = self.find(path) else { return };
         if let Some(writer) = self.writers.remove(&id) {
             assert_eq!(row.attached.map(|a| a.epoch), Some(writer.epoch));
-            let detach = Command::DetachVolume { volume: id, epoch: writer.epoch };
+            let detach = Command::DetachVolume { volume: id, epoch: writer.epoch, unclean: false };
             self.bench.run(detach.clone()).expect("detach");
             self.bench.run(detach).expect("detach again");
         }

@@ -190,7 +190,7 @@ fn a_volume_that_was_rolled_back_after_the_copy_depends_on_its_newest_snapshot()
         bench.allocate(path, 0, 1).expect("placed");
     }
     let (volume, row) = bench.row("a");
-    bench.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    bench.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     for name in ["old", "new"] {
         bench.snapshot("a", Some(name), Consistency::Detached).expect("snapshot");
     }

@@ -2,23 +2,26 @@
 //! Raft snapshot.
 
 use super::super::command::{Command, Envelope};
-use super::super::row::Consistency;
+use super::super::row::{Consistency, LevelRow};
+use super::super::tx::Tx;
 use super::super::{MdsMachine, SharedRows};
 use super::{Bench, GIB};
 use bytes::Bytes;
 use ogee_common::id::Term;
-use ogee_disk::meta::MemStore;
+use ogee_disk::meta::{Durability, MemStore, MetaStore as _};
 use ogee_raft::{
     ApplyEntry, EntryKind, FetchHandler, LogPos, SnapshotSource, StateMachine, StateMachineError,
 };
 use proptest::prelude::*;
+use rand::rngs::SmallRng;
+use rand::{Rng as _, SeedableRng as _};
 use std::sync::Arc;
 
 /// A log with a bit of everything.
 fn log(seed: u64) -> Vec<ApplyEntry> {
     let mut b = Bench::with_pool(6);
-    let mut random = crate::seeded::Seeded::new(seed);
-    let mut pick = |n: u32| u32::try_from(random.below(n.into())).expect("below n");
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut pick = |n: u32| random.random_range(0..n);
     for step in 0..60 {
         let path = ["a", "f/b", "f/c"][pick(3) as usize];
         let exists = b.shared.read(|tx| super::namespace::volume(tx, path)).is_ok();
@@ -150,11 +153,31 @@ async fn a_command_of_a_newer_build_stops_the_replica() {
         command: Command::FormCluster { cluster: [1; 16] },
     };
     let mut bytes = envelope.encode();
-    bytes[0] = 2;
+    bytes[0] += 1;
     let entry = ApplyEntry {
         pos: LogPos { term: Term(1), index: 0 },
         kind: EntryKind::Command(bytes.into()),
     };
     assert!(b.machine.apply(vec![entry]).await.is_err());
     assert!(b.rows().is_empty());
+}
+
+#[tokio::test]
+async fn a_replica_stops_at_a_level_that_its_build_does_not_know() {
+    let level = ogee_proto::feature_level() + 1;
+    let is_too_old = |error: StateMachineError| error.source.to_string().contains("a newer ogee");
+    let raise = Envelope { now_unix_ms: 1, request: None, command: Command::RaiseLevel { level } };
+    let mut log = log(1);
+    log[0].kind = EntryKind::Command(raise.encode().into());
+    assert!(Bench::empty().machine.apply(log).await.is_err_and(is_too_old), "in its log");
+
+    let mut newer = Bench::with_pool(1);
+    let mut tx = Tx::new(&*newer.store);
+    tx.put(&(), &LevelRow(level));
+    newer.store.write(tx.into_batch(), Durability::Synced).expect("write");
+    assert!(newer.machine.load().await.is_err_and(is_too_old), "in its rows");
+
+    let snapshot = newer.machine.snapshot().await.expect("snapshot");
+    let installed = Bench::empty().machine.install(snapshot, &Sender(newer.shared.clone())).await;
+    assert!(installed.is_err_and(is_too_old), "in a Raft snapshot");
 }

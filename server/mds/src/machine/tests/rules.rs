@@ -7,7 +7,8 @@ use super::super::row::{
     TaskRow, VolumeRow,
 };
 use super::super::{Step, flatten, layers, snapshots, tasks, topology};
-use super::{Bench, CLUSTER, GIB, registration};
+use super::{Bench, CLUSTER, GIB, register, registration};
+use crate::machine::namespace::VolumeSelector;
 use crate::refusal::{CommandRefusal, USERS_SHOWN_MAX};
 use ogee_common::id::{
     AttachEpoch, ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeSeq,
@@ -61,6 +62,7 @@ fn names_are_checked_where_they_matter() {
         owner: "ann".into(),
         create_parents: false,
         pool: pool.into(),
+        options: Default::default(),
     };
     assert!(matches!(b.run(create("no/x", GIB, "")), Err(CommandRefusal::NoSuchFolder { .. })));
     assert!(matches!(b.run(create("x", GIB + 1, "")), Err(CommandRefusal::BadSize { .. })));
@@ -70,7 +72,8 @@ fn names_are_checked_where_they_matter() {
     assert!(matches!(b.delete("f"), Err(CommandRefusal::FolderNotEmpty { .. })));
     assert!(matches!(b.delete("x"), Err(CommandRefusal::WrongOwner)));
     assert!(matches!(b.delete("nothing"), Err(CommandRefusal::NoSuchVolume { .. })));
-    b.run(Command::DeleteVolume { path: "x".into(), owner: "ann".into() }).expect("delete");
+    b.run(Command::DeleteVolume { path: "x".into(), owner: "ann".into(), takes: false })
+        .expect("delete");
     b.delete("f/a").expect("delete");
     b.delete("f").expect("an empty folder");
     assert_eq!(Bench::empty().create("a", GIB), Err(CommandRefusal::NoPool));
@@ -209,10 +212,10 @@ fn an_attach_that_did_not_end_makes_snapshots_seal() {
     let refused = b.allocate_as(volume, first, row.layer, 0, 1);
     assert_eq!(refused, Err(CommandRefusal::Fenced { given: first, current: second }));
     assert!(matches!(
-        b.run(Command::DetachVolume { volume, epoch: first }),
+        b.run(Command::DetachVolume { volume, epoch: first, unclean: false }),
         Err(CommandRefusal::Fenced { .. })
     ));
-    b.run(Command::DetachVolume { volume, epoch: second }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: second, unclean: false }).expect("detach");
     let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     assert!(!info.ready, "the first client may still write");
     do_all_tasks(&mut b, 2);
@@ -229,9 +232,9 @@ fn a_detach_that_gave_writes_up_makes_snapshots_seal() {
     let epoch = b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
     let (volume, _) = b.row("a");
-    b.run(Command::DetachUnclean { volume, epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch, unclean: true }).expect("detach");
     // The answer was lost and the client says it again; a clean one cannot take it back.
-    b.run(Command::DetachVolume { volume, epoch }).expect("repeated");
+    b.run(Command::DetachVolume { volume, epoch, unclean: false }).expect("repeated");
     let info = b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     assert!(!info.ready, "a write that was given up may still land");
     do_all_tasks(&mut b, 2);
@@ -247,7 +250,7 @@ fn attaches_exclude_each_other() {
     b.create("a", GIB).expect("create");
     let epoch = b.attach("a", 1);
     let attach = |takes_over| Command::AttachVolume {
-        path: "a".into(),
+        volume: VolumeSelector::Path("a".into()),
         client: 2,
         description: "other".into(),
         takes_over,
@@ -262,7 +265,7 @@ fn attaches_exclude_each_other() {
     assert!(matches!(b.delete("a"), Err(CommandRefusal::Attached { .. })));
     b.run(attach(Some(epoch))).expect("taken over");
     let (volume, row) = b.row("a");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     assert!(b.attach("a", 1) > row.epoch, "an epoch is never given out again");
 }
 
@@ -276,7 +279,7 @@ fn a_clone_refers_to_placements_and_writes_few_rows_whatever_its_size() {
         b.allocate("golden", index, index % 8 + 1).expect("placed");
     }
     let (volume, row) = b.row("golden");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     let snapshot = b.snapshot("golden", Some("v1"), Consistency::Quiesced).expect("snapshot");
     let segments = SegmentRow::TABLE.number;
     let before = (b.rows().len(), b.count(segments));
@@ -332,7 +335,7 @@ fn written_volume() -> Bench {
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
     let (volume, row) = b.row("a");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     b
 }
 
@@ -385,7 +388,7 @@ fn a_layer_goes_before_what_it_reads_through() {
     b.attach("z", 1);
     b.allocate("z", 0, 1).expect("placed");
     let (volume, row) = b.row("z");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     b.delete("z").expect("delete");
     assert_eq!(offered(&b).len(), 2, "a younger volume reads through none of them");
     b.run(Command::TasksDone { done: vec![(first[0].0, CopysetId(1))] }).expect("done");
@@ -473,7 +476,7 @@ fn seals_and_deletions_do_not_wait_for_merges() {
     b.snapshot("a", Some("s3"), Consistency::Bypassed).expect("snapshot");
     assert_eq!(offered(&b), [merge, TaskKind::Seal(VolumeSeq(4))]);
     let (volume, row) = b.row("a");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     b.run(Command::DeleteSnapshot { path: "a".into(), name: "s3".into() }).expect("delete");
     b.delete("a").expect("delete");
     assert_eq!(
@@ -549,7 +552,7 @@ fn a_volume_that_was_rolled_back_can_lose_its_snapshot_and_itself() {
     b.attach("a", 1);
     b.allocate("a", 0, 2).expect("placed");
     let (volume, row) = b.row("a");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.run(Command::ExtendVolume { path: "a".into(), size_bytes: 2 * GIB }).expect("grow");
     let back = b.rollback("a", "s").expect("rollback");
@@ -596,7 +599,7 @@ fn rollback_from_a_client_fences_it_in_every_copyset_of_the_old_head() {
     assert!(b.read(|tx| layers::is_fenced(tx, volume)));
     b.attach("a", 2);
     let epoch = b.row("a").1.epoch;
-    b.run(Command::DetachVolume { volume, epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch, unclean: false }).expect("detach");
     // Without a client nothing is fenced.
     b.rollback("a", "s").expect("rollback");
     assert!(b.read(|tx| layers::is_fenced(tx, volume)));
@@ -625,7 +628,7 @@ fn the_cluster_shortens_a_long_chain_and_every_snapshot_can_be_used_again() {
     b.attach("a", 1);
     b.allocate("a", 0, 1).expect("placed");
     let (volume, row) = b.row("a");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     let names: Vec<_> = (0..ANCESTRY_DEPTH_MAX).map(|n| format!("s{n}")).collect();
     for name in &names {
         b.snapshot("a", Some(name), Consistency::Detached).expect("snapshot");
@@ -708,6 +711,7 @@ fn a_repeated_request_gets_the_first_answer() {
             owner: String::new(),
             create_parents: false,
             pool: String::new(),
+            options: Default::default(),
         },
     };
     let first = b.apply(&create(1)).expect("create");
@@ -720,9 +724,8 @@ fn a_repeated_request_gets_the_first_answer() {
 #[test]
 fn disks_keep_their_identity() {
     let mut b = Bench::with_pool(1);
-    let register = |r: Registration| Command::RegisterChunkserver(r);
     let known = Registration { id: ChunkserverId(1), cluster: Some(CLUSTER), ..registration(1) };
-    let same = CommandOutcome::Registered { id: ChunkserverId(1), cluster: CLUSTER };
+    let same = CommandOutcome::Claimed { id: ChunkserverId(1), cluster: CLUSTER, older_than: 0 };
     assert_eq!(b.run(register(known.clone())), Ok(same.clone()));
     assert_eq!(
         b.run(register(registration(1))),
@@ -738,7 +741,10 @@ fn disks_keep_their_identity() {
     let moved = Registration { zone: "z9".into(), ..known };
     assert!(matches!(b.run(register(moved)), Err(CommandRefusal::LocationFixed(_))));
     let new = b.run(register(registration(4))).expect("a new disk");
-    assert_eq!(new, CommandOutcome::Registered { id: ChunkserverId(4), cluster: CLUSTER });
+    assert_eq!(
+        new,
+        CommandOutcome::Claimed { id: ChunkserverId(4), cluster: CLUSTER, older_than: 0 }
+    );
     assert!(b.shared.read(|tx| topology::identified(tx, ChunkserverId(1), [2; 16])).is_err());
     assert_eq!(Bench::empty().run(register(registration(1))), Err(CommandRefusal::NotFormed));
 }

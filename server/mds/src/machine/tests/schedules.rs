@@ -123,6 +123,7 @@ fn schedules_follow_their_volume() {
             path: path.clone(),
             new_path: "aside".into(),
             create_parents: true,
+            with_schedules: false,
         })
         .expect("rename");
     bench
@@ -130,11 +131,12 @@ fn schedules_follow_their_volume() {
             path: "aside".into(),
             new_path: path.clone(),
             create_parents: true,
+            with_schedules: false,
         })
         .expect("rename");
     assert_eq!(all(&bench), before);
     bench
-        .run(Command::RenameWithSchedules { path, new_path, create_parents: true })
+        .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
         .expect("rename");
     let expected = [
         ("both", r#"{"group":"a","volumes":["b","f/new"]}"#),
@@ -149,7 +151,7 @@ fn schedules_follow_their_volume() {
     let path = "f/new".to_owned();
     let new_path = "odd".to_owned();
     bench
-        .run(Command::RenameWithSchedules { path, new_path, create_parents: true })
+        .run(Command::RenameVolume { path, new_path, create_parents: true, with_schedules: true })
         .expect("rename");
     let names: Vec<_> = all(&bench).into_iter().map(|(name, _)| name).collect();
     assert_eq!(names, ["both", "f/new", "odd"]);

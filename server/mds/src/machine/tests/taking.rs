@@ -2,8 +2,8 @@
 
 use super::super::command::{Command, CommandOutcome};
 use super::super::row::Consistency;
-use super::super::taking::TakingCommand;
 use super::{Bench, GIB};
+use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::VolumeId;
 
@@ -12,7 +12,7 @@ fn take_and_delete(
     path: &str,
     owner: &str,
 ) -> Result<CommandOutcome, CommandRefusal> {
-    bench.run(Command::Taking(TakingCommand::Delete { path: path.into(), owner: owner.into() }))
+    bench.run(Command::DeleteVolume { takes: true, path: path.into(), owner: owner.into() })
 }
 
 #[test]
@@ -21,8 +21,15 @@ fn a_refused_deletion_leaves_the_volume_to_its_client() {
     let path = "a".into();
     let owner = "ann".into();
     let pool = String::new();
-    b.run(Command::CreateVolume { path, size_bytes: GIB, owner, create_parents: true, pool })
-        .expect("create");
+    b.run(Command::CreateVolume {
+        path,
+        size_bytes: GIB,
+        owner,
+        create_parents: true,
+        pool,
+        options: Default::default(),
+    })
+    .expect("create");
     b.snapshot("a", Some("s"), Consistency::Quiesced).expect("snapshot");
     b.attach("a", 1);
     let before = b.row("a");
@@ -62,30 +69,25 @@ fn a_volume_is_attached_by_its_number_whatever_has_its_name() {
         path: "a".into(),
         new_path: "old".into(),
         create_parents: false,
+        with_schedules: false,
     })
     .expect("rename");
     b.create("a", GIB).expect("another one");
     b.attach("a", 2);
     let other = b.row("a");
-    let attach = |volume, takes_over| TakingCommand::Attach {
-        volume,
+    let attach = |volume, takes_over| Command::AttachVolume {
+        volume: VolumeSelector::Number(volume),
         client: 1,
         description: "vm".into(),
         takes_over,
     };
-    let again = b.run(Command::Taking(attach(number, Some(epoch))));
+    let again = b.run(attach(number, Some(epoch)));
     let Ok(CommandOutcome::Attached(grant)) = again else { panic!("{again:?}") };
     assert_eq!(
         (grant.volume.id, &grant.volume.path[..], grant.epoch.0),
         (number, "old", epoch.0 + 1)
     );
     assert_eq!(b.row("a"), other, "the one with the old name was not touched");
-    assert!(matches!(
-        b.run(Command::Taking(attach(number, Some(epoch)))),
-        Err(CommandRefusal::Attached { .. })
-    ));
-    assert!(matches!(
-        b.run(Command::Taking(attach(VolumeId(99), None))),
-        Err(CommandRefusal::VolumeGone)
-    ));
+    assert!(matches!(b.run(attach(number, Some(epoch))), Err(CommandRefusal::Attached { .. })));
+    assert!(matches!(b.run(attach(VolumeId(99), None)), Err(CommandRefusal::VolumeGone)));
 }

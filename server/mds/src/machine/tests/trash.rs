@@ -7,6 +7,7 @@ use super::super::row::{
 use super::super::trash::TrashCommand;
 use super::super::{namespace, tasks};
 use super::{Bench, GIB};
+use crate::machine::namespace::VolumeSelector;
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{CopysetId, VolumeId, VolumeSnapshotId};
 
@@ -94,7 +95,7 @@ fn written_volume() -> Bench {
     b.attach("f/a", 1);
     b.allocate("f/a", 0, 1).expect("placed");
     let (volume, row) = b.row("f/a");
-    b.run(Command::DetachVolume { volume, epoch: row.epoch }).expect("detach");
+    b.run(Command::DetachVolume { volume, epoch: row.epoch, unclean: false }).expect("detach");
     b
 }
 
@@ -112,13 +113,13 @@ fn a_deleted_volume_comes_back_as_it_was() {
     );
     b.delete("f").expect("its folder is empty");
     // Nobody attaches it by its number either: a daemon that knows it must not serve it on.
-    let attach = super::super::taking::TakingCommand::Attach {
-        volume,
+    let attach = Command::AttachVolume {
+        volume: VolumeSelector::Number(volume),
         client: 1,
         description: "vm".into(),
         takes_over: None,
     };
-    assert_eq!(b.run(Command::Taking(attach)).err(), Some(CommandRefusal::VolumeGone));
+    assert_eq!(b.run(attach).err(), Some(CommandRefusal::VolumeGone));
     b.create("f/a", 2 * GIB).expect("another one of the name");
     let recover = |path: &str| TrashCommand::RecoverVolume { volume, path: path.into() };
     assert!(matches!(run(&mut b, recover("")), Err(CommandRefusal::PathTaken { .. })));

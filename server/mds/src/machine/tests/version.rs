@@ -4,7 +4,7 @@ use super::super::command::Command;
 use super::super::moves::{ReplicaStatus, replica_status};
 use super::super::row::{MetadataVersion, OutdatedRow};
 use super::super::version::{current, knows};
-use super::{Bench, GIB, registration};
+use super::{Bench, GIB, register, registration};
 use crate::refusal::CommandRefusal;
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use proptest::prelude::*;
@@ -96,12 +96,9 @@ fn outdated_metadata_gives_no_numbers_out() {
     assert_eq!(bench.create("c", GIB).expect_err("refused"), refused);
     assert_eq!(bench.delete("b").expect_err("refused"), refused);
     assert_eq!(bench.try_attach("b", 8).expect_err("refused"), refused);
-    assert_eq!(
-        bench.run(Command::RegisterChunkserver(registration(9))).expect_err("refused"),
-        refused
-    );
+    assert_eq!(bench.run(register(registration(9))).expect_err("refused"), refused);
     let volume = bench.row("a").0;
-    bench.run(Command::DetachVolume { volume, epoch }).expect("a guest may end");
+    bench.run(Command::DetachVolume { volume, epoch, unclean: false }).expect("a guest may end");
     assert_eq!(bench.read(|tx| Ok(tx.get::<OutdatedRow>(&())?)).expect("a row").seen, seen);
 }
 

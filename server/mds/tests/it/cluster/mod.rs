@@ -138,22 +138,6 @@ impl Cluster {
         Self::start_in((0..count).map(|_| tempfile::tempdir().expect("temp dir")).collect())
     }
 
-    /// The same on data directories that an older build claimed: their nodes have no instance.
-    pub fn start_as_older(count: u32) -> Self {
-        let dir = |node: u32| {
-            let dir = tempfile::tempdir().expect("temp dir");
-            let mut identity = b"OGEEMDS1".to_vec();
-            identity.extend_from_slice(&node.to_le_bytes());
-            identity.extend_from_slice(b"\x04\0test");
-            let crc = ogee_common::checksum::crc32c(&identity);
-            identity.extend_from_slice(&crc.to_le_bytes());
-            std::fs::create_dir(dir.path().join("mds")).expect("create");
-            std::fs::write(dir.path().join("mds/identity"), identity).expect("write");
-            dir
-        };
-        Self::start_in((1..=count).map(dir).collect())
-    }
-
     fn start_in(dirs: Vec<TempDir>) -> Self {
         let count = u32::try_from(dirs.len()).expect("few");
         let listeners: Vec<TcpListener> =
@@ -288,8 +272,6 @@ pub struct Server {
     pub addr: String,
     /// As it was told when it registered.
     pub cluster: bytes::Bytes,
-    /// The data protocol that it says it speaks.
-    pub protocol: AtomicU32,
     /// Layer tasks are left undone.
     pub stuck: AtomicBool,
     /// It says that its disk is full.
@@ -320,8 +302,19 @@ pub fn registration(n: u32) -> m::RegisterChunkserverRequest {
         zone: format!("zone-{n}"),
         host: "host".into(),
         capacity_bytes: 1 << 40,
-        level: ogee_proto::FEATURE_LEVEL,
+        level: ogee_proto::feature_level(),
+        incarnation: 1,
         ..m::RegisterChunkserverRequest::default()
+    }
+}
+
+/// What every heartbeat says after a [`registration`].
+pub fn heartbeat() -> m::HeartbeatRequest {
+    m::HeartbeatRequest {
+        incarnation: 1,
+        level: ogee_proto::feature_level(),
+        protocol: PROTOCOL_MAX.into(),
+        ..Default::default()
     }
 }
 
@@ -350,11 +343,10 @@ impl Server {
             done: done.clone(),
             disk_error: String::new(),
             held: vec![],
-            protocol: self.protocol.load(Ordering::SeqCst),
             full: self.full.load(Ordering::SeqCst),
             seen: self.seen.lock().expect("lock").clone(),
             cluster: self.cluster.clone(),
-            ..m::HeartbeatRequest::default()
+            ..heartbeat()
         };
         let reply = client.heartbeat(request).await?.into_inner();
         self.warned.store(reply.outdated, Ordering::SeqCst);
@@ -406,7 +398,6 @@ impl Fleet {
                 warned: AtomicBool::new(false),
                 uuid,
                 addr,
-                protocol: AtomicU32::new(PROTOCOL_MAX.into()),
                 stuck: AtomicBool::new(false),
                 full: AtomicBool::new(false),
                 known_full: Mutex::default(),
