@@ -39,4 +39,4 @@ mod slow;
 
 pub use config::{ConfigError, ConfigProblem, MdsConfig, PeerConfig};
 pub use error::{MdsError, MdsErrorStage};
-pub use run::{run, run_on};
+pub use run::run;

@@ -70,36 +70,19 @@ pub fn run<'a>(
     config: MdsConfig,
     shutdown: impl Future<Output = ()> + Send + 'a,
 ) -> BoxFuture<'a, Result<(), MdsError>> {
-    run_node(None, config, Box::pin(shutdown))
+    run_node(config, Box::pin(shutdown))
 }
 
-/// Like [`run()`], on an existing listener.
-pub fn run_on<'a>(
-    listener: Listener,
-    config: MdsConfig,
-    shutdown: impl Future<Output = ()> + Send + 'a,
-) -> BoxFuture<'a, Result<(), MdsError>> {
-    run_node(Some(listener), config, Box::pin(shutdown))
-}
-
-fn run_node(
-    listener: Option<Listener>,
-    config: MdsConfig,
-    shutdown: BoxFuture<'_, ()>,
-) -> BoxFuture<'_, Result<(), MdsError>> {
-    Box::pin(bootstrap_and_serve(listener, config, shutdown))
+fn run_node(config: MdsConfig, shutdown: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<(), MdsError>> {
+    Box::pin(bootstrap_and_serve(config, shutdown))
 }
 
 async fn bootstrap_and_serve(
-    listener: Option<Listener>,
     config: MdsConfig,
     mut shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), MdsError> {
     config.validate().map_err(MdsError::Config)?;
-    let listener = Arc::new(match listener {
-        Some(listener) => listener,
-        None => net::listen(config.listen).await.map_err(MdsError::at(Stage::Listen))?,
-    });
+    let listener = Arc::new(net::listen(config.listen).await.map_err(MdsError::at(Stage::Listen))?);
     let network = Network::new(config.tls.as_ref()).map_err(MdsError::at(Stage::Certificate))?;
     let claimed = (config.clone(), network.clone());
     let opened = sim::spawn_blocking(move || -> Result<_, MdsError> {

@@ -1,8 +1,8 @@
-//! The MDS, alone and as a group.
+//! The MDS, alone and as a group. All tests run on virtual time.
 
 mod backups;
-mod cluster;
 mod group_snapshots;
+mod harness;
 mod identities;
 mod kinds;
 mod members;
@@ -13,3 +13,4 @@ mod rebuild;
 mod service;
 mod service_tasks;
 mod taking;
+mod virtual_time;

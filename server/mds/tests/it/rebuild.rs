@@ -2,15 +2,17 @@
 //! leaders, and when it comes back it is told to delete what it has. Chunkservers are played by the
 //! test.
 
-use crate::cluster;
-use cluster::{Client, Cluster, DEADLINE, heartbeat, registration};
-use ogee_common::clock;
+use crate::harness::{Client, MdsGroup, REBUILD_AFTER_SECONDS, heartbeat, registration};
+use crate::virtual_time::{LATENCY, simulate};
+use ogee_common::clock::now;
+use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_proto::mds::{self as m};
+use ogee_testkit::wait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A chunkserver of the play.
-struct Player {
+/// A chunkserver that the test plays.
+struct FakeChunkserver {
     id: u32,
     uuid: Vec<u8>,
     addr: String,
@@ -19,9 +21,9 @@ struct Player {
 }
 
 #[derive(Default)]
-struct Play {
+struct FakePool {
     cluster: bytes::Bytes,
-    players: Vec<Player>,
+    servers: Vec<FakeChunkserver>,
     /// Members of each group as its leader would report them, and learners.
     groups: BTreeMap<u32, (BTreeSet<u64>, BTreeSet<u64>)>,
     silent: Option<u32>,
@@ -31,22 +33,22 @@ struct Play {
     orders: Vec<m::MoveOrder>,
 }
 
-impl Play {
+impl FakePool {
     /// Four chunkservers and a pool of `copysets`, all replicas made.
-    async fn start(cluster: &Cluster, copysets: u32) -> (Self, Client) {
+    async fn start(cluster: &MdsGroup, copysets: u32) -> (Self, Client) {
         let (_, mut c) = cluster.leader().await;
-        let mut play = Self::default();
+        let mut pool = Self::default();
         for n in 1..=4 {
-            play.join(&mut c, n).await;
+            pool.join(&mut c, n).await;
         }
-        let pool = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets };
-        c.create_pool(pool).await.expect("pool");
+        let request = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets };
+        c.create_pool(request).await.expect("pool");
         let all = 3 * copysets as usize;
         let held = async |p: &Self, _: &mut Client| {
-            p.players.iter().map(|x| x.held.len()).sum::<usize>() == all
+            p.servers.iter().map(|x| x.held.len()).sum::<usize>() == all
         };
-        play.until("all replicas", &mut c, held).await;
-        (play, c)
+        pool.until("all replicas", &mut c, held).await;
+        (pool, c)
     }
 
     /// A new chunkserver comes along.
@@ -56,20 +58,20 @@ impl Play {
         let addr = request.addr.clone();
         let reply = c.register_chunkserver(request).await.expect("register").into_inner();
         self.cluster = reply.cluster;
-        self.players.push(Player { id: reply.id, uuid, addr, held: BTreeMap::new() });
+        self.servers.push(FakeChunkserver { id: reply.id, uuid, addr, held: BTreeMap::new() });
     }
 
-    /// The first player that is there and has the copyset leads it.
+    /// The first server that is there and has the copyset leads it.
     fn leader(&self, copyset: u32) -> u32 {
-        let here = self.players.iter().filter(|p| Some(p.id) != self.silent);
+        let here = self.servers.iter().filter(|p| Some(p.id) != self.silent);
         here.filter(|p| p.held.contains_key(&copyset)).map(|p| p.id).min().expect("a host")
     }
 
-    fn failed_of(&self, player: &Player) -> Vec<m::FailedReplica> {
+    fn failed_of(&self, server: &FakeChunkserver) -> Vec<m::FailedReplica> {
         let here = self
             .damaged
             .iter()
-            .filter(|(copyset, replica)| player.held.get(copyset) == Some(replica));
+            .filter(|(copyset, replica)| server.held.get(copyset) == Some(replica));
         here.map(|(copyset, replica)| m::FailedReplica {
             copyset: *copyset,
             replica: *replica,
@@ -79,16 +81,16 @@ impl Play {
     }
 
     async fn round(&mut self, c: &mut Client) {
-        for at in 0..self.players.len() {
-            let player = &self.players[at];
-            if Some(player.id) == self.silent {
+        for at in 0..self.servers.len() {
+            let server = &self.servers[at];
+            if Some(server.id) == self.silent {
                 continue;
             }
             let report = |(copyset, replica): (&u32, &u64)| {
                 let leader = self.leader(*copyset);
                 let known = self.groups.get(copyset).cloned().unwrap_or_default();
                 let (voters, learners) =
-                    if leader == player.id { known } else { Default::default() };
+                    if leader == server.id { known } else { Default::default() };
                 let copyset = *copyset;
                 let replica = *replica;
                 let voters = voters.into_iter().collect();
@@ -106,18 +108,18 @@ impl Play {
                 }
             };
             let request = m::HeartbeatRequest {
-                chunkserver: player.id,
-                uuid: player.uuid.clone().into(),
-                addr: player.addr.clone(),
+                chunkserver: server.id,
+                uuid: server.uuid.clone().into(),
+                addr: server.addr.clone(),
                 capacity_bytes: 1 << 40,
                 free_bytes: 7 << 37,
-                copysets: player.held.iter().map(report).collect(),
-                held: player
+                copysets: server.held.iter().map(report).collect(),
+                held: server
                     .held
                     .iter()
                     .map(|(c, r)| m::HeldReplica { copyset: *c, replica: *r })
                     .collect(),
-                failed: self.failed_of(player),
+                failed: self.failed_of(server),
                 cluster: self.cluster.clone(),
                 ..heartbeat()
             };
@@ -127,11 +129,11 @@ impl Play {
     }
 
     fn obey(&mut self, at: usize, reply: m::HeartbeatReply) {
-        let player = &mut self.players[at];
+        let server = &mut self.servers[at];
         for copyset in reply.host {
-            for mine in copyset.replicas.iter().filter(|r| r.chunkserver == player.id) {
+            for mine in copyset.replicas.iter().filter(|r| r.chunkserver == server.id) {
                 if reply.create.contains(&mine.replica) {
-                    player.held.insert(copyset.id, mine.replica);
+                    server.held.insert(copyset.id, mine.replica);
                     let all = copyset.replicas.iter().map(|r| r.replica).collect();
                     self.groups.entry(copyset.id).or_insert((all, BTreeSet::new()));
                 }
@@ -142,7 +144,7 @@ impl Play {
         let dropped = |j: &m::Join| reply.drop.iter().any(|d| d.copyset == j.copyset);
         for join in reply.join.iter().filter(|j| j.create && !dropped(j)) {
             assert!(
-                player.held.insert(join.copyset, join.replica).is_none(),
+                server.held.insert(join.copyset, join.replica).is_none(),
                 "two replicas of a copyset on one disk"
             );
         }
@@ -159,12 +161,12 @@ impl Play {
         }
         self.orders.extend(reply.moves);
         for gone in reply.drop {
-            assert_eq!(player.held.remove(&gone.copyset), Some(gone.replica));
+            assert_eq!(server.held.remove(&gone.copyset), Some(gone.replica));
             self.dropped.insert((gone.copyset, gone.replica));
         }
     }
 
-    /// Asks while the players report. Returns the copysets that stand still now, and whether the
+    /// Asks while the servers report. Returns the copysets that stand still now, and whether the
     /// stop would hit any.
     async fn check_stop(&mut self, c: &mut Client, stopped: &[u32]) -> (u32, bool) {
         let mut asker = c.clone();
@@ -181,12 +183,13 @@ impl Play {
         c: &mut Client,
         done: impl AsyncFn(&Self, &mut Client) -> bool,
     ) {
-        let deadline = clock::now() + DEADLINE;
-        while !done(self, c).await {
-            assert!(clock::now() < deadline, "waited in vain for {what}");
-            self.round(c).await;
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        wait::watched(what, async {
+            while !done(self, c).await {
+                self.round(c).await;
+                tokio::time::sleep(HEARTBEAT_INTERVAL / 2).await;
+            }
+        })
+        .await;
     }
 }
 
@@ -200,121 +203,147 @@ async fn hosts(c: &mut Client) -> BTreeMap<u32, BTreeSet<u32>> {
     list.into_iter().map(|c| (c.id, c.replicas.iter().map(|r| r.chunkserver).collect())).collect()
 }
 
-#[tokio::test]
-async fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
-    let cluster = Cluster::start(1);
-    let (mut play, mut c) = Play::start(&cluster, 8).await;
+#[test]
+fn a_silent_chunkserver_is_given_up_and_told_to_delete_when_it_is_back() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 8).await;
 
-    let victim = play.players[1].id;
-    let others: Vec<u32> = play.players.iter().map(|p| p.id).filter(|id| *id != victim).collect();
-    assert_eq!(play.check_stop(&mut c, &[]).await, (8, false), "nobody has been up for long");
-    assert_eq!(play.check_stop(&mut c, &others).await, (8, true), "no reason to say yes");
-    let deadline = clock::now() + DEADLINE;
-    while play.check_stop(&mut c, &[victim]).await != (0, false) {
-        assert!(clock::now() < deadline, "waited in vain for everybody to be up for a while");
-    }
-    assert_eq!(play.check_stop(&mut c, &others[..2]).await, (0, true), "two of four");
-    let old: BTreeSet<(u32, u64)> = play.players[1].held.iter().map(|(c, r)| (*c, *r)).collect();
-    play.silent = Some(victim);
-    assert_eq!(play.check_stop(&mut c, &others[..1]).await, (0, true), "one has just stopped");
-    play.until("the silent one to be given up", &mut c, async |_, c| {
-        out(c, victim).await == "silent"
-    })
-    .await;
-    play.until("its replicas to move", &mut c, async |_, c| {
-        hosts(c).await.values().all(|on| !on.contains(&victim))
-    })
-    .await;
-    for (copyset, on) in hosts(&mut c).await {
-        assert_eq!(on.len(), 3, "copyset {copyset} on {on:?}");
-    }
-    let moves = c.list_moves(m::Empty {}).await.expect("list").into_inner();
-    assert_eq!((moves.moves.len(), moves.waiting), (0, 0));
-    assert!(
-        play.orders.iter().all(|o| !o.cancel && old.contains(&(o.copyset, o.removed))),
-        "{:?}",
-        play.orders
-    );
-    assert!(play.dropped.is_empty(), "somebody lost a replica: {:?}", play.dropped);
-    let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
-    assert_eq!((status.copysets_degraded, status.moves, status.moves_waiting), (0, 0, 0));
-
-    play.silent = None;
-    play.until("its replicas to be deleted", &mut c, async |p, _| p.dropped.len() == old.len())
-        .await;
-    assert_eq!(play.dropped, old);
-    play.until("it to be taken back", &mut c, async |_, c| out(c, victim).await.is_empty()).await;
-}
-
-#[tokio::test]
-async fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
-    let cluster = Cluster::start(1);
-    let (mut play, mut c) = Play::start(&cluster, 4).await;
-    let victim = play.players[2].id;
-    let remove = m::RemoveChunkserverRequest { chunkserver: victim };
-    assert!(cluster::refused(c.remove_chunkserver(remove).await).1.contains("ogee cluster out"));
-    c.set_out(m::SetOutRequest { chunkserver: victim, out: true }).await.expect("out");
-    // It is there all the time, leads its groups, and hands everything over.
-    play.until("it to be drained", &mut c, async |p, _| p.players[2].held.is_empty()).await;
-    assert_eq!(out(&mut c, victim).await, "asked");
-    c.remove_chunkserver(remove).await.expect("forgotten");
-    assert!(hosts(&mut c).await.values().all(|on| on.len() == 3 && !on.contains(&victim)));
-}
-
-#[tokio::test]
-async fn a_damaged_replica_is_deleted_and_rebuilt_in_its_place() {
-    let cluster = Cluster::start(1);
-    let (mut play, mut c) = Play::start(&cluster, 4).await;
-    let before = hosts(&mut c).await;
-    let (copyset, replica) =
-        play.players[1].held.iter().map(|(c, r)| (*c, *r)).next_back().expect("a replica");
-    play.damaged = Some((copyset, replica));
-    play.until("the damaged one to go", &mut c, async |p, _| {
-        p.dropped.contains(&(copyset, replica))
-    })
-    .await;
-    play.until("the new one to vote", &mut c, async |p, c| {
-        let new = p.players[1].held.get(&copyset).copied();
-        let list = c.list_copysets(m::Empty {}).await.expect("list").into_inner().copysets;
-        let row = list.into_iter().find(|r| r.id == copyset).expect("known");
-        new.is_some_and(|new| {
-            new != replica
-                && row.replicas.iter().any(|r| r.replica == new && r.chunkserver == p.players[1].id)
+        let victim = pool.servers[1].id;
+        let others: Vec<u32> =
+            pool.servers.iter().map(|p| p.id).filter(|id| *id != victim).collect();
+        assert_eq!(pool.check_stop(&mut c, &[]).await, (8, false), "nobody has been up for long");
+        assert_eq!(pool.check_stop(&mut c, &others).await, (8, true), "no reason to say yes");
+        wait::for_value_async("everybody to be up for a while", async || {
+            (pool.check_stop(&mut c, &[victim]).await == (0, false)).then_some(())
         })
-    })
-    .await;
-    let settled = async |_: &Play, c: &mut Client| {
-        c.cluster_status(m::Empty {}).await.expect("status").into_inner().copysets_degraded == 0
-    };
-    play.until("nothing to be left", &mut c, settled).await;
-    assert_eq!(hosts(&mut c).await, before, "everything is where it was");
-    assert_eq!(play.dropped, BTreeSet::from([(copyset, replica)]));
+        .await;
+        assert_eq!(pool.check_stop(&mut c, &others[..2]).await, (0, true), "two of four");
+        let old: BTreeSet<(u32, u64)> =
+            pool.servers[1].held.iter().map(|(c, r)| (*c, *r)).collect();
+        let last_heard = now();
+        pool.round(&mut c).await;
+        pool.silent = Some(victim);
+        assert_eq!(pool.check_stop(&mut c, &others[..1]).await, (0, true), "one has just stopped");
+        let due = last_heard + Duration::from_secs(REBUILD_AFTER_SECONDS.into());
+        // The leader checks once a second.
+        for (at, expected) in
+            [(due - LATENCY, ""), (due + Duration::from_secs(1) + LATENCY, "silent")]
+        {
+            pool.until("time to pass", &mut c, async |_, _| now() + HEARTBEAT_INTERVAL > at).await;
+            tokio::time::sleep_until(at).await;
+            assert_eq!(out(&mut c, victim).await, expected);
+        }
+        pool.until("its replicas to move", &mut c, async |_, c| {
+            hosts(c).await.values().all(|on| !on.contains(&victim))
+        })
+        .await;
+        for (copyset, on) in hosts(&mut c).await {
+            assert_eq!(on.len(), 3, "copyset {copyset} on {on:?}");
+        }
+        let moves = c.list_moves(m::Empty {}).await.expect("list").into_inner();
+        assert_eq!((moves.moves.len(), moves.waiting), (0, 0));
+        assert!(
+            pool.orders.iter().all(|o| !o.cancel && old.contains(&(o.copyset, o.removed))),
+            "{:?}",
+            pool.orders
+        );
+        assert!(pool.dropped.is_empty(), "somebody lost a replica: {:?}", pool.dropped);
+        let status = c.cluster_status(m::Empty {}).await.expect("status").into_inner();
+        assert_eq!((status.copysets_degraded, status.moves, status.moves_waiting), (0, 0, 0));
+
+        pool.silent = None;
+        pool.until("its replicas to be deleted", &mut c, async |p, _| p.dropped.len() == old.len())
+            .await;
+        assert_eq!(pool.dropped, old);
+        pool.until("it to be taken back", &mut c, async |_, c| out(c, victim).await.is_empty())
+            .await;
+    });
 }
 
-#[tokio::test]
-async fn a_new_chunkserver_gets_its_share_when_the_operator_lets_it() {
-    let cluster = Cluster::start(1);
-    let (mut play, mut c) = Play::start(&cluster, 8).await;
-    let show = async |c: &mut Client| {
-        c.show_rebalance(m::Empty {}).await.expect("the balance").into_inner()
-    };
-    c.pause_rebalance(m::PauseRebalanceRequest { paused: true }).await.expect("paused");
-    play.join(&mut c, 5).await;
-    play.until("its share to be planned", &mut c, async |_, c| show(c).await.moves > 0).await;
-    let planned = show(&mut c).await;
-    assert_eq!((planned.paused, planned.moves, planned.running), (true, 4, 0));
-    assert!(play.orders.is_empty() && play.players[4].held.is_empty());
+#[test]
+fn who_is_given_up_by_a_person_stays_so_and_is_forgotten_when_empty() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 4).await;
+        let victim = pool.servers[2].id;
+        let remove = m::RemoveChunkserverRequest { chunkserver: victim };
+        assert!(
+            crate::harness::refused(c.remove_chunkserver(remove).await)
+                .1
+                .contains("ogee cluster out")
+        );
+        c.set_out(m::SetOutRequest { chunkserver: victim, out: true }).await.expect("out");
+        // It is there all the time, leads its groups, and hands everything over.
+        pool.until("it to be drained", &mut c, async |p, _| p.servers[2].held.is_empty()).await;
+        assert_eq!(out(&mut c, victim).await, "asked");
+        c.remove_chunkserver(remove).await.expect("forgotten");
+        assert!(hosts(&mut c).await.values().all(|on| on.len() == 3 && !on.contains(&victim)));
+    });
+}
 
-    c.pause_rebalance(m::PauseRebalanceRequest { paused: false }).await.expect("resumed");
-    let even =
-        async |p: &Play, _: &mut Client| p.players.iter().all(|p| (4..=5).contains(&p.held.len()));
-    play.until("every disk to have its share", &mut c, even).await;
-    play.until("all moves to end", &mut c, async |_, c| show(c).await.running == 0).await;
-    let done = show(&mut c).await;
-    assert_eq!(
-        (done.paused, done.moves, play.dropped.len()),
-        (false, 0, 4),
-        "no more moves than needed"
-    );
-    assert!(hosts(&mut c).await.values().all(|on| on.len() == 3));
+#[test]
+fn a_damaged_replica_is_deleted_and_rebuilt_in_its_place() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 4).await;
+        let before = hosts(&mut c).await;
+        let (copyset, replica) =
+            pool.servers[1].held.iter().map(|(c, r)| (*c, *r)).next_back().expect("a replica");
+        pool.damaged = Some((copyset, replica));
+        pool.until("the damaged one to go", &mut c, async |p, _| {
+            p.dropped.contains(&(copyset, replica))
+        })
+        .await;
+        pool.until("the new one to vote", &mut c, async |p, c| {
+            let new = p.servers[1].held.get(&copyset).copied();
+            let list = c.list_copysets(m::Empty {}).await.expect("list").into_inner().copysets;
+            let row = list.into_iter().find(|r| r.id == copyset).expect("known");
+            new.is_some_and(|new| {
+                new != replica
+                    && row
+                        .replicas
+                        .iter()
+                        .any(|r| r.replica == new && r.chunkserver == p.servers[1].id)
+            })
+        })
+        .await;
+        let settled = async |_: &FakePool, c: &mut Client| {
+            c.cluster_status(m::Empty {}).await.expect("status").into_inner().copysets_degraded == 0
+        };
+        pool.until("nothing to be left", &mut c, settled).await;
+        assert_eq!(hosts(&mut c).await, before, "everything is where it was");
+        assert_eq!(pool.dropped, BTreeSet::from([(copyset, replica)]));
+    });
+}
+
+#[test]
+fn a_new_chunkserver_gets_its_share_when_the_operator_lets_it() {
+    simulate(async {
+        let cluster = MdsGroup::start(1);
+        let (mut pool, mut c) = FakePool::start(&cluster, 8).await;
+        let show = async |c: &mut Client| {
+            c.show_rebalance(m::Empty {}).await.expect("the balance").into_inner()
+        };
+        c.pause_rebalance(m::PauseRebalanceRequest { paused: true }).await.expect("paused");
+        pool.join(&mut c, 5).await;
+        pool.until("its share to be planned", &mut c, async |_, c| show(c).await.moves > 0).await;
+        let planned = show(&mut c).await;
+        assert_eq!((planned.paused, planned.moves, planned.running), (true, 4, 0));
+        assert!(pool.orders.is_empty() && pool.servers[4].held.is_empty());
+
+        c.pause_rebalance(m::PauseRebalanceRequest { paused: false }).await.expect("resumed");
+        let even = async |p: &FakePool, _: &mut Client| {
+            p.servers.iter().all(|p| (4..=5).contains(&p.held.len()))
+        };
+        pool.until("every disk to have its share", &mut c, even).await;
+        pool.until("all moves to end", &mut c, async |_, c| show(c).await.running == 0).await;
+        let done = show(&mut c).await;
+        assert_eq!(
+            (done.paused, done.moves, pool.dropped.len()),
+            (false, 0, 4),
+            "no more moves than needed"
+        );
+        assert!(hosts(&mut c).await.values().all(|on| on.len() == 3));
+    });
 }

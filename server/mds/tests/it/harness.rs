@@ -1,149 +1,90 @@
-//! MDS nodes in threads of their own, real sockets and disks, and chunkservers that only heartbeat.
-//!
-//! Ending a node's runtime is as abrupt as a crash for everybody else: sockets close, nothing is
-//! said.
+//! Real MDS nodes on real folders and virtual time, and fake chunkservers that only send
+//! heartbeats.
 
-#![allow(dead_code, unreachable_pub)] // each test uses its part
-
+use crate::virtual_time::{kill_process, spawn_process};
+use futures_util::FutureExt as _;
 use ogee_common::limits::HEARTBEAT_INTERVAL;
 use ogee_mds::{MdsConfig, MdsError, PeerConfig};
 use ogee_proto::data::PROTOCOL_MAX;
 use ogee_proto::mds::mds_client::MdsClient;
 use ogee_proto::mds::{self as m, layer_task::Kind};
+use ogee_proto::net::{Network, channel};
 use ogee_proto::{ERROR_METADATA, LEADER_METADATA, MdsErrorKind};
+use ogee_testkit::net::new_address;
+use ogee_testkit::wait;
 use std::collections::BTreeSet;
-use std::future::Future;
-use std::net::{SocketAddr, TcpListener};
+use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-/// Every wait of a test ends here.
-pub const DEADLINE: Duration = Duration::from_secs(30);
-pub const GIB: u64 = 1 << 30;
+pub(crate) const GIB: u64 = 1 << 30;
 
-pub type Client = MdsClient<Channel>;
+pub(crate) type Client = MdsClient<Channel>;
 
-#[allow(clippy::disallowed_methods)] // tests measure real time
-pub fn now() -> Instant {
-    Instant::now()
-}
-
-/// Asks again and again until there is an answer.
-pub async fn poll<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl FnMut() -> F) -> T {
-    let deadline = now() + DEADLINE;
-    loop {
-        if let Some(value) = ask().await {
-            return value;
-        }
-        assert!(now() < deadline, "waited too long for {what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
-/// A node in its own thread.
-pub struct Node {
-    pub config: MdsConfig,
-    stop: Option<oneshot::Sender<bool>>,
-    thread: Option<std::thread::JoinHandle<Result<(), MdsError>>>,
+/// A node in its own simulated process.
+pub(crate) struct Node {
+    pub(crate) config: MdsConfig,
+    client: Client,
+    /// Dropping it tells the node to stop.
+    stop: Option<oneshot::Sender<()>>,
+    process: Option<JoinHandle<Result<(), MdsError>>>,
 }
 
 impl Node {
-    pub fn start(listener: TcpListener, config: MdsConfig) -> Self {
-        listener.set_nonblocking(true).expect("non-blocking");
+    pub(crate) fn start(config: MdsConfig) -> Self {
         let (stop, stopped) = oneshot::channel();
-        let of_thread = config.clone();
-        let thread = std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread()
-                .enable_all()
-                .build()
-                .expect("runtime");
-            let result = runtime.block_on(async {
-                let listener =
-                    tokio::net::TcpListener::from_std(listener).expect("listener").into();
-                let (gracefully, told) = oneshot::channel::<()>();
-                let node = ogee_mds::run_on(listener, of_thread, async {
-                    let _ = told.await;
-                });
-                let mut node = Box::pin(node);
-                tokio::select! {
-                    result = &mut node => return result,
-                    graceful = stopped => {
-                        if graceful == Ok(false) {
-                            return Ok(());
-                        }
-                    }
-                }
-                drop(gracefully);
-                node.await
-            });
-            runtime.shutdown_timeout(Duration::from_secs(5));
-            result
-        });
-        Self { config, stop: Some(stop), thread: Some(thread) }
+        let process = spawn_process(ogee_mds::run(config.clone(), stopped.map(drop)));
+        Self { client: client(config.listen), config, stop: Some(stop), process: Some(process) }
     }
 
-    /// Ends the node's runtime in the middle of whatever it does.
-    pub fn kill(&mut self) {
-        self.end(false).expect("no failure before");
+    /// Ends the node in the middle of whatever it does.
+    pub(crate) fn kill(&mut self) {
+        let process = self.process.take().expect("it was started");
+        assert!(!process.is_finished(), "it ended by itself: {:?}", process.now_or_never());
+        kill_process(&process);
     }
 
-    /// Tells the node to stop.
-    pub fn stop(&mut self) -> Result<(), MdsError> {
-        self.end(true)
+    /// Tells the node to stop, and waits until it has.
+    pub(crate) async fn stop(&mut self) -> Result<(), MdsError> {
+        self.stop = None;
+        self.exit().await
     }
 
-    fn end(&mut self, gracefully: bool) -> Result<(), MdsError> {
-        if let Some(stop) = self.stop.take() {
-            let _ = stop.send(gracefully);
-        }
-        self.thread.take().map_or(Ok(()), |t| t.join().expect("the node's thread does not panic"))
+    /// Waits for the node to end.
+    pub(crate) async fn exit(&mut self) -> Result<(), MdsError> {
+        let process = self.process.take().expect("it was started");
+        wait::watched("the node to end", process).await.expect("the node does not panic")
     }
 
     /// Whether the node was started and not ended by the test.
-    pub fn is_running(&self) -> bool {
-        self.thread.is_some()
-    }
-
-    /// Whether it ended, by itself or not.
-    pub fn has_ended(&self) -> bool {
-        self.thread.as_ref().is_none_or(std::thread::JoinHandle::is_finished)
-    }
-
-    /// Waits for a node that ends by itself.
-    pub fn join(mut self) -> Result<(), MdsError> {
-        self.thread.take().expect("a thread").join().expect("the node's thread does not panic")
+    pub(crate) fn is_running(&self) -> bool {
+        self.process.is_some()
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        let _ = self.end(false);
+        self.process.iter().for_each(kill_process);
     }
 }
 
 /// The nodes of one MDS.
-pub struct Cluster {
-    pub nodes: Vec<Node>,
-    pub dirs: Vec<TempDir>,
+pub(crate) struct MdsGroup {
+    pub(crate) nodes: Vec<Node>,
+    pub(crate) dirs: Vec<TempDir>,
 }
 
-impl Cluster {
-    pub fn start(count: u32) -> Self {
-        Self::start_in((0..count).map(|_| tempfile::tempdir().expect("temp dir")).collect())
-    }
-
-    fn start_in(dirs: Vec<TempDir>) -> Self {
-        let count = u32::try_from(dirs.len()).expect("few");
-        let listeners: Vec<TcpListener> =
-            (0..count).map(|_| TcpListener::bind("127.0.0.1:0").expect("listen")).collect();
-        let addrs: Vec<SocketAddr> =
-            listeners.iter().map(|l| l.local_addr().expect("address")).collect();
+impl MdsGroup {
+    pub(crate) fn start(count: u32) -> Self {
+        let dirs: Vec<_> = (0..count).map(|_| tempfile::tempdir().expect("temp dir")).collect();
+        let addrs: Vec<_> = (0..count).map(|_| new_address()).collect();
         let peers: Vec<PeerConfig> =
             (1..).zip(&addrs).map(|(id, addr)| PeerConfig { id, addr: *addr }).collect();
         let config = |(node, (dir, listen)): (u32, (&TempDir, &SocketAddr))| MdsConfig {
@@ -159,53 +100,50 @@ impl Cluster {
             metrics: None,
             peers: if count == 1 { vec![] } else { peers.clone() },
         };
-        let configs: Vec<MdsConfig> = (1..).zip(dirs.iter().zip(&addrs)).map(config).collect();
-        let nodes = listeners.into_iter().zip(configs).map(|(l, c)| Node::start(l, c)).collect();
+        let nodes = (1..).zip(dirs.iter().zip(&addrs)).map(config).map(Node::start).collect();
         Self { nodes, dirs }
     }
 
     /// Starts a node that was ended, on its old address and directory.
-    pub fn restart(&mut self, at: usize) {
+    pub(crate) fn restart(&mut self, at: usize) {
         let config = MdsConfig { bootstrap: false, ..self.nodes[at].config.clone() };
-        self.nodes[at] = Node::start(listen_again(config.listen), config);
+        self.nodes[at] = Node::start(config);
     }
 
     /// Starts a node that was ended as if its disk were new, with its old configuration.
-    pub fn restart_empty(&mut self, at: usize) {
+    pub(crate) fn restart_empty(&mut self, at: usize) {
         let config = MdsConfig { bootstrap: true, ..self.nodes[at].config.clone() };
         std::fs::remove_dir_all(&config.data_dir).expect("remove the node's data");
-        self.nodes[at].config = config.clone();
-        self.nodes[at] = Node::start(listen_again(config.listen), config);
+        self.nodes[at] = Node::start(config);
     }
 
-    /// Starts a new node that knows the running ones, and gives its place among the nodes.
-    pub fn join(&mut self) -> usize {
-        let running = self.nodes.iter().filter(|n| n.thread.is_some());
+    /// Starts a new node that knows the running ones, and gives its index among the nodes.
+    pub(crate) fn join(&mut self) -> usize {
+        let running = self.nodes.iter().filter(|n| n.is_running());
         let peers = running.map(|n| PeerConfig { id: 0, addr: n.config.listen }).collect();
-        let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
         let dir = tempfile::tempdir().expect("temp dir");
         let config = MdsConfig {
             node: 0,
             data_dir: dir.path().join("mds"),
-            listen: listener.local_addr().expect("address"),
+            listen: new_address(),
             bootstrap: true,
             peers,
             ..self.nodes[0].config.clone()
         };
         self.dirs.push(dir);
-        self.nodes.push(Node::start(listener, config));
+        self.nodes.push(Node::start(config));
         self.nodes.len() - 1
     }
 
-    pub fn addr(&self, at: usize) -> SocketAddr {
+    pub(crate) fn addr(&self, at: usize) -> SocketAddr {
         self.nodes[at].config.listen
     }
 
     /// The node that leads, and a client of it.
-    pub async fn leader(&self) -> (usize, Client) {
-        poll("a leader", || async {
-            for (at, node) in self.nodes.iter().enumerate().filter(|(_, n)| n.thread.is_some()) {
-                let mut client = client(node.config.listen);
+    pub(crate) async fn leader(&self) -> (usize, Client) {
+        wait::for_value_async("a leader", || async {
+            for (at, node) in self.nodes.iter().enumerate().filter(|(_, n)| n.is_running()) {
+                let mut client = node.client.clone();
                 if client.cluster_status(m::Empty {}).await.is_ok() {
                     return Some((at, client));
                 }
@@ -216,39 +154,40 @@ impl Cluster {
     }
 }
 
-/// Listens where an ended node did.
-fn listen_again(addr: SocketAddr) -> TcpListener {
-    let deadline = now() + DEADLINE;
-    loop {
-        match TcpListener::bind(addr) {
-            Ok(listener) => return listener,
-            Err(e) => assert!(now() < deadline, "{e}"),
+/// The nodes give up a chunkserver that is silent for this long.
+pub(crate) const REBUILD_AFTER_SECONDS: u32 = 6;
+
+pub(crate) fn client(addr: SocketAddr) -> Client {
+    let channel = channel(&Network::default(), &addr.to_string(), Duration::from_secs(2));
+    MdsClient::new(channel.expect("a valid address"))
+}
+
+pub(crate) fn copy_folder(from: &Path, to: &Path) {
+    std::fs::create_dir_all(to).expect("a folder");
+    for entry in std::fs::read_dir(from).expect("a folder") {
+        let entry = entry.expect("an entry");
+        let to = to.join(entry.file_name());
+        if entry.path().is_dir() {
+            copy_folder(&entry.path(), &to);
+        } else {
+            std::fs::copy(entry.path(), to).expect("copied");
         }
-        std::thread::yield_now();
     }
 }
 
-/// The nodes give up a chunkserver that is silent for this long.
-pub const REBUILD_AFTER_SECONDS: u32 = 6;
-
-pub fn client(addr: SocketAddr) -> Client {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("a URI");
-    MdsClient::new(endpoint.connect_timeout(Duration::from_secs(2)).connect_lazy())
-}
-
 /// What an error says to a program.
-pub fn kind(status: &Status) -> Option<MdsErrorKind> {
+pub(crate) fn kind(status: &Status) -> Option<MdsErrorKind> {
     MdsErrorKind::parse(status.metadata().get(ERROR_METADATA)?.to_str().ok()?)
 }
 
-pub fn refused<T: std::fmt::Debug>(
+pub(crate) fn refused<T: std::fmt::Debug>(
     result: Result<tonic::Response<T>, Status>,
 ) -> (MdsErrorKind, String) {
     let status = result.expect_err("a refusal");
     (kind(&status).unwrap_or_else(|| panic!("no kind: {status:?}")), status.message().to_owned())
 }
 
-pub fn leader_of(status: &Status) -> String {
+pub(crate) fn leader_of(status: &Status) -> String {
     status
         .metadata()
         .get(LEADER_METADATA)
@@ -259,41 +198,40 @@ pub fn leader_of(status: &Status) -> String {
 }
 
 /// Chunkservers that do what the MDS says, at once.
-pub struct Fleet {
-    pub servers: Vec<Arc<Server>>,
-    pub addrs: Arc<Mutex<Vec<SocketAddr>>>,
+pub(crate) struct FakeChunkservers {
+    pub(crate) servers: Vec<Arc<FakeChunkserver>>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 /// One of them.
-pub struct Server {
-    pub id: u32,
-    pub uuid: [u8; 16],
-    pub addr: String,
+pub(crate) struct FakeChunkserver {
+    pub(crate) id: u32,
+    pub(crate) uuid: [u8; 16],
+    pub(crate) addr: String,
     /// As it was told when it registered.
-    pub cluster: bytes::Bytes,
+    pub(crate) cluster: bytes::Bytes,
     /// Layer tasks are left undone.
-    pub stuck: AtomicBool,
+    pub(crate) stuck: AtomicBool,
     /// It says that its disk is full.
-    pub full: AtomicBool,
+    pub(crate) full: AtomicBool,
     /// Copysets with a replica on a full disk, as it was told last.
-    pub known_full: Mutex<Vec<u32>>,
+    pub(crate) known_full: Mutex<Vec<u32>>,
     /// Replicas that exist here: copyset and replica.
-    pub replicas: Mutex<BTreeSet<(u32, u64)>>,
+    pub(crate) replicas: Mutex<BTreeSet<(u32, u64)>>,
     /// Replicas that the MDS allowed to be made, each time it said so.
-    pub created: Mutex<Vec<u64>>,
+    pub(crate) created: Mutex<Vec<u64>>,
     /// Tasks carried out.
-    pub done: Mutex<Vec<m::LayerTask>>,
-    pub heartbeats: AtomicU32,
+    pub(crate) done: Mutex<Vec<m::LayerTask>>,
+    pub(crate) heartbeats: AtomicU32,
     /// The newest metadata that it was told of.
-    pub seen: Mutex<Option<m::MetadataVersion>>,
+    pub(crate) seen: Mutex<Option<m::MetadataVersion>>,
     /// It was told that the metadata is outdated.
-    pub warned: AtomicBool,
+    pub(crate) warned: AtomicBool,
     /// Where the MDS said last that its nodes listen.
-    pub known_mds: Mutex<Vec<SocketAddr>>,
+    pub(crate) known_mds: Mutex<Vec<SocketAddr>>,
 }
 
-pub fn registration(n: u32) -> m::RegisterChunkserverRequest {
+pub(crate) fn registration(n: u32) -> m::RegisterChunkserverRequest {
     m::RegisterChunkserverRequest {
         uuid: vec![u8::try_from(n).expect("few"); 16].into(),
         id: 0,
@@ -309,7 +247,7 @@ pub fn registration(n: u32) -> m::RegisterChunkserverRequest {
 }
 
 /// What every heartbeat says after a [`registration`].
-pub fn heartbeat() -> m::HeartbeatRequest {
+pub(crate) fn heartbeat() -> m::HeartbeatRequest {
     m::HeartbeatRequest {
         incarnation: 1,
         level: ogee_proto::feature_level(),
@@ -318,8 +256,12 @@ pub fn heartbeat() -> m::HeartbeatRequest {
     }
 }
 
-impl Server {
-    async fn heartbeat(&self, client: &mut Client, done: &mut Vec<m::TaskDone>) -> Result<(), Status> {
+impl FakeChunkserver {
+    async fn heartbeat(
+        &self,
+        client: &mut Client,
+        done: &mut Vec<m::TaskDone>,
+    ) -> Result<(), Status> {
         let copysets: Vec<m::CopysetReport> = {
             let replicas = self.replicas.lock().expect("lock");
             let report = |(copyset, replica): &(u32, u64)| m::CopysetReport {
@@ -379,19 +321,19 @@ impl Server {
     }
 }
 
-impl Fleet {
+impl FakeChunkservers {
     /// Registers three chunkservers in three zones and makes the pool `default` with `copysets`
     /// copysets.
-    pub async fn start(cluster: &Cluster, copysets: u32) -> Self {
+    pub(crate) async fn start(cluster: &MdsGroup, copysets: u32) -> Self {
         let (_, mut client) = cluster.leader().await;
-        let addrs = cluster.nodes.iter().map(|n| n.config.listen).collect();
-        let mut fleet = Self { servers: vec![], addrs: Arc::new(Mutex::new(addrs)), tasks: vec![] };
+        let addrs: Vec<_> = cluster.nodes.iter().map(|n| n.config.listen).collect();
+        let mut fleet = Self { servers: vec![], tasks: vec![] };
         for n in 1..=3 {
             let request = registration(n);
             let uuid = [u8::try_from(n).expect("few"); 16];
             let addr = request.addr.clone();
             let known = client.register_chunkserver(request).await.expect("register").into_inner();
-            let server = Arc::new(Server {
+            let server = Arc::new(FakeChunkserver {
                 id: known.id,
                 cluster: known.cluster,
                 seen: Mutex::default(),
@@ -405,9 +347,9 @@ impl Fleet {
                 created: Mutex::default(),
                 done: Mutex::default(),
                 heartbeats: AtomicU32::new(0),
-                known_mds: Mutex::default(),
+                known_mds: Mutex::new(addrs.clone()),
             });
-            fleet.tasks.push(tokio::spawn(beat_on(server.clone(), fleet.addrs.clone())));
+            fleet.tasks.push(tokio::spawn(send_heartbeats(server.clone())));
             fleet.servers.push(server);
         }
         let request = m::CreatePoolRequest { name: "default".into(), replicas: 3, copysets };
@@ -415,15 +357,15 @@ impl Fleet {
         fleet
     }
 
-    pub fn stick(&self, stuck: bool) {
+    pub(crate) fn stick(&self, stuck: bool) {
         for server in &self.servers {
             server.stuck.store(stuck, Ordering::SeqCst);
         }
     }
 
     /// Kinds of the tasks carried out so far, by layer.
-    pub fn done(&self, layer: u64) -> Vec<Kind> {
-        let of = |s: &Arc<Server>| s.done.lock().expect("lock").clone();
+    pub(crate) fn done(&self, layer: u64) -> Vec<Kind> {
+        let of = |s: &Arc<FakeChunkserver>| s.done.lock().expect("lock").clone();
         let mut tasks: Vec<m::LayerTask> =
             self.servers.iter().flat_map(of).filter(|t| t.layer == layer).collect();
         tasks.sort_by_key(|t| t.id);
@@ -432,32 +374,31 @@ impl Fleet {
     }
 }
 
-impl Drop for Fleet {
+impl Drop for FakeChunkservers {
     fn drop(&mut self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
 
-/// Heartbeats to whichever node leads, ten times as often as a real one.
-async fn beat_on(server: Arc<Server>, addrs: Arc<Mutex<Vec<SocketAddr>>>) {
+/// Heartbeats to whichever node leads.
+async fn send_heartbeats(server: Arc<FakeChunkserver>) {
     let mut at = 0;
     let mut done = vec![];
     loop {
         let addr = {
-            let told = server.known_mds.lock().expect("lock").clone();
-            let addrs = if told.is_empty() { addrs.lock().expect("lock").clone() } else { told };
+            let addrs = server.known_mds.lock().expect("lock");
             addrs[at % addrs.len()]
         };
         let mut client = client(addr);
         while server.heartbeat(&mut client, &mut done).await.is_ok() {
-            tokio::time::sleep(HEARTBEAT_INTERVAL / 10).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
         at += 1;
         tokio::time::sleep(HEARTBEAT_INTERVAL / 10).await;
     }
 }
 
-pub fn create(path: &str, size_bytes: u64) -> m::CreateVolumeRequest {
+pub(crate) fn create(path: &str, size_bytes: u64) -> m::CreateVolumeRequest {
     m::CreateVolumeRequest {
         path: path.into(),
         size_bytes,
@@ -466,7 +407,7 @@ pub fn create(path: &str, size_bytes: u64) -> m::CreateVolumeRequest {
     }
 }
 
-pub fn attach(path: &str, client: u64, steal: bool) -> m::AttachVolumeRequest {
+pub(crate) fn attach(path: &str, client: u64, steal: bool) -> m::AttachVolumeRequest {
     m::AttachVolumeRequest {
         path: path.into(),
         snapshot: String::new(),
@@ -481,16 +422,16 @@ pub fn attach(path: &str, client: u64, steal: bool) -> m::AttachVolumeRequest {
     }
 }
 
-pub fn snapshot_of(path: &str, name: &str) -> m::CreateSnapshotRequest {
+pub(crate) fn snapshot_of(path: &str, name: &str) -> m::CreateSnapshotRequest {
     m::CreateSnapshotRequest { path: path.into(), name: name.into() }
 }
 
-pub fn allocate(grant: &m::AttachGrant, index: u32) -> m::AllocateSegmentRequest {
+pub(crate) fn allocate(grant: &m::AttachGrant, index: u32) -> m::AllocateSegmentRequest {
     let volume = grant.volume.as_ref().expect("a volume").id;
     m::AllocateSegmentRequest { volume, epoch: grant.epoch, layer: grant.layer, index }
 }
 
-pub fn watch(grant: &m::AttachGrant, client: u64) -> m::WatchAttachRequest {
+pub(crate) fn watch(grant: &m::AttachGrant, client: u64) -> m::WatchAttachRequest {
     m::WatchAttachRequest {
         build: None,
         volume: grant.volume.as_ref().expect("a volume").id,
